@@ -75,7 +75,7 @@ impl HostCacheSlot {
     /// Returns whether the cache entry lets the connection's packets of this kind pass TC without
     /// further lookups.
     #[inline(always)]
-    pub fn allows(&self, pass_kind: PassKind) -> bool {
+    pub fn allows_pass(&self, pass_kind: PassKind) -> bool {
         self.read_pass_kinds() & pass_kind as u64 != 0
     }
 
@@ -93,7 +93,7 @@ impl HostCacheSlot {
     /// Records that the connection's packets of this kind may pass TC without further lookups. Evicts
     /// any other connection from the cache entry.
     #[inline(always)]
-    pub fn allow(&self, pass_kind: PassKind) {
+    pub fn allow_pass(&self, pass_kind: PassKind) {
         self.write(self.key | self.read_pass_kinds() | pass_kind as u64);
     }
 
@@ -131,7 +131,7 @@ impl HostCacheSlot {
 #[inline(always)]
 pub fn update_after_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassKind>) {
     match (HostCacheSlot::locate(inbound, now), pass_kind) {
-        (Some(slot), Some(pass_kind)) => slot.allow(pass_kind),
+        (Some(slot), Some(pass_kind)) => slot.allow_pass(pass_kind),
         (Some(slot), None) => slot.clear(),
         (None, _) => {}
     }

@@ -81,7 +81,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     }
     if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
         && HostCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
-            .is_some_and(|slot| slot.allows(PassKind::Outbound))
+            .is_some_and(|slot| slot.allows_pass(PassKind::Outbound))
     {
         return Some(count_unrelated_packet(
             packet.ip_packet_end_offset,

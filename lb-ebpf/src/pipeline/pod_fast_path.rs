@@ -116,12 +116,15 @@ fn classify_pod_packet<'a>(
         true => HostCacheSlot::locate(&packet.tuple, flow::flow_clock_now()),
         false => None,
     };
-    if slot.as_ref().is_some_and(|slot| slot.allows(pass_kind)) {
+    if slot
+        .as_ref()
+        .is_some_and(|slot| slot.allows_pass(pass_kind))
+    {
         return PodFastPathOutcome::Pass;
     }
     if !may_need_nat(ctx, &packet) {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
-            slot.allow(pass_kind);
+            slot.allow_pass(pass_kind);
         }
         return PodFastPathOutcome::Untranslated;
     }

@@ -22,8 +22,8 @@ pub struct HealthTracker {
 pub enum SavedHealthAge {
     /// The agent has just restarted, so the saved health states count as current.
     Recent,
-    /// No agent has run for a while. A saved health state applies only until the endpoint's first new
-    /// result.
+    /// The saved results may be outdated, because no agent has run for a while. Each applies only until
+    /// the endpoint's first new result.
     Old,
     /// No BPF programs were attached, as after a reboot. An endpoint with a saved health state gets no
     /// flows until it passes a check.

@@ -50,7 +50,7 @@ pub struct Member {
 pub struct Namesake {
     /// The host's gossip address.
     pub address: SocketAddr,
-    /// Whether the other members accept the other host under this node name, and ignore this one.
+    /// Whether the group knows the host at `address` under the duplicate node name, and so ignores this node.
     pub has_precedence: bool,
 }
 

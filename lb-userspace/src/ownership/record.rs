@@ -79,8 +79,8 @@ pub(super) struct Record {
     /// because a host that is not a known node has used it.
     needs_defence: bool,
     defended_at: Option<Instant>,
-    /// Set if another host has stopped answering for the address since it last had an owner. The inner
-    /// value is that host's name if it is a node.
+    /// Set from the time when another host stops answering for the address until the address has an owner
+    /// again. The inner value is that host's name if it is a node.
     pub(super) released_by: Option<Option<String>>,
     pub(super) vacancy: Option<Vacancy>,
     /// Whether this node has last reported gaining the address, and not losing it, in its log and

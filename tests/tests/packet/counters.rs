@@ -95,7 +95,9 @@ fn run_rounds(
             flow.send_and_assert_totals(node, *count);
         }
         *clock = (*clock).max(Instant::now()) + Duration::from_secs(2);
-        node.datapath.reassign_per_cpu_counters(*clock).unwrap();
+        node.datapath
+            .give_per_cpu_counters_to_busiest(*clock)
+            .unwrap();
     }
 }
 

@@ -91,13 +91,13 @@ impl AddressInstaller {
     /// Sets the deadline until which this node may announce addresses. After the startup, the
     /// addresses' lifetimes are renewed only while that deadline has not passed.
     pub(super) fn set_lease(&self, lease: ArpResponderDeadline) {
-        lock(&self.0).lease = Some(lease);
+        lock_addresses(&self.0).lease = Some(lease);
     }
 
     /// Ends the startup phase, in which the floating addresses are kept from expiring even if this node
     /// may not announce addresses yet. Removes the file that marks the start as unfinished.
     pub(super) fn end_startup(&self) {
-        let mut held = lock(&self.0);
+        let mut held = lock_addresses(&self.0);
         held.startup_deadline = None;
         if let Some(marker) = held.startup_marker.take()
             && marker.exists()
@@ -109,19 +109,19 @@ impl AddressInstaller {
 
     /// Returns whether this host has `ip` as a floating address.
     pub(crate) fn holds(&self, ip: IpAddr) -> bool {
-        let held = lock(&self.0);
+        let held = lock_addresses(&self.0);
         held.addresses.iter().any(|held| held.address.addr() == ip)
     }
 
     /// Returns the floating addresses that this host has.
     pub(crate) fn list_addresses(&self) -> BTreeSet<FloatingAddress> {
-        lock(&self.0).addresses.clone()
+        lock_addresses(&self.0).addresses.clone()
     }
 
     /// Returns the floating addresses that this host has, each with the number of times that this
     /// agent has added it.
     pub(crate) fn count_installs_by_address(&self) -> BTreeMap<IpAddr, u64> {
-        let held = lock(&self.0);
+        let held = lock_addresses(&self.0);
         let ips = held.addresses.iter().map(|held| held.address.addr());
         ips.map(|ip| (ip, held.additions.get(&ip).copied().unwrap_or_default()))
             .collect()
@@ -129,14 +129,14 @@ impl AddressInstaller {
 
     /// Returns whether a floating address has disappeared from its interface since the last call.
     pub(crate) fn take_address_lost_flag(&self) -> bool {
-        std::mem::take(&mut lock(&self.0).has_lost_address)
+        std::mem::take(&mut lock_addresses(&self.0).has_lost_address)
     }
 
     /// Forgets the addresses that another program has removed, so that they are added again. Does
     /// nothing once the deadline for announcing has passed: they may then have expired, and another
     /// host may have taken them.
     pub(super) fn forget_removed_addresses(&self) {
-        let mut held = lock(&self.0);
+        let mut held = lock_addresses(&self.0);
         if !held.read_remaining_lease().is_zero() {
             held.forget_missing_addresses();
         }
@@ -145,7 +145,7 @@ impl AddressInstaller {
     /// Renews the lifetimes of the floating addresses a last time, so that they stay on their
     /// interfaces until the next agent can take them over.
     pub(crate) fn renew_lifetimes_at_exit(&self) {
-        lock(&self.0).renew_lifetimes();
+        lock_addresses(&self.0).renew_lifetimes();
     }
 
     /// Makes `desired` the host's floating addresses. Returns those that could not be added.
@@ -153,7 +153,7 @@ impl AddressInstaller {
         &self,
         desired: &BTreeSet<FloatingAddress>,
     ) -> Vec<(IpAddr, io::Error)> {
-        let mut held = lock(&self.0);
+        let mut held = lock_addresses(&self.0);
         for released in held.addresses.extract_if(.., |old| !desired.contains(old)) {
             let ip = released.address.addr();
             match released.remove() {
@@ -263,13 +263,15 @@ fn renew_until_dropped(held: &Weak<Mutex<InstalledFloatingAddresses>>) {
     loop {
         thread::sleep(POLL_INTERVAL);
         match held.upgrade() {
-            Some(held) => lock(&held).renew_lifetimes_if_due(),
+            Some(held) => lock_addresses(&held).renew_lifetimes_if_due(),
             None => return,
         }
     }
 }
 
 /// Locks the addresses. Poisoning is ignored, because the set stays valid after a panic.
-fn lock(held: &Mutex<InstalledFloatingAddresses>) -> MutexGuard<'_, InstalledFloatingAddresses> {
+fn lock_addresses(
+    held: &Mutex<InstalledFloatingAddresses>,
+) -> MutexGuard<'_, InstalledFloatingAddresses> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }

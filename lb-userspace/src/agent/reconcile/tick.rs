@@ -19,7 +19,10 @@ impl AgentState {
         if let Err(error) = self.datapath.apply_expired_drain_timers() {
             tracing::warn!("ending drain windows failed, and will be tried again: {error}");
         }
-        if let Err(error) = self.datapath.reassign_per_cpu_counters(Instant::now()) {
+        if let Err(error) = self
+            .datapath
+            .give_per_cpu_counters_to_busiest(Instant::now())
+        {
             tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
         }
         self.affinity_renewal.start_if_due(&self.datapath);

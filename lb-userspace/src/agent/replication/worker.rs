@@ -193,7 +193,7 @@ impl Worker {
         for (peer, vips) in changed {
             let stream = self.streams.entry(peer.clone());
             let stream = stream.or_insert_with(|| OutboundStream::new(random_id()));
-            for index in self.exporter.indices() {
+            for index in self.exporter.list_exported_indices() {
                 let vip = self.exporter.read(index).as_ref().map(Replica::vip);
                 stream.set_wanted(index, vip.is_some_and(|vip| vips.contains(&vip)));
             }

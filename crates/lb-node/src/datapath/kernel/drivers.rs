@@ -39,7 +39,7 @@ struct DriverInfo {
 }
 
 impl ResettingDriver {
-    /// Returns the driver of `interface` if it is known to reset the device.
+    /// Returns the driver of `interface` if it is known to reset the device when an XDP program is attached.
     pub fn find_for_interface(interface: &str) -> Option<Self> {
         let driver = read_driver_name(interface)
             .inspect_err(|error| tracing::debug!("{interface}: its driver is unknown: {error}"))

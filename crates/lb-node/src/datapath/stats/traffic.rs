@@ -50,7 +50,7 @@ impl Datapath {
 
     /// Gives the per-CPU counters to the busiest services and backends, so that CPUs do not contend
     /// for the shared ones. Call it periodically. It changes no total.
-    pub fn reassign_per_cpu_counters(&mut self, now: Instant) -> Result<()> {
+    pub fn give_per_cpu_counters_to_busiest(&mut self, now: Instant) -> Result<()> {
         let state = &self.cached_map_state;
         let mut services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);

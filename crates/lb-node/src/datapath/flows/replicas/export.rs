@@ -56,7 +56,7 @@ struct FlowVersion {
     identity: u64,
     /// Whether the flow's idle timeout has been restarted, which shows that the flow has lasted longer
     /// than a tick (about a second).
-    has_restarted_timeout: bool,
+    has_refreshed_idle_timer: bool,
     expires_at_tick: u32,
 }
 
@@ -72,7 +72,7 @@ impl FlowVersion {
         Self {
             // The top bit keeps the word from being 0.
             identity: (mixed ^ entry.0[0] << 32) & Self::IDENTITY_MASK | 1 << 63,
-            has_restarted_timeout: false,
+            has_refreshed_idle_timer: false,
             expires_at_tick: flow.expires_at_tick,
         }
     }
@@ -80,14 +80,14 @@ impl FlowVersion {
     const fn from_word(word: u64) -> Self {
         Self {
             identity: word & Self::IDENTITY_MASK,
-            has_restarted_timeout: word & Self::REFRESHED != 0,
+            has_refreshed_idle_timer: word & Self::REFRESHED != 0,
             expires_at_tick: word as u32 & TICK_MASK,
         }
     }
 
     fn to_word(self) -> u64 {
         self.identity
-            | (u64::from(self.has_restarted_timeout) * Self::REFRESHED)
+            | (u64::from(self.has_refreshed_idle_timer) * Self::REFRESHED)
             | u64::from(self.expires_at_tick)
     }
 
@@ -101,10 +101,11 @@ impl FlowVersion {
         let extended_by = flow::ticks_left(current.expires_at_tick, self.expires_at_tick);
         let ticks_left = flow::ticks_left(current.expires_at_tick, now);
         let may_be_datagrams = ticks_left <= FlowState::REPLIED.idle_timeout_ticks(false) + 1;
-        let is_first_refresh = may_be_datagrams && !self.has_restarted_timeout && extended_by > 0;
+        let is_first_refresh =
+            may_be_datagrams && !self.has_refreshed_idle_timer && extended_by > 0;
         match is_first_refresh || extended_by > ticks_left / 4 {
             true => Self {
-                has_restarted_timeout: true,
+                has_refreshed_idle_timer: true,
                 ..current
             },
             false => self,
@@ -260,7 +261,7 @@ impl ReplicaExporter {
 
     /// Returns the indices of all flow entries and session affinities that the last scan found for
     /// replication to other nodes. [`Self::read`] takes such an index.
-    pub fn indices(&self) -> impl Iterator<Item = u32> {
+    pub fn list_exported_indices(&self) -> impl Iterator<Item = u32> {
         let chunks = (0..)
             .step_by(u64::BITS as usize)
             .zip(&self.exported_flow_bitmap);
@@ -304,7 +305,7 @@ impl ReplicaExporter {
         // passing of time tells the others apart.
         let is_long_lived = flow.state.contains(FlowState::CONFIRMED)
             && (stored.reply_tuple.is_some()
-                || FlowVersion::from_word(version).has_restarted_timeout);
+                || FlowVersion::from_word(version).has_refreshed_idle_timer);
         (is_tcp || is_long_lived).then(|| FlowReplica {
             tuple,
             backend: (backend.addr, backend.port),
