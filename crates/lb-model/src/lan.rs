@@ -168,11 +168,18 @@ pub struct AddressRequest {
     pub prefer_dual_stack: bool,
     /// Services with the same non-empty key may share an address.
     pub ip_sharing_key: Option<String>,
-    /// The Service's pod selector as text if its external traffic policy is Local, and otherwise
-    /// empty. Services can share an address only if this value is equal.
-    pub pod_selector_key: String,
+    /// The Service's pod selector as text. It is empty if the Service has none.
+    pub pod_selector: String,
     /// The Service's `externalTrafficPolicy`.
     pub external_policy: TrafficPolicy,
     /// The Service's ports, keyed by their names in [`super::DesiredState::services`].
     pub ports: BTreeMap<ServiceName, FrontendPorts>,
+}
+
+impl AddressRequest {
+    /// Returns whether both Services have a selector, and select the same pods with it.
+    pub fn selects_same_pods_as(&self, other: &Self) -> bool {
+        !self.pod_selector.is_empty()
+            && (&self.namespace, &self.pod_selector) == (&other.namespace, &other.pod_selector)
+    }
 }

@@ -85,6 +85,8 @@ pub enum NoVipOwnerReason {
     /// The VIP is advertised only by BGP, so it has no single owner.
     #[serde(rename = "routed")]
     BgpOnly,
+    /// The VIP is a node's own address, for which that node's kernel answers.
+    NodeAddress,
     /// No node announces the VIP, because every live gossip member is ineligible for it.
     NoCandidate,
     /// No node announces the address, because no service uses it.
@@ -284,6 +286,9 @@ impl fmt::Display for NoVipOwnerReason {
             }
             Self::BgpOnly => {
                 "every node that serves it advertises it by BGP; `naru bgp` shows the sessions"
+            }
+            Self::NodeAddress => {
+                "it is a node's own address, so that node serves it and no election applies"
             }
             Self::NoCandidate => "no node can announce it, for the reasons below",
             Self::NoService => "no known service has it",

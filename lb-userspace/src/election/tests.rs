@@ -257,7 +257,7 @@ fn desired_with_pool(
         families: Vec::new(),
         prefer_dual_stack: false,
         ip_sharing_key: None,
-        pod_selector_key: String::new(),
+        pod_selector: String::new(),
         external_policy: TrafficPolicy::Cluster,
         ports: BTreeMap::from([(
             ServiceName("default/web:80".to_owned()),

@@ -26,8 +26,8 @@ pub struct VipGroup<'a> {
     pub service_names: BTreeSet<&'a ServiceName>,
     /// The L2Advertisements that determine which nodes may announce the VIPs.
     pub announce_scope: AnnounceScope<'a>,
-    /// The group's external traffic policy: `Local` only if every service in the group uses
-    /// `Local`.
+    /// The group's external traffic policy: `Local` if every service in the group uses it, or if one does
+    /// and all select the same pods.
     pub external_traffic_policy: TrafficPolicy,
     /// The floating address that this election is for, if any. Each floating address has its own
     /// election, because the members' files may group them differently. The services on it do not
@@ -109,6 +109,9 @@ pub fn group_vips_of_services<'a>(
     let mut groups_by_ip = BTreeMap::new();
     for mut group in groups.into_iter().flatten() {
         group.announce_scope = announce_scope(&group, desired, &balancers);
+        if has_local_service_and_same_pods(&group, &balancers) {
+            group.external_traffic_policy = TrafficPolicy::Local;
+        }
         // Ignore the IPv6 prefix, so that a prefix change does not move the VIP to another node.
         let mut pools = desired.pools.values();
         if pools.any(|pool| {
@@ -201,6 +204,20 @@ fn build_vip_group_per_service<'a>(
 fn merge_groups<'a>(mut group: VipGroup<'a>, other: VipGroup<'a>) -> VipGroup<'a> {
     group.merge(other);
     group
+}
+
+fn has_local_service_and_same_pods(
+    group: &VipGroup<'_>,
+    balancers: &BTreeMap<&ServiceName, &AddressRequest>,
+) -> bool {
+    let mut requests = group.service_names.iter().map(|name| balancers.get(name));
+    let local = requests
+        .clone()
+        .flatten()
+        .find(|request| request.external_policy == TrafficPolicy::Local);
+    local.is_some_and(|local| {
+        requests.all(|request| request.is_some_and(|request| request.selects_same_pods_as(local)))
+    })
 }
 
 fn announce_scope<'a>(

@@ -7,6 +7,7 @@ use std::{
 
 use lb_model::{
     AddressRange, AddressRequest, DesiredState, Frontend, LoadBalancerName, ServiceName,
+    TrafficPolicy,
 };
 
 use super::AllocationError;
@@ -215,14 +216,23 @@ impl<'a> AddressesInUse<'a> {
 pub(super) fn serialize_ip_sharing_settings(request: &AddressRequest) -> String {
     let AddressRequest {
         ip_sharing_key,
-        pod_selector_key,
         ports,
         ..
     } = request;
     let ports: BTreeSet<_> = ports.values().collect();
     let ports: Vec<_> = ports.iter().map(ToString::to_string).collect();
     let key = ip_sharing_key.as_deref().unwrap_or_default();
-    format!("{key} {pod_selector_key} {}", ports.join(","))
+    let selector = find_selector_of_local_pods(request);
+    format!("{key} {selector} {}", ports.join(","))
+}
+
+/// Returns the selector of the pods that the owner of the Service's address must have. It is empty with
+/// the policy `Cluster`.
+fn find_selector_of_local_pods(request: &AddressRequest) -> &str {
+    match request.external_policy {
+        TrafficPolicy::Local => &request.pod_selector,
+        TrafficPolicy::Cluster => "",
+    }
 }
 
 /// Returns whether a result of [`serialize_ip_sharing_settings`] has a sharing key.
@@ -245,7 +255,10 @@ pub(super) fn reason_cannot_share(
         let reason = "they do not have the same annotation metallb.io/allow-shared-ip";
         return Some(reason.to_owned());
     }
-    if first.pod_selector_key != second.pod_selector_key {
+    // The policies may differ, as they do while a pair of Services is edited.
+    if find_selector_of_local_pods(first) != find_selector_of_local_pods(second)
+        && !first.selects_same_pods_as(second)
+    {
         let reason = "with externalTrafficPolicy Local, only Services with the same pods can share an \
                    address";
         return Some(reason.to_owned());

@@ -73,7 +73,7 @@ fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequ
                 families,
                 prefer_dual_stack: one_family_will_do,
                 ip_sharing_key: sharing_key,
-                pod_selector_key: String::new(),
+                pod_selector: String::new(),
                 external_policy: TrafficPolicy::Cluster,
                 ports,
             };

@@ -490,8 +490,8 @@ impl Record {
         defends
     }
 
-    /// Tracks since when the address has had no owner, so that a long gap is reported. An address that
-    /// only BGP advertises needs no owner.
+    /// Tracks since when the address has had no owner, so that a long gap is reported. The address of a
+    /// node needs no owner, nor does one that only BGP advertises.
     pub(super) fn track_time_without_owner(
         &mut self,
         ip: IpAddr,
@@ -507,8 +507,8 @@ impl Record {
             .election
             .as_ref()
             .is_some_and(|election| election.winner.is_ok());
-        let is_vacant = !has_winner
-            || !is_owned && inputs.electable.contains_key(&ip) && !situation.is_node_address(ip);
+        let is_vacant = !situation.is_node_address(ip)
+            && (!has_winner || !is_owned && inputs.electable.contains_key(&ip));
         let is_routed = || {
             inputs
                 .desired

@@ -58,6 +58,7 @@ mod l3_interfaces;
 mod lab;
 mod lab_up;
 mod least_connections;
+mod local_policy;
 mod lost_hooks;
 mod manifest_changes;
 mod map_growth;

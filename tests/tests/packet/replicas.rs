@@ -231,9 +231,12 @@ fn check_node_snat_datagram_flows() {
         let forwarded = query.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
         successor.assert_output(first_hook(), &query, Returned, &forwarded);
         let flows = successor.datapath.open_flow_reader();
-        flows.remove_datagram_flows_through(&[origin].into());
+        flows.remove_datagram_flows_through(|_, node| node == origin);
         let mut importer = successor.datapath.create_replica_importer();
-        importer.set_failed_nodes(&[origin].into());
+        importer.set_dead_ends(&lb_node::datapath::DeadEnds {
+            failed_nodes: [origin].into(),
+            ..Default::default()
+        });
         assert!(!importer.import(&replicas[0], Some(origin)).unwrap());
         successor.assert_nat_forward(first_hook(), &query, backend);
     }

@@ -39,8 +39,8 @@ pub use self::{
         reader::{FlowEntry, FlowReader},
         removal::{DeadNode, FailedBackends, FailedBackendsByService},
         replicas::{
-            AffinityReplica, FlowReplica, FlowRoute, Replica, ReplicaExporter, ReplicaImporter,
-            ServiceSnapshot,
+            AffinityReplica, DeadEnds, FlowReplica, FlowRoute, Replica, ReplicaExporter,
+            ReplicaImporter, ServiceSnapshot,
         },
         sweep::{FlowGarbageCollector, FlowGcResult},
         translated_sockets::TranslatedSockets,

@@ -91,7 +91,7 @@ pub(super) fn parse_load_balancer_ip_request(
         families: Vec::new(),
         prefer_dual_stack: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
         ip_sharing_key: value(SHARING_ANNOTATION),
-        pod_selector_key: String::new(),
+        pod_selector: String::new(),
         external_policy: TrafficPolicy::default(),
         ports: BTreeMap::new(),
     }

@@ -11,7 +11,7 @@ use k8s_openapi::{
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use lb_common::{Family, maglev};
-use lb_model::{Frontend, FrontendPorts, NodePort, ServiceName, ServiceSize, TrafficPolicy};
+use lb_model::{Frontend, FrontendPorts, NodePort, ServiceName, ServiceSize};
 
 use super::{
     ObjectKey, TranslateOptions, WithOrigin, address_request,
@@ -207,13 +207,11 @@ pub(super) fn translate_service(
         .filter(|_| !balanced_ports.is_empty());
     let balancer = balancer.map(|mut request| {
         request.external_policy = template.external_policy;
-        if request.external_policy == TrafficPolicy::Local {
-            let selector = spec.selector.iter().flatten();
-            let selector: Vec<_> = selector
-                .map(|(key, value)| format!("{key}={value}"))
-                .collect();
-            request.pod_selector_key = selector.join(",");
-        }
+        let selector = spec.selector.iter().flatten();
+        let selector: Vec<_> = selector
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        request.pod_selector = selector.join(",");
         request.ports = balanced_ports;
         Arc::new(request)
     });

@@ -352,7 +352,7 @@ fn both_metallb_annotation_prefixes_are_accepted_and_metallb_io_takes_precedence
     assert_eq!(requested, ["192.168.56.11", "fd00::11"]);
     assert_eq!(web.requested_pool.as_deref(), Some("first"));
     assert_eq!(web.ip_sharing_key.as_deref(), Some("key"));
-    assert_eq!(web.pod_selector_key, "app=web,tier=front");
+    assert_eq!(web.pod_selector, "app=web,tier=front");
     assert_eq!(web.external_policy, TrafficPolicy::Local);
     assert_eq!(web.families, [Family::V4, Family::V6]);
     assert!(web.prefer_dual_stack);
@@ -365,7 +365,7 @@ fn both_metallb_annotation_prefixes_are_accepted_and_metallb_io_takes_precedence
     );
     let plain = balancer("default/plain");
     assert!(plain.requested_addresses.is_empty() && plain.families.is_empty());
-    assert_eq!(plain.pod_selector_key, "");
+    assert_eq!(plain.pod_selector, "");
     let mut ports = desired.services.values();
     assert!(
         ports.all(|service| service.frontends.is_empty()),

@@ -77,12 +77,14 @@ impl AgentState {
                 );
             }
             let plan = self.plan_replication(is_served);
-            let failed = plan.failed_node_addresses.clone();
-            let has_new_failure = !replication.are_all_marked_as_failed(&failed);
+            let new_dead_ends =
+                (!replication.knows_dead_ends(&plan.dead_ends)).then(|| plan.dead_ends.clone());
             replication.set_plan(plan, services);
-            if has_new_failure {
+            if let Some(dead_ends) = new_dead_ends {
                 let flows = self.datapath.open_flow_reader();
-                spawn_blocking(move || flows.remove_datagram_flows_through(&failed));
+                spawn_blocking(move || {
+                    flows.remove_datagram_flows_through(|vip, node| dead_ends.contains(vip, node))
+                });
             }
         }
         if let Err(error) = result {
@@ -127,13 +129,17 @@ impl AgentState {
         let failed: BTreeSet<&String> =
             self.ownership.down_nodes().iter().chain(detached).collect();
         if !failed.is_empty() {
-            plan.failed_node_addresses = self
+            plan.dead_ends.failed_nodes = self
                 .node_addresses
                 .list_with_node_names(&self.gossip, &self.config_source)
                 .filter(|(_, name)| failed.contains(name))
                 .map(|(ip, _)| ip.into())
                 .collect();
         }
+        let without_backend = self.eligibility.peers_without_backend.iter();
+        plan.dead_ends.nodes_without_backend = without_backend
+            .filter_map(|(vip, node)| Some((Addr::from(*vip), *plan.peer_addresses.get(node)?)))
+            .collect();
         plan
     }
 

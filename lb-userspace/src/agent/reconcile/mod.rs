@@ -346,11 +346,10 @@ impl AgentState {
                 previous_facts.map(|facts| facts.list_snat_addresses_missing_in(&node_facts));
             applied.compile_and_apply(effective_desired, node_facts, &mut self.datapath)?;
             if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
-                let (flows, lost) = (
-                    self.datapath.open_flow_reader(),
-                    lost.into_iter().map(Into::into).collect(),
-                );
-                tokio::task::spawn_blocking(move || flows.remove_datagram_flows_through(&lost));
+                let flows = self.datapath.open_flow_reader();
+                tokio::task::spawn_blocking(move || {
+                    flows.remove_datagram_flows_through(|_, source| lost.contains(&source.to_ip()));
+                });
             }
         }
         self.config_source.mark_pending_changes_applied();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_common::{Addr, AddressRoles};
-use lb_model::DesiredState;
+use lb_model::{DesiredState, TrafficPolicy};
 use lb_node::announce::InterfaceAnnounceSupport;
 
 use crate::{
@@ -117,7 +117,35 @@ impl AgentState {
             .take_address_conflicts()
             .into_iter();
         evidence.extend(conflicts.map(|(ip, mac)| Evidence::AddressUsed(ip, mac)));
-        self.ownership.step(&inputs, evidence, Instant::now())
+        let actions = self.ownership.step(&inputs, evidence, Instant::now());
+        self.eligibility.peers_without_backend = self.find_peers_without_backend(&groups);
+        actions
+    }
+
+    /// Returns each VIP that this node owns together with each other node that has no backend for it,
+    /// because of the policy `Local` or because that node's own checks fail.
+    fn find_peers_without_backend(
+        &self,
+        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    ) -> Vec<(IpAddr, String)> {
+        let mut pairs = Vec::new();
+        let owned = self.ownership.claims().keys();
+        for (&vip, group) in owned.filter_map(|vip| groups.get_key_value(vip)) {
+            let is_local = group.external_traffic_policy == TrafficPolicy::Local;
+            let reports_fault = |state: &MemberElectionState| {
+                // In these states, a node declines addresses whose flows it still serves.
+                let declines =
+                    state.starting || state.leaving || state.in_maintenance || group.is_floating();
+                !declines && state.unservable_vips.contains(&vip)
+            };
+            let peers = self.gossip.known_peers.keys().filter(|name| {
+                let member = self.gossip.membership_view.members.get(*name);
+                is_local && !group.has_serving_endpoint_on(name)
+                    || member.is_some_and(|member| reports_fault(&member.state.vip_election_state))
+            });
+            pairs.extend(peers.map(|name| (vip, name.clone())));
+        }
+        pairs
     }
 
     /// Returns the addresses whose interfaces have a carrier but reach no neighbour, while gossip works on

@@ -90,7 +90,7 @@ impl InboundReplicas {
         }
         self.owned_vips.clone_from(&plan.owned_vips);
         self.peer_addresses.clone_from(&plan.peer_addresses);
-        self.importer.set_failed_nodes(&plan.failed_node_addresses);
+        self.importer.set_dead_ends(&plan.dead_ends);
         self.importer.set_services(services);
     }
 

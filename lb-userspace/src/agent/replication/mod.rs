@@ -25,7 +25,7 @@ use std::{
 
 use anyhow::Context;
 use lb_common::Addr;
-use lb_node::datapath::{Datapath, DatapathError, ServiceSnapshot};
+use lb_node::datapath::{Datapath, DatapathError, DeadEnds, ServiceSnapshot};
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -114,10 +114,9 @@ impl FlowReplication {
         });
     }
 
-    /// Returns whether the replication thread has already been told that all of `addresses` belong to
-    /// failed nodes.
-    pub(super) fn are_all_marked_as_failed(&self, addresses: &BTreeSet<Addr>) -> bool {
-        addresses.is_subset(&self.instructions.borrow().plan.failed_node_addresses)
+    /// Returns whether the replication thread has already been told of all `dead_ends`.
+    pub(super) fn knows_dead_ends(&self, dead_ends: &DeadEnds) -> bool {
+        dead_ends.is_subset(&self.instructions.borrow().plan.dead_ends)
     }
 
     /// Returns a warning for each reason why connections are not replicated.

@@ -44,6 +44,14 @@ impl AgentState {
                 {
                     outcome.winner = Err(NoVipOwnerReason::BgpOnly);
                 }
+                if self
+                    .config_source
+                    .nodes()
+                    .any(|(_, node)| node.addresses.contains(&ip))
+                {
+                    outcome.winner = Err(NoVipOwnerReason::NodeAddress);
+                    outcome.candidates.clear();
+                }
                 ElectionReport::new(ip, Some(group), &outcome)
             }
             None => ElectionReport::new(
@@ -60,8 +68,9 @@ impl AgentState {
             {
                 owner.set_not_announcing_reason(&self.options.node_name, reason);
             }
+            let is_elected = owner.no_owner_reason != Some(NoVipOwnerReason::NodeAddress);
             owner.add_offline_nodes(
-                context.nodes.keys(),
+                context.nodes.keys().filter(|_| is_elected),
                 group
                     .as_ref()
                     .map_or(ip, |group| group.ip_hashed_for_election),

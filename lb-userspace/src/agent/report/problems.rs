@@ -3,7 +3,7 @@
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::Family;
-use lb_model::{Service, ServiceName};
+use lb_model::{Service, ServiceName, TrafficPolicy};
 use lb_node::compile::image::Shortage;
 
 use crate::{
@@ -188,6 +188,7 @@ impl AgentState {
             .chain(conflicts)
             .chain(probe_failures)
             .chain(unrouted)
+            .chain(self.list_unserved_node_addresses())
             .chain(self.bgp.list_unserved_vips_in_aggregates());
         let unanswered = unanswered.filter(|(ip, _)| {
             self.eligibility.floating_candidacies.contains_key(ip)
@@ -223,6 +224,34 @@ impl AgentState {
             .chain(self.list_failing_backends())
             .chain(outages)
             .collect()
+    }
+
+    /// Returns each VIP that is the address of a node that cannot serve it, with a message. No other node
+    /// can take such an address.
+    fn list_unserved_node_addresses(&self) -> Vec<(IpAddr, String)> {
+        let groups = self.address_assigner.build_vip_groups();
+        let mut unserved = Vec::new();
+        for (name, node) in self.config_source.nodes() {
+            for (&ip, group) in node
+                .addresses
+                .iter()
+                .filter_map(|ip| groups.get_key_value(ip))
+            {
+                let is_local = group.external_traffic_policy == TrafficPolicy::Local;
+                let fault = if self.gossip.is_node_down(name) {
+                    "which is down; bring it back"
+                } else if is_local && !group.has_serving_endpoint_on(name) {
+                    "which has no pod of its Service, and externalTrafficPolicy is Local; run a pod there"
+                } else {
+                    continue;
+                };
+                let message = format!(
+                    "{ip} is the address of node {name}, {fault}, or use an address that can move"
+                );
+                unserved.push((ip, message));
+            }
+        }
+        unserved
     }
 
     /// Returns a problem for each Service that does not fit into the BPF maps, and for each lack of map

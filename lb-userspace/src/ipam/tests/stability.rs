@@ -350,7 +350,7 @@ fn edited_service_loses_a_shared_address_when_the_edit_makes_sharing_impossible(
     let dns = |name: &str, protocol: &str, policy: &str| {
         let spec = format!(
             ", loadBalancerIP: 192.168.56.12, ports: [{{port: 53, protocol: {protocol}}}], \
-             selector: {{app: dns}}, externalTrafficPolicy: {policy}"
+             selector: {{app: {name}}}, externalTrafficPolicy: {policy}"
         );
         (name.to_owned(), sharing_key_annotation("dns"), spec)
     };

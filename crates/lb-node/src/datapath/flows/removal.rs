@@ -115,15 +115,15 @@ impl FlowReader {
         self.flow_tables.insert(&aborted, now).is_some()
     }
 
-    /// Removes the datagram flows that are forwarded to one of `addresses`, or have one as their SNAT source.
-    /// Their next datagram then starts a new flow.
-    pub fn remove_datagram_flows_through(&self, addresses: &BTreeSet<Addr>) {
+    /// Removes the datagram flows for which `is_dead_end` holds. It gets a flow's VIP, and the node that the
+    /// flow is forwarded to or else its SNAT source. The next datagram then starts a new flow.
+    pub fn remove_datagram_flows_through(&self, is_dead_end: impl Fn(Addr, Addr) -> bool) {
         for stored in self.flow_tables.iter() {
             let source = stored.snat_endpoint().map(|(source, _)| source);
             let relay = stored.serving_node().or(source);
             if stored.tuple.protocol != Protocol::Tcp as u8
                 && !stored.has_remapped_client_port()
-                && relay.is_some_and(|relay| addresses.contains(&relay))
+                && relay.is_some_and(|relay| is_dead_end(stored.tuple.dst, relay))
             {
                 self.flow_tables.remove(&stored);
             }

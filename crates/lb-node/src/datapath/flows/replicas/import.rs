@@ -18,7 +18,7 @@ use lb_common::{
     ServiceClient, SessionAffinityEntry, Slot, Tuple, affinity_link::ServiceBackend, flow, hash,
 };
 
-use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use super::types::{AffinityReplica, DeadEnds, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
 use crate::{
     compile::image,
     datapath::{
@@ -57,8 +57,7 @@ pub struct ReplicaImporter {
     /// The addresses that other nodes no longer have. A flow entry that forwards to one of them is
     /// replaced by any replica of that flow.
     former_node_addresses: BTreeSet<Addr>,
-    /// The addresses of the nodes that do not forward packets.
-    failed_node_addresses: BTreeSet<Addr>,
+    dead_ends: DeadEnds,
     has_warned_of_conntrack: bool,
 }
 
@@ -75,7 +74,7 @@ impl Datapath {
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
-            failed_node_addresses: BTreeSet::new(),
+            dead_ends: DeadEnds::default(),
             has_warned_of_conntrack: false,
         }
     }
@@ -95,10 +94,10 @@ impl ReplicaImporter {
         self.former_node_addresses.retain(|addr| Some(*addr) != new);
     }
 
-    /// Sets the addresses of the failed nodes. A datagram flow that would be forwarded to one of them
-    /// is not imported, so that it gets a new backend.
-    pub fn set_failed_nodes(&mut self, addresses: &BTreeSet<Addr>) {
-        self.failed_node_addresses.clone_from(addresses);
+    /// Sets the nodes that would drop a datagram flow. A flow that would be forwarded to one of them is
+    /// not imported, so that it gets a new backend.
+    pub fn set_dead_ends(&mut self, dead_ends: &DeadEnds) {
+        self.dead_ends.clone_from(dead_ends);
     }
 
     /// Returns the number of flows and session affinities that the maps can grow to hold.
@@ -226,7 +225,7 @@ impl ReplicaImporter {
         };
         // A connection waits for a failed node. A datagram is better sent to a new backend.
         let through = |node: Addr| {
-            (replica.is_tcp() || !self.failed_node_addresses.contains(&node))
+            (replica.is_tcp() || !self.dead_ends.contains(tuple.dst, node))
                 .then(|| without_nat(BackendId::PREVIOUS_OWNER, node))
         };
         match replica.route {

@@ -11,5 +11,5 @@ mod types;
 pub use self::{
     export::ReplicaExporter,
     import::ReplicaImporter,
-    types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot},
+    types::{AffinityReplica, DeadEnds, FlowReplica, FlowRoute, Replica, ServiceSnapshot},
 };

@@ -1,0 +1,125 @@
+//! Services with `externalTrafficPolicy: Local` in a group, whose pods move and whose policy changes.
+
+use std::{thread::sleep, time::Duration};
+
+use naru_lab::{Cluster, PodSpec, Protocol, ServiceSpec, Topology};
+
+use crate::{
+    failover::wait_for_stable_owner,
+    probe,
+    scene::{NODE_ADDRESS, VIP, assert_contains_all, cluster_options, wait_until},
+};
+
+const POOL: &str = "\
+apiVersion: metallb.io/v1beta1
+kind: IPAddressPool
+metadata: {name: lan}
+spec: {addresses: [192.168.56.11-192.168.56.12]}
+---
+apiVersion: metallb.io/v1beta1
+kind: L2Advertisement
+metadata: {name: lan}
+";
+
+fn start_cluster() -> Cluster {
+    let options = cluster_options().with_services([]);
+    Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap()
+}
+
+fn with_local_policy(service: ServiceSpec) -> ServiceSpec {
+    service.with_spec_field("externalTrafficPolicy", "Local")
+}
+
+/// Makes a pod of `node` the only endpoint of `service`, and returns it.
+fn move_pod_to<'a>(cluster: &'a Cluster, service: &ServiceSpec, node: &str) -> &'a PodSpec {
+    let mut pods = cluster.lab().topology().pods.iter();
+    let pod = pods.find(|pod| pod.node == node).unwrap();
+    cluster.manifests().write_endpoints(service, [pod]).unwrap();
+    pod
+}
+
+/// Returns whether `pod` answers a datagram from the client's `port`.
+fn answers_datagram(cluster: &Cluster, port: u16, pod: &PodSpec) -> bool {
+    let (to, timeout) = (probe::socket_addr(VIP, 80), Duration::from_millis(200));
+    let query = || probe::query_udp_in_current_netns(port, to, timeout);
+    let answer = cluster.lab().netns("client").run_inside(query).unwrap();
+    answer.is_ok_and(|name| name.trim() == pod.name)
+}
+
+#[test]
+fn a_udp_flow_follows_its_only_pod_to_another_node() {
+    let cluster = start_cluster();
+    let service =
+        with_local_policy(ServiceSpec::new("dns", VIP, 80, 3000).with_protocol(Protocol::Udp));
+    cluster.manifests().write_service(&service).unwrap();
+    for node in ["nuc01", "nuc02", "nuc03", "nuc01"] {
+        let pod = move_pod_to(&cluster, &service, node);
+        wait_until(&format!("the flow reaches {node}"), || {
+            answers_datagram(&cluster, 5080, pod)
+        });
+        // Only a flow that has lasted for a while is replicated.
+        for _ in 0..10 {
+            sleep(Duration::from_millis(250));
+            assert!(answers_datagram(&cluster, 5080, pod), "on {node}");
+        }
+    }
+}
+
+#[test]
+fn services_with_the_same_pods_keep_their_shared_address_while_one_becomes_local() {
+    let cluster = start_cluster();
+    cluster.manifests().write_file("pool.yaml", POOL).unwrap();
+    let [tcp, udp] = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)].map(|(name, protocol)| {
+        let service = ServiceSpec::new(name, VIP, 80, 3000).with_protocol(protocol);
+        service
+            .with_pool_address()
+            .with_annotation("metallb.io/allow-shared-ip", "dns")
+    });
+    let write_service = |service: &ServiceSpec| {
+        let text = service
+            .to_yaml()
+            .replace(&format!("app: {}", service.name), "app: dns");
+        let file = format!("{}-service.yaml", service.name);
+        cluster.manifests().write_file(&file, &text).unwrap();
+    };
+    for service in [&tcp, &udp] {
+        move_pod_to(&cluster, service, "nuc01");
+        write_service(service);
+    }
+    let owner = wait_for_stable_owner(&cluster);
+    let node = if owner == "nuc02" { "nuc03" } else { "nuc02" };
+    let [_, pod] = [&tcp, &udp].map(|service| move_pod_to(&cluster, service, node));
+    write_service(&with_local_policy(udp));
+    wait_until("the address moves to the pod's node", || {
+        cluster.probe_arp_responders(VIP).unwrap() == [node]
+    });
+    assert!(answers_datagram(&cluster, 0, pod));
+    let response = cluster.lab().client().get(&format!("http://{VIP}/"));
+    assert_eq!(response.unwrap().pod, pod.name);
+}
+
+#[test]
+fn a_service_on_a_nodes_own_address_is_in_trouble_only_without_a_pod_there() {
+    let cluster = start_cluster();
+    let service = with_local_policy(ServiceSpec::new("web", NODE_ADDRESS, 80, 3000));
+    move_pod_to(&cluster, &service, "nuc01");
+    cluster.manifests().write_service(&service).unwrap();
+    let is_served = || cluster.lab().client().get(&service.url("/")).is_ok();
+    wait_until("the Service answers", is_served);
+    // An address without an owner would be reported after five seconds.
+    sleep(Duration::from_secs(6));
+    for agent in cluster.agents() {
+        agent.run_cli(&["status", "--check"]).unwrap();
+        let owner = agent.run_cli(&["owner", &NODE_ADDRESS.to_string()]);
+        let text = owner.unwrap_or_else(|error| error.to_string());
+        assert_contains_all(&text, &["it is a node's own address"]);
+    }
+    move_pod_to(&cluster, &service, "nuc02");
+    wait_until("all nodes report the missing pod", || {
+        let mut statuses = cluster
+            .agents()
+            .map(|agent| agent.run_cli(&["status"]).unwrap());
+        statuses
+            .all(|status| status.contains("TROUBLE: 192.168.56.101 is the address of node nuc01"))
+    });
+}
