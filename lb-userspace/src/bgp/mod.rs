@@ -130,20 +130,22 @@ impl Speaker {
     /// Starts, restarts and stops sessions to match the `desired` peers, and passes each session
     /// the routes to advertise.
     pub fn sync_sessions(&mut self, desired: BTreeMap<String, (BgpPeerConfig, RoutesToAdvertise)>) {
-        let is_unchanged = |name: &String, session: &mut SessionTask| {
+        let is_obsolete = |name: &String, session: &mut SessionTask| {
             desired
                 .get(name)
-                .is_some_and(|(peer, _)| *peer == session.peer)
+                .is_none_or(|(peer, _)| *peer != session.peer)
         };
-        let mut obsolete: BTreeMap<String, SessionTask> = BTreeMap::new();
-        for (name, session) in std::mem::take(&mut self.sessions) {
-            let mut session = session;
-            match is_unchanged(&name, &mut session) {
-                true => self.sessions.insert(name, session),
-                false => obsolete.insert(name, session),
-            };
-        }
+        let obsolete = self.sessions.extract_if(.., is_obsolete);
+        let mut obsolete: Vec<SessionTask> = obsolete.map(|(_, session)| session).collect();
         for (name, (peer, routes_to_advertise)) in desired {
+            // A renamed peer keeps its session. If both names have existed at once, the router has
+            // refused the session of the new one.
+            let is_renamed = |session: &mut SessionTask| {
+                session.peer == peer && lock_state(&session.state).established
+            };
+            if let Some(session) = obsolete.extract_if(.., is_renamed).next() {
+                self.sessions.insert(name.clone(), session);
+            }
             if let Some(session) = self.sessions.get(&name) {
                 session.routes_sender.send_if_modified(|current| {
                     let changed = *current != routes_to_advertise;
@@ -155,7 +157,14 @@ impl Speaker {
                 continue;
             }
             // Let the old session end first, because the peer would refuse a second one.
-            let previous_task = obsolete.remove(&name).map(SessionTask::shut_down);
+            let has_same_router = |session: &mut SessionTask| {
+                (session.peer.address, session.peer.bind_device())
+                    == (peer.address, peer.bind_device())
+            };
+            let previous_task = obsolete
+                .extract_if(.., has_same_router)
+                .next()
+                .map(SessionTask::shut_down);
             self.sessions.insert(
                 name,
                 SessionTask::spawn_session(
@@ -166,7 +175,7 @@ impl Speaker {
                 ),
             );
         }
-        for session in obsolete.into_values() {
+        for session in obsolete {
             // Withdraw the routes explicitly, because a peer with graceful restart would otherwise
             // keep them.
             session
@@ -245,10 +254,18 @@ impl SessionTask {
         let (task_peer, task_state, bfd_monitor) =
             (peer.clone(), Arc::clone(&state), bfd_monitor.clone());
         let task = tokio::spawn(async move {
+            let replaces_session = previous_task.is_some();
             if let Some(previous_task) = previous_task {
                 let _ = timeout(SHUTDOWN_TIMEOUT, previous_task).await;
             }
-            session::run_with_reconnect(&task_peer, receiver, &task_state, &bfd_monitor).await;
+            session::run_with_reconnect(
+                &task_peer,
+                receiver,
+                &task_state,
+                &bfd_monitor,
+                replaces_session,
+            )
+            .await;
         });
         Self {
             peer,

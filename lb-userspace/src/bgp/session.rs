@@ -32,6 +32,13 @@ use super::{
 
 /// The interval at which a session that is down checks whether its source address has changed.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delays before the first retries of a session that replaces another. A router refuses connections
+/// for a moment after a session has ended, and an edit restarts the sessions of all nodes at once.
+const RETRY_DELAYS_AFTER_EDIT: [Duration; 3] = [
+    Duration::from_millis(200),
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+];
 
 /// The state of the task that maintains the session with one BGP peer. It is kept across reconnects.
 struct PeerTask<'a> {
@@ -91,7 +98,11 @@ pub(super) async fn run_with_reconnect(
     routes_to_advertise: watch::Receiver<RoutesToAdvertise>,
     state: &Mutex<SessionState>,
     bfd_monitor: &BfdMonitor,
+    replaces_session: bool,
 ) {
+    let mut short_delays = RETRY_DELAYS_AFTER_EDIT
+        .into_iter()
+        .filter(|_| replaces_session);
     let shutdown = wait_for_shutdown(routes_to_advertise.clone());
     tokio::pin!(shutdown);
     let mut task = PeerTask {
@@ -122,8 +133,11 @@ pub(super) async fn run_with_reconnect(
             }
             Err(error) => task.record_failure(format!("{error:#}")),
         }
+        let delay = short_delays
+            .next()
+            .map_or(peer.connect_retry, |delay| delay.min(peer.connect_retry));
         tokio::select! {
-            () = task.wait_before_reconnecting() => {}
+            () = task.wait_before_reconnecting(delay) => {}
             () = &mut shutdown => return,
         }
     }
@@ -177,9 +191,9 @@ impl PeerTask<'_> {
         Ok(connection)
     }
 
-    /// Waits for the connect retry time. Returns earlier if the BFD session comes up or this node's
+    /// Waits for `delay`. Returns earlier if the BFD session comes up or this node's
     /// source address changes, because a new attempt is then likely to succeed.
-    async fn wait_before_reconnecting(&mut self) {
+    async fn wait_before_reconnecting(&mut self, delay: Duration) {
         let bfd_recovery = async {
             match &mut self.bfd_session {
                 Some(bfd_session) => bfd_session.wait_until_newly_up().await,
@@ -187,7 +201,7 @@ impl PeerTask<'_> {
             }
         };
         tokio::select! {
-            () = sleep(self.peer.connect_retry) => {}
+            () = sleep(delay) => {}
             _ = wait_for_new_source_address(self.peer, self.last_peer_and_source_address) => {}
             () = bfd_recovery => {}
         }

@@ -395,6 +395,17 @@ impl<'a> VipGroup<'a> {
             || ready.any(|endpoint| endpoint.node.as_deref().is_none_or(|name| name == node))
     }
 
+    /// Checks whether the traffic policy lets `node` advertise the group by BGP. With `Local`, the node
+    /// needs a ready endpoint, or a terminating one if no node has a ready one.
+    pub fn may_be_advertised_by(&self, node: &str) -> bool {
+        let is_terminating =
+            |_, endpoint: &Endpoint| endpoint.condition == EndpointCondition::Draining;
+        self.external_traffic_policy == TrafficPolicy::Cluster
+            || self.has_ready_endpoint_on(node)
+            || self.has_serving_endpoint_on(node)
+                && self.has_only_serving_endpoints_where(is_terminating)
+    }
+
     /// Checks whether the group has serving endpoints, and `predicate` holds for all of them.
     pub fn has_only_serving_endpoints_where(
         &self,

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use naru_lab::{AgentOptions, IpFamilies, Lab, Manifests, PodKind, ServiceSpec, Topology};
+use naru_lab::{
+    AgentOptions, Endpoint, IpFamilies, Lab, Manifests, PodKind, ServiceSpec, Topology,
+};
 use naru_tests::Bird;
 
 use crate::scene::{CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, naru_binary, wait_until};
@@ -171,7 +173,7 @@ fn bird_has_a_route_to_a_vip_only_while_the_node_can_serve_it() {
 
     scene
         .manifests
-        .write_endpoints(&service, [] as [naru_lab::Endpoint; 0])
+        .write_endpoints(&service, [] as [Endpoint; 0])
         .unwrap();
     wait_until("the route is withdrawn without endpoints", || {
         !learned_routes(&router).contains("10.99.7.0")
@@ -508,4 +510,54 @@ metadata: {name: host-routes, namespace: metallb-system}
         .write_file("host-routes.yaml", host_routes)
         .unwrap();
     wait_until("the remedy ends the report", || !is_reported());
+}
+
+#[test]
+fn a_route_outlasts_edits_of_its_peer_and_terminating_pods_and_is_missed_without_a_peer() {
+    let (scene, service) = start_with_bgp_service(build_dual_stack_lab(), "ferry");
+    let router = Bird::start(&scene.lab, BIRD_CONFIG);
+    let has_route = || learned_routes(&router).contains("10.99.7.0/32");
+    wait_until("the router has the route", has_route);
+    let edit_peer = |replacement: &str| {
+        let text = RESOURCES
+            .replace("PASSWORD", "ferry")
+            .replace("name: router", "name: renamed")
+            .replace("connectTime: 1s", replacement);
+        scene.manifests.write_file("routed.yaml", &text).unwrap();
+    };
+    let read_session = || scene.status()["routers"][0].take();
+
+    let count_sessions = || scene.agent.read_log().matches("is established").count();
+    let before = count_sessions();
+    edit_peer("connectTime: 1s");
+    wait_until("the peer is renamed", || {
+        read_session()["name"] == "renamed"
+    });
+    assert!(read_session()["established"] == true);
+    assert_eq!(count_sessions(), before);
+
+    // BIRD refuses connections for a second after a session has ended.
+    edit_peer("connectTime: 100s");
+    wait_until("a new session has the route", || {
+        count_sessions() > before && has_route()
+    });
+
+    let local = service.with_spec_field("externalTrafficPolicy", "Local");
+    scene.manifests.write_service(&local).unwrap();
+    let terminating = Endpoint::from(&scene.pods()[0]).into_terminating();
+    scene
+        .manifests
+        .write_endpoints(&local, [terminating])
+        .unwrap();
+    wait_until("the pod terminates", || {
+        scene.cli_text("backends").contains("draining")
+    });
+    assert_eq!(read_session()["routes"], 1);
+
+    edit_peer("nodeSelectors: [{matchLabels: {rack: none}}]");
+    wait_until("the missing peer is reported", || {
+        scene.status()["troubles"]
+            .to_string()
+            .contains("no node advertises 10.99.7.0 by BGP")
+    });
 }

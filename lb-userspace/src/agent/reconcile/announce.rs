@@ -10,13 +10,13 @@ use std::{
     time::Duration,
 };
 
-use lb_model::{Node, TrafficPolicy};
+use lb_model::Node;
 use lb_node::announce;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    agent::{state::AgentState, stop_signals::StopReason},
-    election::{EXCLUDE_LB_LABEL, VipGroup},
+    agent::{state::AgentState, stop_signals::StopReason, vip::bgp},
+    election::EXCLUDE_LB_LABEL,
     membership::ForwardingFeature,
     ownership::Probe,
 };
@@ -185,21 +185,14 @@ impl AgentState {
             .nodes
             .get(&options.node_name)
             .unwrap_or(&default_node);
-        let excluded =
-            node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_from_lb_label;
         let may_announce = options.announce_vips
-            && !excluded
-            && !node.network_unavailable
+            && self.may_node_advertise(node)
             && !self.persisted.in_maintenance;
         let vip_groups = self.address_assigner.build_vip_groups();
         let should_advertise = |&ip: &IpAddr| {
             let group = vip_groups
                 .get(&ip)
                 .filter(|group| group.has_serving_endpoint());
-            let satisfies_traffic_policy = |group: &VipGroup<'_>| {
-                group.external_traffic_policy == TrafficPolicy::Cluster
-                    || group.has_ready_endpoint_on(&options.node_name)
-            };
             // A new route waits for gossip to converge, so that this node knows the VIP's previous
             // owners.
             let may_advertise_now =
@@ -207,7 +200,7 @@ impl AgentState {
             may_announce
                 && may_advertise_now
                 && self.eligibility.can_serve_vip(ip)
-                && group.is_some_and(satisfies_traffic_policy)
+                && group.is_some_and(|group| group.may_be_advertised_by(&options.node_name))
                 && desired_with_addresses
                     .bgp_advertisements_for(ip)
                     .next()
@@ -218,6 +211,39 @@ impl AgentState {
             .copied()
             .filter(should_advertise)
             .collect()
+    }
+
+    fn may_node_advertise(&self, node: &Node) -> bool {
+        let is_excluded = node.labels.contains_key(EXCLUDE_LB_LABEL)
+            && !self.options.ignore_exclude_from_lb_label;
+        !is_excluded && !node.network_unavailable
+    }
+
+    /// Returns each VIP that depends on BGP but that the configuration lets no running node advertise, with
+    /// a message.
+    pub(crate) fn list_vips_that_no_node_advertises(&self) -> Vec<(IpAddr, String)> {
+        let Some(desired) = self.address_assigner.desired_with_addresses() else {
+            return Vec::new();
+        };
+        let (default_node, members) = (Node::default(), &self.gossip.membership_view.members);
+        let names = desired
+            .nodes
+            .keys()
+            .chain(members.keys())
+            .chain([&self.options.node_name]);
+        let nodes = names.map(|name| (name, desired.nodes.get(name).unwrap_or(&default_node)));
+        let nodes: BTreeMap<&String, &Node> = nodes
+            .filter(|(name, node)| self.may_node_advertise(node) && !self.gossip.is_node_down(name))
+            .collect();
+        let groups = self.address_assigner.build_vip_groups();
+        let vips = bgp::find_vips_without_advertiser(desired, &groups, &nodes).into_iter();
+        let describe = |ip| {
+            format!(
+                "no node advertises {ip} by BGP; it needs a valid BGPPeer and a BGPAdvertisement that select a \
+                 running node, and with externalTrafficPolicy Local one that has a pod; see `naru bgp`"
+            )
+        };
+        vips.map(|ip| (ip, describe(ip))).collect()
     }
 
     /// Extends the deadline until which the BPF program answers ARP and NDP. Called every second

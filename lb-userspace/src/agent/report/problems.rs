@@ -188,6 +188,7 @@ impl AgentState {
             .chain(conflicts)
             .chain(probe_failures)
             .chain(unrouted)
+            .chain(self.list_vips_that_no_node_advertises())
             .chain(self.list_unserved_node_addresses())
             .chain(self.bgp.list_unserved_vips_in_aggregates());
         let unanswered = unanswered.filter(|(ip, _)| {

@@ -11,10 +11,13 @@ use std::{
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
 use lb_common::{Family, hash::bytes_hash};
-use lb_model::{DesiredState, Labels, RouteAttributes, ServiceName};
+use lb_model::{BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName};
 use lb_node::net::NetworkSnapshot;
 
-use crate::bgp::{RoutesToAdvertise, SessionStatus, Speaker};
+use crate::{
+    bgp::{RoutesToAdvertise, SessionStatus, Speaker},
+    election::VipGroup,
+};
 
 /// Seconds for which a BGP or BFD session may be down, for example while it connects, before an
 /// outage is reported.
@@ -285,24 +288,14 @@ fn routes_for_peer(
 ) -> (BTreeMap<IpNet, RouteAttributes>, BTreeSet<IpAddr>) {
     let mut routes: BTreeMap<IpNet, RouteAttributes> = BTreeMap::new();
     let mut vips = BTreeSet::new();
-    let no_labels = Labels::new();
-    let balancers = desired_with_addresses.address_requests.values();
-    let labels: BTreeMap<&ServiceName, &Labels> = balancers
-        .flat_map(|balancer| balancer.ports.keys().map(|port| (port, &balancer.labels)))
-        .collect();
+    let (no_labels, labels) = (Labels::new(), map_labels_by_service(desired_with_addresses));
     for (name, service) in desired_with_addresses.services.iter() {
         let labels = labels.get(name).copied().unwrap_or(&no_labels);
         let frontends = service.frontends.iter().map(|frontend| frontend.addr.ip());
         for ip in frontends.filter(|ip| serves(*ip)) {
-            let matching =
-                desired_with_addresses
-                    .bgp_advertisements_for(ip)
-                    .filter(|advertisement| {
-                        selectors_match(&advertisement.node_selectors, node_labels)
-                            && selectors_match(&advertisement.service_selectors, labels)
-                            && (advertisement.peers.is_empty()
-                                || advertisement.peers.contains(peer_name))
-                    });
+            let advertisements = desired_with_addresses.bgp_advertisements_for(ip);
+            let matching = advertisements
+                .filter(|advertisement| applies_to(advertisement, node_labels, labels, peer_name));
             for advertisement in matching {
                 let length = advertisement.aggregation_lengths[usize::from(ip.is_ipv6())];
                 let Ok(net) = IpNet::new(ip, length) else {
@@ -318,6 +311,62 @@ fn routes_for_peer(
         }
     }
     (routes, vips)
+}
+
+/// Returns the VIPs that only BGPAdvertisements cover, and for which none of `nodes` has a matching
+/// advertisement and peer.
+pub(crate) fn find_vips_without_advertiser(
+    desired: &DesiredState,
+    groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    nodes: &BTreeMap<&String, &Node>,
+) -> Vec<IpAddr> {
+    let (no_labels, labels) = (
+        Labels::new(),
+        LazyCell::new(|| map_labels_by_service(desired)),
+    );
+    let advertises = |node: &Node, ip: IpAddr, service: &ServiceName| {
+        let labels = labels.get(service).copied().unwrap_or(&no_labels);
+        desired.bgp_peers.iter().any(|(peer_name, peer)| {
+            let mut advertisements = desired.bgp_advertisements_for(ip);
+            selectors_match(&peer.node_selectors, &node.labels)
+                && advertisements
+                    .any(|advertisement| applies_to(advertisement, &node.labels, labels, peer_name))
+        })
+    };
+    let unadvertised = groups.iter().filter(|(ip, group)| {
+        let has_advertiser = || {
+            nodes.iter().any(|(name, node)| {
+                group.may_be_advertised_by(name)
+                    && group
+                        .service_names
+                        .iter()
+                        .any(|service| advertises(node, **ip, service))
+            })
+        };
+        group.announce_scope.is_empty()
+            && desired.bgp_advertisements_for(**ip).next().is_some()
+            && !has_advertiser()
+    });
+    unadvertised.map(|(ip, _)| *ip).collect()
+}
+
+fn map_labels_by_service(desired: &DesiredState) -> BTreeMap<&ServiceName, &Labels> {
+    let balancers = desired.address_requests.values();
+    balancers
+        .flat_map(|balancer| balancer.ports.keys().map(|port| (port, &balancer.labels)))
+        .collect()
+}
+
+/// Returns whether `advertisement` selects the node, the Service and the peer.
+fn applies_to(
+    advertisement: &BgpAdvertisementConfig,
+    node_labels: &Labels,
+    service_labels: &Labels,
+    peer_name: &String,
+) -> bool {
+    selectors_match(&advertisement.node_selectors, node_labels)
+        && selectors_match(&advertisement.service_selectors, service_labels)
+        && (advertisement.peers.is_empty() || advertisement.peers.contains(peer_name))
 }
 
 fn is_aggregate(route: &IpNet) -> bool {
