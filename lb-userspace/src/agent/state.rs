@@ -19,7 +19,10 @@ use lb_source::ConfigSource;
 
 use super::{
     Options,
-    address::{assign::AddressAssigner, dhcp::DhcpLeases, unusable::UnusableAddresses},
+    address::{
+        assign::AddressAssigner, dhcp::DhcpLeases, prefixes::PrefixHoldDown,
+        unusable::UnusableAddresses,
+    },
     affinity::AffinityRenewal,
     apply::AppliedState,
     floating::FloatingAddresses,
@@ -66,6 +69,7 @@ pub(super) struct AgentState {
     pub(super) dhcp_leases: DhcpLeases,
     /// The IPv6 prefixes on this node's interfaces.
     pub(super) local_ipv6_prefixes: InterfacePrefixes,
+    pub(super) prefix_hold_down: PrefixHoldDown,
     /// The backend health checks and their results.
     pub(super) backend_health: BackendHealth,
     /// Resets the connections to unhealthy backends whose health check has `close_connections`.
@@ -215,6 +219,7 @@ impl AgentState {
             address_assigner: AddressAssigner::new(&options.allowed_external_ips),
             dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
             local_ipv6_prefixes: InterfacePrefixes::new(),
+            prefix_hold_down: PrefixHoldDown::default(),
             backend_health,
             connection_resetter: ConnectionResetter::default(),
             gossip: GossipState::new(&options, &persisted),

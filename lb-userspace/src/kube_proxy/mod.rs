@@ -47,6 +47,12 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The labels that may name kube-proxy's Pod. kubeadm sets the first, and distributions with static
 /// Pods set the second.
 const POD_NAME_LABELS: [&str; 4] = ["k8s-app", "component", "app", "app.kubernetes.io/name"];
+/// The table and the chain in which kube-proxy matches the Services' IPv4 and IPv6 addresses, for its
+/// nftables and iptables modes, with the command that empties them for IPv4.
+const KUBE_PROXY_CHAINS: [(&str, &str, &str); 2] = [
+    ("kube-proxy", "services", "nft flush table ip kube-proxy"),
+    ("nat", "KUBE-SERVICES", "iptables -t nat -F KUBE-SERVICES"),
+];
 
 /// The values of `--replace-kube-proxy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
@@ -86,6 +92,28 @@ pub struct ServiceProxyHandle {
     pub status: watch::Receiver<ServiceProxyStatus>,
     /// The addresses on which `/healthz` is served while Naru replaces kube-proxy.
     pub healthz_addresses: Vec<SocketAddr>,
+}
+
+impl ServiceProxyHandle {
+    /// Returns a warning if Naru serves this node while kube-proxy's rules are still there. Nobody updates
+    /// them, and they catch what Naru does not translate first.
+    pub(crate) fn find_leftover_rules_warning(&self) -> Option<String> {
+        if !self.status.borrow().is_served_by_naru() {
+            return None;
+        }
+        let remedy = KUBE_PROXY_CHAINS
+            .iter()
+            .find_map(|(table, chain, remedy)| {
+                let found = lb_node::net::has_nftables_rules(table, chain);
+                let found = found.inspect_err(|error| tracing::debug!("listing {chain}: {error}"));
+                found.ok()?.then_some(remedy)
+            })?;
+        Some(format!(
+            "kube-proxy's rules are still on this node, and keep sending older UDP sockets to pods that \
+             may be gone; reboot the node, or run `{remedy}`, the same for IPv6, and \
+             `conntrack -D -p udp --dst-nat -s NODE_ADDRESS`"
+        ))
+    }
 }
 
 /// The facts about this node that service proxy detection needs.

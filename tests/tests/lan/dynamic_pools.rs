@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    thread::sleep,
     time::Duration,
 };
 
@@ -119,6 +120,17 @@ fn a_service_follows_a_new_ipv6_prefix_and_keeps_its_old_address_until_that_expi
     });
     assert!(!is_served_at(&cluster, old));
     wait_for_service_address(&cluster, new);
+
+    // A link that bounces loses its prefix until the next router advertisement.
+    let mut stream = probe::connect(lab.netns("client"), 0, SocketAddr::new(new, 80)).unwrap();
+    let pod = probe::query_pod_name(&mut stream).unwrap();
+    for node in ["nuc01", "nuc02"] {
+        let flush =
+            "address flush dev eth0 to 2001:db8::/32\nroute replace 2001:db8:2::/64 dev eth0";
+        lab.netns(node).run_ip_batch(flush).unwrap();
+    }
+    sleep(Duration::from_secs(2));
+    assert_eq!(probe::query_pod_name(&mut stream).unwrap(), pod);
 }
 
 #[test]

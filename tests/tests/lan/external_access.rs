@@ -115,6 +115,20 @@ fn an_external_ip_that_is_routed_to_the_node_is_served_and_not_announced() {
 }
 
 #[test]
+fn an_external_ip_that_is_also_an_endpoint_leaves_the_other_external_ips_working() {
+    let scene = Scene::new();
+    let pod = scene.first_pod(false);
+    let service = ServiceSpec::new("ingress", Ipv4Addr::new(192, 168, 56, 12), 3000, 3000)
+        .with_spec_field("externalIPs", &format!("[{}, {NODE_ADDRESS}]", pod.address));
+    scene.manifests.write_endpoints(&service, [&pod]).unwrap();
+    scene.manifests.write_service(&service).unwrap();
+    wait_until("the pod answers at the node's address", || {
+        let response = scene.client().get(&format!("http://{NODE_ADDRESS}:3000/"));
+        response.is_ok_and(|response| response.pod == pod.name)
+    });
+}
+
+#[test]
 fn external_traffic_policy_local_uses_only_local_pods_and_withdraws_the_vip_without_any() {
     let scene = Scene::new();
     let modify = |service: ServiceSpec| {

@@ -193,3 +193,46 @@ fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_
         .collect();
     assert_eq!(modes, [Some("dsr"), Some("local")].into());
 }
+
+#[test]
+fn the_status_names_a_strict_rp_filter_that_drops_clients_and_its_remedy_works() {
+    let scene = Scene::with_topology(scene::topology_with_pods(1), &["--interface", "eth*"]);
+    let (node, client) = (scene.node(), scene.lab.netns("client"));
+    // The replies leave by a second link.
+    let cable = format!(
+        "link add eth1 up type veth peer name eth1 netns {}
+         address add 10.8.0.1/24 dev eth1
+         route add 192.168.56.1 via 10.8.0.2",
+        client.name()
+    );
+    node.run_ip_batch(&cable).unwrap();
+    client
+        .run_ip_batch("link set eth1 up\naddress add 10.8.0.2/24 dev eth1")
+        .unwrap();
+    client
+        .set_sysctls(&[("ipv4/conf/all/rp_filter", "2")])
+        .unwrap();
+    node.set_sysctls(&[
+        ("ipv4/conf/all/rp_filter", "1"),
+        ("ipv4/conf/eth0/rp_filter", "0"),
+    ])
+    .unwrap();
+    let _traffic = client
+        .spawn_process(
+            "sh",
+            &[
+                "-c",
+                "for n in $(seq 60); do curl -sm 3 192.168.56.11 & sleep 0.3; done",
+            ],
+            &scene.lab.dir().join("curl.log"),
+        )
+        .unwrap();
+    wait_until("the status names rp_filter", || {
+        scene
+            .cli_text("status")
+            .contains("set sysctl net.ipv4.conf.all.rp_filter=2")
+    });
+    node.set_sysctls(&[("ipv4/conf/all/rp_filter", "2")])
+        .unwrap();
+    scene.count_responses(2);
+}

@@ -6,7 +6,9 @@ use std::{io, net::Ipv4Addr};
 #[derive(Debug, thiserror::Error)]
 pub enum DhcpError {
     /// No server replied in time.
-    #[error("no DHCP server answers; check that one runs and has free addresses")]
+    #[error(
+        "no DHCP server answers; check that one runs on another machine and has free addresses"
+    )]
     Timeout,
     /// The server refused the requested address with a DHCPNAK.
     #[error("the DHCP server refuses {0}; Naru asks for another address")]

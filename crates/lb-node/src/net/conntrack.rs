@@ -173,7 +173,7 @@ fn encode_nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     encode_attribute(kind | NLA_F_NESTED, &attributes.concat())
 }
 
-fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+pub(super) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let mut bytes = (4 + value.len() as u16).to_ne_bytes().to_vec();
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(value);

@@ -18,6 +18,7 @@ mod floating;
 mod forged_segments;
 mod mac;
 mod neighbour;
+mod nftables;
 mod node_veth;
 mod request;
 mod route;
@@ -62,6 +63,7 @@ pub use self::{
     forged_segments::{provoke_challenge_acks, reset_own_connections},
     mac::Mac,
     neighbour::NeighbourResolution,
+    nftables::has_nftables_rules,
     node_veth::{
         AliasRoute, configure_node_veth, delete_alias_routes, delete_node_veth, find_node_veth,
         install_alias_and_hairpin_routes,

@@ -122,9 +122,12 @@ pub(super) fn translate_service(
         let frontends_for = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Frontend> {
             ips.iter().map(|&ip| frontend_port.at(ip)).collect()
         };
+        // A pod in the host's network may listen at an external IP itself, where packets would loop.
+        let mut external_ip_frontends = frontends_for(&addresses.external_ips);
+        external_ip_frontends.retain(|frontend| !endpoints.contains_key(&frontend.addr));
         let served = lb_model::Service {
             frontends: frontends_for(&addresses.load_balancer_ips),
-            external_ip_frontends: frontends_for(&addresses.external_ips),
+            external_ip_frontends,
             ips_left_to_kube_proxy: ips_left_to_kube_proxy.clone(),
             cluster_ip_frontends: match can_forward_to_all_targets(port.number, &port, &endpoints) {
                 true => frontends_for(&addresses.cluster_ips),

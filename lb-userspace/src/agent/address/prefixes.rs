@@ -1,9 +1,16 @@
 //! Merges the IPv6 prefixes seen by all nodes, for pools whose addresses derive from an interface's
 //! prefix.
 
-use std::{collections::BTreeMap, net::Ipv6Addr};
+use std::{
+    collections::BTreeMap,
+    net::Ipv6Addr,
+    time::{Duration, Instant},
+};
 
 use lb_model::{DesiredState, InterfacePrefixes};
+
+/// The time for which the pools keep an interface's last prefixes after all nodes have lost them.
+const PREFIX_HOLD_TIME: Duration = Duration::from_secs(60);
 
 /// Returns the IPv6 prefixes of the local interfaces that an address pool names, either to derive
 /// addresses from their prefix or to run DHCP on them. The result is gossiped, and also shows other
@@ -49,9 +56,59 @@ pub(crate) fn merge_ipv6_prefixes_of_all_nodes<'a>(
     merged.collect()
 }
 
+/// Keeps the pools on their IPv6 prefixes while a link bounces. The link loses its addresses until the next
+/// router advertisement, and the Services would lose their connections.
+#[derive(Default)]
+pub(crate) struct PrefixHoldDown {
+    /// The prefixes in use for each interface, with the time at which all nodes have lost them, if they have.
+    latest: BTreeMap<String, (Vec<Ipv6Addr>, Option<Instant>)>,
+}
+
+impl PrefixHoldDown {
+    /// Returns whether a pool uses a prefix that no node has.
+    pub(crate) fn holds_lost_prefix(&self) -> bool {
+        self.latest.values().any(|(_, lost_at)| lost_at.is_some())
+    }
+
+    /// Restores an interface's previous prefixes in `current` if it has just lost all of them, or all but
+    /// unique local ones.
+    pub(crate) fn restore_lost_prefixes(&mut self, current: &mut InterfacePrefixes, now: Instant) {
+        let rank = |prefixes: &[Ipv6Addr]| prefixes.first().map(|prefix| !prefix.is_unique_local());
+        let mut previous = std::mem::take(&mut self.latest);
+        for (interface, prefixes) in current {
+            let held = previous.remove(interface).and_then(|(held, lost_at)| {
+                let lost_at = lost_at.unwrap_or(now);
+                let is_held = rank(prefixes) < rank(&held) && now < lost_at + PREFIX_HOLD_TIME;
+                is_held.then_some((held, Some(lost_at)))
+            });
+            let latest = held.unwrap_or_else(|| (prefixes.clone(), None));
+            prefixes.clone_from(&latest.0);
+            self.latest.insert(interface.clone(), latest);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lost_prefix_is_held_for_a_minute_unless_another_global_one_replaces_it() {
+        let (mut hold_down, start) = (PrefixHoldDown::default(), Instant::now());
+        let parse = |text: &str| Vec::from_iter(text.parse::<Ipv6Addr>().ok());
+        for (second, seen, used) in [
+            (0, "3fff:1::", "3fff:1::"),
+            (500, "", "3fff:1::"),
+            (559, "fd00::", "3fff:1::"),
+            (560, "fd00::", "fd00::"),
+            (561, "3fff:1::", "3fff:1::"),
+            (562, "3fff:2::", "3fff:2::"),
+        ] {
+            let mut prefixes = InterfacePrefixes::from([("eth0".to_owned(), parse(seen))]);
+            hold_down.restore_lost_prefixes(&mut prefixes, start + Duration::from_secs(second));
+            assert_eq!(prefixes["eth0"], parse(used), "at {second} s");
+        }
+    }
 
     #[test]
     fn merged_ipv6_prefix_list_is_the_same_whichever_node_learns_a_new_prefix_first() {

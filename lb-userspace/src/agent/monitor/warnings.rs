@@ -543,6 +543,21 @@ impl SysctlSnapshot {
     }
 }
 
+/// Returns a hint if the host has several attached interfaces and filters reverse paths strictly on one.
+/// Clients' packets may then arrive on another interface than the route to the client has.
+pub(crate) fn describe_strict_rp_filter(links: &HostInterfaces) -> Option<String> {
+    let read_mode = |name: &str| read_sysctl(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
+    let mut names = links.bpf_attachments.keys();
+    let is_strict = |name: &&String| read_mode("all").max(read_mode(name)).as_deref() == Some("1");
+    let name = names
+        .find(is_strict)
+        .filter(|_| links.bpf_attachments.len() > 1)?;
+    Some(format!(
+        "rp_filter is strict on {name}, which drops clients that are routed through another interface; \
+         set sysctl net.ipv4.conf.all.rp_filter=2"
+    ))
+}
+
 fn read_sysctl(path: &str) -> Option<String> {
     fs::read_to_string(path)
         .ok()

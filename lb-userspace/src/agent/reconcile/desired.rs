@@ -115,10 +115,12 @@ impl AgentState {
             .other_members()
             .map(|(_, member)| &member.state.interface_ipv6_prefixes);
         let leases = self.dhcp_leases.records_by_client.iter();
+        let mut ipv6_prefixes =
+            prefixes::merge_ipv6_prefixes_of_all_nodes(remote_prefixes.chain([&local_prefixes]));
+        self.prefix_hold_down
+            .restore_lost_prefixes(&mut ipv6_prefixes, Instant::now());
         let learned = DynamicAddresses {
-            ipv6_prefixes: prefixes::merge_ipv6_prefixes_of_all_nodes(
-                remote_prefixes.chain([&local_prefixes]),
-            ),
+            ipv6_prefixes,
             dhcp_leases: leases
                 .map(|(name, lease)| (name.clone(), lease.leased_address_or_error()))
                 .collect(),

@@ -53,6 +53,8 @@ impl AgentState {
         if became_allocator {
             self.assign_addresses();
         }
+        let has_prefix_hold_ended = self.prefix_hold_down.holds_lost_prefix()
+            && self.reassign_addresses_if_network_changed();
         let attached = self.links.attached_interfaces();
         self.forwarding_peers
             .refresh_next_hop_neighbours(&self.datapath, &attached, &self.netlink)
@@ -81,6 +83,7 @@ impl AgentState {
             .record_tick(self.silence_monitor.has_received_packets());
         if self.update_excluded_nodes()
             || became_allocator
+            || has_prefix_hold_ended
             || has_neighbour_sync_failed
             || has_veth_scan_failed
             || endpoint_hosts_changed

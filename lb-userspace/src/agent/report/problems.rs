@@ -7,8 +7,12 @@ use lb_model::{Service, ServiceName, TrafficPolicy};
 use lb_node::compile::image::Shortage;
 
 use crate::{
-    agent::{peer::addresses::EndpointHosts, replication::FlowReplication, state::AgentState},
+    agent::{
+        monitor::warnings::describe_strict_rp_filter, peer::addresses::EndpointHosts,
+        replication::FlowReplication, state::AgentState,
+    },
     control::{Problem, ProblemKind},
+    kube_proxy::ServiceProxyHandle,
     log_writer,
 };
 
@@ -62,6 +66,9 @@ impl AgentState {
             .chain(probe_failures)
             .chain(self.flow_table_monitor.warnings())
             .chain(self.dhcp_leases.renewal_warnings());
+        let proxy = self.options.kube_proxy_detector.as_ref();
+        let other_warnings =
+            other_warnings.chain(proxy.and_then(ServiceProxyHandle::find_leftover_rules_warning));
         let outages = self.bgp.session_outages().map(|outage| outage.message);
         let outages = outages.chain(self.bgp.bfd_warnings());
         let outages = outages.chain(
@@ -120,8 +127,15 @@ impl AgentState {
                 affected_object: ip.to_string(),
                 message,
             });
+        let rp_filter = LazyCell::new(|| describe_strict_rp_filter(&self.links));
         self.attempt_monitor
             .problems()
+            .map(move |mut problem| {
+                if let Some(rp_filter) = &*rp_filter {
+                    problem.message = format!("{}. Also, {rp_filter}", problem.message);
+                }
+                problem
+            })
             .chain(floating)
             .map(move |mut problem| {
                 if let Some(link_down) = &link_down {

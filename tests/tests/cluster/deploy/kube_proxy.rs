@@ -91,6 +91,33 @@ fn is_bound_by_kube_proxy(kube: &KubeCluster, port: &str) -> bool {
     listeners.unwrap().contains("kube-proxy")
 }
 
+/// Checks that the status warns of kube-proxy's rules until `flush` has run, and that a UDP socket which
+/// the socket programs have not seen then reaches its Service through Naru.
+fn check_removal_of_old_rules(kube: &KubeCluster, flush: &str) {
+    let (agent, node) = (kube.agent(NODE).unwrap(), kube.lab().netns(NODE));
+    let warns = || {
+        agent.run_cli_json(&["status"]).unwrap()["warnings"]
+            .to_string()
+            .contains("kube-proxy's rules are still")
+    };
+    // A command in the node's network namespace is outside its cgroup.
+    let query = format!(
+        "dig +time=1 +tries=1 -b {NODE_ADDRESS}#5353 @10.96.0.10 kubernetes.default.svc.cluster.local"
+    );
+    let entries = format!("-p udp --dst-nat -s {NODE_ADDRESS}");
+    wait_until("the old rules answer", || node.run_shell(&query).is_ok());
+    assert!(warns());
+    node.run_shell(&format!("{flush}; conntrack -D {entries}"))
+        .unwrap();
+    assert!(!warns());
+    wait_until("Naru answers", || node.run_shell(&query).is_ok());
+    assert_eq!(
+        node.run_shell(&format!("conntrack -L {entries} -d 10.96.0.10"))
+            .unwrap(),
+        ""
+    );
+}
+
 fn reboot_node(kube: &KubeCluster) {
     kube.power_off(NODE).unwrap();
     kube.power_on(NODE).unwrap();
@@ -144,6 +171,10 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     kubectl(kube, &format!("{expose_web} --name=later --type=NodePort"));
     wait_served_by(kube, "naru");
     wait_reachable(kube, "later", &health_ports);
+    check_removal_of_old_rules(
+        kube,
+        "iptables -t nat -F KUBE-SERVICES; iptables -F KUBE-SERVICES",
+    );
 
     // flanneld needs the agent, which needs the API server without its cluster IP.
     reboot_node(kube);
@@ -161,6 +192,12 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     reboot_node(kube);
     assert_eq!(service_proxy_status(kube)["served_by"], "kube-proxy");
     wait_reachable(kube, "later", &health_ports);
+
+    kube.stop_kube_proxy().unwrap();
+    wait_served_by(kube, "naru");
+    check_removal_of_old_rules(kube, "nft flush table ip kube-proxy");
+    kube.set_kube_proxy(KubeProxyMode::Nftables).unwrap();
+    wait_served_by(kube, "kube-proxy");
 
     // Remove kube-proxy while the node is powered off. Powering on returns once flanneld works.
     kube.power_off(NODE).unwrap();
