@@ -14,8 +14,8 @@ use crate::{
     observations::{ClientLog, Observations, Status, format_time, is_served},
     promises::{
         ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, TAKEOVER_TIME,
-        falls_back_to_nat, find_promise, find_unsupported, is_blind_spot, is_cut_off_with_client,
-        list_causes, outlives_owner, refuses_vip_as_source,
+        falls_back_to_nat, find_promise, find_unsupported, is_blind_spot, is_cut_off_but_heard,
+        is_cut_off_with_client, list_causes, outlives_owner, refuses_vip_as_source,
     },
 };
 
@@ -335,19 +335,25 @@ impl Observations {
 
     /// Checks that another node takes over from an agent that is away. Clients with an ARP entry
     /// would not notice otherwise, because the first node's kernel keeps forwarding. A floating address
-    /// must stay instead, because the agent returns within the address's lifetime.
+    /// must stay instead, because the agent returns within the address's lifetime. An owner that only
+    /// its heartbeat cable reaches must yield any address.
     fn judge_takeover(&self) -> Option<Finding> {
+        let must_yield = is_cut_off_but_heard(self.scenario);
         let is_due = self.scenario.node_count() > 1
-            && self
-                .scenario
-                .has_any(&[AgentStopped, AgentKilled, AgentPaused]);
+            && (must_yield
+                || self
+                    .scenario
+                    .has_any(&[AgentStopped, AgentKilled, AgentPaused]));
         let event = self.event_period().filter(|_| is_due)?;
         let has_moved = self
             .statuses
             .iter()
             .any(|status| status.node != 0 && status.is_owner && event.contains(&status.asked_at));
         let is_floating = self.scenario.has_any(&[Floating, FloatingService]);
-        let text = match (is_floating && !self.scenario.has(AgentStopped), has_moved) {
+        let text = match (
+            is_floating && !must_yield && !self.scenario.has(AgentStopped),
+            has_moved,
+        ) {
             (true, true) => "the floating address leaves a host whose agent returns",
             (false, false) => "no other node takes the address over",
             _ => return None,

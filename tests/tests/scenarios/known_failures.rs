@@ -42,6 +42,9 @@ pub const FIXED_FAILURES: &[&str] = &[
     "manifests dsr maglev chat udp-flow port-widened",
     "floating-service nat-from-vip plain-server chat agent-stopped",
     "floating-service chat owner-cut-off",
+    "floating heartbeat-cable host-network owner-cut-off",
+    "floating-service heartbeat-cable bridged-uplink dnat ipv6 plain-server owner-cut-off",
+    "join heartbeat-cable plain-server chat cable-pulled",
 ];
 
 impl KnownFailure {

@@ -145,8 +145,18 @@ pub fn find_promise(scenario: Scenario) -> Promise {
         return BREAK;
     }
     let row = PROMISES.iter().find(|row| row.0 == scenario.event());
-    row.and_then(|(_, cells)| cells[column])
-        .unwrap_or_else(|| panic!("the table has no promise for `{scenario}`"))
+    let cell = row.and_then(|(_, cells)| cells[column]);
+    let promised = cell.unwrap_or_else(|| panic!("the table has no promise for `{scenario}`"));
+    match (is_cut_off_but_heard(scenario), promised.open) {
+        (true, OpenConnections::Continue) => OUTAGE,
+        (true, open) => promise(NewConnections::Outage, open),
+        (false, _) => promised,
+    }
+}
+
+/// Returns whether the owner has to notice by itself that it is cut off, which takes some seconds.
+pub fn is_cut_off_but_heard(scenario: Scenario) -> bool {
+    scenario.has(HeartbeatCable) && scenario.has(OwnerCutOff)
 }
 
 /// Returns whether the event cuts the owner off together with a client on it, for which it is an outage.

@@ -38,7 +38,7 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// The interfaces of the default routes.
     pub(crate) default_route_interfaces: &'a [u32],
     pub(crate) backend_routes: &'a BackendRoutes,
-    /// The addresses in this node's Node object.
+    /// The addresses in this node's Node object, or else its gossip address.
     pub(crate) node_addresses: BTreeSet<IpAddr>,
     /// The interfaces that lead to this node's BGP peers.
     pub(crate) interfaces_to_bgp_peers: BTreeSet<u32>,

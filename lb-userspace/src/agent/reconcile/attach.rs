@@ -150,11 +150,22 @@ impl AgentState {
             .iter()
             .flat_map(|desired| desired.pools.values());
 
+        // Without configured addresses, the other nodes forward connections to the gossip address.
+        let mut node_addresses = node.addresses.clone();
+        if node_addresses.is_empty()
+            && let Some((address, Some(index))) = self.gossip.find_local_address()
+            && snapshot
+                .links
+                .get(&index)
+                .is_some_and(|link| !link.is_tunnel())
+        {
+            node_addresses.insert(address);
+        }
         let defaults = netlink_cache.default_route_interfaces(network).await?;
         let inputs = InterfaceDiscoveryInputs {
             default_route_interfaces: &defaults,
             backend_routes: &netlink_cache.backend_routes,
-            node_addresses: node.addresses.clone(),
+            node_addresses,
             interfaces_to_bgp_peers: bgp_interfaces,
             interfaces_in_l2_advertisements: advertised.collect(),
             interfaces_of_floating_addresses: floating

@@ -77,7 +77,7 @@ impl AgentState {
             failing.remove(&ip);
             failing.extend(candidacy.failure.is_some().then_some(ip));
         }
-        failing.extend(self.find_addresses_cut_off_from_clients(&electable));
+        failing.extend(self.find_addresses_cut_off_from_clients(&electable, &groups));
         let served = self.datapath.addresses();
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let inputs = Inputs {
@@ -149,10 +149,11 @@ impl AgentState {
     }
 
     /// Returns the addresses whose interfaces have a carrier but reach no neighbour, while gossip works on
-    /// another link.
+    /// another link, and the addresses that move together with them.
     fn find_addresses_cut_off_from_clients(
         &self,
         electable: &BTreeMap<IpAddr, LocalAddress>,
+        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
     ) -> Vec<IpAddr> {
         let [as_standby, as_owner] =
             [false, true].map(|is_owner| self.silence_monitor.list_cut_off_interfaces(is_owner));
@@ -167,7 +168,8 @@ impl AgentState {
             !required.is_empty()
                 && required.is_subset(if is_owner { &as_owner } else { &as_standby })
         });
-        cut_off.map(|(ip, _)| *ip).collect()
+        let groups = cut_off.filter_map(|(ip, _)| groups.get(ip));
+        groups.flat_map(|group| group.addresses.clone()).collect()
     }
 
     fn describe_local_address(

@@ -13,8 +13,8 @@ use super::{
     Value::{self, *},
     network::BRIDGED_GUEST_HOST,
     plan::{
-        BACKEND_PORT, Backend, GUEST_NETWORK, LAN, NODE_ADDRESSES, POD_NETWORK, REMOTE_NETWORK,
-        SERVER_NETWORK, VPN_NETWORK, host_in, node_name,
+        BACKEND_PORT, Backend, GUEST_NETWORK, HEARTBEAT_NETWORK, LAN, NODE_ADDRESSES, POD_NETWORK,
+        REMOTE_NETWORK, SERVER_NETWORK, VPN_NETWORK, host_in, node_name,
     },
     value::GROUPS,
 };
@@ -57,7 +57,10 @@ impl Configuration<'_> {
             options.push(format!("--gossip-key={key}"));
         }
         if scenario.has_any(&[Join, Floating, FloatingService]) {
-            let other = self.node_addresses[usize::from(node == 0)];
+            let other = match self.has(HeartbeatCable) {
+                true => host_in(HEARTBEAT_NETWORK, 2 - node),
+                false => self.node_addresses[usize::from(node == 0)],
+            };
             options.push(format!("--join={other}"));
         }
         let snat_address = format!("--snat-address={}", scenario.snat_address(node));

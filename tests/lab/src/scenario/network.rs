@@ -7,8 +7,8 @@ use ipnet::Ipv4Net;
 use super::{
     Scenario, Value,
     plan::{
-        Backend, GUEST_NETWORK, LAN, REMOTE_NETWORK, ROUTER, SECOND_NETWORK, SERVER_NETWORK,
-        VPN_NETWORK, host_in, node_name, pod_subnet,
+        Backend, GUEST_NETWORK, HEARTBEAT_NETWORK, LAN, REMOTE_NETWORK, ROUTER, SECOND_NETWORK,
+        SERVER_NETWORK, VPN_NETWORK, host_in, node_name, pod_subnet,
     },
 };
 use crate::{
@@ -42,6 +42,7 @@ impl Network {
         };
         network.connect_router()?;
         (0..scenario.node_count()).try_for_each(|node| network.connect_node(node))?;
+        network.connect_heartbeat_cable()?;
         let backends = scenario.backends();
         backends
             .iter()
@@ -144,6 +145,33 @@ impl Network {
             self.add_vpn(node)?;
         }
         Ok(())
+    }
+
+    fn connect_heartbeat_cable(&self) -> Result<()> {
+        if !self.scenario.has(Value::HeartbeatCable) {
+            return Ok(());
+        }
+        let peer = self.lab.netns(&node_name(1)).name();
+        self.ip(
+            &node_name(0),
+            &format!("link add eth3 type veth peer name eth3 netns {peer}\n"),
+        )?;
+        (0..2).try_for_each(|node| {
+            let address = host_in(HEARTBEAT_NETWORK, 1 + node);
+            self.ip(
+                &node_name(node),
+                &format!("address add {address}/24 dev eth3\n"),
+            )?;
+            self.set_heartbeat_card(node, "up")
+        })
+    }
+
+    /// Sets the state of a node's card for the heartbeat cable, if it has one.
+    pub(super) fn set_heartbeat_card(&self, node: u8, state: &str) -> Result<()> {
+        match self.scenario.has(Value::HeartbeatCable) {
+            true => self.ip(&node_name(node), &format!("link set eth3 {state}\n")),
+            false => Ok(()),
+        }
     }
 
     /// Makes the bridge's port a macvlan device, because a bridge of veths is that of a pod network.

@@ -30,6 +30,7 @@ pub(super) const GOSSIP_PORT: u16 = 7947;
 
 pub(super) const LAN: Ipv4Net = subnet(192, 168, 56);
 pub(super) const SECOND_NETWORK: Ipv4Net = subnet(10, 0, 2);
+pub(super) const HEARTBEAT_NETWORK: Ipv4Net = subnet(10, 0, 3);
 pub(super) const SERVER_NETWORK: Ipv4Net = subnet(10, 50, 0);
 pub(super) const REMOTE_NETWORK: Ipv4Net = subnet(172, 16, 0);
 pub(super) const VPN_NETWORK: Ipv4Net = subnet(10, 9, 0);

@@ -155,6 +155,7 @@ impl RunningScenario {
     pub fn power_off(&self, node: u8) -> Result<()> {
         // The cables go first, so that the dying agent cannot notify its peers.
         self.set_cables(node, "down")?;
+        self.network.set_heartbeat_card(node, "down")?;
         let agent = &self.agents[usize::from(node)];
         agent.kill()?;
         agent.detach()?;
@@ -165,6 +166,7 @@ impl RunningScenario {
     /// Reverts [`power_off`](Self::power_off).
     pub fn power_on(&self, node: u8) -> Result<()> {
         self.set_cables(node, "up")?;
+        self.network.set_heartbeat_card(node, "up")?;
         self.agents[usize::from(node)].restart()
     }
 

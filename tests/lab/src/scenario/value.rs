@@ -30,6 +30,8 @@ pub enum Value {
     ThirdNode,
     /// `--heartbeat-interval 10ms`
     FastHeartbeat,
+    /// Gossip runs on a cable between the two nodes, which fails only with their power
+    HeartbeatCable,
     /// The clients that belong to a node are on the owner instead of the last node
     ClientsOnOwner,
 
@@ -215,6 +217,9 @@ pub const GROUPS: &[Value] = &[Join, Manifests, Floating, FloatingService];
 pub(super) const NEEDS: &[(&[Value], &[Value])] = &[
     (&[ThirdNode, FastHeartbeat, ClientsOnOwner], GROUPS),
     (&[GossipBlocked], GROUPS),
+    (&[HeartbeatCable], &[Join, Floating, FloatingService]),
+    // A node that is heard keeps its backends, even if the LAN does not reach them.
+    (&[HeartbeatCable], &[Floating, PlainServer]),
     (&[OverlappingFaults], &[Manifests, Join]),
     (&[Floating], &[HostNetwork]),
     (&[Floating], &[Nat]),
@@ -238,6 +243,10 @@ pub(super) const EXCLUDES: &[(&[Value], &[Value])] = &[
     (&[Floating], &[PortRange, PortWidened]),
     (&[PortRange], &[PortWidened]),
     (&[Dsr], &[PlainServer]),
+    (
+        &[HeartbeatCable],
+        &[ThirdNode, GossipBlocked, OverlappingFaults],
+    ),
     // Naru attaches to the bridge, which has no native XDP.
     (&[BridgedUplink], &[NativeXdp]),
     // These events change the node's address, and so would be a change of backends.
