@@ -83,7 +83,7 @@ impl AgentState {
             if let Some(dead_ends) = new_dead_ends {
                 let flows = self.datapath.open_flow_reader();
                 spawn_blocking(move || {
-                    flows.remove_datagram_flows_through(|vip, node| dead_ends.contains(vip, node))
+                    flows.remove_datagram_flows_through(|vip, node| dead_ends.contains(vip, node));
                 });
             }
         }
