@@ -91,8 +91,16 @@ fn is_bound_by_kube_proxy(kube: &KubeCluster, port: &str) -> bool {
     listeners.unwrap().contains("kube-proxy")
 }
 
-/// Checks that the status warns of kube-proxy's rules until `flush` has run, and that a UDP socket which
-/// the socket programs have not seen then reaches its Service through Naru.
+/// Sends a DNS query from a fixed port of the node. The command runs outside the node's cgroup, so its
+/// socket is like one that was connected before Naru took over.
+fn is_dns_answered(kube: &KubeCluster) -> bool {
+    let name = "kubernetes.default.svc.cluster.local";
+    let query = format!("dig +time=1 +tries=1 -b {NODE_ADDRESS}#5353 @10.96.0.10 {name}");
+    kube.lab().netns(NODE).run_shell(&query).is_ok()
+}
+
+/// Checks that the status warns of kube-proxy's rules until `flush` has run, and that an older UDP
+/// socket then reaches its Service through Naru.
 fn check_removal_of_old_rules(kube: &KubeCluster, flush: &str) {
     let (agent, node) = (kube.agent(NODE).unwrap(), kube.lab().netns(NODE));
     let warns = || {
@@ -100,17 +108,13 @@ fn check_removal_of_old_rules(kube: &KubeCluster, flush: &str) {
             .to_string()
             .contains("kube-proxy's rules are still")
     };
-    // A command in the node's network namespace is outside its cgroup.
-    let query = format!(
-        "dig +time=1 +tries=1 -b {NODE_ADDRESS}#5353 @10.96.0.10 kubernetes.default.svc.cluster.local"
-    );
     let entries = format!("-p udp --dst-nat -s {NODE_ADDRESS}");
-    wait_until("the old rules answer", || node.run_shell(&query).is_ok());
+    wait_until("the old rules answer", || is_dns_answered(kube));
     assert!(warns());
     node.run_shell(&format!("{flush}; conntrack -D {entries}"))
         .unwrap();
     assert!(!warns());
-    wait_until("Naru answers", || node.run_shell(&query).is_ok());
+    wait_until("Naru answers", || is_dns_answered(kube));
     assert_eq!(
         node.run_shell(&format!("conntrack -L {entries} -d 10.96.0.10"))
             .unwrap(),
@@ -130,6 +134,7 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
         kube_proxy: KubeProxyMode::Iptables,
         ..two_node_options()
     });
+    kube.install_coredns().unwrap();
     deploy_and_expose(kube, "web", "--image=nginx", "--port=80");
     wait_for_rollout(kube, "web");
     let local = r#"--overrides={"spec":{"externalTrafficPolicy":"Local"}}"#;
@@ -193,6 +198,7 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     assert_eq!(service_proxy_status(kube)["served_by"], "kube-proxy");
     wait_reachable(kube, "later", &health_ports);
 
+    wait_until("kube-proxy has rules for DNS", || is_dns_answered(kube));
     kube.stop_kube_proxy().unwrap();
     wait_served_by(kube, "naru");
     check_removal_of_old_rules(kube, "nft flush table ip kube-proxy");
