@@ -26,7 +26,7 @@ impl AgentState {
             let nodes = addresses.list_with_node_names(&self.gossip, &self.config_source);
             nodes
                 .map(|(ip, _)| ip)
-                .chain(self.announceable_vips())
+                .chain(self.list_electable_addresses())
                 .collect()
         };
         let members = self.gossip.other_members();
