@@ -49,7 +49,7 @@ use super::{
     state_writer::StateWriter,
     vip::{
         bgp::BgpAdvertiser, eligibility::Eligibility, lan_prober::LanProber,
-        snat_neighbours::SnatVipNeighbours,
+        lingering::LingeringVips, snat_neighbours::SnatVipNeighbours,
     },
 };
 use crate::{
@@ -106,6 +106,8 @@ pub(super) struct AgentState {
     pub(super) unusable_addresses: UnusableAddresses,
     /// The results of the self-tests and link checks that decide which addresses this node can serve.
     pub(super) eligibility: Eligibility,
+    /// The VIPs that have open connections, but no backend for new ones.
+    pub(super) lingering: LingeringVips,
     /// The state of each address, including whether this node announces it.
     pub(super) ownership: Ownership,
     /// The time at which the ownership of addresses must be decided again, even if nothing changes.
@@ -248,6 +250,7 @@ impl AgentState {
             flow_replication: None,
             snat_vip_neighbours: SnatVipNeighbours::default(),
             affinity_renewal: AffinityRenewal::default(),
+            lingering: LingeringVips::default(),
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),

@@ -7,7 +7,8 @@
 //! changes nothing, and a new node takes over a VIP only if it sorts first.
 //!
 //! One rule precedes MetalLB's: a node with an interface in the VIP's subnet sorts before a node
-//! without one, whose announcements may reach no client.
+//! without one, whose announcements may reach no client. Another follows them: if no node has a backend,
+//! a node that has open connections is elected.
 
 mod floating;
 mod vip_group;
@@ -50,6 +51,8 @@ pub struct MemberElectionState {
     /// The VIPs that fail the member's self-test (a probe of its own forwarding path), so that
     /// clients would get no reply through this member.
     pub vips_failing_self_test: BTreeSet<IpAddr>,
+    /// The VIPs for which the member has open connections, but no backend for new ones.
+    pub lingering_vips: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
     pub announced_vips: BTreeSet<IpAddr>,
     /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
@@ -186,10 +189,11 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
     ignore_subnets_where_required(&mut candidates, group, context);
     exclude_last_resort_candidates(&mut candidates, context);
     candidates.sort_by_key(|candidate| candidate_sort_key(candidate, group, context.no_preempt));
+    let is_lingering = elect_node_with_open_connections(&mut candidates, group, context);
     let first = candidates
         .first()
         .filter(|candidate| candidate.ineligible_reason.is_none());
-    let winner = if !group.has_serving_endpoint() {
+    let winner = if !group.has_serving_endpoint() && !is_lingering {
         Err(NoVipOwnerReason::NoEndpoint)
     } else if group.announce_scope.is_empty() {
         Err(NoVipOwnerReason::NotAdvertised)
@@ -212,6 +216,7 @@ impl MemberElectionState {
             in_maintenance,
             unservable_vips,
             vips_failing_self_test,
+            lingering_vips,
             announced_vips,
             subnets,
             floating_priorities,
@@ -234,6 +239,7 @@ impl MemberElectionState {
             })
             .chain(unservable_vips.symmetric_difference(&other.unservable_vips))
             .chain(vips_failing_self_test.symmetric_difference(&other.vips_failing_self_test))
+            .chain(lingering_vips.symmetric_difference(&other.lingering_vips))
             .chain(announced_vips.symmetric_difference(&other.announced_vips));
         Some(changed.copied().collect())
     }
@@ -437,6 +443,35 @@ fn find_ineligible_reason(
     } else {
         None
     }
+}
+
+/// If no node can take new connections to the group, makes a node that still has open ones the first
+/// of the sorted `candidates`, preferably the present owner. Returns whether it has done so.
+fn elect_node_with_open_connections(
+    candidates: &mut [VipOwnerCandidate],
+    group: &VipGroup<'_>,
+    context: &ElectionContext<'_>,
+) -> bool {
+    let first = candidates.first();
+    if group.has_serving_endpoint() && first.is_some_and(|first| first.ineligible_reason.is_none())
+    {
+        return false;
+    }
+    let lingering = candidates.iter().enumerate().filter(|(_, candidate)| {
+        let lacks_only_backends = matches!(
+            candidate.ineligible_reason,
+            None | Some(IneligibleReason::NoLocalEndpoint | IneligibleReason::VipUnavailable)
+        );
+        let member = context.members.get(&candidate.node);
+        lacks_only_backends
+            && member.is_some_and(|member| !member.lingering_vips.is_disjoint(&group.addresses))
+    });
+    let Some((index, _)) = lingering.min_by_key(|(_, candidate)| !candidate.is_announcing) else {
+        return false;
+    };
+    candidates[index].ineligible_reason = None;
+    candidates[..=index].rotate_right(1);
+    true
 }
 
 /// Sets every candidate's `on_link_vip_count` to 0 if an eligible node runs an older release, whose

@@ -193,6 +193,31 @@ fn no_node_is_elected_without_a_serving_endpoint() {
 }
 
 #[test]
+fn a_node_with_open_connections_is_elected_only_while_no_node_has_a_backend() {
+    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
+    let vips = BTreeSet::from([VIP.parse().unwrap()]);
+    let mut members = ready_members("alpha beta gamma");
+    for name in ["alpha", "beta"] {
+        let member = members.get_mut(name).unwrap();
+        (member.unservable_vips, member.lingering_vips) = (vips.clone(), vips.clone());
+    }
+    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
+    members.get_mut("gamma").unwrap().unservable_vips = vips.clone();
+    for owner in ["alpha", "beta"] {
+        let mut members = members.clone();
+        members.get_mut(owner).unwrap().announced_vips = vips.clone();
+        assert_eq!(elect_winner(&desired, &members), Ok(owner.to_owned()));
+    }
+    members.get_mut("alpha").unwrap().in_maintenance = true;
+    assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
+    members.get_mut("beta").unwrap().lingering_vips.clear();
+    assert_eq!(
+        elect_winner(&desired, &members),
+        Err(NoVipOwnerReason::NoCandidate)
+    );
+}
+
+#[test]
 fn traffic_policy_local_elects_only_nodes_with_a_local_endpoint() {
     let mut local = service(&[VIP], &["gamma"]);
     local.external_policy = TrafficPolicy::Local;

@@ -39,6 +39,9 @@ const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
 /// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
 /// path). Older releases ignore these keys and may still elect the member.
 const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
+/// Gossip key prefix for VIPs for which the member has open connections but no backend. Older releases
+/// ignore these keys, and elect no node for such a VIP.
+const LINGERING_VIP_PREFIX: &str = "lingering/";
 /// Gossip key prefix for the result of the member's self-test (a probe of its own forwarding path)
 /// for a VIP. The value is [`PASSED`] or [`FAILED`].
 const SELF_TEST_PREFIX: &str = "selftest/";
@@ -149,6 +152,8 @@ impl MemberState {
         pairs.extend(
             degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())),
         );
+        let lingering = self.vip_election_state.lingering_vips.iter();
+        pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
         let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
         for (ip, priority) in &self.vip_election_state.floating_priorities {
@@ -246,6 +251,8 @@ impl MemberState {
                         election
                             .vips_failing_self_test
                             .extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
+                        election.lingering_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
                         election.floating_priorities.extend(entry);
@@ -375,7 +382,7 @@ mod tests {
         ) {
             let floating_entries = floating_priorities.keys().copied().zip(claims.clone()).collect();
             let floating_standings = claims.iter().copied().zip(0..).collect();
-            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
             let state = MemberState { vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };

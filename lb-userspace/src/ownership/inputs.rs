@@ -72,6 +72,8 @@ pub(crate) struct LocalAddress {
     pub(crate) interfaces: BTreeSet<u32>,
     /// The reason why this node cannot serve the address.
     pub(crate) fault: Option<String>,
+    /// Whether this node has open connections to the address, but no backend for new ones.
+    pub(crate) is_lingering: bool,
     /// Whether this is one of the node's own SNAT addresses, which need no election.
     pub(crate) is_snat_source: bool,
     /// Whether this is a floating address that the host has on an interface.

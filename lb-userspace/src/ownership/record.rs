@@ -323,13 +323,16 @@ impl Record {
         if !situation.may_announce() {
             return Err(Phase::Listening);
         }
-        let Some(local) = situation.inputs.electable.get(&ip) else {
+        let winner = self.election.as_ref().map(|election| &election.winner);
+        let is_elected = matches!(winner, Some(Ok(name)) if situation.is_this_node(name));
+        let local = situation.inputs.electable.get(&ip);
+        let Some(local) = local.filter(|local| is_elected || !local.is_lingering) else {
             return ineligible("no service on it has a backend that this node can use");
         };
         if situation.is_node_address(ip) {
             return ineligible("it is the address of a node");
         }
-        if local.is_snat_source {
+        if local.is_snat_source || local.is_lingering {
             return Ok(local.interfaces.clone());
         }
         let Some(election) = &self.election else {

@@ -1,10 +1,17 @@
-//! Backends that an operator takes out of service with `naru drain`.
+//! Backends that take no new connections, mostly because of `naru drain`.
 
+use std::{io, thread::sleep, time::Duration};
+
+use naru_lab::{Cluster, Endpoint, ServiceSpec, Topology};
 use serde_json::json;
 
-use crate::scene::{
-    self, Scene, assert_connections_alive, assert_contains_all, assert_same_pods, json_rows,
-    services, string_field, wait_until,
+use crate::{
+    failover::wait_for_stable_owner,
+    probe,
+    scene::{
+        self, Scene, VIP, assert_connections_alive, assert_contains_all, assert_same_pods,
+        json_rows, services, string_field, wait_until,
+    },
 };
 
 #[test]
@@ -79,6 +86,49 @@ fn drain_rejects_unknown_backends_and_warns_when_the_last_backend_is_drained() {
     assert_contains_all(&output, &["default/nest-server:80 has no backend left"]);
     let remedy = "10.244.1.2:3000 is drained (`naru drain 10.244.1.2:3000 --undo`)";
     assert_contains_all(&scene.cli_text("status"), &[remedy]);
+}
+
+#[test]
+fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_ends() {
+    let options = scene::cluster_options().with_services([]);
+    let cluster = Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap();
+    let (manifests, client) = (cluster.manifests(), cluster.lab().netns("client"));
+    let (service, pod) = (
+        ServiceSpec::nest_server(),
+        &cluster.lab().topology().pods[0],
+    );
+    let to = probe::socket_addr(VIP, 80);
+    let make_unready = || {
+        let mut endpoint = Endpoint::from(pod);
+        (endpoint.ready, endpoint.serving) = (false, false);
+        manifests.write_endpoints(&service, [endpoint]).unwrap();
+    };
+    let drain_on_all_nodes = || {
+        for agent in cluster.agents() {
+            agent.run_cli(&["drain", &pod.name]).unwrap();
+        }
+    };
+    manifests.write_service(&service).unwrap();
+    for remove_backend in [&make_unready as &dyn Fn(), &drain_on_all_nodes] {
+        manifests.write_endpoints(&service, [pod]).unwrap();
+        wait_for_stable_owner(&cluster);
+        let mut connection = probe::connect(client, 0, to).unwrap();
+        probe::query_pod_name(&mut connection).unwrap();
+        remove_backend();
+        // By now, a scan of the flow table has confirmed the connection.
+        sleep(Duration::from_secs(3));
+        wait_for_stable_owner(&cluster);
+        client.run("ip", &["neigh", "flush", "all"]).unwrap();
+        assert_eq!(probe::query_pod_name(&mut connection).unwrap(), pod.name);
+        let refusal = probe::connect(client, 0, to).unwrap_err();
+        assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
+        let agent = cluster.agents().next().unwrap();
+        assert!(agent.run_cli(&["status", "--check"]).is_err());
+        drop(connection);
+        wait_until("no node announces the address", || {
+            cluster.probe_arp_responders(VIP).unwrap().is_empty()
+        });
+    }
 }
 
 #[test]

@@ -49,6 +49,11 @@ impl AgentState {
         self.eligibility.floating_candidacies =
             self.floating
                 .evaluate_candidacies(&self.options, &self.links, &self.gossip);
+        let served = self.datapath.addresses();
+        let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
+        let served: BTreeMap<IpAddr, AddressRoles> =
+            served.map(|(addr, roles)| (addr.to_ip(), roles)).collect();
+        self.update_lingering_vips(&served, announceable);
         let desired = self.address_assigner.desired_with_addresses();
         let mut groups = self.address_assigner.build_vip_groups();
         self.eligibility.vips_cut_off_from_endpoints =
@@ -56,7 +61,7 @@ impl AgentState {
         let interfaces = AnnouncingInterfaces::new(&self.links, &self.options.node_name, desired);
         let mut unservable_vips = self.eligibility.find_unservable_vips(&groups, &interfaces);
         let addresses = announceable
-            .iter()
+            .union(&self.lingering.vips)
             .copied()
             .chain(self.floating.configured_ips());
         let electable = addresses.map(|ip| {
@@ -78,8 +83,6 @@ impl AgentState {
             failing.extend(candidacy.failure.is_some().then_some(ip));
         }
         failing.extend(self.find_addresses_cut_off_from_clients(&electable, &groups));
-        let served = self.datapath.addresses();
-        let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let inputs = Inputs {
             view: &self.gossip.membership_view,
             is_view_outdated: self.gossip.is_view_outdated(),
@@ -95,6 +98,7 @@ impl AgentState {
                 in_maintenance: self.persisted.in_maintenance,
                 unservable_vips,
                 vips_failing_self_test: failing,
+                lingering_vips: self.lingering.vips.clone(),
                 subnets: Some(self.links.attached_subnets()),
                 floating_entries: candidacies
                     .clone()
@@ -108,7 +112,7 @@ impl AgentState {
             desired,
             groups: &groups,
             electable: &electable,
-            served: &served.map(|(addr, _)| addr.to_ip()).collect(),
+            served: &served.into_keys().collect(),
             host: &self.describe_host(),
         };
         let mut evidence = std::mem::take(&mut self.lan_prober.evidence);
@@ -120,6 +124,25 @@ impl AgentState {
         let actions = self.ownership.step(&inputs, evidence, Instant::now());
         self.eligibility.peers_without_backend = self.find_peers_without_backend(&groups);
         actions
+    }
+
+    /// Updates the VIPs that have open connections but no usable backend. `served` has all VIPs in the
+    /// maps. An address of the host never lingers, because Naru does not answer ARP and NDP for it.
+    fn update_lingering_vips(
+        &mut self,
+        served: &BTreeMap<IpAddr, AddressRoles>,
+        announceable: &BTreeSet<IpAddr>,
+    ) {
+        let histories = self.ownership.list_histories();
+        let without_backend = histories.filter(|(ip, _)| {
+            let roles = served.get(ip).filter(|_| !announceable.contains(ip));
+            roles.is_some_and(|roles| !roles.contains(AddressRoles::HOST))
+                && !self.eligibility.floating_candidacies.contains_key(ip)
+        });
+        let tenures: Vec<_> = without_backend
+            .map(|(ip, history)| (ip, history.tenure))
+            .collect();
+        self.lingering.update(&tenures, &self.datapath);
     }
 
     /// Returns each VIP that this node owns together with each other node that has no backend for it,
@@ -194,6 +217,7 @@ impl AgentState {
             fault: fault.or_else(|| {
                 is_untested.then(|| "it has not passed this node's self-test".to_owned())
             }),
+            is_lingering: self.lingering.vips.contains(&ip),
             is_snat_source: self.options.snat.dedicated_addresses.contains(&ip),
             is_installed: candidacy.is_some() && self.floating.installer.holds(ip),
         }

@@ -46,6 +46,7 @@ impl AgentState {
             .hook_monitor
             .check_hooks(&mut self.links, &mut self.datapath);
         let dry_run_changed = self.self_test_next_batch_of_vips();
+        let has_lingering_ended = self.lingering.remove_idle_vips(&self.datapath);
         // This node may have waited long enough for the other nodes, and may now allocate addresses
         // alone.
         let became_allocator =
@@ -97,6 +98,7 @@ impl AgentState {
         {
             self.reconcile().await;
         } else if dry_run_changed
+            || has_lingering_ended
             || floating_changed
             || has_cut_off_changed
             || self.gratuitous_arp_announcer.has_address_conflicts()

@@ -284,8 +284,8 @@ impl AgentState {
         })
     }
 
-    /// Returns whether any service on the VIP has a usable backend. A VIP without one is not
-    /// announced, and the problem is reported for its services instead.
+    /// Returns whether any service on the VIP has a usable backend. If none has, the problem is
+    /// reported for the services instead of the VIP.
     pub(crate) fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
         let mut services = self.applied.desired.services.values();
         services.any(|service| {

@@ -3,4 +3,5 @@
 pub(super) mod bgp;
 pub(super) mod eligibility;
 pub(super) mod lan_prober;
+pub(super) mod lingering;
 pub(super) mod snat_neighbours;

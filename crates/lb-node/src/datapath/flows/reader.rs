@@ -1,8 +1,12 @@
 //! Lists the flows of the flow table.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
-use lb_common::{Addr, Backend, Flow, Port, Protocol, Tuple};
+use lb_common::{Addr, Backend, Flow, FlowOrigin, Port, Protocol, Tuple};
 
 use crate::{
     compile::image::BackendTable,
@@ -67,6 +71,36 @@ impl FlowReader {
             }
         }
         Ok(connections)
+    }
+
+    /// Returns those of `vips` to which no other machine has an open connection or a UDP flow that is
+    /// still forwarded. Stateless flows have no entry and are not seen.
+    pub fn select_vips_without_connections(
+        &self,
+        mut vips: BTreeSet<IpAddr>,
+    ) -> Result<BTreeSet<IpAddr>> {
+        let now = current_tick()?;
+        for stored in self.flow_tables.iter() {
+            let (tuple, flow) = (&stored.tuple, &stored.flow);
+            let backend = self.backends.get(flow.backend.index());
+            let is_forwarded = |backend: &Backend| match tuple.protocol == Protocol::Udp as u8 {
+                true => backend.is_healthy_with_id(flow.backend),
+                false => self
+                    .removed_backend_policy
+                    .keeps_forwarding(tuple, flow, backend),
+            };
+            // The FIN of a backend behind another node does not pass through this one.
+            let is_relayed = stored.serving_node().is_some() && !flow.state.is_closing();
+            if stored.origin == FlowOrigin::External
+                && stored.is_open(now)
+                && (is_relayed || backend.is_some_and(is_forwarded))
+                && vips.remove(&tuple.dst.to_ip())
+                && vips.is_empty()
+            {
+                break;
+            }
+        }
+        Ok(vips)
     }
 
     /// Returns up to `limit` unexpired flows from the flow table, and whether there are more.

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{Addr, BackendId, Flow, FlowOrigin, FlowState, Protocol, Tuple, path_probe};
+use lb_common::{Addr, BackendId, Flow, FlowOrigin, FlowState, Protocol, Tuple};
 
 use super::reader::FlowReader;
 use crate::datapath::{
@@ -153,9 +153,5 @@ impl FlowReader {
 }
 
 fn is_open_connection(stored: &StoredFlow, now: u32) -> bool {
-    stored.tuple.protocol == Protocol::Tcp as u8
-        && stored.flow.state.contains(FlowState::CONFIRMED)
-        && !stored.flow.state.is_closed()
-        && !stored.flow.is_expired(now)
-        && !path_probe::is_reserved_for_synthetic_probes(stored.tuple.src_port)
+    stored.tuple.protocol == Protocol::Tcp as u8 && stored.is_open(now)
 }

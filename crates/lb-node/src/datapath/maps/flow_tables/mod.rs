@@ -13,8 +13,9 @@ use std::{
 
 use lb_common::{
     Addr, BackendId, Flow, FlowBucket, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Port,
-    ReplyBucket, ReverseNatData, Tuple, flow,
+    Protocol, ReplyBucket, ReverseNatData, Tuple, flow,
     flow_table::{BucketLayout, HashedTuple, WAYS, occupied_flow_entries},
+    path_probe,
 };
 
 pub(crate) use self::{copy::FlowTableCopy, insert::NewFlow};
@@ -97,6 +98,16 @@ impl StoredFlow {
     pub(crate) fn serving_node(&self) -> Option<Addr> {
         let node = self.tuple_after_nat.dst;
         (self.flow.backend == BackendId::PREVIOUS_OWNER && node != self.tuple.dst).then_some(node)
+    }
+
+    /// Returns whether this is a client's flow that has not ended at tick `now`. A TCP connection counts
+    /// once its handshake is complete.
+    pub(crate) fn is_open(&self, now: u32) -> bool {
+        let state = self.flow.state;
+        (self.tuple.protocol != Protocol::Tcp as u8 || state.contains(FlowState::CONFIRMED))
+            && !state.is_closed()
+            && !self.flow.is_expired(now)
+            && !path_probe::is_reserved_for_synthetic_probes(self.tuple.src_port)
     }
 
     /// Returns whether the flow keeps the client's address but has its source port remapped, which

@@ -1,0 +1,92 @@
+//! Finds the *lingering* VIPs: those that have lost their last usable backend on this node, but still have
+//! open connections. Without an owner, these connections would end with the clients' neighbour entries.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use futures_util::FutureExt;
+use lb_node::datapath::{Datapath, DatapathError};
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use crate::ownership::Tenure;
+
+/// Time for which a VIP can still begin to linger after this node has released it. Nodes notice the loss
+/// of a backend one after the other, so the VIP may first pass to a node that is about to lose it too.
+const HANDOVER_PERIOD: Duration = Duration::from_secs(10);
+/// Interval between scans of the flow table while the same VIPs linger.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The lingering VIPs of this node. A VIP lingers from the loss of its backends until a scan of the flow
+/// table finds no connection to it.
+#[derive(Default)]
+pub(crate) struct LingeringVips {
+    pub(crate) vips: BTreeSet<IpAddr>,
+    /// The VIPs that have neither a usable backend nor a connection.
+    idle_vips: BTreeSet<IpAddr>,
+    /// The scan under way, which returns the VIPs without connections.
+    scan: Option<JoinHandle<Result<BTreeSet<IpAddr>, DatapathError>>>,
+    next_scan_at: Option<Instant>,
+}
+
+impl LingeringVips {
+    /// Updates the lingering VIPs. `without_backend` has the VIPs for which this node has no usable
+    /// backend, each with this node's tenure of it.
+    pub(crate) fn update(&mut self, without_backend: &[(IpAddr, Tenure)], datapath: &Datapath) {
+        let all: BTreeSet<IpAddr> = without_backend.iter().map(|(ip, _)| *ip).collect();
+        self.vips.retain(|ip| all.contains(ip));
+        self.idle_vips.retain(|ip| all.contains(ip));
+        for &(ip, tenure) in without_backend {
+            let was_just_owned = match tenure {
+                Tenure::Never => false,
+                Tenure::Current => true,
+                Tenure::EndedAt(time) => time.elapsed() < HANDOVER_PERIOD,
+            };
+            if was_just_owned && !self.idle_vips.contains(&ip) && self.vips.insert(ip) {
+                self.next_scan_at = None;
+            }
+        }
+        self.start_scan_if_due(datapath);
+    }
+
+    /// Collects the result of the last scan, and starts the next one if it is due. Returns whether a VIP
+    /// has ceased to linger. Call it on every tick.
+    pub(crate) fn remove_idle_vips(&mut self, datapath: &Datapath) -> bool {
+        let count_before = self.vips.len();
+        if let Some(result) = self.scan.as_mut().and_then(FutureExt::now_or_never) {
+            self.scan = None;
+            match result
+                .map_err(anyhow::Error::from)
+                .and_then(|idle| Ok(idle?))
+            {
+                Ok(idle) => {
+                    let ended = idle.into_iter().filter(|ip| self.vips.remove(ip));
+                    self.idle_vips.extend(ended);
+                }
+                Err(error) => tracing::warn!(
+                    "looking for connections to addresses without a backend failed, and will be tried \
+                     again: {error}"
+                ),
+            }
+        }
+        self.start_scan_if_due(datapath);
+        self.vips.len() < count_before
+    }
+
+    fn start_scan_if_due(&mut self, datapath: &Datapath) {
+        let now = Instant::now();
+        if self.vips.is_empty()
+            || self.scan.is_some()
+            || self.next_scan_at.is_some_and(|time| now < time)
+        {
+            return;
+        }
+        self.next_scan_at = Some(now + SCAN_INTERVAL);
+        let (flows, vips) = (datapath.open_flow_reader(), self.vips.clone());
+        self.scan = Some(spawn_blocking(move || {
+            flows.select_vips_without_connections(vips)
+        }));
+    }
+}
