@@ -2,15 +2,16 @@
 
 use std::{
     fs,
+    net::UdpSocket,
     os::unix::fs::PermissionsExt,
     path::Path,
     time::{Duration, Instant},
 };
 
-use naru_lab::{Cluster, Endpoint, Topology, UPLINK};
+use naru_lab::{Cluster, Endpoint, Protocol, ServiceSpec, Topology, UPLINK};
 
 use crate::{
-    failover,
+    failover, probe,
     scene::{
         self, NODE, Scene, TCP_SERVICE, VIP, cluster_options, json_rows, services, wait_until,
     },
@@ -54,8 +55,7 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
     // With `externalTrafficPolicy: Local`, having only remote pods is no problem: their nodes serve
     // the Service.
     scene.set_endpoints(&scene.pods_by_locality(false));
-    let local =
-        |service: naru_lab::ServiceSpec| service.with_spec_field("externalTrafficPolicy", "Local");
+    let local = |service: ServiceSpec| service.with_spec_field("externalTrafficPolicy", "Local");
     scene.update_services(local, |row| row["backends"] == 0);
     assert!(without_backend_is(0));
     for service in services() {
@@ -245,4 +245,37 @@ fn the_old_and_the_new_owner_of_a_moving_vip_both_run_the_script_given_by_the_no
             .iter()
             .any(|(node, before)| *node == next && times(node, "gained") > *before)
     });
+}
+
+#[test]
+fn a_dns_server_that_has_never_replied_is_in_trouble_but_a_syslog_server_is_not() {
+    let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
+    let pod = scene.lab.netns(&scene.pods()[0].name);
+    let _silent_servers = [("dns", 53), ("syslog", 514)].map(|(name, port)| {
+        let service = ServiceSpec::new(name, VIP, port, port).with_protocol(Protocol::Udp);
+        scene
+            .manifests
+            .write_endpoints(&service, scene.pods())
+            .unwrap();
+        scene.manifests.write_service(&service).unwrap();
+        let server = pod.run_inside(|| UdpSocket::bind(("0.0.0.0", port)));
+        server.unwrap().unwrap()
+    });
+    let send_datagrams = || {
+        for port in [514, 53] {
+            let (to, timeout) = (probe::socket_addr(VIP, port), Duration::from_millis(100));
+            assert!(probe::query_udp_in_current_netns(0, to, timeout).is_err());
+        }
+    };
+    let mut status = (0, String::new());
+    wait_until("the status reports the DNS server", || {
+        scene
+            .lab
+            .netns("client")
+            .run_inside(send_datagrams)
+            .unwrap();
+        status = run_status(&scene, &["--check"]);
+        status.1.contains("TROUBLE: clients of default/dns:53 fail")
+    });
+    assert!(status.0 == 4 && !status.1.contains("syslog"), "{status:?}");
 }

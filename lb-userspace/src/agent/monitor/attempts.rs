@@ -27,6 +27,9 @@ const MIN_UNANSWERED_PACKETS: usize = 3;
 /// A backend is reported only if at least one in this many connection attempts fails. Fewer failures
 /// may be due to the clients themselves.
 const MAX_ATTEMPTS_PER_FAILURE: usize = 4;
+/// The UDP ports on which every request needs a reply, even from a backend that has never sent one: DNS
+/// and NTP.
+const UDP_PORTS_WITH_REPLIES: [u16; 2] = [53, 123];
 
 /// Finds the backends whose clients get no answer, from the connection attempts that the BPF program
 /// samples.
@@ -91,10 +94,11 @@ impl AttemptMonitor {
             let Some(failing) = find_failure(&attempts, is_refusing) else {
                 continue;
             };
-            // Syslog and similar protocols have no replies.
-            if !is_tcp(&failing.example)
-                && datapath.backend_stats(id.index())?.packets_to_clients == 0
-            {
+            // Syslog and similar protocols have no replies, and those of mode `dsr` take another way.
+            let port = failing.example.sample.tuple.dst_port.get();
+            let must_see_replies = is_tcp(&failing.example)
+                || UDP_PORTS_WITH_REPLIES.contains(&port) && backend.mode() != ForwardingMode::Dsr;
+            if !must_see_replies && datapath.backend_stats(id.index())?.packets_to_clients == 0 {
                 continue;
             }
             let problem = Problem {
