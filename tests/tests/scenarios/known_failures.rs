@@ -26,21 +26,7 @@ pub struct KnownFailure {
     pub example: Option<&'static str>,
 }
 
-pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
-    description: "A UDP flow from a VPN client of the owner to a floating address stays dead after `naru detach` and a new start there",
-    values: &[
-        &[FloatingService],
-        &[ClientsOnOwner],
-        &[VpnClient],
-        &[UdpFlow],
-        &[Detached],
-    ],
-    kinds: &[Broken],
-    victims: &[UdpFlow],
-    example: Some(
-        "floating-service clients-on-owner vpn udp plain-server vpn-client udp-flow detached",
-    ),
-}];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
@@ -60,6 +46,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "floating-service heartbeat-cable bridged-uplink dnat ipv6 plain-server owner-cut-off",
     "join heartbeat-cable plain-server chat cable-pulled",
     "floating heartbeat-cable host-network pod-client detached",
+    "floating-service clients-on-owner vpn udp plain-server vpn-client udp-flow detached",
 ];
 
 impl KnownFailure {

@@ -35,6 +35,7 @@ pub use self::{
     error::DatapathError,
     flows::{
         affinity::SessionAffinities,
+        host_flows::HostFlows,
         offload::StackBypassApprover,
         reader::{FlowEntry, FlowReader},
         removal::{DeadNode, FailedBackends, FailedBackendsByService},

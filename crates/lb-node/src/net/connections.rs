@@ -23,7 +23,7 @@ use super::{
     conntrack::{
         CTA_IP_DST, CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_TIMEOUT,
         CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
-        prepare_conntrack_for_bypass,
+        prepare_conntrack_for_bypass, remove_conntrack_entry,
     },
     conntrack_limits::is_conntrack_in_use,
 };
@@ -110,6 +110,28 @@ pub fn prepare_conntrack_for_bridge_bypass(vips: &BTreeSet<IpAddr>) -> io::Resul
         },
     )?;
     requests.iter().try_for_each(prepare_conntrack_for_bypass)
+}
+
+/// Removes the conntrack entries of the UDP flows that this host has masqueraded on their way to
+/// `addresses`, and returns the clients' tuples.
+///
+/// # Errors
+///
+/// Fails if the kernel refuses the dump or a removal.
+pub fn remove_masqueraded_udp_entries(addresses: &BTreeSet<IpAddr>) -> io::Result<Vec<Tuple>> {
+    let mut requests = Vec::new();
+    visit_conntrack(|connection| {
+        let (original, reply) = (connection.original, connection.reply);
+        let is_masqueraded = reply.src == original.dst && reply.dst != original.src;
+        if is_masqueraded
+            && original.protocol == Protocol::Udp as u8
+            && addresses.contains(&original.dst.to_ip())
+        {
+            requests.push(original);
+        }
+    })?;
+    requests.iter().try_for_each(remove_conntrack_entry)?;
+    Ok(requests)
 }
 
 /// Calls `visit` for each connected TCP and UDP socket of this network namespace. Conntrack tracks

@@ -89,16 +89,16 @@ pub fn insert_conntrack_entry(request: &Tuple, timeout: Duration) -> io::Result<
     match create_or_update() {
         // A reply has already been masqueraded.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            ignore_missing_entry(send_request(
-                IPCTNL_MSG_CT_DELETE,
-                0,
-                &request.reversed(),
-                &[],
-            ))?;
+            remove_conntrack_entry(&request.reversed())?;
             create_or_update()
         }
         result => result,
     }
+}
+
+/// Removes the entry whose first packet had the tuple `original`, if there is one.
+pub(super) fn remove_conntrack_entry(original: &Tuple) -> io::Result<()> {
+    ignore_missing_entry(send_request(IPCTNL_MSG_CT_DELETE, 0, original, &[]))
 }
 
 fn ignore_missing_entry(result: io::Result<()>) -> io::Result<()> {

@@ -53,7 +53,8 @@ use rtnetlink::{
 pub use self::{
     abort::abort_sockets,
     connections::{
-        Connection, prepare_conntrack_for_bridge_bypass, visit_conntrack, visit_sockets,
+        Connection, prepare_conntrack_for_bridge_bypass, remove_masqueraded_udp_entries,
+        visit_conntrack, visit_sockets,
     },
     conntrack::{insert_conntrack_entry, prepare_conntrack_for_bypass},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},

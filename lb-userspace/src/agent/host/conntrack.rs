@@ -1,4 +1,6 @@
-//! Keeps conntrack's limits at the values that kube-proxy would set.
+//! Does for conntrack what kube-proxy would: raises its limits, and removes stale entries of UDP flows.
+
+use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_node::{datapath::Datapath, net};
 use nix::sched::{CpuSet, sched_getaffinity};
@@ -42,6 +44,23 @@ impl ConntrackLimits {
         }
         self.problems = problems;
     }
+}
+
+/// Ends, in the background, the UDP flows that this host has masqueraded towards the previous owner of the
+/// floating addresses that it has `gained`. Their next datagram starts a new flow.
+pub(crate) fn end_stale_udp_flows(gained: BTreeSet<IpAddr>, datapath: &Datapath) {
+    if gained.is_empty() {
+        return;
+    }
+    let host_flows = datapath.open_host_flow_handle();
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = host_flows.end_masqueraded_udp_flows(&gained) {
+            tracing::warn!(
+                "{error}; UDP flows that this host has masqueraded may get no replies (the kernel \
+                 needs the module nf_conntrack_netlink)"
+            );
+        }
+    });
 }
 
 /// Returns the number of CPUs that the agent may run on, whatever its container's CPU limit.

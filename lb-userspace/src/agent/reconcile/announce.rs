@@ -15,7 +15,7 @@ use lb_node::announce;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    agent::{state::AgentState, stop_signals::StopReason, vip::bgp},
+    agent::{host::conntrack, state::AgentState, stop_signals::StopReason, vip::bgp},
     election::EXCLUDE_LB_LABEL,
     membership::ForwardingFeature,
     ownership::Probe,
@@ -52,6 +52,9 @@ impl AgentState {
         );
         self.ownership.stop_announcing_failed_addresses(&failures);
         self.announce_owned_addresses(&actions.announce_again);
+        let gained = actions.gained.iter().copied();
+        let installed = gained.filter(|ip| self.floating.installer.holds(*ip));
+        conntrack::end_stale_udp_flows(installed.collect(), &self.datapath);
         // A rejected address is an input of the next step, which hands it to another node.
         self.next_ownership_step = match failures.is_empty() {
             true => actions.next_deadline.map(Instant::from_std),

@@ -2,6 +2,8 @@
 //! network stack (see [`lb_common::host_flow`]). It adds the connections that were opened before the
 //! programs could see them, and removes expired ones.
 
+use std::{collections::BTreeSet, net::IpAddr};
+
 use lb_common::{AddressRoles, FlowState, Frontend, HostStackConnection, Port, Protocol, Tuple};
 
 use crate::{
@@ -10,10 +12,33 @@ use crate::{
         Datapath,
         error::{DatapathError, Result},
         kernel::clock::current_tick,
-        maps::{shared::MapSet, table},
+        maps::{
+            shared::{CurrentMaps, MapSet},
+            table,
+        },
     },
     net::{self, Connection},
 };
+
+/// A handle for ending host flows on another thread, because a dump of conntrack takes long.
+pub struct HostFlows(CurrentMaps);
+
+impl HostFlows {
+    /// Ends the UDP flows that the host has masqueraded on their way to `addresses`, which it now has
+    /// itself. Their datagrams would bypass the services on those addresses, and netfilter would change
+    /// the source port of any reply.
+    pub fn end_masqueraded_udp_flows(&self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
+        let removed = net::remove_masqueraded_udp_entries(addresses);
+        let requests = removed.map_err(|error| DatapathError::Map {
+            map: table::HOST_FLOWS.name,
+            reason: format!("removing conntrack entries: {error}"),
+        })?;
+        let maps = self.0.prevent_replacement();
+        requests
+            .iter()
+            .try_for_each(|request| maps.host_flows.remove(request))
+    }
+}
 
 impl MapSet {
     /// Adds entries for existing connections of the host, each given by its inbound tuple and
@@ -106,6 +131,11 @@ impl MapSet {
 }
 
 impl Datapath {
+    /// Returns a handle with which another thread can end host flows.
+    pub fn open_host_flow_handle(&self) -> HostFlows {
+        HostFlows(self.current_maps.clone())
+    }
+
     /// Starts tracking the host's open connections, before the desired map contents `image` make
     /// Naru intercept packets to their addresses.
     ///
