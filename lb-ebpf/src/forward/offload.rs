@@ -39,6 +39,14 @@ fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *mut StackBypassEntr
     Some((key, block::element_ptr(&OFFLOADS, index)?))
 }
 
+#[inline(always)]
+fn has_bypass_entry(tuple: &Tuple) -> bool {
+    locate_bypass_cache_entry(tuple).is_some_and(|(key, entry_ptr)| {
+        // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
+        unsafe { entry_ptr.read_volatile() }.belongs_to_flow(key)
+    })
+}
+
 /// Returns the cached interface and MAC addresses for a packet that may bypass the host stack.
 #[inline(always)]
 pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &FastPathPacket) -> Option<EgressPath> {
@@ -80,13 +88,14 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
         key,
         next_hop_cache::next_hop_cache_generation(),
         &observed,
-        !headers.is_tcp(),
+        // Only a request shows that the pod sees the same tuple as the uplink.
+        !headers.is_tcp() && (to_pod || has_bypass_entry(&headers.tuple.reversed())),
     );
     if let Some(entry) = learned.new_entry {
         // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
         unsafe { entry_ptr.write_volatile(entry) };
     }
-    if learned.ask_agent_to_allow_bypass {
+    if learned.ask_agent_to_allow_bypass && headers.is_tcp() {
         let client = match to_pod {
             true => headers.tuple,
             false => headers.tuple.reversed(),

@@ -72,6 +72,9 @@ pub enum TcIndexFlag {
     /// The node has forwarded this packet into the veth pair for its own traffic, from an interface
     /// that may lead to a pod.
     MayBeFromPod = 1 << 7,
+    /// The packet has entered the stack with a local backend as its destination, so netfilter has not
+    /// translated it to that address.
+    AddressedToBackend = 1 << 6,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.

@@ -143,6 +143,14 @@ pub fn classify_ingress(
                 if is_early_reply_to_floating_address(headers, scratch) {
                     return Err(Verdict::RefusalSuppressed);
                 }
+                // A container with a published port replies through its host, which routes the
+                // packet to the VIP's owner.
+                if usage.contains(AddressRoles::VIP_SNAT_REPLIES)
+                    && !usage.contains(AddressRoles::HOST)
+                    && ctx.is_on_side_interface()
+                {
+                    return Err(Verdict::NotOurs);
+                }
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND

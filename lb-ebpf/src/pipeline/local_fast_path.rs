@@ -27,7 +27,10 @@ pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
     if packet.ttl <= 1 || !frame.context().addressed_to_host {
         return None;
     }
-    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    let Some(next_hop) = offload::lookup_bypass_next_hop(frame.context(), &packet) else {
+        frame.context().add_flag(TcIndexFlag::AddressedToBackend);
+        return None;
+    };
     frame
         .decrement_ttl(packet.tuple.family(), packet.ttl)
         .ok()?;
@@ -169,12 +172,15 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
 
 /// Learns the next hop of a client's packet that the host stack delivers to a pod, so that later
 /// packets of the flow can bypass the stack.
+///
+/// It ignores a packet that netfilter has translated, as for a `hostPort`. A flow to a service may have
+/// the same tuple, and then depends on the other source port that conntrack gives it.
 #[inline(always)]
 pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
     let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
     if packet.changes_tcp_state() {
         offload::clear_bypass_entry_on_syn(&packet);
-    } else if offload::is_from_attached_interface(ctx) && offload::may_pod_bypass_stack(ctx) {
+    } else if ctx.has_flag(TcIndexFlag::AddressedToBackend) && offload::is_from_attached_interface(ctx) && offload::may_pod_bypass_stack(ctx) {
         let headers = Headers::for_hook(Hook::TcEgress).ok()?;
         packet.copy_to_headers(headers);
         offload::learn_bypass_next_hop(ctx, headers, true)?;

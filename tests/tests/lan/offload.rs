@@ -1,7 +1,7 @@
 //! Host bypass: packets to and from local pods skip the node's network stack.
 
 use std::{
-    net::TcpStream,
+    net::{TcpStream, UdpSocket},
     time::{Duration, Instant},
 };
 
@@ -9,7 +9,7 @@ use naru_lab::NetNs;
 
 use crate::{
     probe,
-    scene::{Scene, topology_with_pods, wait_until},
+    scene::{NODE_ADDRESS, Scene, VIP, topology_with_pods, wait_until},
 };
 
 /// A typical host firewall that drops packets with conntrack state `invalid`. It also counts the
@@ -105,4 +105,47 @@ fn packets_to_a_pod_with_third_party_tc_filters_skip_the_host_stack_only_if_a_fl
     wait_until("the TC filters are ignored", || {
         pods(&scene)[&veth].is_null()
     });
+}
+
+#[test]
+fn one_udp_socket_gets_its_replies_from_a_host_port_and_a_vip_of_the_same_pod() {
+    let scene = Scene::with_topology(topology_with_pods(1), &[]);
+    let host_port = format!(
+        "iptables -t nat -A PREROUTING -d {NODE_ADDRESS} -p udp --dport 5060 -j DNAT --to {}:3000",
+        scene.pods()[0].address
+    );
+    scene.node().run_shell(&host_port).unwrap();
+    let addresses =
+        [(NODE_ADDRESS, 5060), (VIP, 80)].map(|(ip, port)| probe::socket_addr(ip, port));
+    for order in [[0, 1], [1, 0]] {
+        let bind = || UdpSocket::bind("0.0.0.0:0");
+        let socket = scene.lab.netns("client").run_inside(bind).unwrap().unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(2)))
+            .unwrap();
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_millis(2_500) {
+            for to in order.map(|index| addresses[index]) {
+                socket.send_to(b"who?", to).unwrap();
+                assert_eq!(socket.recv_from(&mut [0; 64]).unwrap().1, to, "{order:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_pod_without_a_route_to_its_clients_is_served_with_the_masquerading_rule_of_the_manual() {
+    let scene = Scene::with_topology(topology_with_pods(1), &[]);
+    let pod = scene.lab.netns(&scene.pods()[0].name);
+    pod.run_ip_batch("route del default\n").unwrap();
+    let manual = include_str!("../../../docs/troubleshooting.md");
+    let rule = manual.lines().find(|line| line.ends_with("MASQUERADE"));
+    scene
+        .node()
+        .run_shell(&rule.unwrap().replace("8080", "3000"))
+        .unwrap();
+    let mut stream = scene.connect();
+    for _ in 0..1_000 {
+        probe::query_pod_name(&mut stream).unwrap();
+    }
 }

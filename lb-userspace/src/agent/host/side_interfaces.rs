@@ -12,7 +12,8 @@ use lb_node::net::{Link, LinkKind, NetworkSnapshot};
 use super::backend_routes::BackendRoutes;
 
 /// Returns the indices of the interfaces that may have clients behind them, such as a VPN, and are not
-/// already `selected` for other reasons. With `may_have_containers`, bridges of veths are among them.
+/// already `selected` for other reasons. With `may_have_containers`, bridges of veths are among them, and
+/// so is a veth with a subnet, which is a card if this host is a container itself.
 pub(super) fn select_side_interfaces(
     snapshot: &NetworkSnapshot,
     selected: &BTreeSet<u32>,
@@ -25,6 +26,10 @@ pub(super) fn select_side_interfaces(
         let bridges = links.filter(|link| link.kind == LinkKind::Bridge);
         let addressed = bridges.filter(|bridge| snapshot.subnets(bridge.index).next().is_some());
         candidates.extend(addressed.map(|bridge| bridge.index));
+        let veths = snapshot.links.values();
+        let veths = veths.filter(|link| link.kind == LinkKind::Veth);
+        let cards = veths.filter(|veth| snapshot.leads_off_host(veth, false));
+        candidates.extend(cards.map(|card| card.index));
     }
     // The programs of the parent serve the clients of a VLAN already.
     let is_served = |link: &Link| {
