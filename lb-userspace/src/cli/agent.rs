@@ -214,7 +214,7 @@ pub(super) struct Args {
     #[arg(help_heading = heading::ANNOUNCING)]
     join: Vec<SocketAddr>,
     /// Interval at which this node pings the owners of the virtual IPs that it would take over, from
-    /// 5ms to 200ms. It takes over after three pings that neither the agent nor the kernel answers
+    /// 5ms to 2s. It takes over after three pings that neither the agent nor the kernel answers
     #[arg(long, value_name = "DURATION", default_value = "50ms", requires = "gossip_key", value_parser = parse_heartbeat_interval)]
     #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     heartbeat_interval: Duration,
@@ -475,10 +475,10 @@ fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {
 }
 
 fn parse_heartbeat_interval(text: &str) -> Result<Duration, String> {
-    let allowed = Duration::from_millis(5)..=Duration::from_millis(200);
+    let allowed = Duration::from_millis(5)..=Duration::from_secs(2);
     let interval = parse_duration_or_seconds(text);
     let interval = interval.filter(|interval| allowed.contains(interval));
-    interval.ok_or_else(|| "write a duration from 5ms to 200ms, such as 10ms".to_owned())
+    interval.ok_or_else(|| "write a duration from 5ms to 2s, such as 10ms".to_owned())
 }
 
 fn parse_hold_down(text: &str) -> Result<Duration, &'static str> {

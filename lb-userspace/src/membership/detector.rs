@@ -22,7 +22,7 @@ use tokio::time::Instant;
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_millis(600);
 /// Time without an answer from a peer's agent or kernel after which the peer counts as down. For the
 /// owner of a VIP that this node would take over, the timeout is [`MISSED_HEARTBEATS`] heartbeat
-/// intervals instead.
+/// intervals instead, and it is never shorter than these.
 const NODE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of consecutive unanswered pings after which a regularly pinged peer is reported to the other
 /// members. The owner of a VIP that this node would take over then also counts as down, unless its
@@ -261,13 +261,11 @@ impl FailureDetector {
         let mut probes = Vec::new();
         let mut has_live_peer_gone_down = false;
         for (&address, peer) in &mut self.peers {
+            let heartbeat_timeout = MISSED_HEARTBEATS * self.heartbeat_interval;
             let (retry_interval, node_timeout) = match peer.watch {
                 _ if self.uses_timing_of_older_release => (RETRY_INTERVAL, AGENT_TIMEOUT),
-                Some(Watch::Owner) => {
-                    let interval = self.heartbeat_interval;
-                    (interval, MISSED_HEARTBEATS * interval)
-                }
-                _ => (RETRY_INTERVAL, NODE_TIMEOUT),
+                Some(Watch::Owner) => (self.heartbeat_interval, heartbeat_timeout),
+                _ => (RETRY_INTERVAL, NODE_TIMEOUT.max(heartbeat_timeout)),
             };
             let was_live = peer.status == PeerStatus::Live;
             let is_ping_due = peer.agent.count_miss_if_due(now);

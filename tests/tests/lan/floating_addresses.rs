@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::ErrorKind,
     net::{IpAddr, SocketAddr, UdpSocket},
     os::unix::fs::PermissionsExt,
     path::PathBuf,
@@ -11,6 +12,7 @@ use std::{
 
 use naru_lab::{Agent, AgentOptions, ArpProber, IpFamilies, Lab, Process, Topology};
 
+use crate::probe;
 use crate::scene::{
     CLIENT_ADDRESS, NODE_ADDRESS, VIP, assert_contains_all, cli_json, find_row, json_rows,
     naru_binary, wait_until, wait_with_timeout,
@@ -715,4 +717,68 @@ services: [{{frontend: '192.168.56.12:80', backends: ['{CLIENT_ADDRESS}:80']}}]"
         lab.unblock_traffic(cut_off).unwrap();
         wait_until_served_by(&lab, "nuc01");
     }
+}
+
+#[test]
+fn with_a_long_heartbeat_interval_a_frozen_owner_keeps_its_address() {
+    let lab = build_lab(2);
+    let _server = start_nginx(&lab, HOSTS[0], "listen 80; listen [::]:80;");
+    let config =
+        format!("floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]");
+    let [owner, _standby] = start_pair(&lab, &config, &["--heartbeat-interval", "1s"]);
+    wait_until_served_by(&lab, "nuc01");
+    let freeze = || {
+        lab.block_traffic("nuc01").unwrap();
+        owner.pause().unwrap();
+    };
+    let list_events = || HOSTS.map(|host| read_events(&lab, host, &VIP.to_string()));
+    sleep(Duration::from_secs(1));
+    let before = list_events();
+    freeze();
+    assert_stays_on(&lab, "nuc01", Duration::from_millis(1_500));
+    lab.unblock_traffic("nuc01").unwrap();
+    owner.resume().unwrap();
+    assert_stays_on(&lab, "nuc01", Duration::from_secs(4));
+    assert_eq!(list_events(), before);
+
+    freeze();
+    wait_until("the other host takes over", || {
+        has_address(&lab, "nuc02", &VIP.to_string())
+    });
+    owner.resume().unwrap();
+}
+
+#[test]
+fn a_move_resets_the_nat_connections_of_a_host_that_has_no_other_address_on_the_link() {
+    let lab = build_lab(2);
+    let _backend = start_nginx(&lab, "client", "listen 8080;");
+    let wan = lab.netns("lan");
+    wan.run_ip_batch("link add wan up type bridge\naddress add 203.0.113.1/29 dev wan\n")
+        .unwrap();
+    for host in HOSTS {
+        let netns = lab.netns(host);
+        let cable = format!(
+            "link add wan-{host} up master wan type veth peer name wan netns {}\n",
+            netns.name()
+        );
+        wan.run_ip_batch(&cable).unwrap();
+        netns.run_ip_batch("link set wan up\n").unwrap();
+    }
+    let config = format!(
+        "floating_addresses: [{{addresses: [203.0.113.5/29], interface: wan, priority: {{nuc01: 150}}}}]
+services: [{{frontend: '203.0.113.5:80', backends: ['{CLIENT_ADDRESS}:8080']}}]"
+    );
+    let [owner, _standby] = start_pair(&lab, &config, &[]);
+    wait_until("the first host serves the address", || {
+        has_address(&lab, "nuc01", "203.0.113.5")
+            && !fetch(&lab, "lan", "http://203.0.113.5/").is_empty()
+    });
+    let mut stream = probe::connect(wan, 0, "203.0.113.5:80".parse().unwrap()).unwrap();
+    probe::query_pod_name(&mut stream).unwrap();
+    sleep(Duration::from_secs(2));
+    owner.run_cli(&["maintenance", "on"]).unwrap();
+    wait_until("the idle connection is reset", || {
+        let error = stream.take_error().unwrap();
+        error.is_some_and(|error| error.kind() == ErrorKind::ConnectionReset)
+    });
 }

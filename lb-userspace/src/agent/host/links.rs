@@ -237,6 +237,12 @@ impl HostInterfaces {
         Some(LinkFault::HookLost((*faults?.first()?).clone()))
     }
 
+    /// Returns the addresses of a selected interface, each with its prefix length.
+    pub(crate) fn list_subnets_of(&self, interface: u32) -> impl Iterator<Item = IpNet> {
+        let subnets = self.subnets.iter();
+        subnets.filter_map(move |(index, subnet)| (*index == interface).then_some(*subnet))
+    }
+
     /// Returns the subnets of the attached interfaces, for the elections.
     pub(crate) fn attached_subnets(&self) -> InterfaceSubnets {
         let attached = self.attached_interfaces();

@@ -54,7 +54,9 @@ impl AgentState {
         self.announce_owned_addresses(&actions.announce_again);
         let gained = actions.gained.iter().copied();
         let installed = gained.filter(|ip| self.floating.installer.holds(*ip));
-        conntrack::end_stale_udp_flows(installed.collect(), &self.datapath);
+        let installed = installed.collect();
+        self.reset_stranded_connections(&installed);
+        conntrack::end_stale_udp_flows(installed, &self.datapath);
         // A rejected address is an input of the next step, which hands it to another node.
         self.next_ownership_step = match failures.is_empty() {
             true => actions.next_deadline.map(Instant::from_std),

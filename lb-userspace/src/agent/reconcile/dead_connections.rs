@@ -1,7 +1,8 @@
-//! Resets the connections that have died with the previous owner of their address.
+//! Resets the connections that the previous owner of their address can no longer serve.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     time::{Duration, Instant},
 };
 
@@ -10,7 +11,7 @@ use lb_node::{
     datapath::{DeadNode, FlowReader},
     net,
 };
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::agent::{host::resets::provoke_segments_from_clients, state::AgentState};
 
@@ -19,6 +20,8 @@ const RESET_DELAY: Duration = Duration::from_secs(7);
 /// Number of clients per tick that are sent a segment to provoke a challenge ACK while this node hears
 /// no peer. An ACK shows that this node's LAN works.
 const CLIENTS_PROBED_PER_TICK: usize = 8;
+/// Time in which the previous owner's last flow entries arrive after a handover.
+const REPLICATION_DELAY: Duration = Duration::from_secs(1);
 
 impl AgentState {
     /// Resets the connections of each node that has been down for [`RESET_DELAY`], once. Call it on every
@@ -53,6 +56,47 @@ impl AgentState {
                 false => drop(tokio::spawn(reset_connections(flows, node, name.clone()))),
             }
         }
+    }
+
+    /// Resets the connections through the previous owner of each `gained` floating address, if that host
+    /// has left the clients' link together with the address. Its replies would have no way back.
+    pub(super) fn reset_stranded_connections(&self, gained: &BTreeSet<IpAddr>) {
+        let previous_owners = self.ownership.list_previous_owners();
+        for (ip, name) in previous_owners
+            .filter(|(ip, name)| gained.contains(ip) && self.has_left_link_of(name, *ip))
+        {
+            let node = DeadNode {
+                vips: [ip.into()].into(),
+                ..self.describe_dead_node(name)
+            };
+            let (flows, name) = (self.datapath.open_flow_reader(), name.clone());
+            tokio::spawn(async move {
+                sleep(REPLICATION_DELAY).await;
+                reset_connections(flows, node, name).await;
+            });
+        }
+    }
+
+    /// Returns whether neither this host nor the member `node` has an address of its own on the link of
+    /// the floating address `ip`.
+    fn has_left_link_of(&self, node: &str, ip: IpAddr) -> bool {
+        let candidacies = &self.eligibility.floating_candidacies;
+        let placements = candidacies.get(&ip).map(|candidacy| &candidacy.placement);
+        let (Some(Ok(placements)), Some(member)) =
+            (placements, self.gossip.membership_view.members.get(node))
+        else {
+            return false;
+        };
+        let is_own = |address: &IpAddr| {
+            address.is_ipv4() == ip.is_ipv4() && !candidacies.contains_key(address)
+        };
+        placements.iter().all(|placement| {
+            let mut subnets = self.links.list_subnets_of(placement.ifindex);
+            let addresses = member.state.host_addresses.iter();
+            let mut addresses = addresses.filter(|address| is_own(address));
+            !subnets.any(|subnet| is_own(&subnet.addr()))
+                && !addresses.any(|address| placement.address.contains(address))
+        })
     }
 
     fn describe_dead_node(&self, name: &String) -> DeadNode {
@@ -105,13 +149,13 @@ async fn reset_connections(flows: FlowReader, node: DeadNode, name: String) {
         Ok(clients) if clients.is_empty() => {}
         Ok(clients) => {
             tracing::warn!(
-                "resetting {} connections that have died with node {name}",
+                "resetting {} connections that depended on node {name}",
                 clients.len()
             );
             provoke_segments_from_clients(clients).await;
         }
         Err(error) => {
-            tracing::warn!("{error}; the connections that have died with node {name} may hang");
+            tracing::warn!("{error}; the connections that depended on node {name} may hang");
         }
     }
 }
