@@ -279,3 +279,19 @@ fn a_dns_server_that_has_never_replied_is_in_trouble_but_a_syslog_server_is_not(
     });
     assert!(status.0 == 4 && !status.1.contains("syslog"), "{status:?}");
 }
+
+#[test]
+fn a_single_slow_client_whose_attempts_are_spread_over_the_backends_is_reported() {
+    let scene = Scene::new();
+    for pod in scene.pods() {
+        let drop = "iptables -A INPUT -p tcp -j DROP";
+        scene.lab.netns(&pod.name).run_shell(drop).unwrap();
+    }
+    let (client, to) = (scene.lab.netns("client"), probe::socket_addr(VIP, 80));
+    // Each attempt goes to another backend, and repeats its SYN once.
+    for _ in 0..4 {
+        probe::connect_with_timeout(client, 0, to, Duration::from_millis(1_400)).unwrap_err();
+    }
+    let (_, status) = run_status(&scene, &[]);
+    assert!(status.contains("recent attempts"), "{status}");
+}

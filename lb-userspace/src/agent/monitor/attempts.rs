@@ -54,7 +54,7 @@ enum Failure {
 }
 
 /// A summary of the failed connection attempts to one backend.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct BackendFailure {
     failure: Failure,
     /// The latest attempt that has failed.
@@ -78,6 +78,7 @@ impl AttemptMonitor {
         }
         self.refusal_prober.remove_old_probes();
         let mut problems = BTreeMap::new();
+        let failing_services = find_services_without_answers(&by_backend);
         for (key @ (service, id), attempts) in by_backend {
             let backend = image.backends.get(&id.index());
             let backend = backend
@@ -91,7 +92,10 @@ impl AttemptMonitor {
                 self.refusal_prober
                     .probe_server(attempt_destination(backend, attempt))
             });
-            let Some(failing) = find_failure(&attempts, is_refusing) else {
+            let failure_of_service = failing_services.get(&service).copied();
+            let failure_of_service =
+                failure_of_service.filter(|failure| failure.example.sample.backend == id);
+            let Some(failing) = find_failure(&attempts, is_refusing).or(failure_of_service) else {
                 continue;
             };
             // Syslog and similar protocols have no replies, and those of mode `dsr` take another way.
@@ -119,6 +123,22 @@ impl AttemptMonitor {
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.problems.values().cloned()
     }
+}
+
+/// Returns the failure of each service whose attempts have all failed. The few attempts of a single client
+/// may be spread over too many backends for any of them to be reported.
+fn find_services_without_answers(
+    by_backend: &BTreeMap<(u32, BackendId), Vec<Attempt>>,
+) -> BTreeMap<u32, BackendFailure> {
+    let mut by_service: BTreeMap<u32, Vec<Attempt>> = BTreeMap::new();
+    for ((service, _), attempts) in by_backend {
+        by_service.entry(*service).or_default().extend(attempts);
+    }
+    let failures = by_service.into_iter().filter_map(|(service, attempts)| {
+        let failure = find_failure(&attempts, false)?;
+        (failure.failed == failure.judged).then_some((service, failure))
+    });
+    failures.collect()
 }
 
 /// Summarizes the failed connection attempts to one backend. Returns `None` unless enough of them have
