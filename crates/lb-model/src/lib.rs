@@ -22,7 +22,7 @@ mod snat_source;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
 };
 
@@ -235,6 +235,8 @@ pub struct NodeFacts {
     /// The names of the nodes that do not answer the probes that test the DSR path to them. Their
     /// endpoints are reached by NAT.
     pub peers_without_dsr_path: BTreeSet<String>,
+    /// The endpoints that have changed while their node's agent was away. They are reached by NAT.
+    pub endpoints_unknown_to_their_node: BTreeSet<SocketAddr>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
     /// Whether socket-level load balancing is enabled for the node's own sockets.
@@ -272,6 +274,7 @@ impl NodeFacts {
             tunnel_addresses_by_peer,
             peers_without_dsr_for_bgp_vips,
             peers_without_dsr_path,
+            endpoints_unknown_to_their_node,
             devices,
             socket_lb_enabled,
             vips_can_move_between_nodes,
@@ -286,6 +289,7 @@ impl NodeFacts {
             && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
             && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
             && *peers_without_dsr_path == other.peers_without_dsr_path
+            && *endpoints_unknown_to_their_node == other.endpoints_unknown_to_their_node
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
             && *vips_can_move_between_nodes == other.vips_can_move_between_nodes
@@ -307,6 +311,7 @@ impl Default for NodeFacts {
             tunnel_addresses_by_peer: BTreeMap::new(),
             peers_without_dsr_for_bgp_vips: BTreeSet::new(),
             peers_without_dsr_path: BTreeSet::new(),
+            endpoints_unknown_to_their_node: BTreeSet::new(),
             devices: BTreeMap::new(),
             socket_lb_enabled: false,
             vips_can_move_between_nodes: false,

@@ -39,7 +39,7 @@ use super::{
     },
     peer::{
         addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
-        paths::PathMonitor, reachability::ForwardingPeers,
+        missed_changes::MissedChanges, paths::PathMonitor, reachability::ForwardingPeers,
     },
     persist::PersistedState,
     replication::FlowReplication,
@@ -86,6 +86,8 @@ pub(super) struct AgentState {
     pub(super) forwarding_peers: ForwardingPeers,
     /// The results of probing the path of DSR to each of those nodes.
     pub(super) path_monitor: PathMonitor,
+    /// The changes of endpoints that their node's agent has not seen.
+    pub(super) missed_changes: MissedChanges,
     /// The nodes that are down, and whose connections this node has reset.
     pub(super) nodes_with_reset_connections: BTreeSet<String>,
     /// The host-side veths of the local pods.
@@ -251,6 +253,7 @@ impl AgentState {
             snat_vip_neighbours: SnatVipNeighbours::default(),
             affinity_renewal: AffinityRenewal::default(),
             lingering: LingeringVips::default(),
+            missed_changes: MissedChanges::default(),
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),

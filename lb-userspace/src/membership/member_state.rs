@@ -47,6 +47,7 @@ const LINGERING_VIP_PREFIX: &str = "lingering/";
 const SELF_TEST_PREFIX: &str = "selftest/";
 const PASSED: &str = "passed";
 const FAILED: &str = "failed";
+const VACANT_VIP_PREFIX: &str = "vacant/";
 const ANNOUNCED_VIP_PREFIX: &str = "claim/";
 /// Gossip key prefix for a floating address in the member's configuration. The value is the member's
 /// priority. Older releases publish none, and so are never elected for such an address.
@@ -80,6 +81,9 @@ pub struct MemberState {
     /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
     /// that fails that test on some node.
     pub self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
+    /// The VIPs that the node which the member has elected does not announce. A node that does not know
+    /// such a VIP declines it, so that the election passes it over.
+    pub vacant_vips: BTreeSet<IpAddr>,
     /// The forwarding features that peers may use towards the member.
     pub forwarding_features: ForwardingFeatures,
     /// The MAC addresses of the member's attached interfaces.
@@ -154,6 +158,8 @@ impl MemberState {
         );
         let lingering = self.vip_election_state.lingering_vips.iter();
         pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
+        let vacant = self.vacant_vips.iter();
+        pairs.extend(vacant.map(|ip| (format!("{VACANT_VIP_PREFIX}{ip}"), String::new())));
         let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
         for (ip, priority) in &self.vip_election_state.floating_priorities {
@@ -253,6 +259,8 @@ impl MemberState {
                             .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
                         election.lingering_vips.extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(VACANT_VIP_PREFIX) {
+                        state.vacant_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
                         election.floating_priorities.extend(entry);
@@ -385,7 +393,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
+            let state = MemberState { vacant_vips: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
             prop_assert_eq!(round_trip(&state), state);
         }
 

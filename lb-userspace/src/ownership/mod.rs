@@ -190,6 +190,8 @@ impl Ownership {
                 .new_conflicts
                 .extend(report::detect_conflict(ip, record));
             record_owners((ip, record), &situation, now, &mut actions);
+            let vacancy = record.vacancy.as_ref().filter(|vacancy| vacancy.has_winner);
+            deadlines.extend(vacancy.map(|vacancy| vacancy.report_at));
         }
         self.remove_unused_records(inputs);
         self.rebuild_claims_from_records();

@@ -98,7 +98,7 @@ pub(super) struct Vacancy {
     pub(super) subject: String,
     /// Whether a node is elected for the address, although it does not announce it. When this changes,
     /// the delay before the missing owner is reported starts again.
-    has_winner: bool,
+    pub(super) has_winner: bool,
     pub(super) report_at: Instant,
 }
 

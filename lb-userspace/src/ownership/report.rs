@@ -164,4 +164,12 @@ impl Ownership {
             })
         })
     }
+
+    /// Returns the addresses for which a node is elected, but that no member has announced for too long.
+    pub(crate) fn list_vacant_addresses(&self, now: Instant) -> impl Iterator<Item = IpAddr> {
+        self.records.iter().filter_map(move |(&ip, record)| {
+            let vacancy = record.vacancy.as_ref()?;
+            (vacancy.has_winner && now >= vacancy.report_at).then_some(ip)
+        })
+    }
 }

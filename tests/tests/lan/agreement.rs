@@ -336,6 +336,30 @@ fn only_one_node_announces_a_vip_even_if_the_nodes_manifests_differ() {
 }
 
 #[test]
+fn a_node_that_does_not_know_a_vip_leaves_it_to_the_others_until_it_does() {
+    let nodes = GossipCluster::new(&["alpha"]);
+    let service = service_requesting_ip("alpha", 20);
+    nodes.write_service(&["nuc01"], &service);
+    nodes.wait_for_frontend(&["nuc01"], "alpha", 20);
+    let is_only_owner = |node: &str| {
+        let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_millis(200));
+        nodes.lab.probe_arp_responders("client", ip, time).unwrap() == [node]
+    };
+    wait_until("the node with the Service announces it", || {
+        is_only_owner("nuc01")
+    });
+    for _ in 0..10 {
+        assert!(is_only_owner("nuc01"));
+    }
+    nodes.assert_served_by_pods("alpha", 20, 3);
+    nodes.write_service(&ALL_NODES, &service);
+    wait_until("the first node of the election has it", || {
+        let first = election_order(&nodes.query_owner("nuc01")).remove(0);
+        first != "nuc01" && is_only_owner(&first)
+    });
+}
+
+#[test]
 fn a_vip_moves_away_from_a_node_on_which_all_its_backends_are_drained() {
     let nodes = GossipCluster::with_alpha_service();
     let old_owner = string_field(&nodes.query_owner("nuc01"), "owner").to_owned();

@@ -11,6 +11,7 @@ use naru_lab::{Agent, AgentOptions, Algorithm, Cluster, Topology, VipOwnership};
 
 use crate::{
     capture::Capture,
+    failover::wait_for_stable_owner,
     probe,
     scene::{
         NATIVE_XDP_ARGS, NODE, PodSpec, URL, VIP, assert_round_robin, assert_same_pods, build_lab,
@@ -177,6 +178,34 @@ fn dsr_connections_survive_agent_restarts_and_the_removal_of_another_pod() {
     for (now, pod) in served().iter().zip(&before) {
         assert!(now == pod || *pod == gone.name, "{pod} became {now}");
     }
+}
+
+#[test]
+fn a_new_pod_on_a_node_without_an_agent_is_reached_by_nat_until_the_agent_returns() {
+    let services = services().map(|service| service.with_annotation("naru.dev/mode", "dsr"));
+    let options = cluster_options().with_services(services);
+    let cluster = DsrCluster(Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap());
+    assert_eq!(wait_for_stable_owner(&cluster.0), "nuc02");
+    let pod_on = |node: &str| cluster.pods().iter().find(|pod| pod.node == node).unwrap();
+    cluster.set_endpoints(&[pod_on("nuc03")]);
+    let [absent, owner] = [NODE, "nuc02"].map(|node| cluster.0.agent(node).unwrap());
+    absent.kill().unwrap();
+    cluster.set_endpoints(&[pod_on(NODE), pod_on("nuc03")]);
+    let wait_for_modes = |expected: [&str; 2]| {
+        wait_until(&format!("the modes are {expected:?}"), || {
+            let backends = cli_json(owner, "backends");
+            let rows = json_rows(&backends).iter().take(2);
+            rows.map(|row| string_field(row, "mode")).eq(expected)
+        });
+    };
+    wait_for_modes(["nat", "dsr"]);
+    let mut streams = cluster.connect_to_each_pod();
+    let status = owner.run_cli(&["status"]).unwrap();
+    assert!(status.contains("while its agent was away"), "{status}");
+    absent.restart().unwrap();
+    wait_for_modes(["dsr", "dsr"]);
+    streams.extend(cluster.connect_to_each_pod());
+    probe::assert_echoes(streams, 1_000);
 }
 
 #[test]

@@ -283,3 +283,67 @@ fn a_dhcp_vip_is_announced_where_it_is_leased_and_a_later_reservation_is_reporte
     });
     assert!((0..4).all(|_| is_served_at(&cluster, vip)));
 }
+
+#[test]
+fn a_service_gets_the_dhcp_address_that_it_requests_later_and_a_lost_lease_is_trouble() {
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp: eth0", "192.168.56.0/24");
+    let flags = "--no-ping --dhcp-authoritative";
+    let server = Dnsmasq::start_with_flags(cluster.lab(), "192.168.56.50,192.168.56.59", flags);
+    let manifest = cluster.manifests().dir().join("home.yaml");
+    let manifest = std::fs::read_to_string(manifest).unwrap();
+    let request = |last_octet: u8| {
+        let ip = Ipv4Addr::new(192, 168, 56, last_octet);
+        let text = manifest.replace(
+            "type: LoadBalancer",
+            &format!("type: LoadBalancer\n  loadBalancerIP: {ip}"),
+        );
+        cluster.manifests().write_file("home.yaml", &text).unwrap();
+        IpAddr::from(ip)
+    };
+    for last_octet in [51, 52] {
+        wait_for_service_address(&cluster, request(last_octet));
+    }
+    drop(server);
+    request(53);
+    wait_until("all nodes report the lost address", || {
+        let mut statuses = cluster.agents().map(|agent| cli_json(agent, "status"));
+        statuses.all(|status| {
+            status["troubles"]
+                .to_string()
+                .contains("has lost 192.168.56.52")
+        })
+    });
+}
+
+#[test]
+fn a_dhcp_lease_is_renewed_by_another_node_while_its_owner_announces_it_on_a_second_card() {
+    let cluster = start_cluster(IpFamilies::Ipv4, "dhcp: eth1", "192.168.56.0/24");
+    let (lab, switch) = (cluster.lab(), cluster.lab().netns("lan"));
+    for node in ["nuc01", "nuc02"] {
+        let netns = lab.netns(node);
+        let cable = format!(
+            "link add to-{node} up master br0 type veth peer name eth1 netns {}",
+            netns.name()
+        );
+        switch.run_ip_batch(&cable).unwrap();
+        netns.run_ip_batch("link set eth1 up").unwrap();
+    }
+    let flags = "--no-ping --dhcp-authoritative";
+    let _server = Dnsmasq::start_with_flags(lab, "192.168.56.50,192.168.56.50", flags);
+    let vip = Ipv4Addr::new(192, 168, 56, 50);
+    wait_for_service_address(&cluster, vip.into());
+    let report = cli_json(cluster.agent("nuc01").unwrap(), &format!("owner {vip}"));
+    let owner = report["owner"].as_str().unwrap();
+    let other = cluster
+        .agent(if owner == "nuc01" { "nuc02" } else { "nuc01" })
+        .unwrap();
+    let count_renewals = || other.read_log().matches("has 192.168.56.50 from").count();
+    let before = count_renewals();
+    switch
+        .run_ip_batch(&format!("link set to-{owner} down"))
+        .unwrap();
+    wait_until("the other node renews the lease", || {
+        count_renewals() > before + 1
+    });
+    assert!(is_served_at(&cluster, vip.into()));
+}

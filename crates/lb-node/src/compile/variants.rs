@@ -473,7 +473,7 @@ fn select_forwarding_path(
     let node = endpoint
         .node
         .as_ref()
-        .filter(|_| uses_dsr)
+        .filter(|_| uses_dsr && !node_facts.endpoints_unknown_to_their_node.contains(&addr))
         .filter(accepts_dsr)
         .filter(|node| !node_facts.peers_without_dsr_path.contains(*node));
     let peer = node.and_then(|node| {

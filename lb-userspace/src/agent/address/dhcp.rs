@@ -52,6 +52,8 @@ struct LeaseRenewalState {
     timers: LeaseTimers,
     /// The delay in seconds after the next failure to acquire a lease.
     acquisition_backoff_secs: u64,
+    /// The Service's requested address at the last attempt to acquire a lease.
+    last_requested_ip: Option<Ipv4Addr>,
     /// The error of the last renewal attempt, if it failed.
     renewal_error: Option<String>,
     /// A warning if the server has offered another address during the last renewal.
@@ -80,6 +82,7 @@ impl LeaseRenewalState {
             last_exchange_started_at: timers.renew_at,
             timers,
             acquisition_backoff_secs: RETRY_DELAY_RANGE_SECS.0,
+            last_requested_ip: None,
             renewal_error: None,
             ignored_offer_warning: None,
         }
@@ -148,7 +151,7 @@ impl DhcpLeases {
         desired_with_network_facts: &DesiredState,
         gossip: &GossipState,
         links: &HostInterfaces,
-        is_announced_here: impl Fn(IpAddr) -> bool,
+        (is_served, is_announced_here): (impl Fn(IpAddr) -> bool, impl Fn(IpAddr) -> bool),
     ) {
         let open_client = |client: &str, interface: &str| {
             let link = links.by_index.values().find(|link| link.name == interface);
@@ -182,7 +185,13 @@ impl DhcpLeases {
                 .filter(|_| lease.next_exchange_at.is_some())
             {
                 let conflict_reason = desired_with_network_facts.unallocatable_addresses.get(&ip);
-                if conflict_reason.is_some() || !request.pool.contains(ip) {
+                // The server gets one chance to grant each address that the Service requests.
+                let is_other_ip_requested = request.requested_ip.is_some()
+                    && request.requested_ip != leased_address
+                    && request.requested_ip != lease.last_requested_ip
+                    && !is_served(ip);
+                if conflict_reason.is_some() || !request.pool.contains(ip) || is_other_ip_requested
+                {
                     self.release_or_decline(
                         client,
                         open_client(client, &lease.interface),
@@ -212,6 +221,7 @@ impl DhcpLeases {
                     is_announced_here: is_announced_here(grant.address.into()),
                 },
                 None => {
+                    lease.last_requested_ip = request.requested_ip;
                     let last_grant = record.and_then(|record| record.last_granted_lease);
                     let preferred = request
                         .requested_ip
@@ -363,6 +373,22 @@ impl DhcpLeases {
             .cloned()
     }
 
+    /// Returns the address of each of the `needed_clients` that has lost its lease, with a message.
+    pub(crate) fn list_lost_addresses<'a>(
+        &'a self,
+        needed_clients: &'a BTreeMap<String, DhcpClientConfig>,
+    ) -> impl Iterator<Item = (IpAddr, String)> {
+        needed_clients.keys().filter_map(|client| {
+            let record = self.records_by_client.get(client)?;
+            let (ip, reason) = (
+                record.last_granted_lease?.address,
+                record.end_reason.as_ref()?,
+            );
+            let message = format!("DHCP client {client} has lost {ip}, and has no lease {reason}");
+            Some((ip.into(), message))
+        })
+    }
+
     /// Ends a lease with DHCPRELEASE, or with DHCPDECLINE if `conflict_reason` shows that the
     /// address is unusable.
     fn release_or_decline(
@@ -416,7 +442,7 @@ impl DhcpLeases {
 }
 
 /// Returns whether this node is the one that renews and releases a DHCP lease. Nodes that have
-/// `interface` are preferred, then the node that announces `address`, then the first node by name.
+/// `interface` with a carrier are preferred, then the node that announces `address`, then the first node by name.
 fn is_lease_managed_by_this_node(
     gossip: &GossipState,
     interface: &str,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use lb_common::{Backend, Family, ForwardingMode};
-use lb_model::DesiredState;
+use lb_model::{DesiredState, NodeFacts};
 use lb_node::{
     compile::image::MapImage,
     net::{Link, NetworkSnapshot, is_local_endpoint},
@@ -99,10 +99,7 @@ impl Warnings {
             &applied.desired,
             snapshot,
             (links, backend_routes),
-            (
-                runs_naru,
-                node_facts.map(|facts| &facts.peers_without_dsr_path),
-            ),
+            (runs_naru, node_facts),
         );
         misconfigurations.extend(refused_settings);
         for warning in misconfigurations.difference(&self.misconfigurations) {
@@ -124,7 +121,7 @@ fn find_misconfigurations(
     applied_desired: &DesiredState,
     snapshot: &NetworkSnapshot,
     (links, backend_routes): (&HostInterfaces, &BackendRoutes),
-    (runs_naru, peers_without_path): (impl Fn(&str) -> Option<bool>, Option<&BTreeSet<String>>),
+    (runs_naru, node_facts): (impl Fn(&str) -> Option<bool>, Option<&NodeFacts>),
 ) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     let image = &keep_only_backends_needing_forwarding(image, applied_desired);
@@ -136,7 +133,7 @@ fn find_misconfigurations(
         options,
         image,
         applied_desired,
-        (runs_naru, peers_without_path),
+        (runs_naru, node_facts),
         &mut warnings,
     );
     warnings.extend(warn_of_services_broken_by_ecmp(applied_desired));
@@ -316,7 +313,7 @@ fn check_dsr_fallback_to_nat(
     options: &Options,
     image: &MapImage,
     applied_desired: &DesiredState,
-    (runs_naru, peers_without_path): (impl Fn(&str) -> Option<bool>, Option<&BTreeSet<String>>),
+    (runs_naru, node_facts): (impl Fn(&str) -> Option<bool>, Option<&NodeFacts>),
     warnings: &mut BTreeSet<String>,
 ) {
     let nat = LazyCell::new(|| find_backends_reached_only_by_nat(image));
@@ -338,7 +335,11 @@ fn check_dsr_fallback_to_nat(
                      are reached by nat; run naru on both nodes with the same --gossip-key, and \
                      give each a Node object with an InternalIP"
                 ),
-                Some(node) if peers_without_path.is_some_and(|peers| peers.contains(node)) => format!(
+                Some(node) if node_facts.is_some_and(|facts| facts.endpoints_unknown_to_their_node.contains(addr)) => format!(
+                    "endpoints on node {node} have changed while its agent was away, so they are \
+                     reached by nat instead of dsr; start naru there"
+                ),
+                Some(node) if node_facts.is_some_and(|facts| facts.peers_without_dsr_path.contains(node)) => format!(
                     "node {node} does not answer the probes of mode dsr, so its endpoints are reached \
                      by nat; check that naru runs there, that the switch admits other source MAC \
                      addresses, and that routers pass UDP port 6080"

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
+use lb_common::Addr;
 use lb_model::{DesiredState, DynamicAddresses, Service};
 use lb_node::net::NetworkSnapshot;
 use lb_source::{LoadResult, SourceUpdate};
@@ -143,12 +144,16 @@ impl AgentState {
 
     pub(super) async fn maintain_dhcp_leases(&mut self) {
         if let Some(desired_with_network_facts) = &self.config_source.desired_with_network_facts {
+            let addresses_in_maps = &self.applied.bpf_map_contents.addresses;
             self.dhcp_leases.acquire_renew_and_release_leases(
                 &self.address_assigner.dhcp_clients,
                 desired_with_network_facts,
                 &self.gossip,
                 &self.links,
-                |ip| self.ownership.claims().contains_key(&ip),
+                (
+                    |ip| addresses_in_maps.contains_key(&Addr::from(ip)),
+                    |ip| self.ownership.claims().contains_key(&ip),
+                ),
             );
         }
         if self.persisted.dhcp_leases != self.dhcp_leases.records_by_client {

@@ -1,5 +1,7 @@
 //! Joins gossip, publishes this node's state, and reacts to changes of the other members.
 
+use std::time::Instant;
+
 use lb_common::ForwardingMode;
 use lb_model::LoadBalancerName;
 
@@ -72,6 +74,8 @@ impl AgentState {
         // any VIP.
         let lost_node_returned = was_down.keys().any(|name| !is_down.contains_key(name));
         let lost_nodes_changed = self.update_excluded_nodes() || down_nodes_changed;
+        let members = &self.gossip.membership_view.members;
+        let members_changed = !previous_view.members.keys().eq(members.keys());
         let forwarding_changed = self.persist_known_peers();
         if isolation_ended {
             self.reconcile_announcements();
@@ -91,7 +95,7 @@ impl AgentState {
             return;
         }
         self.reconcile_announcements();
-        if lost_nodes_changed || reassign || network_facts_changed {
+        if lost_nodes_changed || members_changed || reassign || network_facts_changed {
             self.reconcile().await;
         }
     }
@@ -125,13 +129,16 @@ impl AgentState {
             desired_with_network_facts
                 .is_some_and(|desired| desired.address_requests.contains_key(name))
         };
-        let prefixes = self
-            .config_source
-            .desired_with_network_facts
-            .as_ref()
-            .map(|desired| {
-                prefixes::ipv6_prefixes_used_by_address_pools(&self.local_ipv6_prefixes, desired)
-            });
+        let configured = self.config_source.desired_with_network_facts.as_ref();
+        let prefixes = configured.map(|desired| {
+            prefixes::ipv6_prefixes_used_by_address_pools(&self.local_ipv6_prefixes, desired)
+        });
+        let mut prefixes = prefixes.unwrap_or_default();
+        // A node that lists an interface gets the DHCP leases on it to renew.
+        prefixes.retain(|name, _| {
+            let mut links = self.links.by_index.values();
+            links.any(|link| link.name == *name && link.carrier)
+        });
         let attached = self.links.attached_interfaces();
         let macs = attached
             .iter()
@@ -155,7 +162,11 @@ impl AgentState {
             ),
             interface_macs: macs.filter_map(|link| link.mac).collect(),
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
-            interface_ipv6_prefixes: prefixes.unwrap_or_default(),
+            interface_ipv6_prefixes: prefixes,
+            vacant_vips: self
+                .ownership
+                .list_vacant_addresses(Instant::now())
+                .collect(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
             floating_standings: self.floating.list_ranks_by_address(),
         });

@@ -320,7 +320,7 @@ impl AgentState {
         snapshot: &NetworkSnapshot,
         attached: &BTreeMap<u32, bool>,
     ) -> anyhow::Result<()> {
-        let node_facts = self.collect_node_facts(snapshot, attached).await?;
+        let mut node_facts = self.collect_node_facts(snapshot, attached).await?;
         let attached: BTreeSet<u32> = attached.keys().copied().collect();
         let client_facing = self.links.client_facing_with_uplinks_first(&attached);
         let links = client_facing
@@ -329,14 +329,21 @@ impl AgentState {
         let min_mtu = links.map(|link| link.mtu).min();
         let tunnel_mtu = min_mtu.filter(|_| self.forwarding_peers.has_tunneled_peers());
         self.datapath.set_mss_clamp(tunnel_mtu);
+        let node_name = &self.options.node_name;
+        let configured = self.config_source.desired_with_network_facts.as_ref();
+        let node = configured.and_then(|desired| desired.nodes.get(node_name));
         self.bgp
-            .update_host_addresses(snapshot, client_facing, &self.options.node_name);
+            .update_host_addresses(snapshot, client_facing, (node_name, node));
         let Some(effective_desired) = self.advance_slow_starts(&attached) else {
             let devices = self
                 .applied
                 .update_interface_map_entries(&node_facts, &mut self.datapath);
             return Ok(devices?);
         };
+        let absent = self.gossip.list_peers_without_agent().collect();
+        node_facts.endpoints_unknown_to_their_node = self
+            .missed_changes
+            .find_unknown_endpoints(&effective_desired.services, &absent);
         let applied = &mut self.applied;
         let only_endpoints_changed =
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);

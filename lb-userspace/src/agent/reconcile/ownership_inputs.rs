@@ -72,6 +72,8 @@ impl AgentState {
         });
         let electable: BTreeMap<IpAddr, LocalAddress> = electable.collect();
         self.add_groups_for_inherited_vips(&mut groups, electable.keys());
+        self.eligibility.unknown_vips = self.find_unknown_vips(&groups);
+        unservable_vips.extend(&self.eligibility.unknown_vips);
         if self.persisted.in_maintenance {
             unservable_vips.extend(groups.keys());
         }
@@ -143,6 +145,18 @@ impl AgentState {
             .map(|(ip, history)| (ip, history.tenure))
             .collect();
         self.lingering.update(&tenures, &self.datapath);
+    }
+
+    /// Returns the VIPs that are missing in `groups`, and that another member has reported as vacant and
+    /// still needs.
+    fn find_unknown_vips(&self, groups: &BTreeMap<IpAddr, VipGroup<'_>>) -> BTreeSet<IpAddr> {
+        let needed = self.gossip.other_members().flat_map(|(_, member)| {
+            let announced = &member.state.vip_election_state.announced_vips;
+            let declined = self.eligibility.unknown_vips.intersection(announced);
+            declined.chain(&member.state.vacant_vips)
+        });
+        let unknown = needed.filter(|ip| !groups.contains_key(ip));
+        unknown.copied().collect()
     }
 
     /// Returns each VIP that this node owns together with each other node that has no backend for it,

@@ -209,6 +209,8 @@ impl AgentState {
             self.eligibility.floating_candidacies.contains_key(ip)
                 || self.vip_has_usable_backend(*ip)
         });
+        let dhcp_clients = &self.address_assigner.dhcp_clients;
+        let unanswered = unanswered.chain(self.dhcp_leases.list_lost_addresses(dhcp_clients));
         let unanswered = unanswered.map(|(ip, text)| Problem {
             kind: ProblemKind::VipUnanswered,
             affected_object: ip.to_string(),

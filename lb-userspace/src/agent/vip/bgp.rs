@@ -37,8 +37,8 @@ pub(crate) struct BgpOutage {
 #[derive(Debug, Default)]
 pub(crate) struct BgpAdvertiser {
     speaker: Speaker,
-    /// This node's candidate next-hop addresses: one per client-facing interface and address
-    /// family, each with the interface index.
+    /// This node's candidate next-hop addresses on the client-facing interfaces, best first,
+    /// each with the interface index.
     next_hop_candidates: Vec<(u32, IpAddr)>,
     /// This node's candidate next-hop addresses in each VRF, by VRF name, each with the interface
     /// index.
@@ -74,9 +74,24 @@ impl BgpAdvertiser {
         &mut self,
         snapshot: &NetworkSnapshot,
         client_facing: Vec<u32>,
-        node_name: &str,
+        (node_name, node): (&str, Option<&Node>),
     ) {
-        self.next_hop_candidates = snapshot.preferred_addresses(client_facing.into_iter());
+        self.next_hop_candidates.clear();
+        for (interface, preferred) in snapshot.preferred_addresses(client_facing.into_iter()) {
+            // Linux prefers the newest IPv6 address, which may be another program's floating address.
+            let mut subnets = snapshot.subnets(interface);
+            let own = subnets.find(|subnet| {
+                preferred.is_ipv6()
+                    && subnet.contains(&preferred)
+                    && node.is_some_and(|node| node.addresses.contains(&subnet.addr()))
+            });
+            let addresses = own
+                .map(|subnet| subnet.addr())
+                .into_iter()
+                .chain([preferred]);
+            self.next_hop_candidates
+                .extend(addresses.map(|ip| (interface, ip)));
+        }
         self.next_hop_candidates_by_vrf = snapshot.vrf_addresses();
         let addresses = snapshot.addresses.iter();
         self.host_networks = addresses
