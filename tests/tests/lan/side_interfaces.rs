@@ -86,7 +86,7 @@ fn wait_until_served(lab: &Lab) {
 }
 
 #[test]
-fn requests_and_replies_may_arrive_on_a_second_card_in_the_uplinks_lan() {
+fn requests_and_replies_may_arrive_on_a_second_card_on_the_uplinks_switch() {
     const MAC: &str = "02:00:00:00:01:01";
     let lab = Lab::build(Topology::with_node_count(2)).unwrap();
     let (node, server) = (lab.netns(NODE), "nuc02");
@@ -96,7 +96,7 @@ fn requests_and_replies_may_arrive_on_a_second_card_in_the_uplinks_lan() {
         node.name()
     );
     lab.netns("lan").run_ip_batch(&port).unwrap();
-    let card = "ip link set eth1 up; ip address add 192.168.56.111/24 dev eth1
+    let card = "ip link set eth1 up; ip address add 10.77.0.1/24 dev eth1
                 sysctl -w net.ipv4.conf.all.rp_filter=2";
     node.run_shell(card).unwrap();
     let config = format!(

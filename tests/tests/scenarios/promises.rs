@@ -86,6 +86,7 @@ const PROMISES: &[(Value, [Option<Promise>; 4])] = &[
     (FirewallClosed,    [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), Some(DOWN)]),
     (DataBlocked,       [Some(OUTAGE),   Some(OUTAGE),    Some(OUTAGE),   Some(OUTAGE)]),
     (ServerDies,        [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), Some(DOWN)]),
+    (BackendsDrained,   [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), None]),
     (OverlappingFaults, [None,           Some(UNSTABLE),  Some(UNSTABLE), None]),
 ];
 
@@ -191,6 +192,7 @@ pub fn list_causes(scenario: Scenario) -> &'static [&'static str] {
         (_, OwnerCutOff | SwitchOutage) => &["receives nothing"],
         (_, FirewallClosed | DataBlocked) => &["firewall", "unhealthy (no answer"],
         (_, ServerDies) => &["the server runs", "unhealthy"],
+        (_, BackendsDrained) => &["is drained"],
         (_, Detached | PoweredOff) => &["no naru agent"],
         _ => ANY_CAUSE,
     }

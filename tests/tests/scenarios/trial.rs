@@ -266,7 +266,12 @@ impl Trial<'_> {
             .running
             .lab()
             .probe_arp_responders("client", vip, duration);
-        responders.unwrap().len() == 1
+        // The host's stack answers for a floating address on both cards.
+        let has_two_cards = self.scenario.has(Value::SecondCard)
+            && self
+                .scenario
+                .has_any(&[Value::Floating, Value::FloatingService]);
+        responders.unwrap().len() == 1 + usize::from(has_two_cards)
     }
 
     fn observe(&self) -> Observations {

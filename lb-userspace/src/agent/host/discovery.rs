@@ -20,7 +20,7 @@ use super::{
 /// on it. The variants are ordered: each allows everything that the earlier ones allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum InterfaceRole {
-    /// The interface leads only to backends. No VIP is announced on it.
+    /// The interface leads only to backends, or is a second card on a LAN. No VIP is announced on it.
     BackendsOnly,
     /// The interface has the node's address, leads to a BGP peer, is in the subnet of a VIP, has a
     /// floating address or leads to a pool's DHCP server. Only VIPs within its own subnets are announced on it.
@@ -221,6 +221,30 @@ impl InterfaceDiscovery {
             }
         }
         self.discover_interfaces_in_vip_subnets(snapshot, &inputs.backend_routes.frontend_ips);
+        self.discover_second_cards(snapshot);
+    }
+
+    /// Selects the interfaces that share a subnet with a selected one. Linux answers ARP for the host's
+    /// addresses on both, so neighbours may send any packet to either.
+    fn discover_second_cards(&mut self, snapshot: &NetworkSnapshot) {
+        let selected = self.roles_by_ifindex.keys();
+        let subnets = selected.flat_map(|index| snapshot.subnets(*index));
+        let subnets: BTreeSet<IpNet> = subnets.map(|subnet| subnet.trunc()).collect();
+        for address in snapshot
+            .addresses
+            .iter()
+            .filter(|address| address.addr.is_ipv4())
+        {
+            if IpNet::new(address.addr, address.prefix_len)
+                .is_ok_and(|subnet| subnets.contains(&subnet.trunc()))
+                && let Some(link) = snapshot.links.get(&address.interface)
+                && !link.noarp
+                && snapshot.leads_off_host(link, false)
+            {
+                let reason = "it is in the subnet of another interface in use";
+                self.ensure_interface_has_role(link, InterfaceRole::BackendsOnly, reason);
+            }
+        }
     }
 
     fn discover_interfaces_to_backends(

@@ -142,20 +142,16 @@ impl HostInterfaces {
         &self,
         ip: IpAddr,
     ) -> impl Iterator<Item = (&str, u32)> {
-        let announces_any_vip =
-            |index| self.roles_by_ifindex.get(&index) >= Some(&InterfaceRole::L2Advertised);
-        let is_covered = self
-            .interfaces_with_subnet_containing(ip)
-            .any(announces_any_vip);
+        let role = |index: u32| self.roles_by_ifindex.get(&index).copied();
+        // Of several interfaces in the VIP's subnet, those with the highest role announce it.
+        let best_role = self.interfaces_with_subnet_containing(ip).map(role).max();
         let attachments = self.bpf_attachments.values();
         attachments
             .map(|attachment| (attachment.interface.as_str(), attachment.ifindex))
-            .filter(move |(_, index)| {
-                announces_any_vip(*index)
-                    || !is_covered
-                        && self
-                            .interfaces_with_subnet_containing(ip)
-                            .any(|on_link_index| on_link_index == *index)
+            .filter(move |&(_, index)| {
+                let mut on_link = self.interfaces_with_subnet_containing(ip);
+                role(index) >= Some(InterfaceRole::L2Advertised)
+                    || Some(role(index)) == best_role && on_link.any(|other| other == index)
             })
     }
 

@@ -342,7 +342,8 @@ fn check_dsr_fallback_to_nat(
                 Some(node) if node_facts.is_some_and(|facts| facts.peers_without_dsr_path.contains(node)) => format!(
                     "node {node} does not answer the probes of mode dsr, so its endpoints are reached \
                      by nat; check that naru runs there, that the switch admits other source MAC \
-                     addresses, and that routers pass UDP port 6080"
+                     addresses, that routers pass UDP port 6080, and that no second card there answers \
+                     ARP (arp_ignore=1)"
                 ),
                 Some(node) if runs_naru(node) == Some(false) => format!(
                     "node {node} does not take part in gossip, so its endpoints of services in \

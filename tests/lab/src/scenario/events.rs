@@ -43,6 +43,8 @@ pub enum Fault {
     DataBlocked,
     /// The server of the first backend exits.
     ServerDies,
+    /// All backends are drained on all nodes, and the LAN's machines forget their neighbours.
+    BackendsDrained,
 }
 
 /// A fault of one node.
@@ -87,6 +89,7 @@ impl Scenario {
             Value::FirewallClosed => Fault::FirewallClosed,
             Value::DataBlocked => Fault::DataBlocked,
             Value::ServerDies => Fault::ServerDies,
+            Value::BackendsDrained => Fault::BackendsDrained,
             Value::GossipBlocked => Fault::Loss(PacketLoss {
                 senders: self.node_names(),
                 receivers: self.node_names(),

@@ -65,7 +65,12 @@ impl Network {
     /// Returns the switch ports of all cards of a node.
     pub(super) fn switch_ports(&self, node: u8) -> Result<Vec<String>> {
         let name = node_name(node);
-        let further = [(Value::TwoNetworks, "eth1"), (Value::Dnat, "eth2")].into_iter();
+        let further = [
+            (Value::TwoNetworks, "eth1"),
+            (Value::Dnat, "eth2"),
+            (Value::SecondCard, "eth4"),
+        ]
+        .into_iter();
         let further = further.filter(|(value, _)| self.scenario.has(*value));
         let mut ports = vec![self.lab.switch_port_name(&name)?];
         ports.extend(further.map(|(_, card)| format!("{name}-{card}")));
@@ -131,6 +136,9 @@ impl Network {
             let host = if scenario.has(Value::File) { 1 } else { 101 };
             self.add_card(&name, "eth2", host_in(SERVER_NETWORK, host + node))?;
         }
+        if scenario.has(Value::SecondCard) {
+            self.add_second_card_on_lan(node)?;
+        }
         if scenario.has(Value::PolicyRouting) {
             self.add_default_route(&name, LAN, &format!("table {LAN_TABLE}"))?;
             for lan in scenario.families().map_subnet(LAN) {
@@ -145,6 +153,22 @@ impl Network {
             self.add_vpn(node)?;
         }
         Ok(())
+    }
+
+    /// Connects `eth4` to the LAN, with a higher metric, as Wi-Fi beside a cable. It is a macvlan device,
+    /// because a veth may lead to a pod.
+    fn add_second_card_on_lan(&self, node: u8) -> Result<()> {
+        let name = node_name(node);
+        let (namespace, wire) = (self.lab.netns(&name), format!("{name}-wire4"));
+        let cable = format!(
+            "link add {name}-eth4 up master br0 type veth peer name {wire}\nlink set {wire} up\n\
+             link add eth4 link {wire} netns {} type macvlan mode passthru\n",
+            namespace.name()
+        );
+        self.ip("lan", &cable)?;
+        namespace.set_sysctls(&[("ipv4/conf/all/rp_filter", "2")])?;
+        self.ip(&name, "link set eth4 up\n")?;
+        self.add_address(&name, "eth4 metric 600", LAN, 121 + node)
     }
 
     fn connect_heartbeat_cable(&self) -> Result<()> {

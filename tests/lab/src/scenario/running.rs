@@ -213,6 +213,14 @@ impl RunningScenario {
                 self.servers[0].kill().map(hold)?;
                 self.start_server(&self.servers[0], &self.scenario().backends()[0])
             }
+            Fault::BackendsDrained => {
+                self.drain_backends(&[])?;
+                for machine in [ROUTER, "client"] {
+                    self.network.ip(machine, "neighbour flush all\n")?;
+                }
+                sleep(duration);
+                self.drain_backends(&["--undo"])
+            }
         }
     }
 
@@ -240,6 +248,18 @@ impl RunningScenario {
             NodeFault::AddressChanged => self.change_address(node).map(hold),
             NodeFault::Edited => self.write_configuration(node, true).map(hold),
         }
+    }
+
+    /// Runs `naru drain` with `options` for each backend on each node.
+    fn drain_backends(&self, options: &[&str]) -> Result<()> {
+        let scenario = self.scenario();
+        for agent in &self.agents {
+            for backend in scenario.backends() {
+                let ip = scenario.backend_address(&backend).ip().to_string();
+                agent.run_cli(&[&["drain", &ip], options].concat())?;
+            }
+        }
+        Ok(())
     }
 
     fn set_cables(&self, node: u8, state: &str) -> Result<()> {

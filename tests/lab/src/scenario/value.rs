@@ -41,6 +41,8 @@ pub enum Value {
     BridgedUplink,
     /// A second network has the default route
     TwoNetworks,
+    /// A second card with an address of its own is on the LAN too
+    SecondCard,
     /// Routing rules send packets from the LAN's addresses through a table of their own
     PolicyRouting,
     /// Each node is a VPN server with a tun device
@@ -168,6 +170,8 @@ pub enum Value {
     DataBlocked,
     /// The server of one backend exits
     ServerDies,
+    /// All backends are drained, and the LAN's machines forget their neighbours
+    BackendsDrained,
     /// Up to four faults from the scenario's seed overlap
     OverlappingFaults,
 }
@@ -240,7 +244,7 @@ pub(super) const EXCLUDES: &[(&[Value], &[Value])] = &[
     // These set-ups have no place for such settings.
     (&[Flags, Floating], &[Affinity, SourceRanges, HealthCheck]),
     (&[Flags], &[Direct, ServiceAdded, PortWidened]),
-    (&[Floating], &[PortRange, PortWidened]),
+    (&[Floating], &[PortRange, PortWidened, BackendsDrained]),
     (&[PortRange], &[PortWidened]),
     (&[Dsr], &[PlainServer]),
     (
