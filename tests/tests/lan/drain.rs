@@ -109,7 +109,13 @@ fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_
         }
     };
     manifests.write_service(&service).unwrap();
-    for remove_backend in [&make_unready as &dyn Fn(), &drain_on_all_nodes] {
+    for (remove_backend, cause) in [
+        (
+            &make_unready as &dyn Fn(),
+            "is not ready in its EndpointSlice",
+        ),
+        (&drain_on_all_nodes, "is drained"),
+    ] {
         manifests.write_endpoints(&service, [pod]).unwrap();
         wait_for_stable_owner(&cluster);
         let mut connection = probe::connect(client, 0, to).unwrap();
@@ -122,8 +128,8 @@ fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_
         assert_eq!(probe::query_pod_name(&mut connection).unwrap(), pod.name);
         let refusal = probe::connect(client, 0, to).unwrap_err();
         assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
-        let agent = cluster.agents().next().unwrap();
-        assert!(agent.run_cli(&["status", "--check"]).is_err());
+        let status = cluster.agents().next().unwrap().run_cli(&["status"]);
+        assert_contains_all(&status.unwrap(), &["TROUBLE: ", cause]);
         drop(connection);
         wait_until("no node announces the address", || {
             cluster.probe_arp_responders(VIP).unwrap().is_empty()

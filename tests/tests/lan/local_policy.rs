@@ -1,4 +1,4 @@
-//! Services with `externalTrafficPolicy: Local` in a group, whose pods move and whose policy changes.
+//! Services in a group whose pods move, mostly with `externalTrafficPolicy: Local`, and whose policy changes.
 
 use std::{thread::sleep, time::Duration};
 
@@ -63,6 +63,28 @@ fn a_udp_flow_follows_its_only_pod_to_another_node() {
             assert!(answers_datagram(&cluster, 5080, pod), "on {node}");
         }
     }
+}
+
+#[test]
+fn a_udp_flow_leaves_a_previous_owner_that_has_missed_the_replacement_of_its_pod() {
+    let cluster = start_cluster();
+    let service = ServiceSpec::new("dns", VIP, 80, 3000).with_protocol(Protocol::Udp);
+    cluster.manifests().write_service(&service).unwrap();
+    let old_pod = move_pod_to(&cluster, &service, "nuc03");
+    let owner = wait_for_stable_owner(&cluster);
+    let keep_asking = || {
+        for _ in 0..12 {
+            assert!(answers_datagram(&cluster, 5080, old_pod));
+            sleep(Duration::from_millis(250));
+        }
+    };
+    keep_asking();
+    cluster.agent(&owner).unwrap().stop().unwrap();
+    keep_asking();
+    let new_pod = move_pod_to(&cluster, &service, "nuc01");
+    wait_until("the flow reaches the new pod", || {
+        answers_datagram(&cluster, 5080, new_pod)
+    });
 }
 
 #[test]

@@ -341,9 +341,9 @@ impl AgentState {
             return Ok(devices?);
         };
         let absent = self.gossip.list_peers_without_agent().collect();
-        node_facts.endpoints_unknown_to_their_node = self
-            .missed_changes
-            .find_unknown_endpoints(&effective_desired.services, &absent);
+        self.missed_changes
+            .update(&effective_desired.services, &absent);
+        node_facts.endpoints_unknown_to_their_node = self.missed_changes.unknown_endpoints.clone();
         let applied = &mut self.applied;
         let only_endpoints_changed =
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);

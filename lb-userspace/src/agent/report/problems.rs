@@ -3,7 +3,7 @@
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::Family;
-use lb_model::{Service, ServiceName, TrafficPolicy};
+use lb_model::{EndpointCondition, Service, ServiceName, TrafficPolicy};
 use lb_node::compile::image::Shortage;
 
 use crate::{
@@ -313,6 +313,12 @@ impl AgentState {
                  Service's name in its EndpointSlice"
             );
         }
+        let is_unready_in_source = |address| {
+            let desired = self.address_assigner.desired_with_addresses();
+            let endpoint =
+                desired.and_then(|desired| desired.services.get(name)?.endpoints.get(&address));
+            endpoint.is_some_and(|endpoint| endpoint.condition == EndpointCondition::Unhealthy)
+        };
         let details =
             service
                 .endpoints
@@ -332,6 +338,9 @@ impl AgentState {
                         error,
                     ) {
                         ("unhealthy", Some(error)) => format!("{address} is unhealthy ({error})"),
+                        ("unhealthy", None) if is_unready_in_source(address) => {
+                            format!("{address} is not ready in its EndpointSlice")
+                        }
                         ("lost", _) => format!("{address} is on a node that does not answer"),
                         ("ready", _) => format!("{address} has weight 0"),
                         (condition, _) => format!("{address} is {condition}"),

@@ -242,6 +242,12 @@ impl KubeCluster {
     /// Powers a node on, and waits until the node, its agent and the pod network are ready.
     pub fn power_on(&self, node: &str) -> Result<()> {
         let machine = get_for_node(&self.nodes, node)?;
+        let first = &self.lab.topology().nodes[0].name;
+        let mut control_plane = self.control_plane_nodes.keys().chain([first]);
+        if control_plane.all(|name| name != node && self.is_powered_off(name)) {
+            let reason = format!("needs an API server to become ready; turn {first} on first");
+            return Err(machine.init_process().make_error(&reason));
+        }
         self.reset_node_networking(node)?;
         self.lab.replug_cable(node)?;
         machine.start()?;
