@@ -246,11 +246,23 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Returns the SNAT addresses that the node no longer has according to the `later` facts.
+    /// Returns the addresses that may be the source of `nat` flows, and that the node no longer has
+    /// according to the `later` facts. A flow keeps its source when another address becomes the preferred one.
     pub fn list_snat_addresses_missing_in(&self, later: &Self) -> BTreeSet<IpAddr> {
         let kept: BTreeSet<IpAddr> = later.list_snat_addresses().collect();
         let is_missing = |ip: &IpAddr| !kept.contains(ip) && !later.host_addresses.contains(ip);
-        self.list_snat_addresses().filter(is_missing).collect()
+        // Link-local addresses come and go with every pod.
+        let is_link_local =
+            |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let others = self
+            .host_addresses
+            .iter()
+            .copied()
+            .filter(|ip| !is_link_local(ip));
+        self.list_snat_addresses()
+            .chain(others)
+            .filter(is_missing)
+            .collect()
     }
 
     fn list_snat_addresses(&self) -> impl Iterator<Item = IpAddr> {

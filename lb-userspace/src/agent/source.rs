@@ -76,6 +76,10 @@ impl ConfigSourceState {
             .flat_map(|desired| &desired.nodes)
     }
 
+    pub(super) fn find_node(&self, name: &str) -> Option<&Node> {
+        self.desired_with_network_facts.as_ref()?.nodes.get(name)
+    }
+
     /// Returns whether `node` is about to be removed from the cluster, or is already missing from
     /// the configuration's non-empty list of nodes.
     pub(super) fn is_node_being_removed(&self, node: &str) -> bool {

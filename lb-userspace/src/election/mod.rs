@@ -42,7 +42,7 @@ pub struct MemberElectionState {
     /// Whether the member is shutting down and handing its VIPs over.
     pub leaving: bool,
     /// Whether the member rejoined the gossip group so recently that it is still in its hold-down
-    /// period. It is then elected only for VIPs that no other node can announce.
+    /// period, or has no configuration yet. It is then elected only for VIPs that no other node can announce.
     pub in_rejoin_hold_down: bool,
     /// Whether an operator has taken the member out of the elections (`naru maintenance on`).
     pub in_maintenance: bool,
@@ -330,8 +330,8 @@ impl fmt::Display for IneligibleReason {
                 "it cannot serve the address; `naru owner` on that node shows why"
             }
             Self::HeldDown => {
-                "it returned a short time ago (--hold-down), and others can serve \
-                               the address"
+                "it returned a short time ago (--hold-down) or has no configuration yet, and others \
+                 can serve the address"
             }
             Self::Degraded => {
                 "clients get no answer from it, and others can serve the address; `naru status` on \

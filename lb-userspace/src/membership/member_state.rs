@@ -81,7 +81,7 @@ pub struct MemberState {
     /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
     /// that fails that test on some node.
     pub self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
-    /// The VIPs that the node which the member has elected does not announce. A node that does not know
+    /// The VIPs that the node which the member has elected does not announce. A node that cannot have
     /// such a VIP declines it, so that the election passes it over.
     pub vacant_vips: BTreeSet<IpAddr>,
     /// The forwarding features that peers may use towards the member.

@@ -70,7 +70,7 @@ pub(super) struct ElectionOverrides {
 impl ElectionOverrides {
     pub(super) fn apply_to(self, state: &mut MemberElectionState) {
         state.starting |= self.is_starting;
-        state.in_rejoin_hold_down = self.is_in_rejoin_hold_down;
+        state.in_rejoin_hold_down |= self.is_in_rejoin_hold_down;
         if self.hides_announced_vips {
             state.announced_vips.clear();
         }

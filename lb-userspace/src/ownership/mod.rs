@@ -35,7 +35,10 @@ pub(crate) use self::{
     inputs::{Evidence, Host, Inputs, LocalAddress, ProbeReplies, Settings},
     report::Move,
 };
-use crate::{election::MemberElectionState, membership::MembershipView};
+use crate::{
+    election::{IneligibleReason, MemberElectionState},
+    membership::MembershipView,
+};
 
 /// Maximum number of addresses in one probe. Each costs three broadcast or multicast frames.
 const MAX_ADDRESSES_PER_PROBE: usize = 256;
@@ -453,7 +456,7 @@ impl Ownership {
             .collect();
         let local = states.entry(self.settings.node_name.clone()).or_default();
         *local = MemberElectionState {
-            in_rejoin_hold_down: local.in_rejoin_hold_down,
+            in_rejoin_hold_down: local.in_rejoin_hold_down || self.local_state.in_rejoin_hold_down,
             announced_vips: self.claims.keys().copied().collect(),
             ..self.local_state.clone()
         };
@@ -496,6 +499,19 @@ impl Ownership {
             .winner
             .as_ref()
             .ok()
+    }
+
+    /// Returns whether this node's own configuration makes it ineligible for `ip`.
+    pub(crate) fn is_excluded_by_configuration(&self, ip: IpAddr) -> bool {
+        use IneligibleReason::{ExcludedByLabel, NetworkUnavailable, NoLocalEndpoint, NotSelected};
+        let election = self
+            .records
+            .get(&ip)
+            .and_then(|record| record.election.as_ref());
+        matches!(
+            election.and_then(|election| election.local_ineligible_reason),
+            Some(ExcludedByLabel | NetworkUnavailable | NoLocalEndpoint | NotSelected)
+        )
     }
 
     /// Returns the eligible node that comes next in the election for `ip`.

@@ -10,7 +10,7 @@ use lb_node::{announce::AddressOwnerChange, net::Mac};
 
 use super::{
     elections::Election,
-    history::History,
+    history::{History, Tenure},
     inputs::{ProbeReplies, Situation},
     rival::{Identity, Responder, Rival, find_time_to_yield},
 };
@@ -517,9 +517,11 @@ impl Record {
                 .desired
                 .is_some_and(|desired| desired.bgp_advertisements_for(ip).next().is_some())
         };
+        // Without a configuration, only a former owner knows that the address is meant to be announced.
+        let is_inherited = inputs.desired.is_none() && self.history.tenure != Tenure::Never;
         let Some(group) = inputs.groups.get(&ip).filter(|group| {
             is_vacant
-                && (group.is_floating() || !group.service_names.is_empty())
+                && (group.is_floating() || !group.service_names.is_empty() || is_inherited)
                 && !(group.announce_scope.is_empty() && is_routed())
         }) else {
             self.vacancy = None;
@@ -528,6 +530,7 @@ impl Record {
         let services = group.service_names.iter().map(|name| name.0.as_str());
         let subject = match group.is_floating() {
             true => format!("the floating address {ip}"),
+            false if is_inherited => ip.to_string(),
             false => format!("{ip} of {}", services.collect::<Vec<_>>().join(", ")),
         };
         let delay = match group.is_floating() && !has_winner {

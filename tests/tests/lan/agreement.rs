@@ -132,6 +132,12 @@ impl GossipCluster {
         found.is_ok_and(|resolved| resolved == mac)
     }
 
+    /// Returns whether `node` alone answers ARP for [`FIRST_VIP`].
+    fn has_only_owner(&self, node: &str) -> bool {
+        let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_millis(200));
+        self.lab.probe_arp_responders("client", ip, time).unwrap() == [node]
+    }
+
     /// Returns the output of `naru owner` for [`FIRST_VIP`] on a node.
     fn query_owner(&self, node: &str) -> Value {
         cli_json(&self.agents[node], &format!("owner {FIRST_VIP}"))
@@ -341,22 +347,63 @@ fn a_node_that_does_not_know_a_vip_leaves_it_to_the_others_until_it_does() {
     let service = service_requesting_ip("alpha", 20);
     nodes.write_service(&["nuc01"], &service);
     nodes.wait_for_frontend(&["nuc01"], "alpha", 20);
-    let is_only_owner = |node: &str| {
-        let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_millis(200));
-        nodes.lab.probe_arp_responders("client", ip, time).unwrap() == [node]
-    };
     wait_until("the node with the Service announces it", || {
-        is_only_owner("nuc01")
+        nodes.has_only_owner("nuc01")
     });
     for _ in 0..10 {
-        assert!(is_only_owner("nuc01"));
+        assert!(nodes.has_only_owner("nuc01"));
     }
     nodes.assert_served_by_pods("alpha", 20, 3);
     nodes.write_service(&ALL_NODES, &service);
     wait_until("the first node of the election has it", || {
         let first = election_order(&nodes.query_owner("nuc01")).remove(0);
-        first != "nuc01" && is_only_owner(&first)
+        first != "nuc01" && nodes.has_only_owner(&first)
     });
+}
+
+#[test]
+fn a_vip_has_an_owner_after_its_elected_node_restarts_without_a_configuration() {
+    let preference = "spec: {preferredNodeSelectors: [{weight: 9, preference: \
+                      {matchLabels: {kubernetes.io/hostname: nuc01}}}]}\n";
+    for (is_local, expected) in [(false, "nuc03"), (true, "nuc01")] {
+        let nodes = GossipCluster::new(&["alpha"]);
+        let policy = if is_local { "Local" } else { "Cluster" };
+        let service =
+            service_requesting_ip("alpha", 20).with_spec_field("externalTrafficPolicy", policy);
+        let pod = nodes
+            .lab
+            .topology()
+            .pods
+            .iter()
+            .find(|pod| pod.node == "nuc01");
+        for manifests in nodes.manifests.values() {
+            manifests
+                .write_file("pools.yaml", &format!("{POOLS}{preference}"))
+                .unwrap();
+            manifests.write_endpoints(&service, pod).unwrap();
+            manifests.write_service(&service).unwrap();
+        }
+        wait_until("nuc01 owns the address", || nodes.has_only_owner("nuc01"));
+        let agent = &nodes.agents["nuc01"];
+        agent.stop().unwrap();
+        fs::remove_dir_all(agent.state_dir().join("last-valid")).unwrap();
+        nodes.manifests["nuc01"]
+            .write_file("pools.yaml", "kind: [")
+            .unwrap();
+        agent.restart().unwrap();
+        assert!(
+            agent
+                .run_cli(&["status"])
+                .unwrap()
+                .contains("previous agent")
+        );
+        sleep(Duration::from_secs(2));
+        wait_until(&format!("{expected} owns the address"), || {
+            nodes.has_only_owner(expected)
+        });
+        assert!((0..5).all(|_| nodes.has_only_owner(expected)));
+        nodes.assert_served_by_pods("alpha", 20, 1);
+    }
 }
 
 #[test]

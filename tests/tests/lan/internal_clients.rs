@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, UdpSocket},
+    thread::sleep,
     time::Duration,
 };
 
@@ -437,7 +438,7 @@ to = (\"{CLUSTER_IP}\", 80); s = new(TCP, to); ask(s, to)
 print(\"{CLUSTER_IP}:80\" in subprocess.getoutput(\"ss -Htn\"))"
     );
     // The agent's next report covers the pod that it has now seen.
-    std::thread::sleep(Duration::from_millis(1500));
+    sleep(Duration::from_millis(1500));
     // The ranges admit the node, as which the pod network masquerades the new pod.
     scene.update_services(
         |service| service.with_spec_field("loadBalancerSourceRanges", "[192.168.56.0/24]"),
@@ -583,5 +584,28 @@ print(answer.decode().split()[0], source == to)"
     assert_eq!(
         lab.run_client(node, &while_bound),
         [format!("{} True", remote.name)]
+    );
+}
+
+#[test]
+fn udp_flows_outlast_an_ipv6_address_that_the_node_has_only_for_a_while() {
+    let topology = Topology::three_nodes_five_pods().with_ip_families(IpFamilies::DualStack);
+    let (lab, [_, _, remote]) = start_scene(topology, &[]);
+    let (node, scene) = (lab.netns(NODE), &lab.fixture.scene);
+    scene.manifests.write_nodes(scene.lab.topology()).unwrap();
+    lab.set_backend(remote.address, &remote.node);
+    // The newest address becomes the SNAT source, is deprecated, and then expires.
+    let temporary = "address add fd00::c0a8:3832/64 dev eth0 nodad preferred_lft 3 valid_lft 5\n";
+    node.run_ip_batch(temporary).unwrap();
+    sleep(Duration::from_millis(500));
+    let program = format!(
+        "to = (\"{}\", 80); s = new(UDP, to); print(ask(s, to))
+time.sleep(7); print(ask(s))",
+        lab.map_to_families(CLUSTER_IP)[1]
+    );
+    let name = &remote.name;
+    assert_eq!(
+        lab.run_client(node, &program),
+        ["3832", "3865"].map(|source| format!("{name} fd00::c0a8:{source}"))
     );
 }

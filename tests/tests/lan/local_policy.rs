@@ -88,6 +88,28 @@ fn a_udp_flow_leaves_a_previous_owner_that_has_missed_the_replacement_of_its_pod
 }
 
 #[test]
+fn a_udp_flow_leaves_a_dead_nodes_pod_that_is_the_last_of_another_service() {
+    let cluster = start_cluster();
+    let [all, single] = [("all", 80), ("single", 81)]
+        .map(|(name, port)| ServiceSpec::new(name, VIP, port, 3000).with_protocol(Protocol::Udp));
+    let doomed = move_pod_to(&cluster, &single, "nuc03");
+    let survivor = move_pod_to(&cluster, &all, "nuc01");
+    cluster
+        .manifests()
+        .write_endpoints(&all, [doomed, survivor])
+        .unwrap();
+    for service in [&all, &single] {
+        cluster.manifests().write_service(service).unwrap();
+    }
+    assert_eq!(wait_for_stable_owner(&cluster), "nuc02");
+    let port = (5080..5090).find(|port| answers_datagram(&cluster, *port, doomed));
+    cluster.power_off("nuc03").unwrap();
+    wait_until("the flow reaches the other pod", || {
+        answers_datagram(&cluster, port.unwrap(), survivor)
+    });
+}
+
+#[test]
 fn services_with_the_same_pods_keep_their_shared_address_while_one_becomes_local() {
     let cluster = start_cluster();
     cluster.manifests().write_file("pool.yaml", POOL).unwrap();

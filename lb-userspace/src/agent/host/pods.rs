@@ -4,6 +4,7 @@
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     time::{Duration, Instant},
 };
 
@@ -11,6 +12,7 @@ use lb_common::{
     Family, PodVeth,
     internal::{self, LOOPBACK_IFINDEX},
 };
+use lb_model::Node;
 use lb_node::{
     datapath::{Datapath, TcMechanism},
     net::{self, AliasRoute, FilterQdisc, Link, LinkKind, NetlinkClient, NetworkSnapshot},
@@ -62,6 +64,8 @@ pub(crate) struct PodVethInputs<'a> {
     pub(crate) links: &'a HostInterfaces,
     /// The interfaces of the default routes.
     pub(crate) default_route_interfaces: &'a [u32],
+    /// This node's Node object, if the configuration has one.
+    pub(crate) node: Option<&'a Node>,
     /// Whether TC programs must apply DNAT to the packets that pods and the node's processes send to
     /// services.
     pub(crate) translates: bool,
@@ -260,7 +264,8 @@ fn find_bypass_blocker(
 
 /// Returns, for each IP family in which the node has an address, the route to the substitute addresses
 /// (aliases) that the node's sockets use in place of service addresses. Its source is the address of
-/// the first uplink.
+/// the first uplink. For IPv6 the Node's address comes first, because a newer one may expire under the
+/// sockets that are bound to it.
 fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
     let PodVethInputs {
         snapshot, links, ..
@@ -274,7 +279,18 @@ fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
     let mtu = mtus.map(|link| link.mtu).min().unwrap_or(0).max(MIN_MTU);
     let find_source = |is_ipv6| {
         let mut interfaces = uplinks.iter().chain(snapshot.links.keys());
-        interfaces.find_map(|index| snapshot.preferred_source_address(*index, is_ipv6))
+        let mut own = inputs
+            .node
+            .into_iter()
+            .flat_map(|node| node.addresses.iter().copied());
+        let is_usable = |ip: &IpAddr| {
+            let mut addresses = snapshot.addresses.iter();
+            addresses.any(|address| address.addr == *ip && address.is_usable_as_source)
+        };
+        own.find(|ip| is_ipv6 && ip.is_ipv6() && is_usable(ip))
+            .or_else(|| {
+                interfaces.find_map(|index| snapshot.preferred_source_address(*index, is_ipv6))
+            })
     };
     let sources = [false, true].into_iter().filter_map(find_source);
     sources.map(|source| AliasRoute { source, mtu }).collect()

@@ -1,4 +1,4 @@
-//! Resets the connections that the previous owner of their address can no longer serve.
+//! Ends the connections and UDP flows that depend on a node which can no longer serve them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,9 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::Addr;
+use lb_common::{Addr, Protocol};
+use lb_model::{EndpointCondition, Service};
 use lb_node::{
-    datapath::{DeadNode, FlowReader},
+    datapath::{DeadNode, FailedBackends, FailedBackendsByService, FlowReader},
     net,
 };
 use tokio::{task::spawn_blocking, time::sleep};
@@ -34,6 +35,9 @@ impl AgentState {
         self.nodes_with_reset_connections
             .retain(|name| down.contains_key(name));
         let may_be_cut_off = self.excluded_nodes.may_be_cut_off();
+        if !may_be_cut_off && down.len() > self.nodes_with_reset_connections.len() {
+            self.move_udp_flows_off_shared_backends();
+        }
         for (name, since) in down {
             if self.nodes_with_reset_connections.contains(name)
                 || !may_be_cut_off && since.elapsed() < RESET_DELAY
@@ -55,6 +59,43 @@ impl AgentState {
                 })),
                 false => drop(tokio::spawn(reset_connections(flows, node, name.clone()))),
             }
+        }
+    }
+
+    /// Moves the UDP flows off the backends on dead nodes that still count as alive, because they are
+    /// the last of another service. The program moves the flows of all other backends itself.
+    fn move_udp_flows_off_shared_backends(&self) {
+        let (image, desired) = (&self.applied.bpf_map_contents, &self.applied.desired);
+        let list_on_dead_nodes = |service: &Service, is_unhealthy: bool| {
+            let endpoints = service.endpoints.iter().filter(|(_, endpoint)| {
+                let node = endpoint.node.as_ref();
+                node.is_some_and(|node| self.excluded_nodes.contains(node))
+                    && (endpoint.condition == EndpointCondition::Unhealthy) == is_unhealthy
+            });
+            endpoints
+                .map(|(address, _)| *address)
+                .collect::<BTreeSet<_>>()
+        };
+        let services = image.service_names.iter().filter_map(|(index, name)| {
+            let service = desired.services.get(name)?;
+            (service.protocol() == Some(Protocol::Udp)).then_some((*index, service))
+        });
+        let services: Vec<_> = services.collect();
+        let kept = services
+            .iter()
+            .flat_map(|(_, service)| list_on_dead_nodes(service, false));
+        let kept: BTreeSet<_> = kept.collect();
+        let failed = services.iter().filter_map(|(index, service)| {
+            let failed = FailedBackends {
+                addresses: &list_on_dead_nodes(service, true) & &kept,
+                ..FailedBackends::default()
+            };
+            (!failed.addresses.is_empty()).then_some((*index, failed))
+        });
+        let failed: FailedBackendsByService = failed.collect();
+        if !failed.is_empty() {
+            let flows = self.datapath.open_flow_reader();
+            spawn_blocking(move || flows.remove_udp_flows_to(&failed));
         }
     }
 

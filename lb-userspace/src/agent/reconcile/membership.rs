@@ -124,6 +124,10 @@ impl AgentState {
         let mut members = self
             .ownership
             .list_election_states(&self.gossip.membership_view);
+        let mut election_state = members.remove(&self.options.node_name).unwrap_or_default();
+        // The gossip thread adds the hold-down after a return, and ends it.
+        election_state.in_rejoin_hold_down =
+            self.address_assigner.desired_with_addresses().is_none();
         let is_in_source = |name: &LoadBalancerName| {
             let desired_with_network_facts = self.config_source.desired_with_network_facts.as_ref();
             desired_with_network_facts
@@ -145,7 +149,7 @@ impl AgentState {
             .filter_map(|index| self.links.by_index.get(index));
         let foreign_users = self.ownership.list_addresses_of_foreign_hosts().into_iter();
         membership.publish_state(MemberState {
-            vip_election_state: members.remove(&self.options.node_name).unwrap_or_default(),
+            vip_election_state: election_state,
             answers_pings: true,
             version: Some(crate::build_info::version_with_commit().to_owned()),
             address_allocations: GossipedAllocations::new(

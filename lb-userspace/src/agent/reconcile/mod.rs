@@ -239,6 +239,7 @@ impl AgentState {
             snapshot: &snapshot,
             links: &self.links,
             default_route_interfaces: &default_route_interfaces,
+            node: self.config_source.find_node(&self.options.node_name),
             translates,
         };
         self.pod_veths
@@ -330,8 +331,7 @@ impl AgentState {
         let tunnel_mtu = min_mtu.filter(|_| self.forwarding_peers.has_tunneled_peers());
         self.datapath.set_mss_clamp(tunnel_mtu);
         let node_name = &self.options.node_name;
-        let configured = self.config_source.desired_with_network_facts.as_ref();
-        let node = configured.and_then(|desired| desired.nodes.get(node_name));
+        let node = self.config_source.find_node(node_name);
         self.bgp
             .update_host_addresses(snapshot, client_facing, (node_name, node));
         let Some(effective_desired) = self.advance_slow_starts(&attached) else {

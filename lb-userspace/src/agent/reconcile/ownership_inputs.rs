@@ -72,8 +72,8 @@ impl AgentState {
         });
         let electable: BTreeMap<IpAddr, LocalAddress> = electable.collect();
         self.add_groups_for_inherited_vips(&mut groups, electable.keys());
-        self.eligibility.unknown_vips = self.find_unknown_vips(&groups);
-        unservable_vips.extend(&self.eligibility.unknown_vips);
+        self.eligibility.declined_vips = self.find_vips_to_decline(&groups);
+        unservable_vips.extend(&self.eligibility.declined_vips);
         if self.persisted.in_maintenance {
             unservable_vips.extend(groups.keys());
         }
@@ -97,6 +97,8 @@ impl AgentState {
             local_state: MemberElectionState {
                 starting: !self.gossip.is_converged(),
                 leaving: self.gossip.is_shutting_down,
+                // Without a configuration, this node's elections may differ from those of the others.
+                in_rejoin_hold_down: desired.is_none(),
                 in_maintenance: self.persisted.in_maintenance,
                 unservable_vips,
                 vips_failing_self_test: failing,
@@ -147,16 +149,18 @@ impl AgentState {
         self.lingering.update(&tenures, &self.datapath);
     }
 
-    /// Returns the VIPs that are missing in `groups`, and that another member has reported as vacant and
-    /// still needs.
-    fn find_unknown_vips(&self, groups: &BTreeMap<IpAddr, VipGroup<'_>>) -> BTreeSet<IpAddr> {
+    /// Returns the VIPs that another member has reported as vacant and still needs, and that this node's
+    /// configuration lacks or does not let it announce. That member may have elected this node.
+    fn find_vips_to_decline(&self, groups: &BTreeMap<IpAddr, VipGroup<'_>>) -> BTreeSet<IpAddr> {
         let needed = self.gossip.other_members().flat_map(|(_, member)| {
             let announced = &member.state.vip_election_state.announced_vips;
-            let declined = self.eligibility.unknown_vips.intersection(announced);
+            let declined = self.eligibility.declined_vips.intersection(announced);
             declined.chain(&member.state.vacant_vips)
         });
-        let unknown = needed.filter(|ip| !groups.contains_key(ip));
-        unknown.copied().collect()
+        let excluded = needed.filter(|ip| {
+            !groups.contains_key(ip) || self.ownership.is_excluded_by_configuration(**ip)
+        });
+        excluded.copied().collect()
     }
 
     /// Returns each VIP that this node owns together with each other node that has no backend for it,

@@ -38,8 +38,8 @@ pub(crate) struct Eligibility {
     pub(crate) dry_run_checks: VipDryRunChecks,
     /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
     pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
-    /// The VIPs that this node declines because only other nodes have them in their configuration.
-    pub(crate) unknown_vips: BTreeSet<IpAddr>,
+    /// The VIPs that this node declines for the sake of nodes with another configuration.
+    pub(crate) declined_vips: BTreeSet<IpAddr>,
     /// Pairs of a VIP that this node owns and another node that has no backend for it.
     pub(crate) peers_without_backend: Vec<(IpAddr, String)>,
 }

@@ -62,22 +62,34 @@ impl FlowReader {
     /// next segment with a reset. Returns the clients' tuples.
     pub fn abort_connections_to(&self, failed: &FailedBackendsByService) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
-        let leads_to = |stored: &StoredFlow, failed: &FailedBackends| {
-            if let Some(node) = stored.serving_node() {
-                return failed.nodes.contains(&node.to_ip());
-            }
-            let id = stored.flow.backend;
-            self.backends.get(id.index()).is_some_and(|backend| {
-                let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
-                backend.has_id(id) && failed.addresses.contains(&address)
-            })
-        };
-        let connections = self.flow_tables.iter().filter(|stored| {
-            let failed = failed.get(&stored.service_index);
-            is_open_connection(stored, now) && failed.is_some_and(|failed| leads_to(stored, failed))
-        });
+        let flows = self.flow_tables.iter();
+        let connections =
+            flows.filter(|stored| is_open_connection(stored, now) && self.leads_to(stored, failed));
         let aborted = connections.filter(|stored| self.abort_connection(stored, now));
         Ok(aborted.map(|stored| stored.tuple).collect())
+    }
+
+    /// Removes the UDP flows to the `failed` backends, so that their next datagram gets another one.
+    pub fn remove_udp_flows_to(&self, failed: &FailedBackendsByService) {
+        for stored in self.flow_tables.iter() {
+            if stored.tuple.protocol == Protocol::Udp as u8 && self.leads_to(&stored, failed) {
+                self.flow_tables.remove(&stored);
+            }
+        }
+    }
+
+    fn leads_to(&self, stored: &StoredFlow, failed: &FailedBackendsByService) -> bool {
+        let Some(failed) = failed.get(&stored.service_index) else {
+            return false;
+        };
+        if let Some(node) = stored.serving_node() {
+            return failed.nodes.contains(&node.to_ip());
+        }
+        let id = stored.flow.backend;
+        self.backends.get(id.index()).is_some_and(|backend| {
+            let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
+            backend.has_id(id) && failed.addresses.contains(&address)
+        })
     }
 
     /// Changes or removes a connection's flow entry so that its next segment gets a reset. Returns
