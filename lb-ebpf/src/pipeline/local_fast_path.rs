@@ -180,7 +180,10 @@ pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
     let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
     if packet.changes_tcp_state() {
         offload::clear_bypass_entry_on_syn(&packet);
-    } else if ctx.has_flag(TcIndexFlag::AddressedToBackend) && offload::is_from_attached_interface(ctx) && offload::may_pod_bypass_stack(ctx) {
+    } else if ctx.has_flag(TcIndexFlag::AddressedToBackend)
+        && offload::is_from_attached_interface(ctx)
+        && offload::may_pod_bypass_stack(ctx)
+    {
         let headers = Headers::for_hook(Hook::TcEgress).ok()?;
         packet.copy_to_headers(headers);
         offload::learn_bypass_next_hop(ctx, headers, true)?;
