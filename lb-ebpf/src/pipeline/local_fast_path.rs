@@ -28,7 +28,13 @@ pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         return None;
     }
     let Some(next_hop) = offload::lookup_bypass_next_hop(frame.context(), &packet) else {
-        frame.context().add_flag(TcIndexFlag::AddressedToBackend);
+        // The address filter also has the node's address if a backend is in the node's network. Tuples
+        // rarely clash with TCP, whose short connections would pay for the lookup.
+        if packet.is_tcp()
+            || local_backend::lookup_by_reply_source(&packet.tuple.reversed()).is_some()
+        {
+            frame.context().add_flag(TcIndexFlag::AddressedToBackend);
+        }
         return None;
     };
     frame

@@ -5,7 +5,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use lb_common::AddressRoles;
@@ -253,7 +253,12 @@ impl AgentState {
             snat_vip_neighbours: SnatVipNeighbours::default(),
             affinity_renewal: AffinityRenewal::default(),
             lingering: LingeringVips::default(),
-            missed_changes: MissedChanges::default(),
+            missed_changes: MissedChanges::new(
+                options
+                    .gossip
+                    .as_ref()
+                    .map_or(Duration::ZERO, |gossip| gossip.heartbeat_interval),
+            ),
             bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
             path_prober: PathProber::default(),
             warnings: Warnings::default(),

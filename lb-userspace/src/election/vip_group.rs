@@ -357,6 +357,12 @@ impl<'a> VipGroup<'a> {
         }
     }
 
+    /// Checks whether the group's services are known and have an endpoint, in whatever condition.
+    pub fn has_endpoint(&self) -> bool {
+        let mut services = self.service_specs.iter().flatten();
+        services.any(|service| !service.endpoints.is_empty())
+    }
+
     /// Checks whether any endpoint of the group is ready or serving. Returns true if the services
     /// are unknown.
     pub fn has_serving_endpoint(&self) -> bool {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_millis(600);
 /// Time without an answer from a peer's agent or kernel after which the peer counts as down. For the
 /// owner of a VIP that this node would take over, the timeout is [`MISSED_HEARTBEATS`] heartbeat
-/// intervals instead, and it is never shorter than these.
+/// intervals instead. If those take longer, they apply to all peers.
 const NODE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of consecutive unanswered pings after which a regularly pinged peer is reported to the other
 /// members. The owner of a VIP that this node would take over then also counts as down, unless its
@@ -265,7 +265,14 @@ impl FailureDetector {
             let (retry_interval, node_timeout) = match peer.watch {
                 _ if self.uses_timing_of_older_release => (RETRY_INTERVAL, AGENT_TIMEOUT),
                 Some(Watch::Owner) => (self.heartbeat_interval, heartbeat_timeout),
-                _ => (RETRY_INTERVAL, NODE_TIMEOUT.max(heartbeat_timeout)),
+                _ => {
+                    // A longer timeout must not cost more probes.
+                    let stretch = heartbeat_timeout.div_duration_f64(NODE_TIMEOUT).max(1.0);
+                    (
+                        RETRY_INTERVAL.mul_f64(stretch),
+                        NODE_TIMEOUT.mul_f64(stretch),
+                    )
+                }
             };
             let was_live = peer.status == PeerStatus::Live;
             let is_ping_due = peer.agent.count_miss_if_due(now);

@@ -60,6 +60,7 @@ const ALLOCATION_PREFIX: &str = "allocation/";
 const UNCONFIGURED_SERVICE_ALLOCATION_PREFIX: &str = "unwanted/";
 const FOREIGN_HOST_PREFIX: &str = "station/";
 const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
+const NO_CARRIER_PREFIX: &str = "no-carrier/";
 const DHCP_LEASE_PREFIX: &str = "lease/";
 
 /// The state that a member publishes to all other members by gossip.
@@ -92,6 +93,8 @@ pub struct MemberState {
     pub host_addresses: BTreeSet<IpAddr>,
     /// The IPv6 prefixes of the member's interfaces that pools take their prefix from.
     pub interface_ipv6_prefixes: InterfacePrefixes,
+    /// The names of the interfaces in `interface_ipv6_prefixes` that have no carrier.
+    pub interfaces_without_carrier: BTreeSet<String>,
     /// The DHCP leases that the member knows, by DHCP client name.
     pub dhcp_leases: BTreeMap<String, DhcpLease>,
     /// The floating addresses on the member's interfaces, each with a rank that decides which host
@@ -188,6 +191,8 @@ impl MemberState {
                 json!(prefixes).to_string(),
             );
         }
+        let unplugged = self.interfaces_without_carrier.iter();
+        pairs.extend(unplugged.map(|name| (format!("{NO_CARRIER_PREFIX}{name}"), String::new())));
         for (client, lease) in &self.dhcp_leases {
             pairs.insert(
                 format!("{DHCP_LEASE_PREFIX}{client}"),
@@ -288,6 +293,8 @@ impl MemberState {
                         state
                             .interface_ipv6_prefixes
                             .extend(parsed.map(|prefixes| (name.to_owned(), prefixes)));
+                    } else if let Some(name) = key.strip_prefix(NO_CARRIER_PREFIX) {
+                        state.interfaces_without_carrier.insert(name.to_owned());
                     } else if let Some(name) = key.strip_prefix(DHCP_LEASE_PREFIX) {
                         let parsed = serde_json::from_str(value);
                         state
@@ -393,7 +400,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { vacant_vips: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vacant_vips: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -10,7 +10,7 @@ use lb_node::{announce::AddressOwnerChange, net::Mac};
 
 use super::{
     elections::Election,
-    history::{History, Tenure},
+    history::History,
     inputs::{ProbeReplies, Situation},
     rival::{Identity, Responder, Rival, find_time_to_yield},
 };
@@ -326,7 +326,12 @@ impl Record {
         let winner = self.election.as_ref().map(|election| &election.winner);
         let is_elected = matches!(winner, Some(Ok(name)) if situation.is_this_node(name));
         let local = situation.inputs.electable.get(&ip);
-        let Some(local) = local.filter(|local| is_elected || !local.is_lingering) else {
+        let awaits_next_agent = situation.inputs.local_state.leaving
+            && self.claim().is_some()
+            && matches!(winner, Some(Err(_)));
+        let Some(local) =
+            local.filter(|local| !local.is_lingering || is_elected || awaits_next_agent)
+        else {
             return ineligible("no service on it has a backend that this node can use");
         };
         if situation.is_node_address(ip) {
@@ -517,8 +522,7 @@ impl Record {
                 .desired
                 .is_some_and(|desired| desired.bgp_advertisements_for(ip).next().is_some())
         };
-        // Without a configuration, only a former owner knows that the address is meant to be announced.
-        let is_inherited = inputs.desired.is_none() && self.history.tenure != Tenure::Never;
+        let is_inherited = inputs.desired.is_none();
         let Some(group) = inputs.groups.get(&ip).filter(|group| {
             is_vacant
                 && (group.is_floating() || !group.service_names.is_empty() || is_inherited)

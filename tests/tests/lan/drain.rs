@@ -138,6 +138,19 @@ fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_
 }
 
 #[test]
+fn the_connections_of_a_drained_last_backend_keep_their_address_while_the_agent_restarts() {
+    let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
+    let mut connection = scene.connect();
+    probe::query_pod_name(&mut connection).unwrap();
+    scene.cli_text(&format!("drain {}", scene.pods()[0].name));
+    scene.agent.restart().unwrap();
+    sleep(Duration::from_millis(1_500));
+    let client = scene.lab.netns("client");
+    client.run("ip", &["neigh", "flush", "all"]).unwrap();
+    probe::query_pod_name(&mut connection).unwrap();
+}
+
+#[test]
 fn shell_completion_for_drain_lists_backends_with_their_connection_counts() {
     let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
     let open = scene.hold_connections(4);

@@ -751,7 +751,8 @@ fn with_a_long_heartbeat_interval_a_frozen_owner_keeps_its_address() {
 #[test]
 fn a_move_resets_the_nat_connections_of_a_host_that_has_no_other_address_on_the_link() {
     let lab = build_lab(2);
-    let _backend = start_nginx(&lab, "client", "listen 8080;");
+    let _backends = [("client", "listen 8080;"), ("nuc01", "listen 8081;")]
+        .map(|(host, listen)| start_nginx(&lab, host, listen));
     let wan = lab.netns("lan");
     wan.run_ip_batch("link add wan up type bridge\naddress add 203.0.113.1/29 dev wan\n")
         .unwrap();
@@ -766,7 +767,9 @@ fn a_move_resets_the_nat_connections_of_a_host_that_has_no_other_address_on_the_
     }
     let config = format!(
         "floating_addresses: [{{addresses: [203.0.113.5/29], interface: wan, priority: {{nuc01: 150}}}}]
-services: [{{frontend: '203.0.113.5:80', backends: ['{CLIENT_ADDRESS}:8080']}}]"
+services:
+- {{frontend: '203.0.113.5:80', backends: ['{CLIENT_ADDRESS}:8080']}}
+- {{frontend: '203.0.113.5:81', backends: ['{NODE_ADDRESS}:8081']}}"
     );
     let [owner, _standby] = start_pair(&lab, &config, &[]);
     wait_until("the first host serves the address", || {
@@ -781,4 +784,11 @@ services: [{{frontend: '203.0.113.5:80', backends: ['{CLIENT_ADDRESS}:8080']}}]"
         let error = stream.take_error().unwrap();
         error.is_some_and(|error| error.kind() == ErrorKind::ConnectionReset)
     });
+
+    // The new owner's own connections stay, although their backend runs on the previous owner.
+    let mut stream = probe::connect(wan, 0, "203.0.113.5:81".parse().unwrap()).unwrap();
+    probe::query_pod_name(&mut stream).unwrap();
+    owner.restart().unwrap();
+    sleep(Duration::from_secs(3));
+    probe::query_pod_name(&mut stream).unwrap();
 }

@@ -59,6 +59,9 @@ fn adding_the_interface_flag_that_a_warning_suggests_keeps_the_auto_discovered_i
     add_default_route(lab.netns(NODE));
     add_second_nic(&lab, "client");
     let node = lab.netns(NODE);
+    // A veth with a larger subnet would be discovered as a side interface.
+    node.run_ip_batch("address flush dev eth1\naddress add 172.16.0.1/30 dev eth1")
+        .unwrap();
     // The client is the node's only known neighbour, and the pod's replies to it leave through the
     // second NIC.
     node.run_shell("ping -c1 -W2 192.168.56.1").unwrap();

@@ -442,7 +442,8 @@ impl DhcpLeases {
 }
 
 /// Returns whether this node is the one that renews and releases a DHCP lease. Nodes that have
-/// `interface` with a carrier are preferred, then the node that announces `address`, then the first node by name.
+/// `interface` with a carrier are preferred, then the node that announces `address`, then the first
+/// node by name.
 fn is_lease_managed_by_this_node(
     gossip: &GossipState,
     interface: &str,
@@ -453,6 +454,7 @@ fn is_lease_managed_by_this_node(
     gossip.is_this_node_ranked_first_by(|member_state| {
         (
             !member_state.interface_ipv6_prefixes.contains_key(interface),
+            member_state.interfaces_without_carrier.contains(interface),
             !announces(&member_state.vip_election_state.announced_vips),
         )
     })

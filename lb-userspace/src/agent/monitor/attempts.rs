@@ -76,13 +76,17 @@ impl AttemptMonitor {
             let key = (attempt.sample.service, attempt.sample.backend);
             by_backend.entry(key).or_default().push(attempt);
         }
+        let find_usable_backend = |id: BackendId| {
+            let backend = image.backends.get(&id.index());
+            backend
+                .filter(|backend| backend.is_healthy_with_id(id) && backend.accepts_new_flows != 0)
+        };
+        by_backend.retain(|(_, id), _| find_usable_backend(*id).is_some());
         self.refusal_prober.remove_old_probes();
         let mut problems = BTreeMap::new();
         let failing_services = find_services_without_answers(&by_backend);
         for (key @ (service, id), attempts) in by_backend {
-            let backend = image.backends.get(&id.index());
-            let backend = backend
-                .filter(|backend| backend.is_healthy_with_id(id) && backend.accepts_new_flows != 0);
+            let backend = find_usable_backend(id);
             let (Some(name), Some(backend)) = (image.service_names.get(&service), backend) else {
                 continue;
             };
@@ -125,14 +129,15 @@ impl AttemptMonitor {
     }
 }
 
-/// Returns the failure of each service whose attempts have all failed. The few attempts of a single client
+/// Returns the failure of each service whose TCP attempts have all failed. The few attempts of a single client
 /// may be spread over too many backends for any of them to be reported.
 fn find_services_without_answers(
     by_backend: &BTreeMap<(u32, BackendId), Vec<Attempt>>,
 ) -> BTreeMap<u32, BackendFailure> {
     let mut by_service: BTreeMap<u32, Vec<Attempt>> = BTreeMap::new();
     for ((service, _), attempts) in by_backend {
-        by_service.entry(*service).or_default().extend(attempts);
+        let tcp_attempts = attempts.iter().filter(|attempt| is_tcp(attempt));
+        by_service.entry(*service).or_default().extend(tcp_attempts);
     }
     let failures = by_service.into_iter().filter_map(|(service, attempts)| {
         let failure = find_failure(&attempts, false)?;

@@ -138,8 +138,9 @@ impl AgentState {
         }
         let without_backend = self.eligibility.peers_without_backend.iter();
         plan.dead_ends.nodes_without_backend = without_backend
-            .chain(&self.missed_changes.stale_relays)
-            .filter_map(|(vip, node)| Some((Addr::from(*vip), *plan.peer_addresses.get(node)?)))
+            .map(|(vip, node)| (*vip, node))
+            .chain(self.missed_changes.list_stale_relays())
+            .filter_map(|(vip, node)| Some((Addr::from(vip), *plan.peer_addresses.get(node)?)))
             .collect();
         plan
     }

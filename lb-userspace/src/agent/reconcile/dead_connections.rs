@@ -108,6 +108,7 @@ impl AgentState {
         {
             let node = DeadNode {
                 vips: [ip.into()].into(),
+                are_backends_reachable: true,
                 ..self.describe_dead_node(name)
             };
             let (flows, name) = (self.datapath.open_flow_reader(), name.clone());
@@ -160,6 +161,7 @@ impl AgentState {
             .flat_map(|service| &service.endpoints);
         let backends = endpoints.filter(|(_, endpoint)| endpoint.node.as_ref() == Some(name));
         DeadNode {
+            are_backends_reachable: false,
             vips: taken_over.map(|(ip, _)| ip.into()).collect(),
             addresses: own
                 .chain(backends.map(|(address, _)| address.ip()))

@@ -137,12 +137,10 @@ impl AgentState {
         let prefixes = configured.map(|desired| {
             prefixes::ipv6_prefixes_used_by_address_pools(&self.local_ipv6_prefixes, desired)
         });
-        let mut prefixes = prefixes.unwrap_or_default();
-        // A node that lists an interface gets the DHCP leases on it to renew.
-        prefixes.retain(|name, _| {
-            let mut links = self.links.by_index.values();
-            links.any(|link| link.name == *name && link.carrier)
-        });
+        let prefixes = prefixes.unwrap_or_default();
+        let links = self.links.by_index.values();
+        let unplugged = links.filter(|link| !link.carrier && prefixes.contains_key(&link.name));
+        let unplugged = unplugged.map(|link| link.name.clone()).collect();
         let attached = self.links.attached_interfaces();
         let macs = attached
             .iter()
@@ -167,6 +165,7 @@ impl AgentState {
             interface_macs: macs.filter_map(|link| link.mac).collect(),
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes,
+            interfaces_without_carrier: unplugged,
             vacant_vips: self
                 .ownership
                 .list_vacant_addresses(Instant::now())

@@ -341,9 +341,11 @@ impl AgentState {
             return Ok(devices?);
         };
         let absent = self.gossip.list_peers_without_agent().collect();
+        let is_converged = self.gossip.membership_view.converged;
         self.missed_changes
-            .update(&effective_desired.services, &absent);
-        node_facts.endpoints_unknown_to_their_node = self.missed_changes.unknown_endpoints.clone();
+            .update(&effective_desired.services, &absent, is_converged);
+        node_facts.endpoints_unknown_to_their_node =
+            self.missed_changes.list_unknown_endpoints().collect();
         let applied = &mut self.applied;
         let only_endpoints_changed =
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);

@@ -17,7 +17,7 @@ use crate::{
         vip::eligibility::AnnouncingInterfaces,
     },
     election::{self, MemberElectionState, VipGroup},
-    ownership::{Actions, Evidence, Host, Inputs, LocalAddress},
+    ownership::{Actions, Evidence, Host, Inputs, LocalAddress, Tenure},
 };
 
 impl AgentState {
@@ -53,9 +53,10 @@ impl AgentState {
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let served: BTreeMap<IpAddr, AddressRoles> =
             served.map(|(addr, roles)| (addr.to_ip(), roles)).collect();
-        self.update_lingering_vips(&served, announceable);
         let desired = self.address_assigner.desired_with_addresses();
         let mut groups = self.address_assigner.build_vip_groups();
+        let without_backend = self.list_vips_that_may_linger(&served, announceable, &groups);
+        self.lingering.update(&without_backend, &self.datapath);
         self.eligibility.vips_cut_off_from_endpoints =
             self.find_vips_cut_off_from_endpoints(&groups);
         let interfaces = AnnouncingInterfaces::new(&self.links, &self.options.node_name, desired);
@@ -130,37 +131,52 @@ impl AgentState {
         actions
     }
 
-    /// Updates the VIPs that have open connections but no usable backend. `served` has all VIPs in the
-    /// maps. An address of the host never lingers, because Naru does not answer ARP and NDP for it.
-    fn update_lingering_vips(
-        &mut self,
+    /// Returns the VIPs that have endpoints but no usable one, each with this node's tenure of it. `served`
+    /// has all VIPs in the maps. It leaves out the host's addresses, for which Naru does not answer ARP.
+    ///
+    /// It returns none while a member has failed. This node may then be the one that is cut off, from that
+    /// member and from the backends, and must not keep the VIP from it.
+    fn list_vips_that_may_linger(
+        &self,
         served: &BTreeMap<IpAddr, AddressRoles>,
         announceable: &BTreeSet<IpAddr>,
-    ) {
+        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    ) -> Vec<(IpAddr, Tenure)> {
+        if !self.gossip.membership_view.failed_members.is_empty() {
+            return Vec::new();
+        }
         let histories = self.ownership.list_histories();
         let without_backend = histories.filter(|(ip, _)| {
             let roles = served.get(ip).filter(|_| !announceable.contains(ip));
             roles.is_some_and(|roles| !roles.contains(AddressRoles::HOST))
-                && !self.eligibility.floating_candidacies.contains_key(ip)
+                && groups.get(ip).is_some_and(VipGroup::has_endpoint)
         });
-        let tenures: Vec<_> = without_backend
+        without_backend
             .map(|(ip, history)| (ip, history.tenure))
-            .collect();
-        self.lingering.update(&tenures, &self.datapath);
+            .collect()
     }
 
-    /// Returns the VIPs that another member has reported as vacant and still needs, and that this node's
-    /// configuration lacks or does not let it announce. That member may have elected this node.
+    /// Returns the VIPs that another member has reported as vacant and still needs, and for which it may
+    /// wrongly elect this node. Either this node's configuration lacks the VIP, or it excludes this node
+    /// while that member has no configuration.
     fn find_vips_to_decline(&self, groups: &BTreeMap<IpAddr, VipGroup<'_>>) -> BTreeSet<IpAddr> {
-        let needed = self.gossip.other_members().flat_map(|(_, member)| {
-            let announced = &member.state.vip_election_state.announced_vips;
-            let declined = self.eligibility.declined_vips.intersection(announced);
-            declined.chain(&member.state.vacant_vips)
+        let declined = self.gossip.other_members().flat_map(|(_, member)| {
+            let state = &member.state.vip_election_state;
+            let still_announced = self
+                .eligibility
+                .declined_vips
+                .intersection(&state.announced_vips);
+            still_announced
+                .chain(&member.state.vacant_vips)
+                .filter(|ip| {
+                    groups.get(ip).is_none_or(|group| {
+                        state.in_rejoin_hold_down
+                            && !group.announce_scope.is_empty()
+                            && self.ownership.is_excluded_by_configuration(**ip)
+                    })
+                })
         });
-        let excluded = needed.filter(|ip| {
-            !groups.contains_key(ip) || self.ownership.is_excluded_by_configuration(**ip)
-        });
-        excluded.copied().collect()
+        declined.copied().collect()
     }
 
     /// Returns each VIP that this node owns together with each other node that has no backend for it,

@@ -36,6 +36,9 @@ pub struct DeadNode {
     pub vips: BTreeSet<Addr>,
     /// The node's own addresses, and those of its backends.
     pub addresses: BTreeSet<Addr>,
+    /// Whether this node still reaches those backends itself, so that only the connections which it
+    /// relays to the other node are lost.
+    pub are_backends_reachable: bool,
 }
 
 impl FlowReader {
@@ -152,7 +155,7 @@ impl FlowReader {
             let backend = self
                 .backends
                 .get(id.index())
-                .filter(|backend| backend.has_id(id));
+                .filter(|backend| backend.has_id(id) && !node.are_backends_reachable);
             let next_hop = stored
                 .serving_node()
                 .or(backend.map(|backend| backend.addr));

@@ -132,18 +132,17 @@ impl GossipState {
         self.is_standalone() || self.known_peers.contains_key(node)
     }
 
-    /// Returns the known peers whose agents have shut down or failed.
+    /// Returns the known peers that are not live members.
     pub(crate) fn list_peers_without_agent(&self) -> impl Iterator<Item = &String> {
-        let view = &self.membership_view;
         let peers = self.known_peers.keys();
-        peers.filter(|name| view.converged && !view.members.contains_key(*name))
+        peers.filter(|name| !self.membership_view.members.contains_key(*name))
     }
 
     /// Returns the known peers whose agents have shut down.
     pub(crate) fn list_stopped_peers(&self) -> impl Iterator<Item = &String> {
-        let failed = &self.membership_view.failed_members;
+        let view = &self.membership_view;
         self.list_peers_without_agent()
-            .filter(|name| !failed.contains(*name))
+            .filter(|name| view.converged && !view.failed_members.contains(*name))
     }
 
     /// Records the addresses and features of the current gossip members, and drops peers that are
