@@ -89,6 +89,7 @@ fn drain_rejects_unknown_backends_and_warns_when_the_last_backend_is_drained() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
 fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_ends() {
     let options = scene::cluster_options().with_services([]);
     let cluster = Cluster::start(Topology::three_nodes_five_pods(), &options).unwrap();

@@ -236,6 +236,11 @@ impl Observations {
         {
             promised = OpenConnections::PauseUdpMoves;
         }
+        // Without a flow entry, it cannot be told from a new flow.
+        let is_stateless = scenario.has(Maglev) && scenario.has_any(&[Dsr, Direct]);
+        if stream.traffic == UdpFlow && is_stateless && scenario.has(BackendsDrained) {
+            promised = OpenConnections::PauseUdpMoves;
+        }
         for (fault, period) in &self.faults {
             let (node, fault) = match fault {
                 Fault::ServerDies if index == 0 => return OpenConnections::Break,
@@ -338,7 +343,11 @@ impl Observations {
     /// must stay instead, because the agent returns within the address's lifetime. An owner that only
     /// its heartbeat cable reaches must yield any address.
     fn judge_takeover(&self) -> Option<Finding> {
-        let must_yield = is_cut_off_but_heard(self.scenario);
+        // An owner that knows no neighbour cannot tell whether it or the other node is cut off.
+        let has_neighbour = self
+            .scenario
+            .has_any(&[LanClient, RoutedClient, PlainServer]);
+        let must_yield = is_cut_off_but_heard(self.scenario) && has_neighbour;
         let is_due = self.scenario.node_count() > 1
             && (must_yield
                 || self

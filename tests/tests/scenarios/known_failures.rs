@@ -47,6 +47,8 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join heartbeat-cable plain-server chat cable-pulled",
     "floating heartbeat-cable host-network pod-client detached",
     "floating-service clients-on-owner vpn udp plain-server vpn-client udp-flow detached",
+    "floating heartbeat-cable clients-on-owner host-network nat-guest cable-pulled",
+    "dnat health-check plain-server routed-client cable-pulled",
 ];
 
 impl KnownFailure {

@@ -44,6 +44,8 @@ pub(crate) struct Candidacy {
     /// The message of a failing health check, if any. This node may then have the address only if the
     /// checks fail on all other nodes too.
     pub(crate) failure: Option<String>,
+    /// A message if an interface of the address's group is down or has no carrier.
+    pub(crate) link_fault: Option<String>,
 }
 
 /// This node's priority and eligibility for each configured floating address.
@@ -248,8 +250,9 @@ impl FloatingAddresses {
                         awaits_backends: self.awaiting_backends.contains(&ip),
                     });
             }
-            let fitness =
-                link_fault.map_or_else(|| self.check_host_eligibility(group, &held, gossip), Err);
+            let fitness = link_fault
+                .clone()
+                .map_or_else(|| self.check_host_eligibility(group, &held, gossip), Err);
             let priority = group.priority_of(&options.node_name);
             for (ip, placement) in group.ips().zip(placements) {
                 let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
@@ -257,6 +260,7 @@ impl FloatingAddresses {
                     first_ip: group.ips().next().unwrap_or(ip),
                     placement: fitness.clone().map(|_| Vec::new()),
                     failure: fitness.clone().unwrap_or_default(),
+                    link_fault: link_fault.clone(),
                 });
                 match (&mut candidacy.placement, placement) {
                     (Ok(placed), Ok(address)) => placed.push(address),

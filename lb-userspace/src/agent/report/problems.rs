@@ -115,18 +115,25 @@ impl AgentState {
         })
     }
 
-    /// Returns a problem for each backend and floating address whose clients get no answer. An uplink
-    /// that is down is the likeliest cause, so the message names it first.
+    /// Returns a problem for each backend and floating address whose clients get no answer.
     fn list_failing_backends(&self) -> impl Iterator<Item = Problem> {
-        let link_down = self.eligibility.link_down_warnings().next();
-        let floating = self
-            .floating
-            .list_failing_addresses()
-            .map(|(ip, message)| Problem {
-                kind: ProblemKind::ClientsFail,
-                affected_object: ip.to_string(),
-                message,
-            });
+        let candidacies = self.eligibility.floating_candidacies.iter();
+        let unplugged = candidacies.filter_map(|(&ip, candidacy)| {
+            let fault = candidacy.link_fault.as_ref().filter(|_| candidacy.first_ip == ip)?;
+            let message = format!(
+                "{fault}, so neither this host nor the clients behind it reach {ip}; check the cable and `ip link`"
+            );
+            Some((ip, message))
+        });
+        let floating =
+            self.floating
+                .list_failing_addresses()
+                .chain(unplugged)
+                .map(|(ip, message)| Problem {
+                    kind: ProblemKind::ClientsFail,
+                    affected_object: ip.to_string(),
+                    message,
+                });
         let rp_filter = LazyCell::new(|| describe_strict_rp_filter(&self.links));
         self.attempt_monitor
             .problems()
@@ -137,12 +144,6 @@ impl AgentState {
                 problem
             })
             .chain(floating)
-            .map(move |mut problem| {
-                if let Some(link_down) = &link_down {
-                    problem.message = format!("{link_down}. Also, {}", problem.message);
-                }
-                problem
-            })
     }
 
     /// Returns a warning for each backend that was drained with `naru drain` but no longer exists.
@@ -232,13 +233,21 @@ impl AgentState {
                 message: fault.clone(),
             })
         });
+        // An uplink that is down is the likeliest cause of these, so the message names it first.
+        let link_down = self.eligibility.link_down_warnings().next();
+        let name_link = |mut problem: Problem| {
+            if let Some(link_down) = &link_down {
+                problem.message = format!("{link_down}. Also, {}", problem.message);
+            }
+            problem
+        };
         self.capacity_problems()
             .chain(self.config_source.unserved_gateways.clone())
             .chain(lost_hooks)
             .chain(self.silence_monitor.problems())
-            .chain(unserved)
+            .chain(unserved.map(name_link))
             .chain(unanswered)
-            .chain(self.list_failing_backends())
+            .chain(self.list_failing_backends().map(name_link))
             .chain(outages)
             .collect()
     }
