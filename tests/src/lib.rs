@@ -137,9 +137,15 @@ impl Drop for Netns {
 }
 
 /// Connects two namespaces with a veth pair and brings both ends up.
+///
+/// The ends get different indices. Otherwise the kernel takes them for plain cards, whose changes of
+/// carrier it reports at most once a second for the whole machine, so other tests would delay them.
 pub fn connect_with_veth(left: &Netns, left_interface: &str, right: &Netns, right_interface: &str) {
+    static NEXT_INDEX: AtomicU32 = AtomicU32::new(1000);
+    let index = NEXT_INDEX.fetch_add(2, Ordering::Relaxed);
     left.ip(&format!(
-        "link add {left_interface} type veth peer name {right_interface} netns {}",
+        "link add {left_interface} index {index} type veth peer name {right_interface} index {} netns {}",
+        index + 1,
         right.name
     ));
     left.ip(&format!("link set {left_interface} up"));
