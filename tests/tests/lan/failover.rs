@@ -414,6 +414,11 @@ fn measure_idle_traffic(cluster: &Cluster) -> [u64; 2] {
 fn two_thousand_vips_fail_over_as_quickly_as_one() {
     const VIP_COUNT: usize = 2000;
     let cluster = start_dsr_cluster();
+    // Only an interface with the default route announces addresses outside its subnets.
+    for node in other_nodes(&cluster, "") {
+        let route = "route replace default via 192.168.56.1\n";
+        cluster.lab().netns(&node).run_ip_batch(route).unwrap();
+    }
     let with_one_vip = measure_idle_traffic(&cluster);
     let pods = cluster.lab().topology().pods.iter();
     let pods: Vec<Endpoint> = pods.map(Into::into).collect();

@@ -206,9 +206,10 @@ impl AgentState {
             .chain(self.list_vips_that_no_node_advertises())
             .chain(self.list_unserved_node_addresses())
             .chain(self.bgp.list_unserved_vips_in_aggregates());
+        let with_backend =
+            LazyCell::new(|| BTreeSet::from_iter(self.list_vips_with_usable_backend()));
         let unanswered = unanswered.filter(|(ip, _)| {
-            self.eligibility.floating_candidacies.contains_key(ip)
-                || self.vip_has_usable_backend(*ip)
+            self.eligibility.floating_candidacies.contains_key(ip) || with_backend.contains(ip)
         });
         let dhcp_clients = &self.address_assigner.dhcp_clients;
         let unanswered = unanswered.chain(self.dhcp_leases.list_lost_addresses(dhcp_clients));
@@ -298,14 +299,14 @@ impl AgentState {
     /// Returns whether any service on the VIP has a usable backend. If none has, the problem is
     /// reported for the services instead of the VIP.
     pub(crate) fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
-        let mut services = self.applied.desired.services.values();
-        services.any(|service| {
-            service.has_usable_endpoint()
-                && service
-                    .frontends
-                    .iter()
-                    .any(|frontend| frontend.addr.ip() == ip)
-        })
+        self.list_vips_with_usable_backend().any(|vip| vip == ip)
+    }
+
+    fn list_vips_with_usable_backend(&self) -> impl Iterator<Item = IpAddr> {
+        let services = self.applied.desired.services.values();
+        let usable = services.filter(|service| service.has_usable_endpoint());
+        let frontends = usable.flat_map(|service| &service.frontends);
+        frontends.map(|frontend| frontend.addr.ip())
     }
 
     fn explain_no_usable_backend(

@@ -125,9 +125,22 @@ struct VipRecoveryProgress {
 
 impl VipProbeState {
     fn is_failing(&self) -> bool {
-        self.failing_backends
-            .values()
-            .any(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_FAILING)
+        self.failure_reason().is_some()
+    }
+
+    /// Returns why probes to some backend are repeatedly lost, or `None` if they are not.
+    fn failure_reason(&self) -> Option<&str> {
+        let mut losses = self.failing_backends.values();
+        let loss = losses.find(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_FAILING);
+        loss.map(|loss| loss.reason.as_str())
+    }
+
+    /// Returns why no client can reach the VIP through this node, or `None` if some can.
+    fn unreachable_reason(&self) -> Option<&str> {
+        let mut losses = self.failing_backends.values();
+        let is_unreachable =
+            !self.replied_in_last_round && losses.all(|loss| loss.affects_all_clients);
+        self.failure_reason().filter(|_| is_unreachable)
     }
 
     /// Returns whether probes to the VIP have failed recently, on this node or on a peer, and later
@@ -217,7 +230,6 @@ impl PathProber {
         peer_results: Option<&PeerProbeResults>,
         owns: impl Fn(IpAddr) -> bool,
     ) -> ProbeEvaluation {
-        let unreachable: BTreeSet<IpAddr> = self.unreachable_vips().map(|(ip, _)| ip).collect();
         for ip in peer_results
             .iter()
             .flat_map(|peer_results| &peer_results.failed_vips)
@@ -270,7 +282,8 @@ impl PathProber {
             if is_degraded {
                 evaluation.vips_better_served_by_other_nodes.insert(ip);
             }
-            if unreachable.contains(&ip) && (!owns_with_peers || is_degraded || is_overdue) {
+            let is_unreachable = vip_state.unreachable_reason().is_some();
+            if is_unreachable && (!owns_with_peers || is_degraded || is_overdue) {
                 evaluation.vips_not_to_announce.insert(ip);
             }
             if failing || peer_reports_failure && vip_state.recovery_progress.is_recovery_confirmed
@@ -294,32 +307,14 @@ impl PathProber {
 
     /// Returns the VIPs whose probes to some backend are repeatedly lost, each with the reason.
     pub(crate) fn failing_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        self.state_by_vip.iter().filter_map(|(ip, vip_state)| {
-            let loss = vip_state
-                .failing_backends
-                .values()
-                .find(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_FAILING)?;
-            Some((*ip, loss.reason.as_str()))
-        })
-    }
-
-    /// Returns the VIPs that no client can reach through this node, each with the reason.
-    pub(crate) fn unreachable_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
-        self.failing_vips().filter(|(ip, _)| {
-            let vip_state = &self.state_by_vip[ip];
-            !vip_state.replied_in_last_round
-                && vip_state
-                    .failing_backends
-                    .values()
-                    .all(|loss| loss.affects_all_clients)
-        })
+        let states = self.state_by_vip.iter();
+        states.filter_map(|(ip, vip_state)| Some((*ip, vip_state.failure_reason()?)))
     }
 
     /// Returns the reason why no client can reach the VIP through this node, or `None` if it is not
     /// unreachable.
     pub(crate) fn unreachable_reason(&self, ip: IpAddr) -> Option<&str> {
-        self.unreachable_vips()
-            .find_map(|(vip, reason)| (vip == ip).then_some(reason))
+        self.state_by_vip.get(&ip)?.unreachable_reason()
     }
 
     /// Returns the reason why probes to this backend are lost, or `None` if they are not.
