@@ -70,7 +70,7 @@ fn run_xdp(ctx: XdpContext) -> u32 {
     let raw = ctx.as_ptr();
     let mut outcome = stage::try_fast_path(Hook::Xdp, raw);
     if outcome == Err(SlowPathEntry::Parse) {
-        if vlan::handle_tag_at_xdp(raw.cast()) {
+        if vlan::check_tagged_for_attached_vlan_at_xdp(raw.cast()) {
             return XdpFrame::PASS as u32;
         }
         if stage::decap(XdpFrame::new(ctx).context()).is_ok() {
@@ -97,7 +97,7 @@ extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
 #[classifier]
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
     const PASS: i32 = TcFrame::<false>::PASS;
-    let frame = &mut TcFrame::enter(ctx);
+    let frame = &mut TcFrame::from_program_entry(ctx);
     let role = bridge::select_ingress_handling(frame);
     match role {
         IngressHandling::Pass => return PASS,
@@ -116,8 +116,8 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     if action == PASS {
         action = pipeline::early_reply::naru_tc_hold_early_reply(frame.context().raw.cast());
     }
-    if action == PASS && translates_internal_clients() {
-        action = internal_path::drop_packet_for_alias(frame.context());
+    if action == PASS && is_internal_client_nat_active() {
+        action = internal_path::drop_if_addressed_to_frontend_alias(frame.context());
     }
     if action == PASS {
         action = stage::redirect_to_pod_or_pass(frame.context());
@@ -177,7 +177,7 @@ extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 
 /// incoming packets, because XDP is not attached there.
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
-    let frame = TcFrame::enter(TcContext::new(ctx.as_ptr().cast()));
+    let frame = TcFrame::from_program_entry(TcContext::new(ctx.as_ptr().cast()));
     frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
     if fast_path::can_ignore_packet_on_l3_device(&ctx) {
         return TcFrame::<false>::PASS;
@@ -222,7 +222,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     if vlan::is_left_to_vlan_device(frame.context(), Hook::TcEgress) {
         return TcFrame::<true>::PASS;
     }
-    if translates_internal_clients()
+    if is_internal_client_nat_active()
         && let Some(action) = internal_path::divert_packet_for_cluster_ip(frame.context())
     {
         return action;
@@ -268,12 +268,12 @@ extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
 /// pod's replies bypass the host stack, and translates its packets for services.
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::enter(ctx);
+    let frame = &mut TcFrame::from_program_entry(ctx);
     // A container that sends tagged frames into a bridge is a client of that VLAN, not a pod.
-    if !translates_internal_clients() || frame.context().has_vlan_tag_in_skb() {
+    if !is_internal_client_nat_active() || frame.context().has_vlan_tag_in_skb() {
         return stage::try_redirect_from_pod(frame.context()).unwrap_or(TcFrame::<false>::PASS);
     }
-    internal_path::translate_sent_packet(frame)
+    internal_path::translate_packet_from_pod_or_node(frame)
 }
 
 /// TC egress entry point on the host side of a pod's veth pair, on the node veth and on the loopback
@@ -281,8 +281,8 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
 /// host stack delivers to the pod, so that later ones can bypass the stack, and with it this program.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
-    let frame = &mut TcFrame::enter(ctx);
-    if translates_internal_clients()
+    let frame = &mut TcFrame::from_program_entry(ctx);
+    if is_internal_client_nat_active()
         && let Some(action) = internal_path::translate_packet_to_pod(frame)
     {
         return action;
@@ -295,8 +295,8 @@ fn naru_tc_to_pod(ctx: TcContext) -> i32 {
 /// feature is enabled, and the node veth exists. If kube-proxy runs too, the agent creates that veth
 /// pair only with the first frontend that needs translation.
 #[inline(always)]
-fn translates_internal_clients() -> bool {
-    INTERNAL_CLIENTS.load() != 0 && forward::node_veth::read_node_veth().stack_end != 0
+fn is_internal_client_nat_active() -> bool {
+    INTERNAL_CLIENTS.load() != 0 && forward::node_veth::read_node_veth().host_stack_end_ifindex != 0
 }
 
 #[inline(always)]

@@ -13,7 +13,7 @@ use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
     CachedFrontend, CachedNextHop, ClientNextHop, CpuState, Device, DirectToPodConnection,
     DryRunTrace, FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection,
-    LocalBackend, NodePortState, PathMtuRelay, PodVeth, ReplyBucket, ServiceClient,
+    LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ReplyBucket, ServiceClient,
     SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry,
     TrafficCounters, Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
@@ -32,8 +32,8 @@ use lb_common::{
     internal::MAX_NODE_ADDRESSES,
     next_hop, offload,
     port_range::PortRanges,
-    stats::{CounterId, CounterOwner},
-    syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenGrowth},
+    stats::{CounterId, PerCpuCounterOwner},
+    syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
 };
 
 /// `BPF_F_NO_PREALLOC`: allocate memory only for entries that exist.
@@ -188,7 +188,8 @@ pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHash
 /// The agent's outstanding probes of its own TC hooks and of the DSR path to other nodes, keyed by
 /// their random token. The value has a bit for each TC hook that has seen the probe or its reply.
 #[btf_map]
-pub static HOOK_PROBES: HashMap<hook_probe::Token, u32, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
+pub static HOOK_PROBES: HashMap<hook_probe::HookProbeToken, u32, MAX_DEVICES, NO_PREALLOC> =
+    HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
 #[btf_map]
 pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();
@@ -233,7 +234,7 @@ pub static RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC> = HashM
 /// Maps a VIP that several nodes serve with their own backends to the nodes that get its "packet too
 /// big" errors about unknown connections.
 #[btf_map]
-pub static PATH_MTU_RELAYS: HashMap<Addr, PathMtuRelay, MAX_ADDRESSES, NO_PREALLOC> =
+pub static PATH_MTU_RELAYS: HashMap<Addr, PacketTooBigRelayTargets, MAX_ADDRESSES, NO_PREALLOC> =
     HashMap::new();
 /// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
 /// this one.
@@ -279,7 +280,7 @@ pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }>
     PerCpuArray::new();
 /// The service or backend to which each entry of the per-CPU counters `CPU_TRAFFIC` is assigned.
 #[btf_map]
-pub static TRAFFIC_OWNERS: SingleValueArray<CounterOwner, { CounterId::PER_CPU_LEN }> =
+pub static TRAFFIC_OWNERS: SingleValueArray<PerCpuCounterOwner, { CounterId::PER_CPU_LEN }> =
     SingleValueArray::new();
 /// The clock, the rate limiters and the eviction counters of each CPU.
 #[btf_map]
@@ -298,7 +299,7 @@ pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::SAMPLE_ROW_COUNT }> =
     SingleValueArray::new();
 /// The growth of each service's half-open flows in the current tick.
 #[btf_map]
-pub static HALF_OPEN: SingleValueArray<HalfOpenGrowth, HALF_OPEN_COUNTERS> =
+pub static HALF_OPEN: SingleValueArray<HalfOpenFlowGrowth, HALF_OPEN_COUNTERS> =
     SingleValueArray::new();
 /// The fingerprints of the SYNs that the flood defence has dropped most recently.
 #[btf_map]

@@ -9,15 +9,15 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// (RFC 6761), so a stranger cannot supply this image.
 const UNPUBLISHED_REPOSITORY: &str = "naru.invalid/naru";
 
-static BUILD: OnceLock<Build> = OnceLock::new();
+static BUILD: OnceLock<BuildInfo> = OnceLock::new();
 
-struct Build {
+struct BuildInfo {
     commit: &'static str,
     version_with_commit: String,
     image: String,
 }
 
-impl Build {
+impl BuildInfo {
     fn new(commit: &'static str, image_repository: Option<&str>) -> Self {
         let repository = image_repository.unwrap_or(UNPUBLISHED_REPOSITORY);
         Self {
@@ -31,24 +31,24 @@ impl Build {
 /// Records the commit of the binary, and the repository of its container image if it has one. Call it
 /// before any other function of this crate.
 pub fn register(commit: &'static str, image_repository: Option<&str>) {
-    BUILD.get_or_init(|| Build::new(commit, image_repository));
+    BUILD.get_or_init(|| BuildInfo::new(commit, image_repository));
 }
 
-fn get_build() -> &'static Build {
-    BUILD.get_or_init(|| Build::new("unknown", None))
+fn get_build_info() -> &'static BuildInfo {
+    BUILD.get_or_init(|| BuildInfo::new("unknown", None))
 }
 
 /// Returns the abbreviated commit, or `unknown` for a build outside a repository.
 pub(crate) fn commit() -> &'static str {
-    get_build().commit
+    get_build_info().commit
 }
 
 /// Returns the text `VERSION (COMMIT)`.
 pub(crate) fn version_with_commit() -> &'static str {
-    &get_build().version_with_commit
+    &get_build_info().version_with_commit
 }
 
 /// Returns the name and tag of the container image that has this version.
 pub(crate) fn image() -> &'static str {
-    &get_build().image
+    &get_build_info().image
 }

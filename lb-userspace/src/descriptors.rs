@@ -11,7 +11,7 @@ const WANTED_OPEN_FILE_LIMIT: u64 = 65_536;
 const DEFAULT_OPEN_FILE_LIMIT: u64 = 1024;
 
 /// Raises the soft limit of open files, which is 1,024 under most shells and service managers.
-pub(crate) fn raise_soft_limit() {
+pub(crate) fn raise_open_files_soft_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(soft, hard)| {
         let wanted = WANTED_OPEN_FILE_LIMIT.min(hard).max(soft);
         setrlimit(Resource::RLIMIT_NOFILE, wanted, hard)

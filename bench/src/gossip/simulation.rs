@@ -138,7 +138,7 @@ fn start_members(
             .map(|owner| names[owner].clone())
             .into_iter()
             .collect();
-        membership.update_setting(|settings| &mut settings.watched_owners, watched);
+        membership.update_setting(|settings| &mut settings.vip_owners_to_ping, watched);
         Ok(SimulatedMember {
             name: name.clone(),
             membership,

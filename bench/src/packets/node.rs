@@ -78,7 +78,7 @@ impl NaruNode {
             ..DesiredState::default()
         };
         let facts = node_facts(namespace.uplink_ifindex, &spec);
-        let image = compile(&desired, &facts, &node.datapath.indices_in_use())?;
+        let image = compile(&desired, &facts, &node.datapath.snapshot_live_map_state())?;
         node.datapath.apply(&image)?;
         // The drain window is zero, so the backends are stable at once and their replies need no
         // flow entries.

@@ -47,17 +47,17 @@ pub struct AttemptSample {
     /// The time of the last counted retransmission, or of the first packet if there was none.
     pub last_sent_at: u32,
     /// The number of times that the SYN was repeated.
-    pub syn_repeats: u8,
+    pub syn_retransmissions: u8,
     /// The number of times that the client's first data segment was seen about 0.5 s or more after the
     /// last recorded packet. The first time need not be a retransmission, because the client may just
     /// have waited.
-    pub data_repeats: u8,
+    pub late_first_data_segments: u8,
     /// The outcome of the TCP handshake, as state flags. It is needed for connections that have no flow
     /// entry to read it from.
     pub state: FlowState,
     /// Nonzero if the client is a socket on this node whose `connect()` was rewritten to the backend's
     /// address.
-    pub is_from_socket: u8,
+    pub is_from_socket_lb: u8,
 }
 
 const _: () = assert!(
@@ -75,7 +75,7 @@ pub const fn sample_row_index(backend: BackendId) -> u32 {
 /// Returns the position of a client's connection attempt within its backend's [`SampleRow`]. The lowest
 /// bit of the port is left out, because Linux gives `connect()` even ports.
 #[inline(always)]
-pub const fn select_slot(client_port: Port) -> usize {
+pub const fn sample_index_in_row(client_port: Port) -> usize {
     (client_port.get() as usize >> 1) % SAMPLES_PER_ROW as usize
 }
 
@@ -93,8 +93,9 @@ impl AttemptSample {
     pub const fn count_retransmission_if_late(&mut self, is_syn: bool, now: u32) {
         if now.wrapping_sub(self.last_sent_at) >= MIN_RETRANSMISSION_INTERVAL {
             self.last_sent_at = now;
-            self.syn_repeats = self.syn_repeats.wrapping_add(is_syn as u8);
-            self.data_repeats = self.data_repeats.wrapping_add(!is_syn as u8);
+            self.syn_retransmissions = self.syn_retransmissions.wrapping_add(is_syn as u8);
+            self.late_first_data_segments =
+                self.late_first_data_segments.wrapping_add(!is_syn as u8);
         }
     }
 }

@@ -104,7 +104,7 @@ impl core::fmt::Display for ForwardingMode {
 /// Value of the `BACKENDS` map (key: [`BackendId::index`]), 64 bytes.
 ///
 /// Writing the value is not atomic, so the agent changes it only while no slot refers to it. The
-/// exceptions are `liveness`, `accepts_new_flows`, `keeps_affinities` and `least_connections_weight`,
+/// exceptions are `liveness`, `accepts_new_flows`, `is_draining_with_affinity` and `least_connections_weight`,
 /// which are one word each, and `dsr_node_addr`, where a torn read loses one packet. The index of a
 /// removed backend is reused only after a grace period.
 #[repr(C)]
@@ -138,7 +138,7 @@ pub struct Backend {
     is_plain_server: u32,
     /// 1 while the backend is drained in a service with session affinity; otherwise 0. It then gets new
     /// flows only from the clients that already have an affinity to it.
-    pub keeps_affinities: u32,
+    pub is_draining_with_affinity: u32,
     /// The weight by which the algorithm `least-connections` divides the backend's open flows. It
     /// is 0 if no service selects the backend that way, and its flows are then not counted.
     pub least_connections_weight: u32,
@@ -175,7 +175,7 @@ impl Backend {
             had_stateless_flows: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
             is_plain_server: 0,
-            keeps_affinities: 0,
+            is_draining_with_affinity: 0,
             least_connections_weight: 0,
         }
     }
@@ -199,7 +199,7 @@ impl Backend {
 
     /// Returns whether the backend is on another machine, and packets are routed to the backend's own
     /// address rather than to the address of a Naru node that hosts it.
-    pub const fn is_reached_by_own_route(&self) -> bool {
+    pub const fn is_remote_and_routed_by_backend_addr(&self) -> bool {
         self.is_plain_server() || matches!(self.mode(), ForwardingMode::Nat)
     }
 
@@ -214,7 +214,7 @@ impl Backend {
 
     /// Returns the port on which the backend receives a packet that the client sent to `requested`.
     #[inline(always)]
-    pub const fn port_for(&self, requested: Port) -> Port {
+    pub const fn target_port_for(&self, requested: Port) -> Port {
         match self.port.network_order() {
             0 => requested,
             _ => self.port,
@@ -237,7 +237,7 @@ impl Backend {
         Self {
             liveness: 0,
             accepts_new_flows: 0,
-            keeps_affinities: 0,
+            is_draining_with_affinity: 0,
             ..*self
         }
     }
@@ -246,7 +246,7 @@ impl Backend {
     /// backend accepts new flows, or is only drained.
     #[inline(always)]
     pub const fn accepts_affinity_clients(&self) -> bool {
-        self.accepts_new_flows | self.keeps_affinities != 0
+        self.accepts_new_flows | self.is_draining_with_affinity != 0
     }
 
     /// Returns the forwarding mode by which packets reach this backend.

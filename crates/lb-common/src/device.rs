@@ -76,7 +76,7 @@ impl CachedDevice {
 pub struct BridgePort {
     /// The interface through which the port's untagged frames reach the host: the bridge, or a VLAN
     /// device on it.
-    pub interface: u32,
+    pub untagged_frames_ifindex: u32,
     /// The MAC address of that interface.
     pub mac: [u8; 6],
     pad: u16,
@@ -86,7 +86,7 @@ impl BridgePort {
     /// Creates an entry with zeroed padding.
     pub const fn new(interface: u32, mac: [u8; 6]) -> Self {
         Self {
-            interface,
+            untagged_frames_ifindex: interface,
             mac,
             pad: 0,
         }

@@ -23,7 +23,7 @@ pub mod tcp_flag {
     /// Returns whether RST is set without ACK. TCP sends that in response to a segment of a
     /// connection that it does not know (RFC 9293 section 3.10.7.1). It refuses a SYN with ACK set.
     #[inline(always)]
-    pub const fn resets_unknown_connection(flags: u8) -> bool {
+    pub const fn is_rst_without_ack(flags: u8) -> bool {
         flags & (RST | ACK) == RST
     }
 }
@@ -216,7 +216,7 @@ impl FlowState {
     /// that the backend has replied. A UDP flow is confirmed only by its second datagram.
     #[inline(always)]
     #[must_use]
-    pub const fn after_client_packet_replies_unseen(self, tcp_flags: u8) -> Self {
+    pub const fn after_client_packet_of_one_way_flow(self, tcp_flags: u8) -> Self {
         let replied = is_not_initial_syn(tcp_flags) as u8 * Self::REPLIED.0;
         Self(self.after_client_packet(tcp_flags).0 | replied)
     }
@@ -508,15 +508,15 @@ mod tests {
         let answered = unreplied.after_backend_packet(0);
         assert!(!is_assured(unreplied) && !is_assured(answered));
         assert!(is_assured(answered.after_client_packet(0)));
-        let one_way = FlowState::default().after_client_packet_replies_unseen(0);
+        let one_way = FlowState::default().after_client_packet_of_one_way_flow(0);
         assert!(
-            !is_assured(one_way) && is_assured(one_way.after_client_packet_replies_unseen(0)),
+            !is_assured(one_way) && is_assured(one_way.after_client_packet_of_one_way_flow(0)),
             "replies are not tracked"
         );
-        let syn_sent = FlowState::default().after_client_packet_replies_unseen(tcp_flag::SYN);
+        let syn_sent = FlowState::default().after_client_packet_of_one_way_flow(tcp_flag::SYN);
         assert!(
             !is_assured(syn_sent)
-                && is_assured(syn_sent.after_client_packet_replies_unseen(tcp_flag::ACK))
+                && is_assured(syn_sent.after_client_packet_of_one_way_flow(tcp_flag::ACK))
         );
     }
 

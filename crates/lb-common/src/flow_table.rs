@@ -32,7 +32,7 @@ pub struct ReplyBucket {
     /// hash) of the entry's tuple. The words share one cache line.
     pub fingerprints: [u64; WAYS as usize],
     /// The reverse NAT data of the bucket's entries, one cache line each.
-    pub replies: [ReverseNatData; WAYS as usize],
+    pub reverse_nat_data: [ReverseNatData; WAYS as usize],
 }
 
 /// The data needed to reverse-NAT a backend's reply so that it comes from the frontend, 64 bytes.

@@ -41,7 +41,7 @@ pub const fn tuple_hash(tuple: &Tuple, seed: u64) -> u64 {
 
 /// Extends an existing `hash` with one more 64-bit `word` of input, and returns the new hash.
 #[inline(always)]
-pub const fn hash_with_word(hash: u64, word: u64) -> u64 {
+pub const fn mix_word_and_finalize_hash(hash: u64, word: u64) -> u64 {
     finalize_hash(mix_word_into_hash(hash, word))
 }
 

@@ -11,7 +11,7 @@ pub const IP_PROTOCOL: u8 = 253;
 
 /// The random value that identifies a probe. It is the probe's payload and its key in the `HOOK_PROBES`
 /// map.
-pub type Token = [u32; 2];
+pub type HookProbeToken = [u32; 2];
 
 /// The bit in a value of `HOOK_PROBES` that TC egress sets when it sees the probe.
 pub const SEEN_AT_EGRESS: u32 = 1;

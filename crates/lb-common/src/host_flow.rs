@@ -56,7 +56,7 @@ impl HostStackConnection {
     /// Returns the updated entry after the host has sent a packet with `tcp_flags`.
     #[inline(always)]
     #[must_use]
-    pub const fn after_outbound(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
+    pub const fn after_outbound_packet(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
         // A SYN-ACK on the tuple of a closed connection accepts a new one.
         let reopens = tcp_flags & tcp_flag::SYN != 0 && self.state().is_closing();
         let state = if reopens {
@@ -75,7 +75,7 @@ impl HostStackConnection {
     /// Returns the updated entry after the remote peer has sent a packet with `tcp_flags`.
     #[inline(always)]
     #[must_use]
-    pub const fn after_inbound(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
+    pub const fn after_inbound_packet(self, tcp_flags: u8, tcp: bool, now: u32) -> Self {
         let state = self.state().after_backend_packet(tcp_flags);
         Self::new(self.local_port_before_nat(), state, tcp, now)
     }
@@ -110,14 +110,18 @@ mod tests {
         let opened =
             HostStackConnection::new(port, FlowState::NEW.after_client_packet(SYN), true, 100);
         assert!(!opened.is_expired(160) && opened.is_expired(161));
-        let accepted = opened.after_inbound(SYN | ACK, true, 100);
-        let established = accepted.after_outbound(ACK, true, 100);
+        let accepted = opened.after_inbound_packet(SYN | ACK, true, 100);
+        let established = accepted.after_outbound_packet(ACK, true, 100);
         assert!(!established.is_expired(86_500));
-        let half_closed = established.after_outbound(FIN | ACK, true, 200);
-        let closed = half_closed.after_inbound(FIN | ACK, true, 200);
+        let half_closed = established.after_outbound_packet(FIN | ACK, true, 200);
+        let closed = half_closed.after_inbound_packet(FIN | ACK, true, 200);
         assert!(!closed.is_expired(260) && closed.is_expired(261));
-        let reopened = closed.after_outbound(SYN | ACK, true, 210);
-        assert!(!reopened.after_inbound(ACK, true, 210).is_expired(86_500));
+        let reopened = closed.after_outbound_packet(SYN | ACK, true, 210);
+        assert!(
+            !reopened
+                .after_inbound_packet(ACK, true, 210)
+                .is_expired(86_500)
+        );
         assert_eq!(reopened.local_port_before_nat(), port);
     }
 }

@@ -38,13 +38,13 @@ impl FlowOrigin {
     /// Returns the service index with this origin (external, pod or node) in its top two bits. The flow
     /// tables store both in that one field.
     #[inline(always)]
-    pub const fn tag_service_index(self, service: u32) -> u32 {
+    pub const fn pack_with_service_index(self, service: u32) -> u32 {
         Self::ORIGIN.with_value(service as u64, self as u64) as u32
     }
 
     /// Splits a service index from the flow tables into the flow's origin and the plain index.
     #[inline(always)]
-    pub const fn split_service_index(tagged: u32) -> (Self, u32) {
+    pub const fn unpack_origin_and_service_index(tagged: u32) -> (Self, u32) {
         (
             Self::from_number(Self::ORIGIN.get(tagged as u64) as u32),
             Self::SERVICE.get(tagged as u64) as u32,
@@ -80,7 +80,7 @@ const fn address_in_alias_prefix(family: Family, host: u32) -> Addr {
 /// Returns whether `addr` is in the prefix that is reserved for aliases, the substitute addresses
 /// through which the node's own sockets reach frontends.
 #[inline(always)]
-pub const fn is_alias(addr: &Addr) -> bool {
+pub const fn is_frontend_alias_addr(addr: &Addr) -> bool {
     let [a, b, c, d] = addr.words();
     let network = Addr::from_words([a, b, c, d & (!ALIAS_HOST_MASK).to_be()]);
     network.nonzero_if_different(&alias_prefix(addr.family())) == 0
@@ -89,7 +89,7 @@ pub const fn is_alias(addr: &Addr) -> bool {
 /// Returns candidate number `attempt` for the alias (substitute address) of the frontend address
 /// `addr`. It is derived from a hash of `addr`, and its host part is always odd.
 #[inline(always)]
-pub const fn candidate_alias(addr: &Addr, attempt: u32) -> Addr {
+pub const fn candidate_frontend_alias_addr(addr: &Addr, attempt: u32) -> Addr {
     let host = (hash::addr_hash(addr) >> 48) as u32 + 2 * attempt;
     address_in_alias_prefix(addr.family(), host | 1)
 }
@@ -117,10 +117,10 @@ pub const NODE_VETH_MAC: [u8; 6] = [0x0a, b'n', b'a', b'r', b'u', 0];
 pub struct NodeVeth {
     /// The ifindex of the end that faces the host's stack. The node's packets are diverted into it, and
     /// the replies arrive on it.
-    pub stack_end: u32,
+    pub host_stack_end_ifindex: u32,
     /// The ifindex of the end whose TC programs translate the packets, like the host side of a pod's
     /// veth.
-    pub translating_end: u32,
+    pub nat_end_ifindex: u32,
 }
 
 impl NodeVeth {
@@ -128,14 +128,14 @@ impl NodeVeth {
     #[inline(always)]
     pub const fn from_word(word: u64) -> Self {
         Self {
-            stack_end: word as u32,
-            translating_end: (word >> 32) as u32,
+            host_stack_end_ifindex: word as u32,
+            nat_end_ifindex: (word >> 32) as u32,
         }
     }
 
     /// Encodes the map value.
     pub const fn to_word(self) -> u64 {
-        self.stack_end as u64 | (self.translating_end as u64) << 32
+        self.host_stack_end_ifindex as u64 | (self.nat_end_ifindex as u64) << 32
     }
 }
 
@@ -144,7 +144,7 @@ impl NodeVeth {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PodVeth {
     /// The index of the bridge that the veth is a port of, or 0.
-    pub bridge: u32,
+    pub bridge_ifindex: u32,
     /// 1 if packets of this pod may bypass the host stack, see [`crate::offload`].
     pub may_bypass_stack: u32,
 }
@@ -154,14 +154,14 @@ pub struct PodVeth {
 /// the other pods, such as those that start while the agent is down.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PodCoverage(pub u64);
+pub struct PodsWithTcPrograms(pub u64);
 
-impl PodCoverage {
+impl PodsWithTcPrograms {
     /// The value which says that no pod is known to have the TC programs on its veth.
     pub const NONE: Self = Self(0);
     const COVERS_NEW_PODS: u64 = 1;
     /// The time for which new pods are assumed to get the TC programs after the agent has last written
-    /// a `PodCoverage`. The agent writes one every second, so an older one means that it may have
+    /// a `PodsWithTcPrograms`. The agent writes one every second, so an older one means that it may have
     /// stopped.
     const MAX_AGE_NS: u64 = 2_000_000_000;
 
@@ -206,8 +206,11 @@ mod tests {
             let [high, low] = host.to_be_bytes();
             for text in [format!("10.96.{high}.{low}"), format!("fd00::{host:x}")] {
                 let addr = parse_addr(&text);
-                let alias = candidate_alias(&addr, ALIAS_CANDIDATES - 1);
-                assert!(is_alias(&alias) && !is_alias(&addr), "{text}");
+                let alias = candidate_frontend_alias_addr(&addr, ALIAS_CANDIDATES - 1);
+                assert!(
+                    is_frontend_alias_addr(&alias) && !is_frontend_alias_addr(&addr),
+                    "{text}"
+                );
                 assert_eq!(alias.family(), addr.family());
                 assert_ne!(alias, node_hairpin_source(addr.family()));
             }
@@ -217,12 +220,12 @@ mod tests {
     #[test]
     fn a_new_pod_is_covered_only_while_the_agent_keeps_reporting() {
         const SECOND: u64 = 1_000_000_000;
-        let report = PodCoverage::new(10 * SECOND, true);
+        let report = PodsWithTcPrograms::new(10 * SECOND, true);
         assert!(report.pod_has_tc_programs(9 * SECOND, 100 * SECOND));
         assert!(report.pod_has_tc_programs(11 * SECOND, 11 * SECOND));
         assert!(!report.pod_has_tc_programs(11 * SECOND, 13 * SECOND));
         let at_exit = report.without_new_pods();
         assert!(!at_exit.pod_has_tc_programs(11 * SECOND, 11 * SECOND));
-        assert!(!PodCoverage::NONE.pod_has_tc_programs(SECOND, SECOND));
+        assert!(!PodsWithTcPrograms::NONE.pod_has_tc_programs(SECOND, SECOND));
     }
 }

@@ -62,7 +62,7 @@ pub use local_backend::LocalBackend;
 pub use next_hop::{CachedNextHop, ClientNextHop};
 pub use offload::StackBypassEntry;
 pub use open_flows::OpenFlows;
-pub use path_mtu::PathMtuRelay;
+pub use path_mtu::PacketTooBigRelayTargets;
 pub use pod_ip::DirectToPodConnection;
 pub use service::{
     AddressRoles, Algorithm, Frontend, FrontendMapValue, ServiceClient, SessionAffinityEntry,

@@ -14,13 +14,13 @@ use crate::{Addr, Backend, BackendId, Port};
 pub struct LocalBackend {
     /// The VIP to restore as the source of this backend's replies, for connections that an earlier
     /// release of Naru forwarded without flow entries. Unspecified if there are no such connections.
-    pub inherited_addr: Addr,
+    pub legacy_reverse_nat_addr: Addr,
     /// The frontend port to restore as the source of this backend's replies, for connections that an
     /// earlier release of Naru forwarded without flow entries.
-    pub inherited_port: Port,
-    /// 1 once the agent has verified that `inherited_addr` and `inherited_port` are needed: an earlier
+    pub legacy_reverse_nat_port: Port,
+    /// 1 once the agent has verified that `legacy_reverse_nat_addr` and `legacy_reverse_nat_port` are needed: an earlier
     /// release of Naru did forward connections to this backend without flow entries.
-    is_inherited_frontend_used: u16,
+    is_legacy_reverse_nat_needed: u16,
     /// The backend's id.
     pub backend: BackendId,
     /// Unused. Earlier releases store a service index here.
@@ -33,12 +33,16 @@ impl LocalBackend {
     /// connections without flow entries, whose replies need them for reverse NAT. `live` is this
     /// value's backend in `BACKENDS`, which records whether it did.
     #[must_use]
-    pub fn with_backend_keeping_used_frontend(self, id: BackendId, live: Option<&Backend>) -> Self {
-        let was_used = self.is_inherited_frontend_used != 0
+    pub fn with_backend_keeping_needed_legacy_nat(
+        self,
+        id: BackendId,
+        live: Option<&Backend>,
+    ) -> Self {
+        let was_used = self.is_legacy_reverse_nat_needed != 0
             || live.is_some_and(|live| live.had_stateless_flows != 0);
         let kept = match was_used {
             true => Self {
-                is_inherited_frontend_used: 1,
+                is_legacy_reverse_nat_needed: 1,
                 ..self
             },
             false => Self::default(),
@@ -52,7 +56,7 @@ impl LocalBackend {
     /// Returns whether the value holds a frontend address from an earlier release of Naru. That release
     /// may then have forwarded connections to the backend without creating flow entries.
     #[inline(always)]
-    pub const fn has_inherited_frontend(&self) -> bool {
-        !self.inherited_addr.is_unspecified()
+    pub const fn has_legacy_reverse_nat_addr(&self) -> bool {
+        !self.legacy_reverse_nat_addr.is_unspecified()
     }
 }

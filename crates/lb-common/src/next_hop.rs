@@ -18,7 +18,7 @@ pub struct NextHop {
     /// The next hop's MAC address, packed by [`crate::device::pack_mac`].
     pub mac: u64,
     /// The index of the egress interface.
-    pub egress: u32,
+    pub egress_ifindex: u32,
 }
 
 /// Flag in a cached next-hop MAC address which means that packets must be GUE-encapsulated, because
@@ -47,7 +47,7 @@ impl CachedNextHop {
     /// `None` if an interface index does not fit into 16 bits.
     #[inline(always)]
     pub const fn new(next_hop: NextHop, ingress: u32, mtu: u32, generation: u32) -> Option<Self> {
-        if (ingress | next_hop.egress) as u64 > Self::INGRESS.max_value() {
+        if (ingress | next_hop.egress_ifindex) as u64 > Self::INGRESS.max_value() {
             return None;
         }
         let mtu = if mtu as u64 > Self::MTU.max_value() {
@@ -56,7 +56,7 @@ impl CachedNextHop {
             mtu as u64
         };
         let word0 = Self::INGRESS.with_value(next_hop.mac, ingress as u64);
-        let word1 = Self::MTU.with_value(next_hop.egress as u64, mtu);
+        let word1 = Self::MTU.with_value(next_hop.egress_ifindex as u64, mtu);
         let check = Self::compute_checksum(word0, generation);
         Some(Self([word0, Self::CHECK.with_value(word1, check)]))
     }
@@ -78,7 +78,7 @@ impl CachedNextHop {
         if is_current && fits && Self::INGRESS.get(word0) as u32 == ingress && ingress != 0 {
             Some(NextHop {
                 mac: Self::MAC.get(word0),
-                egress: Self::EGRESS.get(word1) as u32,
+                egress_ifindex: Self::EGRESS.get(word1) as u32,
             })
         } else {
             None
@@ -157,7 +157,7 @@ mod tests {
 
     const HOP: NextHop = NextHop {
         mac: 0x0201_0000_0065,
-        egress: 9,
+        egress_ifindex: 9,
     };
     const OTHER_HOP: NextHop = NextHop {
         mac: HOP.mac + 1,

@@ -11,7 +11,7 @@ use crate::Addr;
 /// know. An unspecified address ends the relay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
-pub struct PathMtuRelay {
+pub struct PacketTooBigRelayTargets {
     /// The first other node in the order. It gets the errors that come from a router.
     pub first_node: Addr,
     /// The node that follows this one in the order. It gets the errors that another node has relayed.

@@ -21,7 +21,7 @@ macro_rules! pod {
 pod!(
     crate::affinity_link::ServiceBackend,
     crate::attempt::AttemptSample,
-    crate::PathMtuRelay,
+    crate::PacketTooBigRelayTargets,
     crate::port_range::PortRanges
 );
 

@@ -31,7 +31,7 @@ impl DirectToPodConnection {
         } else {
             self.state
         };
-        let state = before.after_client_packet_replies_unseen(tcp_flags);
+        let state = before.after_client_packet_of_one_way_flow(tcp_flags);
         let timeout = if state.is_closing() && !state.is_reset() {
             HALF_CLOSED_TIMEOUT
         } else {

@@ -89,7 +89,7 @@ impl FrontendMapValue {
     /// this frontend may be a reply, either to a SNAT flow or to one of the host's own connections.
     #[inline(always)]
     #[must_use]
-    pub const fn with_receives_snat_or_host_replies(self, receives_replies: bool) -> Self {
+    pub const fn with_snat_or_host_replies_flag(self, receives_replies: bool) -> Self {
         self.with_flag(Self::RECEIVES_REPLIES, receives_replies)
     }
 
@@ -473,13 +473,13 @@ mod tests {
     #[test]
     fn service_index_and_flags_round_trip_through_the_packed_frontend_map_value() {
         let entry = FrontendMapValue::new(MAX_SERVICES as u32, true);
-        let entry = entry.with_receives_snat_or_host_replies(true);
+        let entry = entry.with_snat_or_host_replies_flag(true);
         assert_eq!(entry.0, 5 << 29 | MAX_SERVICES as u32);
         assert!(entry.has_source_ranges() && entry.service_index() == MAX_SERVICES as u32);
         let plain = FrontendMapValue::new(1, false);
         assert!(
             !plain
-                .with_receives_snat_or_host_replies(true)
+                .with_snat_or_host_replies_flag(true)
                 .skips_source_range_and_reply_checks()
         );
         let of_release = FrontendMapValue(plain.0 | 1 << 30);

@@ -22,11 +22,11 @@ pub enum Setting {
     /// be created then, because the programs that use the next tables would not find it.
     InsertsPaused,
     /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only
-    /// the others. The word is a [`crate::internal::PodCoverage`].
-    PodCoverage,
+    /// the others. The word is a [`crate::internal::PodsWithTcPrograms`].
+    PodsWithTcPrograms,
 }
 
 impl Setting {
     /// The number of words in the map.
-    pub const COUNT: usize = Self::PodCoverage as usize + 1;
+    pub const COUNT: usize = Self::PodsWithTcPrograms as usize + 1;
 }

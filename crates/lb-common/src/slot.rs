@@ -54,7 +54,7 @@ impl Slot {
     /// hashes to the slot gets an entry in the flow table.
     #[inline(always)]
     #[must_use]
-    pub const fn with_conntrack_for_all_flows(self, always_tracked: bool) -> Self {
+    pub const fn with_track_all_flows_flag(self, always_tracked: bool) -> Self {
         let slot = if always_tracked {
             self.without_old_backend_flows()
         } else {
@@ -156,7 +156,7 @@ impl Slot {
         } else {
             new
         };
-        let mut next = Self::new(new, previous).with_conntrack_for_all_flows(always_tracked);
+        let mut next = Self::new(new, previous).with_track_all_flows_flag(always_tracked);
         next.0 = Self::VIP_TAKEN_OVER
             .with_value(next.0, self.may_have_flows_on_previous_vip_owner() as u64);
         if old.0 != new.0 {
@@ -185,7 +185,7 @@ impl Slot {
         }
         let always_tracked = self.has_track_all_flows_flag();
         Self::stateless(self.current_backend())
-            .with_conntrack_for_all_flows(always_tracked)
+            .with_track_all_flows_flag(always_tracked)
             .with_old_backend_flows()
     }
 
@@ -194,7 +194,7 @@ impl Slot {
     #[must_use]
     pub const fn without_drain_state(self) -> Self {
         Self::stateless(self.current_backend())
-            .with_conntrack_for_all_flows(self.has_track_all_flows_flag())
+            .with_track_all_flows_flag(self.has_track_all_flows_flag())
     }
 
     /// Returns whether flow entries for the slot's earlier backends may remain, so that packets
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn maglev_slot_that_stops_tracking_new_flows_still_looks_up_the_tracked_ones() {
-        let always_tracked = Slot::stateless(A).with_conntrack_for_all_flows(true);
+        let always_tracked = Slot::stateless(A).with_track_all_flows_flag(true);
         assert!(!always_tracked.is_stateless() && always_tracked.creates_flow_entries());
         let slot = always_tracked.transition_to(Slot::stateless(A));
         assert!(slot.may_have_old_backend_flows() && !slot.creates_flow_entries());
@@ -298,11 +298,10 @@ mod tests {
             Slot::stateless(B).with_old_backend_flows(),
             "no stateless flows exist"
         );
-        let slot =
-            always_tracked.transition_to(Slot::stateless(B).with_conntrack_for_all_flows(true));
+        let slot = always_tracked.transition_to(Slot::stateless(B).with_track_all_flows_flag(true));
         assert_eq!(
             slot.after_drain_timeout(),
-            Slot::stateless(B).with_conntrack_for_all_flows(true)
+            Slot::stateless(B).with_track_all_flows_flag(true)
         );
     }
 
@@ -332,7 +331,7 @@ mod tests {
             drained.may_have_old_backend_flows() && !drained.is_draining_after_change(),
             "{drained:?}"
         );
-        let always_tracked = Slot::stateless(A).with_conntrack_for_all_flows(true);
+        let always_tracked = Slot::stateless(A).with_track_all_flows_flag(true);
         assert_eq!(
             always_tracked
                 .with_vip_takeover_flag()

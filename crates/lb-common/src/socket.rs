@@ -74,12 +74,12 @@ pub struct DatagramPeer {
 
 impl DatagramPeer {
     #[inline(always)]
-    fn match_frontend(&self, addr: &Addr, port: Port) -> u32 {
+    fn mask_if_frontend_matches(&self, addr: &Addr, port: Port) -> u32 {
         mask_if_equal((&self.frontend.addr, self.frontend.port), (addr, port))
     }
 
     #[inline(always)]
-    fn match_backend(&self, addr: &Addr, port: Port) -> u32 {
+    fn mask_if_backend_matches(&self, addr: &Addr, port: Port) -> u32 {
         mask_if_equal((&self.backend_addr, self.backend_port), (addr, port))
     }
 
@@ -118,9 +118,10 @@ impl DatagramPeers {
     /// Returns the ID of the backend to which the socket's datagrams for the frontend `addr` and `port`
     /// go, or [`BackendId::NONE`] if there is no entry.
     #[inline(always)]
-    pub fn find_backend_of(&self, addr: &Addr, port: Port) -> BackendId {
+    pub fn find_backend_of_frontend(&self, addr: &Addr, port: Port) -> BackendId {
         let entries = self.entries.iter();
-        let ids = entries.map(|entry| entry.frontend.backend.0 & entry.match_frontend(addr, port));
+        let ids = entries
+            .map(|entry| entry.frontend.backend.0 & entry.mask_if_frontend_matches(addr, port));
         BackendId(ids.fold(BackendId::NONE.0, |found, id| found | id))
     }
 
@@ -129,7 +130,7 @@ impl DatagramPeers {
     #[inline(always)]
     pub fn find_by_backend(&self, addr: &Addr, port: Port) -> Option<&DatagramPeer> {
         let mut entries = self.entries.iter();
-        entries.find(|entry| entry.match_backend(addr, port) != 0)
+        entries.find(|entry| entry.mask_if_backend_matches(addr, port) != 0)
     }
 
     /// Removes the entry whose backend has this address and port. The application then sees that
@@ -137,7 +138,7 @@ impl DatagramPeers {
     #[inline(always)]
     pub fn remove_backend(&mut self, addr: &Addr, port: Port) {
         for entry in &mut self.entries {
-            entry.clear_by_mask(entry.match_backend(addr, port));
+            entry.clear_by_mask(entry.mask_if_backend_matches(addr, port));
         }
     }
 
@@ -146,8 +147,8 @@ impl DatagramPeers {
     pub fn insert(&mut self, frontend: &SocketTranslation, addr: &Addr, port: Port) {
         for entry in &mut self.entries {
             entry.clear_by_mask(
-                entry.match_frontend(&frontend.addr, frontend.port)
-                    | entry.match_backend(addr, port),
+                entry.mask_if_frontend_matches(&frontend.addr, frontend.port)
+                    | entry.mask_if_backend_matches(addr, port),
             );
         }
         let entry = &mut self.entries[self.insertions as usize % Self::LEN];
@@ -181,8 +182,8 @@ mod tests {
         }
         let frontends = [101, 102, 103].map(|backend| find_frontend(peers, backend));
         assert_eq!(frontends, [None, Some(1), Some(3)]);
-        let backends =
-            [1, 2].map(|frontend| peers.find_backend_of(&Addr::from_v4_word(frontend), PORT));
+        let backends = [1, 2]
+            .map(|frontend| peers.find_backend_of_frontend(&Addr::from_v4_word(frontend), PORT));
         assert_eq!(backends, [BackendId(102), BackendId::NONE]);
         peers.remove_backend(&Addr::from_v4_word(103), PORT);
         assert_eq!(find_frontend(peers, 103), None);

@@ -4,7 +4,7 @@
 //! service and backend would be too large. Each service and backend has an entry in the shared map
 //! `TRAFFIC` instead, which needs atomic operations. Its [`CounterId`] also selects an entry in the
 //! small per-CPU map `CPU_TRAFFIC`. The programs count there if `TRAFFIC_OWNERS` names it as the
-//! [`CounterOwner`] of that entry. A counter's value is the sum of both entries.
+//! [`PerCpuCounterOwner`] of that entry. A counter's value is the sum of both entries.
 //!
 //! Initially the lowest indices own the per-CPU entries. The agent hands an entry over to another
 //! counter that is much busier.
@@ -123,8 +123,8 @@ impl CounterId {
     /// Returns the value that the `TRAFFIC_OWNERS` map must hold for this service or backend to be
     /// counted in the per-CPU map `CPU_TRAFFIC`, instead of the shared map `TRAFFIC`.
     #[inline(always)]
-    pub const fn to_per_cpu_owner(self) -> CounterOwner {
-        CounterOwner((self.0 / Self::PER_CPU_LEN as u32) as u64)
+    pub const fn to_per_cpu_owner(self) -> PerCpuCounterOwner {
+        PerCpuCounterOwner((self.0 / Self::PER_CPU_LEN as u32) as u64)
     }
 }
 
@@ -138,9 +138,9 @@ const _: () = assert!(config::MAX_SERVICES <= config::MAX_BACKENDS);
 /// entry matches no [`CounterId::to_per_cpu_owner`], so the programs leave it alone.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CounterOwner(pub u64);
+pub struct PerCpuCounterOwner(pub u64);
 
-impl CounterOwner {
+impl PerCpuCounterOwner {
     const CLOSED: u64 = 1 << 63;
 
     /// Returns the ID of the service or backend whose counts the `CPU_TRAFFIC` entry at `per_cpu_index`
@@ -193,11 +193,11 @@ impl core::ops::AddAssign for VerdictCount {
 pub struct CpuState {
     /// The cached clock for flow timeouts. Bits 0–31 hold the time in ticks of about one second, and
     /// bits 32–63 the low half of the jiffies counter when it was read.
-    pub clock: u64,
+    pub cached_tick_and_jiffies: u64,
     /// The two rate limiters: for TCP resets and ICMP port unreachable errors, and for "packet too big"
     /// errors. Bits 32–63 hold the current tick (about a second), and bits 0–31 the number of responses
     /// sent in it.
-    pub rate_limits: [u64; 2],
+    pub rst_and_icmp_rate_limiters: [u64; 2],
     /// The flows that this CPU has evicted.
     pub evictions: EvictionCounters,
 }
@@ -214,7 +214,7 @@ impl EvictionCounters {
 
     /// Counts one evicted flow.
     #[inline(always)]
-    pub fn count(&mut self, state: FlowState, tcp: bool) {
+    pub fn record_eviction(&mut self, state: FlowState, tcp: bool) {
         let index = state.0 & !Self::TCP | (u8::from(tcp) * Self::TCP);
         if let Some(count) = self.0.get_mut(usize::from(index)) {
             *count += 1;

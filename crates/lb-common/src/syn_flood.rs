@@ -22,9 +22,9 @@ pub const DROPPED_SYN_BUCKETS: usize = 1 << 19;
 /// into the tick.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HalfOpenGrowth(pub u64);
+pub struct HalfOpenFlowGrowth(pub u64);
 
-impl HalfOpenGrowth {
+impl HalfOpenFlowGrowth {
     const BIAS: u32 = 1 << 31;
 
     /// Returns a counter of half-open flows that is reset to zero growth, for the one-second interval
@@ -63,7 +63,10 @@ impl SynKey {
     /// `secret`, so that a sender cannot choose SYNs that look like retransmissions.
     #[inline(always)]
     pub const fn new(tuple: &Tuple, sequence_number: u32, secret: u64) -> Self {
-        let hash = hash::hash_with_word(hash::tuple_hash(tuple, secret), sequence_number as u64);
+        let hash = hash::mix_word_and_finalize_hash(
+            hash::tuple_hash(tuple, secret),
+            sequence_number as u64,
+        );
         Self {
             bucket: hash::reduce_to_range(hash, DROPPED_SYN_BUCKETS as u32),
             fingerprint: 1 + hash::reduce_to_range(hash << 32, DroppedSyns::FIELD_MAX) as u64,
@@ -153,8 +156,8 @@ mod tests {
     #[test]
     fn half_open_growth_counts_only_within_its_tick() {
         let grown_by = |flows: i64| {
-            HalfOpenGrowth(
-                HalfOpenGrowth::starting_at(100)
+            HalfOpenFlowGrowth(
+                HalfOpenFlowGrowth::starting_at(100)
                     .0
                     .wrapping_add_signed(flows),
             )
@@ -164,6 +167,6 @@ mod tests {
         assert!(!grown_by(8).has_grown_by(8, 101));
         assert!(!grown_by(7).has_grown_by(8, 100));
         assert!(!grown_by(-8).has_grown_by(8, 100));
-        assert!(!HalfOpenGrowth::default().has_grown_by(1, 0));
+        assert!(!HalfOpenFlowGrowth::default().has_grown_by(1, 0));
     }
 }

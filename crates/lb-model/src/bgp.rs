@@ -237,7 +237,7 @@ pub enum BgpCommunity {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::UserSetFlags, *};
+    use super::{super::ExplicitlySetOptions, *};
 
     fn bgp_peer() -> BgpPeerConfig {
         BgpPeerConfig {
@@ -260,7 +260,7 @@ mod tests {
         }
     }
 
-    fn advertised_state(service_count: u16, explicit: UserSetFlags) -> DesiredState {
+    fn advertised_state(service_count: u16, explicit: ExplicitlySetOptions) -> DesiredState {
         let service = |n: u16| {
             let frontend = Frontend::new(
                 SocketAddr::from(([10, 99, 7, 0], 1 + n)),
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn bgp_services_default_to_dsr_and_maglev_unless_set_explicitly() {
-        let none_explicit = UserSetFlags::default();
+        let none_explicit = ExplicitlySetOptions::default();
         let slots = |services| {
             let (mode, algorithm, slots) =
                 first_service_settings(&advertised_state(services, none_explicit));
@@ -307,7 +307,7 @@ mod tests {
             (algorithm == Algorithm::Maglev).then_some(slots)
         };
         assert_eq!([1, 1_000].map(slots), [Some(BGP_MAGLEV_SLOTS); 2]);
-        let all_explicit = UserSetFlags {
+        let all_explicit = ExplicitlySetOptions {
             algorithm_is_set: true,
             forwarding_mode_is_set: true,
         };

@@ -80,7 +80,7 @@ impl FloatingGroup {
 
     /// Finds a node name in the priorities that may be a misspelling of `this_node`. Returns one only
     /// if `this_node` is not listed, and the name matches none of the `other_nodes` either.
-    pub fn find_unmatched_node_name(
+    pub fn find_possible_misspelling_of_this_node(
         &self,
         this_node: &str,
         other_nodes: &[&str],
@@ -147,12 +147,15 @@ mod tests {
             nodes.map(|node| group.priority_of(node)),
             [1, 1, 2, 3, 4, 0, 0]
         );
-        assert_eq!(group.find_unmatched_node_name("web1.lan", &[]), None);
         assert_eq!(
-            group.find_unmatched_node_name("witness", &["web1", "web2", "db"]),
+            group.find_possible_misspelling_of_this_node("web1.lan", &[]),
             None
         );
-        let unmatched = group.find_unmatched_node_name("web-1", &["web2", "db"]);
+        assert_eq!(
+            group.find_possible_misspelling_of_this_node("witness", &["web1", "web2", "db"]),
+            None
+        );
+        let unmatched = group.find_possible_misspelling_of_this_node("web-1", &["web2", "db"]);
         assert_eq!(unmatched.map(String::as_str), Some("web1"));
     }
 }

@@ -133,7 +133,7 @@ impl FrontendPorts {
     }
 
     /// Returns the frontend with these ports on `ip`.
-    pub const fn at(self, ip: IpAddr) -> Frontend {
+    pub const fn to_frontend_at(self, ip: IpAddr) -> Frontend {
         Frontend {
             addr: SocketAddr::new(ip, self.first),
             protocol: self.protocol,

@@ -58,9 +58,9 @@ pub struct HttpProbe {
     /// endpoint's address.
     pub server_name: Option<String>,
     /// The HTTP status codes that count as a successful check.
-    pub statuses: Vec<RangeInclusive<u16>>,
+    pub expected_statuses: Vec<RangeInclusive<u16>>,
     /// The text that the response body must contain.
-    pub body: Option<String>,
+    pub expected_body_substring: Option<String>,
     /// The TLS settings. `None` means plain HTTP.
     pub tls: Option<ProbeTls>,
 }
@@ -69,14 +69,14 @@ pub struct HttpProbe {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeTls {
     /// The certificates that the server's certificate is verified against.
-    pub trust: ProbeTrust,
+    pub trust_anchors: ProbeTrustAnchors,
     /// The certificate to present if the server asks for one.
     pub client_certificate: Option<ProbeClientCertificate>,
 }
 
 /// The trust anchors of an HTTPS check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ProbeTrust {
+pub enum ProbeTrustAnchors {
     /// Any certificate is accepted.
     Unverified,
     /// A PEM file on the agent's host. Only the configuration file may name one.
@@ -133,8 +133,8 @@ impl HttpProbe {
         Self {
             path: path.into(),
             server_name: None,
-            statuses: vec![Self::DEFAULT_STATUSES],
-            body: None,
+            expected_statuses: vec![Self::DEFAULT_STATUSES],
+            expected_body_substring: None,
             tls: None,
         }
     }
@@ -142,7 +142,7 @@ impl HttpProbe {
     /// Formats the expected statuses as in `200,300-399`.
     pub fn format_statuses(&self) -> String {
         let ranges = self
-            .statuses
+            .expected_statuses
             .iter()
             .map(|range| match range.clone().into_inner() {
                 (first, last) if first == last => first.to_string(),
@@ -232,10 +232,10 @@ impl fmt::Display for HttpProbe {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         write!(f, "{scheme}:{}", self.path)?;
         if let Some(tls) = &self.tls {
-            match &tls.trust {
-                ProbeTrust::Unverified => f.write_str(" verify=false")?,
-                ProbeTrust::CaFile(path) => write!(f, " ca_file={}", path.display())?,
-                ProbeTrust::CaPem(pem) => write!(f, " ca=({} bytes)", pem.len())?,
+            match &tls.trust_anchors {
+                ProbeTrustAnchors::Unverified => f.write_str(" verify=false")?,
+                ProbeTrustAnchors::CaFile(path) => write!(f, " ca_file={}", path.display())?,
+                ProbeTrustAnchors::CaPem(pem) => write!(f, " ca=({} bytes)", pem.len())?,
             }
             if let Some(client) = &tls.client_certificate {
                 write!(f, " client_cert_file={}", client.cert_file.display())?;
@@ -244,10 +244,10 @@ impl fmt::Display for HttpProbe {
         if let Some(name) = &self.server_name {
             write!(f, " server_name={name}")?;
         }
-        if self.statuses != [Self::DEFAULT_STATUSES] {
+        if self.expected_statuses != [Self::DEFAULT_STATUSES] {
             write!(f, " status={}", self.format_statuses())?;
         }
-        if let Some(body) = &self.body {
+        if let Some(body) = &self.expected_body_substring {
             write!(f, " body='{body}'")?;
         }
         Ok(())

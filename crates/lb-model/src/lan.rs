@@ -69,7 +69,7 @@ pub struct Pool {
     /// Whether IPv4 addresses that end in .0 or .255 are skipped.
     pub avoid_buggy_ips: bool,
     /// Restricts the pool to certain Services. `None` allows all Services.
-    pub service_restrictions: Option<ServiceAllocation>,
+    pub service_restrictions: Option<PoolServiceRestrictions>,
     /// The pool's labels, which pool selectors match to fill [`L2AdvertisementConfig::pools`].
     pub labels: Labels,
     /// The interface whose IPv6 prefix is prepended to suffix ranges such as `::100-::1ff`.
@@ -105,7 +105,7 @@ impl Pool {
 
 /// Restricts a pool to certain namespaces and Services (MetalLB's `serviceAllocation`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ServiceAllocation {
+pub struct PoolServiceRestrictions {
     /// The pool's priority. Pools with a lower value are tried first, except that 0 is tried last.
     pub priority: u32,
     /// The names of the namespaces that may use the pool.

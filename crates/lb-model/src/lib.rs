@@ -46,7 +46,7 @@ pub use self::{
     health_check::*,
     lan::{
         AddressRange, AddressRequest, L2AdvertisementConfig, Labels, LoadBalancerName, Node, Pool,
-        ServiceAllocation,
+        PoolServiceRestrictions,
     },
     limits::{
         MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_SLOTS_PER_SERVICE,
@@ -103,8 +103,8 @@ pub struct DesiredState {
 
 impl DesiredState {
     /// Iterates over the ports of one Service or Gateway. `owner` is its `namespace/name`, as
-    /// [`ServiceName::owner`] returns it.
-    pub fn ports_of<'a>(
+    /// [`ServiceName::service_or_gateway_name`] returns it.
+    pub fn ports_of_service_or_gateway<'a>(
         &'a self,
         owner: &'a str,
     ) -> impl Iterator<Item = (&'a ServiceName, &'a Service)> {
@@ -113,7 +113,7 @@ impl DesiredState {
             false => format!("{owner}:"),
         };
         let ports = self.services.iter_from(ServiceName(first));
-        ports.take_while(move |(name, _)| name.owner() == owner)
+        ports.take_while(move |(name, _)| name.service_or_gateway_name() == owner)
     }
 
     /// Returns the BGP advertisements that cover `ip`.
@@ -188,7 +188,7 @@ const NO_NAMESPACE: &str = "-/";
 impl ServiceName {
     /// Returns the name of the Service or Gateway that the port belongs to. A service that does not
     /// come from Kubernetes is its own owner.
-    pub fn owner(&self) -> &str {
+    pub fn service_or_gateway_name(&self) -> &str {
         match self.0.split_once(':') {
             Some((owner, _)) if !owner.starts_with(NO_NAMESPACE) => owner,
             _ => &self.0,

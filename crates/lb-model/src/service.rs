@@ -28,7 +28,7 @@ pub struct Service {
     /// Frontends on external IPs, which something other than Naru routes to this node.
     pub external_ip_frontends: BTreeSet<Frontend>,
     /// The external IPs that another load balancer has assigned to the service.
-    pub foreign_load_balancer_ips: BTreeSet<IpAddr>,
+    pub ips_of_other_load_balancers: BTreeSet<IpAddr>,
     /// The load balancer addresses and external IPs that Naru does not translate for the node's
     /// processes and pods, because kube-proxy already serves them in the way that Naru would.
     pub ips_left_to_kube_proxy: BTreeSet<IpAddr>,
@@ -61,7 +61,7 @@ pub struct Service {
     pub snat_source: Option<SnatSourceKind>,
     /// Records whether the user set the load-balancing algorithm and the forwarding mode
     /// explicitly, so that defaults do not override them.
-    pub set_by_user: UserSetFlags,
+    pub set_by_user: ExplicitlySetOptions,
     /// The traffic policy for packets from outside the node. As with kube-proxy, it does not apply
     /// to sockets of the node and its pods, which reach all endpoints through the same frontends.
     pub external_policy: TrafficPolicy,
@@ -74,7 +74,7 @@ pub struct Service {
     /// on all ports with this name. It applies only with [`Self::affinity_timeout`].
     pub affinity_group: Option<String>,
     /// The client networks that may use [`Self::frontends`] and
-    /// [`Self::foreign_load_balancer_ips`], sorted. Empty allows all clients.
+    /// [`Self::ips_of_other_load_balancers`], sorted. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
     /// The active health check for the endpoints, if one is configured.
     pub health_check: Option<HealthCheck>,
@@ -90,7 +90,7 @@ pub struct Service {
 /// Records which settings of a service the user set explicitly. Naru may choose the other settings
 /// itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct UserSetFlags {
+pub struct ExplicitlySetOptions {
     /// Whether the user set [`Service::algorithm`].
     pub algorithm_is_set: bool,
     /// Whether the user set [`Service::remote_forwarding_mode`].
@@ -204,7 +204,7 @@ impl Service {
             created_at,
             frontends,
             external_ip_frontends,
-            foreign_load_balancer_ips,
+            ips_of_other_load_balancers: foreign_load_balancer_ips,
             ips_left_to_kube_proxy,
             cluster_ip_frontends,
             has_routed_cluster_ips,
@@ -229,7 +229,7 @@ impl Service {
         *created_at == other.created_at
             && *frontends == other.frontends
             && *external_ip_frontends == other.external_ip_frontends
-            && *foreign_load_balancer_ips == other.foreign_load_balancer_ips
+            && *foreign_load_balancer_ips == other.ips_of_other_load_balancers
             && *ips_left_to_kube_proxy == other.ips_left_to_kube_proxy
             && *cluster_ip_frontends == other.cluster_ip_frontends
             && *has_routed_cluster_ips == other.has_routed_cluster_ips
@@ -353,7 +353,7 @@ impl Default for Service {
             created_at: None,
             frontends: BTreeSet::new(),
             external_ip_frontends: BTreeSet::new(),
-            foreign_load_balancer_ips: BTreeSet::new(),
+            ips_of_other_load_balancers: BTreeSet::new(),
             ips_left_to_kube_proxy: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
             has_routed_cluster_ips: false,
@@ -365,7 +365,7 @@ impl Default for Service {
             remote_forwarding_mode: ForwardingMode::Nat,
             has_plain_servers: false,
             snat_source: None,
-            set_by_user: UserSetFlags::default(),
+            set_by_user: ExplicitlySetOptions::default(),
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),
             affinity_timeout: None,

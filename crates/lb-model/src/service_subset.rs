@@ -8,7 +8,7 @@ use super::{PersistentMap, Service, ServiceName};
 pub struct ServiceSubset {
     predicate: fn(&Service) -> bool,
     /// All services as of the last update. The next update compares with them to find the changed ones.
-    all: PersistentMap<ServiceName, Service>,
+    services_at_last_update: PersistentMap<ServiceName, Service>,
     matching: PersistentMap<ServiceName, Service>,
 }
 
@@ -17,20 +17,20 @@ impl ServiceSubset {
     pub fn with_predicate(predicate: fn(&Service) -> bool) -> Self {
         Self {
             predicate,
-            all: PersistentMap::default(),
+            services_at_last_update: PersistentMap::default(),
             matching: PersistentMap::default(),
         }
     }
 
     /// Updates the subset to reflect `services`, visiting only the services that changed.
     pub fn update(&mut self, services: &PersistentMap<ServiceName, Service>) {
-        for name in services.diff_keys(&self.all) {
+        for name in services.diff_keys(&self.services_at_last_update) {
             match services.get(name).is_some_and(self.predicate) {
                 true => self.matching.copy_entry_from(name, services),
                 false => drop(self.matching.remove(name)),
             }
         }
-        self.all.clone_from(services);
+        self.services_at_last_update.clone_from(services);
     }
 
     /// Iterates over the matching services in the order of their names.

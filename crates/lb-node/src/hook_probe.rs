@@ -4,7 +4,7 @@
 use std::{io, net::Ipv4Addr};
 
 use etherparse::{IpNumber, PacketBuilder};
-use lb_common::hook_probe::{IP_PROTOCOL, Token};
+use lb_common::hook_probe::{HookProbeToken, IP_PROTOCOL};
 
 use crate::{
     announce::LinkSocket,
@@ -22,7 +22,7 @@ impl HookProbeSender {
 
     /// Sends a probe on the interface, whose MAC address is `mac`. It is not an error if another
     /// program drops the probe.
-    pub fn send(&self, Mac(mac): Mac, token: Token) -> io::Result<()> {
+    pub fn send(&self, Mac(mac): Mac, token: HookProbeToken) -> io::Result<()> {
         // A probe that misses Naru's programs does no harm: a switch does not forward a frame to its
         // own sender, and the stack neither forwards nor answers a broadcast.
         let (source, destination) = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST);

@@ -10,7 +10,7 @@ use std::{
 use etherparse::PacketBuilder;
 use lb_common::{
     device::node_to_node_source_mac,
-    hook_probe::Token,
+    hook_probe::HookProbeToken,
     peer_probe::{REQUEST, SOURCE_PORT},
     tunnel,
 };
@@ -35,7 +35,7 @@ impl PeerProbeSender {
         link: &Link,
         (local, peer): (IpAddr, IpAddr),
         peer_mac: Mac,
-        token: Token,
+        token: HookProbeToken,
     ) -> io::Result<()> {
         let Mac(mac) = link.mac.ok_or(io::ErrorKind::Unsupported)?;
         let ethernet = PacketBuilder::ethernet2(node_to_node_source_mac(mac, 0), peer_mac.0);
@@ -66,7 +66,7 @@ impl PeerProbeSender {
 
 /// Sends a probe from the address `local` to a peer node behind a router. It goes to the GUE port, like
 /// an encapsulated packet.
-pub fn send_routed_probe((local, peer): (IpAddr, IpAddr), token: Token) -> io::Result<()> {
+pub fn send_routed_probe((local, peer): (IpAddr, IpAddr), token: HookProbeToken) -> io::Result<()> {
     let socket = UdpSocket::bind((local, 0))?;
     socket.set_nonblocking(true)?;
     socket
@@ -74,7 +74,7 @@ pub fn send_routed_probe((local, peer): (IpAddr, IpAddr), token: Token) -> io::R
         .map(drop)
 }
 
-fn build_payload(token: Token, mac: [u8; 6]) -> Vec<u8> {
+fn build_payload(token: HookProbeToken, mac: [u8; 6]) -> Vec<u8> {
     [
         &REQUEST[..],
         token.map(u32::to_ne_bytes).as_flattened(),

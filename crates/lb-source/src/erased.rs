@@ -13,7 +13,7 @@ use serde::de::{
 };
 
 type Result<T, E = Error> = std::result::Result<T, E>;
-type Names = &'static [&'static str];
+type FieldOrVariantNames = &'static [&'static str];
 /// A type-erased [`DeserializeSeed`]: a closure that deserializes one value, and stores it in a captured
 /// variable instead of returning it.
 type DynSeed<'a> = &'a mut dyn FnMut(&mut dyn DynDeserializer) -> Result<()>;
@@ -36,7 +36,7 @@ const NOT_ONE_VALUE_MESSAGE: &str = "the deserializer gave no value, or more tha
 
 /// One `visit_*` method of serde's [`Visitor`] with its argument, as a value that can be passed to a trait
 /// object.
-enum Visit<'a> {
+enum VisitorCall<'a> {
     Bool(bool),
     Signed(i64),
     Unsigned(u64),
@@ -52,12 +52,12 @@ enum Visit<'a> {
 }
 
 trait DynDeserializer {
-    fn deserialize(&mut self, hint: Hint, visitor: &mut dyn DynVisitor) -> Result<()>;
+    fn deserialize(&mut self, hint: DeserializerCall, visitor: &mut dyn DynVisitor) -> Result<()>;
 }
 
 trait DynVisitor {
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
-    fn visit(&mut self, visit: Visit<'_>) -> Result<()>;
+    fn visit(&mut self, visit: VisitorCall<'_>) -> Result<()>;
 }
 
 trait DynSeq {
@@ -72,18 +72,18 @@ trait DynMap {
     fn next_value(&mut self, seed: DynSeed<'_>) -> Result<()>;
 }
 
-/// Defines the enum [`Hint`], with one variant for each listed method of [`Deserializer`]. Also generates
+/// Defines the enum [`DeserializerCall`], with one variant for each listed method of [`Deserializer`]. Also generates
 /// the code that turns a call of such a method into its variant, and the variant back into the call.
 macro_rules! define_hints {
     ($($method:ident($($argument:ident: $type:ty),*)),* $(,)?) => {
         /// One `deserialize_*` method of serde's [`Deserializer`] with its arguments, as a value that can
         /// be passed to a trait object. It tells the deserializer which type is expected.
         #[allow(non_camel_case_types, reason = "each variant has the name of its method")]
-        enum Hint {
+        enum DeserializerCall {
             $($method($($type),*)),*
         }
 
-        impl Hint {
+        impl DeserializerCall {
             fn call_deserializer_method<'de, D: Deserializer<'de>>(
                 self,
                 deserializer: D,
@@ -99,7 +99,7 @@ macro_rules! define_hints {
             type Error = Error;
 
             $(fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value> {
-                deserialize_with_erased_visitor(self, Hint::$method($($argument),*), visitor)
+                deserialize_with_erased_visitor(self, DeserializerCall::$method($($argument),*), visitor)
             })*
         }
     };
@@ -114,8 +114,8 @@ define_hints! {
     deserialize_map(), deserialize_tuple(len: usize), deserialize_unit_struct(name: &'static str),
     deserialize_newtype_struct(name: &'static str),
     deserialize_tuple_struct(name: &'static str, len: usize),
-    deserialize_struct(name: &'static str, fields: Names),
-    deserialize_enum(name: &'static str, variants: Names),
+    deserialize_struct(name: &'static str, fields: FieldOrVariantNames),
+    deserialize_enum(name: &'static str, variants: FieldOrVariantNames),
 }
 
 // === The side that is compiled for each type of value ===
@@ -140,7 +140,7 @@ fn with_erased_seed<'de, S: DeserializeSeed<'de>, E>(
 
 fn deserialize_with_erased_visitor<'de, V: Visitor<'de>>(
     deserializer: &mut dyn DynDeserializer,
-    hint: Hint,
+    hint: DeserializerCall,
     visitor: V,
 ) -> Result<V::Value> {
     let mut slot = ErasedVisitor {
@@ -164,21 +164,21 @@ impl<'de, V: Visitor<'de>> DynVisitor for ErasedVisitor<'de, V> {
         visitor.map_or(Ok(()), |visitor| visitor.expecting(f))
     }
 
-    fn visit(&mut self, visit: Visit<'_>) -> Result<()> {
+    fn visit(&mut self, visit: VisitorCall<'_>) -> Result<()> {
         let visitor = self.visitor.take().ok_or(Error::Protocol)?;
         self.value = Some(match visit {
-            Visit::Bool(value) => visitor.visit_bool(value),
-            Visit::Signed(value) => visitor.visit_i64(value),
-            Visit::Unsigned(value) => visitor.visit_u64(value),
-            Visit::Float(value) => visitor.visit_f64(value),
-            Visit::Str(value) => visitor.visit_str(value),
-            Visit::Bytes(value) => visitor.visit_bytes(value),
-            Visit::None => visitor.visit_none(),
-            Visit::Unit => visitor.visit_unit(),
-            Visit::Some(deserializer) => visitor.visit_some(deserializer),
-            Visit::Newtype(deserializer) => visitor.visit_newtype_struct(deserializer),
-            Visit::Seq(seq) => visitor.visit_seq(seq),
-            Visit::Map(map) => visitor.visit_map(map),
+            VisitorCall::Bool(value) => visitor.visit_bool(value),
+            VisitorCall::Signed(value) => visitor.visit_i64(value),
+            VisitorCall::Unsigned(value) => visitor.visit_u64(value),
+            VisitorCall::Float(value) => visitor.visit_f64(value),
+            VisitorCall::Str(value) => visitor.visit_str(value),
+            VisitorCall::Bytes(value) => visitor.visit_bytes(value),
+            VisitorCall::None => visitor.visit_none(),
+            VisitorCall::Unit => visitor.visit_unit(),
+            VisitorCall::Some(deserializer) => visitor.visit_some(deserializer),
+            VisitorCall::Newtype(deserializer) => visitor.visit_newtype_struct(deserializer),
+            VisitorCall::Seq(seq) => visitor.visit_seq(seq),
+            VisitorCall::Map(map) => visitor.visit_map(map),
         }?);
         Ok(())
     }
@@ -235,7 +235,7 @@ impl<T, E: de::Error> ErasedInput<'_, T, E> {
 }
 
 impl<'de, D: Deserializer<'de>> DynDeserializer for ErasedInput<'de, Option<D>, D::Error> {
-    fn deserialize(&mut self, hint: Hint, visitor: &mut dyn DynVisitor) -> Result<()> {
+    fn deserialize(&mut self, hint: DeserializerCall, visitor: &mut dyn DynVisitor) -> Result<()> {
         let deserializer = self.inner.take().ok_or(Error::Protocol)?;
         self.store_error(hint.call_deserializer_method(deserializer, VisitorShim(visitor)))
     }
@@ -277,7 +277,7 @@ impl<'de> DeserializeSeed<'de> for SeedShim<'_> {
 struct VisitorShim<'a>(&'a mut dyn DynVisitor);
 
 impl VisitorShim<'_> {
-    fn visit_scalar<E: de::Error>(self, visit: Visit<'_>) -> Result<(), E> {
+    fn visit_scalar<E: de::Error>(self, visit: VisitorCall<'_>) -> Result<(), E> {
         self.0
             .visit(visit)
             .map_err(|error| error.into_deserializer_error(None))
@@ -292,51 +292,55 @@ impl<'de> Visitor<'de> for VisitorShim<'_> {
     }
 
     fn visit_bool<E: de::Error>(self, value: bool) -> Result<(), E> {
-        self.visit_scalar(Visit::Bool(value))
+        self.visit_scalar(VisitorCall::Bool(value))
     }
 
     fn visit_i64<E: de::Error>(self, value: i64) -> Result<(), E> {
-        self.visit_scalar(Visit::Signed(value))
+        self.visit_scalar(VisitorCall::Signed(value))
     }
 
     fn visit_u64<E: de::Error>(self, value: u64) -> Result<(), E> {
-        self.visit_scalar(Visit::Unsigned(value))
+        self.visit_scalar(VisitorCall::Unsigned(value))
     }
 
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<(), E> {
-        self.visit_scalar(Visit::Float(value))
+        self.visit_scalar(VisitorCall::Float(value))
     }
 
     fn visit_str<E: de::Error>(self, value: &str) -> Result<(), E> {
-        self.visit_scalar(Visit::Str(value))
+        self.visit_scalar(VisitorCall::Str(value))
     }
 
     fn visit_bytes<E: de::Error>(self, value: &[u8]) -> Result<(), E> {
-        self.visit_scalar(Visit::Bytes(value))
+        self.visit_scalar(VisitorCall::Bytes(value))
     }
 
     fn visit_none<E: de::Error>(self) -> Result<(), E> {
-        self.visit_scalar(Visit::None)
+        self.visit_scalar(VisitorCall::None)
     }
 
     fn visit_unit<E: de::Error>(self) -> Result<(), E> {
-        self.visit_scalar(Visit::Unit)
+        self.visit_scalar(VisitorCall::Unit)
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<(), D::Error> {
-        ErasedInput::wrap_and_read(Some(inner), |source| self.0.visit(Visit::Some(source)))
+        ErasedInput::wrap_and_read(Some(inner), |source| {
+            self.0.visit(VisitorCall::Some(source))
+        })
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<(), D::Error> {
-        ErasedInput::wrap_and_read(Some(inner), |source| self.0.visit(Visit::Newtype(source)))
+        ErasedInput::wrap_and_read(Some(inner), |source| {
+            self.0.visit(VisitorCall::Newtype(source))
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<(), A::Error> {
-        ErasedInput::wrap_and_read(seq, |source| self.0.visit(Visit::Seq(source)))
+        ErasedInput::wrap_and_read(seq, |source| self.0.visit(VisitorCall::Seq(source)))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
-        ErasedInput::wrap_and_read(map, |source| self.0.visit(Visit::Map(source)))
+        ErasedInput::wrap_and_read(map, |source| self.0.visit(VisitorCall::Map(source)))
     }
 }
 
@@ -362,8 +366,8 @@ enum VisitorError {
     InvalidType(OwnedUnexpected, String),
     InvalidValue(OwnedUnexpected, String),
     InvalidLength(usize, String),
-    UnknownVariant(String, Names),
-    UnknownField(String, Names),
+    UnknownVariant(String, FieldOrVariantNames),
+    UnknownField(String, FieldOrVariantNames),
     MissingField(&'static str),
 }
 
@@ -422,11 +426,11 @@ impl de::Error for Error {
         VisitorError::InvalidLength(len, expected.to_string()).into()
     }
 
-    fn unknown_variant(name: &str, known: Names) -> Self {
+    fn unknown_variant(name: &str, known: FieldOrVariantNames) -> Self {
         VisitorError::UnknownVariant(name.to_owned(), known).into()
     }
 
-    fn unknown_field(name: &str, known: Names) -> Self {
+    fn unknown_field(name: &str, known: FieldOrVariantNames) -> Self {
         VisitorError::UnknownField(name.to_owned(), known).into()
     }
 

@@ -8,7 +8,7 @@ use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use lb_common::Protocol;
 use lb_model::{
-    DnsProbe, DnsRecordType, HealthCheck, HealthProbe, HttpProbe, ProbeTls, ProbeTrust,
+    DnsProbe, DnsRecordType, HealthCheck, HealthProbe, HttpProbe, ProbeTls, ProbeTrustAnchors,
 };
 use rustls::{
     RootCertStore,
@@ -59,7 +59,7 @@ pub(crate) fn parse_health_check(text: &str) -> Result<HealthCheck, ValidationEr
         set_health_check_option(&mut check, key, value)?;
     }
     let trust_options = seen.iter().filter(|key| ["ca", "verify"].contains(key));
-    require_one_trust_option(
+    require_one_tls_verification_option(
         &check,
         trust_options.count(),
         "ca=BASE64 with the CA's certificate, or verify=false",
@@ -94,7 +94,7 @@ fn split_first_option(text: &str) -> Result<(&str, &str, &str), ValidationError>
 /// Parses the probe of a health check: `tcp`, `http:/path`, `https:/path` or `dns:name`.
 ///
 /// An HTTPS probe starts without trust anchors. The caller must apply the options, and then call
-/// [`require_one_trust_option`].
+/// [`require_one_tls_verification_option`].
 pub(crate) fn parse_health_probe(text: &str) -> Result<HealthProbe, ValidationError> {
     let invalid = |message: String| {
         ValidationError::new(message, "write tcp, http:/path, https:/path or dns:name")
@@ -113,7 +113,7 @@ pub(crate) fn parse_health_probe(text: &str) -> Result<HealthProbe, ValidationEr
                 return Err(invalid(format!("`{path}` is not a path")));
             }
             let tls = (scheme == "https").then_some(ProbeTls {
-                trust: ProbeTrust::CaPem(Vec::new()),
+                trust_anchors: ProbeTrustAnchors::CaPem(Vec::new()),
                 client_certificate: None,
             });
             Ok(HealthProbe::Http(Arc::new(HttpProbe {
@@ -154,13 +154,20 @@ pub(crate) fn set_health_check_option(
         "fall" => check.fall = parse_rise_or_fall_count(value)?,
         "port" => check.port = Some(parse_port(value)?),
         "close_connections" => check.close_connections = Some(parse_boolean(key, value)?),
-        "status" => require_http_probe(check, key)?.statuses = parse_statuses(value)?,
-        "body" => require_http_probe(check, key)?.body = Some(parse_body(value)?),
+        "status" => require_http_probe(check, key)?.expected_statuses = parse_statuses(value)?,
+        "body" => {
+            require_http_probe(check, key)?.expected_body_substring = Some(parse_body(value)?);
+        }
         "server_name" => {
             require_http_probe(check, key)?.server_name = Some(parse_server_name(value)?);
         }
-        "ca" => require_tls(check, key)?.trust = ProbeTrust::CaPem(parse_inline_ca(value)?),
-        "verify" if value == "false" => require_tls(check, key)?.trust = ProbeTrust::Unverified,
+        "ca" => {
+            require_tls(check, key)?.trust_anchors =
+                ProbeTrustAnchors::CaPem(parse_inline_ca(value)?);
+        }
+        "verify" if value == "false" => {
+            require_tls(check, key)?.trust_anchors = ProbeTrustAnchors::Unverified;
+        }
         "verify" => {
             return Err(ValidationError::new(
                 format!("verify cannot be `{value}`"),
@@ -227,7 +234,7 @@ fn misplaced_option_error(key: &str, kinds: &str) -> ValidationError {
 /// Rejects an HTTPS health check unless exactly one option, such as `ca` or `verify`, says how to verify
 /// the server's certificate. `given` is the number of such options that are set, and `choices` lists the
 /// possible ones for the error message.
-pub(crate) fn require_one_trust_option(
+pub(crate) fn require_one_tls_verification_option(
     check: &HealthCheck,
     given: usize,
     choices: &str,
@@ -494,8 +501,8 @@ mod tests {
     fn an_annotation_carries_its_ca_inline() {
         let text = format!("https:/ ca={}", BASE64_STANDARD.encode(TEST_CERTIFICATE));
         let mut check = parse_health_check(&text).expect("valid");
-        let trust = &require_tls(&mut check, "ca").expect("https").trust;
-        assert_eq!(*trust, ProbeTrust::CaPem(TEST_CERTIFICATE.into()));
+        let trust = &require_tls(&mut check, "ca").expect("https").trust_anchors;
+        assert_eq!(*trust, ProbeTrustAnchors::CaPem(TEST_CERTIFICATE.into()));
         let error = parse_health_check(&format!("{text} verify=false")).expect_err("both");
         assert!(error.remedy.starts_with("keep only one"), "{error}");
     }

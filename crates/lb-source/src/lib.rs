@@ -108,7 +108,7 @@ impl ConfigSource {
 #[derive(Clone, Debug)]
 pub struct SourceUpdate<T> {
     /// The configuration that the source holds after the change.
-    pub state: T,
+    pub new_config: T,
     /// Arrival time of the first change event that led to this update.
     pub detected_at: Instant,
 }
@@ -118,7 +118,7 @@ impl<T> SourceUpdate<T> {
     pub fn detected_now(message: T) -> Self {
         let since = Instant::now();
         Self {
-            state: message,
+            new_config: message,
             detected_at: since,
         }
     }
@@ -265,13 +265,13 @@ pub struct ConfigWarning {
     /// Whether the warning is about a configuration entry that cannot work as intended, such as an IPv4
     /// frontend with only IPv6 backends. `naru check` then fails. The agent still loads the source, because
     /// earlier releases did and its other entries work.
-    pub is_mistake: bool,
+    pub fails_config_check: bool,
 }
 
 impl ConfigWarning {
     /// Returns whether the warning reports a Gateway, or a listener of one, that is not served.
     pub fn concerns_unserved_gateway(&self) -> bool {
-        self.is_mistake && self.object_name.starts_with("Gateway ")
+        self.fails_config_check && self.object_name.starts_with("Gateway ")
     }
 
     /// Returns whether the warning reports an invalid object in a manifest file. Callers treat this
@@ -305,18 +305,19 @@ fn write_diagnostic(
 pub(crate) struct ObjectDiagnostics<'a> {
     origin: &'a SourceLocation,
     /// The object's name in messages, such as `Service default/web`.
-    object: &'a str,
+    object_name: &'a str,
     pub(crate) diagnostics: &'a mut Diagnostics,
 }
 
 impl ObjectDiagnostics<'_> {
     pub(crate) fn add_problem(&mut self, message: impl Into<String>, remedy: impl Into<String>) {
         self.diagnostics
-            .add_problem(self.origin, self.object, message, remedy);
+            .add_problem(self.origin, self.object_name, message, remedy);
     }
 
     pub(crate) fn warn(&mut self, message: impl Into<String>) {
-        self.diagnostics.warn(self.origin, self.object, message);
+        self.diagnostics
+            .warn(self.origin, self.object_name, message);
     }
 
     /// Returns a reporter for the same object that attributes its diagnostics to the file and line
@@ -325,7 +326,7 @@ impl ObjectDiagnostics<'_> {
         &'a mut self,
         origin: &'a SourceLocation,
     ) -> ObjectDiagnostics<'a> {
-        self.diagnostics.reporter_for(origin, self.object)
+        self.diagnostics.reporter_for(origin, self.object_name)
     }
 
     /// Returns the value of `result`, or records its error as a problem and returns `None`.
@@ -356,7 +357,7 @@ pub(crate) struct Diagnostics {
     pub(crate) warnings: Vec<ConfigWarning>,
     /// Copies, in the form of errors, of the warnings about entries that cannot work as intended. If the
     /// source is rejected, they are reported with its errors, because they may be the cause.
-    unworkable_entries: Vec<ConfigProblem>,
+    misconfigured_entry_problems: Vec<ConfigProblem>,
 }
 
 impl Diagnostics {
@@ -399,13 +400,13 @@ impl Diagnostics {
             object_name: object.to_owned(),
             message: message.into(),
             object_rejected: false,
-            is_mistake: false,
+            fails_config_check: false,
         });
     }
 
     /// Records a warning about a configuration entry that cannot work as intended. It makes `naru check`
-    /// fail, but does not stop the agent from loading the source. See [`ConfigWarning::is_mistake`].
-    pub(crate) fn warn_of_unworkable_entry(
+    /// fail, but does not stop the agent from loading the source. See [`ConfigWarning::fails_config_check`].
+    pub(crate) fn warn_of_misconfigured_entry(
         &mut self,
         origin: &SourceLocation,
         object: &str,
@@ -417,9 +418,9 @@ impl Diagnostics {
             object_name: object.to_owned(),
             message: format!("{message}; {remedy}"),
             object_rejected: false,
-            is_mistake: true,
+            fails_config_check: true,
         });
-        self.unworkable_entries.push(ConfigProblem {
+        self.misconfigured_entry_problems.push(ConfigProblem {
             origin: origin.clone(),
             object_name: object.to_owned(),
             conflicting_object_name: String::new(),
@@ -436,7 +437,7 @@ impl Diagnostics {
     ) -> ObjectDiagnostics<'a> {
         ObjectDiagnostics {
             origin,
-            object,
+            object_name: object,
             diagnostics: self,
         }
     }
@@ -457,7 +458,7 @@ impl Diagnostics {
                 warnings: self.warnings,
             })
         } else {
-            self.problems.append(&mut self.unworkable_entries);
+            self.problems.append(&mut self.misconfigured_entry_problems);
             self.problems.sort();
             self.problems.dedup();
             Err(RejectedSource {

@@ -50,7 +50,7 @@ impl ConfigFileReloader {
     /// `None` if there is nothing to save. The closure blocks on file I/O.
     pub(super) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
         match self {
-            Self::Manifests(directory) => directory.prepare_save(),
+            Self::Manifests(directory) => directory.build_save_objects_task(),
             Self::Config(_) => None,
         }
     }
@@ -68,7 +68,7 @@ impl ConfigFileReloader {
     /// I/O.
     pub(super) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
         let list_files = match self {
-            Self::Manifests(directory) => Some(directory.prepare_poll()),
+            Self::Manifests(directory) => Some(directory.build_directory_listing_task()),
             Self::Config(_) => None,
         };
         move || list_files.map(|list| list()).unwrap_or_default()

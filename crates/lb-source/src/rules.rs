@@ -296,7 +296,7 @@ pub(crate) fn parse_frontends(text: &str) -> Result<Vec<Frontend>, ValidationErr
             protocol,
             last,
         }
-        .at(ip)
+        .to_frontend_at(ip)
     };
     Ok(protocols.iter().map(with_protocol).collect())
 }
@@ -361,7 +361,7 @@ pub(crate) fn set_forwarding_mode(
 
 /// Rejects a backend whose port differs from the frontend port `from`, if it is reached in mode `direct`.
 /// That mode rewrites only the MAC address, so it cannot translate the port.
-pub(crate) fn reject_direct_port_rewrite(
+pub(crate) fn reject_port_rewrite_in_direct_mode(
     service: &Service,
     (addr, endpoint): (&SocketAddr, &Endpoint),
     from: u16,
@@ -463,7 +463,7 @@ pub(crate) fn validate_endpoint_for_frontend(
     frontend: &Frontend,
 ) -> Result<(), ValidationError> {
     if frontend.is_range() {
-        return validate_endpoint_for_range(endpoint, frontend.addr.ip());
+        return validate_endpoint_for_port_range(endpoint, frontend.addr.ip());
     }
     if endpoint == frontend.addr {
         return Err(ValidationError::new(
@@ -474,7 +474,10 @@ pub(crate) fn validate_endpoint_for_frontend(
     reject_sctp_port_rewrite(endpoint, frontend.addr.port(), frontend.protocol)
 }
 
-fn validate_endpoint_for_range(endpoint: SocketAddr, vip: IpAddr) -> Result<(), ValidationError> {
+fn validate_endpoint_for_port_range(
+    endpoint: SocketAddr,
+    vip: IpAddr,
+) -> Result<(), ValidationError> {
     if endpoint.port() != 0 {
         let text = endpoint.to_string();
         let host = text.rsplit_once(':').map_or(&*text, |(host, _)| host);

@@ -73,7 +73,7 @@ impl ServiceDefinition {
             }
             let mut reporter = diagnostics.reporter_for(origin, &object);
             let checked = rules::validate_endpoint_for_frontend(addr, &frontend).and_then(|()| {
-                rules::reject_direct_port_rewrite(&service, (&addr, endpoint), port)
+                rules::reject_port_rewrite_in_direct_mode(&service, (&addr, endpoint), port)
             });
             reporter.ok_or_report(checked);
             if service.endpoints.insert(addr, endpoint.clone()).is_some() {
@@ -96,7 +96,7 @@ impl ServiceDefinition {
                 true => ("IPv4", "IPv6"),
                 false => ("IPv6", "IPv4"),
             };
-            diagnostics.warn_of_unworkable_entry(
+            diagnostics.warn_of_misconfigured_entry(
                 &self.origin,
                 &object,
                 &format!(
@@ -139,7 +139,7 @@ impl DefinedFrontends {
             last: Some(u16::MAX),
             ..range.ports()
         }
-        .at(range.addr.ip());
+        .to_frontend_at(range.addr.ip());
         let later = self.0.range(all_ports..);
         let on_address = later.take_while(|(other, _)| other.addr.ip() == range.addr.ip());
         let mut ranges =

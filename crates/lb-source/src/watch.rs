@@ -119,7 +119,7 @@ async fn watch_files(
         if last.as_ref() != Some(&result) {
             last = Some(result.clone());
             let update = SourceUpdate {
-                state: result,
+                new_config: result,
                 detected_at,
             };
             if sender.send(update).await.is_err() {

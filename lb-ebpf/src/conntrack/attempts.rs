@@ -31,7 +31,7 @@ pub fn must_sample_stateless_packet(
     let is_syn = packet.is_initial_syn();
     (is_syn || backend.is_plain_server() && packet.is_tcp())
         && find_sample(backend.id, packet.tuple.src_port).is_some_and(|sample| {
-            let now = read_clock();
+            let now = read_sample_clock();
             if sample.has_expired(now) {
                 return is_syn && is_sample_due(backend.id, now);
             }
@@ -43,7 +43,7 @@ pub fn must_sample_stateless_packet(
 /// Returns whether a TCP segment has the sequence number of a sampled connection's first data, so that
 /// it may be a retransmission that the slow path must count.
 #[inline(always)]
-pub fn may_repeat_sampled_data(
+pub fn may_be_sampled_data_retransmission(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     backend: BackendId,
@@ -57,7 +57,7 @@ pub fn may_repeat_sampled_data(
 /// packet as a retransmission if its connection is already sampled. `stats` names its service and
 /// backend.
 #[inline(always)]
-pub fn sample_packet(
+pub fn sample_connection_attempt(
     ctx: Context<'_>,
     headers: &Headers,
     stats: &PacketStatsAttribution,
@@ -87,7 +87,7 @@ pub fn sample_packet(
     if !(is_start || is_sampled && has_data) {
         return;
     }
-    let now = read_clock();
+    let now = read_sample_clock();
     if is_start && try_reserve_sample(sample, stats.backend, now) {
         *sample = AttemptSample {
             tuple: headers.tuple.copy_by_words(),
@@ -96,10 +96,10 @@ pub fn sample_packet(
             first_data_sequence_number: sequence_number,
             started_at: now,
             last_sent_at: now,
-            syn_repeats: 0,
-            data_repeats: 0,
+            syn_retransmissions: 0,
+            late_first_data_segments: 0,
             state: FlowState::NEW,
-            is_from_socket: 0,
+            is_from_socket_lb: 0,
         };
     } else if is_sampled {
         sample.count_retransmission_if_late(is_syn, now);
@@ -109,7 +109,7 @@ pub fn sample_packet(
 /// Returns the monotonic time in units of 2²⁰ ns (about a millisecond), as the sampled connection
 /// attempts store it.
 #[inline(always)]
-pub fn read_clock() -> u32 {
+pub fn read_sample_clock() -> u32 {
     // SAFETY: the helper takes no arguments.
     (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32
 }
@@ -141,7 +141,7 @@ pub fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut
     let row = ATTEMPTS.get_ptr_mut(attempt::sample_row_index(backend))?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
     // leave a sample that matches no flow, which the agent ignores.
-    unsafe { &mut *row }.get_mut(attempt::select_slot(client_port))
+    unsafe { &mut *row }.get_mut(attempt::sample_index_in_row(client_port))
 }
 
 #[inline(always)]

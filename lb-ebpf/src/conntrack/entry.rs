@@ -395,7 +395,8 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
         return Err(Verdict::TupleClash);
     }
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
-        let (_, service) = FlowOrigin::split_service_index(scratch.new_flow.service_index);
+        let (_, service) =
+            FlowOrigin::unpack_origin_and_service_index(scratch.new_flow.service_index);
         counters::count_new_flow(service, scratch.new_flow.flow.backend);
         open_flows::count_inserted_flow(scratch.new_flow.flow.backend, scratch.new_flow.flow.state);
     }

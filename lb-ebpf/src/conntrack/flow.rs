@@ -37,7 +37,7 @@ pub fn flow_clock_now() -> u32 {
         return read_clock();
     };
     // SAFETY: the pointer is to a map value.
-    let cached = unsafe { &raw mut (*state).clock };
+    let cached = unsafe { &raw mut (*state).cached_tick_and_jiffies };
     // SAFETY: the value is per-CPU. A socket hook may be interrupted here, but the value is one
     // word that is read and written atomically.
     let word = unsafe { cached.read_volatile() };
@@ -155,7 +155,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     };
     let is_nat = flow.state.contains(FlowState::NAT);
     let mode = match is_nat && scratch.classification.is_from_side_interface != 0 {
-        true => scratch.classification.select_mode(backend),
+        true => scratch.classification.select_forwarding_mode(backend),
         false => forwarding_mode_of_flow(backend, flow.state),
     };
     if is_nat {
@@ -216,7 +216,7 @@ pub fn state_after_client_packet(
     replies_untracked: bool,
 ) -> FlowState {
     if replies_untracked {
-        state.after_client_packet_replies_unseen(tcp_flags)
+        state.after_client_packet_of_one_way_flow(tcp_flags)
     } else {
         state.after_client_packet(tcp_flags)
     }
@@ -234,7 +234,7 @@ pub fn write_dnat_tuple(
     *translated = client.copy_by_words();
     if mode != ForwardingMode::Dsr {
         translated.dst = backend.addr.copy_by_words();
-        translated.dst_port = backend.port_for(client.dst_port);
+        translated.dst_port = backend.target_port_for(client.dst_port);
     }
 }
 
@@ -328,7 +328,8 @@ pub fn prepare_nat_flow(
         ForwardingMode::Nat,
     );
     scratch.translated.src = source.addr;
-    let backend_is_local = scratch.classification.select_mode(backend) == ForwardingMode::Local;
+    let backend_is_local =
+        scratch.classification.select_forwarding_mode(backend) == ForwardingMode::Local;
     if !backend_is_local {
         scratch.new_flow.flow.snat_addr_cache_index = snat_addr_index(&source.addr);
     }

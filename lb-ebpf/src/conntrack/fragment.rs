@@ -32,7 +32,7 @@ pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool 
     };
     if headers.fragment_kind == FragmentKind::First {
         if !is_dry_run() {
-            insert_ports(&key, headers, now);
+            insert_fragment_cache_entry(&key, headers, now);
         }
         return true;
     }
@@ -48,11 +48,11 @@ pub fn cache_ports_of_first_fragment(headers: &Headers, now: u32) {
     if headers.fragment_kind != FragmentKind::First || is_dry_run() {
         return;
     }
-    insert_ports(&headers.fragment_key(), headers, now);
+    insert_fragment_cache_entry(&headers.fragment_key(), headers, now);
 }
 
 #[inline(always)]
-fn insert_ports(key: &Tuple, headers: &Headers, now: u32) {
+fn insert_fragment_cache_entry(key: &Tuple, headers: &Headers, now: u32) {
     let ports = u64::from(headers.tuple.src_port.network_order())
         | u64::from(headers.tuple.dst_port.network_order()) << 16;
     let entry = ports | u64::from(now.wrapping_add(LIFETIME_TICKS)) << 32;

@@ -21,7 +21,7 @@ use crate::{
 /// The kinds of packet of a connection that a cache entry lets pass TC unchanged. Each is a flag in the
 /// entry's lowest bits, below the hash.
 #[derive(Clone, Copy)]
-pub enum PassKind {
+pub enum PassThroughDirection {
     /// Outgoing packets.
     Outbound = 1,
     /// Incoming packets, with the verdict `not_ours`.
@@ -68,45 +68,46 @@ impl HostCacheSlot {
             hash::reduce_to_range(hash, HOST_CACHE_LEN as u32),
         )?;
         let generation = read_setting(Setting::NextHopEpoch) << 32 | u64::from(now);
-        let key = hash::hash_with_word(hash, generation) & !PASS_KIND_BITS;
+        let key = hash::mix_word_and_finalize_hash(hash, generation) & !PASS_KIND_BITS;
         Some(Self { entry, key })
     }
 
     /// Returns whether the cache entry lets the connection's packets of this kind pass TC without
     /// further lookups.
     #[inline(always)]
-    pub fn allows_pass(&self, pass_kind: PassKind) -> bool {
-        self.read_pass_kinds() & pass_kind as u64 != 0
+    pub fn is_pass_through_cached(&self, pass_kind: PassThroughDirection) -> bool {
+        self.read_pass_through_directions() & pass_kind as u64 != 0
     }
 
     /// Returns the verdict to count if the cache entry lets the connection's incoming packets pass
     /// unchanged, and otherwise `None`.
     #[inline(always)]
     pub fn find_inbound_verdict(&self) -> Option<Verdict> {
-        let pass_kinds = self.read_pass_kinds();
-        if pass_kinds & PassKind::Inbound as u64 != 0 {
+        let pass_kinds = self.read_pass_through_directions();
+        if pass_kinds & PassThroughDirection::Inbound as u64 != 0 {
             return Some(Verdict::NotOurs);
         }
-        (pass_kinds & PassKind::InboundToFrontendAddress as u64 != 0).then_some(Verdict::HostPort)
+        (pass_kinds & PassThroughDirection::InboundToFrontendAddress as u64 != 0)
+            .then_some(Verdict::HostPort)
     }
 
     /// Records that the connection's packets of this kind may pass TC without further lookups. Evicts
     /// any other connection from the cache entry.
     #[inline(always)]
-    pub fn allow_pass(&self, pass_kind: PassKind) {
-        self.write(self.key | self.read_pass_kinds() | pass_kind as u64);
+    pub fn cache_pass_through(&self, pass_kind: PassThroughDirection) {
+        self.write(self.key | self.read_pass_through_directions() | pass_kind as u64);
     }
 
     /// Removes the connection from the cache, so that its next packets take the slow path.
     #[inline(always)]
     pub fn clear(&self) {
-        if self.read_pass_kinds() != 0 {
+        if self.read_pass_through_directions() != 0 {
             self.write(0);
         }
     }
 
     #[inline(always)]
-    fn read_pass_kinds(&self) -> u64 {
+    fn read_pass_through_directions(&self) -> u64 {
         // SAFETY: the pointer is to one word of a map value.
         let difference = unsafe { self.entry.read_volatile() } ^ self.key;
         if difference <= PASS_KIND_BITS {
@@ -129,9 +130,9 @@ impl HostCacheSlot {
 /// that kind pass. `None` removes the connection from the cache, because this packet has changed some
 /// state.
 #[inline(always)]
-pub fn update_after_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassKind>) {
+pub fn update_after_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassThroughDirection>) {
     match (HostCacheSlot::locate(inbound, now), pass_kind) {
-        (Some(slot), Some(pass_kind)) => slot.allow_pass(pass_kind),
+        (Some(slot), Some(pass_kind)) => slot.cache_pass_through(pass_kind),
         (Some(slot), None) => slot.clear(),
         (None, _) => {}
     }

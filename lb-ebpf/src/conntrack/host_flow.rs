@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        host_cache::{self, PassKind},
+        host_cache::{self, PassThroughDirection},
     },
     maps::{
         ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run,
@@ -121,7 +121,7 @@ pub fn track_outbound_host_packet(
     let found = lookup_outbound_host_flow(tuple, now, scratch);
     let needs_nothing = match &found {
         Some(found) => {
-            found.flow == found.flow.after_outbound(flags, is_tcp, now)
+            found.flow == found.flow.after_outbound_packet(flags, is_tcp, now)
                 && scratch.translated.src_port == tuple.src_port
         }
         None => is_tcp,
@@ -130,14 +130,14 @@ pub fn track_outbound_host_packet(
     host_cache::update_after_packet(
         &tuple.reversed(),
         now,
-        is_cached.then_some(PassKind::Outbound),
+        is_cached.then_some(PassThroughDirection::Outbound),
     );
     match found {
         // A SYN must reserve its port again, because a `nat` flow may have taken it in the
         // meantime.
         Some(_) if headers.is_initial_syn() => remove_host_flow(&scratch.reply_tuple, now),
         Some(found) => {
-            found.replace_if_unchanged(found.flow.after_outbound(flags, is_tcp, now));
+            found.replace_if_unchanged(found.flow.after_outbound_packet(flags, is_tcp, now));
             return match scratch.translated.src_port == tuple.src_port {
                 true => HostPortTranslation::Unchanged,
                 false => HostPortTranslation::Translated,
@@ -245,7 +245,7 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
 pub fn track_inbound_host_packet(
     ctx: Context<'_>,
     headers: &Headers,
-    (to_frontend, pass_kind): (bool, Option<PassKind>),
+    (to_frontend, pass_kind): (bool, Option<PassThroughDirection>),
     scratch: &mut Scratch,
 ) -> Option<Result<PacketPlan, Verdict>> {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
@@ -267,8 +267,11 @@ pub fn track_inbound_host_packet(
     // sending.
     if headers.is_tcp() || !to_frontend {
         let flags = headers.tcp_flags;
-        let has_changed =
-            found.replace_if_unchanged(found.flow.after_inbound(flags, headers.is_tcp(), now));
+        let has_changed = found.replace_if_unchanged(found.flow.after_inbound_packet(
+            flags,
+            headers.is_tcp(),
+            now,
+        ));
         let needs_nothing = !has_changed && found.flow.local_port_before_nat() == tuple.dst_port;
         host_cache::update_after_packet(tuple, now, pass_kind.filter(|_| needs_nothing));
     }

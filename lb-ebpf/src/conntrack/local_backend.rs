@@ -31,5 +31,5 @@ pub fn serves_port_range(backend: &LocalBackend) -> bool {
 #[inline(always)]
 pub fn is_connection_from_before_upgrade(backend: &LocalBackend, reply: &Tuple) -> bool {
     // SAFETY: the value is not read.
-    backend.has_inherited_frontend() && unsafe { POD_IP_FLOWS.get(reply) }.is_none()
+    backend.has_legacy_reverse_nat_addr() && unsafe { POD_IP_FLOWS.get(reply) }.is_none()
 }

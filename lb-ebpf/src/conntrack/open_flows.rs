@@ -12,7 +12,7 @@ use crate::{
 #[inline(always)]
 pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
     if !state.is_closing() {
-        add_to_counter(backend, OpenFlows::ONE_OPENED);
+        add_to_open_flow_counter(backend, OpenFlows::ONE_OPENED);
     }
 }
 
@@ -25,12 +25,12 @@ pub fn count_state_change(backend: BackendId, before: FlowState, after: FlowStat
             true => OpenFlows::ONE_CLOSED,
             false => OpenFlows::ONE_OPENED,
         };
-        add_to_counter(backend, amount);
+        add_to_open_flow_counter(backend, amount);
     }
 }
 
 #[inline(always)]
-fn add_to_counter(id: BackendId, amount: u64) {
+fn add_to_open_flow_counter(id: BackendId, amount: u64) {
     let is_counted = BACKENDS
         .get(id.index())
         .is_some_and(|backend| backend.least_connections_weight != 0 && backend.has_id(id));

@@ -3,7 +3,7 @@
 
 use lb_common::{
     FlowState, Tuple,
-    syn_flood::{HALF_OPEN_COUNTERS, HalfOpenGrowth, SynKey},
+    syn_flood::{HALF_OPEN_COUNTERS, HalfOpenFlowGrowth, SynKey},
 };
 
 use crate::{
@@ -79,7 +79,7 @@ fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
     // a few counts.
     unsafe {
         if counter.read_volatile().is_outdated(now) {
-            counter.write_volatile(HalfOpenGrowth::starting_at(now));
+            counter.write_volatile(HalfOpenFlowGrowth::starting_at(now));
         }
     }
     fetch_add(counter.cast(), flows.cast_unsigned());
@@ -88,7 +88,7 @@ fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
 /// Returns a pointer to a service's counter of half-open flows, or `None` if the SYN flood defence is
 /// off. It is off in dry runs, so that a flood does not make the agent's self-test fail.
 #[inline(always)]
-fn half_open_counter(service: u32) -> Option<*mut HalfOpenGrowth> {
+fn half_open_counter(service: u32) -> Option<*mut HalfOpenFlowGrowth> {
     if is_dry_run() || HALF_OPEN_LIMIT.load() == 0 {
         return None;
     }

@@ -462,7 +462,7 @@ impl Context<'_> {
     /// Returns whether no earlier hook can have applied DNAT to the packet, so that a pod IP as its
     /// destination was chosen by the client itself. This is false at TC ingress behind native XDP.
     #[inline(always)]
-    pub fn sees_untranslated_packets(&self) -> bool {
+    pub fn is_before_any_dnat_hook(&self) -> bool {
         // SAFETY: only one word is read.
         let device = || unsafe { DEVICES.get(self.ifindex) };
         self.hook == Hook::Xdp

@@ -5,7 +5,9 @@ use lb_common::{
     checksum::ChecksumDelta,
     device::{SECOND_FRAGMENT_MARKER, node_to_node_source_mac},
     flow::tcp_flag,
-    tunnel::{PORT, forward_count_from_outer_port, mss_limit_for_family, outer_udp_source_port},
+    tunnel::{
+        PORT, mss_limit_for_family, outer_udp_source_port, previous_owner_hops_from_outer_port,
+    },
 };
 
 use crate::{
@@ -159,7 +161,8 @@ pub fn decap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
         return Err(Verdict::NotOurs);
     }
     let [dst_mac, src_mac]: [[u8; 6]; 2] = ctx.view.load(0).ok_or(Verdict::NotOurs)?;
-    let previous_owner_hops = forward_count_from_outer_port(Port::from_network_order(ports as u16));
+    let previous_owner_hops =
+        previous_owner_hops_from_outer_port(Port::from_network_order(ports as u16));
     frame.adjust_room_for_outer_headers(family, false)?;
     frame.write_bytes_at(
         0,

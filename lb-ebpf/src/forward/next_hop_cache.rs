@@ -43,11 +43,12 @@ pub fn resolve_next_hop(
     plan: PacketPlan,
 ) -> Result<PacketPlan, Verdict> {
     if plan.verdict == Verdict::ForwardNat
-        && let Some(hop) = lookup_nat_backend(ctx, headers, scratch.pending_stats.backend)
-        && let Some(own_mac) = fib::read_interface_mac(hop.egress)
+        && let Some(hop) = lookup_nat_backend_next_hop(ctx, headers, scratch.pending_stats.backend)
+        && let Some(own_mac) = fib::read_interface_mac(hop.egress_ifindex)
     {
         let fib = &mut scratch.fib;
-        (fib.ifindex, fib.dmac, fib.smac) = (hop.egress, unpack_mac(hop.mac), unpack_mac(own_mac));
+        (fib.ifindex, fib.dmac, fib.smac) =
+            (hop.egress_ifindex, unpack_mac(hop.mac), unpack_mac(own_mac));
         return Ok(plan);
     }
     let plan = fib::resolve_next_hop(ctx, headers, scratch, plan)?;
@@ -69,7 +70,7 @@ pub fn resolve_next_hop(
 /// Returns whether the fast path at this hook can send a packet out of interface `egress`. At TC it can
 /// use any interface, and at XDP only the one on which the packet arrived.
 #[inline(always)]
-fn can_fast_path_reach(ctx: Context<'_>, egress: u32) -> bool {
+fn can_fast_path_send_via_interface(ctx: Context<'_>, egress: u32) -> bool {
     ctx.hook != Hook::Xdp || egress == ctx.ifindex
 }
 
@@ -83,7 +84,7 @@ fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tun
     // A backend has one entry, which packets from an interface without a fast path must not take.
     if FAST.load() == 0
         || backend_mode != Some(mode)
-        || !can_fast_path_reach(ctx, scratch.fib.ifindex)
+        || !can_fast_path_send_via_interface(ctx, scratch.fib.ifindex)
         || fib::read_interface_mac(ctx.ifindex).is_none()
     {
         return;
@@ -96,7 +97,7 @@ fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tun
     };
     let hop = NextHop {
         mac: pack_mac(scratch.fib.dmac) | tunnel_flag,
-        egress: scratch.fib.ifindex,
+        egress_ifindex: scratch.fib.ifindex,
     };
     let generation = scratch.classification.next_hop_cache_generation;
     let (Some(cached), Some(entry)) = (
@@ -113,15 +114,19 @@ fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tun
 /// Returns the cached next hop of a backend, if the entry is current, is for this ingress interface,
 /// and an IP packet of `len` bytes fits its MTU.
 #[inline(always)]
-pub fn lookup_backend(ctx: Context<'_>, len: u32, backend_id: BackendId) -> Option<NextHop> {
+pub fn lookup_backend_next_hop(
+    ctx: Context<'_>,
+    len: u32,
+    backend_id: BackendId,
+) -> Option<NextHop> {
     block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?
         .get_if_valid(next_hop_cache_generation(), ctx.ifindex, len)
-        .filter(|hop| can_fast_path_reach(ctx, hop.egress))
+        .filter(|hop| can_fast_path_send_via_interface(ctx, hop.egress_ifindex))
 }
 
 /// Returns the cached next hop for a slow path packet to a backend in mode `nat`.
 #[inline(always)]
-pub fn lookup_nat_backend(
+pub fn lookup_nat_backend_next_hop(
     ctx: Context<'_>,
     headers: &Headers,
     backend_id: BackendId,
@@ -132,7 +137,7 @@ pub fn lookup_nat_backend(
     {
         return None;
     }
-    lookup_backend(ctx, ctx.wire_ip_len(headers), backend_id)
+    lookup_backend_next_hop(ctx, ctx.wire_ip_len(headers), backend_id)
 }
 
 /// Returns the next hop for the reply in [`Scratch::translated`], from the cache or else from a FIB
@@ -156,19 +161,21 @@ pub fn resolve_client_next_hop(
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
     let cached = unsafe { entry.read_volatile() };
     if let Some(hop) = cached.get_if_valid(key, generation, ctx.ifindex, len) {
-        return can_fast_path_reach(ctx, hop.egress).then_some(hop);
+        return can_fast_path_send_via_interface(ctx, hop.egress_ifindex).then_some(hop);
     }
     let headers = Headers::for_hook(ctx.hook).ok()?;
     headers.tos = packet.tos;
     let fib_result = fib::lookup_route(ctx, headers, scratch, len as u16).ok()?;
-    if fib_result != FibResult::Resolved || !can_fast_path_reach(ctx, scratch.fib.ifindex) {
+    if fib_result != FibResult::Resolved
+        || !can_fast_path_send_via_interface(ctx, scratch.fib.ifindex)
+    {
         return None;
     }
     // SAFETY: any bit pattern is valid for this union field.
     let mtu = u32::from(unsafe { scratch.fib.__bindgen_anon_1.mtu_result });
     let hop = NextHop {
         mac: pack_mac(scratch.fib.dmac),
-        egress: scratch.fib.ifindex,
+        egress_ifindex: scratch.fib.ifindex,
     };
     let cached = CachedNextHop::new(hop, ctx.ifindex, mtu, generation)?;
     // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
@@ -196,7 +203,15 @@ pub fn resolve_mac_for_pod<'a>(
         Some(hop) if FAST.load() != 0 => hop.mac,
         _ => {
             let mac = resolve(ctx, scratch)?;
-            let cached = CachedNextHop::new(NextHop { mac, egress: 0 }, ingress, 0, generation)?;
+            let cached = CachedNextHop::new(
+                NextHop {
+                    mac,
+                    egress_ifindex: 0,
+                },
+                ingress,
+                0,
+                generation,
+            )?;
             // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
             unsafe { entry.write_volatile(ClientNextHop::new(key, cached)) };
             mac

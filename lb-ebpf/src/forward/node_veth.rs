@@ -20,14 +20,14 @@ pub fn read_node_veth() -> NodeVeth {
 /// the TC action.
 #[inline(always)]
 pub fn deliver_to_stack<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
-    send_from_veth_end(frame, read_node_veth().translating_end)
+    send_from_veth_end(frame, read_node_veth().nat_end_ifindex)
 }
 
 /// Redirects a packet of the node into the node veth, at whose other end a TC program applies NAT.
 /// Returns the TC action.
 #[inline(always)]
-pub fn divert_to_translation<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
-    send_from_veth_end(frame, read_node_veth().stack_end)
+pub fn redirect_to_node_veth_for_nat<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
+    send_from_veth_end(frame, read_node_veth().host_stack_end_ifindex)
 }
 
 #[inline(always)]

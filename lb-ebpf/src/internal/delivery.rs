@@ -32,12 +32,12 @@ const PACKET_OTHERHOST: u32 = 3;
 /// The translated addresses must be in [`Scratch::translated`].
 #[inline(always)]
 pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> PacketPlan {
-    let step = if scratch.internal.origin == FlowOrigin::Pod as u32 {
+    let step = if scratch.internal_client.origin == FlowOrigin::Pod as u32 {
         match scratch.translated.dst.nonzero_if_different(&original.src) {
             0 => SlowPathStep::RewriteAndReflect,
             _ => SlowPathStep::RewriteAndPass,
         }
-    } else if internal::is_alias(&scratch.translated.src)
+    } else if internal::is_frontend_alias_addr(&scratch.translated.src)
         || scratch
             .translated
             .src
@@ -104,7 +104,7 @@ fn find_mac_of_bridged_backend(
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Option<u64> {
-    if !attribute_to_bridge(&mut ctx) {
+    if !try_use_bridge_as_ingress_interface(&mut ctx) {
         return Some(0);
     }
     let is_resolved = fib::lookup_route(ctx, headers, scratch, 0) == Ok(FibResult::Resolved);
@@ -117,9 +117,9 @@ fn find_mac_of_bridged_backend(
 /// Replaces the pod's veth in `ctx.ifindex` with the bridge that it is a port of, so that FIB lookups
 /// use the bridge as the ingress interface. Returns false if the veth is on no bridge.
 #[inline(always)]
-pub fn attribute_to_bridge(ctx: &mut Context<'_>) -> bool {
+pub fn try_use_bridge_as_ingress_interface(ctx: &mut Context<'_>) -> bool {
     // SAFETY: only one word is read.
-    let bridge = unsafe { POD_VETHS.get(ctx.ifindex) }.map_or(0, |veth| veth.bridge);
+    let bridge = unsafe { POD_VETHS.get(ctx.ifindex) }.map_or(0, |veth| veth.bridge_ifindex);
     if bridge != 0 {
         ctx.ifindex = bridge;
     }

@@ -50,7 +50,7 @@ pub fn record_untranslated_segment(ctx: Context<'_>, tuple: &Tuple, l4_offset: u
 pub fn remember_undeliverable_segment(ctx: Context<'_>, headers: &Headers) {
     let quote = &headers.icmp_quoted_tuple;
     if quote.protocol == Protocol::Tcp as u8
-        && ctx.view.load(headers.l4_offset()) == Some(select_host_unreachable(quote))
+        && ctx.view.load(headers.l4_offset()) == Some(host_unreachable_type_and_code(quote))
         && is_virtual_ip(&quote.dst)
         && loopback::is_node_address(&headers.tuple.src)
     {
@@ -60,7 +60,7 @@ pub fn remember_undeliverable_segment(ctx: Context<'_>, headers: &Headers) {
 
 /// Returns the ICMP type and code that report a failed address resolution.
 #[inline(always)]
-fn select_host_unreachable(tuple: &Tuple) -> [u8; 2] {
+fn host_unreachable_type_and_code(tuple: &Tuple) -> [u8; 2] {
     match tuple.family() {
         Family::V4 => [3, 1],
         Family::V6 => [1, 3],

@@ -75,8 +75,8 @@ pub fn is_cluster_ip(addr: &Addr) -> bool {
 /// Returns the frontend address that `addr` stands for, if `addr` is an alias: a substitute address
 /// that the socket programs have given to a socket.
 #[inline(always)]
-pub fn resolve_alias(addr: &Addr) -> Option<&'static Addr> {
-    if !internal::is_alias(addr) {
+pub fn resolve_alias_to_frontend_address(addr: &Addr) -> Option<&'static Addr> {
+    if !internal::is_frontend_alias_addr(addr) {
         return None;
     }
     // SAFETY: an entry is never changed or removed.
@@ -87,9 +87,9 @@ pub fn resolve_alias(addr: &Addr) -> Option<&'static Addr> {
 /// and assigns one if it has none. An alias keeps its meaning, so a socket that is connected to it
 /// follows its Service for as long as it exists.
 #[inline(always)]
-pub fn assign_alias(addr: &Addr) -> Option<Addr> {
+pub fn get_or_assign_frontend_alias(addr: &Addr) -> Option<Addr> {
     for attempt in 0..internal::ALIAS_CANDIDATES {
-        let alias = internal::candidate_alias(addr, attempt);
+        let alias = internal::candidate_frontend_alias_addr(addr, attempt);
         if ALIASES.get_ptr(&alias).is_none() {
             // The lookup below shows whether the insert has succeeded.
             let _ = ALIASES.insert(&alias, addr, BPF_NOEXIST.into());

@@ -29,7 +29,7 @@ use crate::{
 
 /// Returns whether a packet that a pod has sent may need NAT. False means that it certainly does not.
 #[inline(always)]
-pub fn may_sent_packet_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
+pub fn may_packet_from_pod_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
     if table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket)
@@ -38,7 +38,8 @@ pub fn may_sent_packet_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bo
         return true;
     }
     if let Some(reply) = entry::find_reply_entry_with_prefetch(tuple, Prefetch::FirstBucket) {
-        let (origin, _) = FlowOrigin::split_service_index(reply.rev_nat_data.service_index);
+        let (origin, _) =
+            FlowOrigin::unpack_origin_and_service_index(reply.rev_nat_data.service_index);
         // The reply to another pod gets reverse NAT on that pod's veth.
         return origin != FlowOrigin::Pod
             || tuple
@@ -49,7 +50,7 @@ pub fn may_sent_packet_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bo
     match may_start_flow {
         false => forgotten::has_untranslated_segment(tuple),
         true => {
-            lookup_current_service(tuple).is_some()
+            lookup_service_by_destination(tuple).is_some()
                 || has_reply_entry(&tuple.reversed())
                 || datagram_peers::find_backends_of_sending_socket(ctx, tuple).is_some()
         }
@@ -71,7 +72,10 @@ fn has_reply_entry(tuple: &Tuple) -> bool {
 
 /// Looks up the flow of a packet that a pod or the node has sent as a client.
 #[inline(always)]
-pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+pub fn lookup_flow_of_client_packet(
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
     let now = reset_scratch_for_packet(scratch);
     if headers.payload_kind == PayloadKind::IcmpError {
         return Ok(SlowPathStep::LookupQuotedFlow.into_intermediate_plan());
@@ -88,7 +92,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     };
     let start_again = Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
     let flow = Flow::from_entry(found.entry);
-    let (origin, service) = FlowOrigin::split_service_index(tuples.service_index);
+    let (origin, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
     scratch.translated = tuples.translated.copy_by_words();
     if !flow.can_continue(now)
         || headers.is_initial_syn() && flow.state.is_closing()
@@ -97,7 +101,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
         return start_again;
     }
     // A flow that a pod opened before its veth had the programs continues through the node veth.
-    if origin as u32 != scratch.internal.origin {
+    if origin as u32 != scratch.internal_client.origin {
         return Err(Verdict::NotOurs);
     }
     let may_move = headers.is_initial_syn() || !headers.is_tcp();
@@ -116,7 +120,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
         }
         // If the frontend is gone too, Naru has handed the Service back to kube-proxy or the
         // Service was deleted. The pod may be alive then, and keeps its connections.
-        if LEAVE_GONE.load() == 0 && lookup_current_service(&headers.tuple).is_some() {
+        if LEAVE_GONE.load() == 0 && lookup_service_by_destination(&headers.tuple).is_some() {
             let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
             flow::update_flow_state_and_timeout(found, state, true, now);
             return Ok(SlowPathStep::Refuse.into_plan_with_verdict(Verdict::RefusedReset));
@@ -132,7 +136,7 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
             if !headers.is_initial_syn() {
                 return Err(Verdict::TupleClash);
             }
-            scratch.internal.needs_other_source_port = 1;
+            scratch.internal_client.needs_other_source_port = 1;
             return start_again;
         }
     }
@@ -145,14 +149,14 @@ pub fn lookup_request(headers: &mut Headers, scratch: &mut Scratch) -> Result<Pa
     Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
 }
 
-/// Stores the frontend that a client's packet is meant for in [`InternalClient::frontend`]. That is
+/// Stores the frontend that a client's packet is meant for in [`InternalClientPacketState::frontend`]. That is
 /// usually the packet's destination. If the destination is an alias, or a connected UDP socket's
 /// backend that has left its service, it is the frontend that the application asked for.
 ///
-/// [`InternalClient::frontend`]: crate::support::scratch::InternalClient::frontend
+/// [`InternalClientPacketState::frontend`]: crate::support::scratch::InternalClientPacketState::frontend
 #[inline(always)]
-pub fn resolve_destination(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) {
-    let (tuple, key) = (&headers.tuple, &mut scratch.internal.frontend);
+pub fn resolve_requested_frontend(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) {
+    let (tuple, key) = (&headers.tuple, &mut scratch.internal_client.frontend);
     if let Some(peers) = datagram_peers::find_backends_of_sending_socket(ctx, tuple)
         && let Some(peer) = peers.find_by_backend(&tuple.dst, tuple.dst_port)
     {
@@ -169,18 +173,18 @@ pub fn resolve_destination(ctx: Context<'_>, headers: &Headers, scratch: &mut Sc
             return;
         }
     }
-    let addr = frontend::resolve_alias(&tuple.dst).unwrap_or(&tuple.dst);
+    let addr = frontend::resolve_alias_to_frontend_address(&tuple.dst).unwrap_or(&tuple.dst);
     *key = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
 }
 
 /// Checks that the backend of a UDP flow still belongs to its service. If it does not, removes the
 /// flow, so that the packet gets a new backend. This runs once per tick (about a second), after
-/// [`resolve_destination`].
+/// [`resolve_requested_frontend`].
 #[inline(always)]
 pub fn verify_udp_backend(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
     let backend_id = scratch.pending_stats.backend;
-    let is_current =
-        frontend::lookup_service_index(&mut scratch.internal.frontend).is_some_and(|service| {
+    let is_current = frontend::lookup_service_index(&mut scratch.internal_client.frontend)
+        .is_some_and(|service| {
             slots::find_backend_if_valid_for_udp_flows(service, backend_id).is_some()
         });
     if is_current {
@@ -197,15 +201,15 @@ fn reset_scratch_for_packet(scratch: &mut Scratch) -> u32 {
     scratch.classification.arrival_time_ticks = now;
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
     scratch.forwarding_mode = ForwardingMode::Nat as u32;
-    scratch.internal.needs_other_source_port = 0;
+    scratch.internal_client.needs_other_source_port = 0;
     now
 }
 
 /// Returns the index of the service that currently has the destination of a client's packet as a
 /// frontend. A destination that is an alias is first resolved to its frontend address.
 #[inline(always)]
-fn lookup_current_service(client: &Tuple) -> Option<u32> {
-    let addr = frontend::resolve_alias(&client.dst).unwrap_or(&client.dst);
+fn lookup_service_by_destination(client: &Tuple) -> Option<u32> {
+    let addr = frontend::resolve_alias_to_frontend_address(&client.dst).unwrap_or(&client.dst);
     let key = &mut Frontend::new(addr.copy_by_words(), client.dst_port, client.protocol);
     frontend::lookup_service_index(key)
 }
@@ -222,7 +226,7 @@ pub fn lookup_reply_from_backend(
         // Conntrack may know the connection, from the time when kube-proxy served the frontend.
         let is_mid_connection = headers.is_tcp() && !headers.is_initial_syn();
         if is_mid_connection
-            && scratch.internal.origin == FlowOrigin::Pod as u32
+            && scratch.internal_client.origin == FlowOrigin::Pod as u32
             && !forgotten::has_untranslated_segment(&headers.tuple)
         {
             return Err(Verdict::NotOurs);
@@ -230,7 +234,7 @@ pub fn lookup_reply_from_backend(
         return Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
     };
     let reply = reply_entry.rev_nat_data;
-    let (origin, _) = FlowOrigin::split_service_index(reply.service_index);
+    let (origin, _) = FlowOrigin::unpack_origin_and_service_index(reply.service_index);
     let plan = delivery::plan_delivery_to_client(origin, &reply.client_tuple, &headers.tuple)?;
     prepare_reverse_nat(&reply_entry, headers, scratch)?;
     Ok(plan)
@@ -263,7 +267,8 @@ pub fn lookup_reply_to_pod(
     }
     let reply_entry = entry::find_reply_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
         .ok_or(Verdict::NotOurs)?;
-    let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
+    let (origin, _) =
+        FlowOrigin::unpack_origin_and_service_index(reply_entry.rev_nat_data.service_index);
     if origin != FlowOrigin::Pod {
         return Err(Verdict::NotOurs);
     }
@@ -324,7 +329,7 @@ fn prepare_reverse_nat(
     let (tagged_service, backend) =
         flow::refresh_flow_of_reply(reply_entry, headers, now, &mut scratch.translated)
             .ok_or(Verdict::NotOurs)?;
-    let (_, service) = FlowOrigin::split_service_index(tagged_service);
+    let (_, service) = FlowOrigin::unpack_origin_and_service_index(tagged_service);
     scratch
         .pending_stats
         .set_service_and_backend(StatsDirection::Reply, service, backend);
@@ -341,7 +346,9 @@ pub fn lookup_quoted_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Pa
         let original = &scratch.translated_icmp_quote;
         return delivery::plan_delivery_to_client(origin, original, &scratch.reply_tuple);
     };
-    if FlowOrigin::split_service_index(tuples.service_index).0 as u32 != scratch.internal.origin {
+    if FlowOrigin::unpack_origin_and_service_index(tuples.service_index).0 as u32
+        != scratch.internal_client.origin
+    {
         return Err(Verdict::NotOurs);
     }
     scratch.translated_icmp_quote = tuples.translated.reversed();
@@ -366,5 +373,5 @@ fn prepare_icmp_error_to_client(
     scratch.translated = headers.tuple;
     scratch.translated.src = tuples.original.dst;
     scratch.translated.dst = tuples.original.src;
-    Ok(FlowOrigin::split_service_index(tuples.service_index).0)
+    Ok(FlowOrigin::unpack_origin_and_service_index(tuples.service_index).0)
 }

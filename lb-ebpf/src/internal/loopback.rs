@@ -59,7 +59,8 @@ pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict
     let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;
     let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
     let is_for_loopback = src.nonzero_if_different(&dst) == 0
-        || frontend::resolve_alias(&src).is_some() && (is_loopback(&dst) || is_node_address(&dst));
+        || frontend::resolve_alias_to_frontend_address(&src).is_some()
+            && (is_loopback(&dst) || is_node_address(&dst));
     match is_for_loopback {
         true => Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan()),
         false => Err(Verdict::NotOurs),
@@ -72,7 +73,7 @@ pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict
 #[inline(always)]
 pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
-    if internal::is_alias(&dst) {
+    if internal::is_frontend_alias_addr(&dst) {
         return Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
     }
     simple::read_source(ctx.view)
@@ -94,7 +95,7 @@ pub fn match_reply_to_node_flow(
         _ => return Err(Verdict::NotOurs),
     };
     let reply = entry::find_reply_entry(&scratch.reply_tuple).ok_or(Verdict::NotOurs)?;
-    match FlowOrigin::split_service_index(reply.rev_nat_data.service_index).0 {
+    match FlowOrigin::unpack_origin_and_service_index(reply.rev_nat_data.service_index).0 {
         FlowOrigin::Node => Ok(SlowPathStep::LookupReply.into_intermediate_plan()),
         FlowOrigin::Pod | FlowOrigin::External => Err(Verdict::NotOurs),
     }
@@ -107,7 +108,7 @@ pub fn match_reply_to_node_flow(
 /// A connected socket accepts only errors that quote its peer, and the kernel stores a path MTU for the
 /// quoted address. Those errors keep the alias.
 #[inline(always)]
-pub fn prepare_icmp_error_without_alias(
+pub fn plan_replacing_alias_in_icmp_error(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -123,7 +124,8 @@ pub fn prepare_icmp_error_without_alias(
     {
         return Err(Verdict::NotOurs);
     }
-    let frontend_addr = frontend::resolve_alias(&quote.dst).ok_or(Verdict::NotOurs)?;
+    let frontend_addr =
+        frontend::resolve_alias_to_frontend_address(&quote.dst).ok_or(Verdict::NotOurs)?;
     scratch.reply_tuple = quote.reversed();
     host_socket::find_receiving_socket(ctx.raw, &scratch.reply_tuple)
         .filter(|socket| !socket.is_connected)

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Finds the service for a packet that belongs to no flow, and checks that the client may use it.
-/// `resolve_destination` must have stored the packet's frontend in `scratch`.
+/// `resolve_requested_frontend` must have stored the packet's frontend in `scratch`.
 #[inline(always)]
 pub fn match_frontend(
     ctx: Context<'_>,
@@ -38,7 +38,7 @@ pub fn match_frontend(
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
     let tuple = &headers.tuple;
-    let is_from_pod = scratch.internal.origin == FlowOrigin::Pod as u32;
+    let is_from_pod = scratch.internal_client.origin == FlowOrigin::Pod as u32;
     if headers.fragment_kind == FragmentKind::Later {
         return Err(Verdict::NotOurs);
     }
@@ -48,7 +48,10 @@ pub fn match_frontend(
                 forgotten::has_untranslated_segment(tuple)
                     && forgotten::is_retransmission(ctx, headers)
             }
-            false => internal::is_alias(&tuple.dst) || forgotten::is_retransmission(ctx, headers),
+            false => {
+                internal::is_frontend_alias_addr(&tuple.dst)
+                    || forgotten::is_retransmission(ctx, headers)
+            }
         };
         if is_forgotten {
             return Ok(new_flow::plan_reset_or_port_unreachable(headers));
@@ -60,7 +63,8 @@ pub fn match_frontend(
         }
         return Err(Verdict::NotOurs);
     }
-    let Some((service, kind)) = frontend::lookup_internal_service(&mut scratch.internal.frontend)
+    let Some((service, kind)) =
+        frontend::lookup_internal_service(&mut scratch.internal_client.frontend)
     else {
         return Ok(match is_from_pod {
             true => SlowPathStep::HandlePodIp.into_intermediate_plan(),
@@ -69,14 +73,18 @@ pub fn match_frontend(
     };
     // The socket programs have looked for the host's own sockets before replacing a destination.
     let may_be_for_host = scratch
-        .internal
+        .internal_client
         .frontend
         .addr
         .nonzero_if_different(&tuple.dst)
         == 0;
     if may_be_for_host
-        && frontend::is_port_range_on_host_address(&scratch.internal.frontend)
-        && port_range::is_for_host(ctx.raw, headers, scratch.classification.arrival_time_ticks)
+        && frontend::is_port_range_on_host_address(&scratch.internal_client.frontend)
+        && port_range::is_packet_for_host_stack(
+            ctx.raw,
+            headers,
+            scratch.classification.arrival_time_ticks,
+        )
     {
         return Err(Verdict::NotOurs);
     }
@@ -93,7 +101,8 @@ pub fn match_frontend(
         }
         FrontendKind::External(value) => {
             if value.has_source_ranges()
-                && (is_forwarded || !is_source_allowed(&tuple.src, value, scratch.internal.origin))
+                && (is_forwarded
+                    || !is_source_allowed(&tuple.src, value, scratch.internal_client.origin))
             {
                 return Err(Verdict::SourceDenied);
             }
@@ -123,7 +132,7 @@ pub fn match_frontend(
 #[inline(always)]
 fn is_source_allowed(source: &Addr, frontend: FrontendMapValue, origin: u32) -> bool {
     let service = frontend.service_index();
-    let tagged = FlowOrigin::from_number(origin).tag_service_index(service);
+    let tagged = FlowOrigin::from_number(origin).pack_with_service_index(service);
     affinity::is_source_allowed(*source, service) || affinity::is_source_allowed(*source, tagged)
 }
 
@@ -179,19 +188,19 @@ pub fn prepare_dnat_flow(
     scratch
         .pending_stats
         .set_service_and_backend(StatsDirection::Request, service, backend.id);
-    let tagged_service = FlowOrigin::Pod.tag_service_index(service);
-    if scratch.internal.origin == FlowOrigin::Node as u32 {
-        select_source_of_node_flow(ctx, headers, backend, scratch)?;
+    let tagged_service = FlowOrigin::Pod.pack_with_service_index(service);
+    if scratch.internal_client.origin == FlowOrigin::Node as u32 {
+        select_snat_source_for_node_flow(ctx, headers, backend, scratch)?;
     } else if backend.addr.nonzero_if_different(&tuple.src) == 0 {
         // A pod would not send the reply to its own address through its veth.
-        let frontend_addr = scratch.internal.frontend.addr.copy_by_words();
+        let frontend_addr = scratch.internal_client.frontend.addr.copy_by_words();
         set_snat_address_with_port_remap(&frontend_addr, scratch);
     } else if backend.mode() != ForwardingMode::Local
         && let Some(pod) = find_pod_acting_as_gateway(ctx, headers, scratch)
     {
         // The backend's node may have no route to the clients of a VPN pod.
         set_snat_address_with_port_remap(&pod, scratch);
-    } else if scratch.internal.needs_other_source_port == 0
+    } else if scratch.internal_client.needs_other_source_port == 0
         && flow::try_prepare_dnat_flow(headers, tagged_service, backend, now, scratch)
     {
         return Ok(delivery::plan_delivery_to_backend(tuple, scratch));
@@ -209,7 +218,7 @@ fn find_pod_acting_as_gateway(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Option<Addr> {
-    let is_bridged = delivery::attribute_to_bridge(&mut ctx);
+    let is_bridged = delivery::try_use_bridge_as_ingress_interface(&mut ctx);
     scratch.translated = headers.tuple.copy_by_words().reversed();
     scratch.route_dst = headers.tuple.src.copy_by_words();
     let route = fib::lookup_route(ctx, headers, scratch, 0).ok()?;
@@ -222,7 +231,7 @@ fn find_pod_acting_as_gateway(
 /// must pass one of Naru's programs, and must not be confused with replies to the same socket from the
 /// backend's own address.
 #[inline(always)]
-fn select_source_of_node_flow(
+fn select_snat_source_for_node_flow(
     ctx: Context<'_>,
     headers: &Headers,
     backend: &Backend,
@@ -241,8 +250,8 @@ fn select_source_of_node_flow(
     match new_flow::select_snat_source(ctx, headers, backend, scratch) {
         Ok(source) => {
             (
-                scratch.internal.source,
-                scratch.internal.uses_port_remap_range,
+                scratch.internal_client.snat_source,
+                scratch.internal_client.uses_ports_below_ephemeral_range,
             ) = (source, 0)
         }
         Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
@@ -260,8 +269,8 @@ fn select_source_of_node_flow(
 
 #[inline(always)]
 fn set_snat_address_with_port_remap(addr: &Addr, scratch: &mut Scratch) {
-    scratch.internal.source = SnatSource::remapping_port_only(addr.copy_by_words());
-    scratch.internal.uses_port_remap_range = 1;
+    scratch.internal_client.snat_source = SnatSource::remapping_port_only(addr.copy_by_words());
+    scratch.internal_client.uses_ports_below_ephemeral_range = 1;
 }
 
 /// Prepares a flow that needs SNAT, with the backend and the SNAT address that the previous stage has
@@ -278,11 +287,13 @@ pub fn prepare_snat_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Pac
         _ => return Err(Verdict::TupleClash),
     };
     let service = scratch.classification.frontend.service_index();
-    let service = FlowOrigin::from_number(scratch.internal.origin).tag_service_index(service);
+    let service =
+        FlowOrigin::from_number(scratch.internal_client.origin).pack_with_service_index(service);
     let now = scratch.classification.arrival_time_ticks;
-    let source = scratch.internal.source;
+    let source = scratch.internal_client.snat_source;
     flow::prepare_nat_flow(headers, service, backend, &source, now, scratch);
-    scratch.port_search.may_overflow_to_next_port_range = scratch.internal.uses_port_remap_range;
+    scratch.port_search.may_overflow_to_next_port_range =
+        scratch.internal_client.uses_ports_below_ephemeral_range;
     let scratch = scratch.with_compiler_barrier();
     Ok(delivery::plan_delivery_to_backend(tuple, scratch))
 }

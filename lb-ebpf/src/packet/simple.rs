@@ -244,7 +244,7 @@ impl FastPathPacket {
         backend: &Backend,
     ) -> bool {
         let tuple = &self.tuple;
-        let backend_port = backend.port_for(tuple.dst_port);
+        let backend_port = backend.target_port_for(tuple.dst_port);
         let address_delta = ChecksumDelta::NONE.replace_addr(&tuple.dst, &backend.addr);
         let (_, dst) = address_offsets(tuple.family());
         let tuple_delta = address_delta

@@ -49,7 +49,7 @@ impl TcFrame<false> {
     /// Wraps the TC context at a program's entry point, and stores `skb->ifindex` in `skb->cb` as the
     /// packet's ingress interface. A program that runs the ingress stages must begin with this.
     #[inline(always)]
-    pub fn enter(ctx: TcContext) -> Self {
+    pub fn from_program_entry(ctx: TcContext) -> Self {
         let mut frame = Self::from_ethernet(ctx);
         // SAFETY: the pointer is this program's context.
         frame.set_ingress_ifindex(unsafe { (*frame.skb_ptr()).ifindex });
@@ -59,7 +59,7 @@ impl TcFrame<false> {
     /// Makes the stages treat a packet on a bridge port as if the bridge had delivered it to this
     /// host through `interface`.
     #[inline(always)]
-    pub fn attribute_to_bridge(&mut self, interface: u32) {
+    pub fn treat_as_delivered_by_bridge(&mut self, interface: u32) {
         self.set_ingress_ifindex(interface);
         // SAFETY: the helper gets this program's context. It fails only for packet types that do
         // not occur at ingress.

@@ -57,7 +57,7 @@ pub fn select_ingress_handling(frame: &mut TcFrame<false>) -> IngressHandling {
         if ctx.view.load::<[u8; 6]>(0) != Some(port.mac) {
             return IngressHandling::Cross;
         }
-        frame.attribute_to_bridge(port.interface);
+        frame.treat_as_delivered_by_bridge(port.untagged_frames_ifindex);
         return IngressHandling::HandleOnPort;
     }
     if ctx.has_flag(select_handled_on_port_flag()) {

@@ -11,7 +11,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         flow, fragment,
-        host_cache::{self, PassKind},
+        host_cache::{self, PassThroughDirection},
         host_flow, local_backend, pod_ip,
     },
     forward::next_hop_cache,
@@ -51,7 +51,7 @@ pub fn classify_ingress(
     // SAFETY: the value is one word, so it cannot be torn.
     let usage = match unsafe { ADDRESSES.get(&headers.tuple.dst) } {
         // TC skips packets to a pod IP that XDP has already seen and tracked.
-        Some(usage) if *usage != AddressRoles::LOCAL_BACKEND || ctx.sees_untranslated_packets() => {
+        Some(usage) if *usage != AddressRoles::LOCAL_BACKEND || ctx.is_before_any_dnat_hook() => {
             *usage
         }
         _ => return Err(Verdict::NotOurs),
@@ -62,7 +62,7 @@ pub fn classify_ingress(
         // this host.
         if headers.payload_kind == PayloadKind::Ports
             && usage.contains(AddressRoles::LOCAL_BACKEND)
-            && ctx.sees_untranslated_packets()
+            && ctx.is_before_any_dnat_hook()
         {
             pod_ip::track_direct_packet_to_pod(headers, now, scratch);
         }
@@ -93,7 +93,7 @@ pub fn classify_ingress(
                 if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
                     return Err(Verdict::EchoReply);
                 }
-                let (origin, service) = FlowOrigin::split_service_index(tagged_service);
+                let (origin, service) = FlowOrigin::unpack_origin_and_service_index(tagged_service);
                 scratch.route_dst = scratch.translated.dst;
                 scratch.pending_stats.set_service_and_backend(
                     StatsDirection::Reply,
@@ -140,7 +140,7 @@ pub fn classify_ingress(
                 if ctx.hook == Hook::Xdp && is_dhcp_reply(&headers.tuple) {
                     return Err(verdict_when_no_service_matches(usage, Verdict::LeftToTc));
                 }
-                if is_early_reply_to_floating_address(headers, scratch) {
+                if may_be_reply_of_unreplicated_flow(headers, scratch) {
                     return Err(Verdict::RefusalSuppressed);
                 }
                 // A container with a published port replies through its host, which routes the
@@ -157,13 +157,13 @@ pub fn classify_ingress(
                 && let Some(plan) = host_flow::track_inbound_host_packet(
                     ctx,
                     headers,
-                    (false, select_pass_kind(headers, usage)),
+                    (false, select_pass_through_direction(headers, usage)),
                     scratch,
                 )
             {
                 return plan;
             }
-            if usage.contains(AddressRoles::LOCAL_BACKEND) && ctx.sees_untranslated_packets() {
+            if usage.contains(AddressRoles::LOCAL_BACKEND) && ctx.is_before_any_dnat_hook() {
                 return Ok(SlowPathStep::HandlePodIp.into_intermediate_plan());
             }
         }
@@ -188,7 +188,7 @@ pub fn classify_ingress(
 /// this node yet. This happens just after a floating address that is also the SNAT address has moved
 /// here. The stack would answer the segment with a reset.
 #[inline(always)]
-fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) -> bool {
+fn may_be_reply_of_unreplicated_flow(headers: &Headers, scratch: &mut Scratch) -> bool {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let roles = scratch.classification.dst_address_roles;
     if !roles.contains(AddressRoles::HOST.with(AddressRoles::VIP_SNAT_REPLIES))
@@ -210,7 +210,10 @@ fn is_early_reply_to_floating_address(headers: &Headers, scratch: &mut Scratch) 
 /// host, for a packet that matches no frontend and no flow. Returns `None` if the next packet may need
 /// different handling.
 #[inline(always)]
-fn select_pass_kind(headers: &Headers, usage: AddressRoles) -> Option<PassKind> {
+fn select_pass_through_direction(
+    headers: &Headers,
+    usage: AddressRoles,
+) -> Option<PassThroughDirection> {
     let tuple = &headers.tuple;
     if !host_cache::is_cacheable_packet(tuple.protocol, headers.tcp_flags)
         || usage.contains(AddressRoles::LOCAL_BACKEND)
@@ -219,8 +222,8 @@ fn select_pass_kind(headers: &Headers, usage: AddressRoles) -> Option<PassKind> 
         return None;
     }
     match verdict_when_no_service_matches(usage, Verdict::VipPort) {
-        Verdict::NotOurs => Some(PassKind::Inbound),
-        Verdict::HostPort => Some(PassKind::InboundToFrontendAddress),
+        Verdict::NotOurs => Some(PassThroughDirection::Inbound),
+        Verdict::HostPort => Some(PassThroughDirection::InboundToFrontendAddress),
         _ => None,
     }
 }
@@ -240,16 +243,20 @@ fn match_port_range(
         return None;
     }
     let classification = &scratch.classification;
-    let is_for_host = (classification.dst_address_roles).contains(AddressRoles::HOST)
-        && port_range::is_for_host(ctx.raw, headers, classification.arrival_time_ticks);
-    (!is_for_host).then_some(range)
+    let is_packet_for_host_stack = (classification.dst_address_roles).contains(AddressRoles::HOST)
+        && port_range::is_packet_for_host_stack(
+            ctx.raw,
+            headers,
+            classification.arrival_time_ticks,
+        );
+    (!is_packet_for_host_stack).then_some(range)
 }
 
 /// Fills in the per-CPU headers and classification for a packet that the fast path has matched to
 /// `frontend`, so that the slow path can skip its parser and [`classify_ingress`]. The frontend must
 /// have no source ranges, and must not receive replies of SNAT flows or of the host's connections.
 #[inline(always)]
-pub fn classify_packet_to_frontend(
+pub fn fill_scratch_for_matched_frontend(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
@@ -328,11 +335,11 @@ pub fn classify_egress(
             return Err(Verdict::NotOurs);
         }
         scratch.translated = headers.tuple;
-        scratch.translated.src = source.inherited_addr;
-        scratch.translated.src_port = source.inherited_port;
+        scratch.translated.src = source.legacy_reverse_nat_addr;
+        scratch.translated.src_port = source.legacy_reverse_nat_port;
     }
     // While a VIP moves, a hash may send a connection to the wrong backend for a moment.
-    if tcp_flag::resets_unknown_connection(headers.tcp_flags)
+    if tcp_flag::is_rst_without_ack(headers.tcp_flags)
         && flow::are_resets_suppressed(&scratch.translated.src, now)
     {
         return Err(Verdict::RefusalSuppressed);

@@ -5,7 +5,7 @@
 //!
 //! Both hooks make the same decisions, and change the frame in place. Only a packet whose checksum the
 //! kernel must adjust, such as a GRO packet, and one that needs encapsulation, go on to
-//! [`finish_packet`], because this function has no stack space left for them.
+//! [`apply_pending_rewrite_or_encap`], because this function has no stack space left for them.
 
 use aya_ebpf::{bindings::xdp_action, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::{
@@ -40,13 +40,13 @@ use crate::{
 /// A return value of the fast path in place of an XDP or TC action: the packet is for a service. It is
 /// parsed and classified, and the slow path must continue with the lookup of its flow.
 pub const ACTION_LOOKUP_FLOW: u32 = 0xfe;
-/// A return value of the fast path in place of an XDP or TC action: [`finish_packet`] must encapsulate
+/// A return value of the fast path in place of an XDP or TC action: [`apply_pending_rewrite_or_encap`] must encapsulate
 /// the packet and send it.
 const ACTION_ENCAP: u32 = 0xfd;
-/// A return value of the fast path in place of a TC action: [`finish_packet`] must rewrite the packet
+/// A return value of the fast path in place of a TC action: [`apply_pending_rewrite_or_encap`] must rewrite the packet
 /// and send it.
 const ACTION_REWRITE_AND_SEND: u32 = 0xfc;
-/// A return value of the fast path in place of a TC action: [`finish_packet`] must rewrite the packet
+/// A return value of the fast path in place of a TC action: [`apply_pending_rewrite_or_encap`] must rewrite the packet
 /// and pass it to the host stack.
 const ACTION_REWRITE_AND_PASS: u32 = 0xfb;
 
@@ -177,10 +177,10 @@ fn may_rewrite_frame(ctx: Context<'_>, dst_mac: u64) -> bool {
     }
 }
 
-/// Returns whether `action` is not yet an XDP or TC action, but asks [`finish_packet`] to rewrite or
+/// Returns whether `action` is not yet an XDP or TC action, but asks [`apply_pending_rewrite_or_encap`] to rewrite or
 /// encapsulate the packet.
 #[inline(always)]
-pub const fn needs_finish_packet(hook: Hook, action: u32) -> bool {
+pub const fn is_rewrite_or_encap_pending(hook: Hook, action: u32) -> bool {
     match hook {
         Hook::Xdp => action == ACTION_ENCAP,
         _ => matches!(action, ACTION_REWRITE_AND_PASS..=ACTION_ENCAP),
@@ -191,7 +191,10 @@ pub const fn needs_finish_packet(hook: Hook, action: u32) -> bool {
 /// passes the packet. Uses the headers, translated tuple and next hop in scratch memory. Returns the
 /// XDP or TC action.
 #[inline(always)]
-pub fn finish_packet<F: Frame>(frame: &mut F, action: u32) -> Result<i32, Verdict> {
+pub fn apply_pending_rewrite_or_encap<F: Frame>(
+    frame: &mut F,
+    action: u32,
+) -> Result<i32, Verdict> {
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
     if action == ACTION_ENCAP {
         gue::encap(frame, headers, scratch)?;
@@ -270,7 +273,7 @@ fn hand_over_to_slow_path(
     if host_flow::may_be_imported_from_conntrack(ctx.hook, &packet.tuple) {
         return None;
     }
-    classify::classify_packet_to_frontend(ctx, packet, frontend)?;
+    classify::fill_scratch_for_matched_frontend(ctx, packet, frontend)?;
     Some(ACTION_LOOKUP_FLOW)
 }
 
@@ -299,7 +302,7 @@ fn choose_backend_by_flow_entry(
     // A retransmission follows a pause, so only a flow's first packet in each tick needs the check.
     if packet.is_tcp()
         && flow.idle_ticks(now, true) != 0
-        && attempts::may_repeat_sampled_data(ctx, packet, flow.backend)
+        && attempts::may_be_sampled_data_retransmission(ctx, packet, flow.backend)
     {
         return None;
     }
@@ -358,7 +361,8 @@ fn reverse_nat_remote_backend_reply(
     if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
-    let (origin, _) = FlowOrigin::split_service_index(reply_entry.rev_nat_data.service_index);
+    let (origin, _) =
+        FlowOrigin::unpack_origin_and_service_index(reply_entry.rev_nat_data.service_index);
     let client_port = reply_entry.rev_nat_data.client_tuple.src_port;
     if origin != FlowOrigin::External || path_probe::is_reserved_for_synthetic_probes(client_port) {
         return None;
@@ -442,7 +446,8 @@ fn forward_by_dsr(
     (backend_id, backend): (BackendId, &Backend),
     own_mac: u64,
 ) -> Option<u32> {
-    let mut hop = next_hop_cache::lookup_backend(ctx, packet.wire_ip_len(ctx), backend_id)?;
+    let mut hop =
+        next_hop_cache::lookup_backend_next_hop(ctx, packet.wire_ip_len(ctx), backend_id)?;
     let src_mac = read_mac(ctx.view, 6)?;
     // A packet from a peer is never forwarded again.
     if packed_mac_has_dsr_prefix(src_mac) {
@@ -480,7 +485,7 @@ fn forward_by_nat(
     backend_id: BackendId,
     own_mac: u64,
 ) -> Option<u32> {
-    let hop = next_hop_cache::lookup_backend(ctx, packet.wire_ip_len(ctx), backend_id)?;
+    let hop = next_hop_cache::lookup_backend_next_hop(ctx, packet.wire_ip_len(ctx), backend_id)?;
     if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
@@ -517,7 +522,7 @@ fn send_frame(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<u32> {
     }
     ctx.mark_as_fast_forwarded();
     // SAFETY: the helper takes only integers.
-    Some(unsafe { bpf_redirect(hop.egress, 0) } as u32)
+    Some(unsafe { bpf_redirect(hop.egress_ifindex, 0) } as u32)
 }
 
 /// Returns the MAC address of the interface that leads to `hop`, or `None` unless that is an attached
@@ -526,15 +531,15 @@ fn send_frame(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<u32> {
 fn read_egress_mac(ctx: Context<'_>, hop: NextHop, own_mac: u64) -> Option<u64> {
     match ctx.hook {
         Hook::Xdp => Some(own_mac),
-        _ => fib::read_interface_mac(hop.egress),
+        _ => fib::read_interface_mac(hop.egress_ifindex),
     }
 }
 
-/// Stores the egress interface and the MAC addresses for [`finish_packet`].
+/// Stores the egress interface and the MAC addresses for [`apply_pending_rewrite_or_encap`].
 #[inline(always)]
 fn store_next_hop(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<()> {
     let scratch = Scratch::for_hook(ctx.hook).ok()?;
-    scratch.fib.ifindex = hop.egress;
+    scratch.fib.ifindex = hop.egress_ifindex;
     scratch.set_macs(hop.mac, src_mac);
     Some(())
 }

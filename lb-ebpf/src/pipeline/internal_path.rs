@@ -60,12 +60,12 @@ macro_rules! veth_stage {
 
 veth_stage!(
     lookup_request = naru_veth_lookup_request,
-    |_frame, headers, scratch| lookup::lookup_request(headers, scratch)
+    |_frame, headers, scratch| lookup::lookup_flow_of_client_packet(headers, scratch)
 );
 veth_stage!(
-    resolve_destination = naru_veth_resolve_destination,
+    resolve_requested_frontend = naru_veth_resolve_destination,
     |frame, headers, scratch| {
-        lookup::resolve_destination(frame.context(), headers, scratch);
+        lookup::resolve_requested_frontend(frame.context(), headers, scratch);
         Ok(SlowPathStep::MatchFrontend.into_intermediate_plan())
     }
 );
@@ -121,21 +121,21 @@ veth_stage!(
     |frame, _headers, _scratch| loopback::match_packet_for_loopback(frame.context())
 );
 veth_stage!(
-    prepare_icmp_error_without_alias = naru_veth_prepare_error_from_frontend,
+    plan_replacing_alias_in_icmp_error = naru_veth_prepare_error_from_frontend,
     |frame, headers, scratch| {
-        loopback::prepare_icmp_error_without_alias(frame.context(), headers, scratch)
+        loopback::plan_replacing_alias_in_icmp_error(frame.context(), headers, scratch)
     }
 );
 
 /// Applies NAT to a packet that a pod or one of the node's own processes has sent, if it belongs to a
 /// service's flow or starts one. Returns the TC action.
 #[inline(always)]
-pub fn translate_sent_packet(frame: &mut VethFrame) -> i32 {
+pub fn translate_packet_from_pod_or_node(frame: &mut VethFrame) -> i32 {
     let ends = node_veth::read_node_veth();
-    if frame.context().ifindex == ends.stack_end {
+    if frame.context().ifindex == ends.host_stack_end_ifindex {
         return deliver_on_loopback(frame).unwrap_or(VethFrame::PASS);
     }
-    let origin = match frame.context().ifindex == ends.translating_end {
+    let origin = match frame.context().ifindex == ends.nat_end_ifindex {
         true => FlowOrigin::Node,
         false => FlowOrigin::Pod,
     };
@@ -169,8 +169,8 @@ fn plan_and_send_packet(
     origin: FlowOrigin,
     action: &mut i32,
 ) -> Result<(), Verdict> {
-    Scratch::for_hook(HOOK)?.internal.origin = origin as u32;
-    let plan = plan_sent_packet(frame.context())?;
+    Scratch::for_hook(HOOK)?.internal_client.origin = origin as u32;
+    let plan = plan_packet_from_pod_or_node(frame.context())?;
     if matches!(
         plan.next_step,
         SlowPathStep::Refuse | SlowPathStep::SendPacketTooBig
@@ -200,18 +200,18 @@ fn plan_and_send_packet(
 }
 
 #[inline(always)]
-fn plan_sent_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let mut plan = lookup_request(ctx)?;
     if plan.next_step == SlowPathStep::LookupReply {
         plan = lookup_reply(ctx)?;
     } else if plan.next_step == SlowPathStep::VerifyUdpBackend {
-        resolve_destination(ctx)?;
+        resolve_requested_frontend(ctx)?;
         plan = verify_udp_backend(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
         plan = lookup_quoted_flow(ctx)?;
     }
     if plan.next_step == SlowPathStep::MatchFrontend {
-        resolve_destination(ctx)?;
+        resolve_requested_frontend(ctx)?;
         plan = match_frontend(ctx)?;
     }
     if plan.next_step == SlowPathStep::HandlePodIp {
@@ -254,7 +254,7 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
         return Some(divert_from_loopback(frame).unwrap_or(VethFrame::PASS));
     }
     // The alias prefixes are routed, so other machines could reach them through this node.
-    if frame.context().ifindex == node_veth::read_node_veth().stack_end {
+    if frame.context().ifindex == node_veth::read_node_veth().host_stack_end_ifindex {
         let ingress = frame.context().ingress_ifindex();
         if ingress != 0 {
             frame.context().set_flag(TcIndexFlag::Forwarded);
@@ -299,7 +299,7 @@ fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
         parse_if_unparsed(frame, remaining_work)?;
         match_reply_to_node_flow(frame.context())?;
     }
-    node_veth::divert_to_translation(frame)
+    node_veth::redirect_to_node_veth_for_nat(frame)
 }
 
 /// Moves a translated packet from the node veth to the loopback interface if both its sender and its
@@ -307,8 +307,8 @@ fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
 #[inline(always)]
 fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     match_packet_for_loopback(frame.context())?;
-    parse_any_packet(frame)?;
-    if let Ok(plan) = prepare_icmp_error_without_alias(frame.context()) {
+    pull_and_parse_headers(frame)?;
+    if let Ok(plan) = plan_replacing_alias_in_icmp_error(frame.context()) {
         let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
         stage::build_control_packet(frame, headers, scratch, plan)?;
     }
@@ -334,11 +334,11 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     let ctx = frame.context();
     let is_diverted = simple::read_destination(ctx.view)
-        .is_some_and(|dst| internal::is_alias(&dst) || frontend::is_cluster_ip(&dst))
+        .is_some_and(|dst| internal::is_frontend_alias_addr(&dst) || frontend::is_cluster_ip(&dst))
         && !ctx.has_flag(TcIndexFlag::SkipHostTracking)
         && !offload::is_from_attached_interface(ctx);
     match is_diverted {
-        true => node_veth::divert_to_translation(frame).unwrap_or(VethFrame::PASS),
+        true => node_veth::redirect_to_node_veth_for_nat(frame).unwrap_or(VethFrame::PASS),
         false => VethFrame::PASS,
     }
 }
@@ -348,7 +348,7 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
 ///
 /// The route of the IPv6 aliases makes them local addresses, so the node's own servers would answer.
 #[inline(always)]
-pub fn drop_packet_for_alias(ctx: Context<'_>) -> i32 {
+pub fn drop_if_addressed_to_frontend_alias(ctx: Context<'_>) -> i32 {
     naru_tc_drop_packet_for_alias(ctx.raw.cast())
 }
 
@@ -357,7 +357,9 @@ pub fn drop_packet_for_alias(ctx: Context<'_>) -> i32 {
 extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
     let frame = &VethFrame::from_ethernet(TcContext::new(raw));
     match simple::read_destination(frame.context().view) {
-        Some(dst) if internal::is_alias(&dst) => count_and_drop(frame, Verdict::SourceDenied),
+        Some(dst) if internal::is_frontend_alias_addr(&dst) => {
+            count_and_drop(frame, Verdict::SourceDenied)
+        }
         _ => VethFrame::PASS,
     }
 }
@@ -372,12 +374,12 @@ fn parse_if_unparsed(
     match remaining_work {
         PodFastPathOutcome::Pass | PodFastPathOutcome::Untranslated => Err(Verdict::NotOurs),
         PodFastPathOutcome::Parsed => Ok(()),
-        PodFastPathOutcome::Unparsed => parse_any_packet(frame),
+        PodFastPathOutcome::Unparsed => pull_and_parse_headers(frame),
     }
 }
 
 #[inline(always)]
-fn parse_any_packet(frame: &mut VethFrame) -> Result<(), Verdict> {
+fn pull_and_parse_headers(frame: &mut VethFrame) -> Result<(), Verdict> {
     frame.pull_headers();
     stage::parse_frame(frame.context())
 }

@@ -7,7 +7,7 @@ use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, HostCacheSlot, PassKind},
+        host_cache::{self, HostCacheSlot, PassThroughDirection},
         local_backend,
     },
     forward::{fib, gue, offload},
@@ -69,7 +69,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     let may_need_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
         && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
     if !may_be_reply && !may_need_tracking {
-        return Some(count_unrelated_packet(
+        return Some(count_non_service_packet(
             network.ip_packet_end_offset,
             EgressFastPathOutcome::Pass,
         ));
@@ -90,9 +90,9 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     }
     if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
         && HostCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
-            .is_some_and(|slot| slot.allows_pass(PassKind::Outbound))
+            .is_some_and(|slot| slot.is_pass_through_cached(PassThroughDirection::Outbound))
     {
-        return Some(count_unrelated_packet(
+        return Some(count_non_service_packet(
             packet.ip_packet_end_offset,
             EgressFastPathOutcome::Pass,
         ));
@@ -104,7 +104,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     Scratch::for_hook(Hook::TcEgress)
         .ok()?
         .may_be_hosts_own_connection = 1;
-    Some(count_unrelated_packet(
+    Some(count_non_service_packet(
         packet.ip_packet_end_offset,
         EgressFastPathOutcome::TrackHostFlow,
     ))
@@ -112,7 +112,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
 
 /// Counts an outgoing frame of `len` bytes that is not a backend's reply, and returns `outcome`.
 #[inline(always)]
-fn count_unrelated_packet(len: usize, outcome: EgressFastPathOutcome) -> EgressFastPathOutcome {
+fn count_non_service_packet(len: usize, outcome: EgressFastPathOutcome) -> EgressFastPathOutcome {
     counters::count_verdict(Hook::TcEgress, Verdict::NotOurs, len as u64);
     outcome
 }

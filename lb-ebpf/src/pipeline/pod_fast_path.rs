@@ -10,7 +10,7 @@ use lb_common::{Hook, Tuple};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, HostCacheSlot, PassKind},
+        host_cache::{self, HostCacheSlot, PassThroughDirection},
     },
     forward::offload,
     internal::lookup,
@@ -68,8 +68,8 @@ extern "C" fn naru_veth_classify_packet_from_pod(raw: *mut __sk_buff) -> u32 {
     let may_change = |_, packet: &FastPathPacket| is_virtual_ip(&packet.tuple.dst);
     classify_pod_packet(
         frame.context(),
-        PassKind::FromPod,
-        lookup::may_sent_packet_need_nat,
+        PassThroughDirection::FromPod,
+        lookup::may_packet_from_pod_need_nat,
         may_change,
     ) as u32
 }
@@ -91,7 +91,7 @@ extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
     };
     classify_pod_packet(
         frame.context(),
-        PassKind::ToPod,
+        PassThroughDirection::ToPod,
         lookup::may_be_reply,
         may_teach_bypass,
     ) as u32
@@ -103,7 +103,7 @@ extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn classify_pod_packet<'a>(
     ctx: Context<'a>,
-    pass_kind: PassKind,
+    pass_kind: PassThroughDirection,
     may_need_nat: impl Fn(Context<'a>, &FastPathPacket) -> bool,
     must_not_cache: impl Fn(Context<'a>, &FastPathPacket) -> bool,
 ) -> PodFastPathOutcome {
@@ -118,13 +118,13 @@ fn classify_pod_packet<'a>(
     };
     if slot
         .as_ref()
-        .is_some_and(|slot| slot.allows_pass(pass_kind))
+        .is_some_and(|slot| slot.is_pass_through_cached(pass_kind))
     {
         return PodFastPathOutcome::Pass;
     }
     if !may_need_nat(ctx, &packet) {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
-            slot.allow_pass(pass_kind);
+            slot.cache_pass_through(pass_kind);
         }
         return PodFastPathOutcome::Untranslated;
     }

@@ -68,7 +68,7 @@ fn plan_source_port_rewrite_to_pod(
     }
     // The packet may be that very flow's, translated on a pod's veth or by another node.
     let (_, other) = entry::find_flow_by_reply(&scratch.reply_tuple)?;
-    let (origin, _) = FlowOrigin::split_service_index(other.service_index);
+    let (origin, _) = FlowOrigin::unpack_origin_and_service_index(other.service_index);
     if origin != FlowOrigin::External
         || other.original.src.nonzero_if_different(&headers.tuple.src) != 0
     {

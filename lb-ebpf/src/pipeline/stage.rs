@@ -184,7 +184,7 @@ pub fn try_fast_path(hook: Hook, raw: *mut c_void) -> Result<i32, SlowPathEntry>
     match action {
         NO_RESULT => Err(SlowPathEntry::Parse),
         fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
-        _ if !fast_path::needs_finish_packet(hook, action) => Ok(action as i32),
+        _ if !fast_path::is_rewrite_or_encap_pending(hook, action) => Ok(action as i32),
         _ if hook == Hook::Xdp => Ok(naru_xdp_fast_path_finish(raw.cast(), action)),
         _ => Ok(naru_tc_fast_path_finish(raw.cast(), action)),
     }
@@ -201,7 +201,7 @@ extern "C" fn naru_xdp_fast_path(raw: *mut xdp_md) -> u32 {
 #[inline(never)]
 extern "C" fn naru_xdp_fast_path_finish(raw: *mut xdp_md, action: u32) -> i32 {
     let frame = &mut XdpFrame::new(XdpContext::new(raw));
-    fast_path::finish_packet(frame, action).unwrap_or(XdpFrame::DROP)
+    fast_path::apply_pending_rewrite_or_encap(frame, action).unwrap_or(XdpFrame::DROP)
 }
 
 #[unsafe(no_mangle)]
@@ -215,7 +215,7 @@ extern "C" fn naru_tc_fast_path_ingress(raw: *mut __sk_buff) -> u32 {
 #[inline(never)]
 extern "C" fn naru_tc_fast_path_finish(raw: *mut __sk_buff, action: u32) -> i32 {
     let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    fast_path::finish_packet(frame, action).unwrap_or(TcFrame::<false>::DROP)
+    fast_path::apply_pending_rewrite_or_encap(frame, action).unwrap_or(TcFrame::<false>::DROP)
 }
 
 /// Redirects a packet that is about to enter the host stack straight to its pod, if its flow may
@@ -496,7 +496,7 @@ stage! {
     /// learns that clients get no answer. `starts_flow` is non-zero for a flow's first packet.
     sample_attempt -> () = naru_xdp_sample_attempt, naru_tc_sample_attempt,
     |frame, headers, scratch, starts_flow| {
-        attempts::sample_packet(frame.context(), headers, &scratch.pending_stats, starts_flow != 0);
+        attempts::sample_connection_attempt(frame.context(), headers, &scratch.pending_stats, starts_flow != 0);
         Ok(())
     }
 }

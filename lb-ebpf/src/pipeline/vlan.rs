@@ -29,7 +29,7 @@ use crate::{
 /// counted here, and must be passed on to that device. Also removes the priority tag (VLAN ID 0) from
 /// an ARP or NDP request for a VIP.
 #[inline(always)]
-pub fn handle_tag_at_xdp(raw: *mut xdp_md) -> bool {
+pub fn check_tagged_for_attached_vlan_at_xdp(raw: *mut xdp_md) -> bool {
     naru_xdp_vlan_tag(raw) != 0
 }
 

@@ -47,7 +47,7 @@ pub fn plan_inbound_icmp_error(
     if let Some(plan) = plan_icmp_error_for_tracked_flow(ctx, headers, scratch)? {
         return Ok(plan);
     }
-    if try_set_path_mtu_relay_as_dst(ctx, headers, scratch) {
+    if try_relay_pmtu_error_to_peer_node(ctx, headers, scratch) {
         return Ok(SlowPathStep::ForwardDsr.into_plan_with_verdict(Verdict::ErrorDsr));
     }
     let is_tcp = headers.icmp_quoted_tuple.protocol == Protocol::Tcp as u8;
@@ -69,7 +69,7 @@ pub fn plan_inbound_icmp_error(
 /// Returns whether an ICMP error about an unknown connection reports the path MTU, and another node may
 /// know the connection. If so, stores that node's address in [`Scratch::route_dst`].
 #[inline(always)]
-fn try_set_path_mtu_relay_as_dst(
+fn try_relay_pmtu_error_to_peer_node(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -159,7 +159,7 @@ fn plan_icmp_error_for_tracked_flow(
     scratch.translated.src = tuples.original.dst;
     scratch.translated.dst = tuples.original.src;
     scratch.route_dst = tuples.original.src;
-    let (origin, _) = FlowOrigin::split_service_index(tuples.service_index);
+    let (origin, _) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
     plan_return_to_client(ctx.hook, origin, Verdict::ErrorReply).map(Some)
 }
 

@@ -49,7 +49,7 @@ pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
     if protocol != hook_probe::IP_PROTOCOL || ctx.view.load::<u16>(12)? != ETHERTYPE_IPV4 {
         return None;
     }
-    let token: hook_probe::Token = ctx.view.load(ETH_HEADER_LEN + IPV4_HEADER_LEN)?;
+    let token: hook_probe::HookProbeToken = ctx.view.load(ETH_HEADER_LEN + IPV4_HEADER_LEN)?;
     let seen = HOOK_PROBES.get_ptr_mut(token)?;
     if F::HOOK == Hook::TcIngress {
         // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
@@ -78,7 +78,8 @@ pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
     let payload = ip.l4_offset + UDP_HEADER_LEN;
     let kind: [u8; 4] = ctx.view.load(payload)?;
     if kind == peer_probe::REPLY {
-        let token: hook_probe::Token = ctx.view.load(payload + peer_probe::TOKEN_OFFSET)?;
+        let token: hook_probe::HookProbeToken =
+            ctx.view.load(payload + peer_probe::TOKEN_OFFSET)?;
         // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
         unsafe { *HOOK_PROBES.get_ptr_mut(token)? |= hook_probe::SEEN_AT_INGRESS };
         return Some(F::DROP);

@@ -203,7 +203,8 @@ fn find_backend_without_flow_entry(
     let Some(backend) = flow::lookup_backend(hashed.slot.current_backend()) else {
         return Ok(None);
     };
-    let is_stateless = scratch.classification.select_mode(backend) == ForwardingMode::Dsr
+    let is_stateless = scratch.classification.select_forwarding_mode(backend)
+        == ForwardingMode::Dsr
         && may_use_dsr(ctx, headers, backend, scratch)?;
     Ok(is_stateless.then_some(backend))
 }
@@ -387,7 +388,7 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
     let backend = resolve_selected_backend(table, &scratch.with_compiler_barrier().selection)
         .ok_or(Verdict::TupleClash)?;
     trace::trace_selected_backend(backend.id);
-    if scratch.classification.select_mode(backend) == ForwardingMode::Local
+    if scratch.classification.select_forwarding_mode(backend) == ForwardingMode::Local
         && flow::try_prepare_flow_to_local_backend(
             headers,
             service,
@@ -467,7 +468,7 @@ pub fn new_nat_or_dsr_flow(
         _ => return Err(Verdict::TupleClash),
     };
     scratch.port_search.port_count = 0;
-    let mode = scratch.classification.select_mode(backend);
+    let mode = scratch.classification.select_forwarding_mode(backend);
     let mode = if mode == ForwardingMode::Local {
         let source = SnatSource::remapping_port_only(headers.tuple.src);
         flow::prepare_nat_flow(
@@ -608,12 +609,12 @@ pub fn select_snat_source(
     backend: &Backend,
     scratch: &mut Scratch,
 ) -> Result<SnatSource, Verdict> {
-    if let Some(hop) = next_hop_cache::lookup_nat_backend(ctx, headers, backend.id) {
-        scratch.fib.ifindex = hop.egress;
+    if let Some(hop) = next_hop_cache::lookup_nat_backend_next_hop(ctx, headers, backend.id) {
+        scratch.fib.ifindex = hop.egress_ifindex;
     } else {
         scratch.translated = headers.tuple;
         scratch.translated.src = Addr::UNSPECIFIED;
-        scratch.translated.dst_port = backend.port_for(headers.tuple.dst_port);
+        scratch.translated.dst_port = backend.target_port_for(headers.tuple.dst_port);
         scratch.route_dst = backend.addr;
         fib::lookup_route(ctx, headers, scratch, 0)?;
     }

@@ -37,7 +37,7 @@ pub fn lookup_range(key: &mut Frontend) -> Option<FrontendMapValue> {
 /// netfilter has masqueraded. A flow to the range continues even if a socket is bound to its port
 /// later.
 #[inline(always)]
-pub fn is_for_host(ctx: *mut c_void, headers: &Headers, now: u32) -> bool {
+pub fn is_packet_for_host_stack(ctx: *mut c_void, headers: &Headers, now: u32) -> bool {
     if !headers.is_initial_syn() {
         if host_flow::has_host_flow(&headers.tuple, now) {
             return true;

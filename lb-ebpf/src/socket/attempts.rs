@@ -49,7 +49,7 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
 fn start_sample(ctx: &SockOpsContext) -> Option<()> {
     let (peer, client_port) = (lookup_connect_translation(ctx)?, read_client_port(ctx));
     let sample = attempts::find_sample(peer.backend, client_port)?;
-    let now = attempts::read_clock();
+    let now = attempts::read_sample_clock();
     attempts::try_reserve_sample(sample, peer.backend, now).then_some(())?;
     let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
     let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
@@ -70,7 +70,7 @@ fn start_sample(ctx: &SockOpsContext) -> Option<()> {
         backend: peer.backend,
         started_at: now,
         last_sent_at: now,
-        is_from_socket: 1,
+        is_from_socket_lb: 1,
         ..AttemptSample::default()
     };
     Some(())
@@ -82,7 +82,7 @@ fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
     let sample = find_sample_of_socket(ctx)?;
     // The SYN counts as one byte.
     let acknowledged_bytes = read_field!(ctx.bytes_acked);
-    let now = attempts::read_clock();
+    let now = attempts::read_sample_clock();
     (acknowledged_bytes <= 1)
         .then(|| sample.count_retransmission_if_late(acknowledged_bytes == 0, now))
 }
@@ -108,7 +108,7 @@ fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut AttemptSam
         read_client_port(ctx),
     );
     attempts::find_sample(backend, client_port).filter(|sample| {
-        sample.is_from_socket != 0
+        sample.is_from_socket_lb != 0
             && sample.backend == backend
             && sample.tuple.src_port == client_port
     })

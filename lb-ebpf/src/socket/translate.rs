@@ -21,7 +21,7 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, Backend, Family, Frontend, Port, Protocol, Setting, SocketKey, SocketTranslation, Tuple,
-    hash, internal::PodCoverage, socket::DatagramPeer,
+    hash, internal::PodsWithTcPrograms, socket::DatagramPeer,
 };
 
 use crate::{
@@ -115,7 +115,7 @@ pub fn find_connect_translation(socket: *mut bpf_sock) -> Option<&'static Socket
 
 /// Makes the system call fail with `errno`.
 #[inline(always)]
-fn fail_call(errno: i32) -> i32 {
+fn fail_syscall(errno: i32) -> i32 {
     // SAFETY: the helper takes only an integer.
     unsafe { bpf_set_retval(-errno) };
     DENY
@@ -204,7 +204,7 @@ impl SockAddrSyscall {
         if cookie == NODE.load() {
             return false;
         }
-        let coverage = PodCoverage(read_setting(Setting::PodCoverage));
+        let coverage = PodsWithTcPrograms(read_setting(Setting::PodsWithTcPrograms));
         // SAFETY: the helper takes no arguments.
         let now = unsafe { bpf_ktime_get_ns() };
         // SAFETY: the value is one word, so it cannot be torn.
@@ -312,8 +312,8 @@ impl SockAddrSyscall {
                 return self.send_datagrams_to_backend(&addr, port, service);
             }
         }
-        if node_veth::read_node_veth().stack_end != 0
-            && let Some(alias) = frontend::assign_alias(&addr)
+        if node_veth::read_node_veth().host_stack_end_ifindex != 0
+            && let Some(alias) = frontend::get_or_assign_frontend_alias(&addr)
         {
             self.set_peer_address(&alias, port);
         }
@@ -352,13 +352,13 @@ impl SockAddrSyscall {
     #[inline(always)]
     fn connect_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(backend) = self.select_backend(service) else {
-            return fail_call(ECONNREFUSED);
+            return fail_syscall(ECONNREFUSED);
         };
         let mut peer = SocketTranslation::new(*addr, port, backend.id);
         // SAFETY: the context has a socket. Without memory for the value, the call still succeeds,
         // but `getpeername` reports the backend.
         unsafe { SOCKET_PEERS.get_or_insert_ptr_mut(&self.ctx, Some(&mut peer)) };
-        self.set_peer_address(&backend.addr, backend.port_for(port));
+        self.set_peer_address(&backend.addr, backend.target_port_for(port));
         ALLOW
     }
 
@@ -367,21 +367,21 @@ impl SockAddrSyscall {
     #[inline(always)]
     fn send_datagrams_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(peers) = datagram_peers::find_or_create_udp_socket_backends(self.socket()) else {
-            return fail_call(ENOBUFS);
+            return fail_syscall(ENOBUFS);
         };
-        let previous = peers.find_backend_of(addr, port);
+        let previous = peers.find_backend_of_frontend(addr, port);
         let backend = match slots::find_backend_if_valid_for_udp_flows(service, previous) {
             Some(backend) => backend,
             None => {
                 let Some(backend) = self.select_backend(service) else {
-                    return fail_call(ECONNREFUSED);
+                    return fail_syscall(ECONNREFUSED);
                 };
                 let frontend = &SocketTranslation::new(*addr, port, backend.id);
-                peers.insert(frontend, &backend.addr, backend.port_for(port));
+                peers.insert(frontend, &backend.addr, backend.target_port_for(port));
                 backend
             }
         };
-        self.set_peer_address(&backend.addr, backend.port_for(port));
+        self.set_peer_address(&backend.addr, backend.target_port_for(port));
         ALLOW
     }
 
@@ -448,7 +448,7 @@ impl SockAddrSyscall {
     #[inline(always)]
     fn report_frontend_as_peer(&self) -> i32 {
         let (addr, port) = self.peer_address();
-        if let Some(frontend_addr) = frontend::resolve_alias(&addr) {
+        if let Some(frontend_addr) = frontend::resolve_alias_to_frontend_address(&addr) {
             self.set_peer_address(frontend_addr, port);
         } else if let Some(peers) = datagram_peers::find_udp_socket_backends(self.socket()) {
             if let Some(DatagramPeer { frontend, .. }) = peers.find_by_backend(&addr, port) {

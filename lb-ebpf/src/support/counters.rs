@@ -30,19 +30,19 @@ pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
 /// Adds a packet from a client to the service and backend counters.
 #[inline(always)]
 pub fn count_packet_from_client(service: u32, backend: BackendId, bytes: u64) {
-    count_traffic(service, backend, Traffic::FromClient { bytes });
+    count_traffic(service, backend, TrafficEvent::FromClient { bytes });
 }
 
 /// Adds a packet to a client to the service and backend counters.
 #[inline(always)]
 pub fn count_packet_to_client(service: u32, backend: BackendId, bytes: u64) {
-    count_traffic(service, backend, Traffic::ToClient { bytes });
+    count_traffic(service, backend, TrafficEvent::ToClient { bytes });
 }
 
 /// Adds a new flow to the service and backend counters.
 #[inline(always)]
 pub fn count_new_flow(service: u32, backend: BackendId) {
-    count_traffic(service, backend, Traffic::NewFlow);
+    count_traffic(service, backend, TrafficEvent::NewFlow);
 }
 
 /// Counts a flow in `state` that was evicted from the full flow table.
@@ -50,7 +50,7 @@ pub fn count_new_flow(service: u32, backend: BackendId) {
 pub fn count_eviction(state: FlowState, is_tcp: bool) {
     if let Some(cpu_state) = CPU_STATE.get_ptr_mut(0) {
         // SAFETY: the value is per-CPU.
-        unsafe { &mut (*cpu_state).evictions }.count(state, is_tcp);
+        unsafe { &mut (*cpu_state).evictions }.record_eviction(state, is_tcp);
     }
 }
 
@@ -87,14 +87,14 @@ pub fn count_arp_ndp_response(claim: &ArpNdpResponderKey) {
 
 /// An event that is counted for a service and a backend.
 #[derive(Clone, Copy)]
-enum Traffic {
+enum TrafficEvent {
     FromClient { bytes: u64 },
     ToClient { bytes: u64 },
     NewFlow,
 }
 
 #[inline(always)]
-fn count_traffic(service: u32, backend: BackendId, traffic: Traffic) {
+fn count_traffic(service: u32, backend: BackendId, traffic: TrafficEvent) {
     if !is_dry_run() {
         update_counter(CounterId::of_service(service), traffic);
         update_counter(CounterId::of_backend(backend.index()), traffic);
@@ -104,7 +104,7 @@ fn count_traffic(service: u32, backend: BackendId, traffic: Traffic) {
 /// Counts `traffic` in the counter's per-CPU entry if it owns one, and otherwise in its shared
 /// entry. See [`lb_common::stats`].
 #[inline(always)]
-fn update_counter(id: CounterId, traffic: Traffic) {
+fn update_counter(id: CounterId, traffic: TrafficEvent) {
     if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_index()) == Some(id.to_per_cpu_owner()) {
         if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(id.per_cpu_index()) {
             add_traffic::<false>(counters, traffic);
@@ -115,19 +115,19 @@ fn update_counter(id: CounterId, traffic: Traffic) {
 }
 
 #[inline(always)]
-fn add_traffic<const SHARED: bool>(counters: *mut TrafficCounters, traffic: Traffic) {
+fn add_traffic<const SHARED: bool>(counters: *mut TrafficCounters, traffic: TrafficEvent) {
     // SAFETY: the pointer is to a map value.
     unsafe {
         match traffic {
-            Traffic::FromClient { bytes } => {
+            TrafficEvent::FromClient { bytes } => {
                 add_to_word::<SHARED>(&raw mut (*counters).packets_from_clients, 1);
                 add_to_word::<SHARED>(&raw mut (*counters).bytes_from_clients, bytes);
             }
-            Traffic::ToClient { bytes } => {
+            TrafficEvent::ToClient { bytes } => {
                 add_to_word::<SHARED>(&raw mut (*counters).packets_to_clients, 1);
                 add_to_word::<SHARED>(&raw mut (*counters).bytes_to_clients, bytes);
             }
-            Traffic::NewFlow => add_to_word::<SHARED>(&raw mut (*counters).flows_started, 1),
+            TrafficEvent::NewFlow => add_to_word::<SHARED>(&raw mut (*counters).flows_started, 1),
         }
     }
 }
@@ -163,7 +163,7 @@ pub fn try_consume_rate_limit(kind: ErrorResponse, now: u32) -> bool {
         return false;
     };
     // SAFETY: the value is per-CPU.
-    let counter = unsafe { &mut (*state).rate_limits[kind as usize] };
+    let counter = unsafe { &mut (*state).rst_and_icmp_rate_limiters[kind as usize] };
     if (*counter >> 32) as u32 != now {
         *counter = u64::from(now) << 32;
     }

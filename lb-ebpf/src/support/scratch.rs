@@ -67,11 +67,11 @@ pub struct Scratch {
     /// The parameters of `bpf_redirect_neigh`.
     pub neighbour: bpf_redir_neigh,
     /// The state of the stages for pods and the node's own processes.
-    pub internal: InternalClient,
+    pub internal_client: InternalClientPacketState,
 }
 
 /// The facts about a packet that a pod or one of the node's own processes has sent.
-pub struct InternalClient {
+pub struct InternalClientPacketState {
     /// Whether the packet comes from a pod or from the node itself: a [`lb_common::FlowOrigin`] as its
     /// discriminant.
     pub origin: u32,
@@ -82,10 +82,10 @@ pub struct InternalClient {
     /// program has replaced that with an alias or a backend.
     pub frontend: Frontend,
     /// The SNAT address and port range for a new flow whose source must be translated.
-    pub source: SnatSource,
-    /// 1 if the port range of `source` is the one below the ephemeral ports, which is used to replace a
+    pub snat_source: SnatSource,
+    /// 1 if the port range of `snat_source` is the one below the ephemeral ports, which is used to replace a
     /// client's port, rather than the configured SNAT range.
-    pub uses_port_remap_range: u32,
+    pub uses_ports_below_ephemeral_range: u32,
 }
 
 /// The facts that ingress classification has gathered about a packet to one of Naru's addresses.
@@ -116,7 +116,7 @@ impl IngressClassification {
     /// backend's own mode, or `nat` if the replies would otherwise not return to a client behind a side
     /// interface such as a VPN.
     #[inline(always)]
-    pub fn select_mode(&self, backend: &Backend) -> ForwardingMode {
+    pub fn select_forwarding_mode(&self, backend: &Backend) -> ForwardingMode {
         let mode = backend.mode();
         match self.is_from_side_interface != 0
             && (mode == ForwardingMode::Dsr || backend.is_plain_server())

@@ -15,27 +15,29 @@ const MIN_INTERVAL_TO_DURATION_RATIO: u32 = 5;
 #[derive(Default)]
 pub(super) struct AffinityRenewal {
     /// The renewal under way, which returns its duration.
-    running: Option<JoinHandle<Result<Duration, DatapathError>>>,
+    running_task: Option<JoinHandle<Result<Duration, DatapathError>>>,
     last_started_at: Option<Instant>,
     last_duration: Duration,
     /// A warning about the last renewal, if it has failed.
-    pub(super) failure: Option<String>,
+    pub(super) failure_warning: Option<String>,
 }
 
 impl AffinityRenewal {
     /// Collects the result of the last renewal, and starts the next one if it is due.
     pub(super) fn start_if_due(&mut self, datapath: &Datapath) {
-        if let Some(running) = &mut self.running {
+        if let Some(running) = &mut self.running_task {
             match running.now_or_never() {
                 None => return,
-                Some(Ok(Ok(duration))) => (self.last_duration, self.failure) = (duration, None),
+                Some(Ok(Ok(duration))) => {
+                    (self.last_duration, self.failure_warning) = (duration, None);
+                }
                 Some(Ok(Err(error))) => self.record_failure(&error),
                 Some(Err(error)) => self.record_failure(&error),
             }
-            self.running = None;
+            self.running_task = None;
         }
         let Some(interval) = datapath.affinity_renewal_interval() else {
-            self.failure = None;
+            self.failure_warning = None;
             return;
         };
         let interval = interval.max(self.last_duration * MIN_INTERVAL_TO_DURATION_RATIO);
@@ -45,7 +47,7 @@ impl AffinityRenewal {
         let started_at = *self.last_started_at.insert(Instant::now());
         let affinities = datapath.open_session_affinity_handle();
         let renew = move || affinities.renew().map(|()| started_at.elapsed());
-        self.running = Some(spawn_blocking(renew));
+        self.running_task = Some(spawn_blocking(renew));
     }
 
     fn record_failure(&mut self, error: &dyn std::error::Error) {
@@ -53,9 +55,9 @@ impl AffinityRenewal {
             "renewing session affinities failed: {error}; a client with a long connection may get \
              another backend; restart the agent if this warning stays"
         );
-        if self.failure.as_ref() != Some(&warning) {
+        if self.failure_warning.as_ref() != Some(&warning) {
             tracing::warn!("{warning}");
         }
-        self.failure = Some(warning);
+        self.failure_warning = Some(warning);
     }
 }

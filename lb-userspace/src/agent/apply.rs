@@ -6,7 +6,7 @@ use lb_model::{DesiredState, NodeFacts, ServiceName};
 use lb_node::{
     compile::{
         self,
-        image::{MapImage, Shortage},
+        image::{MapEntryShortage, MapImage},
     },
     datapath::{Datapath, DatapathError, heap},
 };
@@ -35,7 +35,7 @@ pub(super) struct AppliedState {
     compile_cache: compile::CompileCache,
     /// The last time at which the BPF maps newly ran out of entries for a service. The retry delay
     /// grows from then on.
-    shortage_began_at: Instant,
+    map_entry_shortage_began_at: Instant,
     /// The time at which this agent last applied a configuration to the maps.
     pub(super) applied_at: Option<Instant>,
     /// The time at which the BPF map contents were last computed. Cleared once the heap memory that
@@ -51,7 +51,7 @@ impl AppliedState {
             bpf_map_contents: datapath.current_map_contents(),
             node_facts: None,
             compile_cache: compile::CompileCache::default(),
-            shortage_began_at: Instant::now(),
+            map_entry_shortage_began_at: Instant::now(),
             applied_at: None,
             heap_trim_pending_since: None,
         }
@@ -99,7 +99,7 @@ impl AppliedState {
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         self.heap_trim_pending_since = Some(Instant::now());
-        let (in_use, cache) = (datapath.indices_in_use(), &mut self.compile_cache);
+        let (in_use, cache) = (datapath.snapshot_live_map_state(), &mut self.compile_cache);
         // Take the previous facts: if applying fails, the maps match neither the old nor the new
         // inputs.
         let image = match self.node_facts.take() {
@@ -121,11 +121,13 @@ impl AppliedState {
                 applied.slots
             );
         }
-        let has_new_shortage = !image.shortages.is_subset(&self.bpf_map_contents.shortages);
+        let has_new_shortage = !image
+            .map_entry_shortages
+            .is_subset(&self.bpf_map_contents.map_entry_shortages);
         self.bpf_map_contents = image;
         if has_new_shortage {
-            self.shortage_began_at = Instant::now();
-            for (_, _, message) in self.describe_shortages() {
+            self.map_entry_shortage_began_at = Instant::now();
+            for (_, _, message) in self.describe_map_entry_shortages() {
                 tracing::warn!("{message}");
             }
         }
@@ -137,8 +139,10 @@ impl AppliedState {
 
     /// Describes the services that did not get all the BPF map entries they need. Returns one item for
     /// each kind of entry that has run out, with the first affected service and a message.
-    pub(super) fn describe_shortages(&self) -> Vec<(Shortage, &ServiceName, String)> {
-        let shortages: Vec<_> = self.bpf_map_contents.shortages.iter().collect();
+    pub(super) fn describe_map_entry_shortages(
+        &self,
+    ) -> Vec<(MapEntryShortage, &ServiceName, String)> {
+        let shortages: Vec<_> = self.bpf_map_contents.map_entry_shortages.iter().collect();
         let by_kind = shortages.chunk_by(|left, right| left.0 == right.0);
         let described = by_kind.filter_map(|services| {
             let (shortage, name) = services.first()?;
@@ -177,10 +181,12 @@ impl AppliedState {
     /// entries are due for another attempt. Returns whether it did so.
     pub(super) fn force_recompile_if_shortage_retry_due(&mut self) -> bool {
         let is_due = self.applied_at.is_some_and(|applied_at| {
-            let delay = applied_at.duration_since(self.shortage_began_at);
+            let delay = applied_at.duration_since(self.map_entry_shortage_began_at);
             applied_at.elapsed() > delay.clamp(MIN_SHORTAGE_RETRY_DELAY, MAX_SHORTAGE_RETRY_DELAY)
         });
-        is_due && !self.bpf_map_contents.shortages.is_empty() && self.node_facts.take().is_some()
+        is_due
+            && !self.bpf_map_contents.map_entry_shortages.is_empty()
+            && self.node_facts.take().is_some()
     }
 
     /// Returns freed heap memory to the OS, once the BPF map contents have not been recomputed for

@@ -24,7 +24,7 @@ pub(super) struct BackendHealth {
     checker: HealthChecker,
     pub(super) tracker: HealthTracker,
     /// The age of the results in the state file.
-    saved_age: SavedHealthAge,
+    saved_results_age: SavedHealthAge,
     /// The warning about the last check that this host could not run, and the time at which it ends.
     last_host_failure: Option<(String, Instant)>,
 }
@@ -35,7 +35,7 @@ impl BackendHealth {
     pub(super) fn new(checker: HealthChecker, downtime: Option<Duration>) -> Self {
         Self {
             checker,
-            saved_age: match downtime {
+            saved_results_age: match downtime {
                 None => SavedHealthAge::Void,
                 Some(time) if time > MAX_RESULT_AGE => SavedHealthAge::Old,
                 Some(_) => SavedHealthAge::Recent,
@@ -78,7 +78,7 @@ impl BackendHealth {
         let now = Instant::now();
         self.tracker.sync_endpoints(
             desired_with_network_facts,
-            |key| Some((*saved.get(key)?, self.saved_age)),
+            |key| Some((*saved.get(key)?, self.saved_results_age)),
             now,
         );
         self.checker.sync_tasks(desired_with_network_facts);

@@ -102,7 +102,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     // The first response of a Kubernetes API server may take long, so signals are handled while
     // waiting.
     let first_outcome = tokio::select! {
-        first_outcome = source.recv() => first_outcome.context("the source ended")?.state,
+        first_outcome = source.recv() => first_outcome.context("the source ended")?.new_config,
         _ = stop_signals.wait() => return Ok(()),
     };
     let loaded = first_outcome.as_ref().ok();
@@ -123,7 +123,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let mut datapath_options = options.datapath.clone();
     if let Ok(loaded) = &first_outcome {
         let outgrown = MapGroup::estimate_groups_too_small_for(&loaded.desired);
-        datapath_options.preallocated.extend(outgrown);
+        datapath_options.preallocated_map_groups.extend(outgrown);
     }
     if prepared.tries_native_xdp {
         datapath_options.preloaded_programs = datapath::PreloadedPrograms::WithXdp;
@@ -161,7 +161,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let backend_health = BackendHealth::new(checker, downtime);
     let (floating, mut floating_check_results) =
         FloatingAddresses::start(floating_groups, installer, lease);
-    if let Some(offload_requests) = datapath.take_stack_bypass_approver()? {
+    if let Some(offload_requests) = datapath.create_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
     let mut state = AgentState::new(
@@ -233,7 +233,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 }
                 None => anyhow::bail!("the watch of the source ended unexpectedly"),
             },
-            changes = network_events.next_or_carrier_loss(state.links.attached_interfaces_with_carrier()) => {
+            changes = network_events.wait_for_changes_or_carrier_loss(state.links.attached_interfaces_with_carrier()) => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.invalidate_next_hops();
                 if changes.affects_links_addresses_or_routes() {
@@ -248,7 +248,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 }
             }
             () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
-            () = state.lan_prober.wait_for_evidence() => state.on_ownership_event().await,
+            () = state.lan_prober.wait_for_lan_event() => state.on_ownership_event().await,
             () = wait_for_deadline(state.next_ownership_step) => state.on_ownership_event().await,
             outcome = state.dhcp_leases.next_exchange_result() => state.on_dhcp_result(outcome).await,
             outcomes = state.path_prober.wait_for_round_results() => state.on_path_probe_results(outcomes),
@@ -264,7 +264,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 state.on_health_check_results(batch).await;
             }
             Some(result) = floating_check_results.recv() => {
-                if state.floating.checks.record_result(result) {
+                if state.floating_addresses.checks.record_result(result) {
                     state.reconcile_announcements();
                 }
             }
@@ -295,7 +295,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     state.datapath.leave_new_pods_to_socket_programs();
     state.hand_over_vips_and_leave_cluster(stop_reason).await;
     state.set_arp_responder_deadline_at_exit();
-    state.floating.installer.renew_lifetimes_at_exit();
+    state.floating_addresses.installer.renew_lifetimes_at_exit();
     if let Some(hook) = state.notify_hook.take() {
         hook.shut_down().await;
     }
@@ -381,7 +381,7 @@ async fn recv_latest_config_update(
 ) -> Option<SourceUpdate<LoadResult>> {
     let mut update = source.recv().await?;
     while let Ok(newer) = source.try_recv() {
-        update.state = newer.state;
+        update.new_config = newer.new_config;
     }
     Some(update)
 }

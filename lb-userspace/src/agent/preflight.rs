@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 use super::{
     Options,
-    host::{attach_mode, attach_turns::AttachTurn, interfaces},
+    host::{attach_mode, attach_turns::XdpAttachTimeSlot, interfaces},
 };
 use crate::{
     membership,
@@ -28,7 +28,7 @@ pub(super) struct StartupResources {
     pub(super) gossip_options: Option<membership::Options>,
     /// The name of an uplink whose link is reset when native XDP is first attached, and the time slot
     /// in which this node may attach it.
-    pub(super) uplink_attach_turn: Option<(String, AttachTurn)>,
+    pub(super) uplink_attach_turn: Option<(String, XdpAttachTimeSlot)>,
     /// Whether the agent will try native XDP on an uplink.
     pub(super) tries_native_xdp: bool,
 }
@@ -52,7 +52,7 @@ pub(super) async fn run_preflight_checks(
             link.name
         );
     }
-    if options.datapath.has_links_of_other_kind_of_agent()? {
+    if options.datapath.has_links_of_agent_with_other_role()? {
         anyhow::bail!(
             "{} holds the programs of an agent {} --api-server; give this agent its own --pin-dir, \
              or remove them with `naru detach`",
@@ -107,7 +107,7 @@ pub(super) async fn run_preflight_checks(
     };
     let desired = first_outcome.as_ref().ok().map(|loaded| &loaded.desired);
     let uplink_attach_turn = uplinks.iter().find_map(|link| {
-        let turn = AttachTurn::find_for_link(options, desired, link)?;
+        let turn = XdpAttachTimeSlot::find_for_link(options, desired, link)?;
         Some((link.name.clone(), turn))
     });
     let tries_native_xdp = |link: &&Link| attach_mode::tries_native_xdp(options.attach_mode, link);
@@ -150,7 +150,7 @@ fn build_gossip_options(
         rejoin_hold_down: options.preemption_hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };
-    gossip.check_address()?;
+    gossip.check_gossip_address_is_bindable()?;
     Ok(Some(gossip))
 }
 

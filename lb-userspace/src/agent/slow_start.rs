@@ -18,7 +18,7 @@ pub(super) struct SlowStarts {
     /// slow start or the agent started.
     ready_since: BTreeMap<ServiceName, BTreeMap<SocketAddr, Option<Instant>>>,
     /// The current step of each endpoint that is in its slow start.
-    steps: BTreeMap<ServiceName, BTreeMap<SocketAddr, u32>>,
+    current_step_by_endpoint: BTreeMap<ServiceName, BTreeMap<SocketAddr, u32>>,
     next_step_at: Option<Instant>,
 }
 
@@ -27,7 +27,7 @@ impl Default for SlowStarts {
         Self {
             services: ServiceSubset::with_predicate(|service| service.slow_start.is_some()),
             ready_since: BTreeMap::new(),
-            steps: BTreeMap::new(),
+            current_step_by_endpoint: BTreeMap::new(),
             next_step_at: None,
         }
     }
@@ -46,10 +46,10 @@ impl SlowStarts {
             let ready_since =
                 find_ready_times(service, previous.ready_since.remove(name).as_ref(), now);
             for (&address, &since) in &ready_since {
-                if let Some((step, ends_at)) =
-                    since.and_then(|since| find_step(since, duration / STEPS, now))
-                {
-                    self.steps
+                if let Some((step, ends_at)) = since.and_then(|since| {
+                    compute_current_step_and_end_time(since, duration / STEPS, now)
+                }) {
+                    self.current_step_by_endpoint
                         .entry(name.clone())
                         .or_default()
                         .insert(address, step);
@@ -59,13 +59,13 @@ impl SlowStarts {
             }
             self.ready_since.insert(name.clone(), ready_since);
         }
-        self.steps != previous.steps
+        self.current_step_by_endpoint != previous.current_step_by_endpoint
     }
 
     /// Lowers the share of the endpoints that are in their slow start. Weights are integers, so
     /// those of the other endpoints are multiplied instead.
     pub(super) fn scale_weights(&self, effective_desired: &mut DesiredState) {
-        for (name, steps) in &self.steps {
+        for (name, steps) in &self.current_step_by_endpoint {
             let service = effective_desired.services.get_mut(name);
             for (address, endpoint) in service
                 .into_iter()
@@ -104,7 +104,7 @@ fn find_ready_times(
 
 /// Returns the current step of an endpoint, from 1, and the time at which that step ends. Returns
 /// `None` after the last step.
-fn find_step(
+fn compute_current_step_and_end_time(
     ready_since: Instant,
     step_duration: Duration,
     now: Instant,

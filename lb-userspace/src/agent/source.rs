@@ -63,7 +63,7 @@ impl ConfigSourceState {
     /// Returns whether applying `loaded` could remove a service whose manifest is now invalid, and
     /// whose last valid version exists only in the BPF maps. That happens at the first load after an
     /// upgrade from a release that did not save valid manifests.
-    pub(super) fn may_lack_last_valid_versions(&self, loaded: &LoadedSource) -> bool {
+    pub(super) fn may_drop_service_with_invalid_manifest(&self, loaded: &LoadedSource) -> bool {
         self.desired_with_network_facts.is_none()
             && !self.has_saved_manifests
             && loaded.rejected_file_object_warnings().next().is_some()
@@ -148,7 +148,7 @@ impl ConfigSourceState {
                     message: format!("clients are not served because of {text}"),
                 });
             }
-            match diagnostic.object_rejected || diagnostic.is_mistake {
+            match diagnostic.object_rejected || diagnostic.fails_config_check {
                 _ if already_logged.contains(&text) => {}
                 true => tracing::warn!("{text}"),
                 false => tracing::info!("{text}"),

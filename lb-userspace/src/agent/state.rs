@@ -33,9 +33,10 @@ use super::{
         resets::ConnectionResetter,
     },
     monitor::{
-        attempts::AttemptMonitor, events::EventLog, flow_table::FlowTableMonitor,
+        attempts::ConnectionAttemptMonitor, events::EventLog, flow_table::FlowTableMonitor,
         health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
-        healthz::HealthzServer, notify::NotifyHook, silence::SilenceMonitor, warnings::Warnings,
+        healthz::HealthzServer, notify::NotifyHook, silence::SilentInterfaceMonitor,
+        warnings::Warnings,
     },
     peer::{
         addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
@@ -48,7 +49,7 @@ use super::{
     source::ConfigSourceState,
     state_writer::StateWriter,
     vip::{
-        bgp::BgpAdvertiser, eligibility::Eligibility, lan_prober::LanProber,
+        bgp::BgpAdvertiser, eligibility::VipEligibility, lan_prober::LanProber,
         lingering::LingeringVips, snat_neighbours::SnatVipNeighbours,
     },
 };
@@ -107,9 +108,9 @@ pub(super) struct AgentState {
     /// Service may get.
     pub(super) unusable_addresses: UnusableAddresses,
     /// The results of the self-tests and link checks that decide which addresses this node can serve.
-    pub(super) eligibility: Eligibility,
+    pub(super) vip_eligibility: VipEligibility,
     /// The VIPs that have open connections, but no backend for new ones.
-    pub(super) lingering: LingeringVips,
+    pub(super) lingering_vips: LingeringVips,
     /// The state of each address, including whether this node announces it.
     pub(super) ownership: Ownership,
     /// The time at which the ownership of addresses must be decided again, even if nothing changes.
@@ -117,7 +118,7 @@ pub(super) struct AgentState {
     /// Asks the LAN which hosts answer for an address.
     pub(super) lan_prober: LanProber,
     /// The floating addresses, with their checks.
-    pub(super) floating: FloatingAddresses,
+    pub(super) floating_addresses: FloatingAddresses,
     /// Maps each VIP to the IP address of the node that owned it before, as the previous agent left it
     /// in the BPF maps. Emptied once a configuration allows resolving these addresses to node names.
     pub(super) inherited_previous_owners: BTreeMap<IpAddr, IpAddr>,
@@ -134,9 +135,9 @@ pub(super) struct AgentState {
     /// Reconcile failures and host misconfigurations, shown in `naru status`.
     pub(super) warnings: Warnings,
     /// The backends whose clients get no answer.
-    pub(super) attempt_monitor: AttemptMonitor,
+    pub(super) connection_attempt_monitor: ConnectionAttemptMonitor,
     /// The interfaces that receive nothing.
-    pub(super) silence_monitor: SilenceMonitor,
+    pub(super) silent_interface_monitor: SilentInterfaceMonitor,
     /// The usage of the flow table and of the SNAT ports.
     pub(super) flow_table_monitor: FlowTableMonitor,
     /// The state that is saved to disk and reloaded after a restart.
@@ -210,7 +211,7 @@ impl AgentState {
         }
         let settings = ownership::Settings {
             node_name: options.node_name.clone(),
-            announces: options.announce_vips,
+            is_announcing_enabled: options.announce_vips,
             detects_conflicts: options.detect_address_conflicts,
             no_preempt: options.preemption_hold_down.is_some(),
             ignore_exclude_from_lb_label: options.ignore_exclude_from_lb_label,
@@ -237,22 +238,22 @@ impl AgentState {
             conntrack_limits: ConntrackLimits::default(),
             bridge_ports: BridgePorts::default(),
             hook_monitor: HookMonitor::default(),
-            attempt_monitor: AttemptMonitor::default(),
-            silence_monitor: SilenceMonitor::default(),
+            connection_attempt_monitor: ConnectionAttemptMonitor::default(),
+            silent_interface_monitor: SilentInterfaceMonitor::default(),
             links: HostInterfaces::default(),
             netlink_cache: NetlinkCache::default(),
             applied: AppliedState::from_pinned_maps(&datapath),
             unusable_addresses: UnusableAddresses::default(),
-            eligibility: Eligibility::default(),
+            vip_eligibility: VipEligibility::default(),
             ownership,
             next_ownership_step: None,
             lan_prober: LanProber::default(),
-            floating,
+            floating_addresses: floating,
             inherited_previous_owners,
             flow_replication: None,
             snat_vip_neighbours: SnatVipNeighbours::default(),
             affinity_renewal: AffinityRenewal::default(),
-            lingering: LingeringVips::default(),
+            lingering_vips: LingeringVips::default(),
             missed_changes: MissedChanges::new(
                 options
                     .gossip

@@ -19,16 +19,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A handle to the thread that writes the state file, which runs until the agent exits.
 #[derive(Clone)]
-pub(super) struct StateWriter(Arc<Shared>);
+pub(super) struct StateWriter(Arc<SharedWriterState>);
 
-struct Shared {
+struct SharedWriterState {
     dir: PathBuf,
-    progress: Mutex<Progress>,
-    changed: Condvar,
+    progress: Mutex<WriteProgress>,
+    progress_changed: Condvar,
 }
 
 #[derive(Default)]
-struct Progress {
+struct WriteProgress {
     /// The newest state that waits to be written to the state file. `None` once the writer thread has
     /// taken it.
     pending: Option<PersistedState>,
@@ -40,10 +40,10 @@ struct Progress {
 
 impl StateWriter {
     pub(super) fn start_thread(dir: PathBuf) -> anyhow::Result<Self> {
-        let writer = Self(Arc::new(Shared {
+        let writer = Self(Arc::new(SharedWriterState {
             dir,
             progress: Mutex::default(),
-            changed: Condvar::new(),
+            progress_changed: Condvar::new(),
         }));
         let (handle, thread) = (
             writer.clone(),
@@ -60,18 +60,19 @@ impl StateWriter {
         let mut progress = self.lock_progress();
         progress.pending = Some(state.clone());
         progress.outdated_since.get_or_insert_with(Instant::now);
-        self.0.changed.notify_all();
+        self.0.progress_changed.notify_all();
     }
 
     /// Waits until the file is up to date. Returns a warning at once if the disk fails or hangs.
     pub(super) fn wait_until_saved(&self) -> Option<String> {
         let progress = self.lock_progress();
         let timeout = WRITE_TIMEOUT.saturating_sub(progress.outdated_since?.elapsed());
-        let is_writing =
-            |progress: &mut Progress| progress.outdated_since.is_some() && progress.error.is_none();
+        let is_writing = |progress: &mut WriteProgress| {
+            progress.outdated_since.is_some() && progress.error.is_none()
+        };
         drop(
             self.0
-                .changed
+                .progress_changed
                 .wait_timeout_while(progress, timeout, is_writing),
         );
         self.find_warning()
@@ -92,8 +93,11 @@ impl StateWriter {
 
     fn write_until_exit(&self) {
         loop {
-            let is_idle = |progress: &mut Progress| progress.pending.is_none();
-            let waited = self.0.changed.wait_while(self.lock_progress(), is_idle);
+            let is_idle = |progress: &mut WriteProgress| progress.pending.is_none();
+            let waited = self
+                .0
+                .progress_changed
+                .wait_while(self.lock_progress(), is_idle);
             let Some(state) = waited
                 .unwrap_or_else(PoisonError::into_inner)
                 .pending
@@ -117,7 +121,7 @@ impl StateWriter {
                 (Some(_), true) => progress.outdated_since,
             };
             drop(progress);
-            self.0.changed.notify_all();
+            self.0.progress_changed.notify_all();
             if has_failed {
                 thread::sleep(RETRY_INTERVAL);
             }
@@ -125,7 +129,7 @@ impl StateWriter {
     }
 
     /// Locks the progress. Poisoning is ignored, because each field is valid by itself.
-    fn lock_progress(&self) -> MutexGuard<'_, Progress> {
+    fn lock_progress(&self) -> MutexGuard<'_, WriteProgress> {
         self.0
             .progress
             .lock()

@@ -28,14 +28,14 @@ pub(super) struct SessionEnd {
 }
 
 impl SessionEnd {
-    pub(super) fn notify_peer(code: (u8, u8), reason: impl Into<String>) -> Self {
+    pub(super) fn with_notification(code: (u8, u8), reason: impl Into<String>) -> Self {
         Self {
             notification: Some(Notification::new(code)),
             reason: reason.into(),
         }
     }
 
-    pub(super) fn close_silently(reason: impl Into<String>) -> Self {
+    pub(super) fn without_notification(reason: impl Into<String>) -> Self {
         Self {
             notification: None,
             reason: reason.into(),
@@ -76,7 +76,7 @@ impl<'a> SessionFsm<'a> {
     }
 
     /// Returns the peer's OPEN message if the session is established.
-    pub(super) fn established_peer(&self) -> Option<PeerOpen> {
+    pub(super) fn peer_open_if_established(&self) -> Option<PeerOpen> {
         match self.state {
             State::Established(open) => Some(open),
             State::OpenSent | State::OpenConfirm(_) => None,
@@ -101,7 +101,7 @@ impl<'a> SessionFsm<'a> {
         self.state = match (self.state, message) {
             (_, PeerMessage::Notification(notification)) => {
                 let reason = format!("the router ended the session: {notification}");
-                return Err(SessionEnd::close_silently(reason));
+                return Err(SessionEnd::without_notification(reason));
             }
             (State::OpenSent, PeerMessage::Open(open)) => {
                 self.check_peer_identity(open)?;
@@ -112,12 +112,15 @@ impl<'a> SessionFsm<'a> {
                 State::OpenConfirm(*open)
             }
             (State::OpenConfirm(open), PeerMessage::KeepAlive) => State::Established(open),
-            (State::OpenSent, _) => return Err(unexpected_message(1, "before its OPEN")),
+            (State::OpenSent, _) => return Err(unexpected_message_error(1, "before its OPEN")),
             (State::OpenConfirm(_), _) => {
-                return Err(unexpected_message(2, "in place of its first KEEPALIVE"));
+                return Err(unexpected_message_error(
+                    2,
+                    "in place of its first KEEPALIVE",
+                ));
             }
             (State::Established(_), PeerMessage::Open(_)) => {
-                return Err(unexpected_message(3, "in an established session"));
+                return Err(unexpected_message_error(3, "in an established session"));
             }
             (established, _) => established,
         };
@@ -137,7 +140,7 @@ impl<'a> SessionFsm<'a> {
                 _ => "the router does not open the session".to_owned(),
             };
             let code = notification::HOLD_TIMER_EXPIRED;
-            return Err(SessionEnd::notify_peer(code, reason));
+            return Err(SessionEnd::with_notification(code, reason));
         }
         if self.next_keepalive_at.is_none_or(|due| now < due) {
             return Ok(false);
@@ -169,7 +172,10 @@ impl<'a> SessionFsm<'a> {
         if !is_expected || open.asn == 0 {
             let asn = open.asn;
             let reason = format!("the router is in autonomous system {asn}; correct the BGPPeer");
-            return Err(SessionEnd::notify_peer(notification::BAD_PEER_AS, reason));
+            return Err(SessionEnd::with_notification(
+                notification::BAD_PEER_AS,
+                reason,
+            ));
         }
         // A BGP identifier has to be unique only within an AS (RFC 6286).
         if is_internal && open.router_id == self.router_id {
@@ -178,15 +184,15 @@ impl<'a> SessionFsm<'a> {
                 self.router_id
             );
             let code = notification::BAD_BGP_IDENTIFIER;
-            return Err(SessionEnd::notify_peer(code, reason));
+            return Err(SessionEnd::with_notification(code, reason));
         }
         Ok(())
     }
 }
 
-fn unexpected_message(subcode: u8, when: &str) -> SessionEnd {
+fn unexpected_message_error(subcode: u8, when: &str) -> SessionEnd {
     let reason = format!("the router sent an unexpected message {when}");
-    SessionEnd::notify_peer((notification::FSM_ERROR, subcode), reason)
+    SessionEnd::with_notification((notification::FSM_ERROR, subcode), reason)
 }
 
 #[cfg(test)]
@@ -322,7 +328,7 @@ mod tests {
                 if expected.is_err() {
                     return Ok(());
                 }
-                prop_assert_eq!(fsm.established_peer().is_some(), received >= 1);
+                prop_assert_eq!(fsm.peer_open_if_established().is_some(), received >= 1);
             }
         }
     }

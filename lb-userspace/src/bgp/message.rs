@@ -142,12 +142,16 @@ pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) 
 pub(super) fn build_end_of_rib(params: &SessionParams) -> anyhow::Result<Vec<BgpMessage>> {
     let mut messages = Vec::new();
     if params.next_hop_by_family[0].is_some() {
-        messages.push(update_message([], [], []));
+        messages.push(build_update_message([], [], []));
     }
     if params.next_hop_by_family[1].is_some() {
         let nlri = Box::new([]);
         let empty_unreach = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
-        messages.push(update_message([], [path_attribute(empty_unreach)?], []));
+        messages.push(build_update_message(
+            [],
+            [build_path_attribute(empty_unreach)?],
+            [],
+        ));
     }
     Ok(messages)
 }
@@ -163,12 +167,16 @@ pub(super) fn build_updates(
     let (v4, v6) = split_by_family(withdrawn);
     let per_update = max_prefixes_per_update(&RouteAttributes::default());
     for nets in v4.chunks(per_update) {
-        messages.push(update_message(nlri_v4(nets)?, [], []));
+        messages.push(build_update_message(build_ipv4_nlri(nets)?, [], []));
     }
     for nets in v6.chunks(per_update) {
-        let nlri = nlri_v6(nets)?.into();
+        let nlri = build_ipv6_nlri(nets)?.into();
         let unreach = PathAttributeValue::MpUnreach(MpUnreach::Ipv6Unicast { nlri });
-        messages.push(update_message([], [path_attribute(unreach)?], []));
+        messages.push(build_update_message(
+            [],
+            [build_path_attribute(unreach)?],
+            [],
+        ));
     }
     let mut changed_routes: BTreeMap<&RouteAttributes, Vec<&IpNet>> = BTreeMap::new();
     for (net, attributes) in desired
@@ -183,19 +191,19 @@ pub(super) fn build_updates(
         let (v4, v6) = split_by_family(nets.into_iter());
         if let Some(next_hop) = params.next_hop_by_family[0] {
             for nets in v4.chunks(per_update) {
-                let (mut path_attributes, nlri) = (common.clone(), nlri_v4(nets)?);
+                let (mut path_attributes, nlri) = (common.clone(), build_ipv4_nlri(nets)?);
                 if let IpAddr::V4(next_hop) = next_hop {
                     let next_hop = PathAttributeValue::NextHop(NextHop::new(next_hop));
-                    path_attributes.push(path_attribute(next_hop)?);
-                    messages.push(update_message([], path_attributes, nlri));
+                    path_attributes.push(build_path_attribute(next_hop)?);
+                    messages.push(build_update_message([], path_attributes, nlri));
                 } else {
                     let reach = MpReach::Ipv4Unicast {
                         next_hop,
                         next_hop_local: None,
                         nlri: nlri.into(),
                     };
-                    path_attributes.push(path_attribute(PathAttributeValue::MpReach(reach))?);
-                    messages.push(update_message([], path_attributes, []));
+                    path_attributes.push(build_path_attribute(PathAttributeValue::MpReach(reach))?);
+                    messages.push(build_update_message([], path_attributes, []));
                 }
             }
         }
@@ -205,10 +213,10 @@ pub(super) fn build_updates(
                 let reach = MpReach::Ipv6Unicast {
                     next_hop_global,
                     next_hop_local: None,
-                    nlri: nlri_v6(nets)?.into(),
+                    nlri: build_ipv6_nlri(nets)?.into(),
                 };
-                path_attributes.push(path_attribute(PathAttributeValue::MpReach(reach))?);
-                messages.push(update_message([], path_attributes, []));
+                path_attributes.push(build_path_attribute(PathAttributeValue::MpReach(reach))?);
+                messages.push(build_update_message([], path_attributes, []));
             }
         }
     }
@@ -266,10 +274,10 @@ fn common_path_attributes(
         let large = LargeCommunities::new(large);
         values.push(PathAttributeValue::LargeCommunities(large));
     }
-    values.into_iter().map(path_attribute).collect()
+    values.into_iter().map(build_path_attribute).collect()
 }
 
-fn update_message(
+fn build_update_message(
     withdrawn: impl Into<Box<[Ipv4UnicastAddress]>>,
     attributes: impl Into<Box<[PathAttribute]>>,
     nets: impl Into<Box<[Ipv4UnicastAddress]>>,
@@ -278,7 +286,7 @@ fn update_message(
 }
 
 /// Wraps a value in a path attribute, with the flags that its type requires.
-fn path_attribute(value: PathAttributeValue) -> anyhow::Result<PathAttribute> {
+fn build_path_attribute(value: PathAttributeValue) -> anyhow::Result<PathAttribute> {
     let optional = value.can_be_optional().unwrap_or(true);
     let transitive = value.can_be_transitive().unwrap_or(true);
     let extended_length = matches!(
@@ -305,7 +313,7 @@ fn split_by_family<'a>(nets: impl Iterator<Item = &'a IpNet>) -> (Vec<Ipv4Net>, 
     (v4, v6)
 }
 
-fn nlri_v4(nets: &[Ipv4Net]) -> anyhow::Result<Vec<Ipv4UnicastAddress>> {
+fn build_ipv4_nlri(nets: &[Ipv4Net]) -> anyhow::Result<Vec<Ipv4UnicastAddress>> {
     let nlri = nets.iter().map(|net| {
         let unicast = Ipv4Unicast::from_net(*net)
             .ok()
@@ -315,7 +323,7 @@ fn nlri_v4(nets: &[Ipv4Net]) -> anyhow::Result<Vec<Ipv4UnicastAddress>> {
     nlri.collect()
 }
 
-fn nlri_v6(nets: &[Ipv6Net]) -> anyhow::Result<Vec<Ipv6UnicastAddress>> {
+fn build_ipv6_nlri(nets: &[Ipv6Net]) -> anyhow::Result<Vec<Ipv6UnicastAddress>> {
     let nlri = nets.iter().map(|net| {
         let unicast = Ipv6Unicast::from_net(*net)
             .ok()

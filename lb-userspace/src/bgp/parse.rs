@@ -116,7 +116,9 @@ pub fn parse_message(stream: &[u8]) -> Result<Option<(PeerMessage, usize)>, Noti
             PeerMessage::Notification(Notification::with_data((*code, *subcode), data))
         }
         (KEEPALIVE, []) => PeerMessage::KeepAlive,
-        (ROUTE_REFRESH, [_, _, _, _, ..]) => PeerMessage::RouteRefresh(unicast_families(body)),
+        (ROUTE_REFRESH, [_, _, _, _, ..]) => {
+            PeerMessage::RouteRefresh(parse_afi_safi_as_unicast_flags(body))
+        }
         _ => return Err(bad_length()),
     };
     Ok(Some((message, length)))
@@ -168,7 +170,8 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
         for (code, value) in split_tlvs::<1>(capabilities).ok_or_else(malformed)? {
             match (code, value) {
                 (MULTIPROTOCOL_CAPABILITY, &[afi_high, afi_low, _reserved, safi]) => {
-                    let [ipv4, ipv6] = unicast_families(&[afi_high, afi_low, 0, safi]);
+                    let [ipv4, ipv6] =
+                        parse_afi_safi_as_unicast_flags(&[afi_high, afi_low, 0, safi]);
                     open.unicast_families[0] |= ipv4;
                     open.unicast_families[1] |= ipv6;
                     is_multiprotocol = true;
@@ -192,7 +195,7 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
 
 /// Decodes an address family that is given as AFI, zero octet and SAFI. Returns two flags: whether it
 /// is IPv4 unicast, and whether it is IPv6 unicast.
-fn unicast_families(family: &[u8]) -> [bool; 2] {
+fn parse_afi_safi_as_unicast_flags(family: &[u8]) -> [bool; 2] {
     [1, 2].map(|afi| family.starts_with(&[0, afi, 0, 1]))
 }
 

@@ -76,7 +76,7 @@ impl AdjRibOut {
     /// Removes from the Adj-RIB-Out those `desired` routes that must be advertised again, because the
     /// peer has requested a refresh or their next hop has changed. Routes that are no longer desired
     /// stay in it, so that the next UPDATE withdraws them.
-    fn forget_routes_to_resend(
+    fn invalidate_routes_needing_resend(
         &mut self,
         desired: &BTreeMap<IpNet, RouteAttributes>,
         params: &SessionParams,
@@ -150,13 +150,13 @@ async fn wait_for_shutdown(mut routes_to_advertise: watch::Receiver<RoutesToAdve
 
 impl From<io::Error> for SessionEnd {
     fn from(error: io::Error) -> Self {
-        Self::close_silently(error.to_string())
+        Self::without_notification(error.to_string())
     }
 }
 
 impl From<anyhow::Error> for SessionEnd {
     fn from(error: anyhow::Error) -> Self {
-        Self::close_silently(format!("{error:#}"))
+        Self::without_notification(format!("{error:#}"))
     }
 }
 
@@ -264,7 +264,7 @@ impl PeerTask<'_> {
                 self.send_message(connection, &BgpMessage::KeepAlive)
                     .await?;
             }
-            if let Some(open) = fsm.established_peer().filter(|_| needs_update) {
+            if let Some(open) = fsm.peer_open_if_established().filter(|_| needs_update) {
                 if adj_rib_out.params.is_none() {
                     self.record_established();
                 }
@@ -285,7 +285,7 @@ impl PeerTask<'_> {
                         // hold timer expires.
                         connection.allow_nonlocal_source_address()?;
                         let reason = format!("this node no longer has the address {local_ip}");
-                        return Err(SessionEnd::notify_peer(notification::CONFIGURATION_CHANGE, reason));
+                        return Err(SessionEnd::with_notification(notification::CONFIGURATION_CHANGE, reason));
                     }
                     (had_source_address, needs_update) = (has_source_address, true);
                 }
@@ -336,7 +336,7 @@ impl PeerTask<'_> {
             }
             fits && params.next_hop(net).is_some()
         });
-        adj_rib_out.forget_routes_to_resend(&desired, &params);
+        adj_rib_out.invalidate_routes_needing_resend(&desired, &params);
         let mut updates = message::build_updates(&adj_rib_out.routes, &desired, &params)?;
         if adj_rib_out.params.is_none() {
             updates.extend(message::build_end_of_rib(&params)?);
@@ -518,7 +518,7 @@ mod tests {
         };
         let desired = build_routes(&[kept, ipv6]);
         adj_rib_out.record_refresh_request([true, false]);
-        adj_rib_out.forget_routes_to_resend(&desired, &params);
+        adj_rib_out.invalidate_routes_needing_resend(&desired, &params);
         assert_eq!(adj_rib_out.routes, build_routes(&[ended, ipv6]));
         assert_eq!(adj_rib_out.refresh_requests, [false; 2]);
     }

@@ -338,7 +338,7 @@ pub(super) fn run(
     } else {
         super::DEFAULT_LOG_FILTER
     })?;
-    crate::descriptors::raise_soft_limit();
+    crate::descriptors::raise_open_files_soft_limit();
     let in_cluster = args.in_cluster.clone();
     let options = args.into_options(dirs)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -361,7 +361,7 @@ impl Args {
             (None, None) if self.kubernetes => ConfigSource::Cluster(KubeSource {
                 kubeconfig: self.kubeconfig,
                 load_balancer_class: self.load_balancer_class,
-                kube_proxy_coexistence: None,
+                coexists_with_kube_proxy: None,
                 state_dir: Some(dirs.state_dir().to_owned()),
             }),
             (None, None) if !self.vip.is_empty() => ConfigSource::Flags(ServiceFlags {
@@ -430,7 +430,7 @@ impl Args {
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir().to_owned(),
                 max_flows: self.max_flows,
-                preallocated: match (self.preallocate_maps, self.grow_flow_table) {
+                preallocated_map_groups: match (self.preallocate_maps, self.grow_flow_table) {
                     (true, _) => datapath::MapGroup::ALL.into(),
                     (false, false) => [datapath::MapGroup::Flows].into(),
                     (false, true) => [].into(),

@@ -85,13 +85,16 @@ impl CheckReport {
     /// that cannot work, and Services that exceed a limit.
     fn list_invalid_entries_and_limit_errors(&self) -> impl Iterator<Item = String> {
         let warnings = self.load_result.iter().flat_map(|loaded| &loaded.warnings);
-        let mistakes = warnings.filter(|warning| warning.is_mistake);
+        let mistakes = warnings.filter(|warning| warning.fails_config_check);
         let refusals = self.admission.list_refusals().map(|(_, message)| message);
         mistakes.map(ToString::to_string).chain(refusals)
     }
 
     fn notes(&self, loaded: &LoadedSource) -> impl Iterator<Item = String> {
-        let notes = loaded.warnings.iter().filter(|warning| !warning.is_mistake);
+        let notes = loaded
+            .warnings
+            .iter()
+            .filter(|warning| !warning.fails_config_check);
         let notes = notes.map(ToString::to_string);
         let assignment = self.address_assignment.iter();
         let displaced = assignment.flat_map(|assignment| &assignment.conflicting_frontends);

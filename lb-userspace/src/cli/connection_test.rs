@@ -47,7 +47,7 @@ async fn retry_until_connected(args: &Args) -> anyhow::Result<()> {
     let cluster = KubeSource {
         kubeconfig: None,
         load_balancer_class: None,
-        kube_proxy_coexistence: None,
+        coexists_with_kube_proxy: None,
         state_dir: None,
     };
     let services = Api::default_namespaced(cluster.client().await?);

@@ -69,11 +69,11 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
             kubeconfig: args.kubeconfig,
             load_balancer_class: args.load_balancer_class,
             // Load all frontends: they are in use whether Naru or kube-proxy serves them.
-            kube_proxy_coexistence: None,
+            coexists_with_kube_proxy: None,
             state_dir: None,
         },
         namespace: args.lease_namespace,
-        metrics: args.metrics,
+        metrics_address: args.metrics,
         identity,
     };
     tokio::runtime::Builder::new_current_thread()

@@ -69,7 +69,7 @@ pub(super) async fn run_agent(
     let (pin_dir, run_dir) = (options.datapath.pin_dir.clone(), options.run_dir.clone());
     let healthz = match args.replace_kube_proxy {
         ReplaceKubeProxyMode::Auto => {
-            take_kube_proxy_healthz_addresses(&mut options.healthz_address)
+            split_off_kube_proxy_healthz_addresses(&mut options.healthz_address)
         }
         ReplaceKubeProxyMode::True | ReplaceKubeProxyMode::False => Vec::new(),
     };
@@ -104,7 +104,7 @@ pub(super) async fn run_agent(
 ///
 /// A `--healthz` address on that port is taken out of `flag`. An address on another port stays in
 /// `flag` and is served all the time; the result is then empty.
-fn take_kube_proxy_healthz_addresses(flag: &mut Option<SocketAddr>) -> Vec<SocketAddr> {
+fn split_off_kube_proxy_healthz_addresses(flag: &mut Option<SocketAddr>) -> Vec<SocketAddr> {
     let any_v4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, HEALTHZ_PORT));
     let any_v6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, HEALTHZ_PORT));
     match flag.take_if(|address| address.port() == HEALTHZ_PORT) {

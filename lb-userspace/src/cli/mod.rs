@@ -302,7 +302,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Events(output) => {
             query_agent_and_print_reply(run_dir, &Request::Events, output.output)
         }
-        Command::Convert { file } => pools::convert_configmap(&file),
+        Command::Convert { file } => pools::convert_metallb_configmap(&file),
         Command::Crds => print_crds(),
         Command::ApiServerManifest(args) => api_server::print_manifest(args),
         Command::Detach => detach::run(&cli.dirs),

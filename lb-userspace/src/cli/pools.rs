@@ -20,7 +20,7 @@ use crate::{
 ///
 /// # Errors
 /// Fails if the input cannot be read or is invalid.
-pub(super) fn convert_configmap(file: &Path) -> anyhow::Result<ExitCode> {
+pub(super) fn convert_metallb_configmap(file: &Path) -> anyhow::Result<ExitCode> {
     let (name, text) = if file == Path::new("-") {
         let mut bytes = Vec::new();
         let input = io::stdin().lock().read_to_end(&mut bytes);

@@ -17,7 +17,9 @@ pub(super) fn run(namespace: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> 
         println!("mounted a BPF file system at {BPFFS}");
     }
     // The agent works without a tether, for example on a node whose /var/lib is read-only.
-    if let Err(error) = datapath::create_tether(pin_dir, Path::new(TETHER_MOUNT_DIR)) {
+    if let Err(error) =
+        datapath::create_cluster_membership_netns(pin_dir, Path::new(TETHER_MOUNT_DIR))
+    {
         eprintln!("warning: {error}; run `naru detach` when this node has left the cluster");
     }
     Ok(ExitCode::SUCCESS)

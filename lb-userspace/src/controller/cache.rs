@@ -162,7 +162,7 @@ mod tests {
                 object_name: "Service default/web".to_owned(),
                 message: "is odd".to_owned(),
                 object_rejected: true,
-                is_mistake: false,
+                fails_config_check: false,
             });
         assert!(!cache_assignment(&snapshot).try_update_to_snapshot(&with_diagnostic));
     }

@@ -33,7 +33,7 @@ const MAX_WRITE_BACKOFF: Duration = Duration::from_secs(600);
 
 /// Tracks the recent history of each Service's status, to detect writes by another controller.
 #[derive(Default)]
-pub(super) struct ForeignStatusWriteTracker(BTreeMap<LoadBalancerName, ServiceStatusHistory>);
+pub(super) struct OtherControllerWriteTracker(BTreeMap<LoadBalancerName, ServiceStatusHistory>);
 
 /// The last status patch of each pool and its time, for rate-limiting identical writes.
 #[derive(Default)]
@@ -59,7 +59,7 @@ struct LastStatusWrite {
     reverted: bool,
 }
 
-impl ForeignStatusWriteTracker {
+impl OtherControllerWriteTracker {
     /// Records the current status of each Service. If another controller has replaced a Service's
     /// addresses, forgets the Service's recorded allocation, so that the next allocation run adopts
     /// the addresses in the status.

@@ -37,7 +37,7 @@ use tokio::{
 use self::{
     agent_reports::{AgentReportPoller, AgentReports, POLL_INTERVAL},
     cache::CachedAssignment,
-    coexistence::{ForeignStatusWriteTracker, PoolStatusWriteRateLimiter},
+    coexistence::{OtherControllerWriteTracker, PoolStatusWriteRateLimiter},
     lease::{LeaderElector, LeaseLock},
     plan::PlannedEvent,
     write::ApiWriter,
@@ -61,7 +61,7 @@ pub struct Options {
     /// or kubeconfig.
     pub namespace: Option<String>,
     /// The listen address for Prometheus metrics. `None` disables them.
-    pub metrics: Option<SocketAddr>,
+    pub metrics_address: Option<SocketAddr>,
     /// This controller's identity in the leader election. It must be unique among the controllers.
     pub identity: String,
 }
@@ -82,7 +82,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     };
     let writer = ApiWriter::new(client.clone(), options.identity);
     let (metrics_sender, metrics_receiver) = watch::channel(ControllerMetrics::default());
-    if let Some(address) = options.metrics {
+    if let Some(address) = options.metrics_address {
         let current_metrics = move || std::future::ready(Some(metrics_receiver.borrow().clone()));
         metrics::spawn_server(
             metrics::bind_listener(address).await?,
@@ -131,7 +131,7 @@ async fn run_as_leader(
             elector.wait_for_leadership().await;
             poller.poll_if_due().await;
             let failed = leader
-                .reconcile(&current.state, &poller.reports, writer)
+                .reconcile(&current.new_config, &poller.reports, writer)
                 .await;
             metrics_sender.send_replace(leader.metrics.clone());
             let pause = match failed {
@@ -158,7 +158,7 @@ async fn run_as_leader(
 #[derive(Default)]
 struct LeaderState {
     allocation_ledger: AllocationLedger,
-    foreign_write_tracker: ForeignStatusWriteTracker,
+    other_controller_write_tracker: OtherControllerWriteTracker,
     pool_write_limiter: PoolStatusWriteRateLimiter,
     allocation_errors: BTreeMap<LoadBalancerName, AllocationError>,
     /// The unusable addresses, IPv6 prefixes and DHCP leases from the node agents, as used by the
@@ -224,7 +224,7 @@ impl LeaderState {
         desired
             .dynamic_addresses
             .clone_from(&agent_reports.prefixes_and_dhcp_leases);
-        self.foreign_write_tracker
+        self.other_controller_write_tracker
             .record_service_statuses(services(), &mut self.allocation_ledger);
         let assignment = ipam::assign_pool_addresses(
             &desired,
@@ -266,13 +266,11 @@ impl LeaderState {
             Instant::now(),
         );
         let mut writes = plan::plan_service_status_writes(services(), &assignment);
-        let postponed = self.foreign_write_tracker.postpone_writes_in_backoff(
-            &mut writes,
-            &mut events,
-            Instant::now(),
-        );
+        let postponed = self
+            .other_controller_write_tracker
+            .postpone_writes_in_backoff(&mut writes, &mut events, Instant::now());
         let (written, mut failures) = writer.patch_services(writes).await;
-        self.foreign_write_tracker
+        self.other_controller_write_tracker
             .record_writes(&written, Instant::now());
         let pool_failures = writer.patch_pools(pools).await;
         if !pool_failures.is_empty() {

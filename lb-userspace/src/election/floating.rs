@@ -22,12 +22,12 @@ pub(super) fn apply_floating_group_rules(
     let Some(ip) = group.floating_ip else {
         return;
     };
-    let Some(&first_ip) = member.floating_entries.get(&ip) else {
+    let Some(&first_ip) = member.floating_group_by_address.get(&ip) else {
         // An older release publishes the self-tests of the services on the address.
         candidate.fails_vip_self_test = false;
         return;
     };
-    let entries = member.floating_entries.iter();
+    let entries = member.floating_group_by_address.iter();
     let entry: BTreeSet<IpAddr> = entries
         .filter_map(|(&sibling, &first)| (first == first_ip).then_some(sibling))
         .collect();
@@ -73,7 +73,7 @@ mod tests {
         let first = list_ips(entry).next().unwrap();
         MemberElectionState {
             floating_priorities: list_ips(entry).map(|ip| (ip, priority)).collect(),
-            floating_entries: list_ips(entry).map(|ip| (ip, first)).collect(),
+            floating_group_by_address: list_ips(entry).map(|ip| (ip, first)).collect(),
             announced_vips: list_ips(announced).collect(),
             ..MemberElectionState::default()
         }
@@ -90,8 +90,11 @@ mod tests {
             ignore_exclude_from_lb_label: false,
         };
         let elect_with_file_of = |member: &MemberElectionState, ip: IpAddr| {
-            let first = member.floating_entries.get(&ip)?;
-            let ips = member.floating_entries.keys().filter(|ip| *ip != first);
+            let first = member.floating_group_by_address.get(&ip)?;
+            let ips = member
+                .floating_group_by_address
+                .keys()
+                .filter(|ip| *ip != first);
             let addresses = [first].into_iter().chain(ips).map(|&ip| GroupAddress {
                 address: ip.into(),
                 interface: None,

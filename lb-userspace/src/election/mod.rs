@@ -52,7 +52,7 @@ pub struct MemberElectionState {
     /// clients would get no reply through this member.
     pub vips_failing_self_test: BTreeSet<IpAddr>,
     /// The VIPs for which the member has open connections, but no backend for new ones.
-    pub lingering_vips: BTreeSet<IpAddr>,
+    pub vips_with_only_open_connections: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
     pub announced_vips: BTreeSet<IpAddr>,
     /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
@@ -61,7 +61,7 @@ pub struct MemberElectionState {
     pub floating_priorities: BTreeMap<IpAddr, u32>,
     /// Maps each floating address to the first address of its group in the member's configuration.
     /// Addresses with the same value move between nodes together. Older releases publish none.
-    pub floating_entries: BTreeMap<IpAddr, IpAddr>,
+    pub floating_group_by_address: BTreeMap<IpAddr, IpAddr>,
 }
 
 /// The members, nodes and options that an election depends on.
@@ -186,7 +186,7 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
             candidate
         })
         .collect();
-    ignore_subnets_where_required(&mut candidates, group, context);
+    clear_on_link_counts_if_inapplicable(&mut candidates, group, context);
     exclude_last_resort_candidates(&mut candidates, context);
     candidates.sort_by_key(|candidate| candidate_sort_key(candidate, group, context.no_preempt));
     let is_lingering = elect_node_with_open_connections(&mut candidates, group, context);
@@ -216,11 +216,11 @@ impl MemberElectionState {
             in_maintenance,
             unservable_vips,
             vips_failing_self_test,
-            lingering_vips,
+            vips_with_only_open_connections: lingering_vips,
             announced_vips,
             subnets,
             floating_priorities,
-            floating_entries,
+            floating_group_by_address: floating_entries,
         } = self;
         if (*starting, *leaving) != (other.starting, other.leaving)
             || (*in_rejoin_hold_down, *in_maintenance)
@@ -235,11 +235,11 @@ impl MemberElectionState {
         let changed = floating
             .filter(|ip| {
                 floating_priorities.get(ip) != other.floating_priorities.get(ip)
-                    || floating_entries.get(ip) != other.floating_entries.get(ip)
+                    || floating_entries.get(ip) != other.floating_group_by_address.get(ip)
             })
             .chain(unservable_vips.symmetric_difference(&other.unservable_vips))
             .chain(vips_failing_self_test.symmetric_difference(&other.vips_failing_self_test))
-            .chain(lingering_vips.symmetric_difference(&other.lingering_vips))
+            .chain(lingering_vips.symmetric_difference(&other.vips_with_only_open_connections))
             .chain(announced_vips.symmetric_difference(&other.announced_vips));
         Some(changed.copied().collect())
     }
@@ -373,7 +373,9 @@ fn evaluate_candidate(
     let node = context.nodes.get(name).unwrap_or(&default_node);
     let preference = match &group.floating_ip {
         Some(ip) => member.floating_priorities.get(ip).copied(),
-        None => group.announce_scope.node_preference(&node.labels),
+        None => group
+            .announce_scope
+            .preference_weight_for_node(&node.labels),
     };
     let is_on_link = |ip: &&IpAddr| {
         let mut subnets = member.subnets.iter().flatten();
@@ -464,7 +466,11 @@ fn elect_node_with_open_connections(
         );
         let member = context.members.get(&candidate.node);
         lacks_only_backends
-            && member.is_some_and(|member| !member.lingering_vips.is_disjoint(&group.addresses))
+            && member.is_some_and(|member| {
+                !member
+                    .vips_with_only_open_connections
+                    .is_disjoint(&group.addresses)
+            })
     });
     let Some((index, _)) = lingering.min_by_key(|(_, candidate)| !candidate.is_announcing) else {
         return false;
@@ -479,8 +485,8 @@ fn elect_node_with_open_connections(
 /// would announce the VIP.
 ///
 /// A floating address can be on a configured interface outside its subnet. Subnets count for it only
-/// while a candidate runs the older release that does not publish `floating_entries`.
-fn ignore_subnets_where_required(
+/// while a candidate runs the older release that does not publish `floating_group_by_address`.
+fn clear_on_link_counts_if_inapplicable(
     candidates: &mut [VipOwnerCandidate],
     group: &VipGroup<'_>,
     context: &ElectionContext<'_>,
@@ -490,7 +496,7 @@ fn ignore_subnets_where_required(
         .filter(|candidate| candidate.ineligible_reason.is_none());
     let mut members = eligible.filter_map(|candidate| context.members.get(&candidate.node));
     let is_ignored = match group.is_floating() {
-        true => members.all(|member| !member.floating_entries.is_empty()),
+        true => members.all(|member| !member.floating_group_by_address.is_empty()),
         false => members.any(|member| member.subnets.is_none()),
     };
     if is_ignored {

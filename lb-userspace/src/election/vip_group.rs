@@ -442,7 +442,7 @@ impl AnnounceScope<'_> {
 
     /// Returns the sum of the preference weights for a node with these labels, or `None` if no
     /// L2Advertisement selects the node.
-    pub fn node_preference(&self, node_labels: &Labels) -> Option<u32> {
+    pub fn preference_weight_for_node(&self, node_labels: &Labels) -> Option<u32> {
         let Self::SelectedBy(advertisements) = self else {
             return Some(0);
         };

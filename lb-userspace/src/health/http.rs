@@ -60,10 +60,10 @@ pub(super) async fn check_response(
     let mut exchange = pin!(async {
         let response = pending_response.await.map_err(http_error)?;
         check_status(response.status(), probe, target)?;
-        let Some(text) = &probe.body else {
+        let Some(text) = &probe.expected_body_substring else {
             return Ok(());
         };
-        let is_found = search_body(response.into_body(), text).await;
+        let is_found = body_contains_text(response.into_body(), text).await;
         match is_found.map_err(http_error)? {
             true => Ok(()),
             false => Err(format!("{target} answers without `{text}` in the body")),
@@ -79,14 +79,18 @@ pub(super) async fn check_response(
 
 fn check_status(status: StatusCode, probe: &HttpProbe, target: SocketAddr) -> Result<(), String> {
     let code = status.as_u16();
-    if probe.statuses.iter().any(|range| range.contains(&code)) {
+    if probe
+        .expected_statuses
+        .iter()
+        .any(|range| range.contains(&code))
+    {
         return Ok(());
     }
     let answer = match status.canonical_reason() {
         Some(reason) => format!("{target} answers {code} {reason}"),
         None => format!("{target} answers {code}"),
     };
-    match probe.statuses == [HttpProbe::DEFAULT_STATUSES] {
+    match probe.expected_statuses == [HttpProbe::DEFAULT_STATUSES] {
         true => Err(answer),
         false => Err(format!("{answer} instead of {}", probe.format_statuses())),
     }
@@ -94,7 +98,7 @@ fn check_status(status: StatusCode, probe: &HttpProbe, target: SocketAddr) -> Re
 
 /// Reads `body` until it has contained `text`, has ended, or has reached [`MAX_SEARCHED_BYTES`].
 /// Returns whether it contained the text.
-async fn search_body(mut body: Incoming, text: &str) -> hyper::Result<bool> {
+async fn body_contains_text(mut body: Incoming, text: &str) -> hyper::Result<bool> {
     let (mut window, mut remaining) = (Vec::new(), MAX_SEARCHED_BYTES);
     while remaining > 0
         && let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await
@@ -138,7 +142,7 @@ mod tests {
     #[tokio::test]
     async fn only_the_listed_statuses_pass() {
         let probe = HttpProbe {
-            statuses: vec![204..=204, 401..=403],
+            expected_statuses: vec![204..=204, 401..=403],
             ..HttpProbe::new("/")
         };
         assert_eq!(check(&probe, "HTTP/1.1 403 No\r\n\r\n").await, Ok(()));
@@ -153,7 +157,7 @@ mod tests {
     #[tokio::test]
     async fn the_text_is_found_across_frames_but_only_near_the_start_of_the_body() {
         let probe = HttpProbe {
-            body: Some("état ok".to_owned()),
+            expected_body_substring: Some("état ok".to_owned()),
             ..HttpProbe::new("/")
         };
         let after = |padding| format!("HTTP/1.1 200 OK\r\n\r\n{}état ok.", "x".repeat(padding));
@@ -176,7 +180,7 @@ mod tests {
     #[tokio::test]
     async fn a_response_before_the_request_decides_the_check() {
         let probe = HttpProbe {
-            body: Some("synced".to_owned()),
+            expected_body_substring: Some("synced".to_owned()),
             ..HttpProbe::new("/")
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -16,7 +16,7 @@ use super::EndpointKey;
 /// Finds the backends that fail alone: they are unhealthy while another backend of their service keeps
 /// passing its checks. Only services whose health check has `close_connections` are tracked.
 #[derive(Default)]
-pub(crate) struct LoneFailures {
+pub(crate) struct IsolatedBackendFailureTracker {
     by_service: BTreeMap<ServiceName, ServiceResults>,
 }
 
@@ -38,11 +38,11 @@ struct ServiceResults {
 /// An unbroken series of passed checks of one backend, as the sequence numbers of its first and last
 /// result.
 struct ConsecutivePasses {
-    first: u64,
-    last: u64,
+    first_sequence_number: u64,
+    last_sequence_number: u64,
 }
 
-impl LoneFailures {
+impl IsolatedBackendFailureTracker {
     /// Records a health check result. `applied` is the state in the BPF maps after that result has
     /// taken effect. Returns whether the result shows that an unhealthy backend fails alone, that is,
     /// while another backend of the service kept passing.
@@ -86,7 +86,10 @@ impl LoneFailures {
 
     /// Returns the backends of the service `name` that became unhealthy while another one kept passing
     /// its checks, or `None` if there are none.
-    pub(crate) fn find_backends(&self, name: &ServiceName) -> Option<&BTreeSet<SocketAddr>> {
+    pub(crate) fn find_unhealthy_while_others_pass(
+        &self,
+        name: &ServiceName,
+    ) -> Option<&BTreeSet<SocketAddr>> {
         Some(&self.by_service.get(name)?.unhealthy_while_others_pass)
             .filter(|backends| !backends.is_empty())
     }
@@ -98,7 +101,11 @@ impl ServiceResults {
             return;
         }
         let numbers = self.failing.entry(address).or_default();
-        numbers.extend(self.passing.remove(&address).map(|run| run.last));
+        numbers.extend(
+            self.passing
+                .remove(&address)
+                .map(|run| run.last_sequence_number),
+        );
         numbers.push_back(self.last_result_sequence_number);
         numbers.drain(..numbers.len().saturating_sub(fall + 1));
     }
@@ -113,11 +120,11 @@ impl ServiceResults {
             self.last_result_sequence_number,
             self.last_result_sequence_number,
         );
-        let run = self
-            .passing
-            .entry(address)
-            .or_insert(ConsecutivePasses { first, last });
-        run.last = last;
+        let run = self.passing.entry(address).or_insert(ConsecutivePasses {
+            first_sequence_number: first,
+            last_sequence_number: last,
+        });
+        run.last_sequence_number = last;
         // Clients gain nothing from a reset unless this backend can take their new connections.
         if !service
             .endpoints
@@ -129,7 +136,9 @@ impl ServiceResults {
         let known = self.unhealthy_while_others_pass.len();
         let found = self.failing.extract_if(.., |other, numbers| {
             numbers.len() > fall
-                && numbers.front().is_some_and(|before| run.first < *before)
+                && numbers
+                    .front()
+                    .is_some_and(|before| run.first_sequence_number < *before)
                 && other.is_ipv4() == address.is_ipv4()
                 && is_unhealthy(service, other)
         });
@@ -174,7 +183,10 @@ mod tests {
         configure(&mut service);
         let mut desired = DesiredState::default();
         desired.services.insert(name.clone(), service);
-        let (mut tracker, mut failures) = (HealthTracker::default(), LoneFailures::default());
+        let (mut tracker, mut failures) = (
+            HealthTracker::default(),
+            IsolatedBackendFailureTracker::default(),
+        );
         tracker.sync_endpoints(&desired, |_| None, Instant::now());
         let mut annotated = String::new();
         for letter in results.chars() {
@@ -191,7 +203,7 @@ mod tests {
             let mut applied = desired.clone();
             mark_unhealthy_endpoints(&mut applied, &tracker);
             if failures.record_result(&applied, &key, passed) {
-                let alone = failures.find_backends(&name).unwrap();
+                let alone = failures.find_unhealthy_while_others_pass(&name).unwrap();
                 let letters = "abc"
                     .chars()
                     .filter(|letter| alone.contains(&address(*letter)));

@@ -6,7 +6,7 @@
 //! kernel: the agent recompiles the maps when the tracker reports a state change.
 //!
 //! An unhealthy endpoint gets no new flows, but its existing flows continue unless the check has
-//! `close_connections` and [`LoneFailures`] finds that it fails alone. If all endpoints are
+//! `close_connections` and [`IsolatedBackendFailureTracker`] finds that it fails alone. If all endpoints are
 //! unhealthy, clients are refused immediately, as in HAProxy and keepalived. The outage is then
 //! visible, and clients that have an alternative can use it.
 
@@ -26,7 +26,7 @@ use std::net::SocketAddr;
 
 use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 
-pub(crate) use self::lone_failures::LoneFailures;
+pub(crate) use self::lone_failures::IsolatedBackendFailureTracker;
 pub use self::{
     checker::{CheckResult, HealthChecker},
     error::CheckError,

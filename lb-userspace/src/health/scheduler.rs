@@ -47,7 +47,7 @@ struct Queues {
 
 /// A namespace or a Service, as a competitor for the limited number of concurrent health checks
 /// (slots).
-trait SlotUser: Default {
+trait FairShareUser: Default {
     /// Returns the number of health checks that this namespace or Service is running.
     fn running(&self) -> usize;
     /// Returns the sequence number of the waiting health check that should start next, if any.
@@ -189,7 +189,7 @@ impl Queues {
 
 // === impl FairShareGroup ===
 
-impl<U: SlotUser> FairShareGroup<U> {
+impl<U: FairShareUser> FairShareGroup<U> {
     /// Returns whether a namespace or Service with a waiting check runs at least two checks fewer than
     /// another one, so that it should preempt one.
     fn is_unbalanced(&self) -> bool {
@@ -237,7 +237,7 @@ impl<U: SlotUser> FairShareGroup<U> {
     }
 }
 
-impl<U: SlotUser> SlotUser for FairShareGroup<U> {
+impl<U: FairShareUser> FairShareUser for FairShareGroup<U> {
     fn running(&self) -> usize {
         self.running
     }
@@ -265,7 +265,7 @@ impl ServiceQueue {
     }
 }
 
-impl SlotUser for ServiceQueue {
+impl FairShareUser for ServiceQueue {
     fn running(&self) -> usize {
         self.running.len()
     }

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc};
 
-use lb_model::{ProbeClientCertificate, ProbeTls, ProbeTrust};
+use lb_model::{ProbeClientCertificate, ProbeTls, ProbeTrustAnchors};
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, DigitallySignedStruct, Error,
     PeerIncompatible, RootCertStore, SignatureScheme,
@@ -42,7 +42,7 @@ const HANDSHAKE_REMEDY: &str = "; the server may need a client certificate, or a
 struct ServerVerifier {
     /// The verifier of certificate chains. `None` turns verification off.
     web_pki: Option<Arc<WebPkiServerVerifier>>,
-    trusted: Vec<CertificateDer<'static>>,
+    trusted_certificates: Vec<CertificateDer<'static>>,
     schemes: Vec<SignatureScheme>,
 }
 
@@ -50,14 +50,13 @@ struct ServerVerifier {
 /// certificate applies at once.
 pub(super) async fn load_client_config(settings: &ProbeTls) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
-    let verifier = match &settings.trust {
-        ProbeTrust::Unverified => ServerVerifier::accepting_any_server(&provider),
-        ProbeTrust::CaPem(pem) => {
-            ServerVerifier::trusting(pem, &provider).map_err(|error| format!("ca: {error}"))?
-        }
-        ProbeTrust::CaFile(path) => {
+    let verifier = match &settings.trust_anchors {
+        ProbeTrustAnchors::Unverified => ServerVerifier::accepting_any_server(&provider),
+        ProbeTrustAnchors::CaPem(pem) => ServerVerifier::from_trusted_certificates(pem, &provider)
+            .map_err(|error| format!("ca: {error}"))?,
+        ProbeTrustAnchors::CaFile(path) => {
             load_pem_file("ca_file", path, |pem| {
-                ServerVerifier::trusting(pem, &provider)
+                ServerVerifier::from_trusted_certificates(pem, &provider)
             })
             .await?
         }
@@ -219,12 +218,15 @@ impl ServerVerifier {
         schemes.extend(UNVERIFIABLE_SCHEMES);
         Self {
             web_pki: None,
-            trusted: Vec::new(),
+            trusted_certificates: Vec::new(),
             schemes,
         }
     }
 
-    fn trusting(pem: &[u8], provider: &Arc<CryptoProvider>) -> anyhow::Result<Self> {
+    fn from_trusted_certificates(
+        pem: &[u8],
+        provider: &Arc<CryptoProvider>,
+    ) -> anyhow::Result<Self> {
         let trusted = parse_certificates(pem)?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
@@ -233,7 +235,7 @@ impl ServerVerifier {
         Ok(Self {
             schemes: web_pki.supported_verify_schemes(),
             web_pki: Some(web_pki),
-            trusted,
+            trusted_certificates: trusted,
         })
     }
 }
@@ -253,7 +255,8 @@ impl ServerCertVerifier for ServerVerifier {
         match web_pki.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
             // A certificate that is trusted itself needs no chain.
             Err(Error::InvalidCertificate(error))
-                if is_trust_chain_error(&error) && self.trusted.contains(certificate) =>
+                if is_trust_chain_error(&error)
+                    && self.trusted_certificates.contains(certificate) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())
@@ -315,8 +318,9 @@ ksdefix1XbxXuU3Zq/me3sQ5CyJZ
     #[test]
     fn a_trusted_self_signed_certificate_must_be_valid_and_name_the_server() {
         let provider = Arc::new(ring::default_provider());
-        let mut verifier = ServerVerifier::trusting(SELF_SIGNED.as_bytes(), &provider).unwrap();
-        let certificate = verifier.trusted[0].clone();
+        let mut verifier =
+            ServerVerifier::from_trusted_certificates(SELF_SIGNED.as_bytes(), &provider).unwrap();
+        let certificate = verifier.trusted_certificates[0].clone();
         let is_accepted = |verifier: &ServerVerifier, name: &'static str, year: u64| {
             let now = UnixTime::since_unix_epoch(Duration::from_hours((year - 1970) * 365 * 24));
             let name = name.try_into().unwrap();
@@ -328,7 +332,7 @@ ksdefix1XbxXuU3Zq/me3sQ5CyJZ
         assert!(!is_accepted(&verifier, "other.test", 2030));
         assert!(!is_accepted(&verifier, "web.test", 2020));
         assert!(!is_accepted(&verifier, "web.test", 2040));
-        verifier.trusted.clear();
+        verifier.trusted_certificates.clear();
         assert!(!is_accepted(&verifier, "web.test", 2030));
     }
 }

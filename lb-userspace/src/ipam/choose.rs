@@ -8,7 +8,7 @@ use std::{
 use kube_core::SelectorExt;
 use lb_common::Family;
 use lb_model::{
-    AddressRange, AddressRequest, DesiredState, LoadBalancerName, Pool, ServiceAllocation,
+    AddressRange, AddressRequest, DesiredState, LoadBalancerName, Pool, PoolServiceRestrictions,
 };
 
 use super::{AllocationError, dhcp, in_use::AddressesInUse};
@@ -472,7 +472,7 @@ pub(super) fn missing_ip_families(
 /// name or by selector, and the Service must match a service selector. A criterion that is not set
 /// matches everything.
 fn pool_admits_service(pool: &Pool, request: &AddressRequest) -> bool {
-    let Some(ServiceAllocation {
+    let Some(PoolServiceRestrictions {
         priority: _,
         namespaces,
         namespace_selectors,
@@ -496,7 +496,7 @@ fn pool_admits_service(pool: &Pool, request: &AddressRequest) -> bool {
 
 /// Returns the key for sorting candidate pools. Pools with a `serviceAllocation` come first, in
 /// ascending order of priority with 0 last.
-fn pool_sort_key(allocation: Option<&ServiceAllocation>) -> (bool, bool, u32) {
+fn pool_sort_key(allocation: Option<&PoolServiceRestrictions>) -> (bool, bool, u32) {
     match allocation {
         Some(allocation) => (false, allocation.priority == 0, allocation.priority),
         None => (true, false, 0),

@@ -23,7 +23,7 @@ pub(super) struct AddressesInUse<'a> {
     reserved: BTreeSet<IpAddr>,
     /// The addresses that automatic allocation skips only because a Service lists them in `externalIPs`.
     /// They may still be allocated when a pool has no other free address.
-    reclaimable: BTreeSet<IpAddr>,
+    reserved_only_as_external_ips: BTreeSet<IpAddr>,
 }
 
 impl<'a> AddressesInUse<'a> {
@@ -47,7 +47,7 @@ impl<'a> AddressesInUse<'a> {
             services_by_address: BTreeMap::new(),
             cluster_ip_frontends,
             reserved,
-            reclaimable,
+            reserved_only_as_external_ips: reclaimable,
         }
     }
 
@@ -90,7 +90,9 @@ impl<'a> AddressesInUse<'a> {
         &self,
         range: &AddressRange,
     ) -> impl Iterator<Item = IpAddr> {
-        let addresses = self.reclaimable.range(range.first..=range.last);
+        let addresses = self
+            .reserved_only_as_external_ips
+            .range(range.first..=range.last);
         addresses.copied().filter(|ip| !self.is_allocated(*ip))
     }
 
@@ -183,7 +185,7 @@ impl<'a> AddressesInUse<'a> {
             });
         }
         request.ports.values().find_map(|ports| {
-            let frontend = ports.at(ip);
+            let frontend = ports.to_frontend_at(ip);
             let owner = *self.cluster_ip_frontends.get(&frontend)?;
             let is_own_port = request.ports.contains_key(owner);
             (!is_own_port).then(|| AllocationError::ClusterIpConflict {

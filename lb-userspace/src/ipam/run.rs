@@ -480,7 +480,7 @@ impl<'a> AllocationRun<'a> {
             for (name, addresses) in &served {
                 let request = self.desired.address_requests.get(name);
                 for (port, numbers) in request.iter().flat_map(|request| &request.ports) {
-                    let frontends = addresses.iter().map(|ip| numbers.at(*ip));
+                    let frontends = addresses.iter().map(|ip| numbers.to_frontend_at(*ip));
                     if let Some(service) = desired.services.get_mut(port) {
                         service.frontends.extend(frontends);
                         allocated.extend(service.frontends.iter().copied());

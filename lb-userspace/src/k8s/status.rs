@@ -79,7 +79,7 @@ pub struct NodeStatusReport {
     pub forwarding_self_test_failures: BTreeMap<LoadBalancerName, String>,
     /// The Services that are not served because they exceed a size limit, each with a message. Empty if
     /// another node reports them.
-    pub refusals: BTreeMap<LoadBalancerName, String>,
+    pub services_over_size_limit: BTreeMap<LoadBalancerName, String>,
     /// The pool addresses that must not be allocated to any Service, each with the reason.
     pub unusable_addresses: BTreeMap<IpAddr, String>,
     /// The IPv6 prefixes and DHCP leases of all nodes. `None` if another node reports them.
@@ -165,7 +165,7 @@ async fn run_status_writer(
             bgp_sessions,
             announce_failures,
             forwarding_self_test_failures,
-            refusals,
+            services_over_size_limit: refusals,
             unusable_addresses,
             prefixes_and_dhcp_leases,
         } = status_updates

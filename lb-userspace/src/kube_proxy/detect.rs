@@ -106,7 +106,9 @@ impl ServiceProxyDetector {
             found.filter(|_| !self.agent_listen_ports.contains(&port))
         };
         let metrics = listener(METRICS_PORT);
-        if metrics.or(listener(HEALTHZ_PORT)).is_none() && !has_kube_proxy_unit(&self.cgroup) {
+        if metrics.or(listener(HEALTHZ_PORT)).is_none()
+            && !is_kube_proxy_systemd_unit_running(&self.cgroup)
+        {
             return None;
         }
         let metrics = metrics.filter(|_| check_sync);
@@ -138,7 +140,7 @@ fn has_calico_service_map() -> bool {
 
 /// Returns whether a systemd unit such as `kube-proxy.service` or `snap.k8s.kube-proxy.service` has a
 /// process. `root_cgroup` has no units on a host without systemd.
-fn has_kube_proxy_unit(root_cgroup: &Path) -> bool {
+fn is_kube_proxy_systemd_unit_running(root_cgroup: &Path) -> bool {
     let units = fs::read_dir(root_cgroup.join("system.slice")).into_iter();
     units.flatten().flatten().any(|unit| {
         unit.file_name()

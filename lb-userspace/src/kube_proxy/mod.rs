@@ -157,7 +157,8 @@ pub(crate) async fn start_service_proxy_selection(
             ReplaceKubeProxyMode::False => (ServiceProxy::KubeProxy, "--replace-kube-proxy=false"),
             _ => (ServiceProxy::Naru, "--replace-kube-proxy=true"),
         };
-        cluster.kube_proxy_coexistence = Some(watch::channel(active_proxy != ServiceProxy::Naru).1);
+        cluster.coexists_with_kube_proxy =
+            Some(watch::channel(active_proxy != ServiceProxy::Naru).1);
         return watch::channel(describe(active_proxy, reason.to_owned())).1;
     }
     let stored = state_file::load::<PersistedServiceProxy>(&file).map(|stored| stored.active_proxy);
@@ -181,7 +182,7 @@ pub(crate) async fn start_service_proxy_selection(
     let reason = role.update_active_proxy(&observation, Instant::now());
     let (status, receiver) = watch::channel(describe(role.active_proxy, reason));
     let (other_proxy_active, source) = watch::channel(role.active_proxy != ServiceProxy::Naru);
-    cluster.kube_proxy_coexistence = Some(source);
+    cluster.coexists_with_kube_proxy = Some(source);
     tokio::spawn(async move {
         let mut published = None;
         loop {

@@ -39,7 +39,7 @@ impl ServiceProxy {
     /// Returns how long this service proxy may be absent before Naru takes over its Services. Its
     /// rules keep working in that time, but miss changes. The time is short for kube-proxy, because
     /// its Pod remains visible during a slow upgrade.
-    fn absence_before_takeover(self) -> Duration {
+    fn takeover_grace_period(self) -> Duration {
         match self {
             Self::Naru | Self::KubeProxy => Duration::from_secs(30),
             Self::K3s | Self::KubeRouter | Self::Cilium | Self::Calico => Duration::from_secs(120),
@@ -143,10 +143,10 @@ impl ServiceProxySelection {
                 "it does not run, but the API server does not answer either".to_owned()
             }
             (active_proxy, OtherProxyState::Absent)
-                if pending_for < active_proxy.absence_before_takeover() =>
+                if pending_for < active_proxy.takeover_grace_period() =>
             {
                 self.change_pending_since = Some(pending_since);
-                let left = (active_proxy.absence_before_takeover() - pending_for).as_secs();
+                let left = (active_proxy.takeover_grace_period() - pending_for).as_secs();
                 format!("it does not run; Naru takes over in {left} s unless it returns")
             }
             (_, OtherProxyState::Absent) => {

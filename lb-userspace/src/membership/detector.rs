@@ -63,7 +63,7 @@ pub(super) enum PeerStatus {
 /// A probe or failure report that the failure detector asks its caller to send. Each variant holds the
 /// gossip address of the peer in question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Probe {
+pub(super) enum ProbeOrFailureReport {
     /// A ping to the peer's agent.
     Agent(SocketAddr),
     /// A request to other members to ping the peer.
@@ -76,7 +76,7 @@ pub(super) enum Probe {
 
 /// The reason for pinging a live peer regularly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Watch {
+pub(super) enum PingReason {
     /// The peer owns a VIP for which this node is next in the election.
     Owner,
     /// The peer is the next member after this node in name order, wrapping around at the end.
@@ -97,9 +97,9 @@ pub(super) struct FailureDetector {
 
 struct Peer {
     status: PeerStatus,
-    watch: Option<Watch>,
-    agent: UnansweredProbes,
-    kernel: UnansweredProbes,
+    ping_reason: Option<PingReason>,
+    agent_probes: UnansweredProbes,
+    kernel_probes: UnansweredProbes,
     has_kernel_ever_answered: bool,
     suspect_reports_left: u8,
 }
@@ -111,7 +111,7 @@ struct UnansweredProbes {
     next_probe_at: Option<Instant>,
     /// The send time and the timeout of the probe that awaits an answer.
     outstanding: Option<(Instant, Duration)>,
-    silence: Duration,
+    time_without_answer: Duration,
     misses: u32,
 }
 
@@ -134,12 +134,12 @@ impl FailureDetector {
         for &address in addresses {
             self.peers.entry(address).or_insert_with(|| Peer {
                 status: PeerStatus::Unknown,
-                watch: None,
-                agent: UnansweredProbes {
+                ping_reason: None,
+                agent_probes: UnansweredProbes {
                     next_probe_at: Some(now),
                     ..UnansweredProbes::default()
                 },
-                kernel: UnansweredProbes::default(),
+                kernel_probes: UnansweredProbes::default(),
                 has_kernel_ever_answered: false,
                 suspect_reports_left: 0,
             });
@@ -149,13 +149,13 @@ impl FailureDetector {
     /// Replaces the set of peers that are pinged regularly.
     pub(super) fn set_watched_peers(
         &mut self,
-        watches: &BTreeMap<SocketAddr, Watch>,
+        watches: &BTreeMap<SocketAddr, PingReason>,
         now: Instant,
     ) {
         for (address, peer) in &mut self.peers {
             let watch = watches.get(address).copied();
-            if std::mem::replace(&mut peer.watch, watch) != watch && watch.is_some() {
-                peer.agent.start_probing(now);
+            if std::mem::replace(&mut peer.ping_reason, watch) != watch && watch.is_some() {
+                peer.agent_probes.start_probing(now);
             }
         }
     }
@@ -172,7 +172,7 @@ impl FailureDetector {
     }
 
     /// Returns whether the status of a peer has changed since the last call.
-    pub(super) fn take_status_changed(&mut self) -> bool {
+    pub(super) fn read_and_clear_status_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_status_changed)
     }
 
@@ -180,7 +180,7 @@ impl FailureDetector {
     /// answer.
     pub(super) fn schedule_immediate_ping(&mut self, address: SocketAddr, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&address) {
-            peer.agent.start_probing(now);
+            peer.agent_probes.start_probing(now);
         }
     }
 
@@ -191,10 +191,10 @@ impl FailureDetector {
         self.last_datagram_at = now;
         if let Some(peer) = self.peers.get_mut(&sender)
             && peer.status != PeerStatus::Live
-            && let Some((sent_at, _)) = peer.agent.outstanding
+            && let Some((sent_at, _)) = peer.agent_probes.outstanding
         {
             let earliest = now.max(sent_at + RETRY_INTERVAL);
-            peer.agent.next_probe_at = peer.agent.next_probe_at.min(Some(earliest));
+            peer.agent_probes.next_probe_at = peer.agent_probes.next_probe_at.min(Some(earliest));
         }
     }
 
@@ -205,33 +205,36 @@ impl FailureDetector {
         };
         self.has_status_changed |= peer.status != PeerStatus::Live;
         (peer.status, peer.suspect_reports_left) = (PeerStatus::Live, 0);
-        let pinged_at = peer.agent.outstanding.map_or(now, |(sent_at, _)| sent_at);
-        let next_probe_at = match (peer.watch, peer.agent.outstanding) {
+        let pinged_at = peer
+            .agent_probes
+            .outstanding
+            .map_or(now, |(sent_at, _)| sent_at);
+        let next_probe_at = match (peer.ping_reason, peer.agent_probes.outstanding) {
             (None, _) => None,
-            (Some(_), None) => peer.agent.next_probe_at,
-            (Some(Watch::Owner), _) => Some(pinged_at + self.heartbeat_interval),
-            (Some(Watch::RingNeighbour), _) => Some(pinged_at + SLOW_INTERVAL),
+            (Some(_), None) => peer.agent_probes.next_probe_at,
+            (Some(PingReason::Owner), _) => Some(pinged_at + self.heartbeat_interval),
+            (Some(PingReason::RingNeighbour), _) => Some(pinged_at + SLOW_INTERVAL),
         };
-        peer.agent = UnansweredProbes {
+        peer.agent_probes = UnansweredProbes {
             next_probe_at,
             ..UnansweredProbes::default()
         };
-        peer.kernel = UnansweredProbes::default();
+        peer.kernel_probes = UnansweredProbes::default();
     }
 
     /// Records that the kernels of `hosts` have answered an ARP, NDP or ICMP echo probe.
     pub(super) fn record_kernel_answers(&mut self, hosts: &BTreeSet<IpAddr>, now: Instant) {
         let recheck_at = now + self.unresponsive_peer_probe_interval();
         for (address, peer) in &mut self.peers {
-            if !hosts.contains(&address.ip()) || peer.kernel.outstanding.is_none() {
+            if !hosts.contains(&address.ip()) || peer.kernel_probes.outstanding.is_none() {
                 continue;
             }
             // After an outage of the network, give the agent time to answer as well.
-            if matches!(peer.status, PeerStatus::Down(_)) && peer.kernel.misses > 0 {
-                peer.agent.silence = Duration::ZERO;
+            if matches!(peer.status, PeerStatus::Down(_)) && peer.kernel_probes.misses > 0 {
+                peer.agent_probes.time_without_answer = Duration::ZERO;
             }
             peer.has_kernel_ever_answered = true;
-            peer.kernel = UnansweredProbes {
+            peer.kernel_probes = UnansweredProbes {
                 next_probe_at: Some(recheck_at),
                 ..UnansweredProbes::default()
             };
@@ -241,7 +244,12 @@ impl FailureDetector {
     /// Returns the earliest time at which a ping or a kernel probe of any peer is due.
     pub(super) fn next_probe_time(&self) -> Option<Instant> {
         let peers = self.peers.values();
-        let times = peers.flat_map(|peer| [peer.agent.next_probe_at, peer.kernel.next_probe_at]);
+        let times = peers.flat_map(|peer| {
+            [
+                peer.agent_probes.next_probe_at,
+                peer.kernel_probes.next_probe_at,
+            ]
+        });
         times.flatten().min()
     }
 
@@ -250,21 +258,22 @@ impl FailureDetector {
     /// missed.
     pub(super) fn is_probe_timeout_due(&self, now: Instant) -> bool {
         self.peers.values().any(|peer| {
-            peer.kernel.is_due(now) || peer.agent.is_due(now) && peer.agent.outstanding.is_some()
+            peer.kernel_probes.is_due(now)
+                || peer.agent_probes.is_due(now) && peer.agent_probes.outstanding.is_some()
         })
     }
 
     /// Counts the probes that have timed out, updates each peer's status, and returns the probes and
     /// failure reports to send. The caller must first have recorded all answers that have arrived.
-    pub(super) fn poll_probes(&mut self, now: Instant) -> Vec<Probe> {
+    pub(super) fn poll_probes(&mut self, now: Instant) -> Vec<ProbeOrFailureReport> {
         let absent_interval = self.unresponsive_peer_probe_interval();
         let mut probes = Vec::new();
         let mut has_live_peer_gone_down = false;
         for (&address, peer) in &mut self.peers {
             let heartbeat_timeout = MISSED_HEARTBEATS * self.heartbeat_interval;
-            let (retry_interval, node_timeout) = match peer.watch {
+            let (retry_interval, node_timeout) = match peer.ping_reason {
                 _ if self.uses_timing_of_older_release => (RETRY_INTERVAL, AGENT_TIMEOUT),
-                Some(Watch::Owner) => (self.heartbeat_interval, heartbeat_timeout),
+                Some(PingReason::Owner) => (self.heartbeat_interval, heartbeat_timeout),
                 _ => {
                     // A longer timeout must not cost more probes.
                     let stretch = heartbeat_timeout.div_duration_f64(NODE_TIMEOUT).max(1.0);
@@ -275,33 +284,33 @@ impl FailureDetector {
                 }
             };
             let was_live = peer.status == PeerStatus::Live;
-            let is_ping_due = peer.agent.count_miss_if_due(now);
-            if peer.agent.misses > 0 {
-                peer.kernel.next_probe_at.get_or_insert(now);
+            let is_ping_due = peer.agent_probes.count_miss_if_due(now);
+            if peer.agent_probes.misses > 0 {
+                peer.kernel_probes.next_probe_at.get_or_insert(now);
             }
-            let is_kernel_probe_due = peer.kernel.count_miss_if_due(now);
+            let is_kernel_probe_due = peer.kernel_probes.count_miss_if_due(now);
             let status = peer.compute_status(node_timeout, retry_interval, now);
             self.has_status_changed |= std::mem::replace(&mut peer.status, status) != status;
             has_live_peer_gone_down |= was_live && matches!(status, PeerStatus::Down(_));
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
             if is_ping_due {
-                let misses = peer.agent.misses;
+                let misses = peer.agent_probes.misses;
                 let wait = if is_absent {
                     absent_interval
                 } else {
                     retry_interval
                 };
-                peer.agent.record_probe(now, wait);
-                probes.push(Probe::Agent(address));
+                peer.agent_probes.record_probe(now, wait);
+                probes.push(ProbeOrFailureReport::Agent(address));
                 if misses > 0 && (!is_absent || misses.is_multiple_of(PINGS_PER_COSTLY_PROBE)) {
-                    probes.push(Probe::Indirect(address));
+                    probes.push(ProbeOrFailureReport::Indirect(address));
                 }
-                if was_live && peer.watch.is_some() && misses == MISSED_HEARTBEATS {
+                if was_live && peer.ping_reason.is_some() && misses == MISSED_HEARTBEATS {
                     peer.suspect_reports_left = SUSPECT_REPORT_COUNT;
                 }
                 if peer.suspect_reports_left > 0 {
                     peer.suspect_reports_left -= 1;
-                    probes.push(Probe::Report(address));
+                    probes.push(ProbeOrFailureReport::Report(address));
                 }
             }
             if is_kernel_probe_due {
@@ -309,14 +318,14 @@ impl FailureDetector {
                     PeerStatus::Down(_) => PINGS_PER_COSTLY_PROBE * absent_interval,
                     _ => retry_interval,
                 };
-                peer.kernel.record_probe(now, wait);
-                probes.push(Probe::Kernel(address));
+                peer.kernel_probes.record_probe(now, wait);
+                probes.push(ProbeOrFailureReport::Kernel(address));
             }
         }
         // The nodes of a rack fail together, and then the nodes that watch them are among them.
         if has_live_peer_gone_down || self.is_isolated_from_all_peers(now) {
             for peer in self.peers.values_mut() {
-                peer.agent.start_probing(now);
+                peer.agent_probes.start_probing(now);
             }
         }
         probes
@@ -326,7 +335,7 @@ impl FailureDetector {
     /// has arrived from any member for [`NODE_TIMEOUT`]. An isolated node gets no failure reports from
     /// others, so it must ping all peers itself.
     fn is_isolated_from_all_peers(&self, now: Instant) -> bool {
-        let is_failing = |peer: &Peer| peer.agent.misses >= MISSED_HEARTBEATS;
+        let is_failing = |peer: &Peer| peer.agent_probes.misses >= MISSED_HEARTBEATS;
         now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing)
     }
 
@@ -353,15 +362,18 @@ impl Peer {
         retry_interval: Duration,
         now: Instant,
     ) -> PeerStatus {
-        let is_kernel_silent = self.kernel.silence + retry_interval >= node_timeout;
+        let is_kernel_silent =
+            self.kernel_probes.time_without_answer + retry_interval >= node_timeout;
         match self.status {
-            PeerStatus::Down(_) if self.kernel.misses > 0 => self.status,
+            PeerStatus::Down(_) if self.kernel_probes.misses > 0 => self.status,
             PeerStatus::Live | PeerStatus::Unknown | PeerStatus::Silent
-                if is_kernel_silent && self.agent.silence >= node_timeout =>
+                if is_kernel_silent && self.agent_probes.time_without_answer >= node_timeout =>
             {
                 PeerStatus::Down(now)
             }
-            _ if self.agent.silence >= AGENT_TIMEOUT.max(node_timeout) => PeerStatus::Silent,
+            _ if self.agent_probes.time_without_answer >= AGENT_TIMEOUT.max(node_timeout) => {
+                PeerStatus::Silent
+            }
             unchanged => unchanged,
         }
     }
@@ -386,7 +398,7 @@ impl UnansweredProbes {
         if self.is_due(now)
             && let Some((sent_at, wait)) = self.outstanding.take()
         {
-            self.silence += wait.min(now - sent_at);
+            self.time_without_answer += wait.min(now - sent_at);
             self.misses = self.misses.saturating_add(1);
         }
         self.is_due(now)

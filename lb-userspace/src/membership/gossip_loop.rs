@@ -33,7 +33,7 @@ pub(super) struct GossipLoop {
     pub(super) agent_heartbeat_and_requests: watch::Receiver<AgentHeartbeatAndRequests>,
     pub(super) messages_from_peers: mpsc::Sender<PeerMessage>,
     pub(super) messages_to_peers: mpsc::Receiver<PeerMessage>,
-    pub(super) renew_lease: Box<dyn FnMut() + Send>,
+    pub(super) renew_arp_ndp_lease: Box<dyn FnMut() + Send>,
 }
 
 impl GossipLoop {
@@ -66,7 +66,7 @@ impl GossipLoop {
                 .await?;
             self.publish_view_if_changed(&mut protocol, &mut readiness, now);
             if !signals.stop {
-                readiness.renew_lease_if_ready(&mut self.renew_lease, now);
+                readiness.renew_arp_ndp_lease_if_ready(&mut self.renew_arp_ndp_lease, now);
             // Keep running for two more rounds, which carry the final state.
             } else if *stop_at.get_or_insert(now + 2 * FAST_INTERVAL) <= now {
                 return Ok(());
@@ -145,7 +145,7 @@ impl GossipLoop {
             });
             return;
         }
-        if !(protocol.take_view_change() || has_listened) {
+        if !(protocol.read_and_clear_view_changed() || has_listened) {
             return;
         }
         self.view.send_if_modified(|view| {

@@ -84,7 +84,7 @@ pub struct MemberState {
     pub self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
     /// The VIPs that the node which the member has elected does not announce. A node that cannot have
     /// such a VIP declines it, so that the election passes it over.
-    pub vacant_vips: BTreeSet<IpAddr>,
+    pub vips_unannounced_by_winner: BTreeSet<IpAddr>,
     /// The forwarding features that peers may use towards the member.
     pub forwarding_features: ForwardingFeatures,
     /// The MAC addresses of the member's attached interfaces.
@@ -100,7 +100,7 @@ pub struct MemberState {
     /// The floating addresses on the member's interfaces, each with a rank that decides which host
     /// keeps the address if several have it after a network outage. Unlike the announced VIPs, they are
     /// also published while the member is still discovering its peers.
-    pub floating_standings: BTreeMap<IpAddr, u8>,
+    pub conflict_rank_by_floating_address: BTreeMap<IpAddr, u8>,
 }
 
 // === impl MemberState ===
@@ -159,19 +159,22 @@ impl MemberState {
         pairs.extend(
             degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())),
         );
-        let lingering = self.vip_election_state.lingering_vips.iter();
+        let lingering = self
+            .vip_election_state
+            .vips_with_only_open_connections
+            .iter();
         pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
-        let vacant = self.vacant_vips.iter();
+        let vacant = self.vips_unannounced_by_winner.iter();
         pairs.extend(vacant.map(|ip| (format!("{VACANT_VIP_PREFIX}{ip}"), String::new())));
         let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
         for (ip, priority) in &self.vip_election_state.floating_priorities {
             pairs.insert(format!("{FLOATING_PREFIX}{ip}"), priority.to_string());
         }
-        for (ip, first_ip) in &self.vip_election_state.floating_entries {
+        for (ip, first_ip) in &self.vip_election_state.floating_group_by_address {
             pairs.insert(format!("{FLOATING_ENTRY_PREFIX}{ip}"), first_ip.to_string());
         }
-        for (ip, rank) in &self.floating_standings {
+        for (ip, rank) in &self.conflict_rank_by_floating_address {
             pairs.insert(
                 format!("{FLOATING_CONFLICT_RANK_PREFIX}{ip}"),
                 rank.to_string(),
@@ -263,18 +266,22 @@ impl MemberState {
                             .vips_failing_self_test
                             .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
-                        election.lingering_vips.extend(ip.parse::<IpAddr>().ok());
+                        election
+                            .vips_with_only_open_connections
+                            .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(VACANT_VIP_PREFIX) {
-                        state.vacant_vips.extend(ip.parse::<IpAddr>().ok());
+                        state
+                            .vips_unannounced_by_winner
+                            .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
                         election.floating_priorities.extend(entry);
                     } else if let Some(ip) = key.strip_prefix(FLOATING_ENTRY_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<IpAddr>().ok());
-                        election.floating_entries.extend(entry);
+                        election.floating_group_by_address.extend(entry);
                     } else if let Some(ip) = key.strip_prefix(FLOATING_CONFLICT_RANK_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u8>().ok());
-                        state.floating_standings.extend(entry);
+                        state.conflict_rank_by_floating_address.extend(entry);
                     } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
                         let wanted = &mut state.address_allocations.of_configured_services;
                         wanted.insert(name.to_owned(), value.to_owned());
@@ -397,10 +404,10 @@ mod tests {
         ) {
             let floating_entries = floating_priorities.keys().copied().zip(claims.clone()).collect();
             let floating_standings = claims.iter().copied().zip(0..).collect();
-            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_entries };
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, vips_with_only_open_connections: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vacant_vips: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, floating_standings };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_winner: election.vips_with_only_open_connections.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -52,7 +52,7 @@ pub use self::{
     protocol::{MAX_PEER_PAYLOAD_LEN, PeerMessage},
     readiness::ANNOUNCE_LEASE,
     socket::GossipCounters,
-    view::{Member, MembershipView, Namesake},
+    view::{HostWithSameNodeName, Member, MembershipView},
 };
 use self::{
     gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
@@ -130,7 +130,7 @@ impl Membership {
                 keys: options.keys.clone(),
                 seeds: BTreeSet::new(),
                 known_peers: BTreeMap::new(),
-                watched_owners: BTreeSet::new(),
+                vip_owners_to_ping: BTreeSet::new(),
                 local_subnets: Vec::new(),
             }),
             agent_heartbeat_and_requests: watch::Sender::default(),
@@ -147,7 +147,7 @@ impl Membership {
             agent_heartbeat_and_requests: membership.agent_heartbeat_and_requests.subscribe(),
             messages_from_peers,
             messages_to_peers,
-            renew_lease: Box::new(renew_lease),
+            renew_arp_ndp_lease: Box::new(renew_lease),
         };
         Ok((membership, gossip_loop.run_until_stopped(identity)))
     }

@@ -50,7 +50,7 @@ pub struct LiveSettings {
     /// nodes are probed while their agents do not answer.
     pub known_peers: BTreeMap<String, SocketAddr>,
     /// The names of the owners of the VIPs for which this node is next in the election.
-    pub watched_owners: BTreeSet<String>,
+    pub vip_owners_to_ping: BTreeSet<String>,
     /// This host's directly connected subnets. A peer in one of them is probed by ARP or NDP when its
     /// agent does not answer.
     pub local_subnets: Vec<LocalSubnet>,
@@ -89,7 +89,7 @@ pub enum MembershipError {
 
 impl Options {
     /// Checks that the gossip address can be bound.
-    pub fn check_address(&self) -> Result<(), MembershipError> {
+    pub fn check_gossip_address_is_bindable(&self) -> Result<(), MembershipError> {
         let address = self.gossip_address;
         UdpSocket::bind(address)
             .map(drop)

@@ -15,15 +15,15 @@ use rand::seq::IteratorRandom;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    detector::{FailureDetector, PeerStatus, Probe},
+    detector::{FailureDetector, PeerStatus, ProbeOrFailureReport},
     member_state::MemberState,
     options::{LiveSettings, MembershipError, Options},
     pace::GossipRoundSchedule,
-    replica::{self, Replica},
+    replica::{self, ChitchatInstance},
     roster::{Roster, RosterChange},
-    socket::{self, Freshness, GossipCounters, GossipSocket, Received},
+    socket::{self, AuthenticatedMessage, Freshness, GossipCounters, GossipSocket},
     view::{Member, MembershipView},
-    wire::{Control, Message, Responder},
+    wire::{FailureDetectorMessage, Message, PingResponder},
 };
 
 /// Maximum length of the payload of a [`PeerMessage`], which then fits into the minimum IPv6 MTU.
@@ -63,11 +63,11 @@ pub(super) struct BoundSocketAndMemberId {
 /// detector.
 pub(super) struct Protocol {
     socket: GossipSocket,
-    replica: Replica,
+    replica: ChitchatInstance,
     roster: Roster,
     detector: FailureDetector,
     host_prober: HostProber,
-    pace: GossipRoundSchedule,
+    round_schedule: GossipRoundSchedule,
     settings: LiveSettings,
     max_members: usize,
     /// The live members, including this node. They are kept up to date even while the agent gets no
@@ -84,7 +84,7 @@ pub(super) struct Protocol {
     /// datagrams may be queued.
     has_queued_datagrams: bool,
     has_unread_chitchat_changes: bool,
-    has_changed: bool,
+    has_view_changed: bool,
 }
 
 impl BoundSocketAndMemberId {
@@ -113,7 +113,7 @@ impl Protocol {
         messages_from_peers: mpsc::Sender<PeerMessage>,
     ) -> Result<Self, MembershipError> {
         let now = Instant::now();
-        let replica = Replica::start_chitchat(id.clone())
+        let replica = ChitchatInstance::start_chitchat(id.clone())
             .await
             .map_err(io::Error::other)?;
         let mut protocol = Self {
@@ -122,7 +122,7 @@ impl Protocol {
             roster: Roster::new(id),
             detector: FailureDetector::new(options.heartbeat_interval, now),
             host_prober: HostProber::default(),
-            pace: GossipRoundSchedule::new(now),
+            round_schedule: GossipRoundSchedule::new(now),
             settings: settings.clone(),
             max_members: options.max_members,
             members: BTreeMap::new(),
@@ -131,7 +131,7 @@ impl Protocol {
             recent_heartbeats: ([0; 2], now),
             has_queued_datagrams: false,
             has_unread_chitchat_changes: true,
-            has_changed: true,
+            has_view_changed: true,
         };
         protocol.apply_settings(settings, now);
         Ok(protocol)
@@ -174,7 +174,7 @@ impl Protocol {
 
     /// Returns the time at which [`Self::handle_datagrams_and_timers`] must run again.
     pub(super) fn next_deadline(&self, now: Instant) -> Instant {
-        let round = self.pace.next_round_time();
+        let round = self.round_schedule.next_round_time();
         let probe = self.detector.next_probe_time();
         match self.has_queued_datagrams {
             true => now,
@@ -192,23 +192,23 @@ impl Protocol {
         self.receive_datagrams(now).await?;
         self.import_chitchat_state(now).await;
         if self.detector.is_probe_timeout_due(now) {
-            let responders = self.host_prober.take_hosts_that_replied();
+            let responders = self.host_prober.drain_hosts_that_replied();
             self.detector.record_kernel_answers(&responders, now);
         }
         for probe in self.detector.poll_probes(now) {
             self.send_probe(probe);
         }
-        let has_status_changed = self.detector.take_status_changed();
+        let has_status_changed = self.detector.read_and_clear_status_changed();
         let has_new_members = (has_status_changed || self.roster.has_pending_members())
             && self.roster.update_live_peers(&self.detector);
         if has_status_changed || has_new_members {
             self.update_members(now);
         }
-        if let Some(fanout) = self.pace.start_round_if_due(now) {
+        if let Some(fanout) = self.round_schedule.start_round_if_due(now) {
             self.gossip_with_random_peers(fanout);
             for peer in self
                 .roster
-                .find_stale_peers(self.pace.max_heartbeat_age(), now)
+                .find_stale_peers(self.round_schedule.max_heartbeat_age(), now)
             {
                 self.detector.schedule_immediate_ping(peer, now);
             }
@@ -236,18 +236,19 @@ impl Protocol {
 
     async fn handle_message(
         &mut self,
-        Received {
+        AuthenticatedMessage {
             sender,
             message,
             freshness,
-        }: Received,
+        }: AuthenticatedMessage,
         now: Instant,
     ) -> Result<(), MembershipError> {
         self.detector.record_datagram(sender, now);
         match message {
             Message::Gossip(_) if self.is_group_full_for(sender) => {
                 if matches!(freshness, Freshness::EchoAge(_)) {
-                    self.socket.send_control(sender, Control::GroupFull);
+                    self.socket
+                        .send_control(sender, FailureDetectorMessage::GroupFull);
                 }
             }
             Message::Gossip(gossip) => {
@@ -269,9 +270,13 @@ impl Protocol {
             }
             Message::Control(control) => {
                 if matches!(freshness, Freshness::EchoAge(age) if age < MAX_ANSWER_AGE)
-                    || !matches!(control, Control::Ack { .. } | Control::RelayedAck { .. })
+                    || !matches!(
+                        control,
+                        FailureDetectorMessage::Ack { .. }
+                            | FailureDetectorMessage::RelayedAck { .. }
+                    )
                 {
-                    self.handle_control(sender, control, now)?;
+                    self.handle_failure_detector_message(sender, control, now)?;
                 }
             }
             // The socket passes on only whole messages.
@@ -289,51 +294,55 @@ impl Protocol {
         Ok(())
     }
 
-    fn handle_control(
+    fn handle_failure_detector_message(
         &mut self,
         sender: SocketAddr,
-        control: Control,
+        control: FailureDetectorMessage,
         now: Instant,
     ) -> Result<(), MembershipError> {
         match control {
-            Control::Ping { requester } => {
+            FailureDetectorMessage::Ping { requester } => {
                 if let Some(responder) = self.roster.local_identity_for_ping_answer() {
                     self.socket.send_control(
                         sender,
-                        Control::Ack {
+                        FailureDetectorMessage::Ack {
                             responder,
                             requester,
                         },
                     );
                 }
             }
-            Control::Ack {
+            FailureDetectorMessage::Ack {
                 responder,
                 requester,
             } => {
                 if let Some(requester) = requester {
                     let target = sender;
-                    self.socket
-                        .send_control(requester, Control::RelayedAck { responder, target });
+                    self.socket.send_control(
+                        requester,
+                        FailureDetectorMessage::RelayedAck { responder, target },
+                    );
                 }
-                self.record_answer(sender, responder, sender, now);
+                self.record_ping_answer(sender, responder, sender, now);
             }
-            Control::PingRequest { target } => {
+            FailureDetectorMessage::PingRequest { target } => {
                 self.socket.send_control(
                     target,
-                    Control::Ping {
+                    FailureDetectorMessage::Ping {
                         requester: Some(sender),
                     },
                 );
             }
-            Control::RelayedAck { responder, target } => {
-                self.record_answer(target, responder, sender, now);
+            FailureDetectorMessage::RelayedAck { responder, target } => {
+                self.record_ping_answer(target, responder, sender, now);
             }
-            Control::Suspect { target } => self.detector.schedule_immediate_ping(target, now),
-            Control::GroupFull if self.members.len() <= 1 => {
+            FailureDetectorMessage::Suspect { target } => {
+                self.detector.schedule_immediate_ping(target, now);
+            }
+            FailureDetectorMessage::GroupFull if self.members.len() <= 1 => {
                 return Err(MembershipError::GroupFull { refused_by: sender });
             }
-            Control::GroupFull => {}
+            FailureDetectorMessage::GroupFull => {}
         }
         Ok(())
     }
@@ -341,10 +350,10 @@ impl Protocol {
     /// Records that the agent at `peer` has answered a ping. If the answer names a newer state version
     /// than this node has, starts a gossip exchange with `delivered_by`, which is the peer itself or
     /// the member that relayed the answer.
-    fn record_answer(
+    fn record_ping_answer(
         &mut self,
         peer: SocketAddr,
-        responder: Responder,
+        responder: PingResponder,
         delivered_by: SocketAddr,
         now: Instant,
     ) {
@@ -352,9 +361,9 @@ impl Protocol {
             self.host_prober.forget_mac_address(peer.ip());
         }
         self.detector.record_agent_answer(peer, now);
-        if !self.roster.record_answer(peer, responder, now) {
+        if !self.roster.record_ping_answer(peer, responder, now) {
             self.replica.start_exchange(delivered_by);
-            self.pace.schedule_fast_rounds();
+            self.round_schedule.schedule_fast_rounds();
         }
     }
 
@@ -372,7 +381,7 @@ impl Protocol {
         if heartbeat >= oldest_recent_heartbeat
             && let Some(responder) = self.roster.find_identity_of_agent_without_pings(peer)
         {
-            self.record_answer(peer, responder, peer, now);
+            self.record_ping_answer(peer, responder, peer, now);
         }
     }
 
@@ -410,7 +419,7 @@ impl Protocol {
             }
         }
         if change != RosterChange::None {
-            self.pace.schedule_fast_rounds();
+            self.round_schedule.schedule_fast_rounds();
             self.update_members(now);
         }
     }
@@ -430,21 +439,21 @@ impl Protocol {
     /// Rebuilds the list of live members. Then updates the failure detector's timeouts, the interval of the
     /// gossip rounds and the set of regularly pinged peers to match it.
     fn update_members(&mut self, now: Instant) {
-        self.has_changed = true;
+        self.has_view_changed = true;
         self.members = self.roster.list_live_members();
         let local_name = &*self.roster.local_id.node_id;
         let peers = || self.members.iter().filter(|(name, _)| *name != local_name);
         let has_older_release = peers().any(|(_, member)| !member.state.answers_pings);
         self.detector.uses_timing_of_older_release = has_older_release;
-        self.pace.always_uses_fast_interval = has_older_release;
-        self.pace.member_count = self.members.len();
+        self.round_schedule.always_uses_fast_interval = has_older_release;
+        self.round_schedule.member_count = self.members.len();
         let watches = self
             .roster
-            .select_watched_peers(&self.members, &self.settings.watched_owners);
+            .select_watched_peers(&self.members, &self.settings.vip_owners_to_ping);
         self.detector.set_watched_peers(&watches, now);
     }
 
-    fn send_probe(&mut self, probe: Probe) {
+    fn send_probe(&mut self, probe: ProbeOrFailureReport) {
         let local_address = self.local_address();
         let members = self
             .members
@@ -453,31 +462,32 @@ impl Protocol {
         let members = members.map(|member| member.address);
         let others = |target| members.filter(move |peer| ![target, local_address].contains(peer));
         match probe {
-            Probe::Agent(peer) => match self.roster.does_peer_answer_pings(peer) {
+            ProbeOrFailureReport::Agent(peer) => match self.roster.does_peer_answer_pings(peer) {
                 Some(true) => self
                     .socket
-                    .send_control(peer, Control::Ping { requester: None }),
+                    .send_control(peer, FailureDetectorMessage::Ping { requester: None }),
                 Some(false) => self.replica.start_exchange(peer),
                 // The peer is contacted as a seed.
                 None => {}
             },
-            Probe::Indirect(target) => {
+            ProbeOrFailureReport::Indirect(target) => {
                 if self.roster.does_peer_answer_pings(target) == Some(true) {
                     for relay in others(target).sample(&mut rand::rng(), INDIRECT_PINGS) {
                         self.socket
-                            .send_control(relay, Control::PingRequest { target });
+                            .send_control(relay, FailureDetectorMessage::PingRequest { target });
                     }
                 }
             }
-            Probe::Kernel(peer) => {
+            ProbeOrFailureReport::Kernel(peer) => {
                 let macs = self.roster.find_mac_addresses(peer);
                 if let Err(error) = self.host_prober.send_probe(peer.ip(), macs) {
                     tracing::debug!(%peer, %error, "cannot probe the peer's kernel");
                 }
             }
-            Probe::Report(target) => {
+            ProbeOrFailureReport::Report(target) => {
                 for peer in others(target) {
-                    self.socket.send_control(peer, Control::Suspect { target });
+                    self.socket
+                        .send_control(peer, FailureDetectorMessage::Suspect { target });
                 }
             }
         }
@@ -495,7 +505,7 @@ impl Protocol {
     fn contact_seeds_if_due(&mut self, is_discovering_peers: bool, now: Instant) {
         let interval = match is_discovering_peers || self.members.len() <= 1 {
             true => SEED_RETRY_INTERVAL,
-            false => self.pace.slow_interval(),
+            false => self.round_schedule.slow_interval(),
         };
         if self
             .seeds_contacted_at
@@ -555,8 +565,8 @@ impl Protocol {
     }
 
     /// Returns whether the membership view may have changed since the last call.
-    pub(super) fn take_view_change(&mut self) -> bool {
-        std::mem::take(&mut self.has_changed)
+    pub(super) fn read_and_clear_view_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_view_changed)
     }
 
     pub(super) fn build_view(&self, previous: &MembershipView) -> MembershipView {

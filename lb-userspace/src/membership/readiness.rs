@@ -83,11 +83,11 @@ pub(super) struct Readiness {
     /// The start and the length of the current listening period, in which this node discovers its peers
     /// before it announces VIPs. The agent gets no new membership view during it.
     peer_discovery_period: Option<(Instant, Duration)>,
-    signals: AgentHeartbeatAndRequests,
+    agent_heartbeat_and_requests: AgentHeartbeatAndRequests,
     agent_heartbeat_at: Instant,
     /// The time of the gossip loop's last iteration, and the machine's total suspend time at that moment.
     /// They reveal whether the process or the machine has been suspended since.
-    last_update: (Instant, Duration),
+    last_loop_time_and_suspend_time: (Instant, Duration),
     last_view_sequence: u64,
     /// The sequence number of the first membership view after the peers were last discovered, once it
     /// is published. Until the agent has acknowledged it, the BPF maps still list the VIPs that this
@@ -102,16 +102,16 @@ pub(super) struct Readiness {
     is_only_member: bool,
     rejoin_hold_down: Duration,
     rejoin_hold_down_until: Instant,
-    lease_renewed_at: Option<Instant>,
+    arp_ndp_lease_renewed_at: Option<Instant>,
 }
 
 impl Readiness {
     pub(super) fn new(rejoin_hold_down: Duration, now: Instant) -> Self {
         Self {
             peer_discovery_period: Some((now, STARTUP_PEER_DISCOVERY_PERIOD)),
-            signals: AgentHeartbeatAndRequests::default(),
+            agent_heartbeat_and_requests: AgentHeartbeatAndRequests::default(),
             agent_heartbeat_at: now,
-            last_update: (now, read_total_suspend_time()),
+            last_loop_time_and_suspend_time: (now, read_total_suspend_time()),
             last_view_sequence: 0,
             first_view_after_peer_discovery: None,
             acknowledgement_awaited_since: now,
@@ -119,7 +119,7 @@ impl Readiness {
             is_only_member: true,
             rejoin_hold_down,
             rejoin_hold_down_until: now,
-            lease_renewed_at: None,
+            arp_ndp_lease_renewed_at: None,
         }
     }
 
@@ -131,7 +131,7 @@ impl Readiness {
         signals: AgentHeartbeatAndRequests,
         now: Instant,
     ) -> bool {
-        let previous = std::mem::replace(&mut self.signals, signals);
+        let previous = std::mem::replace(&mut self.agent_heartbeat_and_requests, signals);
         if signals.main_loop_heartbeat != previous.main_loop_heartbeat {
             self.agent_heartbeat_at = now;
         }
@@ -140,7 +140,7 @@ impl Readiness {
         }
         let suspended = read_total_suspend_time();
         let (updated_at, suspended_before) =
-            std::mem::replace(&mut self.last_update, (now, suspended));
+            std::mem::replace(&mut self.last_loop_time_and_suspend_time, (now, suspended));
         let gap = now - updated_at + suspended.saturating_sub(suspended_before);
         if gap > ANNOUNCE_LEASE {
             let gap = gap.as_millis();
@@ -188,14 +188,14 @@ impl Readiness {
     }
 
     pub(super) const fn rediscovery_requests(&self) -> u64 {
-        self.signals.rediscovery_requests
+        self.agent_heartbeat_and_requests.rediscovery_requests
     }
 
     /// Records the sequence number of the current membership view, which the agent must acknowledge.
     /// Starts the rejoin hold-down if this node was alone and now has peers. The view may be unchanged.
     pub(super) fn record_view(&mut self, sequence: u64, is_only_member: bool, now: Instant) {
         if std::mem::replace(&mut self.last_view_sequence, sequence)
-            == self.signals.acked_view_sequence
+            == self.agent_heartbeat_and_requests.acked_view_sequence
         {
             self.acknowledgement_awaited_since = now;
         }
@@ -208,7 +208,7 @@ impl Readiness {
 
     pub(super) fn compute_election_overrides(&self, now: Instant) -> ElectionOverrides {
         let is_lease_expired = self
-            .lease_renewed_at
+            .arp_ndp_lease_renewed_at
             .is_some_and(|time| now - time > ANNOUNCE_LEASE);
         let hides_announced_vips = self.is_discovering_peers() || is_lease_expired;
         ElectionOverrides {
@@ -224,23 +224,29 @@ impl Readiness {
     /// acknowledged that view yet. The agent may then still request a rediscovery of the peers.
     fn has_just_rejoined(&self, now: Instant) -> bool {
         let (sequence, since) = self.first_view_after_rejoin;
-        self.signals.acked_view_sequence < sequence && now - since < REJOIN_ACK_TIMEOUT
+        self.agent_heartbeat_and_requests.acked_view_sequence < sequence
+            && now - since < REJOIN_ACK_TIMEOUT
     }
 
     /// Calls `renew_lease`, which extends the time for which the kernel program answers ARP and NDP. Does
     /// so only if this node has discovered its peers, the agent has acknowledged the membership view in
     /// time, and the agent's main loop is making progress.
-    pub(super) fn renew_lease_if_ready(&mut self, renew_lease: impl FnOnce(), now: Instant) {
-        let is_acknowledged = self.signals.acked_view_sequence == self.last_view_sequence
+    pub(super) fn renew_arp_ndp_lease_if_ready(
+        &mut self,
+        renew_lease: impl FnOnce(),
+        now: Instant,
+    ) {
+        let is_acknowledged = self.agent_heartbeat_and_requests.acked_view_sequence
+            == self.last_view_sequence
             || now - self.acknowledgement_awaited_since < VIEW_ACK_TIMEOUT;
         if self
             .first_view_after_peer_discovery
-            .is_some_and(|first| first <= self.signals.acked_view_sequence)
+            .is_some_and(|first| first <= self.agent_heartbeat_and_requests.acked_view_sequence)
             && is_acknowledged
             && now - self.agent_heartbeat_at < AGENT_HEARTBEAT_TIMEOUT
         {
             renew_lease();
-            self.lease_renewed_at = Some(now);
+            self.arp_ndp_lease_renewed_at = Some(now);
         }
     }
 

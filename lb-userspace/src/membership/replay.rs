@@ -31,7 +31,7 @@ const MAX_REORDERING_MICROS: u64 = 1_000_000;
 
 /// The anti-replay window of one sender: the echoed timestamp and the send time of each of its latest
 /// accepted datagrams. Never empty.
-struct Window(BTreeSet<(u64, u64)>);
+struct AntiReplayWindow(BTreeSet<(u64, u64)>);
 
 /// The result of the replay check for a datagram that has passed it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,15 +43,18 @@ pub(super) struct AcceptedDatagram {
     pub(super) is_out_of_order: bool,
 }
 
-impl Window {
-    fn latest(&self) -> (u64, u64) {
+impl AntiReplayWindow {
+    fn latest_echo_and_send_time(&self) -> (u64, u64) {
         self.0.last().copied().unwrap_or_default()
     }
 
     /// Adds a datagram to the window, and returns whether it has arrived out of order. Returns `None`
     /// if it may be a replay.
     fn insert_if_new(&mut self, pair @ (_, sent_at): (u64, u64)) -> Option<bool> {
-        let (is_out_of_order, (_, latest_sent_at)) = (pair <= self.latest(), self.latest());
+        let (is_out_of_order, (_, latest_sent_at)) = (
+            pair <= self.latest_echo_and_send_time(),
+            self.latest_echo_and_send_time(),
+        );
         let is_forgotten = self.0.len() == WINDOW_LEN && self.0.first() > Some(&pair);
         if is_forgotten
             || is_out_of_order && sent_at.abs_diff(latest_sent_at) > MAX_REORDERING_MICROS
@@ -73,7 +76,7 @@ pub(super) struct ReplayGuard {
     /// The value of the private clock at `started_at`. The clock counts microseconds.
     clock_origin: u64,
     last_sent_at: u64,
-    windows: BTreeMap<SocketAddr, Window>,
+    windows: BTreeMap<SocketAddr, AntiReplayWindow>,
 }
 
 impl ReplayGuard {
@@ -96,7 +99,7 @@ impl ReplayGuard {
         Trailer {
             sender: self.local_address,
             sent_at: self.last_sent_at,
-            echo: window.map_or(0, |window| window.latest().1),
+            echoed_timestamp: window.map_or(0, |window| window.latest_echo_and_send_time().1),
         }
     }
 
@@ -106,20 +109,20 @@ impl ReplayGuard {
         let now = self.read_clock();
         let age_of = |echo: u64| Some(Duration::from_micros(now.checked_sub(echo)?));
         let is_recent = |echo: u64| age_of(echo).is_some_and(|age| age < MAX_ECHO_AGE);
-        if trailer.echo <= self.clock_origin || !is_recent(trailer.echo) {
+        if trailer.echoed_timestamp <= self.clock_origin || !is_recent(trailer.echoed_timestamp) {
             return None;
         }
         if !self.windows.contains_key(&trailer.sender) {
             self.windows
-                .retain(|_, window| is_recent(window.latest().0));
+                .retain(|_, window| is_recent(window.latest_echo_and_send_time().0));
         }
         let window = self
             .windows
             .entry(trailer.sender)
-            .or_insert(Window(BTreeSet::new()));
+            .or_insert(AntiReplayWindow(BTreeSet::new()));
         Some(AcceptedDatagram {
-            is_out_of_order: window.insert_if_new((trailer.echo, trailer.sent_at))?,
-            echo_age: age_of(trailer.echo)?,
+            is_out_of_order: window.insert_if_new((trailer.echoed_timestamp, trailer.sent_at))?,
+            echo_age: age_of(trailer.echoed_timestamp)?,
         })
     }
 
@@ -142,7 +145,7 @@ mod tests {
         let refused = sender.make_trailer(receiver.local_address);
         assert_eq!(receiver.accept_trailer(refused), None);
         let challenge = Trailer {
-            echo: refused.sent_at,
+            echoed_timestamp: refused.sent_at,
             ..receiver.make_trailer(sender.local_address)
         };
         assert!(sender.accept_trailer(challenge).is_some());

@@ -42,21 +42,21 @@ const TOMBSTONE_GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);
 type AddressedMessage = (SocketAddr, ChitchatMessage);
 /// A received gossip message for chitchat, with a oneshot sender that is dropped to signal that chitchat
 /// has processed it.
-type Delivery = (AddressedMessage, oneshot::Sender<()>);
+type MessageWithCompletionSignal = (AddressedMessage, oneshot::Sender<()>);
 
 /// A running chitchat instance.
-pub(super) struct Replica {
+pub(super) struct ChitchatInstance {
     chitchat: ChitchatHandle,
-    incoming: mpsc::UnboundedSender<Delivery>,
+    incoming: mpsc::UnboundedSender<MessageWithCompletionSignal>,
     /// The messages that chitchat wants to send.
     pub(super) outgoing: mpsc::UnboundedReceiver<AddressedMessage>,
 }
 
 /// chitchat's ends of the channels to the gossip loop.
 struct ChannelSocket {
-    incoming: mpsc::UnboundedReceiver<Delivery>,
+    incoming: mpsc::UnboundedReceiver<MessageWithCompletionSignal>,
     outgoing: mpsc::UnboundedSender<AddressedMessage>,
-    delivery_in_progress: Option<oneshot::Sender<()>>,
+    pending_completion_signal: Option<oneshot::Sender<()>>,
 }
 
 /// The chitchat transport that returns one prepared [`ChannelSocket`] in place of a UDP socket.
@@ -103,7 +103,7 @@ fn write_generation(path: &Path, generation: u64) -> io::Result<()> {
 
 // === impl Replica ===
 
-impl Replica {
+impl ChitchatInstance {
     /// Starts chitchat as the member `id`.
     pub(super) async fn start_chitchat(id: ChitchatId) -> anyhow::Result<Self> {
         let (incoming, incoming_receiver) = mpsc::unbounded_channel();
@@ -111,7 +111,7 @@ impl Replica {
         let transport = ChannelTransport(Mutex::new(Some(ChannelSocket {
             incoming: incoming_receiver,
             outgoing: outgoing_sender,
-            delivery_in_progress: None,
+            pending_completion_signal: None,
         })));
         let config = ChitchatConfig {
             listen_addr: id.gossip_advertise_addr,
@@ -161,7 +161,7 @@ impl Replica {
     }
 }
 
-impl Drop for Replica {
+impl Drop for ChitchatInstance {
     fn drop(&mut self) {
         self.chitchat.abort();
     }
@@ -184,10 +184,10 @@ impl Socket for ChannelSocket {
 
     async fn recv(&mut self) -> anyhow::Result<AddressedMessage> {
         // chitchat asks for the next message only after it has processed the previous one.
-        self.delivery_in_progress = None;
+        self.pending_completion_signal = None;
         let delivery = self.incoming.recv().await;
         let (message, processed) = delivery.context("the gossip loop has ended")?;
-        self.delivery_in_progress = Some(processed);
+        self.pending_completion_signal = Some(processed);
         Ok(message)
     }
 }

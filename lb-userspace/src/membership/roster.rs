@@ -18,20 +18,20 @@ use lb_node::net::Mac;
 use tokio::time::Instant;
 
 use super::{
-    detector::{FailureDetector, PeerStatus, Watch},
+    detector::{FailureDetector, PeerStatus, PingReason},
     member_state::MemberState,
-    view::{Member, MembershipView, Namesake},
-    wire::{AgentToken, Responder},
+    view::{HostWithSameNodeName, Member, MembershipView},
+    wire::{IncarnationHash, PingResponder},
 };
 
 /// All agent runs that this node knows of, including its own. A run is one start of an agent,
 /// identified by node name, generation and address.
 pub(super) struct Roster {
     pub(super) local_id: ChitchatId,
-    runs: BTreeMap<ChitchatId, AgentIncarnation>,
+    incarnations: BTreeMap<ChitchatId, AgentIncarnation>,
     /// The last ping answer from each address whose responding agent does not count as a live member
     /// yet, for example because its current state has not arrived or because it has just restarted.
-    ping_answers_of_pending_members: BTreeMap<SocketAddr, Responder>,
+    ping_answers_of_pending_members: BTreeMap<SocketAddr, PingResponder>,
     /// The peers that count as live members, by address. A peer is admitted once it answers pings and
     /// its current gossiped state has arrived. Before that, this node would act on the state from
     /// before a partition.
@@ -42,7 +42,7 @@ pub(super) struct Roster {
 }
 
 struct AgentIncarnation {
-    token: AgentToken,
+    incarnation_hash: IncarnationHash,
     heartbeat: u64,
     /// The time at which this agent's gossiped heartbeat last advanced, or the agent last answered a ping.
     heard_at: Instant,
@@ -66,7 +66,7 @@ impl Roster {
     pub(super) fn new(local_id: ChitchatId) -> Self {
         Self {
             local_id,
-            runs: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             ping_answers_of_pending_members: BTreeMap::new(),
             live_peer_ids_by_address: BTreeMap::new(),
             addresses_of_newly_started_agents: BTreeSet::new(),
@@ -87,8 +87,9 @@ impl Roster {
             let versions = (node_state.heartbeat().into(), node_state.max_version());
             change = change.max(self.record_agent_heartbeat_and_state(id, versions, decode, now));
         }
-        if self.runs.len() > node_states.len() {
-            self.runs.retain(|id, _| node_states.contains_key(id));
+        if self.incarnations.len() > node_states.len() {
+            self.incarnations
+                .retain(|id, _| node_states.contains_key(id));
             self.live_peer_ids_by_address
                 .retain(|_, id| node_states.contains_key(id));
             change = RosterChange::Runs;
@@ -106,13 +107,14 @@ impl Roster {
         now: Instant,
     ) -> RosterChange {
         let mut change = RosterChange::None;
-        if !self.runs.contains_key(id) {
+        if !self.incarnations.contains_key(id) {
             change = RosterChange::Runs;
             self.addresses_of_newly_started_agents
                 .insert(id.gossip_advertise_addr);
-            self.runs.insert(id.clone(), AgentIncarnation::new(id, now));
+            self.incarnations
+                .insert(id.clone(), AgentIncarnation::new(id, now));
         }
-        let Some(run) = self.runs.get_mut(id) else {
+        let Some(run) = self.incarnations.get_mut(id) else {
             return change;
         };
         if std::mem::replace(&mut run.heartbeat, heartbeat) != heartbeat {
@@ -126,19 +128,21 @@ impl Roster {
     }
 
     /// Returns the identity and the state version with which this node answers pings.
-    pub(super) fn local_identity_for_ping_answer(&self) -> Option<Responder> {
-        self.runs
+    pub(super) fn local_identity_for_ping_answer(&self) -> Option<PingResponder> {
+        self.incarnations
             .get(&self.local_id)
             .map(AgentIncarnation::identity_for_ping_answer)
     }
 
     pub(super) fn local_heartbeat(&self) -> u64 {
-        self.runs.get(&self.local_id).map_or(0, |run| run.heartbeat)
+        self.incarnations
+            .get(&self.local_id)
+            .map_or(0, |run| run.heartbeat)
     }
 
     /// Returns the gossip addresses of all known agents, live or dead, except this node's own address.
     pub(super) fn peer_addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let addresses = self.runs.keys().map(|id| id.gossip_advertise_addr);
+        let addresses = self.incarnations.keys().map(|id| id.gossip_advertise_addr);
         addresses.filter(|address| *address != self.local_id.gossip_advertise_addr)
     }
 
@@ -157,7 +161,7 @@ impl Roster {
     /// Returns the most recently heard of the agents that have run at `address`. Each restart counts as
     /// another agent.
     fn find_latest_agent_at(&self, address: SocketAddr) -> Option<&AgentIncarnation> {
-        let runs = self.runs.iter();
+        let runs = self.incarnations.iter();
         let runs = runs.filter(|(id, _)| id.gossip_advertise_addr == address);
         let latest = runs.max_by_key(|(id, run)| (run.heard_at, id.generation_id));
         latest.map(|(_, run)| run)
@@ -168,21 +172,21 @@ impl Roster {
     pub(super) fn find_identity_of_agent_without_pings(
         &self,
         address: SocketAddr,
-    ) -> Option<Responder> {
+    ) -> Option<PingResponder> {
         let run = self.find_latest_agent_at(address)?;
         (!run.state.answers_pings).then(|| run.identity_for_ping_answer())
     }
 
     /// Records the answer to a ping. Returns whether this node already has the responder's current
     /// gossiped state.
-    pub(super) fn record_answer(
+    pub(super) fn record_ping_answer(
         &mut self,
         address: SocketAddr,
-        responder: Responder,
+        responder: PingResponder,
         now: Instant,
     ) -> bool {
-        let mut runs = self.runs.iter_mut();
-        let run = runs.find(|(_, run)| run.token == responder.token);
+        let mut runs = self.incarnations.iter_mut();
+        let run = runs.find(|(_, run)| run.incarnation_hash == responder.incarnation_hash);
         let (is_admitted, has_current_state) = run.map_or((false, false), |(id, run)| {
             (run.heard_at, run.answered_at) = (now, Some(now));
             let is_admitted = self.live_peer_ids_by_address.get(&address) == Some(id);
@@ -205,9 +209,10 @@ impl Roster {
         let mut changed = self.live_peer_ids_by_address.len() < previous_count;
         self.ping_answers_of_pending_members
             .retain(|address, responder| {
-                let mut runs = self.runs.iter();
+                let mut runs = self.incarnations.iter();
                 let current = runs.find(|(_, run)| {
-                    run.token == responder.token && run.state_version >= responder.state_version
+                    run.incarnation_hash == responder.incarnation_hash
+                        && run.state_version >= responder.state_version
                 });
                 if let Some((id, _)) = current.filter(|_| is_live(address)) {
                     self.live_peer_ids_by_address.insert(*address, id.clone());
@@ -233,7 +238,7 @@ impl Roster {
     /// and the peers that have answered a ping but whose current state has not arrived.
     pub(super) fn find_stale_peers(&self, max_age: Duration, now: Instant) -> Vec<SocketAddr> {
         let is_stale = |id| {
-            self.runs
+            self.incarnations
                 .get(id)
                 .is_some_and(|run| now - run.heard_at > max_age)
         };
@@ -253,18 +258,18 @@ impl Roster {
     /// become ready. All members come to the same result.
     fn rank_for_name_conflict(&self, id: &ChitchatId) -> impl Ord + use<> {
         let is_starting = self
-            .runs
+            .incarnations
             .get(id)
             .is_none_or(|run| run.state.vip_election_state.starting);
         (is_starting, id.generation_id, id.gossip_advertise_addr)
     }
 
     /// Finds another live host that has this node's name.
-    fn find_host_with_same_node_name(&self) -> Option<Namesake> {
+    fn find_host_with_same_node_name(&self) -> Option<HostWithSameNodeName> {
         let admitted = self.live_peer_ids_by_address.values();
         let namesakes = admitted.filter(|id| id.node_id == self.local_id.node_id);
         let first = namesakes.min_by_key(|id| self.rank_for_name_conflict(id))?;
-        Some(Namesake {
+        Some(HostWithSameNodeName {
             address: first.gossip_advertise_addr,
             has_precedence: self.rank_for_name_conflict(first)
                 < self.rank_for_name_conflict(&self.local_id),
@@ -280,7 +285,7 @@ impl Roster {
             let member = Member {
                 address: id.gossip_advertise_addr,
                 generation: id.generation_id,
-                state: Arc::clone(&self.runs.get(id)?.state),
+                state: Arc::clone(&self.incarnations.get(id)?.state),
             };
             Some((id.node_id.to_string(), member))
         });
@@ -293,16 +298,16 @@ impl Roster {
         &self,
         members: &BTreeMap<String, Member>,
         watched_owners: &BTreeSet<String>,
-    ) -> BTreeMap<SocketAddr, Watch> {
+    ) -> BTreeMap<SocketAddr, PingReason> {
         let local_name = &*self.local_id.node_id;
         let peers = members.iter().filter(|(name, _)| *name != local_name);
         let ring_neighbour = peers
             .clone()
             .min_by_key(|(name, _)| name.as_str() < local_name);
         let ring_neighbour =
-            ring_neighbour.map(|(_, member)| (member.address, Watch::RingNeighbour));
+            ring_neighbour.map(|(_, member)| (member.address, PingReason::RingNeighbour));
         let owners = peers.filter(|(name, _)| watched_owners.contains(*name));
-        let owners = owners.map(|(_, member)| (member.address, Watch::Owner));
+        let owners = owners.map(|(_, member)| (member.address, PingReason::Owner));
         ring_neighbour.into_iter().chain(owners).collect()
     }
 
@@ -322,7 +327,7 @@ impl Roster {
         let namesake = self.find_host_with_same_node_name();
         let mut view = MembershipView {
             converged: namesake.is_none_or(|namesake| !namesake.has_precedence),
-            namesake,
+            host_with_same_node_name: namesake,
             members: self.list_live_members(),
             ..MembershipView::default()
         };
@@ -331,7 +336,7 @@ impl Roster {
             .map(|(name, address)| (&**name, (*address, None)))
             .collect();
         // The latest run is inserted last. Generations do not show it, because a clock can go back.
-        let mut runs: Vec<_> = self.runs.iter().collect();
+        let mut runs: Vec<_> = self.incarnations.iter().collect();
         runs.sort_by_key(|(_, run)| (run.answered_at, run.heard_at));
         for (id, run) in runs {
             absent.insert(&id.node_id, (id.gossip_advertise_addr, Some(&run.state)));
@@ -374,7 +379,7 @@ impl Roster {
 impl AgentIncarnation {
     fn new(id: &ChitchatId, now: Instant) -> Self {
         Self {
-            token: AgentToken::for_member(id),
+            incarnation_hash: IncarnationHash::for_member(id),
             heartbeat: 0,
             heard_at: now,
             answered_at: None,
@@ -383,9 +388,9 @@ impl AgentIncarnation {
         }
     }
 
-    fn identity_for_ping_answer(&self) -> Responder {
-        Responder {
-            token: self.token,
+    fn identity_for_ping_answer(&self) -> PingResponder {
+        PingResponder {
+            incarnation_hash: self.incarnation_hash,
             state_version: self.state_version,
         }
     }

@@ -13,22 +13,22 @@ use tokio::time::Instant;
 
 use super::{
     ANNOUNCE_LEASE, MemberState, MembershipView,
-    detector::{FailureDetector, Probe, Watch},
+    detector::{FailureDetector, PingReason, ProbeOrFailureReport},
     pace::GossipRoundSchedule,
     readiness::{AgentHeartbeatAndRequests, ElectionOverrides, Readiness},
     roster::{Roster, RosterChange},
-    wire::{Control, Responder},
+    wire::{FailureDetectorMessage, PingResponder},
 };
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The version and the state of each run of an agent.
-type Replica = BTreeMap<ChitchatId, (u64, Arc<MemberState>)>;
+type StatesByIncarnation = BTreeMap<ChitchatId, (u64, Arc<MemberState>)>;
 
 pub(crate) enum Datagram {
-    Control(Control),
+    Control(FailureDetectorMessage),
     /// The sender's replica, and whether it asks for the receiver's.
-    Gossip(Arc<Replica>, bool),
+    Gossip(Arc<StatesByIncarnation>, bool),
     /// A probe of the receiver's kernel. [`SimulatedMember::kernel_answers`] takes the answer.
     KernelProbe,
 }
@@ -37,20 +37,20 @@ pub(crate) struct SimulatedMember {
     roster: Roster,
     detector: FailureDetector,
     readiness: Readiness,
-    pace: GossipRoundSchedule,
-    replica: Arc<Replica>,
+    round_schedule: GossipRoundSchedule,
+    replica: Arc<StatesByIncarnation>,
     seeds: Vec<SocketAddr>,
     rounds: usize,
-    signals: AgentHeartbeatAndRequests,
-    has_changed: bool,
-    watched_owners: BTreeSet<String>,
+    agent_heartbeat_and_requests: AgentHeartbeatAndRequests,
+    has_view_changed: bool,
+    vip_owners_to_ping: BTreeSet<String>,
     local_state: MemberState,
     /// The overrides with which `local_state` was last published. `None` if it may have changed since.
     published_overrides: Option<ElectionOverrides>,
     pub(crate) view: MembershipView,
     pub(crate) kernel_answers: BTreeSet<IpAddr>,
     pub(crate) outbox: Vec<(SocketAddr, Datagram)>,
-    pub(crate) lease_ends_at: Instant,
+    pub(crate) arp_ndp_lease_ends_at: Instant,
 }
 
 impl SimulatedMember {
@@ -59,19 +59,19 @@ impl SimulatedMember {
             roster: Roster::new(id),
             detector: FailureDetector::new(HEARTBEAT_INTERVAL, now),
             readiness: Readiness::new(Duration::ZERO, now),
-            pace: GossipRoundSchedule::new(now),
+            round_schedule: GossipRoundSchedule::new(now),
             replica: Arc::default(),
             seeds,
             rounds: 0,
-            signals: AgentHeartbeatAndRequests::default(),
-            has_changed: true,
-            watched_owners: BTreeSet::new(),
+            agent_heartbeat_and_requests: AgentHeartbeatAndRequests::default(),
+            has_view_changed: true,
+            vip_owners_to_ping: BTreeSet::new(),
             local_state: MemberState::default(),
             published_overrides: None,
             view: MembershipView::default(),
             kernel_answers: BTreeSet::new(),
             outbox: Vec::new(),
-            lease_ends_at: now,
+            arp_ndp_lease_ends_at: now,
         }
     }
 
@@ -83,13 +83,13 @@ impl SimulatedMember {
 
     /// Takes the result of the agent's step for the current view.
     pub(crate) fn acknowledge_view(&mut self, watched_owners: BTreeSet<String>) {
-        self.signals.acked_view_sequence = self.view.sequence;
-        self.has_changed |= self.watched_owners != watched_owners;
-        self.watched_owners = watched_owners;
+        self.agent_heartbeat_and_requests.acked_view_sequence = self.view.sequence;
+        self.has_view_changed |= self.vip_owners_to_ping != watched_owners;
+        self.vip_owners_to_ping = watched_owners;
     }
 
     pub(crate) const fn request_peer_rediscovery(&mut self) {
-        self.signals.rediscovery_requests += 1;
+        self.agent_heartbeat_and_requests.rediscovery_requests += 1;
         self.view.converged = false;
     }
 
@@ -108,63 +108,63 @@ impl SimulatedMember {
                         .get(id)
                         .is_none_or(|(known, _)| known < version)
                     {
-                        self.store_run(id, *version, Arc::clone(state), now);
+                        self.store_incarnation_state(id, *version, Arc::clone(state), now);
                     }
                 }
                 if wants_reply {
                     self.send_gossip(sender, false);
                 }
             }
-            Datagram::Control(Control::Ping { requester }) => {
+            Datagram::Control(FailureDetectorMessage::Ping { requester }) => {
                 if let Some(responder) = self.roster.local_identity_for_ping_answer() {
                     self.send_control(
                         sender,
-                        Control::Ack {
+                        FailureDetectorMessage::Ack {
                             responder,
                             requester,
                         },
                     );
                 }
             }
-            Datagram::Control(Control::Ack {
+            Datagram::Control(FailureDetectorMessage::Ack {
                 responder,
                 requester,
             }) => {
                 if let Some(requester) = requester {
                     self.send_control(
                         requester,
-                        Control::RelayedAck {
+                        FailureDetectorMessage::RelayedAck {
                             responder,
                             target: sender,
                         },
                     );
                 }
-                self.record_answer((sender, responder), sender, now);
+                self.record_ping_answer((sender, responder), sender, now);
             }
-            Datagram::Control(Control::PingRequest { target }) => {
+            Datagram::Control(FailureDetectorMessage::PingRequest { target }) => {
                 self.send_control(
                     target,
-                    Control::Ping {
+                    FailureDetectorMessage::Ping {
                         requester: Some(sender),
                     },
                 );
             }
-            Datagram::Control(Control::RelayedAck { responder, target }) => {
-                self.record_answer((target, responder), sender, now);
+            Datagram::Control(FailureDetectorMessage::RelayedAck { responder, target }) => {
+                self.record_ping_answer((target, responder), sender, now);
             }
-            Datagram::Control(Control::Suspect { target }) => {
+            Datagram::Control(FailureDetectorMessage::Suspect { target }) => {
                 self.detector.schedule_immediate_ping(target, now);
             }
-            Datagram::Control(Control::GroupFull) | Datagram::KernelProbe => {}
+            Datagram::Control(FailureDetectorMessage::GroupFull) | Datagram::KernelProbe => {}
         }
     }
 
     /// Runs one round of the gossip loop, and returns the time of the next.
     pub(crate) fn run_round(&mut self, now: Instant) -> Instant {
-        self.signals.main_loop_heartbeat += 1;
+        self.agent_heartbeat_and_requests.main_loop_heartbeat += 1;
         if self
             .readiness
-            .apply_agent_heartbeat_and_requests(self.signals, now)
+            .apply_agent_heartbeat_and_requests(self.agent_heartbeat_and_requests, now)
         {
             for peer in self.roster.peer_addresses() {
                 self.detector.schedule_immediate_ping(peer, now);
@@ -184,22 +184,24 @@ impl SimulatedMember {
                 self.send_probe(probe);
             }
         }
-        if self.detector.take_status_changed() || self.roster.has_pending_members() {
+        if self.detector.read_and_clear_status_changed() || self.roster.has_pending_members() {
             self.roster.update_live_peers(&self.detector);
-            self.has_changed = true;
+            self.has_view_changed = true;
         }
-        self.pace.always_uses_fast_interval = self.readiness.is_discovering_peers();
-        if self.pace.start_round_if_due(now).is_some() {
+        self.round_schedule.always_uses_fast_interval = self.readiness.is_discovering_peers();
+        if self.round_schedule.start_round_if_due(now).is_some() {
             self.rounds += 1;
             self.send_gossip(self.seeds[self.rounds % self.seeds.len()], true);
         }
         self.update_view(now);
-        self.readiness
-            .renew_lease_if_ready(|| self.lease_ends_at = now + ANNOUNCE_LEASE, now);
+        self.readiness.renew_arp_ndp_lease_if_ready(
+            || self.arp_ndp_lease_ends_at = now + ANNOUNCE_LEASE,
+            now,
+        );
         let next = self
             .readiness
             .next_check_time(now)
-            .min(self.pace.next_round_time());
+            .min(self.round_schedule.next_round_time());
         self.detector
             .next_probe_time()
             .map_or(next, |probe| probe.min(next))
@@ -218,14 +220,20 @@ impl SimulatedMember {
         let published = self.replica.get(id);
         if published.is_none_or(|(_, published)| **published != state) {
             let version = published.map_or(1, |(version, _)| version + 1);
-            self.store_run(&id.clone(), version, Arc::new(state), now);
+            self.store_incarnation_state(&id.clone(), version, Arc::new(state), now);
             for peer in self.roster.live_peer_addresses() {
                 self.send_gossip(peer, false);
             }
         }
     }
 
-    fn store_run(&mut self, id: &ChitchatId, version: u64, state: Arc<MemberState>, now: Instant) {
+    fn store_incarnation_state(
+        &mut self,
+        id: &ChitchatId,
+        version: u64,
+        state: Arc<MemberState>,
+        now: Instant,
+    ) {
         Arc::make_mut(&mut self.replica).insert(id.clone(), (version, Arc::clone(&state)));
         if self
             .roster
@@ -237,18 +245,18 @@ impl SimulatedMember {
             self.detector
                 .schedule_immediate_ping(id.gossip_advertise_addr, now);
         }
-        self.pace.schedule_fast_rounds();
-        self.has_changed = true;
+        self.round_schedule.schedule_fast_rounds();
+        self.has_view_changed = true;
     }
 
-    fn record_answer(
+    fn record_ping_answer(
         &mut self,
-        (peer, responder): (SocketAddr, Responder),
+        (peer, responder): (SocketAddr, PingResponder),
         delivered_by: SocketAddr,
         now: Instant,
     ) {
         self.detector.record_agent_answer(peer, now);
-        if !self.roster.record_answer(peer, responder, now) {
+        if !self.roster.record_ping_answer(peer, responder, now) {
             self.send_gossip(delivered_by, true);
         }
     }
@@ -262,7 +270,7 @@ impl SimulatedMember {
             self.view.sequence += u64::from(std::mem::take(&mut self.view.converged));
             return;
         }
-        if !(std::mem::take(&mut self.has_changed) || has_listened) {
+        if !(std::mem::take(&mut self.has_view_changed) || has_listened) {
             return;
         }
         let mut next = self
@@ -272,14 +280,14 @@ impl SimulatedMember {
         next.sequence += u64::from(has_listened || next != self.view);
         self.readiness
             .record_view(next.sequence, next.members.len() <= 1, now);
-        let watches: BTreeMap<SocketAddr, Watch> = self
+        let watches: BTreeMap<SocketAddr, PingReason> = self
             .roster
-            .select_watched_peers(&next.members, &self.watched_owners);
+            .select_watched_peers(&next.members, &self.vip_owners_to_ping);
         self.detector.set_watched_peers(&watches, now);
         self.view = next;
     }
 
-    fn send_probe(&mut self, probe: Probe) {
+    fn send_probe(&mut self, probe: ProbeOrFailureReport) {
         let others = |target| {
             self.roster
                 .live_peer_addresses()
@@ -287,22 +295,24 @@ impl SimulatedMember {
                 .filter(move |peer| *peer != target)
         };
         match probe {
-            Probe::Agent(peer) => self.send_control(peer, Control::Ping { requester: None }),
-            Probe::Kernel(peer) => self.outbox.push((peer, Datagram::KernelProbe)),
-            Probe::Indirect(target) => {
+            ProbeOrFailureReport::Agent(peer) => {
+                self.send_control(peer, FailureDetectorMessage::Ping { requester: None });
+            }
+            ProbeOrFailureReport::Kernel(peer) => self.outbox.push((peer, Datagram::KernelProbe)),
+            ProbeOrFailureReport::Indirect(target) => {
                 for relay in others(target).take(2) {
-                    self.send_control(relay, Control::PingRequest { target });
+                    self.send_control(relay, FailureDetectorMessage::PingRequest { target });
                 }
             }
-            Probe::Report(target) => {
+            ProbeOrFailureReport::Report(target) => {
                 for peer in others(target) {
-                    self.send_control(peer, Control::Suspect { target });
+                    self.send_control(peer, FailureDetectorMessage::Suspect { target });
                 }
             }
         }
     }
 
-    fn send_control(&mut self, peer: SocketAddr, control: Control) {
+    fn send_control(&mut self, peer: SocketAddr, control: FailureDetectorMessage) {
         self.outbox.push((peer, Datagram::Control(control)));
     }
 

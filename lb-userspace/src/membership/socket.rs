@@ -23,7 +23,7 @@ use super::{
     key::{GossipKeys, TAG_LEN},
     replay::ReplayGuard,
     segments::{self, MAX_BODY_LEN, Reassembly},
-    wire::{self, Control, Envelope, MAX_DATAGRAM_LEN, Message, Trailer},
+    wire::{self, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message, Trailer},
 };
 
 /// Size of the socket's send buffer. Datagrams for a powered-off node stay in the buffer until ARP
@@ -44,7 +44,7 @@ pub struct GossipCounters {
 }
 
 /// A received gossip message whose HMAC tag has been verified, with its sender.
-pub(super) struct Received {
+pub(super) struct AuthenticatedMessage {
     /// The sender's gossip address.
     pub(super) sender: SocketAddr,
     pub(super) message: Message,
@@ -78,7 +78,7 @@ pub(super) struct GossipSocket {
     reassembly: Reassembly,
     /// The last failure detector message to each peer. It is sent again if the peer's replay check
     /// refuses it and replies with a challenge. A peer has no entry if gossip was sent to it since.
-    last_control_by_peer: BTreeMap<SocketAddr, Control>,
+    last_control_by_peer: BTreeMap<SocketAddr, FailureDetectorMessage>,
     buffer: Box<[u8]>,
 }
 
@@ -155,7 +155,7 @@ impl GossipSocket {
     }
 
     /// Sends a message of the failure detector.
-    pub(super) fn send_control(&mut self, peer: SocketAddr, control: Control) {
+    pub(super) fn send_control(&mut self, peer: SocketAddr, control: FailureDetectorMessage) {
         self.send_message(peer, &Message::Control(control));
     }
 
@@ -218,7 +218,7 @@ impl GossipSocket {
 
     /// Reads one datagram without waiting. Returns `None` if it had to be dropped, and fails with
     /// `WouldBlock` if none is queued.
-    pub(super) fn receive_message(&mut self) -> io::Result<Option<Received>> {
+    pub(super) fn receive_message(&mut self) -> io::Result<Option<AuthenticatedMessage>> {
         let (length, source) = self.socket.get_ref().recv_from(&mut self.buffer)?;
         let buffer = std::mem::take(&mut self.buffer);
         let opened = self.verify_and_decode_datagram(&buffer[..length], source);
@@ -234,7 +234,7 @@ impl GossipSocket {
         &mut self,
         datagram: &[u8],
         source: SocketAddr,
-    ) -> anyhow::Result<Option<Received>> {
+    ) -> anyhow::Result<Option<AuthenticatedMessage>> {
         let authentic = self.keys.verify_datagram(datagram);
         let envelope =
             Envelope::split_datagram(authentic.ok_or_else(|| anyhow::anyhow!("wrong tag"))?)?;
@@ -288,7 +288,7 @@ impl GossipSocket {
                     .flatten(),
             },
         };
-        Ok(Some(Received {
+        Ok(Some(AuthenticatedMessage {
             sender,
             message,
             freshness,
@@ -300,7 +300,7 @@ impl GossipSocket {
     /// challenge as stale.
     fn send_challenge(&mut self, refused: Trailer) {
         let trailer = Trailer {
-            echo: refused.sent_at,
+            echoed_timestamp: refused.sent_at,
             ..self.replay_guard.make_trailer(refused.sender)
         };
         self.send_with_trailer(refused.sender, &Message::Challenge, trailer);

@@ -28,7 +28,7 @@ pub struct MembershipView {
     /// The last known state of the nodes that have failed or left, by name.
     pub absent_member_states: BTreeMap<String, Arc<MemberState>>,
     /// Another live host that has this node's name.
-    pub namesake: Option<Namesake>,
+    pub host_with_same_node_name: Option<HostWithSameNodeName>,
     /// The number of the agent's requests to rediscover the peers that the gossip thread had
     /// processed when it built this view.
     pub(super) rediscovery_requests_handled: u64,
@@ -47,7 +47,7 @@ pub struct Member {
 
 /// Another host with this node's name, such as a cloned machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Namesake {
+pub struct HostWithSameNodeName {
     /// The host's gossip address.
     pub address: SocketAddr,
     /// Whether the group knows the host at `address` under the duplicate node name, and so ignores this node.
@@ -62,7 +62,7 @@ impl MembershipView {
 
     /// Returns the names of the failed members whose kernels still answer. Their agents have
     /// stopped, or gossip does not get through.
-    pub fn silent_members(&self) -> impl Iterator<Item = &String> {
+    pub fn failed_members_with_live_kernel(&self) -> impl Iterator<Item = &String> {
         let failed = self.failed_members.iter();
         failed.filter(|name| !self.down_since_by_node.contains_key(*name))
     }

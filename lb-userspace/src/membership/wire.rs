@@ -52,7 +52,7 @@ pub enum Message {
     /// which the other node can echo in a retry.
     Challenge,
     /// A message of the failure detector.
-    Control(Control),
+    Control(FailureDetectorMessage),
     /// A message from one agent to another, which membership does not interpret.
     Payload(Vec<u8>),
     /// A part of gossip that does not fit into one packet.
@@ -73,19 +73,19 @@ pub struct Segment {
 /// A message of the failure detector. Peers are named by their gossip addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
-pub enum Control {
+pub enum FailureDetectorMessage {
     /// Asks for an [`Self::Ack`]. `requester` is the member that has asked for this ping, if any.
     Ping { requester: Option<SocketAddr> },
     /// Answers a ping, and repeats its `requester`.
     Ack {
-        responder: Responder,
+        responder: PingResponder,
         requester: Option<SocketAddr>,
     },
     /// Asks the receiver to ping `target`, which the sender does not reach.
     PingRequest { target: SocketAddr },
     /// Reports that `target` has answered a requested ping.
     RelayedAck {
-        responder: Responder,
+        responder: PingResponder,
         target: SocketAddr,
     },
     /// Reports that `target` has stopped answering. The receiver checks that itself.
@@ -96,15 +96,15 @@ pub enum Control {
 
 /// Identifies the agent that has answered a ping, and gives the version of its gossiped state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Responder {
-    pub(super) token: AgentToken,
+pub struct PingResponder {
+    pub(super) incarnation_hash: IncarnationHash,
     /// The version of the agent's gossiped state.
     pub(super) state_version: u64,
 }
 
 /// A hash of a node's name and generation, which identifies one run of its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AgentToken(u64);
+pub(super) struct IncarnationHash(u64);
 
 /// The fields that name a datagram's sender and prove that the datagram is fresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ pub struct Trailer {
     pub(super) sent_at: u64,
     /// The latest timestamp (`sent_at`) that the sender has accepted from the receiver, or 0 if there
     /// is none. The receiver uses it to detect replays.
-    pub(super) echo: u64,
+    pub(super) echoed_timestamp: u64,
 }
 
 /// An authenticated datagram whose body has not been decoded yet.
@@ -130,7 +130,7 @@ pub struct Envelope<'a> {
     body: &'a [u8],
 }
 
-impl AgentToken {
+impl IncarnationHash {
     pub(super) fn for_member(id: &ChitchatId) -> Self {
         let digest: [u8; 32] = Sha256::digest(id.serialize_to_vec()).into();
         let [a, b, c, d, e, f, g, h, ..] = digest;
@@ -187,7 +187,7 @@ pub(super) fn encode_trailer(kind: u8, trailer: Trailer, datagram: &mut Vec<u8>)
     datagram.push(kind);
     trailer.sender.serialize(datagram);
     trailer.sent_at.serialize(datagram);
-    trailer.echo.serialize(datagram);
+    trailer.echoed_timestamp.serialize(datagram);
     datagram.extend(has_trailer_flags(kind).then_some(REASSEMBLES_SEGMENTS));
     datagram.push((datagram.len() - trailer_start) as u8);
     datagram.extend(MAGIC);
@@ -202,22 +202,22 @@ const fn has_trailer_flags(kind: u8) -> bool {
 
 /// Appends the fields of a failure detector message to `datagram`, and returns the code of its message
 /// kind.
-fn encode_control(control: Control, datagram: &mut Vec<u8>) -> u8 {
+fn encode_control(control: FailureDetectorMessage, datagram: &mut Vec<u8>) -> u8 {
     let (kind, responder, address) = match control {
-        Control::Ping { requester } => (kind::PING, None, requester),
-        Control::Ack {
+        FailureDetectorMessage::Ping { requester } => (kind::PING, None, requester),
+        FailureDetectorMessage::Ack {
             responder,
             requester,
         } => (kind::ACK, Some(responder), requester),
-        Control::PingRequest { target } => (kind::PING_REQUEST, None, Some(target)),
-        Control::RelayedAck { responder, target } => {
+        FailureDetectorMessage::PingRequest { target } => (kind::PING_REQUEST, None, Some(target)),
+        FailureDetectorMessage::RelayedAck { responder, target } => {
             (kind::RELAYED_ACK, Some(responder), Some(target))
         }
-        Control::Suspect { target } => (kind::SUSPECT, None, Some(target)),
-        Control::GroupFull => (kind::GROUP_FULL, None, None),
+        FailureDetectorMessage::Suspect { target } => (kind::SUSPECT, None, Some(target)),
+        FailureDetectorMessage::GroupFull => (kind::GROUP_FULL, None, None),
     };
     if let Some(responder) = responder {
-        responder.token.0.serialize(datagram);
+        responder.incarnation_hash.0.serialize(datagram);
         responder.state_version.serialize(datagram);
     }
     if let Some(address) = address {
@@ -245,7 +245,7 @@ impl<'a> Envelope<'a> {
         let trailer = Trailer {
             sender: SocketAddr::deserialize(&mut fields)?,
             sent_at: u64::deserialize(&mut fields)?,
-            echo: u64::deserialize(&mut fields)?,
+            echoed_timestamp: u64::deserialize(&mut fields)?,
         };
         Ok(Self {
             trailer: Some(trailer),
@@ -278,8 +278,8 @@ impl<'a> Envelope<'a> {
     pub fn decode_message(&self) -> anyhow::Result<Option<Message>> {
         let body = &mut { self.body };
         let read_responder = |body: &mut &[u8]| {
-            anyhow::Ok(Responder {
-                token: AgentToken(u64::deserialize(body)?),
+            anyhow::Ok(PingResponder {
+                incarnation_hash: IncarnationHash(u64::deserialize(body)?),
                 state_version: u64::deserialize(body)?,
             })
         };
@@ -307,24 +307,24 @@ impl<'a> Envelope<'a> {
                     bytes: bytes.to_vec(),
                 })));
             }
-            kind::PING => Control::Ping {
+            kind::PING => FailureDetectorMessage::Ping {
                 requester: read_requester(body)?,
             },
-            kind::ACK => Control::Ack {
+            kind::ACK => FailureDetectorMessage::Ack {
                 responder: read_responder(body)?,
                 requester: read_requester(body)?,
             },
-            kind::PING_REQUEST => Control::PingRequest {
+            kind::PING_REQUEST => FailureDetectorMessage::PingRequest {
                 target: SocketAddr::deserialize(body)?,
             },
-            kind::RELAYED_ACK => Control::RelayedAck {
+            kind::RELAYED_ACK => FailureDetectorMessage::RelayedAck {
                 responder: read_responder(body)?,
                 target: SocketAddr::deserialize(body)?,
             },
-            kind::SUSPECT => Control::Suspect {
+            kind::SUSPECT => FailureDetectorMessage::Suspect {
                 target: SocketAddr::deserialize(body)?,
             },
-            kind::GROUP_FULL => Control::GroupFull,
+            kind::GROUP_FULL => FailureDetectorMessage::GroupFull,
             _ => return Ok(None),
         };
         Ok(Some(Message::Control(control)))
@@ -357,7 +357,7 @@ mod tests {
         let trailer = Trailer {
             sender: "192.0.2.1:7947".parse().unwrap(),
             sent_at: 0x0102,
-            echo: 0x0304,
+            echoed_timestamp: 0x0304,
         };
         let mut datagram = Vec::new();
         encode_message(message, trailer, true, &mut datagram);
@@ -367,28 +367,37 @@ mod tests {
     #[test]
     fn every_kind_of_message_keeps_its_encoding_and_survives_a_round_trip() {
         let target: SocketAddr = "192.0.2.2:7947".parse().unwrap();
-        let responder = Responder {
-            token: AgentToken(5),
+        let responder = PingResponder {
+            incarnation_hash: IncarnationHash(5),
             state_version: 6,
         };
         let requester = Some(target);
         let controls = [
-            (Control::Ping { requester: None }, "03"),
-            (Control::Ping { requester }, "04c00002020b1f03"),
+            (FailureDetectorMessage::Ping { requester: None }, "03"),
             (
-                Control::Ack {
+                FailureDetectorMessage::Ping { requester },
+                "04c00002020b1f03",
+            ),
+            (
+                FailureDetectorMessage::Ack {
                     responder,
                     requester: None,
                 },
                 "0500000000000000060000000000000004",
             ),
-            (Control::PingRequest { target }, "04c00002020b1f05"),
             (
-                Control::RelayedAck { responder, target },
+                FailureDetectorMessage::PingRequest { target },
+                "04c00002020b1f05",
+            ),
+            (
+                FailureDetectorMessage::RelayedAck { responder, target },
                 "0500000000000000060000000000000004c00002020b1f06",
             ),
-            (Control::Suspect { target }, "04c00002020b1f07"),
-            (Control::GroupFull, "08"),
+            (
+                FailureDetectorMessage::Suspect { target },
+                "04c00002020b1f07",
+            ),
+            (FailureDetectorMessage::GroupFull, "08"),
         ];
         let controls = controls.map(|(control, hex)| (Message::Control(control), hex));
         let segment = Segment {

@@ -14,7 +14,7 @@ use crate::election::{
 /// The result of an election.
 #[derive(Clone, Debug)]
 pub(super) struct Election {
-    terms: GroupElectionInputs,
+    group_inputs: GroupElectionInputs,
     /// The elected node, or the reason why there is none.
     pub(super) winner: Result<String, String>,
     /// The eligible node that ranks second, and would take over from the winner.
@@ -77,7 +77,7 @@ impl Election {
     ) -> Option<Self> {
         let terms = group.copy_election_inputs();
         if let (Some(previous), AffectedElections::Addresses(addresses)) = (previous, affected)
-            && previous.terms == terms
+            && previous.group_inputs == terms
             && addresses.is_disjoint(&group.addresses)
         {
             return None;
@@ -90,7 +90,7 @@ impl Election {
         let local = candidates.find(|candidate| candidate.node == this_node);
         let explain = |_| outcome.explain_no_owner().unwrap_or_default();
         Some(Self {
-            terms,
+            group_inputs: terms,
             winner: outcome.winner.clone().map_err(explain),
             successor: successor.map(|candidate| candidate.node.clone()),
             local_ineligible_reason: local.and_then(|candidate| candidate.ineligible_reason),

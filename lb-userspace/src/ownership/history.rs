@@ -17,7 +17,7 @@ const RECIPIENT_RETENTION_TIME: Duration = Duration::from_secs(10);
 
 /// The owners of an address, as far as this node has seen them.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct OwnerHistory {
     /// The nodes that announce the address, or that last did so.
     pub(super) latest_owners: Vec<String>,
     /// The other node that most recently announced the address.
@@ -26,16 +26,16 @@ pub(crate) struct History {
     pub(crate) remote_owner: Option<String>,
     /// The node to which this node forwards unknown connections, unless it is down.
     pub(crate) previous_owner: Option<String>,
-    pub(crate) tenure: Tenure,
+    pub(crate) local_ownership: LocalOwnership,
     /// The nodes to which the address's flow entries are replicated. Those that no longer need them
     /// have an expiry time.
-    recipients: BTreeMap<String, Option<Instant>>,
+    replication_targets: BTreeMap<String, Option<Instant>>,
 }
 
 /// Whether this node owns an address, has owned it, or never has. A former owner may have flow entries
 /// that no other node has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Tenure {
+pub(crate) enum LocalOwnership {
     #[default]
     Never,
     Current,
@@ -51,7 +51,7 @@ pub(super) struct Owners<'a> {
     pub(super) successor: Option<&'a String>,
 }
 
-impl History {
+impl OwnerHistory {
     /// Records the nodes that announce the address now, and updates its previous owner and the
     /// recipients of its flow entries. `is_gained` says that this node has just become the owner, or
     /// the only one. Returns whether the address has moved.
@@ -75,12 +75,12 @@ impl History {
         if self.remote_owner.is_some() {
             self.last_remote_owner.clone_from(&self.remote_owner);
         }
-        self.tenure = match (owners.this_node, self.tenure) {
-            (Some(_), _) => Tenure::Current,
-            (None, Tenure::Current) => Tenure::EndedAt(now),
+        self.local_ownership = match (owners.this_node, self.local_ownership) {
+            (Some(_), _) => LocalOwnership::Current,
+            (None, LocalOwnership::Current) => LocalOwnership::EndedAt(now),
             (None, unchanged) => unchanged,
         };
-        if self.tenure == Tenure::Never {
+        if self.local_ownership == LocalOwnership::Never {
             return has_moved;
         }
         // The first owner has no predecessor. It points to the next owner, which also tells a restarted
@@ -88,16 +88,16 @@ impl History {
         if (is_gained || self.previous_owner.is_none()) && self.last_remote_owner.is_some() {
             self.previous_owner.clone_from(&self.last_remote_owner);
         }
-        self.recipients
+        self.replication_targets
             .retain(|_, expiry| now < *expiry.get_or_insert(now + RECIPIENT_RETENTION_TIME));
         let needed = all.chain(owners.successor.filter(|_| is_owned));
-        self.recipients
+        self.replication_targets
             .extend(needed.map(|name| (name.clone(), None)));
         has_moved
     }
 
     /// Returns whether `node` has the address, or has recently had it.
-    pub(super) fn involves_node(&self, node: &String) -> bool {
+    pub(super) fn is_recent_owner(&self, node: &String) -> bool {
         [&self.last_remote_owner, &self.previous_owner]
             .into_iter()
             .flatten()
@@ -105,8 +105,8 @@ impl History {
     }
 
     /// Returns the nodes that should get the address's flow entries. This node may be among them.
-    pub(crate) fn list_recipients(&self, now: Instant) -> impl Iterator<Item = &String> {
-        let recipients = self.recipients.iter();
+    pub(crate) fn list_replication_targets(&self, now: Instant) -> impl Iterator<Item = &String> {
+        let recipients = self.replication_targets.iter();
         let current =
             recipients.filter(move |(_, expiry)| expiry.is_none_or(|expiry| now < expiry));
         current.map(|(name, _)| name)

@@ -21,7 +21,7 @@ static NO_NODES: BTreeMap<String, Node> = BTreeMap::new();
 pub(crate) struct Settings {
     pub(crate) node_name: String,
     /// Whether this node announces addresses at all.
-    pub(crate) announces: bool,
+    pub(crate) is_announcing_enabled: bool,
     /// Whether this node probes for an address by ARP or NDP before announcing it, and gives it up to
     /// another node that answers.
     pub(crate) detects_conflicts: bool,
@@ -48,9 +48,9 @@ pub(crate) struct Inputs<'a> {
     /// The election group of each address that needs an owner.
     pub(crate) groups: &'a BTreeMap<IpAddr, VipGroup<'a>>,
     /// The addresses that this node could announce.
-    pub(crate) electable: &'a BTreeMap<IpAddr, LocalAddress>,
+    pub(crate) announceable_addresses: &'a BTreeMap<IpAddr, LocalAddress>,
     /// The VIPs that are in this node's BPF maps, whether or not this node announces them.
-    pub(crate) served: &'a BTreeSet<IpAddr>,
+    pub(crate) vips_in_bpf_maps: &'a BTreeSet<IpAddr>,
     pub(crate) host: &'a Host,
 }
 
@@ -71,18 +71,18 @@ pub(crate) struct Host {
 pub(crate) struct LocalAddress {
     pub(crate) interfaces: BTreeSet<u32>,
     /// The reason why this node cannot serve the address.
-    pub(crate) fault: Option<String>,
+    pub(crate) unservable_reason: Option<String>,
     /// Whether this node has open connections to the address, but no backend for new ones.
-    pub(crate) is_lingering: bool,
+    pub(crate) has_only_open_connections: bool,
     /// Whether this is one of the node's own SNAT addresses, which need no election.
     pub(crate) is_snat_source: bool,
     /// Whether this is a floating address that the host has on an interface.
-    pub(crate) is_installed: bool,
+    pub(crate) is_assigned_to_interface: bool,
 }
 
 /// An ARP, NDP or link event that the ownership state machine has not processed yet.
 #[derive(Clone, Debug)]
-pub(crate) enum Evidence {
+pub(crate) enum NetworkEvent {
     /// The requested ARP and NDP probe for address conflicts has ended.
     ProbeFinished(ProbeReplies),
     /// Another host has sent ARP or NDP from an address that this node announces.
@@ -97,19 +97,19 @@ pub(crate) enum Evidence {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProbeReplies {
     /// The host that has answered for each address in use.
-    pub(crate) macs: BTreeMap<IpAddr, Mac>,
+    pub(crate) responder_mac_by_address: BTreeMap<IpAddr, Mac>,
     /// The name and the address of each node that has answered for its own address.
-    pub(crate) nodes: BTreeMap<Mac, (String, IpAddr)>,
+    pub(crate) node_name_and_address_by_mac: BTreeMap<Mac, (String, IpAddr)>,
     /// Whether agents are still starting, so that an unknown host may turn out to be a node.
     pub(crate) expects_more_agents: bool,
 }
 
 /// The settings and inputs of one run of the ownership state machine, with lookup tables that all
 /// addresses share.
-pub(super) struct Situation<'a> {
+pub(super) struct OwnershipContext<'a> {
     pub(super) settings: &'a Settings,
     pub(super) inputs: &'a Inputs<'a>,
-    claimants_by_vip: BTreeMap<IpAddr, Vec<&'a String>>,
+    announcing_members_by_vip: BTreeMap<IpAddr, Vec<&'a String>>,
     node_addresses: BTreeSet<IpAddr>,
 }
 
@@ -129,7 +129,7 @@ impl Settings {
     }
 }
 
-impl<'a> Situation<'a> {
+impl<'a> OwnershipContext<'a> {
     pub(super) fn new(settings: &'a Settings, inputs: &'a Inputs<'a>) -> Self {
         let mut claimants_by_vip: BTreeMap<IpAddr, Vec<&String>> = BTreeMap::new();
         let members = inputs.view.members.iter();
@@ -145,14 +145,14 @@ impl<'a> Situation<'a> {
         Self {
             settings,
             inputs,
-            claimants_by_vip,
+            announcing_members_by_vip: claimants_by_vip,
             node_addresses: nodes.flat_map(|node| node.addresses.clone()).collect(),
         }
     }
 
     /// Returns whether announcing is enabled, and this node has finished discovering its peers.
     pub(super) const fn may_announce(&self) -> bool {
-        self.settings.announces && !self.inputs.local_state.starting
+        self.settings.is_announcing_enabled && !self.inputs.local_state.starting
     }
 
     pub(super) fn is_this_node(&self, name: &str) -> bool {
@@ -166,7 +166,9 @@ impl<'a> Situation<'a> {
 
     /// Returns the other live members that announce `ip`, ordered by name.
     pub(super) fn list_announcing_members(&self, ip: IpAddr) -> &[&'a String] {
-        self.claimants_by_vip.get(&ip).map_or(&[], Vec::as_slice)
+        self.announcing_members_by_vip
+            .get(&ip)
+            .map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn is_live_member(&self, node: &str) -> bool {
@@ -215,7 +217,7 @@ impl<'a> Situation<'a> {
 
     /// Returns whether this node precedes `others` in the hash ranking for `ip`. Nodes can compute that
     /// ranking without talking to each other, and whatever their configurations.
-    pub(super) fn ranks_before(&self, others: &[&String], ip: IpAddr) -> bool {
+    pub(super) fn this_node_ranks_before(&self, others: &[&String], ip: IpAddr) -> bool {
         let nodes = others.iter().copied().chain([&self.settings.node_name]);
         let first = election::rank_nodes_by_hash(ip, nodes.cloned()).next();
         first.is_some_and(|(name, _)| self.is_this_node(&name))
@@ -225,7 +227,8 @@ impl<'a> Situation<'a> {
     /// unnoticed.
     pub(super) fn may_have_unseen_owners(&self) -> bool {
         let view = self.inputs.view;
-        self.inputs.is_expected_node_missing || view.silent_members().next().is_some()
+        self.inputs.is_expected_node_missing
+            || view.failed_members_with_live_kernel().next().is_some()
     }
 
     /// Returns whether a node that gossip does not reach may be answering for `ip`, so that this node
@@ -243,14 +246,14 @@ impl<'a> Situation<'a> {
         if self.may_other_host_have_floating_address(ip) {
             return true;
         }
-        let mut silent_members = view.silent_members();
+        let mut failed_members_with_live_kernel = view.failed_members_with_live_kernel();
         if !view.is_isolated() {
-            return silent_members
+            return failed_members_with_live_kernel
                 .filter_map(|name| view.absent_member_states.get(name))
                 .any(|state| state.vip_election_state.announced_vips.contains(&ip));
         }
         let was_probed = |index: &u32| self.inputs.host.gossip_interface == Some(*index);
-        silent_members.next().is_some()
+        failed_members_with_live_kernel.next().is_some()
             || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
     }
 

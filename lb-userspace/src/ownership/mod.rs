@@ -1,8 +1,8 @@
 //! Decides which addresses this node announces. It does no I/O, and reads no clock.
 //!
 //! ```text
-//! membership, configuration, links, checks ─► Inputs ──┐
-//! probe replies, ARP and NDP of other hosts ─► Evidence ┴─► Ownership::step ─► Actions ─► the agent
+//! membership, configuration, links, checks ──► Inputs ───────┐
+//! probe replies, ARP and NDP of other hosts ─► NetworkEvent ─┴─► Ownership::step ─► Actions
 //! ```
 //!
 //! Each address has one record (`record.rs`). The elected node announces an address once no member
@@ -26,14 +26,14 @@ use lb_node::{announce::InterfacesByVip, net::Mac};
 
 use self::{
     elections::{CachedElectionInputs, Election},
-    history::{History, Owners},
-    inputs::Situation,
-    record::{Phase, Record},
+    history::{OwnerHistory, Owners},
+    inputs::OwnershipContext,
+    record::{AddressRecord, Phase},
 };
 pub(crate) use self::{
-    history::Tenure,
-    inputs::{Evidence, Host, Inputs, LocalAddress, ProbeReplies, Settings},
-    report::Move,
+    history::LocalOwnership,
+    inputs::{Host, Inputs, LocalAddress, NetworkEvent, ProbeReplies, Settings},
+    report::AddressMove,
 };
 use crate::{
     election::{IneligibleReason, MemberElectionState},
@@ -57,16 +57,16 @@ const FLAP_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Ownership {
     pub(crate) settings: Settings,
-    records: BTreeMap<IpAddr, Record>,
+    records: BTreeMap<IpAddr, AddressRecord>,
     cached_election_inputs: CachedElectionInputs,
     /// The addresses that this node announces, each with its interfaces. It is derived from `records`.
-    claims: InterfacesByVip,
+    announced_addresses: InterfacesByVip,
     /// This node's election state as of the last step, without the addresses that it announces.
     local_state: MemberElectionState,
-    pending_probe: Option<Probe>,
+    pending_probe: Option<ConflictProbe>,
     /// The time of the last conflict probe for addresses that this node already announces, and the last
     /// address in that probe. The next probe continues after it.
-    last_recheck: Option<(Instant, IpAddr)>,
+    last_reprobe_time_and_address: Option<(Instant, IpAddr)>,
     /// The addresses that this node announces and that still need an ARP or NDP conflict probe. It has
     /// taken them over without one, or has kept them although another host announced them too.
     addresses_needing_conflict_probe: BTreeSet<IpAddr>,
@@ -79,33 +79,33 @@ pub(crate) struct Ownership {
     has_begun_announcing: bool,
 }
 
-/// A request to ask the LAN which hosts have some addresses. [`Evidence::ProbeFinished`] answers it.
+/// A request to ask the LAN which hosts have some addresses. [`NetworkEvent::ProbeFinished`] answers it.
 #[derive(Clone, Debug)]
-pub(crate) struct Probe {
+pub(crate) struct ConflictProbe {
     pub(crate) addresses: InterfacesByVip,
     /// Whether to ask for the other nodes' addresses too, to learn their MAC addresses.
-    pub(crate) identifies_nodes: bool,
+    pub(crate) also_probes_node_addresses: bool,
 }
 
 /// The actions that the agent must perform after a run of the ownership state machine, in addition to
-/// announcing the addresses that this node owns ([`Ownership::claims`]).
+/// announcing the addresses that this node owns ([`Ownership::announced_addresses`]).
 #[derive(Debug, Default)]
 pub(crate) struct Actions {
     /// The addresses of which this node has just become the owner, or the only owner.
-    pub(crate) gained: BTreeSet<IpAddr>,
+    pub(crate) gained_addresses: BTreeSet<IpAddr>,
     /// The addresses that need gratuitous ARP or NDP although this node already had them.
     pub(crate) announce_again: BTreeSet<IpAddr>,
     /// The addresses that may have moved, so that packets of unknown connections must not be reset for
     /// a while.
-    pub(crate) unsettled: BTreeSet<IpAddr>,
-    pub(crate) probe: Option<Probe>,
+    pub(crate) addresses_with_resets_suppressed: BTreeSet<IpAddr>,
+    pub(crate) probe: Option<ConflictProbe>,
     /// The hosts to poll until they stop answering for an address.
-    pub(crate) polls: BTreeMap<IpAddr, Mac>,
-    /// The floating addresses in `polls` whose host keeps them while its agent restarts.
-    pub(crate) restarting: BTreeSet<IpAddr>,
+    pub(crate) host_to_poll_by_address: BTreeMap<IpAddr, Mac>,
+    /// The floating addresses in `host_to_poll_by_address` whose host keeps them while its agent restarts.
+    pub(crate) addresses_kept_during_restart: BTreeSet<IpAddr>,
     /// The elected owners from which this node would take over, and which it must therefore ping.
-    pub(crate) owners_to_watch: BTreeSet<String>,
-    pub(crate) moves: Vec<Move>,
+    pub(crate) vip_owners_to_ping: BTreeSet<String>,
+    pub(crate) address_moves: Vec<AddressMove>,
     /// A message for each host that has turned out to keep this node from announcing an address.
     pub(crate) new_conflicts: Vec<String>,
     /// The time at which the next step is due, even if nothing changes.
@@ -123,21 +123,21 @@ impl Ownership {
         formerly_owned: impl Iterator<Item = IpAddr>,
         now: Instant,
     ) -> Self {
-        let mut records: BTreeMap<IpAddr, Record> = BTreeMap::new();
+        let mut records: BTreeMap<IpAddr, AddressRecord> = BTreeMap::new();
         for ip in formerly_owned {
-            records.entry(ip).or_default().history.tenure = Tenure::EndedAt(now);
+            records.entry(ip).or_default().history.local_ownership = LocalOwnership::EndedAt(now);
         }
         for (ip, interfaces) in inherited_claims {
-            records.entry(ip).or_default().free_interfaces = interfaces;
+            records.entry(ip).or_default().conflict_free_interfaces = interfaces;
         }
         Self {
             settings,
             records,
             cached_election_inputs: CachedElectionInputs::default(),
-            claims: InterfacesByVip::new(),
+            announced_addresses: InterfacesByVip::new(),
             local_state: MemberElectionState::default(),
             pending_probe: None,
-            last_recheck: None,
+            last_reprobe_time_and_address: None,
             addresses_needing_conflict_probe: BTreeSet::new(),
             live_members: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
@@ -151,26 +151,26 @@ impl Ownership {
     pub(crate) fn step(
         &mut self,
         inputs: &Inputs<'_>,
-        evidence: Vec<Evidence>,
+        evidence: Vec<NetworkEvent>,
         now: Instant,
     ) -> Actions {
         let settings = self.settings.clone();
-        let situation = Situation::new(&settings, inputs);
+        let situation = OwnershipContext::new(&settings, inputs);
         let mut actions = Actions::default();
         self.local_state.clone_from(&inputs.local_state);
         self.add_records(&situation);
         self.handle_failed_and_returned_nodes(&situation, now, &mut actions);
         for evidence in evidence {
-            self.record_evidence(evidence, &situation, now);
+            self.record_network_event(evidence, &situation, now);
         }
         if situation.may_announce() {
             actions.election_count = self.run_elections(&situation);
         }
         let (mut to_probe, mut deadlines) = (InterfacesByVip::new(), Vec::new());
         for (&ip, record) in &mut self.records {
-            let was_claimed = record.claim().is_some();
+            let was_claimed = record.announcing_interfaces().is_some();
             let was_checked = matches!(record.phase, Phase::Probing | Phase::Announcing(_));
-            let requests = record.advance(ip, &situation, now);
+            let requests = record.update_phase(ip, &situation, now);
             if !matches!(record.phase, Phase::Announcing(_)) {
                 self.addresses_needing_conflict_probe.remove(&ip);
             } else if !was_checked {
@@ -183,21 +183,24 @@ impl Ownership {
             actions
                 .announce_again
                 .extend(requests.should_announce_again.then_some(ip));
-            let is_gained =
-                record.claim().is_some() && !was_claimed || requests.has_become_sole_owner;
-            actions.gained.extend(is_gained.then_some(ip));
+            let is_gained = record.announcing_interfaces().is_some() && !was_claimed
+                || requests.has_become_sole_owner;
+            actions.gained_addresses.extend(is_gained.then_some(ip));
             actions
-                .moves
-                .extend(report::detect_move(ip, record, &situation));
+                .address_moves
+                .extend(report::detect_address_move(ip, record, &situation));
             actions
                 .new_conflicts
                 .extend(report::detect_conflict(ip, record));
             record_owners((ip, record), &situation, now, &mut actions);
-            let vacancy = record.vacancy.as_ref().filter(|vacancy| vacancy.has_winner);
+            let vacancy = record
+                .period_without_owner
+                .as_ref()
+                .filter(|vacancy| vacancy.has_winner);
             deadlines.extend(vacancy.map(|vacancy| vacancy.report_at));
         }
         self.remove_unused_records(inputs);
-        self.rebuild_claims_from_records();
+        self.rebuild_announced_addresses();
         actions.probe = self.start_probe(to_probe, &situation, now, &mut deadlines);
         actions.next_deadline = deadlines.into_iter().filter(|time| *time > now).min();
         actions
@@ -206,23 +209,24 @@ impl Ownership {
     /// Adds a record for each new address. Resumes announcing the floating addresses that have stayed
     /// on their interfaces while this node discovered its peers, so that they still count for
     /// `--no-preempt`.
-    fn add_records(&mut self, situation: &Situation<'_>) {
+    fn add_records(&mut self, situation: &OwnershipContext<'_>) {
         let inputs = situation.inputs;
-        for &ip in inputs.groups.keys().chain(inputs.served) {
+        for &ip in inputs.groups.keys().chain(inputs.vips_in_bpf_maps) {
             self.records.entry(ip).or_default();
         }
         let is_first = situation.may_announce() && !self.has_begun_announcing;
         self.has_begun_announcing |= is_first;
-        for (&ip, local) in inputs.electable {
+        for (&ip, local) in inputs.announceable_addresses {
             let record = self.records.entry(ip).or_default();
             record.existed_at_startup |= is_first;
-            if local.is_installed
+            if local.is_assigned_to_interface
                 && situation.may_announce()
-                && record.claim().is_none()
+                && record.announcing_interfaces().is_none()
                 && situation.list_announcing_members(ip).is_empty()
             {
                 record.phase = Phase::Announcing(local.interfaces.clone());
-                self.claims.insert(ip, local.interfaces.clone());
+                self.announced_addresses
+                    .insert(ip, local.interfaces.clone());
             }
         }
     }
@@ -233,7 +237,7 @@ impl Ownership {
     /// applies only to the addresses that it has had, or resets would be suppressed for ever.
     fn handle_failed_and_returned_nodes(
         &mut self,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
         actions: &mut Actions,
     ) {
@@ -242,7 +246,7 @@ impl Ownership {
         let down_nodes: BTreeSet<String> = view.down_since_by_node.keys().cloned().collect();
         if !live_members.is_subset(&self.live_members) || !self.down_nodes.is_subset(&down_nodes) {
             for record in self.records.values_mut() {
-                record.needs_announcement |= record.claim().is_some();
+                record.needs_gratuitous_arp_ndp |= record.announcing_interfaces().is_some();
             }
         }
         let was_alone = self.live_members.len() <= 1 || live_members.len() <= 1;
@@ -250,14 +254,16 @@ impl Ownership {
             .retain(|_, time| now < *time + FLAP_PERIOD);
         for node in down_nodes.symmetric_difference(&self.down_nodes) {
             let is_flapping = self.returned_at_by_node.contains_key(node) && !was_alone;
-            let served = situation.inputs.served.iter();
-            actions.unsettled.extend(served.filter(|ip| {
-                !is_flapping
-                    || self
-                        .records
-                        .get(ip)
-                        .is_some_and(|record| record.history.involves_node(node))
-            }));
+            let served = situation.inputs.vips_in_bpf_maps.iter();
+            actions
+                .addresses_with_resets_suppressed
+                .extend(served.filter(|ip| {
+                    !is_flapping
+                        || self
+                            .records
+                            .get(ip)
+                            .is_some_and(|record| record.history.is_recent_owner(node))
+                }));
             if !down_nodes.contains(node) {
                 self.returned_at_by_node.insert(node.clone(), now);
             }
@@ -265,15 +271,23 @@ impl Ownership {
         (self.live_members, self.down_nodes) = (live_members, down_nodes);
     }
 
-    fn record_evidence(&mut self, evidence: Evidence, situation: &Situation<'_>, now: Instant) {
+    fn record_network_event(
+        &mut self,
+        evidence: NetworkEvent,
+        situation: &OwnershipContext<'_>,
+        now: Instant,
+    ) {
         match evidence {
-            Evidence::ProbeFinished(replies) => {
+            NetworkEvent::ProbeFinished(replies) => {
                 let Some(probe) = self.pending_probe.take() else {
                     return;
                 };
                 for (ip, interfaces) in probe.addresses {
-                    match (self.records.get_mut(&ip), replies.macs.get(&ip)) {
-                        (Some(record), _) if probe.identifies_nodes => {
+                    match (
+                        self.records.get_mut(&ip),
+                        replies.responder_mac_by_address.get(&ip),
+                    ) {
+                        (Some(record), _) if probe.also_probes_node_addresses => {
                             record.record_probe((ip, interfaces), &replies, situation, now);
                         }
                         (Some(record), Some(&mac)) => {
@@ -283,21 +297,21 @@ impl Ownership {
                     }
                 }
             }
-            Evidence::AddressUsed(ip, mac) => {
+            NetworkEvent::AddressUsed(ip, mac) => {
                 if let Some(record) = self.records.get_mut(&ip) {
                     record.record_use_by_other_host(ip, mac, situation, now);
                 }
             }
-            Evidence::HostStopped(ip, change) => {
+            NetworkEvent::HostStopped(ip, change) => {
                 if let Some(record) = self.records.get_mut(&ip) {
-                    record.record_responder_stopped(change, situation);
+                    record.record_conflicting_host_stopped(change, situation);
                 }
             }
-            Evidence::LinksChanged(changed) => {
+            NetworkEvent::LinksChanged(changed) => {
                 let free = self
                     .records
                     .values_mut()
-                    .map(|record| &mut record.free_interfaces);
+                    .map(|record| &mut record.conflict_free_interfaces);
                 let probed = self.pending_probe.iter_mut();
                 for interfaces in free.chain(probed.flat_map(|probe| probe.addresses.values_mut()))
                 {
@@ -308,7 +322,7 @@ impl Ownership {
     }
 
     /// Runs the elections whose inputs have changed, and returns their number.
-    fn run_elections(&mut self, situation: &Situation<'_>) -> usize {
+    fn run_elections(&mut self, situation: &OwnershipContext<'_>) -> usize {
         let inputs = situation.inputs;
         let members = self.list_election_states(inputs.view);
         let context = self
@@ -336,21 +350,23 @@ impl Ownership {
 
     fn remove_unused_records(&mut self, inputs: &Inputs<'_>) {
         // Until this node announces, it may still lack the configuration of what it has inherited.
-        let is_inherited =
-            |record: &Record| !self.has_begun_announcing && !record.free_interfaces.is_empty();
+        let is_inherited = |record: &AddressRecord| {
+            !self.has_begun_announcing && !record.conflict_free_interfaces.is_empty()
+        };
         self.records.retain(|ip, record| {
             inputs.groups.contains_key(ip)
-                || inputs.electable.contains_key(ip)
-                || inputs.served.contains(ip)
+                || inputs.announceable_addresses.contains_key(ip)
+                || inputs.vips_in_bpf_maps.contains(ip)
                 || record.find_foreign_host_mac().is_some()
                 || is_inherited(record)
         });
     }
 
-    fn rebuild_claims_from_records(&mut self) {
+    fn rebuild_announced_addresses(&mut self) {
         let records = self.records.iter();
-        let claims = records.filter_map(|(&ip, record)| Some((ip, record.claim()?.clone())));
-        self.claims = claims.collect();
+        let claims =
+            records.filter_map(|(&ip, record)| Some((ip, record.announcing_interfaces()?.clone())));
+        self.announced_addresses = claims.collect();
     }
 
     /// Returns the next ARP and NDP probe to send, and records it as pending. It covers the `requested`
@@ -359,10 +375,10 @@ impl Ownership {
     fn start_probe(
         &mut self,
         requested: InterfacesByVip,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
         deadlines: &mut Vec<Instant>,
-    ) -> Option<Probe> {
+    ) -> Option<ConflictProbe> {
         if self.pending_probe.is_some() {
             return None;
         }
@@ -374,9 +390,9 @@ impl Ownership {
                 .collect(),
             false => self.select_owned_addresses_to_probe(situation, now, deadlines),
         };
-        self.pending_probe = (!addresses.is_empty()).then_some(Probe {
+        self.pending_probe = (!addresses.is_empty()).then_some(ConflictProbe {
             addresses,
-            identifies_nodes,
+            also_probes_node_addresses: identifies_nodes,
         });
         self.pending_probe.clone()
     }
@@ -388,19 +404,21 @@ impl Ownership {
     /// nothing else shows that. A foreign host may have announced one while it moved.
     fn select_owned_addresses_to_probe(
         &mut self,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
         deadlines: &mut Vec<Instant>,
     ) -> InterfacesByVip {
         let misses_node = situation.may_have_unseen_owners();
         let is_suspect =
             |ip: &IpAddr| misses_node || self.addresses_needing_conflict_probe.contains(ip);
-        let first_claim = self.claims.keys().find(|ip| is_suspect(ip));
+        let first_claim = self.announced_addresses.keys().find(|ip| is_suspect(ip));
         let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_conflicts) else {
-            self.last_recheck = None;
+            self.last_reprobe_time_and_address = None;
             return InterfacesByVip::new();
         };
-        let (checked_at, cursor) = *self.last_recheck.get_or_insert((now, first_claim));
+        let (checked_at, cursor) = *self
+            .last_reprobe_time_and_address
+            .get_or_insert((now, first_claim));
         if now < checked_at + RECHECK_INTERVAL {
             deadlines.push(checked_at + RECHECK_INTERVAL);
             return InterfacesByVip::new();
@@ -408,18 +426,22 @@ impl Ownership {
         let mut responders = self
             .records
             .values()
-            .filter_map(|record| record.responder.as_ref());
+            .filter_map(|record| record.conflicting_host.as_ref());
         let count = match responders.any(|responder| responder.node_name().is_some()) {
             true => MAX_ADDRESSES_PER_PROBE,
             false => ADDRESSES_PER_RECHECK,
         };
-        let after_cursor = self.claims.range(cursor..).filter(|(ip, _)| **ip != cursor);
-        let in_turn = after_cursor.chain(self.claims.range(..=cursor));
+        let after_cursor = self
+            .announced_addresses
+            .range(cursor..)
+            .filter(|(ip, _)| **ip != cursor);
+        let in_turn = after_cursor.chain(self.announced_addresses.range(..=cursor));
         let selected: Vec<_> = in_turn
             .filter(|(ip, _)| is_suspect(ip))
             .take(count)
             .collect();
-        self.last_recheck = Some((now, selected.last().map_or(cursor, |(ip, _)| **ip)));
+        self.last_reprobe_time_and_address =
+            Some((now, selected.last().map_or(cursor, |(ip, _)| **ip)));
         for (ip, _) in &selected {
             self.addresses_needing_conflict_probe.remove(ip);
         }
@@ -430,15 +452,18 @@ impl Ownership {
     }
 
     /// Returns the addresses that this node announces, each with its interfaces.
-    pub(crate) const fn claims(&self) -> &InterfacesByVip {
-        &self.claims
+    pub(crate) const fn announced_addresses(&self) -> &InterfacesByVip {
+        &self.announced_addresses
     }
 
     /// Stops announcing the addresses that the agent has failed to set up. `failures` has the reason
     /// for each.
     pub(crate) fn stop_announcing_failed_addresses(&mut self, failures: &BTreeMap<IpAddr, String>) {
         for (ip, reason) in failures {
-            if let (Some(_), Some(record)) = (self.claims.remove(ip), self.records.get_mut(ip)) {
+            if let (Some(_), Some(record)) = (
+                self.announced_addresses.remove(ip),
+                self.records.get_mut(ip),
+            ) {
                 record.phase = Phase::Ineligible(reason.clone());
             }
         }
@@ -457,7 +482,7 @@ impl Ownership {
         let local = states.entry(self.settings.node_name.clone()).or_default();
         *local = MemberElectionState {
             in_rejoin_hold_down: local.in_rejoin_hold_down || self.local_state.in_rejoin_hold_down,
-            announced_vips: self.claims.keys().copied().collect(),
+            announced_vips: self.announced_addresses.keys().copied().collect(),
             ..self.local_state.clone()
         };
         states
@@ -480,7 +505,7 @@ impl Ownership {
         &self.down_nodes
     }
 
-    pub(crate) fn list_histories(&self) -> impl Iterator<Item = (IpAddr, &History)> {
+    pub(crate) fn list_histories(&self) -> impl Iterator<Item = (IpAddr, &OwnerHistory)> {
         self.records
             .iter()
             .map(|(ip, record)| (*ip, &record.history))
@@ -523,14 +548,16 @@ impl Ownership {
 /// Records which nodes announce an address now. Adds the resulting work to `actions`: the owner to
 /// ping, the host to poll by ARP or NDP, and the suppression of resets if the address has moved.
 fn record_owners(
-    (ip, record): (IpAddr, &mut Record),
-    situation: &Situation<'_>,
+    (ip, record): (IpAddr, &mut AddressRecord),
+    situation: &OwnershipContext<'_>,
     now: Instant,
     actions: &mut Actions,
 ) {
     let election = record.election.as_ref();
     let owners = Owners {
-        this_node: record.claim().map(|_| &situation.settings.node_name),
+        this_node: record
+            .announcing_interfaces()
+            .map(|_| &situation.settings.node_name),
         remote: situation.list_announcing_members(ip),
         successor: election.and_then(|election| election.successor.as_ref()),
     };
@@ -539,13 +566,13 @@ fn record_owners(
         .is_some_and(|name| situation.is_this_node(name))
     {
         let winner = election.and_then(|election| election.winner.clone().ok());
-        actions.owners_to_watch.extend(winner);
+        actions.vip_owners_to_ping.extend(winner);
     }
-    let is_gained = actions.gained.contains(&ip);
+    let is_gained = actions.gained_addresses.contains(&ip);
     if record.history.record_owners(&owners, is_gained, now)
-        && situation.inputs.served.contains(&ip)
+        && situation.inputs.vips_in_bpf_maps.contains(&ip)
     {
-        actions.unsettled.insert(ip);
+        actions.addresses_with_resets_suppressed.insert(ip);
     }
     let is_owned = owners.this_node.is_some() || !owners.remote.is_empty();
     // The datapath of the releasing node has the entries of the connections that started there. The
@@ -555,14 +582,14 @@ fn record_owners(
         record.history.previous_owner = Some(node);
     }
     record.track_time_without_owner(ip, is_owned, situation, now);
-    let responder = record.responder.as_ref();
-    let polled = responder.filter(|responder| responder.identity != rival::Identity::Foreign);
+    let responder = record.conflicting_host.as_ref();
+    let polled = responder.filter(|responder| responder.identity != rival::HostIdentity::Foreign);
     actions
-        .polls
+        .host_to_poll_by_address
         .extend(polled.map(|responder| (ip, responder.mac)));
     actions
-        .restarting
-        .extend(record.awaits_restart.then_some(ip));
+        .addresses_kept_during_restart
+        .extend(record.is_held_by_restarting_node.then_some(ip));
 }
 
 #[cfg(test)]

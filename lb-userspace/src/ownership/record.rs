@@ -10,9 +10,9 @@ use lb_node::{announce::AddressOwnerChange, net::Mac};
 
 use super::{
     elections::Election,
-    history::History,
-    inputs::{ProbeReplies, Situation},
-    rival::{Identity, Responder, Rival, find_time_to_yield},
+    history::OwnerHistory,
+    inputs::{OwnershipContext, ProbeReplies},
+    rival::{ConflictingHost, HostIdentity, OtherAnnouncer, find_time_to_yield},
 };
 
 /// Time after which an address that a host other than a node has answered for is probed again.
@@ -54,27 +54,27 @@ pub(super) enum Phase {
 
 /// Everything that this node knows about one address.
 #[derive(Debug, Default)]
-pub(super) struct Record {
+pub(super) struct AddressRecord {
     pub(super) phase: Phase,
     pub(super) election: Option<Election>,
     /// The interfaces on which this node may announce the address without a conflict probe. Either an
     /// earlier probe there got no reply, or another member has held the address, so no foreign host has
     /// it.
-    pub(super) free_interfaces: BTreeSet<u32>,
+    pub(super) conflict_free_interfaces: BTreeSet<u32>,
     /// Whether the address must be probed again before it is announced, because a node that gossip does
     /// not reach may answer for it.
     needs_fresh_probe: bool,
     /// The member that announces the address although this node is elected, and since when.
-    pub(super) claimant: Option<(String, Instant)>,
-    pub(super) responder: Option<Responder>,
+    pub(super) other_announcing_member: Option<(String, Instant)>,
+    pub(super) conflicting_host: Option<ConflictingHost>,
     /// Whether the other host that answers for the address is a node whose agent restarts, which is no
     /// conflict.
-    pub(super) awaits_restart: bool,
+    pub(super) is_held_by_restarting_node: bool,
     /// Whether a Service had the address when this agent began to announce.
     pub(super) existed_at_startup: bool,
     /// Whether gratuitous ARP or NDP is needed, because neighbours may have learned another host's MAC
     /// address.
-    pub(super) needs_announcement: bool,
+    pub(super) needs_gratuitous_arp_ndp: bool,
     /// Whether this node must defend the address by gratuitous ARP or NDP (RFC 5227, section 2.4),
     /// because a host that is not a known node has used it.
     needs_defence: bool,
@@ -82,20 +82,20 @@ pub(super) struct Record {
     /// Set from the time when another host stops answering for the address until the address has an owner
     /// again. The inner value is that host's name if it is a node.
     pub(super) released_by: Option<Option<String>>,
-    pub(super) vacancy: Option<Vacancy>,
+    pub(super) period_without_owner: Option<PeriodWithoutOwner>,
     /// Whether this node has last reported gaining the address, and not losing it, in its log and
     /// events.
     pub(super) is_reported_as_held: bool,
     /// The host whose answer was last reported as a conflict.
-    pub(super) reported_responder: Option<Mac>,
-    pub(super) history: History,
+    pub(super) reported_conflict_mac: Option<Mac>,
+    pub(super) history: OwnerHistory,
 }
 
 /// A period in which an address needs an owner but no member announces it.
 #[derive(Debug)]
-pub(super) struct Vacancy {
+pub(super) struct PeriodWithoutOwner {
     /// The address with the names of its services, for messages.
-    pub(super) subject: String,
+    pub(super) address_description: String,
     /// Whether a node is elected for the address, although it does not announce it. When this changes,
     /// the delay before the missing owner is reported starts again.
     pub(super) has_winner: bool,
@@ -104,7 +104,7 @@ pub(super) struct Vacancy {
 
 /// The probes, announcements and timers that one address needs after its state was updated.
 #[derive(Default)]
-pub(super) struct Requests {
+pub(super) struct AddressActions {
     pub(super) interfaces_to_probe: BTreeSet<u32>,
     pub(super) should_announce_again: bool,
     /// Whether this node has just become the only owner, after another node may have served the address
@@ -114,9 +114,9 @@ pub(super) struct Requests {
     pub(super) deadlines: Vec<Instant>,
 }
 
-impl Record {
+impl AddressRecord {
     /// Returns the interfaces on which this node announces the address, if it does.
-    pub(super) const fn claim(&self) -> Option<&BTreeSet<u32>> {
+    pub(super) const fn announcing_interfaces(&self) -> Option<&BTreeSet<u32>> {
         match &self.phase {
             Phase::Announcing(interfaces) | Phase::Contested(interfaces) => Some(interfaces),
             _ => None,
@@ -126,8 +126,8 @@ impl Record {
     /// Returns the MAC address of the host outside the cluster that has the address. A conflict on one
     /// interface is no reason to take the address from its service if it is free on another.
     pub(super) fn find_foreign_host_mac(&self) -> Option<Mac> {
-        let responder = self.responder.as_ref()?;
-        (responder.identity == Identity::Foreign && self.free_interfaces.is_empty())
+        let responder = self.conflicting_host.as_ref()?;
+        (responder.identity == HostIdentity::Foreign && self.conflict_free_interfaces.is_empty())
             .then_some(responder.mac)
     }
 
@@ -136,49 +136,55 @@ impl Record {
         &mut self,
         (ip, interfaces): (IpAddr, BTreeSet<u32>),
         replies: &ProbeReplies,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
     ) {
-        let Some(&mac) = replies.macs.get(&ip) else {
-            if let Some(gone) = self.responder.take() {
-                self.needs_defence |= gone.is_competing;
+        let Some(&mac) = replies.responder_mac_by_address.get(&ip) else {
+            if let Some(gone) = self.conflicting_host.take() {
+                self.needs_defence |= gone.is_announced_by_both;
                 if let Some(name) = gone.node_name() {
                     self.released_by = Some(Some(name.clone()));
                 }
             }
-            self.free_interfaces.extend(interfaces);
+            self.conflict_free_interfaces.extend(interfaces);
             return;
         };
         // The member has claimed the address while the probe was under way.
         if situation.is_announcing_member(mac, ip) {
-            self.responder = None;
+            self.conflicting_host = None;
             return;
         }
         let is_competing = self
-            .claim()
+            .announcing_interfaces()
             .is_some_and(|claim| !claim.is_disjoint(&interfaces));
-        let identity = match (situation.find_member(mac), replies.nodes.get(&mac)) {
-            (Some(name), _) => Identity::Member(name.clone()),
+        let identity = match (
+            situation.find_member(mac),
+            replies.node_name_and_address_by_mac.get(&mac),
+        ) {
+            (Some(name), _) => HostIdentity::Member(name.clone()),
             // Older releases gossip no MAC addresses.
             (None, Some((name, _))) if situation.is_known_member(name) => {
-                Identity::Member(name.clone())
+                HostIdentity::Member(name.clone())
             }
-            (None, Some((name, address))) => Identity::UnheardNode(name.clone(), *address),
+            (None, Some((name, address))) => HostIdentity::UnheardNode(name.clone(), *address),
             // A node may not answer for its own address on this link, or may answer with another MAC
             // address, so wait until its agent gossips its MAC addresses.
             (None, None) if replies.expects_more_agents && self.existed_at_startup => {
-                Identity::Unidentified
+                HostIdentity::Unidentified
             }
-            (None, None) => Identity::Foreign,
+            (None, None) => HostIdentity::Foreign,
         };
-        let is_node = matches!(identity, Identity::Member(_) | Identity::UnheardNode(..));
-        let known = self.responder.as_ref();
-        let known = known.filter(|known| known.mac == mac && known.identity == identity);
-        self.responder = Some(Responder {
-            mac,
-            since: known.map_or(now, |known| known.since),
+        let is_node = matches!(
             identity,
-            is_competing,
+            HostIdentity::Member(_) | HostIdentity::UnheardNode(..)
+        );
+        let known = self.conflicting_host.as_ref();
+        let known = known.filter(|known| known.mac == mac && known.identity == identity);
+        self.conflicting_host = Some(ConflictingHost {
+            mac,
+            identified_at: known.map_or(now, |known| known.identified_at),
+            identity,
+            is_announced_by_both: is_competing,
             reprobe_at: (!is_node).then_some(now + REPROBE_INTERVAL),
         });
     }
@@ -188,48 +194,52 @@ impl Record {
         &mut self,
         ip: IpAddr,
         mac: Mac,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
     ) {
         let is_known = self
-            .responder
+            .conflicting_host
             .as_ref()
             .is_some_and(|known| known.mac == mac);
-        if is_known || self.claim().is_none() || situation.is_announcing_member(mac, ip) {
+        if is_known
+            || self.announcing_interfaces().is_none()
+            || situation.is_announcing_member(mac, ip)
+        {
             return;
         }
         let member = situation.find_member(mac);
         // A member that is cut off from gossip learns of the conflict only from an announcement.
-        self.needs_announcement |= member.is_some_and(|name| situation.has_failed(name));
+        self.needs_gratuitous_arp_ndp |= member.is_some_and(|name| situation.has_failed(name));
         self.needs_defence |= member.is_none();
-        self.responder = Some(Responder {
+        self.conflicting_host = Some(ConflictingHost {
             mac,
             identity: member
                 .cloned()
-                .map_or(Identity::Unidentified, Identity::Member),
-            is_competing: true,
-            since: now,
+                .map_or(HostIdentity::Unidentified, HostIdentity::Member),
+            is_announced_by_both: true,
+            identified_at: now,
             reprobe_at: member.is_none().then_some(now),
         });
     }
 
     /// Records that the other host that answered ARP or NDP for the address has stopped doing so.
-    pub(super) fn record_responder_stopped(
+    pub(super) fn record_conflicting_host_stopped(
         &mut self,
         change: AddressOwnerChange,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
     ) {
         // An address that has moved to another host is probed like a new one, which identifies that host.
-        let (Some(gone), AddressOwnerChange::Released) = (self.responder.take(), change) else {
+        let (Some(gone), AddressOwnerChange::Released) = (self.conflicting_host.take(), change)
+        else {
             return;
         };
-        self.free_interfaces
+        self.conflict_free_interfaces
             .extend(&situation.inputs.host.client_interfaces);
         // Neighbour caches still point to the host that has stopped answering.
-        match gone.node_name().is_none() && gone.is_competing {
+        match gone.node_name().is_none() && gone.is_announced_by_both {
             true => self.needs_defence = true,
             false => {
-                self.needs_announcement = true;
+                self.needs_gratuitous_arp_ndp = true;
                 self.released_by = Some(gone.node_name().cloned());
             }
         }
@@ -237,16 +247,16 @@ impl Record {
 
     /// Decides whether this node announces `ip`, probes for it or waits, and updates the phase. Returns
     /// the probes, announcements and timers that follow.
-    pub(super) fn advance(
+    pub(super) fn update_phase(
         &mut self,
         ip: IpAddr,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
-    ) -> Requests {
-        let mut requests = Requests::default();
-        let was_claimed = self.claim().is_some();
-        self.identify_responder(situation);
-        let previous_claimant = self.claimant.take();
+    ) -> AddressActions {
+        let mut requests = AddressActions::default();
+        let was_claimed = self.announcing_interfaces().is_some();
+        self.identify_conflicting_host(situation);
+        let previous_claimant = self.other_announcing_member.take();
         let mut wanted = self
             .select_interfaces(ip, situation)
             .and_then(|interfaces| {
@@ -259,41 +269,44 @@ impl Record {
                 Ok(interfaces)
             });
         if situation.may_announce() && situation.settings.detects_conflicts {
-            self.update_free_interfaces(ip, wanted.as_ref().ok(), situation);
-            wanted = self.keep_free_interfaces(wanted, situation, (now, &mut requests));
+            self.update_conflict_free_interfaces(ip, wanted.as_ref().ok(), situation);
+            wanted =
+                self.restrict_to_conflict_free_interfaces(wanted, situation, (now, &mut requests));
         }
         let wanted = wanted.and_then(|interfaces| {
             if situation.inputs.is_view_outdated && !was_claimed {
                 return Err(Phase::Listening);
             }
-            self.resolve_conflict_with_responder(ip, situation, (now, &mut requests))?;
+            self.resolve_conflict_with_other_host(ip, situation, (now, &mut requests))?;
             Ok(interfaces)
         });
-        let is_competing = |responder: &mut Responder| responder.is_competing;
+        let is_competing = |responder: &mut ConflictingHost| responder.is_announced_by_both;
         self.phase = match wanted {
             Err(phase) => {
-                self.responder.take_if(is_competing);
-                (self.needs_announcement, self.needs_defence) = (false, false);
+                self.conflicting_host.take_if(is_competing);
+                (self.needs_gratuitous_arp_ndp, self.needs_defence) = (false, false);
                 phase
             }
             Ok(interfaces) => {
                 // Neighbours would learn the MAC address of a member that still announces.
-                requests.has_become_sole_owner =
-                    self.claimant.is_none() && std::mem::take(&mut self.needs_announcement);
-                let defends = self.take_address_defence_if_due(now, &mut requests.deadlines);
+                requests.has_become_sole_owner = self.other_announcing_member.is_none()
+                    && std::mem::take(&mut self.needs_gratuitous_arp_ndp);
+                let defends = self.start_address_defence_if_due(now, &mut requests.deadlines);
                 requests.should_announce_again =
                     was_claimed && (requests.has_become_sole_owner || defends);
-                match self.claimant.is_some() || self.responder.as_mut().is_some_and(is_competing) {
+                match self.other_announcing_member.is_some()
+                    || self.conflicting_host.as_mut().is_some_and(is_competing)
+                {
                     true => Phase::Contested(interfaces),
                     false => Phase::Announcing(interfaces),
                 }
             }
         };
-        let restart_deadline = self.responder.as_ref().and_then(|responder| {
+        let restart_deadline = self.conflicting_host.as_ref().and_then(|responder| {
             let is_restarting = situation.may_keep_address_for_restart(responder.node_name()?, ip);
-            is_restarting.then_some(responder.since + RESTART_REPORT_DELAY)
+            is_restarting.then_some(responder.identified_at + RESTART_REPORT_DELAY)
         });
-        self.awaits_restart = restart_deadline.is_some_and(|deadline| now < deadline);
+        self.is_held_by_restarting_node = restart_deadline.is_some_and(|deadline| now < deadline);
         requests.deadlines.extend(restart_deadline);
         requests
     }
@@ -301,11 +314,11 @@ impl Record {
     /// Marks the other host that answers ARP or NDP for the address as a member, if a live member now
     /// gossips its MAC address. After all agents have stopped, the last owner's BPF program still
     /// answers, and may do so before its agent returns.
-    fn identify_responder(&mut self, situation: &Situation<'_>) {
-        if let Some(responder) = &mut self.responder
+    fn identify_conflicting_host(&mut self, situation: &OwnershipContext<'_>) {
+        if let Some(responder) = &mut self.conflicting_host
             && let Some(name) = situation.find_live_member(responder.mac)
         {
-            responder.identity = Identity::Member(name.clone());
+            responder.identity = HostIdentity::Member(name.clone());
             responder.reprobe_at = None;
         }
     }
@@ -314,10 +327,10 @@ impl Record {
     fn select_interfaces(
         &self,
         ip: IpAddr,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
     ) -> Result<BTreeSet<u32>, Phase> {
         let ineligible = |reason: &str| Err(Phase::Ineligible(reason.to_owned()));
-        if !situation.settings.announces {
+        if !situation.settings.is_announcing_enabled {
             return ineligible("the agent runs with --no-announce");
         }
         if !situation.may_announce() {
@@ -325,19 +338,19 @@ impl Record {
         }
         let winner = self.election.as_ref().map(|election| &election.winner);
         let is_elected = matches!(winner, Some(Ok(name)) if situation.is_this_node(name));
-        let local = situation.inputs.electable.get(&ip);
+        let local = situation.inputs.announceable_addresses.get(&ip);
         let awaits_next_agent = situation.inputs.local_state.leaving
-            && self.claim().is_some()
+            && self.announcing_interfaces().is_some()
             && matches!(winner, Some(Err(_)));
-        let Some(local) =
-            local.filter(|local| !local.is_lingering || is_elected || awaits_next_agent)
+        let Some(local) = local
+            .filter(|local| !local.has_only_open_connections || is_elected || awaits_next_agent)
         else {
             return ineligible("no service on it has a backend that this node can use");
         };
         if situation.is_node_address(ip) {
             return ineligible("it is the address of a node");
         }
-        if local.is_snat_source || local.is_lingering {
+        if local.is_snat_source || local.has_only_open_connections {
             return Ok(local.interfaces.clone());
         }
         let Some(election) = &self.election else {
@@ -345,14 +358,16 @@ impl Record {
         };
         match (
             &election.winner,
-            self.claim(),
-            &local.fault,
+            self.announcing_interfaces(),
+            &local.unservable_reason,
             election.local_ineligible_reason,
         ) {
             // No other node can take the address, so keep the claim for this node's next agent.
             (Err(_), Some(claim), ..) if situation.inputs.local_state.leaving => Ok(claim.clone()),
             (_, _, Some(fault), _) => ineligible(fault),
-            (_, Some(claim), ..) if situation.inputs.is_restarting && local.is_installed => {
+            (_, Some(claim), ..)
+                if situation.inputs.is_restarting && local.is_assigned_to_interface =>
+            {
                 Ok(claim.clone())
             }
             (.., Some(obstacle)) => ineligible(&obstacle.to_string()),
@@ -369,8 +384,8 @@ impl Record {
         &mut self,
         ip: IpAddr,
         previous: Option<(String, Instant)>,
-        situation: &Situation<'_>,
-        (now, requests): (Instant, &mut Requests),
+        situation: &OwnershipContext<'_>,
+        (now, requests): (Instant, &mut AddressActions),
     ) -> Result<(), Phase> {
         let claimants = situation.list_announcing_members(ip);
         let is_elected = self
@@ -381,12 +396,12 @@ impl Record {
             return Ok(());
         };
         let since = previous.map_or(now, |(_, since)| since);
-        self.claimant = Some((first.clone(), since));
-        self.needs_announcement = true;
-        let yield_at = find_time_to_yield(ip, Rival::Claimants(claimants), situation);
+        self.other_announcing_member = Some((first.clone(), since));
+        self.needs_gratuitous_arp_ndp = true;
+        let yield_at = find_time_to_yield(ip, OtherAnnouncer::Claimants(claimants), situation);
         let yield_at = yield_at.map(|delay| since + delay);
         requests.deadlines.extend(yield_at);
-        match self.claim().is_none() || yield_at.is_some_and(|time| time <= now) {
+        match self.announcing_interfaces().is_none() || yield_at.is_some_and(|time| time <= now) {
             true => Err(Phase::WaitingForRelease(first.clone())),
             false => Ok(()),
         }
@@ -394,47 +409,54 @@ impl Record {
 
     /// Resolves the conflict with a host that answers ARP or NDP for an address that this node
     /// announces. Returns the waiting phase as an error if this node must yield the address.
-    fn resolve_conflict_with_responder(
+    fn resolve_conflict_with_other_host(
         &mut self,
         ip: IpAddr,
-        situation: &Situation<'_>,
-        (now, requests): (Instant, &mut Requests),
+        situation: &OwnershipContext<'_>,
+        (now, requests): (Instant, &mut AddressActions),
     ) -> Result<(), Phase> {
         let Some(responder) = self
-            .responder
+            .conflicting_host
             .as_mut()
-            .filter(|responder| responder.is_competing)
+            .filter(|responder| responder.is_announced_by_both)
         else {
             return Ok(());
         };
-        let yield_at = find_time_to_yield(ip, Rival::Responder(&responder.identity), situation);
-        let yield_at = yield_at.map(|delay| responder.since + delay);
+        let yield_at = find_time_to_yield(
+            ip,
+            OtherAnnouncer::ConflictingHost(&responder.identity),
+            situation,
+        );
+        let yield_at = yield_at.map(|delay| responder.identified_at + delay);
         requests.deadlines.extend(yield_at);
         if yield_at.is_none_or(|time| now < time) {
             return Ok(());
         }
-        responder.is_competing = false;
-        self.free_interfaces.clear();
+        responder.is_announced_by_both = false;
+        self.conflict_free_interfaces.clear();
         Err(Phase::WaitingForRelease(responder.describe_host()))
     }
 
     /// Updates the set of interfaces on which this node may announce the address without first sending
     /// an ARP or NDP conflict probe.
-    fn update_free_interfaces(
+    fn update_conflict_free_interfaces(
         &mut self,
         ip: IpAddr,
         wanted: Option<&BTreeSet<u32>>,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
     ) {
-        let responding_node = self.responder.as_ref().and_then(Responder::node_name);
-        let needs_fresh_probe = self.claim().is_none()
+        let responding_node = self
+            .conflicting_host
+            .as_ref()
+            .and_then(ConflictingHost::node_name);
+        let needs_fresh_probe = self.announcing_interfaces().is_none()
             && wanted.is_some_and(|interfaces| {
                 responding_node.is_some_and(|name| !situation.is_live_member(name))
                     || situation.may_unreachable_node_answer_for(ip, interfaces)
             });
-        let local = situation.inputs.electable.get(&ip);
+        let local = situation.inputs.announceable_addresses.get(&ip);
         if local.is_none() || needs_fresh_probe && !self.needs_fresh_probe {
-            self.free_interfaces.clear();
+            self.conflict_free_interfaces.clear();
         }
         self.needs_fresh_probe = needs_fresh_probe;
         let last_owner = self.history.last_remote_owner.as_ref();
@@ -443,43 +465,46 @@ impl Record {
         let is_known_free = was_held_by_member || local.is_some_and(|local| local.is_snat_source);
         let host = situation.inputs.host;
         if is_known_free && !needs_fresh_probe || host.addresses.contains(&ip) {
-            self.free_interfaces.extend(&host.client_interfaces);
+            self.conflict_free_interfaces
+                .extend(&host.client_interfaces);
         }
         // Only the elected node waits for another node to release the address. An unknown host that
         // answers for a member's address is that member: older releases gossip no MAC address.
-        let is_blocked = wanted.is_some_and(|wanted| !wanted.is_subset(&self.free_interfaces));
+        let is_blocked =
+            wanted.is_some_and(|wanted| !wanted.is_subset(&self.conflict_free_interfaces));
         if !is_blocked && self.find_foreign_host_mac().is_none() {
-            self.responder.take_if(|responder| !responder.is_competing);
+            self.conflicting_host
+                .take_if(|responder| !responder.is_announced_by_both);
         }
     }
 
     /// Reduces the `wanted` interfaces to those on which no other host has the address, and requests a
     /// conflict probe on the others.
-    fn keep_free_interfaces(
+    fn restrict_to_conflict_free_interfaces(
         &self,
         wanted: Result<BTreeSet<u32>, Phase>,
-        situation: &Situation<'_>,
-        (now, requests): (Instant, &mut Requests),
+        situation: &OwnershipContext<'_>,
+        (now, requests): (Instant, &mut AddressActions),
     ) -> Result<BTreeSet<u32>, Phase> {
         let host = situation.inputs.host;
-        let to_probe = match (&self.responder, &wanted) {
+        let to_probe = match (&self.conflicting_host, &wanted) {
             (Some(responder), _) => {
                 requests.deadlines.extend(responder.reprobe_at);
                 let is_due = responder.reprobe_at.is_some_and(|time| time <= now);
-                let claim = self.claim();
+                let claim = self.announcing_interfaces();
                 match (is_due, claim) {
                     (false, _) => BTreeSet::new(),
-                    (true, Some(claim)) if responder.is_competing => claim.clone(),
+                    (true, Some(claim)) if responder.is_announced_by_both => claim.clone(),
                     (true, Some(claim)) => &host.client_interfaces - claim,
                     (true, None) => host.client_interfaces.clone(),
                 }
             }
-            (None, Ok(interfaces)) => interfaces - &self.free_interfaces,
+            (None, Ok(interfaces)) => interfaces - &self.conflict_free_interfaces,
             (None, Err(_)) => BTreeSet::new(),
         };
         requests.interfaces_to_probe = &to_probe - &host.down_interfaces;
-        let free = &wanted? & &self.free_interfaces;
-        match &self.responder {
+        let free = &wanted? & &self.conflict_free_interfaces;
+        match &self.conflicting_host {
             _ if !free.is_empty() => Ok(free),
             Some(responder) => Err(Phase::WaitingForRelease(responder.describe_host())),
             None => Err(Phase::Probing),
@@ -488,7 +513,7 @@ impl Record {
 
     /// Returns whether a gratuitous announcement must defend the address now (RFC 5227, section 2.4),
     /// and records it as sent. If it is too soon after the last one, adds its time to `deadlines`.
-    fn take_address_defence_if_due(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
+    fn start_address_defence_if_due(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
         let defence_at = self.defended_at.map_or(now, |time| time + DEFEND_INTERVAL);
         let defends = self.needs_defence && defence_at <= now;
         if defends {
@@ -504,7 +529,7 @@ impl Record {
         &mut self,
         ip: IpAddr,
         is_owned: bool,
-        situation: &Situation<'_>,
+        situation: &OwnershipContext<'_>,
         now: Instant,
     ) {
         if !situation.may_announce() {
@@ -516,7 +541,7 @@ impl Record {
             .as_ref()
             .is_some_and(|election| election.winner.is_ok());
         let is_vacant = !situation.is_node_address(ip)
-            && (!has_winner || !is_owned && inputs.electable.contains_key(&ip));
+            && (!has_winner || !is_owned && inputs.announceable_addresses.contains_key(&ip));
         let is_routed = || {
             inputs
                 .desired
@@ -528,7 +553,7 @@ impl Record {
                 && (group.is_floating() || !group.service_names.is_empty() || is_inherited)
                 && !(group.announce_scope.is_empty() && is_routed())
         }) else {
-            self.vacancy = None;
+            self.period_without_owner = None;
             return;
         };
         let services = group.service_names.iter().map(|name| name.0.as_str());
@@ -542,10 +567,10 @@ impl Record {
             false => VACANCY_REPORT_DELAY,
         };
         let previous = self
-            .vacancy
+            .period_without_owner
             .take_if(|vacancy| vacancy.has_winner == has_winner);
-        self.vacancy = Some(Vacancy {
-            subject,
+        self.period_without_owner = Some(PeriodWithoutOwner {
+            address_description: subject,
             has_winner,
             report_at: previous.map_or(now + delay, |vacancy| vacancy.report_at),
         });

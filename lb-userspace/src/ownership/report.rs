@@ -11,14 +11,14 @@ use lb_node::net::Mac;
 
 use super::{
     Ownership,
-    inputs::Situation,
-    record::{Phase, Record},
+    inputs::OwnershipContext,
+    record::{AddressRecord, Phase},
     rival::RELEASE_TIMEOUT,
 };
 
 /// This node's gain or loss of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Move {
+pub(crate) struct AddressMove {
     pub(crate) address: IpAddr,
     pub(crate) is_gain: bool,
     pub(crate) reason: String,
@@ -29,29 +29,37 @@ pub(crate) struct Move {
 const COMPETITOR_REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// Returns the gain or loss of the address since the last call. Call it before the history is updated.
-pub(super) fn detect_move(
+pub(super) fn detect_address_move(
     ip: IpAddr,
-    record: &mut Record,
-    situation: &Situation<'_>,
-) -> Option<Move> {
-    let local = situation.inputs.electable.get(&ip);
+    record: &mut AddressRecord,
+    situation: &OwnershipContext<'_>,
+) -> Option<AddressMove> {
+    let local = situation.inputs.announceable_addresses.get(&ip);
     let stays_installed = situation.inputs.local_state.starting
-        && local.is_some_and(|local| local.is_installed && local.fault.is_none());
-    let is_held = record.claim().is_some() || record.is_reported_as_held && stays_installed;
+        && local.is_some_and(|local| {
+            local.is_assigned_to_interface && local.unservable_reason.is_none()
+        });
+    let is_held =
+        record.announcing_interfaces().is_some() || record.is_reported_as_held && stays_installed;
     if std::mem::replace(&mut record.is_reported_as_held, is_held) == is_held {
         return None;
     }
     let reason = match &record.phase {
         Phase::Announcing(_) | Phase::Contested(_) => explain_gain(ip, record, situation),
         Phase::Listening => local
-            .and_then(|local| local.fault.clone().filter(|_| local.is_installed))
+            .and_then(|local| {
+                local
+                    .unservable_reason
+                    .clone()
+                    .filter(|_| local.is_assigned_to_interface)
+            })
             .unwrap_or_else(|| "this node listens for other nodes first".to_owned()),
         Phase::Ineligible(reason) => reason.clone(),
         Phase::Standby(winner) => format!("the election prefers {winner}"),
         Phase::Probing => "its link has changed, so this node asks the LAN first".to_owned(),
         Phase::WaitingForRelease(host) => format!("{host} answers for it too"),
     };
-    Some(Move {
+    Some(AddressMove {
         address: ip,
         is_gain: is_held,
         reason,
@@ -60,21 +68,21 @@ pub(super) fn detect_move(
 
 /// Returns a message if another host keeps this node from announcing the address, and that host was not
 /// reported by the last call.
-pub(super) fn detect_conflict(ip: IpAddr, record: &mut Record) -> Option<String> {
+pub(super) fn detect_conflict(ip: IpAddr, record: &mut AddressRecord) -> Option<String> {
     let responder = record
-        .responder
+        .conflicting_host
         .as_ref()
-        .filter(|responder| !responder.is_competing && !record.awaits_restart);
+        .filter(|responder| !responder.is_announced_by_both && !record.is_held_by_restarting_node);
     let mac = responder.map(|responder| responder.mac);
-    let is_new = std::mem::replace(&mut record.reported_responder, mac) != mac;
+    let is_new = std::mem::replace(&mut record.reported_conflict_mac, mac) != mac;
     Some(
         responder
             .filter(|_| is_new)?
-            .describe_conflict(ip, record.claim().is_some()),
+            .describe_conflict(ip, record.announcing_interfaces().is_some()),
     )
 }
 
-fn explain_gain(ip: IpAddr, record: &Record, situation: &Situation<'_>) -> String {
+fn explain_gain(ip: IpAddr, record: &AddressRecord, situation: &OwnershipContext<'_>) -> String {
     if let Some(host) = &record.released_by {
         let host = host.as_deref().unwrap_or("another host");
         return format!("{host} no longer answers for it");
@@ -114,11 +122,13 @@ impl Ownership {
         now: Instant,
     ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
         self.records.iter().filter_map(move |(&ip, record)| {
-            let responder = record.responder.as_ref().filter(|responder| {
-                !record.awaits_restart
-                    && (!responder.is_competing || now >= responder.since + COMPETITOR_REPORT_DELAY)
+            let responder = record.conflicting_host.as_ref().filter(|responder| {
+                !record.is_held_by_restarting_node
+                    && (!responder.is_announced_by_both
+                        || now >= responder.identified_at + COMPETITOR_REPORT_DELAY)
             })?;
-            let message = responder.describe_conflict(ip, !record.free_interfaces.is_empty());
+            let message =
+                responder.describe_conflict(ip, !record.conflict_free_interfaces.is_empty());
             Some((ip, message, responder.node_name()))
         })
     }
@@ -130,13 +140,16 @@ impl Ownership {
     ) -> impl Iterator<Item = (IpAddr, String)> {
         self.records.iter().filter_map(move |(&ip, record)| {
             let vacancy = record
-                .vacancy
+                .period_without_owner
                 .as_ref()
                 .filter(|vacancy| now >= vacancy.report_at)?;
             let reason = record.election.as_ref()?.winner.as_ref().err()?;
             Some((
                 ip,
-                format!("no node announces {}: {reason}", vacancy.subject),
+                format!(
+                    "no node announces {}: {reason}",
+                    vacancy.address_description
+                ),
             ))
         })
     }
@@ -145,7 +158,7 @@ impl Ownership {
     /// address that this node has won, or does not take one that it has won itself.
     pub(crate) fn list_election_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
         self.records.iter().filter_map(move |(ip, record)| {
-            if let Some((node, since)) = &record.claimant {
+            if let Some((node, since)) = &record.other_announcing_member {
                 return (now >= *since + RELEASE_TIMEOUT).then(|| {
                     format!(
                         "{node} announces {ip}, but this node elects itself; use the same manifests \
@@ -153,22 +166,25 @@ impl Ownership {
                     )
                 });
             }
-            let vacancy = record.vacancy.as_ref().filter(|vacancy| now >= vacancy.report_at)?;
+            let vacancy = record.period_without_owner.as_ref().filter(|vacancy| now >= vacancy.report_at)?;
             let winner = record.election.as_ref()?.winner.as_ref().ok()?;
             (*winner != self.settings.node_name).then(|| {
                 format!(
                     "{winner} is elected for {}, but does not announce it; see `naru status` there, \
                      and use the same manifests and options on all nodes",
-                    vacancy.subject
+                    vacancy.address_description
                 )
             })
         })
     }
 
     /// Returns the addresses for which a node is elected, but that no member has announced for too long.
-    pub(crate) fn list_vacant_addresses(&self, now: Instant) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn list_addresses_unannounced_by_winner(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = IpAddr> {
         self.records.iter().filter_map(move |(&ip, record)| {
-            let vacancy = record.vacancy.as_ref()?;
+            let vacancy = record.period_without_owner.as_ref()?;
             (vacancy.has_winner && now >= vacancy.report_at).then_some(ip)
         })
     }

@@ -10,7 +10,7 @@ use std::{
 
 use lb_node::net::Mac;
 
-use super::inputs::Situation;
+use super::inputs::OwnershipContext;
 
 /// Time within which a member is expected to release an address after losing the election for it.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,14 +26,14 @@ const UNHEARD_NODE_YIELD_DELAYS: [Duration; 2] = [Duration::from_secs(2), Durati
 /// Another host that answers ARP or NDP for an address, although it does not announce that address by
 /// gossip.
 #[derive(Clone, Debug)]
-pub(super) struct Responder {
+pub(super) struct ConflictingHost {
     pub(super) mac: Mac,
-    pub(super) identity: Identity,
+    pub(super) identity: HostIdentity,
     /// Whether the host answers for the address while this node announces it too. False if this node
     /// does not announce it there, as when the conflict probe found the host first.
-    pub(super) is_competing: bool,
+    pub(super) is_announced_by_both: bool,
     /// The time at which the host was identified.
-    pub(super) since: Instant,
+    pub(super) identified_at: Instant,
     /// The time at which to probe again whether the host still has the address. `None` if the host is a
     /// node, because nodes are polled continuously.
     pub(super) reprobe_at: Option<Instant>,
@@ -41,7 +41,7 @@ pub(super) struct Responder {
 
 /// The kind of host behind a MAC address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Identity {
+pub(super) enum HostIdentity {
     /// A present or former member.
     Member(String),
     /// A node of the configuration or of `--join` that gossip does not know, with its address.
@@ -54,40 +54,42 @@ pub(super) enum Identity {
 
 /// The evidence that another host announces an address.
 #[derive(Clone, Copy)]
-pub(super) enum Rival<'a> {
+pub(super) enum OtherAnnouncer<'a> {
     Claimants(&'a [&'a String]),
-    Responder(&'a Identity),
+    ConflictingHost(&'a HostIdentity),
 }
 
 /// Returns the time for which this node keeps announcing `ip` while another host does too, or `None` if
 /// it never gives the address up. Two nodes in conflict never yield at the same time.
 pub(super) fn find_time_to_yield(
     ip: IpAddr,
-    rival: Rival<'_>,
-    situation: &Situation<'_>,
+    rival: OtherAnnouncer<'_>,
+    situation: &OwnershipContext<'_>,
 ) -> Option<Duration> {
     match rival {
         // Members with different configurations may each elect themselves.
-        Rival::Claimants(names) => (!situation.ranks_before(names, ip)).then_some(RELEASE_TIMEOUT),
-        Rival::Responder(_) if !situation.settings.detects_conflicts => None,
+        OtherAnnouncer::Claimants(names) => {
+            (!situation.this_node_ranks_before(names, ip)).then_some(RELEASE_TIMEOUT)
+        }
+        OtherAnnouncer::ConflictingHost(_) if !situation.settings.detects_conflicts => None,
         // On a live member, the responder is other software, such as MetalLB.
-        Rival::Responder(Identity::Member(name)) => (situation.has_failed(name)
-            && !situation.ranks_before(&[name], ip))
+        OtherAnnouncer::ConflictingHost(HostIdentity::Member(name)) => (situation.has_failed(name)
+            && !situation.this_node_ranks_before(&[name], ip))
         .then_some(CONFIRMATION_DELAY),
-        Rival::Responder(Identity::UnheardNode(_, address)) => {
+        OtherAnnouncer::ConflictingHost(HostIdentity::UnheardNode(_, address)) => {
             let local_address = situation.inputs.host.gossip_address?;
             Some(UNHEARD_NODE_YIELD_DELAYS[usize::from(local_address < *address)])
         }
-        Rival::Responder(Identity::Unidentified | Identity::Foreign) => None,
+        OtherAnnouncer::ConflictingHost(HostIdentity::Unidentified | HostIdentity::Foreign) => None,
     }
 }
 
-impl Responder {
+impl ConflictingHost {
     /// Returns the name of the node that answers, if it is one.
     pub(super) const fn node_name(&self) -> Option<&String> {
         match &self.identity {
-            Identity::Member(name) | Identity::UnheardNode(name, _) => Some(name),
-            Identity::Unidentified | Identity::Foreign => None,
+            HostIdentity::Member(name) | HostIdentity::UnheardNode(name, _) => Some(name),
+            HostIdentity::Unidentified | HostIdentity::Foreign => None,
         }
     }
 
@@ -100,7 +102,7 @@ impl Responder {
     /// Returns a warning that this other host answers for `ip`, with the remedy. It says whether the
     /// address is therefore announced twice, only on some interfaces, or not at all.
     pub(super) fn describe_conflict(&self, ip: IpAddr, is_announced: bool) -> String {
-        let status = match (self.is_competing, is_announced) {
+        let status = match (self.is_announced_by_both, is_announced) {
             (true, _) => "announced twice",
             (false, true) => "not announced on every interface",
             (false, false) => "not announced",

@@ -65,7 +65,7 @@ impl Agent {
         let update = update
             .expect("the source reports the change")
             .expect("the source runs");
-        let desired = update.state.expect("the valid objects load").desired;
+        let desired = update.new_config.expect("the valid objects load").desired;
         let assignment =
             ipam::assign_pool_addresses(&desired, &self.ledger, AddressAllocator::Standalone);
         let mut desired = assignment.desired_with_addresses;
@@ -84,9 +84,9 @@ impl Agent {
         self.image = compile(&self.admission.admitted, &node_facts, &live_state)
             .expect("the admitted Services compile");
         assert!(
-            self.image.shortages.is_empty(),
+            self.image.map_entry_shortages.is_empty(),
             "{:?}",
-            self.image.shortages
+            self.image.map_entry_shortages
         );
         describe_valid_services(&self.image)
     }

@@ -80,7 +80,7 @@ fn check_replication_datagram(bytes: &[u8]) {
                 replication::decode_datagram(&bytes[..bytes.len() - 1]),
                 None
             );
-            let mut encoded = replication::start_updates(*id);
+            let mut encoded = replication::encode_updates_header(*id);
             for update in updates {
                 let start = encoded.len();
                 replication::append_update(&mut encoded, update);
@@ -89,7 +89,7 @@ fn check_replication_datagram(bytes: &[u8]) {
                 let [is_alive, is_alive_later] = [0, 60].map(|secs| {
                     update
                         .1
-                        .and_then(|replica| replica.aged(Duration::from_secs(secs)))
+                        .and_then(|replica| replica.with_added_idle_time(Duration::from_secs(secs)))
                         .is_some()
                 });
                 assert!(is_alive || !is_alive_later);

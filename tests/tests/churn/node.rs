@@ -62,7 +62,7 @@ impl Node {
 
     pub(crate) fn apply_desired_state(&mut self, desired: &DesiredState) {
         let facts = self.node_facts();
-        let in_use = self.datapath().indices_in_use();
+        let in_use = self.datapath().snapshot_live_map_state();
         self.image =
             compile(desired, &facts, &in_use).expect("the service does not fit into the maps");
         let image = self.image.clone();

@@ -47,7 +47,7 @@ pub(crate) fn register_veths(pins: &PinDir) {
     let bridge = ifindex_of("pods");
     for (name, bridge) in [(ROUTED_VETH, 0), (BRIDGED_VETH, bridge), ("pods", 0)] {
         let veth = PodVeth {
-            bridge,
+            bridge_ifindex: bridge,
             ..PodVeth::default()
         };
         let inserted = pod_veths.insert(ifindex_of(name), veth, 0);

@@ -84,7 +84,7 @@ impl LoadedProgram {
                 pin_dir: pin_dir.0.clone(),
                 // Keep the flow table small, because it may be read in full after every packet.
                 max_flows: 1 << 10,
-                preallocated: [MapGroup::Flows, MapGroup::Slots].into(),
+                preallocated_map_groups: [MapGroup::Flows, MapGroup::Slots].into(),
                 has_fast_path: variant.has_fast_path,
                 serves_internal_clients: true,
                 preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
@@ -174,7 +174,7 @@ impl LoadedProgram {
             services: services.collect(),
             ..DesiredState::default()
         };
-        let in_use = self.datapath.indices_in_use();
+        let in_use = self.datapath.snapshot_live_map_state();
         let image =
             compile(&desired, &node_facts, &in_use).expect("the services do not fit into the maps");
         self.datapath.apply(&image).expect("cannot write the maps");

@@ -12,10 +12,10 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(220);
 /// Returns the repeats of the SYN and of the first data, for the attempt of a client.
 fn read_repeats(node: &TestNode, client: u16) -> Option<(u8, u8)> {
     let port = V4.client_addr(client).parse::<SocketAddr>().unwrap().port();
-    let attempts = node.datapath.read_attempts().unwrap();
+    let attempts = node.datapath.read_sampled_connection_attempts().unwrap();
     let mut samples = attempts.iter().map(|attempt| attempt.sample);
     let sample = samples.find(|sample| sample.tuple.src_port.get() == port)?;
-    Some((sample.syn_repeats, sample.data_repeats))
+    Some((sample.syn_retransmissions, sample.late_first_data_segments))
 }
 
 pub(crate) fn register_tests() {
@@ -26,7 +26,10 @@ pub(crate) fn register_tests() {
                 node.send_unchecked(&V4.tcp_to_vip(client, SYN));
             }
             sleep(SAMPLE_INTERVAL);
-            node.datapath.read_attempts().unwrap().len()
+            node.datapath
+                .read_sampled_connection_attempts()
+                .unwrap()
+                .len()
         });
         assert!(0 < counts[0] && counts[0] < counts[1], "{counts:?}");
     });

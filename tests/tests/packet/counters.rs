@@ -129,7 +129,7 @@ pub(crate) fn register_tests() {
                 .map(|(frontend, port)| rr_service(&[frontend], &[&format!("10.244.1.2:{port}")]));
             // Otherwise the maps would grow, and later tests would get them from the pool.
             let mut node = TestNode::with_options(&services.collect::<Vec<_>>(), |options| {
-                options.preallocated = MapGroup::ALL.into();
+                options.preallocated_map_groups = MapGroup::ALL.into();
             });
             let low = &mut CountedFlow::open(&mut node, &frontends, 0);
             let high = &mut CountedFlow::open(&mut node, &frontends, FIRST_SHARED_SERVICE);

@@ -1,7 +1,7 @@
 //! Tests direct server return (DSR): a packet goes unchanged to the backend's node, which delivers
 //! it locally and never forwards it again.
 
-use lb_common::{Addr, PathMtuRelay};
+use lb_common::{Addr, PacketTooBigRelayTargets};
 
 use crate::{icmp_errors::icmp_error_about_reply, prelude::*};
 
@@ -24,7 +24,7 @@ fn check_path_mtu_relay() {
     for family in FAMILIES {
         let mut node = dsr_node(&family, &family.local_pods[..1]);
         let set_relay = |node: &mut TestNode, next_node| {
-            let relay = PathMtuRelay {
+            let relay = PacketTooBigRelayTargets {
                 first_node: peer,
                 next_node,
             };

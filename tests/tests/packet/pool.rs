@@ -59,7 +59,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
             options.half_open_limit,
             options.has_fast_path,
             options.serves_internal_clients,
-            options.preallocated.clone(),
+            options.preallocated_map_groups.clone(),
         )
     };
     let mut idle = IDLE_DATAPATHS
@@ -182,11 +182,12 @@ impl PooledDatapath {
         let mut cpus = map.get(&0, 0).unwrap().to_vec();
         let second = cpus
             .iter()
-            .map(|cpu| cpu.rate_limits[0] >> 32)
+            .map(|cpu| cpu.rst_and_icmp_rate_limiters[0] >> 32)
             .max()
             .unwrap();
         for cpu in &mut cpus {
-            cpu.rate_limits[0] = second << 32 | u64::from(REFUSALS_PER_SECOND - remaining);
+            cpu.rst_and_icmp_rate_limiters[0] =
+                second << 32 | u64::from(REFUSALS_PER_SECOND - remaining);
         }
         map.set(0, PerCpuValues::try_from(cpus).unwrap(), 0)
             .unwrap();
@@ -212,7 +213,7 @@ impl Drop for PooledDatapath {
         if let Some(loaded) = self.0.take()
             && !thread::panicking()
             // A test that needs the largest maps scatters entries where `clear_maps` does not look.
-            && !loaded.options.preallocated.contains(&MapGroup::Services)
+            && !loaded.options.preallocated_map_groups.contains(&MapGroup::Services)
         {
             let mut idle = IDLE_DATAPATHS
                 .lock()

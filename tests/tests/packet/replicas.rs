@@ -5,7 +5,7 @@ use std::{net::SocketAddr, thread::sleep, time::Duration};
 
 use lb_common::{Addr, Algorithm, FlowState};
 use lb_model::{Service, SnatSourceKind};
-use lb_node::datapath::{FlowRoute, Replica, ReplicaExporter};
+use lb_node::datapath::{FlowForwardingPath, Replica, ReplicaExporter};
 
 use crate::prelude::*;
 
@@ -22,12 +22,15 @@ fn with_vip_snat(service: Service) -> Service {
 fn hold_resets(node: &TestNode, family: &FamilyAddrs, duration: Duration) {
     let vip = Addr::from(parse_addr(family.vip).ip());
     let mut holds = node.datapath.open_reset_suppression_handle();
-    holds.hold([vip], duration).unwrap();
+    holds.suppress_resets_for_vips([vip], duration).unwrap();
 }
 
 fn read_changes(exporter: &mut ReplicaExporter) -> Vec<Option<Replica>> {
-    let changed = exporter.scan(|_| false).unwrap();
-    changed.iter().map(|index| exporter.read(*index)).collect()
+    let changed = exporter.scan_for_changed_entries(|_| false).unwrap();
+    changed
+        .iter()
+        .map(|index| exporter.read_replica(*index))
+        .collect()
 }
 
 /// Returns the replicas of all entries, and ends the node.
@@ -231,9 +234,9 @@ fn check_node_snat_datagram_flows() {
         let forwarded = query.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
         successor.assert_output(first_hook(), &query, Returned, &forwarded);
         let flows = successor.datapath.open_flow_reader();
-        flows.remove_datagram_flows_through(|_, node| node == origin);
+        flows.remove_datagram_flows_by_vip_and_node(|_, node| node == origin);
         let mut importer = successor.datapath.create_replica_importer();
-        importer.set_dead_ends(&lb_node::datapath::DeadEnds {
+        importer.set_nodes_dropping_datagrams(&lb_node::datapath::NodesDroppingDatagrams {
             failed_nodes: [origin].into(),
             ..Default::default()
         });
@@ -250,7 +253,7 @@ fn check_exported_changes() {
     open_nat_connection(&mut node, &V4, 0, REMOTE);
     let changes = read_changes(&mut exporter);
     assert!(
-        matches!(changes[..], [Some(Replica::Flow(flow))] if flow.route == FlowRoute::NodeSnat),
+        matches!(changes[..], [Some(Replica::Flow(flow))] if flow.forwarding_path == FlowForwardingPath::NodeSnat),
         "{changes:?}"
     );
     let packets = exporter.count_forwarded_packets().unwrap();
@@ -260,7 +263,7 @@ fn check_exported_changes() {
     node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, RST), REMOTE);
     assert_eq!(read_changes(&mut exporter), [None]);
     assert_eq!(
-        exporter.scan(|_| true).unwrap().len(),
+        exporter.scan_for_changed_entries(|_| true).unwrap().len(),
         1,
         "the open handshake"
     );

@@ -72,7 +72,7 @@ pub(crate) fn register_tests() {
             (0..50).for_each(|client| open_connection(&mut node, &mut connections, client));
             let mut node = node.restart_agent_after(|_, options| {
                 options.max_flows = LARGE;
-                options.preallocated.remove(&MapGroup::Flows);
+                options.preallocated_map_groups.remove(&MapGroup::Flows);
             });
             let mut sweeper = node.datapath.create_flow_garbage_collector();
             let mut exporter = node.datapath.create_replica_exporter();
@@ -103,7 +103,10 @@ pub(crate) fn register_tests() {
             assert_connections_continue(&mut node, &connections);
 
             // The exporter and the collector were created for the old tables.
-            assert_eq!(exporter.scan(|_| true).unwrap().len(), connections.len());
+            assert_eq!(
+                exporter.scan_for_changed_entries(|_| true).unwrap().len(),
+                connections.len()
+            );
             node.set_services(&[]);
             assert_eq!(sweeper.sweep().unwrap().expired_flows, connections.len());
         });

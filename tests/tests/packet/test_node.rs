@@ -273,7 +273,7 @@ impl TestNode {
         let image = compile(
             &self.desired,
             &self.node_facts,
-            &self.datapath.indices_in_use(),
+            &self.datapath.snapshot_live_map_state(),
         )
         .unwrap();
         self.datapath.apply(&image)
@@ -558,7 +558,7 @@ impl TestNode {
     }
 
     fn packets_by_backend(&mut self) -> BTreeMap<u32, (String, u64)> {
-        let backends = self.datapath.indices_in_use().backends;
+        let backends = self.datapath.snapshot_live_map_state().backends;
         let counts = backends.iter().map(|backend| {
             let addr = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
             let stats = self.datapath.backend_stats(backend.id.index()).unwrap();

@@ -5,7 +5,7 @@ use std::{collections::HashSet, net::SocketAddr};
 use lb_common::{Family, ForwardingMode, Protocol, config};
 use lb_model::{MAX_SLOTS_PER_SERVICE, Service, ServiceName};
 
-use super::tables::{TablePlan, count_tables};
+use super::tables::{LookupTableSizePlan, count_tables};
 
 /// The number of node addresses per family for which a node port is charged. The real number
 /// differs between nodes, and must not affect admission.
@@ -32,7 +32,7 @@ const MAGLEV_SIZE_STEPS: [(u32, usize); 6] = [
 /// A limited resource of the BPF maps, such as the entries for frontends or backends. All Services draw
 /// on the same supply of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Resource {
+enum MapEntryKind {
     ExternalFrontends,
     InternalFrontends,
     ServiceIndices,
@@ -41,7 +41,7 @@ enum Resource {
     Slots,
 }
 
-impl Resource {
+impl MapEntryKind {
     const ALL: [Self; 6] = [
         Self::ExternalFrontends,
         Self::InternalFrontends,
@@ -94,13 +94,13 @@ impl Resource {
 /// The number of BPF map entries of each kind (frontends, backends, slots and so on) that one or more
 /// Services need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Demand([usize; Resource::ALL.len()]);
+pub(super) struct MapEntryDemand([usize; MapEntryKind::ALL.len()]);
 
-impl Demand {
+impl MapEntryDemand {
     /// Returns an upper bound for the entries that the ports of a Service need on any node.
-    pub(super) fn new(ports: &[(&ServiceName, &Service)], plan: TablePlan) -> Self {
+    pub(super) fn new(ports: &[(&ServiceName, &Service)], plan: LookupTableSizePlan) -> Self {
         let mut demand = Self::default();
-        let mut add = |resource: Resource, count| demand.0[resource as usize] += count;
+        let mut add = |resource: MapEntryKind, count| demand.0[resource as usize] += count;
         for (_, port) in ports.iter().filter(|(_, port)| port.protocol().is_some()) {
             let node_ports = port
                 .node_port
@@ -110,46 +110,46 @@ impl Demand {
                 + port.external_ip_frontends.len()
                 + port.routed_cluster_ip_frontends().count()
                 + node_ports * ADDRESSES_PER_NODE_PORT;
-            add(Resource::ExternalFrontends, external);
+            add(MapEntryKind::ExternalFrontends, external);
             add(
-                Resource::InternalFrontends,
+                MapEntryKind::InternalFrontends,
                 port.cluster_ip_frontends.len() + node_ports,
             );
             for family in [Family::V4, Family::V6] {
                 add(
-                    Resource::ServiceIndices,
-                    count_tables(port, family).variants,
+                    MapEntryKind::ServiceIndices,
+                    count_tables(port, family).service_indices,
                 );
             }
-            add(Resource::Backends, port.endpoints.len());
-            add(Resource::SourceRanges, port.source_ranges.len());
+            add(MapEntryKind::Backends, port.endpoints.len());
+            add(MapEntryKind::SourceRanges, port.source_ranges.len());
             add(
-                Resource::Slots,
+                MapEntryKind::Slots,
                 plan.select_settings(port).count_slots(port),
             );
         }
         demand
     }
 
-    fn get(&self, resource: Resource) -> usize {
+    fn get(&self, resource: MapEntryKind) -> usize {
         self.0[resource as usize]
     }
 
     /// Returns this total of map entries, updated for one Service that needs `new` entries instead of
     /// `old`.
     pub(super) fn replace_service_demand(self, old: Self, new: Self) -> Self {
-        Self(Resource::ALL.map(|resource| {
+        Self(MapEntryKind::ALL.map(|resource| {
             (self.get(resource) + new.get(resource)).saturating_sub(old.get(resource))
         }))
     }
 
     pub(super) fn exceeds_slots_per_service(&self) -> bool {
-        self.get(Resource::Slots) > MAX_SLOTS_PER_SERVICE
+        self.get(MapEntryKind::Slots) > MAX_SLOTS_PER_SERVICE
     }
 
     /// Returns whether this total needs any of the entries that are reserved for small Services.
     pub(super) fn uses_reserve_for_small_services(&self) -> bool {
-        let mut resources = Resource::ALL.into_iter();
+        let mut resources = MapEntryKind::ALL.into_iter();
         resources.any(|resource| self.get(resource) > resource.limit_for_large_services())
     }
 }
@@ -159,8 +159,8 @@ impl Demand {
 type BackendKey = (SocketAddr, Option<Protocol>, ForwardingMode);
 
 /// The map entries that are reserved for the Services admitted so far.
-pub(super) struct Budget {
-    used: Demand,
+pub(super) struct MapEntryBudget {
+    used: MapEntryDemand,
     /// The Maglev slots of the admitted Services, not counting those that a table gets in addition
     /// because it has many endpoints. Scaling one Service therefore does not resize the tables of
     /// others.
@@ -172,15 +172,16 @@ pub(super) struct Budget {
     ran_out_of_map_entries: bool,
 }
 
-impl Budget {
+impl MapEntryBudget {
     /// Creates a budget of map entries in which nothing is reserved yet. `all_ports` are the ports of all
     /// Services that ask to be served.
     pub(super) fn new<'a>(all_ports: impl Iterator<Item = &'a Service>) -> Self {
         let backends: usize = all_ports.map(|port| port.endpoints.len()).sum();
         Self {
-            used: Demand::default(),
+            used: MapEntryDemand::default(),
             maglev_slots: 0,
-            backends: (backends > Resource::Backends.limit_for_large_services()).then(HashSet::new),
+            backends: (backends > MapEntryKind::Backends.limit_for_large_services())
+                .then(HashSet::new),
             ran_out_of_map_entries: false,
         }
     }
@@ -190,23 +191,25 @@ impl Budget {
     pub(super) fn reserve_entries(
         &mut self,
         ports: &[(&ServiceName, &Service)],
-    ) -> Result<TablePlan, &'static str> {
+    ) -> Result<LookupTableSizePlan, &'static str> {
         let new_backends = self.find_new_backends(ports);
         for (maglev_slots, maglev_total) in self.list_maglev_sizes(ports) {
             for is_minimal in [false, true] {
-                let plan = TablePlan {
+                let plan = LookupTableSizePlan {
                     maglev_slots,
                     is_minimal,
                 };
-                let mut demand = Demand::new(ports, plan);
+                let mut demand = MapEntryDemand::new(ports, plan);
                 if demand.exceeds_slots_per_service() {
                     continue;
                 }
                 if let Some(new_backends) = &new_backends {
-                    demand.0[Resource::Backends as usize] = new_backends.len();
+                    demand.0[MapEntryKind::Backends as usize] = new_backends.len();
                 }
                 let Some(resource) = self.find_exhausted_resource(&demand) else {
-                    self.used = self.used.replace_service_demand(Demand::default(), demand);
+                    self.used = self
+                        .used
+                        .replace_service_demand(MapEntryDemand::default(), demand);
                     self.maglev_slots += maglev_total;
                     if let Some(backends) = &mut self.backends {
                         backends.extend(new_backends.into_iter().flatten());
@@ -214,12 +217,12 @@ impl Budget {
                     return Ok(plan);
                 };
                 self.ran_out_of_map_entries = true;
-                if resource != Resource::Slots {
+                if resource != MapEntryKind::Slots {
                     return Err(resource.display_name());
                 }
             }
         }
-        Err(Resource::Slots.display_name())
+        Err(MapEntryKind::Slots.display_name())
     }
 
     /// Lists the Maglev table sizes that a Service may get, largest first, each with the slots that
@@ -234,7 +237,7 @@ impl Budget {
         let steps = MAGLEV_SIZE_STEPS.into_iter();
         let steps = steps.filter(|(size, _)| Some(*size) <= requested);
         let sizes = steps.filter_map(|(size, ceiling)| {
-            let plan = TablePlan {
+            let plan = LookupTableSizePlan {
                 maglev_slots: Some(size),
                 is_minimal: true,
             };
@@ -262,8 +265,8 @@ impl Budget {
         )
     }
 
-    fn find_exhausted_resource(&self, demand: &Demand) -> Option<Resource> {
-        Resource::ALL.into_iter().find(|&resource| {
+    fn find_exhausted_resource(&self, demand: &MapEntryDemand) -> Option<MapEntryKind> {
+        MapEntryKind::ALL.into_iter().find(|&resource| {
             let count = demand.get(resource);
             self.used.get(resource) + count > resource.total_limit_for_service_needing(count)
         })
@@ -272,7 +275,7 @@ impl Budget {
     /// Returns the map entries that the admitted Services need in total, against which a change of
     /// endpoints can be checked without admitting all Services again. Returns `None` if entries were
     /// short for any Service, or if shared backends had to be deduplicated to fit.
-    pub(super) fn into_total_demand_if_no_shortage(self) -> Option<Demand> {
+    pub(super) fn into_total_demand_if_no_shortage(self) -> Option<MapEntryDemand> {
         (!self.ran_out_of_map_entries && self.backends.is_none()).then_some(self.used)
     }
 }

@@ -15,8 +15,8 @@ use ipnet::IpNet;
 use lb_model::{DesiredState, Frontend, LoadBalancerName, Service, ServiceName, ServiceSize};
 
 use self::{
-    budget::{Budget, Demand},
-    tables::TablePlan,
+    budget::{MapEntryBudget, MapEntryDemand},
+    tables::LookupTableSizePlan,
 };
 
 /// The ports of one Service.
@@ -38,7 +38,7 @@ pub struct Admission {
     allowed_external_ips: Vec<IpNet>,
     /// The map entries that the admitted Services need in total. `None` if a shortage of entries affected
     /// any decision, so that every change needs a full admission.
-    total_demand_if_no_shortage: Option<Demand>,
+    total_demand_if_no_shortage: Option<MapEntryDemand>,
 }
 
 impl Admission {
@@ -53,9 +53,9 @@ impl Admission {
         };
         admission.remove_forbidden_external_ips();
         let candidates = admission.admitted.services.clone();
-        let mut budget = Budget::new(candidates.values());
+        let mut budget = MapEntryBudget::new(candidates.values());
         let mut frontends = HashSet::new();
-        for (owner, ports) in sort_by_precedence(candidates.iter()) {
+        for (owner, ports) in group_ports_by_service_oldest_first(candidates.iter()) {
             match admit_service(&ports, &mut budget, &mut frontends) {
                 Ok(plan) => admission.apply_table_plan(owner, &ports, plan),
                 Err(reason) => admission.refuse_service(owner, &ports, reason),
@@ -67,23 +67,28 @@ impl Admission {
 
     /// Updates the admission for a new desired state, with the same result as [`Self::new`].
     pub fn update_desired_state(&mut self, requested: &DesiredState) {
-        if self.update_endpoints(requested).is_none() {
+        if self.try_update_endpoints_incrementally(requested).is_none() {
             *self = Self::new(requested, &self.allowed_external_ips);
         }
     }
 
     /// Applies the changed endpoints in `requested` without visiting the other Services. Returns `None`
     /// if more than endpoints has changed, or if the change could affect any admission decision.
-    fn update_endpoints(&mut self, requested: &DesiredState) -> Option<()> {
+    fn try_update_endpoints_incrementally(&mut self, requested: &DesiredState) -> Option<()> {
         let mut total = self.total_demand_if_no_shortage?;
         let changes = requested.diff_if_only_endpoints_changed(&self.requested)?;
-        let owners: BTreeSet<&str> = changes.iter().map(|(name, ..)| name.owner()).collect();
+        let owners: BTreeSet<&str> = changes
+            .iter()
+            .map(|(name, ..)| name.service_or_gateway_name())
+            .collect();
         for owner in owners {
-            let old_ports: Vec<_> = self.requested.ports_of(owner).collect();
-            let new_ports: Vec<_> = requested.ports_of(owner).collect();
-            let is_served_as_requested =
-                self.admitted.ports_of(owner).eq(old_ports.iter().copied());
-            let new_demand = Demand::new(&new_ports, TablePlan::AS_REQUESTED);
+            let old_ports: Vec<_> = self.requested.ports_of_service_or_gateway(owner).collect();
+            let new_ports: Vec<_> = requested.ports_of_service_or_gateway(owner).collect();
+            let is_served_as_requested = self
+                .admitted
+                .ports_of_service_or_gateway(owner)
+                .eq(old_ports.iter().copied());
+            let new_demand = MapEntryDemand::new(&new_ports, LookupTableSizePlan::AS_REQUESTED);
             if !is_served_as_requested
                 || count_service_map_entries(&new_ports)
                     .check_limits()
@@ -93,7 +98,7 @@ impl Admission {
                 return None;
             }
             total = total.replace_service_demand(
-                Demand::new(&old_ports, TablePlan::AS_REQUESTED),
+                MapEntryDemand::new(&old_ports, LookupTableSizePlan::AS_REQUESTED),
                 new_demand,
             );
         }
@@ -126,7 +131,7 @@ impl Admission {
             |name, port| {
                 let removed = port.external_ip_frontends.extract_if(.., is_forbidden);
                 let forbidden = forbidden_by_owner
-                    .entry(name.owner().to_owned())
+                    .entry(name.service_or_gateway_name().to_owned())
                     .or_default();
                 forbidden.extend(removed.map(|frontend| frontend.addr.ip()));
             },
@@ -146,13 +151,13 @@ impl Admission {
         }
     }
 
-    fn apply_table_plan(&mut self, owner: &str, ports: &Ports<'_>, plan: TablePlan) {
+    fn apply_table_plan(&mut self, owner: &str, ports: &Ports<'_>, plan: LookupTableSizePlan) {
         for &(name, port) in ports {
             let settings = plan.select_settings(port);
             if settings.differ_from(port)
                 && let Some(admitted) = self.admitted.services.get_mut(name)
             {
-                if let Some(effect) = settings.describe_effect(port) {
+                if let Some(effect) = settings.describe_balancing_degradation(port) {
                     self.warnings.insert(format!(
                         "{owner} {effect}, because there is no room for larger slot tables; use \
                          fewer ports, or remove other Services"
@@ -180,12 +185,15 @@ impl Admission {
 
 /// Groups ports by their Service, and sorts the Services by age. Among Services of equal or unknown
 /// age the smaller one comes first. Endpoints do not count there, so that scaling keeps the order.
-fn sort_by_precedence<'a>(
+fn group_ports_by_service_oldest_first<'a>(
     ports: impl Iterator<Item = (&'a ServiceName, &'a Service)>,
 ) -> Vec<(&'a str, Vec<(&'a ServiceName, &'a Service)>)> {
     let mut by_owner: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for (name, port) in ports {
-        by_owner.entry(name.owner()).or_default().push((name, port));
+        by_owner
+            .entry(name.service_or_gateway_name())
+            .or_default()
+            .push((name, port));
     }
     let mut services: Vec<_> = by_owner.into_iter().collect();
     services.sort_by_cached_key(|(_, ports)| {
@@ -209,9 +217,9 @@ fn count_service_map_entries(ports: &Ports<'_>) -> ServiceSize {
 /// sizes that fit, or the reason why the Service is refused.
 fn admit_service(
     ports: &Ports<'_>,
-    budget: &mut Budget,
+    budget: &mut MapEntryBudget,
     taken_frontends: &mut HashSet<Frontend>,
-) -> Result<TablePlan, String> {
+) -> Result<LookupTableSizePlan, String> {
     count_service_map_entries(ports).check_limits()?;
     // The source and address allocation resolve conflicts. One that they miss would fail the
     // compile for all Services.

@@ -14,7 +14,7 @@ const MIN_SLOTS_PER_ENDPOINT: usize = 10;
 
 /// The choice of backend lookup table sizes for all ports of a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TablePlan {
+pub(super) struct LookupTableSizePlan {
     /// The size to which Maglev tables are reduced. `None` replaces Maglev with round robin.
     pub(super) maglev_slots: Option<u32>,
     /// Whether the tables are as small as possible: round-robin weights are rounded, and a reduced
@@ -24,7 +24,7 @@ pub(super) struct TablePlan {
 
 /// The settings of a port that determine the size of its tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TableSettings {
+pub(super) struct LookupTableSettings {
     algorithm: Algorithm,
     maglev_slots: u32,
     max_round_robin_slots: u32,
@@ -33,18 +33,18 @@ pub(super) struct TableSettings {
 /// The numbers of service indices and slot tables that a port needs for one address family.
 pub(super) struct TableCounts {
     /// The number of service indices: one for each traffic policy that the port's frontends use.
-    pub(super) variants: usize,
+    pub(super) service_indices: usize,
     pub(super) tables: usize,
 }
 
-impl TablePlan {
+impl LookupTableSizePlan {
     pub(super) const AS_REQUESTED: Self = Self {
         maglev_slots: Some(maglev::DEFAULT_SLOTS),
         is_minimal: false,
     };
 
-    pub(super) fn select_settings(self, port: &Service) -> TableSettings {
-        let mut settings = TableSettings::from_port(port);
+    pub(super) fn select_settings(self, port: &Service) -> LookupTableSettings {
+        let mut settings = LookupTableSettings::from_port(port);
         match self.maglev_slots.filter(|_| port.algorithm.is_hash_based()) {
             Some(slots) => {
                 let wanted = match self.is_minimal {
@@ -68,7 +68,7 @@ impl TablePlan {
     }
 }
 
-impl TableSettings {
+impl LookupTableSettings {
     fn from_port(port: &Service) -> Self {
         Self {
             algorithm: port.algorithm,
@@ -105,7 +105,7 @@ impl TableSettings {
     /// Describes, for a warning, how load balancing gets worse when these settings replace those of
     /// `port`. Returns `None` if it does not, as with a smaller Maglev table that still has enough
     /// slots.
-    pub(super) fn describe_effect(self, port: &Service) -> Option<&'static str> {
+    pub(super) fn describe_balancing_degradation(self, port: &Service) -> Option<&'static str> {
         if self.algorithm != port.algorithm {
             Some("uses round robin instead of Maglev")
         } else if self.algorithm.is_hash_based() {
@@ -142,7 +142,7 @@ pub(super) fn count_tables(port: &Service, family: Family) -> TableCounts {
         .count();
     let has_dsr_table = is_external && port.remote_forwarding_mode == ForwardingMode::Dsr;
     TableCounts {
-        variants,
+        service_indices: variants,
         tables: variants + usize::from(has_dsr_table),
     }
 }

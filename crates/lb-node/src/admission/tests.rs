@@ -118,7 +118,7 @@ fn a_thousand_dual_stack_dsr_ports_keep_maglev_and_compile_without_a_shortage() 
             .values()
             .all(|table| table.is_hash_based() && !table.is_empty())
     );
-    assert_eq!((tables.len(), image.shortages.len()), (4_000, 0));
+    assert_eq!((tables.len(), image.map_entry_shortages.len()), (4_000, 0));
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn tables_shrink_before_a_service_is_refused() {
     add_service(&mut state, 1, (8_000, 1), &two_policies);
     add_service(&mut state, 2, (1_000, 2), &Service::default());
     state.services.update_where(
-        |name, _| name.owner() == format_owner(2),
+        |name, _| name.service_or_gateway_name() == format_owner(2),
         |_, port| port.endpoints.values_mut().next().unwrap().weight = 1_000,
     );
     let admission = Admission::new(&state, &[]);
@@ -154,7 +154,7 @@ fn tables_shrink_before_a_service_is_refused() {
         &NodeFacts::default(),
         &LiveMapState::default(),
     );
-    assert_eq!(image.unwrap().shortages.len(), 0);
+    assert_eq!(image.unwrap().map_entry_shortages.len(), 0);
 }
 
 #[test]
@@ -260,7 +260,10 @@ fn an_update_of_endpoints_gives_the_same_result_as_a_fresh_admission() {
     ] {
         add_service(&mut state, 0, (2, pods), &template);
         assert_eq!(
-            admission.clone().update_endpoints(&state).is_some(),
+            admission
+                .clone()
+                .try_update_endpoints_incrementally(&state)
+                .is_some(),
             is_incremental,
             "{pods}"
         );

@@ -149,7 +149,7 @@ impl HostProber {
     }
 
     /// Returns the hosts that have answered an ARP, NDP or ICMP probe since the last call.
-    pub fn take_hosts_that_replied(&mut self) -> BTreeSet<IpAddr> {
+    pub fn drain_hosts_that_replied(&mut self) -> BTreeSet<IpAddr> {
         let mut responders = BTreeSet::new();
         let mut buffer = [0; REPLY_BUFFER_LEN];
         for ((_, protocol), (socket, own_mac)) in &self.link_sockets {

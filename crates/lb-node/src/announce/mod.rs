@@ -169,7 +169,7 @@ impl Announcer {
     }
 
     /// Whether another host has used one of this node's VIPs since the last call of
-    /// [`Self::take_address_conflicts`].
+    /// [`Self::drain_address_conflicts`].
     pub fn has_address_conflicts(&self) -> bool {
         !self
             .shared_state
@@ -180,7 +180,7 @@ impl Announcer {
 
     /// Returns this node's VIPs that another host has used since the last call, each with that
     /// host's MAC address.
-    pub fn take_address_conflicts(&self) -> BTreeMap<IpAddr, Mac> {
+    pub fn drain_address_conflicts(&self) -> BTreeMap<IpAddr, Mac> {
         std::mem::take(&mut self.shared_state.lock_status_table().conflicting_mac_by_vip)
     }
 

@@ -68,7 +68,7 @@ impl AddressOwnerMonitor {
     /// Sets the addresses to poll by ARP or NDP on `interfaces`. `owners` gives the MAC address of the
     /// host that answers for each. An address whose owner is unchanged keeps its count of unanswered
     /// probes.
-    pub fn set_targets(
+    pub fn set_monitored_addresses(
         &mut self,
         owners: &BTreeMap<IpAddr, Mac>,
         interfaces: &BTreeSet<u32>,
@@ -128,12 +128,12 @@ impl AddressOwnerMonitor {
             match reply {
                 Some((_, Ok((sender, ip)))) => self.record_reply(sender, ip),
                 Some((key, Err(error))) => {
-                    // The link is down or gone. The next `set_targets` opens it again if it can.
+                    // The link is down or gone. The next `set_monitored_addresses` opens it again if it can.
                     tracing::debug!(%error, "reading replies to probes");
                     self.probers.remove(&key);
                 }
                 None => {
-                    let owner_changes = self.take_owner_changes();
+                    let owner_changes = self.remove_addresses_with_timed_out_owner();
                     self.send_probe_round();
                     if !owner_changes.is_empty() {
                         return owner_changes;
@@ -153,7 +153,7 @@ impl AddressOwnerMonitor {
         }
     }
 
-    fn take_owner_changes(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
+    fn remove_addresses_with_timed_out_owner(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
         let has_timed_out = |_: &IpAddr, target: &mut MonitoredAddress| {
             let limit = match target.is_owner_restarting {
                 true => MAX_UNANSWERED_PROBES_IN_RESTART,

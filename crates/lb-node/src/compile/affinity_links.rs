@@ -11,7 +11,7 @@ use lb_common::{
 use lb_model::{Service, ServiceName, TrafficPolicy};
 
 use super::{
-    image::{MapImage, Shortage},
+    image::{MapEntryShortage, MapImage},
     slots,
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
@@ -67,7 +67,8 @@ pub(super) fn link_backends_with_shared_affinity(
         let links = build_affinity_links_by_backend_ip(&ports);
         if image.affinity_links.len() + links.len() > MAX_AFFINITY_LINKS {
             let names = ports.iter().map(|(_, variant)| variant.name.clone());
-            (image.shortages).extend(names.map(|name| (Shortage::AffinityLinks, name)));
+            (image.map_entry_shortages)
+                .extend(names.map(|name| (MapEntryShortage::AffinityLinks, name)));
             continue;
         }
         image.affinity_links.extend(links);

@@ -9,7 +9,7 @@ use lb_common::{Backend, BackendId, Family, ForwardingMode, Frontend, Port};
 use lb_model::{EndpointCondition, Node};
 
 use super::{
-    image::{BackendTable, LiveMapState, Shortage, Shortages},
+    image::{BackendTable, LiveMapState, MapEntryShortage, Shortages},
     port_changes,
     variants::{ForwardingPath, ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
@@ -33,7 +33,7 @@ struct KeptBackend {
     id: BackendId,
     /// The endpoint that new flows use instead of this backend. The backend counts as failed if that
     /// endpoint does.
-    successor: SocketAddr,
+    replacement_endpoint: SocketAddr,
 }
 
 /// Assigns a backend ID to every endpoint, including draining ones. Returns the backends that only
@@ -65,7 +65,7 @@ pub(super) fn assign_backend_ids(
             }
         }
     }
-    let free_indices: Vec<u32> = free_backend_indices(live_state)
+    let free_indices: Vec<u32> = list_free_backend_indices(live_state)
         .take(new_backends.len())
         .collect();
     if free_indices.len() < new_backends.len() {
@@ -88,7 +88,8 @@ pub(super) fn assign_backend_ids(
             }
         }
     }
-    let with_other_port = port_changes::find_replaced_backends(variants, &live_table, live_state);
+    let with_other_port =
+        port_changes::find_backends_replaced_by_range_change(variants, &live_table, live_state);
     let mut kept = BackendsKeptForOldFlows::default();
     if !with_other_path.is_empty() || !with_other_port.is_empty() {
         let referenced = variants.values().flat_map(|variant| {
@@ -111,7 +112,7 @@ pub(super) fn assign_backend_ids(
             {
                 kept.0.entry(identity).or_insert(KeptBackend {
                     id: backend.id,
-                    successor: successor.addr,
+                    replacement_endpoint: successor.addr,
                 });
             }
         }
@@ -144,7 +145,7 @@ fn remove_excess_new_endpoints(
                 || kept.len() < free && kept.insert(identity)
         });
         if variant.endpoints.len() < count_before {
-            shortages.insert((Shortage::Backends, variant.name.clone()));
+            shortages.insert((MapEntryShortage::Backends, variant.name.clone()));
         }
     }
     kept
@@ -192,7 +193,7 @@ fn update_changed_dsr_node_addresses(
 /// Indices of previously removed backends come first, to keep the map dense, or last if connections
 /// to removed backends are kept. The index of a backend that is still in the map is not free even
 /// if this compile removes the backend, because packets in flight may still read the entry.
-fn free_backend_indices(live_state: &LiveMapState) -> impl Iterator<Item = u32> {
+fn list_free_backend_indices(live_state: &LiveMapState) -> impl Iterator<Item = u32> {
     let dead = |include: bool| {
         include
             .then(|| live_state.backends.removed_backend_indices())
@@ -241,7 +242,8 @@ pub(super) fn build_backend_map_entries(
         )
     });
     let superseded = superseded.0.iter();
-    let superseded = superseded.map(|(identity, kept)| (*identity, kept.id, kept.successor));
+    let superseded =
+        superseded.map(|(identity, kept)| (*identity, kept.id, kept.replacement_endpoint));
     let mut entries = BTreeMap::new();
     for (identity, id, endpoint) in referenced.chain(superseded) {
         let mut backend = identity.to_backend(id);
@@ -357,9 +359,15 @@ impl BackendsKeptForOldFlows {
                 let usable = candidates
                     .filter(|(identity, _)| identity.still_reaches_endpoint(endpoint, nodes));
                 let successor = endpoint.addr;
-                superseded.extend(
-                    usable.map(|(&identity, &id)| (identity, KeptBackend { id, successor })),
-                );
+                superseded.extend(usable.map(|(&identity, &id)| {
+                    (
+                        identity,
+                        KeptBackend {
+                            id,
+                            replacement_endpoint: successor,
+                        },
+                    )
+                }));
             }
         }
         Self(superseded)

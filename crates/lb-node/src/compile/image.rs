@@ -72,16 +72,16 @@ pub struct MapImage {
     pub service_names: OrdMap<u32, ServiceName>,
     /// The services that are not fully served because a BPF map had no room for their entries. A later
     /// compile may find room for them.
-    pub shortages: Shortages,
+    pub map_entry_shortages: Shortages,
 }
 
 /// The services that are not fully served because a BPF map is full, each with the kind of entry that it
 /// lacks.
-pub type Shortages = BTreeSet<(Shortage, ServiceName)>;
+pub type Shortages = BTreeSet<(MapEntryShortage, ServiceName)>;
 
 /// A kind of map entry that an admitted service lacks on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shortage {
+pub enum MapEntryShortage {
     /// The service's backend lookup table has another size than intended, because no range of free slots
     /// is long enough.
     TableSize,
@@ -101,7 +101,7 @@ pub enum Shortage {
     AffinityLinks,
 }
 
-impl Shortage {
+impl MapEntryShortage {
     /// Describes the effect on a service and the remedy, for the user.
     pub const fn describe(self) -> &'static str {
         match self {

@@ -40,7 +40,7 @@ pub fn compile_incremental(
     live_state: &LiveMapState,
     cache: &mut CompileCache,
 ) -> Result<MapImage> {
-    if image.shortages.is_empty()
+    if image.map_entry_shortages.is_empty()
         && let Some(change) =
             EndpointChange::between_states(previous, (effective, node_facts), live_state)
     {
@@ -182,7 +182,9 @@ impl<'a> EndpointChange<'a> {
             endpoint_counts,
         } = cache;
         let mut endpoints = self.endpoints.iter();
-        if endpoints.any(|endpoint| port_changes::may_affect_other_ports(endpoint, live_state)) {
+        if endpoints.any(|endpoint| {
+            port_changes::endpoint_or_its_server_has_port_range(endpoint, live_state)
+        }) {
             return Err(WiderRecompileNeeded::NeedsFullCompile);
         }
         maglev_tables.begin_incremental_compile();
@@ -193,7 +195,7 @@ impl<'a> EndpointChange<'a> {
         else {
             return Err(WiderRecompileNeeded::NeedsFullCompile);
         };
-        if !partial_image.shortages.is_empty() {
+        if !partial_image.map_entry_shortages.is_empty() {
             return Err(WiderRecompileNeeded::NeedsFullCompile);
         }
         // When no endpoint is ready any more, other endpoints start to take new flows, which

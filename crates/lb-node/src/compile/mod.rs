@@ -8,7 +8,7 @@
 //! the index of a removed backend first, or last if connections to removed backends are kept.
 //!
 //! The desired state must have passed [`crate::admission`]. If entries are still short on this node,
-//! the image lacks them for single services and lists those in [`MapImage::shortages`].
+//! the image lacks them for single services and lists those in [`MapImage::map_entry_shortages`].
 //!
 //! A dual-stack service becomes two services in the kernel, each with its own slot table. So does a
 //! service whose traffic policies for packets and for the node's sockets differ ([`variants`]).
@@ -49,9 +49,11 @@ use lb_model::{
 
 pub(crate) use self::slots::max_round_robin_table_len;
 use self::{
-    image::{LiveMapState, MapImage, Shortage, SourceRangeKey, reorder_to_fill_btree_nodes},
+    image::{
+        LiveMapState, MapEntryShortage, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes,
+    },
     maglev::MaglevCache,
-    slots::TableBuilder,
+    slots::LookupTableBuilder,
     variants::{ServiceFamilyPolicyKey, ServiceVariant, ServiceVariants},
 };
 pub use self::{incremental::compile_incremental, variants::is_on_this_node};
@@ -148,7 +150,7 @@ fn compile_full<'a>(
     // A service without frontends is unreachable, so it gets no variant and uses no map entries.
     let ServiceVariants {
         mut variants,
-        mut service_variant_by_frontend,
+        variant_by_external_frontend: mut service_variant_by_frontend,
         mut variant_by_socket_frontend,
         port_ranges,
         mut shortages,
@@ -157,8 +159,9 @@ fn compile_full<'a>(
     if service_indices.len() < variants.len() {
         let has_index = |variant_key: &_| service_indices.contains_key(variant_key);
         let unserved = variants.extract_if(.., |variant_key, _| !has_index(variant_key));
-        shortages
-            .extend(unserved.map(|(_, variant)| (Shortage::ServiceIndices, variant.name.clone())));
+        shortages.extend(
+            unserved.map(|(_, variant)| (MapEntryShortage::ServiceIndices, variant.name.clone())),
+        );
         service_variant_by_frontend.retain(|_, variant_key| has_index(variant_key));
         variant_by_socket_frontend.retain(|_, variant_key| has_index(variant_key));
     }
@@ -169,7 +172,7 @@ fn compile_full<'a>(
     let mut image = MapImage {
         backends_kept_for_old_flows: superseded.indices(),
         port_ranges: port_ranges.into_map_entries(),
-        shortages,
+        map_entry_shortages: shortages,
         ..MapImage::default()
     };
     let accepts_new_flows = build_backend_lookup_tables(
@@ -177,14 +180,14 @@ fn compile_full<'a>(
         &variants,
         &service_indices,
         node_facts,
-        TableBuilder::new(live_state, node_facts, maglev_tables),
+        LookupTableBuilder::new(live_state, node_facts, maglev_tables),
     );
     let backends = backends::build_backend_map_entries(&variants, &superseded).into_iter();
     let least_connections_weights = slots::find_least_connections_weights(variants.values());
     let drained = image.backends_kept_for_affinities.iter();
     let drained: BTreeSet<_> = drained.map(|member| member.backend).collect();
     let backends = backends.map(|(index, mut backend)| {
-        backend.keeps_affinities = drained.contains(&backend.id).into();
+        backend.is_draining_with_affinity = drained.contains(&backend.id).into();
         backend.least_connections_weight = least_connections_weights
             .get(&backend.id)
             .copied()
@@ -207,7 +210,7 @@ fn compile_full<'a>(
         // ranges of the same family count.
         let is_load_balancer_frontend = service.frontends.contains(&frontend)
             || service.external_ip_frontends.contains(&frontend)
-                && (service.foreign_load_balancer_ips).contains(&frontend.addr.ip());
+                && (service.ips_of_other_load_balancers).contains(&frontend.addr.ip());
         let node_port = variants::node_port_state_of_frontend(service, &frontend);
         if node_port != NodePortState::NONE {
             image.node_ports.insert(frontend_key(&frontend), node_port);
@@ -220,7 +223,7 @@ fn compile_full<'a>(
         image.frontends.insert(
             frontend_key(&frontend),
             FrontendMapValue::new(index, has_source_ranges)
-                .with_receives_snat_or_host_replies(needs_slow_path),
+                .with_snat_or_host_replies_flag(needs_slow_path),
         );
     }
     for (frontend, variant_key) in variant_by_socket_frontend {
@@ -276,7 +279,7 @@ fn compile_full<'a>(
                     && frontend.port.get() >= SnatSource::FIRST_VIP_PORT
         });
         match is_source_address {
-            true => (*frontend, entry.with_receives_snat_or_host_replies(true)),
+            true => (*frontend, entry.with_snat_or_host_replies_flag(true)),
             false => (*frontend, *entry),
         }
     });
@@ -337,7 +340,7 @@ fn add_source_ranges_for_node_processes(
                 .is_some()
         })?;
         let whole_family = IpNet::new(range.addr(), 0).ok()?;
-        let service = FlowOrigin::Node.tag_service_index(service_indices[key]);
+        let service = FlowOrigin::Node.pack_with_service_index(service_indices[key]);
         Some(SourceRangeKey::new(service, whole_family))
     });
     let room = MAX_SOURCE_RANGES.saturating_sub(image.source_ranges.len());
@@ -358,7 +361,7 @@ fn build_backend_lookup_tables(
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     service_indices: &BTreeMap<ServiceFamilyPolicyKey, u32>,
     node_facts: &NodeFacts,
-    mut builder: TableBuilder<'_>,
+    mut builder: LookupTableBuilder<'_>,
 ) -> Vec<bool> {
     for (variant_key, variant) in variants {
         let drained = slots::endpoints_kept_for_affinities(variant).into_iter();
@@ -383,21 +386,21 @@ fn build_backend_lookup_tables(
         // Compute the slot value once per endpoint, because a table may repeat it thousands of
         // times.
         let hashed = variant.service.algorithm.is_hash_based();
-        let can_be_stateless = variant.can_be_stateless(node_facts);
+        let can_forward_without_flow_entries = variant.can_forward_without_flow_entries(node_facts);
         let endpoint_slots: Vec<Slot> = active
             .iter()
             .map(|endpoint| {
-                let is_stateless = can_be_stateless
+                let is_stateless = can_forward_without_flow_entries
                     && slots::can_continue_without_flow_entry(
                         endpoint.forwarding_mode(),
                         variant.protocol,
                     );
                 Slot::stateless(endpoint.backend_id)
-                    .with_conntrack_for_all_flows(hashed && !is_stateless)
+                    .with_track_all_flows_flag(hashed && !is_stateless)
             })
             .collect();
         let algorithm = variant.service.algorithm;
-        let built = builder.build_table((variant, index), &active, &mut image.shortages);
+        let built = builder.build_table((variant, index), &active, &mut image.map_entry_shortages);
         let Some((offset, lookup_table)) = built else {
             let empty_table = match variant.is_blocked_by_local_policy() {
                 true => SlotTable::empty_with_remote_backends(algorithm),

@@ -22,7 +22,7 @@ use super::{
 ///
 /// A backend that accepts new flows is replaced only if the frontends change in this compile.
 /// Otherwise its server has left the service, and its connections end.
-pub(super) fn find_replaced_backends<'a>(
+pub(super) fn find_backends_replaced_by_range_change<'a>(
     variants: &'a BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
     live_backends: &'a BackendTable,
     live_state: &LiveMapState,
@@ -72,7 +72,7 @@ pub(super) fn find_replaced_backends<'a>(
 /// Returns whether `endpoint` belongs to a port range, or its server has a backend for one. A change of
 /// the endpoint may then keep or release a backend with another port, which only a full compile
 /// decides.
-pub(super) fn may_affect_other_ports(
+pub(super) fn endpoint_or_its_server_has_port_range(
     endpoint: &lb_common::Frontend,
     live_state: &LiveMapState,
 ) -> bool {

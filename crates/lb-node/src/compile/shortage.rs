@@ -9,7 +9,7 @@ use lb_model::Frontend;
 
 use super::{
     frontend_key,
-    image::{LiveMapState, Shortage, Shortages},
+    image::{LiveMapState, MapEntryShortage, Shortages},
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -59,7 +59,7 @@ pub(super) fn remove_excess_local_endpoints(
             kept.insert(key)
         });
         if variant.endpoints.len() < count_before {
-            shortages.insert((Shortage::LocalBackends, variant.name.clone()));
+            shortages.insert((MapEntryShortage::LocalBackends, variant.name.clone()));
         }
     }
 }

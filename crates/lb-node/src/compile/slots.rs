@@ -7,7 +7,7 @@ use lb_common::{Algorithm, BackendId, ForwardingMode, Protocol, config::MAX_SLOT
 use lb_model::{EndpointCondition, NodeFacts};
 
 use super::{
-    image::{LiveMapState, Shortage, Shortages},
+    image::{LiveMapState, MapEntryShortage, Shortages},
     maglev::{LookupTable, MaglevCache},
     variants::{ResolvedEndpoint, ServiceVariant},
 };
@@ -16,14 +16,14 @@ use super::{
 const SLOTS_RESERVED_FOR_NEW_TABLES: u32 = 1 << 15;
 
 /// Builds lookup tables, and finds a range of slots for each.
-pub(super) struct TableBuilder<'a> {
+pub(super) struct LookupTableBuilder<'a> {
     live_state: &'a LiveMapState,
     maglev_seed: u64,
     maglev_tables: &'a mut MaglevCache,
     allocator: SlotAllocator,
 }
 
-impl<'a> TableBuilder<'a> {
+impl<'a> LookupTableBuilder<'a> {
     pub(super) fn new(
         live_state: &'a LiveMapState,
         node_facts: &NodeFacts,
@@ -61,11 +61,11 @@ impl<'a> TableBuilder<'a> {
             .as_ref()
             .map_or(service.maglev_slots, |schedule| schedule.len() as u32);
         let Some((offset, len)) = self.allocate_slot_range((variant, index), wanted) else {
-            shortages.insert((Shortage::Slots, variant.name.clone()));
+            shortages.insert((MapEntryShortage::Slots, variant.name.clone()));
             return None;
         };
         if len != wanted {
-            shortages.insert((Shortage::TableSize, variant.name.clone()));
+            shortages.insert((MapEntryShortage::TableSize, variant.name.clone()));
         }
         let table: LookupTable = match schedule {
             Some(schedule) => {
@@ -210,9 +210,9 @@ pub(super) fn endpoints_kept_for_affinities<'a>(
 fn round_robin_schedule(weights: &[u32], max_slots: u32) -> Vec<usize> {
     struct WeightClass {
         weight: i64,
-        positions: Vec<usize>,
-        /// The index in `positions` of the endpoint whose turn it is.
-        turn: usize,
+        endpoint_indices: Vec<usize>,
+        /// The index in `endpoint_indices` of the endpoint whose turn it is.
+        next_endpoint_position: usize,
         /// The credit of the endpoint whose turn it is. The endpoint with the most credit is selected
         /// next.
         credit: i64,
@@ -233,8 +233,8 @@ fn round_robin_schedule(weights: &[u32], max_slots: u32) -> Vec<usize> {
         .into_iter()
         .map(|(weight, positions)| WeightClass {
             weight,
-            positions,
-            turn: 0,
+            endpoint_indices: positions,
+            next_endpoint_position: 0,
             credit: 0,
         })
         .collect();
@@ -244,17 +244,21 @@ fn round_robin_schedule(weights: &[u32], max_slots: u32) -> Vec<usize> {
         for (index, class) in classes.iter_mut().enumerate() {
             class.credit += class.weight;
             if class.credit > best_credit
-                || class.credit == best_credit && class.positions[class.turn] < best_position
+                || class.credit == best_credit
+                    && class.endpoint_indices[class.next_endpoint_position] < best_position
             {
-                (best, best_credit, best_position) =
-                    (index, class.credit, class.positions[class.turn]);
+                (best, best_credit, best_position) = (
+                    index,
+                    class.credit,
+                    class.endpoint_indices[class.next_endpoint_position],
+                );
             }
         }
         schedule.push(best_position);
         let class = &mut classes[best];
-        class.turn += 1;
-        if class.turn == class.positions.len() {
-            (class.turn, class.credit) = (0, class.credit - sum);
+        class.next_endpoint_position += 1;
+        if class.next_endpoint_position == class.endpoint_indices.len() {
+            (class.next_endpoint_position, class.credit) = (0, class.credit - sum);
         }
     }
     schedule
@@ -315,7 +319,7 @@ fn gcd(a: u64, b: u64) -> u64 {
 /// A first-fit allocator for the array that holds all services' backend lookup tables.
 struct SlotAllocator {
     /// The free ranges, as offset → length.
-    gaps: BTreeMap<u32, u32>,
+    free_range_len_by_offset: BTreeMap<u32, u32>,
     free_slots: u32,
 }
 
@@ -349,15 +353,22 @@ impl SlotAllocator {
             gaps.insert(end, capacity - end);
         }
         let free_slots = gaps.values().sum();
-        Self { gaps, free_slots }
+        Self {
+            free_range_len_by_offset: gaps,
+            free_slots,
+        }
     }
 
     /// Allocates `len` slots from the first free range that is long enough. Returns their offset.
     fn allocate(&mut self, len: u32) -> Option<u32> {
-        let (&first, &gap_len) = self.gaps.iter().find(|&(_, &gap_len)| gap_len >= len)?;
-        self.gaps.remove(&first);
+        let (&first, &gap_len) = self
+            .free_range_len_by_offset
+            .iter()
+            .find(|&(_, &gap_len)| gap_len >= len)?;
+        self.free_range_len_by_offset.remove(&first);
         if gap_len > len {
-            self.gaps.insert(first + len, gap_len - len);
+            self.free_range_len_by_offset
+                .insert(first + len, gap_len - len);
         }
         self.free_slots -= len;
         Some(first)

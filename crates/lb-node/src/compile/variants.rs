@@ -20,7 +20,7 @@ use lb_model::{
 
 use super::{
     CompileError, Result, frontend_key,
-    image::{LiveMapState, Shortage, Shortages},
+    image::{LiveMapState, MapEntryShortage, Shortages},
     port_ranges::PortRangeTable,
     topology::{ClientLocality, ZONE_LABEL},
 };
@@ -84,7 +84,7 @@ pub(super) enum ForwardingPath {
 pub(super) struct ServiceVariants<'a> {
     pub(super) variants: BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
     /// The service variant that serves each frontend for packets from outside the node.
-    pub(super) service_variant_by_frontend: VariantByFrontend,
+    pub(super) variant_by_external_frontend: VariantByFrontend,
     /// The service variant that serves each frontend for the node's own sockets.
     pub(super) variant_by_socket_frontend: VariantByFrontend,
     /// The port ranges of all served frontends.
@@ -142,7 +142,7 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     }
     Ok(ServiceVariants {
         variants,
-        service_variant_by_frontend: packet_owners,
+        variant_by_external_frontend: packet_owners,
         variant_by_socket_frontend: socket_owners,
         port_ranges,
         shortages,
@@ -165,7 +165,7 @@ fn select_port_ranges(
     let mut table = PortRangeTable::default();
     for (_, name, frontend) in by_age.collect::<BTreeSet<_>>() {
         if !table.try_insert(&frontend_key(&frontend), &frontend) {
-            shortages.insert((Shortage::PortRanges, name.clone()));
+            shortages.insert((MapEntryShortage::PortRanges, name.clone()));
             for owners in &mut owners {
                 owners.remove(&frontend);
             }
@@ -220,7 +220,7 @@ fn map_external_frontends_to_services(
                 continue;
             }
             if owners.len() >= MAX_FRONTENDS {
-                shortages.insert((Shortage::NodePorts, name.clone()));
+                shortages.insert((MapEntryShortage::NodePorts, name.clone()));
                 break;
             }
             assign(&mut owners, frontend, position, service)?;
@@ -398,7 +398,7 @@ impl ServiceVariant<'_> {
     /// Whether packets can find their backend by hash alone, without a flow entry, while the lookup
     /// table stays the same. Every node that may receive the VIP must compute that hash
     /// identically, over the same endpoints.
-    pub(super) fn can_be_stateless(&self, node_facts: &NodeFacts) -> bool {
+    pub(super) fn can_forward_without_flow_entries(&self, node_facts: &NodeFacts) -> bool {
         let mut endpoints = self.endpoints.iter();
         let all_nodes_agree = self.policy == TrafficPolicy::Cluster
             && self.service.remote_forwarding_mode == ForwardingMode::Dsr

@@ -127,7 +127,7 @@ impl DatapathError {
 }
 
 /// Returns a function that converts an error of aya into one that names the pin.
-pub(super) fn describe_pin_error<E: Error + 'static>(
+pub(super) fn pin_error_converter<E: Error + 'static>(
     pin: &Path,
 ) -> impl FnOnce(E) -> DatapathError {
     move |error| DatapathError::from_io_error(pin)(io::Error::other(format_error_chain(error)))

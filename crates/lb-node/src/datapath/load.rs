@@ -18,13 +18,13 @@ use lb_common::config;
 use lb_model::format_error_chain;
 
 use super::{
-    error::{DatapathError, Result, describe_pin_error},
+    error::{DatapathError, Result, pin_error_converter},
     kernel::{btf, features},
     maps::{
-        capacity::Capacities,
+        capacity::MapCapacities,
         dirs,
         flow_tables::FLOW_TABLES,
-        spec::{Lifetime, MapSpec},
+        spec::{MapLifetime, MapSpec},
         table,
     },
     options::{Options, RemovedBackendPolicy},
@@ -107,7 +107,7 @@ pub(super) fn netns_cookie() -> u64 {
 /// Returns the BPF object adapted to the running kernel. Context arguments are tagged if the kernel
 /// accepts that, see [`btf`].
 pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
-    if !features::accepts_context_tags() {
+    if !features::verifier_accepts_arg_ctx_tag() {
         return Ok(object.to_vec());
     }
     let what = "type information".to_owned();
@@ -120,7 +120,7 @@ pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
 pub(super) fn load_live_and_dry_run_objects(
     object: &[u8],
     options: &Options,
-    capacities: &Capacities,
+    capacities: &MapCapacities,
     find_pin: impl Fn(&MapSpec) -> PathBuf,
 ) -> Result<(Ebpf, Ebpf)> {
     let object = &adapt_object_to_kernel(object)?;
@@ -165,7 +165,7 @@ pub(super) fn load_live_and_dry_run_objects(
         loader.map_max_entries(table::DROPPED_SYNS.name, 1);
     }
     let (without_dry_run, with_dry_run): (Vec<&MapSpec>, Vec<_>) =
-        (table::ALL.iter()).partition(|map| map.lifetime == Lifetime::Agent);
+        (table::ALL.iter()).partition(|map| map.lifetime == MapLifetime::Agent);
     for map in with_dry_run {
         loader.map_pin_path(map.name, find_pin(map));
     }
@@ -212,7 +212,7 @@ fn create_slots_map(pin: &Path, slot_count: u32) -> Result<()> {
     let name = table::SLOTS.name;
     let map =
         MapData::create(definition, name, None).map_err(DatapathError::from_map_error(name))?;
-    map.pin(pin).map_err(describe_pin_error(pin))
+    map.pin(pin).map_err(pin_error_converter(pin))
 }
 
 /// Verifies the programs `names` and the dry-run XDP program, on several threads. Verification takes
@@ -273,11 +273,14 @@ pub(super) fn check_pinned_maps(object: &[u8], pin_dir: &Path) -> Result<()> {
         };
         let info = MapInfo::from_pin(&path).map_err(DatapathError::from_map_error(map.name))?;
         let (mut value_size, mut capacity) = (declared.value_size(), declared.max_entries());
-        if FLOW_TABLES.iter().any(|flow_table| flow_table.is(map)) {
+        if FLOW_TABLES
+            .iter()
+            .any(|flow_table| flow_table.has_same_name_as(map))
+        {
             capacity = info.max_entries();
-        } else if map.is(&table::SLOTS) {
+        } else if map.has_same_name_as(&table::SLOTS) {
             value_size = value_size.min(info.value_size());
-        } else if map.growth.is_some() {
+        } else if map.growth_group_and_max_capacity.is_some() {
             capacity = capacity.min(info.max_entries());
         }
         let shape = |key, value, capacity| format!("{key}→{value} bytes × {capacity}");

@@ -35,20 +35,20 @@ pub use self::{
     error::DatapathError,
     flows::{
         affinity::SessionAffinities,
-        host_flows::HostFlows,
+        host_flows::HostFlowHandle,
         offload::StackBypassApprover,
         reader::{FlowEntry, FlowReader},
         removal::{DeadNode, FailedBackends, FailedBackendsByService},
         replicas::{
-            AffinityReplica, DeadEnds, FlowReplica, FlowRoute, Replica, ReplicaExporter,
-            ReplicaImporter, ServiceSnapshot,
+            AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
+            ReplicaExporter, ReplicaImporter, ServiceSnapshot,
         },
         sweep::{FlowGarbageCollector, FlowGcResult},
         translated_sockets::TranslatedSockets,
         usage::{FlowTableUsage, SnatPortPool},
     },
     kernel::{
-        drivers::ResettingDriver,
+        drivers::DriverWithResetOnXdpAttach,
         preflight::{
             BPFFS, check_bpf_prerequisites, check_socket_lb_prerequisites, mount_bpffs_if_missing,
         },
@@ -66,10 +66,12 @@ pub use self::{
         DEFAULT_DRAIN_WINDOW, DEFAULT_PIN_DIR, Options, PreloadedPrograms, RemovedBackendPolicy,
         StackBypassMode,
     },
-    services::{claims::ArpResponderDeadline, drain_window::DrainedSlots, reset_holds::ResetHolds},
+    services::{
+        claims::ArpResponderDeadline, drain_window::DrainedSlots, reset_holds::TcpResetSuppression,
+    },
     stats::{
-        attempts::Attempt,
+        attempts::ConnectionAttempt,
         explain::{DryRunResult, ProgTestRunOutput, TestPacket, VethProgram},
     },
-    tether::{TETHER_MOUNT_DIR, create_tether},
+    tether::{TETHER_MOUNT_DIR, create_cluster_membership_netns},
 };

@@ -13,7 +13,7 @@ use super::{
         load_live_and_dry_run_objects, load_programs,
     },
     maps::{
-        capacity::Capacities,
+        capacity::MapCapacities,
         dirs::{self, maps_dir},
         flow_tables::{FLOW_TABLES, random_secret},
         mirrors::Mirrors,
@@ -34,7 +34,7 @@ use super::{
 pub struct Datapath {
     pub(super) options: Options,
     /// The compiled object, from which the programs are loaded again for maps of another size.
-    pub(super) object: &'static [u8],
+    pub(super) bpf_object_bytes: &'static [u8],
     pub(super) ebpf: Ebpf,
     /// A second copy of the XDP program, for dry runs: it shares the pinned maps, but only reports what
     /// it would do with a test packet.
@@ -55,7 +55,7 @@ pub struct Datapath {
     pub(super) interfaces_inherited_without_native_xdp: BTreeSet<u32>,
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
-    pub(super) capacities: Capacities,
+    pub(super) capacities: MapCapacities,
     pub(super) resize: ResizeState,
     _lock: PinDirLock,
 }
@@ -75,7 +75,7 @@ impl Datapath {
         create_private_dir(&maps_dir(pin_dir))?;
         create_private_dir(&pin_dir.join(LINKS_DIR))?;
         check_pinned_maps(object, pin_dir)?;
-        let pending_conversions = PendingConversions::prepare(pin_dir)?;
+        let pending_conversions = PendingConversions::find_and_unpin_stale_targets(pin_dir)?;
         let maps_are_new = !find_pin(&table::BACKENDS).exists();
         let flow_tables_are_new = !find_pin(&table::FLOWS).exists();
         let unpin_flow_tables =
@@ -84,8 +84,11 @@ impl Datapath {
             // Remove leftovers of a start that failed halfway, which may have a different size.
             unpin_flow_tables()?;
         }
-        let capacities =
-            Capacities::read_or_choose(pin_dir, &options.preallocated, options.max_flows)?;
+        let capacities = MapCapacities::read_pinned_or_choose_initial(
+            pin_dir,
+            &options.preallocated_map_groups,
+            options.max_flows,
+        )?;
         let loaded = load_live_and_dry_run_objects(object, &options, &capacities, find_pin);
         if flow_tables_are_new && loaded.is_err() {
             // Otherwise the next start would reuse their size and need as much memory again.
@@ -116,7 +119,7 @@ impl Datapath {
         };
         let mut datapath = Self {
             options,
-            object,
+            bpf_object_bytes: object,
             ebpf,
             dry_run_ebpf,
             current_maps: CurrentMaps::new(maps.clone()),
@@ -134,7 +137,7 @@ impl Datapath {
         };
         datapath.interfaces_inherited_without_native_xdp =
             datapath.list_interfaces_without_native_xdp()?;
-        datapath.prune_address_filter();
+        datapath.rebuild_address_filter_if_stale();
         datapath.sync_cluster_ips()?;
         datapath.rebuild_device_cache();
         datapath.rebuild_frontend_cache(None);

@@ -26,7 +26,7 @@ pub struct Options {
     pub max_flows: u32,
     /// The groups of maps that get their largest capacity at once, instead of growing as they fill.
     /// With [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
-    pub preallocated: BTreeSet<MapGroup>,
+    pub preallocated_map_groups: BTreeSet<MapGroup>,
     /// The threshold of the SYN flood defence. If the half-open flows of a service grow by this many
     /// within a tick (about a second), a SYN is accepted only when it is retransmitted. 0 disables the
     /// defence.
@@ -96,7 +96,7 @@ impl Default for Options {
         Self {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
-            preallocated: [MapGroup::Flows].into(),
+            preallocated_map_groups: [MapGroup::Flows].into(),
             half_open_limit: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
             flow_hash_seed: lb_common::config::DEFAULT_SEED,
             removed_backend_policy: RemovedBackendPolicy::Reset,

@@ -24,7 +24,7 @@ use nix::{
 
 use super::{
     detach::detach_and_unpin_all,
-    error::{DatapathError, Result, describe_pin_error},
+    error::{DatapathError, Result, pin_error_converter},
     maps::{dirs::maps_dir, table},
     pin_dir::create_private_dir,
 };
@@ -43,7 +43,7 @@ const LOOPBACK_IFINDEX: u32 = 1;
 /// Creates the tether for the agent that uses `pin_dir`, unless it has one. The tether is an empty
 /// network namespace that is mounted in `mount_dir`, and the BPF programs stop serving when it is
 /// unmounted. The calling thread ends up in that namespace.
-pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
+pub fn create_cluster_membership_netns(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
     detach_if_node_left_cluster(pin_dir)?;
     let pin = device_map_pin(pin_dir);
     if pin.exists() {
@@ -57,7 +57,7 @@ pub fn create_tether(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
         reason: format_error_chain(&error),
     })?;
     create_private_dir(&maps_dir(pin_dir))?;
-    devices.pin(&pin).map_err(describe_pin_error(&pin))
+    devices.pin(&pin).map_err(pin_error_converter(&pin))
 }
 
 /// Removes the pinned programs and maps if the empty network namespace that Naru has mounted in the

@@ -81,18 +81,18 @@ pub(super) struct Exchange<'a, F> {
     /// The client's identity and the current transaction ID, which all messages share.
     template: Request<'a>,
     goal: LeaseGoal,
-    is_acceptable: F,
+    is_address_acceptable: F,
     state: State,
     /// The time at which the state was entered, from which a granted lease counts.
-    entered_at: Instant,
-    transmissions: u32,
+    state_entered_at: Instant,
+    transmission_count: u32,
     timeout_at: Instant,
     /// The `Requesting` state for an offer of an address other than the preferred one. It is entered at
     /// the next timeout, unless the preferred address is offered first.
     fallback_offer_state: Option<State>,
     ignored_offer: Option<Ipv4Addr>,
     /// The error to report if no more replies arrive.
-    failure: DhcpError,
+    error_on_timeout: DhcpError,
     outcome: Option<ExchangeOutcome>,
 }
 
@@ -118,14 +118,14 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
         Self {
             template,
             goal,
-            is_acceptable,
+            is_address_acceptable: is_acceptable,
             state,
-            entered_at: now,
-            transmissions: 0,
+            state_entered_at: now,
+            transmission_count: 0,
             timeout_at: now,
             fallback_offer_state: None,
             ignored_offer: None,
-            failure: DhcpError::Timeout,
+            error_on_timeout: DhcpError::Timeout,
             outcome: None,
         }
     }
@@ -151,7 +151,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
         match (
             self.fallback_offer_state.take(),
             self.state,
-            self.transmissions,
+            self.transmission_count,
         ) {
             (Some(requesting), ..) => self.enter_state(requesting, now),
             (None, State::Rebinding(_) | State::Rebooting(_), 1) => {
@@ -161,10 +161,10 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             _ => {}
         }
         let jitter = Duration::from_millis((jitter % 2001).into());
-        self.timeout_at =
-            now + INITIAL_TIMEOUT * (1 << self.transmissions) + jitter - Duration::from_secs(1);
-        self.transmissions += 1;
-        self.build_transmission()
+        self.timeout_at = now + INITIAL_TIMEOUT * (1 << self.transmission_count) + jitter
+            - Duration::from_secs(1);
+        self.transmission_count += 1;
+        self.build_send_action()
     }
 
     /// Handles a UDP payload that arrived from `sender`.
@@ -188,19 +188,20 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 self.outcome = Some(Err(DhcpError::Refused(address)));
             }
             (NAK, _) if server == own_server => {
-                self.failure = DhcpError::Refused(address);
+                self.error_on_timeout = DhcpError::Refused(address);
                 self.enter_state(State::Selecting, now);
             }
             (ACK, Some(lease_secs @ 1..))
                 if reply.offered_address == address && (server == own_server || !is_requesting) =>
             {
                 let stages = (reply.renew_after_secs, reply.rebind_after_secs);
-                let timers = LeaseTimers::for_granted_lease(self.entered_at, lease_secs, stages);
+                let timers =
+                    LeaseTimers::for_granted_lease(self.state_entered_at, lease_secs, stages);
                 let lease = GrantedLease {
                     address,
                     server,
                     lease_secs,
-                    renew_after_secs: (timers.renew_at - self.entered_at).as_secs() as u32,
+                    renew_after_secs: (timers.renew_at - self.state_entered_at).as_secs() as u32,
                 };
                 self.outcome = Some(Ok(LeaseGrant {
                     lease,
@@ -223,11 +224,11 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 self.enter_state(State::Requesting(lease.address, server), now);
             }
             LeaseGoal::Extend { .. } => {}
-            LeaseGoal::Acquire(_) if !(self.is_acceptable)(offered) => {
-                self.failure = DhcpError::OfferOutsidePool(offered);
+            LeaseGoal::Acquire(_) if !(self.is_address_acceptable)(offered) => {
+                self.error_on_timeout = DhcpError::OfferOutsidePool(offered);
             }
             LeaseGoal::Acquire(preferred) => {
-                self.failure = DhcpError::Timeout;
+                self.error_on_timeout = DhcpError::Timeout;
                 let requesting = State::Requesting(offered, server);
                 match preferred.is_none_or(|preferred| preferred == offered) {
                     true => self.enter_state(requesting, now),
@@ -244,19 +245,23 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             // Late replies to the previous transaction must not match the new one.
             self.template.transaction_id = self.template.transaction_id.wrapping_add(1);
         }
-        (self.state, self.transmissions, self.fallback_offer_state) = (state, 0, None);
-        (self.entered_at, self.timeout_at) = (now, now);
+        (
+            self.state,
+            self.transmission_count,
+            self.fallback_offer_state,
+        ) = (state, 0, None);
+        (self.state_entered_at, self.timeout_at) = (now, now);
     }
 
     fn give_up(&mut self) -> Action<'a> {
         Action::Finish(Err(std::mem::replace(
-            &mut self.failure,
+            &mut self.error_on_timeout,
             DhcpError::Timeout,
         )))
     }
 
     /// Builds the current state's message, with the fields of the table in section 4.3.6.
-    fn build_transmission(&self) -> Action<'a> {
+    fn build_send_action(&self) -> Action<'a> {
         let mut request = Request {
             message_type: REQUEST,
             ..self.template

@@ -119,17 +119,18 @@ impl Reply {
         let options = rest.strip_prefix(&MAGIC_COOKIE).filter(|_| fixed[0] == 2)?;
         // Options can continue in the `file` and `sname` fields (RFC 2131 section 4.1).
         let (sname, file) = (&fixed[44..108], &fixed[108..]);
-        let areas: &[&[u8]] = match concatenate_option(&[options], OPTION_OVERLOAD)[..] {
+        let areas: &[&[u8]] = match read_concatenated_option_value(&[options], OPTION_OVERLOAD)[..]
+        {
             [1] => &[options, file],
             [2] => &[options, sname],
             [3] => &[options, file, sname],
             _ => &[options],
         };
-        let number = |code| word(&concatenate_option(areas, code));
+        let number = |code| word(&read_concatenated_option_value(areas, code));
         Some(Self {
             transaction_id: word(&fixed[4..8])?,
             client_mac: fixed[28..34].try_into().ok()?,
-            message_type: *concatenate_option(areas, MESSAGE_TYPE).first()?,
+            message_type: *read_concatenated_option_value(areas, MESSAGE_TYPE).first()?,
             offered_address: word(&fixed[16..20])?.into(),
             server: number(SERVER_ID).map(Ipv4Addr::from),
             lease_secs: number(LEASE_TIME),
@@ -145,7 +146,7 @@ impl Reply {
 
 /// Returns the value of an option, which may be split into several parts (RFC 3396). The value of a
 /// missing option is empty. An area ends at its first truncated option.
-fn concatenate_option(areas: &[&[u8]], wanted_code: u8) -> Vec<u8> {
+fn read_concatenated_option_value(areas: &[&[u8]], wanted_code: u8) -> Vec<u8> {
     let mut value = Vec::new();
     for mut options in areas.iter().copied() {
         loop {

@@ -60,7 +60,7 @@ pub fn abort_sockets(
                 socket_id,
             })
         };
-        let dump = DumpMessage {
+        let dump = SockDiagMessageWithAttributes {
             message: build_request(any_socket),
             attributes: storage.map(encode_storage_request).unwrap_or_default(),
         };
@@ -163,12 +163,12 @@ impl From<DestroyRequest> for NetlinkPayload<DestroyRequest> {
 }
 
 /// A sock_diag message with request attributes, which `netlink-packet-sock-diag` cannot send.
-struct DumpMessage {
+struct SockDiagMessageWithAttributes {
     message: SockDiagMessage,
     attributes: Vec<u8>,
 }
 
-impl NetlinkSerializable for DumpMessage {
+impl NetlinkSerializable for SockDiagMessageWithAttributes {
     fn message_type(&self) -> u16 {
         self.message.message_type()
     }
@@ -184,7 +184,7 @@ impl NetlinkSerializable for DumpMessage {
     }
 }
 
-impl NetlinkDeserializable for DumpMessage {
+impl NetlinkDeserializable for SockDiagMessageWithAttributes {
     type Error = <SockDiagMessage as NetlinkDeserializable>::Error;
 
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Self::Error> {
@@ -195,8 +195,8 @@ impl NetlinkDeserializable for DumpMessage {
     }
 }
 
-impl From<DumpMessage> for NetlinkPayload<DumpMessage> {
-    fn from(message: DumpMessage) -> Self {
+impl From<SockDiagMessageWithAttributes> for NetlinkPayload<SockDiagMessageWithAttributes> {
+    fn from(message: SockDiagMessageWithAttributes) -> Self {
         Self::InnerMessage(message)
     }
 }

@@ -154,7 +154,7 @@ mod tests {
         let ports = select_bridge_ports(&snapshot, &attached.iter().copied().collect(), &vlans);
         ports
             .into_iter()
-            .map(|(index, port)| (index, port.interface))
+            .map(|(index, port)| (index, port.untagged_frames_ifindex))
             .collect()
     }
 

@@ -53,7 +53,7 @@ pub struct Connection {
 /// # Errors
 ///
 /// Fails if the kernel tracks connections but refuses to dump them.
-pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
+pub fn for_each_conntrack_entry(mut visit: impl FnMut(Connection)) -> io::Result<()> {
     if !is_conntrack_in_use()? {
         return Ok(());
     }
@@ -98,7 +98,7 @@ pub fn visit_conntrack(mut visit: impl FnMut(Connection)) -> io::Result<()> {
 /// Fails if the kernel refuses the dump, or rejects a change.
 pub fn prepare_conntrack_for_bridge_bypass(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut requests = Vec::new();
-    visit_conntrack(
+    for_each_conntrack_entry(
         |Connection {
              original, reply, ..
          }| {
@@ -120,7 +120,7 @@ pub fn prepare_conntrack_for_bridge_bypass(vips: &BTreeSet<IpAddr>) -> io::Resul
 /// Fails if the kernel refuses the dump or a removal.
 pub fn remove_masqueraded_udp_entries(addresses: &BTreeSet<IpAddr>) -> io::Result<Vec<Tuple>> {
     let mut requests = Vec::new();
-    visit_conntrack(|connection| {
+    for_each_conntrack_entry(|connection| {
         let (original, reply) = (connection.original, connection.reply);
         let is_masqueraded = reply.src == original.dst && reply.dst != original.src;
         if is_masqueraded
@@ -140,7 +140,7 @@ pub fn remove_masqueraded_udp_entries(addresses: &BTreeSet<IpAddr>) -> io::Resul
 /// # Errors
 ///
 /// Fails if the kernel refuses the dump. A protocol whose sock_diag module is missing is skipped.
-pub fn visit_sockets(mut visit: impl FnMut(Connection)) -> io::Result<()> {
+pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Result<()> {
     for protocol in [Protocol::Tcp, Protocol::Udp] {
         for (family, socket_id) in [
             (AF_INET, SocketId::new_v4()),

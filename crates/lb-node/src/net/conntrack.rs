@@ -59,7 +59,7 @@ pub fn prepare_conntrack_for_bypass(request: &Tuple) -> io::Result<()> {
         IPCTNL_MSG_CT_NEW,
         0,
         request,
-        &encode_liberal_tcp(None),
+        &encode_tcp_be_liberal_attribute(None),
     ))
 }
 
@@ -83,7 +83,9 @@ pub fn insert_conntrack_entry(request: &Tuple, timeout: Duration) -> io::Result<
     ));
     attributes.extend(encode_attribute(CTA_TIMEOUT, &seconds.to_be_bytes()));
     if request.protocol == Protocol::Tcp as u8 {
-        attributes.extend(encode_liberal_tcp(Some(TCP_CONNTRACK_ESTABLISHED)));
+        attributes.extend(encode_tcp_be_liberal_attribute(Some(
+            TCP_CONNTRACK_ESTABLISHED,
+        )));
     }
     let create_or_update = || send_request(IPCTNL_MSG_CT_NEW, NLM_F_CREATE, request, &attributes);
     match create_or_update() {
@@ -160,7 +162,7 @@ fn encode_tuple(kind: u16, tuple: &Tuple) -> Vec<u8> {
 }
 
 /// Encodes the attribute that turns off the window checks, and sets the TCP `state` if there is one.
-fn encode_liberal_tcp(state: Option<u8>) -> Vec<u8> {
+fn encode_tcp_be_liberal_attribute(state: Option<u8>) -> Vec<u8> {
     let mut fields = vec![
         encode_attribute(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &BE_LIBERAL_FLAGS),
         encode_attribute(CTA_PROTOINFO_TCP_FLAGS_REPLY, &BE_LIBERAL_FLAGS),

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     error::{NetError, Result},
-    floating::is_floating_payload,
+    floating::is_floating_address_payload,
     route_watch::RouteWatch,
 };
 
@@ -60,7 +60,7 @@ pub struct NetworkChanges {
     pub routes: bool,
     /// An ARP or NDP neighbour entry has changed.
     pub neighbours: bool,
-    /// One of the links that were passed to [`NetlinkEvents::next_or_carrier_loss`] has lost its
+    /// One of the links that were passed to [`NetlinkEvents::wait_for_changes_or_carrier_loss`] has lost its
     /// carrier.
     pub carrier_lost: bool,
 }
@@ -125,8 +125,8 @@ impl NetworkChanges {
                 && parse_route_prefix(message.payload())
                     .is_some_and(|prefix| !route_watch.has_destination_in(prefix));
             // A floating address is renewed periodically, and is in no snapshot.
-            let is_renewal =
-                message.message_type() == RTM_NEWADDR && is_floating_payload(message.payload());
+            let is_renewal = message.message_type() == RTM_NEWADDR
+                && is_floating_address_payload(message.payload());
             if !is_unwatched_route && !is_renewal {
                 changes |= change;
             }
@@ -186,7 +186,7 @@ impl NetlinkEvents {
         let duplicate = socket.socket_ref().as_fd().try_clone_to_owned();
         let filter_handle = Arc::new(duplicate.map_err(NetError::Socket)?.into());
         route_watch
-            .filter_socket(&filter_handle)
+            .attach_route_filter_to_socket(&filter_handle)
             .map_err(NetError::Socket)?;
         socket
             .socket_mut()
@@ -208,7 +208,7 @@ impl NetlinkEvents {
     ///
     /// Fails if the socket fails. The caller should then subscribe again.
     pub async fn next(&mut self) -> Result<NetworkChanges> {
-        self.next_or_carrier_loss(BTreeSet::new()).await
+        self.wait_for_changes_or_carrier_loss(BTreeSet::new()).await
     }
 
     /// Waits for the next batch of changes like [`Self::next`], but ends the batch at once if one of
@@ -217,7 +217,10 @@ impl NetlinkEvents {
     /// # Errors
     ///
     /// Fails if the socket fails. The caller should then subscribe again.
-    pub async fn next_or_carrier_loss(&mut self, watched: BTreeSet<u32>) -> Result<NetworkChanges> {
+    pub async fn wait_for_changes_or_carrier_loss(
+        &mut self,
+        watched: BTreeSet<u32>,
+    ) -> Result<NetworkChanges> {
         loop {
             let received = match self.pending_batch {
                 None => self.receive_datagram(&watched).await?,

@@ -134,7 +134,7 @@ pub(super) fn is_floating(message: &AddressMessage) -> bool {
 }
 
 /// Returns whether Naru has added the address in the unparsed payload of an address message.
-pub(super) fn is_floating_payload(payload: &[u8]) -> bool {
+pub(super) fn is_floating_address_payload(payload: &[u8]) -> bool {
     let attributes = payload.get(ADDRESS_HEADER_LEN..).unwrap_or_default();
     let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
     attributes

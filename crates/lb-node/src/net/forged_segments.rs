@@ -35,7 +35,7 @@ pub fn provoke_challenge_acks(flows: &[Tuple]) -> io::Result<()> {
     let provoke = |flow: &Tuple| {
         let client = SocketAddr::new(flow.src.to_ip(), flow.src_port.get());
         let server = SocketAddr::new(flow.dst.to_ip(), flow.dst_port.get());
-        send_segment(server, client, make_syn_ack)
+        send_segment(server, client, set_syn_and_ack_flags)
     };
     let results: Vec<io::Result<()>> = flows.iter().map(provoke).collect();
     results.into_iter().collect()
@@ -69,7 +69,7 @@ fn reset_clients(
 ) -> io::Result<usize> {
     let mut waiting: BTreeSet<&SocketAddr> = clients.iter().collect();
     for &client in clients {
-        send_segment(server, client, make_syn_ack)?;
+        send_segment(server, client, set_syn_and_ack_flags)?;
     }
     let (started_at, mut buffer) = (Instant::now(), [0; CAPTURE_LEN]);
     while !waiting.is_empty() && started_at.elapsed() < CHALLENGE_TIMEOUT {
@@ -125,7 +125,7 @@ fn parse_ack_to(server: SocketAddr, packet: &[u8]) -> Option<(SocketAddr, u32)> 
         .then_some((client, tcp.acknowledgment_number))
 }
 
-fn make_syn_ack(header: &mut TcpHeader) {
+fn set_syn_and_ack_flags(header: &mut TcpHeader) {
     (header.syn, header.ack) = (true, true);
 }
 

@@ -53,8 +53,8 @@ use rtnetlink::{
 pub use self::{
     abort::abort_sockets,
     connections::{
-        Connection, prepare_conntrack_for_bridge_bypass, remove_masqueraded_udp_entries,
-        visit_conntrack, visit_sockets,
+        Connection, for_each_conntrack_entry, for_each_socket_connection,
+        prepare_conntrack_for_bridge_bypass, remove_masqueraded_udp_entries,
     },
     conntrack::{insert_conntrack_entry, prepare_conntrack_for_bypass},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
@@ -248,7 +248,7 @@ impl NetlinkClient {
     /// # Errors
     ///
     /// Fails if the kernel does not answer.
-    pub async fn rule_source_prefixes(&self) -> Result<Vec<IpNet>> {
+    pub async fn policy_rule_source_prefixes(&self) -> Result<Vec<IpNet>> {
         let rules = self.dump_rules().await?;
         let networks = rules.iter().filter_map(|rule| {
             let source = rule

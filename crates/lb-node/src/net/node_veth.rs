@@ -65,8 +65,8 @@ pub(super) fn is_node_veth_name(name: &str) -> bool {
 /// network namespace.
 pub fn find_node_veth() -> Option<NodeVeth> {
     Some(NodeVeth {
-        stack_end: if_nametoindex(STACK_END).ok()?,
-        translating_end: if_nametoindex(TRANSLATING_END).ok()?,
+        host_stack_end_ifindex: if_nametoindex(STACK_END).ok()?,
+        nat_end_ifindex: if_nametoindex(TRANSLATING_END).ok()?,
     })
 }
 
@@ -86,14 +86,14 @@ pub fn configure_node_veth() -> io::Result<NodeVeth> {
     settings.forwarding = 1;
     settings.rp_filter = LOOSE_REVERSE_PATH_FILTER;
     let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
-    for index in [veth.stack_end, veth.translating_end] {
+    for index in [veth.host_stack_end_ifindex, veth.nat_end_ifindex] {
         let link = LinkUnspec::new_with_index(index)
             .up()
             .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings.clone()]));
         send_route_request(0, RouteNetlinkMessage::SetLink(link.build()))?;
     }
     let mut address = AddressMessageBuilder::<Ipv4Addr>::new()
-        .index(veth.stack_end)
+        .index(veth.host_stack_end_ifindex)
         .address(STACK_END_ADDRESS, 32)
         .build();
     address.header.scope = AddressScope::Host;
@@ -111,18 +111,18 @@ pub fn configure_node_veth() -> io::Result<NodeVeth> {
 ///
 /// Fails if the kernel rejects the request.
 pub fn delete_node_veth(veth: NodeVeth) -> io::Result<()> {
-    let link = LinkUnspec::new_with_index(veth.stack_end).build();
+    let link = LinkUnspec::new_with_index(veth.host_stack_end_ifindex).build();
     send_route_request(0, RouteNetlinkMessage::DelLink(link))
 }
 
 fn create_veth_pair() -> io::Result<()> {
     // Without ARP, an interface addresses its frames to its own MAC address, which the peer shares.
-    fn add_settings<T>(end: LinkMessageBuilder<T>) -> LinkMessageBuilder<T> {
+    fn configure_veth_end<T>(end: LinkMessageBuilder<T>) -> LinkMessageBuilder<T> {
         let end = end.address(NODE_VETH_MAC.to_vec()).mtu(DEVICE_MTU);
         end.arp(false).multicast(false)
     }
-    let peer = add_settings(LinkUnspec::new_with_name(TRANSLATING_END)).build();
-    let pair = add_settings(LinkVeth::new(STACK_END, TRANSLATING_END))
+    let peer = configure_veth_end(LinkUnspec::new_with_name(TRANSLATING_END)).build();
+    let pair = configure_veth_end(LinkVeth::new(STACK_END, TRANSLATING_END))
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
     send_route_request(
         NLM_F_CREATE | NLM_F_EXCL,
@@ -140,7 +140,11 @@ fn create_veth_pair() -> io::Result<()> {
 /// Fails if the kernel rejects a request.
 pub fn install_alias_and_hairpin_routes(route: &AliasRoute, veth: NodeVeth) -> io::Result<()> {
     let family = Family::of(route.source);
-    let to_hairpin_source = build_route(node_hairpin_source(family).to_ip(), 0, veth.stack_end)?;
+    let to_hairpin_source = build_route(
+        node_hairpin_source(family).to_ip(),
+        0,
+        veth.host_stack_end_ifindex,
+    )?;
     for builder in [to_hairpin_source, build_route_to_aliases(family)?] {
         let builder = builder.pref_source(route.source);
         let mut message = builder.map_err(io::Error::other)?.build();

@@ -42,7 +42,7 @@ struct WatchedDestinations {
 impl RouteWatch {
     /// Attaches a socket filter to `socket` that drops the notifications about routes to unwatched
     /// destinations. The filter is updated as destinations are added.
-    pub(super) fn filter_socket(&self, socket: &Arc<Socket>) -> io::Result<()> {
+    pub(super) fn attach_route_filter_to_socket(&self, socket: &Arc<Socket>) -> io::Result<()> {
         let mut watched = self.lock();
         let sockets = &mut watched.filtered_sockets;
         sockets.retain(|socket| socket.strong_count() > 0);

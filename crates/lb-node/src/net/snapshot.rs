@@ -69,7 +69,7 @@ pub struct Link {
     /// Whether this is a veth whose peer is in another network namespace, usually a pod's.
     pub is_veth_to_other_netns: bool,
     /// Whether pod networks connect their pods with this type of device: veth, netkit or Open vSwitch.
-    pub can_connect_pods: bool,
+    pub is_pod_interface_type: bool,
     /// Whether the interface has a qdisc other than `noqueue`, whose ordering or rate limit someone
     /// may rely on.
     pub has_qdisc: bool,
@@ -390,7 +390,7 @@ impl From<LinkMessage> for Link {
                     link.vlan_id = infos.iter().find_map(find_vlan_id);
                     link.filters_vlans = infos.iter().any(is_vlan_aware_bridge);
                     link.kind = LinkKind::from_link_info(&infos);
-                    link.can_connect_pods = infos.iter().any(can_connect_pods);
+                    link.is_pod_interface_type = infos.iter().any(is_pod_interface_type);
                     link.is_vxlan_with_static_peers = infos.iter().any(is_vxlan_with_static_peers);
                 }
                 LinkAttribute::Xdp(attributes) => {
@@ -420,7 +420,7 @@ fn find_vlan_id(info: &LinkInfo) -> Option<u16> {
     })
 }
 
-fn can_connect_pods(info: &LinkInfo) -> bool {
+fn is_pod_interface_type(info: &LinkInfo) -> bool {
     match info {
         LinkInfo::Kind(InfoKind::Other(name)) => name == "openvswitch",
         _ => matches!(info, LinkInfo::Kind(InfoKind::Veth | InfoKind::Netkit)),

@@ -25,7 +25,9 @@ impl Link {
 
     /// Whether the interface can neither receive from nor send to anything but this host.
     pub fn is_host_only(&self) -> bool {
-        self.loopback || matches!(self.kind, LinkKind::Dummy | LinkKind::Vrf) || self.is_ipvs()
+        self.loopback
+            || matches!(self.kind, LinkKind::Dummy | LinkKind::Vrf)
+            || self.holds_ipvs_service_addresses()
     }
 
     /// Whether the interface is an end of the veth pair that Naru creates for the node's own processes.
@@ -34,7 +36,7 @@ impl Link {
     }
 
     /// Whether an IPVS proxy keeps Service addresses on the interface.
-    pub fn is_ipvs(&self) -> bool {
+    pub fn holds_ipvs_service_addresses(&self) -> bool {
         IPVS_INTERFACES.contains(&self.name.as_str())
     }
 }
@@ -43,8 +45,11 @@ impl NetworkSnapshot {
     /// Removes the Service addresses of an IPVS proxy, which are not addresses of the node.
     pub(super) fn without_ipvs_addresses(mut self) -> Self {
         let links = &self.links;
-        self.addresses
-            .retain(|address| !links.get(&address.interface).is_some_and(Link::is_ipvs));
+        self.addresses.retain(|address| {
+            !links
+                .get(&address.interface)
+                .is_some_and(Link::holds_ipvs_service_addresses)
+        });
         self
     }
 
@@ -83,20 +88,20 @@ impl NetworkSnapshot {
 
     /// Returns the indices of the interfaces with an address that lead to no pod, such as a VPN, a
     /// card, or a bridge of virtual machines. An empty bridge may be waiting for its first pod.
-    pub fn list_podless_interfaces(&self) -> impl Iterator<Item = u32> {
+    pub fn list_addressed_interfaces_without_pods(&self) -> impl Iterator<Item = u32> {
         let addresses = self.addresses.iter().filter(|address| address.global);
         let addressed: BTreeSet<u32> = addresses.map(|address| address.interface).collect();
         let has_only_podless_ports = |bridge: &Link| {
             let links = self.links.values();
             let mut ports = links.filter(|port| port.master == Some(bridge.index));
-            ports.clone().next().is_some() && ports.all(|port| !port.can_connect_pods)
+            ports.clone().next().is_some() && ports.all(|port| !port.is_pod_interface_type)
         };
         let links = addressed
             .into_iter()
             .filter_map(|index| self.links.get(&index));
         links
             .filter(|link| {
-                !link.can_connect_pods && !link.is_host_only() && !self.is_pod_overlay(link)
+                !link.is_pod_interface_type && !link.is_host_only() && !self.is_pod_overlay(link)
             })
             .filter(move |link| link.kind != LinkKind::Bridge || has_only_podless_ports(link))
             .map(|link| link.index)
@@ -127,7 +132,7 @@ mod tests {
             kind,
             mac: Some(Mac([2, 0, 0, 0, 0, 1])),
             is_veth_to_other_netns: kind == LinkKind::Veth,
-            can_connect_pods: kind == LinkKind::Veth,
+            is_pod_interface_type: kind == LinkKind::Veth,
             ..Link::default()
         }
     }
@@ -201,7 +206,7 @@ mod tests {
             });
             let links: Vec<Link> = ports.chain([link(kind)]).collect();
             snapshot(&links, &["10.0.0.1/24"])
-                .list_podless_interfaces()
+                .list_addressed_interfaces_without_pods()
                 .eq([INDEX])
         };
         assert!(is_podless(Other, &[]) && is_podless(TapOrNetkit, &[]));

@@ -77,7 +77,7 @@ fn read_drop_counters(is_ipv6: bool) -> io::Result<DropCounters> {
                 "the policy of chain `{family} {} {}`",
                 chain.table, chain.name
             );
-            counters.insert(name, chain.packets);
+            counters.insert(name, chain.packet_count);
         }
     })?;
     dump_nftables(GET_RULES, |family, attributes| {
@@ -87,7 +87,7 @@ fn read_drop_counters(is_ipv6: bool) -> io::Result<DropCounters> {
         if rule.drops_packets {
             let (handle, table, chain) = (rule.handle, rule.table, rule.chain);
             let name = format!("the rule with handle {handle} in chain `{family} {table} {chain}`");
-            counters.insert(name, rule.packets);
+            counters.insert(name, rule.packet_count);
         }
     })?;
     Ok(counters)
@@ -97,7 +97,7 @@ struct Chain {
     table: String,
     name: String,
     has_drop_policy: bool,
-    packets: Option<u64>,
+    packet_count: Option<u64>,
 }
 
 impl Chain {
@@ -109,7 +109,7 @@ impl Chain {
             name: parse_string(attributes.get(NFTA_CHAIN_NAME)?),
             // Only base chains have a policy. 0 is NF_DROP.
             has_drop_policy: policy == Some(0),
-            packets: attributes.get(NFTA_CHAIN_COUNTERS).and_then(|counters| {
+            packet_count: attributes.get(NFTA_CHAIN_COUNTERS).and_then(|counters| {
                 parse_be_number(Attributes(counters).get(NFTA_COUNTER_PACKETS)?)
             }),
         })
@@ -121,7 +121,7 @@ struct Rule {
     chain: String,
     handle: u64,
     drops_packets: bool,
-    packets: Option<u64>,
+    packet_count: Option<u64>,
 }
 
 impl Rule {
@@ -132,7 +132,7 @@ impl Rule {
             chain: parse_string(attributes.get(NFTA_RULE_CHAIN)?),
             handle: parse_be_number(attributes.get(NFTA_RULE_HANDLE)?)?,
             drops_packets: false,
-            packets: None,
+            packet_count: None,
         };
         for (_, expression) in Attributes(attributes.get(NFTA_RULE_EXPRESSIONS)?).iter() {
             let expression = Attributes(expression);
@@ -142,7 +142,7 @@ impl Rule {
             let data = Attributes(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
             match name.as_str() {
                 "counter" => {
-                    rule.packets = data.get(NFTA_COUNTER_PACKETS).and_then(parse_be_number);
+                    rule.packet_count = data.get(NFTA_COUNTER_PACKETS).and_then(parse_be_number);
                 }
                 "immediate" => rule.drops_packets |= is_drop_verdict(data),
                 "reject" => rule.drops_packets = true,

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathProbe {
     /// The interface that the probe enters through, as (index, name, MAC address).
-    pub interface: (u32, String, Mac),
+    pub ingress_index_name_and_mac: (u32, String, Mac),
     /// The IP and MAC address of the neighbour that the probe uses as its source. No packet is sent
     /// to this neighbour.
     pub spoofed_client: (IpAddr, Mac),
@@ -91,12 +91,14 @@ pub fn run_probes(
     flow_table: &Arc<FlowTables>,
 ) -> io::Result<Vec<ProbeOutcome>> {
     let mut senders = BTreeMap::new();
-    for (index, name, _) in probes.iter().map(|probe| &probe.interface) {
+    for (index, name, _) in probes.iter().map(|probe| &probe.ingress_index_name_and_mac) {
         if !senders.contains_key(index) {
             senders.insert(*index, ProbeSender::open(name, *index)?);
         }
     }
-    let send = |probe: &PathProbe, packet| senders[&probe.interface.0].send(probe, packet);
+    let send = |probe: &PathProbe, packet| {
+        senders[&probe.ingress_index_name_and_mac.0].send(probe, packet)
+    };
     let all_probes: Vec<&PathProbe> = probes.iter().collect();
     for probe in &all_probes {
         send(probe, ProbeSegment::Syn)?;
@@ -108,7 +110,8 @@ pub fn run_probes(
         for probe in &unanswered {
             send(probe, ProbeSegment::Syn)?;
         }
-        let still_unanswered = wait_for_replies(&unanswered, flow_table, || tap.read_pending())?;
+        let still_unanswered =
+            wait_for_replies(&unanswered, flow_table, || tap.read_queued_packets())?;
         for probe in still_unanswered {
             last_seen_by_tuple.insert(
                 probe.tuple(),

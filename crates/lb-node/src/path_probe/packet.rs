@@ -41,7 +41,10 @@ impl ProbeSender {
 }
 
 fn build_frame(probe: &PathProbe, packet: ProbeSegment) -> io::Result<Vec<u8>> {
-    let link = PacketBuilder::ethernet2(probe.spoofed_client.1.0, probe.interface.2.0);
+    let link = PacketBuilder::ethernet2(
+        probe.spoofed_client.1.0,
+        probe.ingress_index_name_and_mac.2.0,
+    );
     let network = match (probe.spoofed_client.0, probe.frontend.ip()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), 64),
         (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), 64),

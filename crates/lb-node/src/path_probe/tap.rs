@@ -47,7 +47,7 @@ impl ProbeCapture {
     }
 
     /// Reads all packets that are queued on the socket, without blocking.
-    pub(super) fn read_pending(&mut self) -> io::Result<()> {
+    pub(super) fn read_queued_packets(&mut self) -> io::Result<()> {
         let mut buffer = [0; CAPTURE_LEN];
         loop {
             let (length, link_addr) =

@@ -60,7 +60,7 @@ pub struct KubeSource {
     pub load_balancer_class: Option<String>,
     /// A channel whose value is `true` while kube-proxy, and not Naru, serves cluster IPs and node
     /// ports. If there is no channel, Naru always serves them.
-    pub kube_proxy_coexistence: Option<watch::Receiver<bool>>,
+    pub coexists_with_kube_proxy: Option<watch::Receiver<bool>>,
     /// The directory in which the API servers' endpoint addresses are saved for failover. If
     /// `None`, only the configured address is used.
     pub state_dir: Option<PathBuf>,
@@ -154,7 +154,7 @@ impl KubeSource {
             let (sender, mut receiver) = mpsc::channel(1);
             let watch_task = self.clone().run_watch_loop(sender, |result, _, _| result);
             tokio::select! {
-                Some(update) = receiver.recv() => update.state,
+                Some(update) = receiver.recv() => update.new_config,
                 () = watch_task => Err(connection_error("its watches have ended".to_owned())),
             }
         })
@@ -183,7 +183,7 @@ impl KubeSource {
             legacy_config_map: store.and_then(|store| {
                 Some(
                     store
-                        .legacy_configs
+                        .legacy_metallb_configs
                         .current_objects()
                         .next()?
                         .object
@@ -199,7 +199,7 @@ impl KubeSource {
         sender: mpsc::Sender<SourceUpdate<T>>,
         build_update: impl Fn(LoadResult, Option<&ObjectStore>, Arc<GatewayEvaluation>) -> T,
     ) {
-        let mut beside = self.kube_proxy_coexistence.clone();
+        let mut beside = self.coexists_with_kube_proxy.clone();
         let options = TranslateOptions {
             load_balancer_class: self.load_balancer_class.clone(),
             allocate_only_from_pools: true,
@@ -225,7 +225,7 @@ impl KubeSource {
             let result = if store.is_synced() {
                 Some(store.translate(&mut cache))
             } else if Instant::now() >= deadline {
-                Some(Err(store.sync_error()))
+                Some(Err(store.incomplete_initial_list_error()))
             } else {
                 None
             };
@@ -236,7 +236,7 @@ impl KubeSource {
                 last = Some(update.clone());
                 if sender
                     .send(SourceUpdate {
-                        state: update,
+                        new_config: update,
                         detected_at,
                     })
                     .await

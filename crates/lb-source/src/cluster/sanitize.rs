@@ -22,7 +22,7 @@ pub(super) fn strip_possibly_invalid_service_fields(
     let service = &sourced.object;
     let mut sanitized = service.clone();
     if let Some(annotations) = &mut sanitized.metadata.annotations {
-        annotations.retain(|key, _| !kubernetes::can_annotation_be_invalid(key));
+        annotations.retain(|key, _| !kubernetes::is_annotation_value_validated(key));
     }
     let spec = sanitized.spec.as_mut()?;
     spec.load_balancer_ip = None;

@@ -47,8 +47,8 @@ pub(crate) struct ObjectStore {
     pub(super) bgp_advertisements: ObjectTable<BgpAdvertisement>,
     pub(super) communities: ObjectTable<Community>,
     pub(super) bfd_profiles: ObjectTable<BfdProfile>,
-    pub(super) credentials: ObjectTable<PasswordSecret>,
-    pub(super) legacy_configs: ObjectTable<LegacyMetalLbConfig>,
+    pub(super) bgp_password_secrets: ObjectTable<PasswordSecret>,
+    pub(super) legacy_metallb_configs: ObjectTable<LegacyMetalLbConfig>,
     pub(super) gateway_classes: ObjectTable<GatewayClass>,
     pub(super) gateways: ObjectTable<Gateway>,
     pub(super) tcp_routes: ObjectTable<TcpRoute>,
@@ -88,7 +88,7 @@ macro_rules! for_each_table {
         for_each_table!(
             $store, $table => $work,
             services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
-            communities bfd_profiles credentials legacy_configs gateway_classes gateways tcp_routes udp_routes reference_grants
+            communities bfd_profiles bgp_password_secrets legacy_metallb_configs gateway_classes gateways tcp_routes udp_routes reference_grants
         )
     };
     ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
@@ -117,7 +117,9 @@ impl ObjectStore {
         store.bgp_advertisements.http_codes_meaning_kind_unavailable = absent_codes;
         store.communities.http_codes_meaning_kind_unavailable = absent_codes;
         store.bfd_profiles.http_codes_meaning_kind_unavailable = absent_codes;
-        store.credentials.http_codes_meaning_kind_unavailable = absent_codes;
+        store
+            .bgp_password_secrets
+            .http_codes_meaning_kind_unavailable = absent_codes;
         store.gateway_classes.http_codes_meaning_kind_unavailable = absent_codes;
         store.gateways.http_codes_meaning_kind_unavailable = absent_codes;
         store.tcp_routes.http_codes_meaning_kind_unavailable = absent_codes;
@@ -155,10 +157,10 @@ impl ObjectStore {
             .replace_all(&objects.communities, &mut warnings);
         self.bfd_profiles
             .replace_all(&objects.bfd_profiles, &mut warnings);
-        self.credentials
-            .replace_all(&objects.credentials, &mut warnings);
-        self.legacy_configs
-            .replace_all(&objects.legacy_configs, &mut warnings);
+        self.bgp_password_secrets
+            .replace_all(&objects.bgp_password_secrets, &mut warnings);
+        self.legacy_metallb_configs
+            .replace_all(&objects.legacy_metallb_configs, &mut warnings);
         self.gateway_classes
             .replace_all(&objects.gateway_classes, &mut warnings);
         self.gateways.replace_all(&objects.gateways, &mut warnings);
@@ -191,7 +193,7 @@ impl ObjectStore {
     }
 
     /// Returns an error that names the kinds whose initial list has not completed, and why.
-    pub(super) fn sync_error(&self) -> RejectedSource {
+    pub(super) fn incomplete_initial_list_error(&self) -> RejectedSource {
         let waiting = self.watch_states().filter(|(_, listed, _)| !listed);
         let problems = group_kinds_by_error(waiting).map(|(error, kinds)| match error {
             Some(error) => format!("{kinds} objects cannot be listed: {error}"),
@@ -349,7 +351,7 @@ impl ObjectStore {
                     object_name: label,
                     message: format!("{message}; {}; {consequence}", problem.remedy),
                     object_rejected: true,
-                    is_mistake: false,
+                    fails_config_check: false,
                 });
         }
         warnings
@@ -425,7 +427,7 @@ impl ObjectStore {
             sanitize::strip_possibly_invalid_service_fields(service, &self.options)
         }) || pools.store_copy_without_invalid_fields(label, |pool| {
             sanitize::pool_reduced_to_allocated_addresses(&pool.object, services.current_objects())
-        }) || (self.legacy_configs).store_copy_without_invalid_fields(label, |config| {
+        }) || (self.legacy_metallb_configs).store_copy_without_invalid_fields(label, |config| {
             config.object.filter_map_pools(|pool| {
                 sanitize::pool_reduced_to_allocated_addresses(pool, services.current_objects())
             })
@@ -444,7 +446,7 @@ impl ObjectStore {
                 error.unwrap_or_default()
             ),
             object_rejected: false,
-            is_mistake: false,
+            fails_config_check: false,
         });
         warnings.collect()
     }
@@ -494,8 +496,12 @@ impl ObjectStore {
                 .valid_objects_and_fallbacks(fallbacks),
             communities: self.communities.valid_objects_and_fallbacks(fallbacks),
             bfd_profiles: self.bfd_profiles.valid_objects_and_fallbacks(fallbacks),
-            credentials: self.credentials.valid_objects_and_fallbacks(fallbacks),
-            legacy_configs: self.legacy_configs.valid_objects_and_fallbacks(fallbacks),
+            bgp_password_secrets: self
+                .bgp_password_secrets
+                .valid_objects_and_fallbacks(fallbacks),
+            legacy_metallb_configs: self
+                .legacy_metallb_configs
+                .valid_objects_and_fallbacks(fallbacks),
             gateway_classes: self.gateway_classes.valid_objects_and_fallbacks(fallbacks),
             gateways: self.gateways.valid_objects_and_fallbacks(fallbacks),
             tcp_routes: self.tcp_routes.valid_objects_and_fallbacks(fallbacks),

@@ -131,7 +131,7 @@ impl<T: KubeObject> ObjectTable<T> {
                     first.origin
                 ),
                 object_rejected: true,
-                is_mistake: false,
+                fails_config_check: false,
             });
         }
         let _ = self.apply_event(Ok(Event::InitDone));
@@ -191,7 +191,7 @@ impl<T: KubeObject> ObjectTable<T> {
                     "{error}; correct that field, or delete the object; {consequence}"
                 ),
                 object_rejected: true,
-                is_mistake: false,
+                fails_config_check: false,
             }
         })
     }

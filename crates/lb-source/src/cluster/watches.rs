@@ -129,13 +129,13 @@ pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange
             &unfiltered
                 .clone()
                 .fields(&format!("type={}", password_secret::SECRET_TYPE)),
-            |store| &mut store.credentials,
+            |store| &mut store.bgp_password_secrets,
             Secret::into,
         ),
         watch_cluster_wide(
             context,
             &legacy,
-            |store| &mut store.legacy_configs,
+            |store| &mut store.legacy_metallb_configs,
             ConfigMap::into,
         ),
         watch_gateway_kind(context, &unfiltered, |store| &mut store.gateway_classes),

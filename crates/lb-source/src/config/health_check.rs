@@ -4,7 +4,7 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
-use lb_model::{CommandProbe, HealthCheck, HealthProbe, ProbeClientCertificate, ProbeTrust};
+use lb_model::{CommandProbe, HealthCheck, HealthProbe, ProbeClientCertificate, ProbeTrustAnchors};
 use nix::unistd::{AccessFlags, access};
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Deserializer};
@@ -188,7 +188,8 @@ impl HealthCheckFields {
         set_option(check, "ca", self.ca.as_ref(), reporter);
         if let Some(file) = &self.ca_file {
             let result = health::require_tls(check, "ca_file").and_then(|tls| {
-                tls.trust = ProbeTrust::CaFile(validate_certificate_file("ca_file", &file.value)?);
+                tls.trust_anchors =
+                    ProbeTrustAnchors::CaFile(validate_certificate_file("ca_file", &file.value)?);
                 Ok(())
             });
             reporter.ok_or_report(file, result);
@@ -203,7 +204,7 @@ impl HealthCheckFields {
             let choices = "`ca_file: /path/to/ca.crt`, or `verify: false`";
             reporter.ok_or_report(
                 kind,
-                health::require_one_trust_option(check, given, choices),
+                health::require_one_tls_verification_option(check, given, choices),
             );
         }
         if let Some(file) = self

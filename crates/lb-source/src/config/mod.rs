@@ -74,7 +74,7 @@ const TAG_REMEDY: &str =
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ConfigDocument {
-    #[serde(default, deserialize_with = "deserialize_present")]
+    #[serde(default, deserialize_with = "deserialize_some_if_key_present")]
     services: Option<List<ServiceEntry>>,
     floating_addresses: Option<List<FloatingEntry>>,
     #[serde(default)]
@@ -84,7 +84,7 @@ struct ConfigDocument {
 
 /// Deserializes an optional field as `Some` whenever its key is present. By default, serde would treat a
 /// key without a value like a missing key.
-fn deserialize_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn deserialize_some_if_key_present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)
@@ -138,7 +138,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     };
     for line in yaml::find_lines_with_tags(text) {
         let message = "YAML reads an unquoted `!` as a tag, and drops it from the value";
-        diagnostics.warn_of_unworkable_entry(
+        diagnostics.warn_of_misconfigured_entry(
             &SourceLocation::at_line(&file, line),
             "",
             message,
@@ -341,7 +341,7 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
 
     fn list_mistakes(text: &str) -> Vec<String> {
         let warnings = parse_config("naru.yaml", text).expect(text).warnings;
-        let mistakes = warnings.iter().filter(|warning| warning.is_mistake);
+        let mistakes = warnings.iter().filter(|warning| warning.fails_config_check);
         mistakes.map(ToString::to_string).collect()
     }
 

@@ -49,7 +49,7 @@ pub(super) fn validate_gateway(
         object: ObjectIdentityAndStatus::from_resource(sourced),
         created_at: creation_time(metadata),
         accepted,
-        annotations_valid: Ok(()),
+        annotation_validation_result: Ok(()),
         annotations: merged(&metadata.annotations, &spec.infrastructure.annotations),
         labels: merged(&metadata.labels, &spec.infrastructure.labels),
         addresses: addresses.unwrap_or_default(),

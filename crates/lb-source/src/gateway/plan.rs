@@ -73,7 +73,7 @@ pub(crate) struct Gateway {
     pub(crate) created_at: Option<i64>,
     pub(crate) accepted: ConditionResult,
     /// The result of validating the Gateway's annotations.
-    pub(crate) annotations_valid: ConditionResult,
+    pub(crate) annotation_validation_result: ConditionResult,
     pub(crate) annotations: Labels,
     pub(crate) labels: Labels,
     /// The addresses requested in `spec.addresses`. `None` lets Naru allocate the address.
@@ -114,7 +114,8 @@ pub(super) struct Route {
     /// The route's `parentRefs` to Naru's Gateways, each with its `Accepted` condition.
     /// `Ok(Some(message))` means that the route is accepted, but an older route gets the listener's
     /// traffic.
-    pub(super) parents: Vec<(GatewayApiReference, ConditionResult<Option<String>>)>,
+    pub(super) parent_refs_with_acceptance:
+        Vec<(GatewayApiReference, ConditionResult<Option<String>>)>,
 }
 
 /// Splits `NAMESPACE/gateway/NAME`, the name under which a Gateway requests addresses, into
@@ -168,7 +169,7 @@ impl ObjectIdentityAndStatus {
             // If this were true, a restarted agent would apply no file, in order to preserve an
             // earlier version.
             object_rejected: false,
-            is_mistake: false,
+            fails_config_check: false,
         }
     }
 
@@ -184,7 +185,7 @@ impl ObjectIdentityAndStatus {
         let failure = accepted.as_ref().err()?;
         Some(ConfigWarning {
             // A Gateway that exceeds a limit is reported with the Services that do.
-            is_mistake: failure.reason != OVER_LIMIT,
+            fails_config_check: failure.reason != OVER_LIMIT,
             ..self.warning(&failure.message)
         })
     }
@@ -202,7 +203,7 @@ impl GatewayEvaluation {
             warnings.extend(object.outage_warning(&gateway.accepted));
             // An annotation for which the Gateway is not accepted fails both conditions.
             if gateway.accepted.is_ok() {
-                warnings.extend(object.failure_warning(&gateway.annotations_valid));
+                warnings.extend(object.failure_warning(&gateway.annotation_validation_result));
             }
             for listener in &gateway.listeners {
                 warnings.extend(object.outage_warning(&listener.accepted));
@@ -210,7 +211,7 @@ impl GatewayEvaluation {
             }
         }
         for route @ Route { object, .. } in &self.routes {
-            for (_, accepted) in &route.parents {
+            for (_, accepted) in &route.parent_refs_with_acceptance {
                 warnings.extend(object.failure_warning(accepted));
                 warnings.extend(object.failure_warning(&route.resolved_refs));
                 warnings.extend(

@@ -68,7 +68,7 @@ pub(super) fn attach_routes<const UDP: bool>(
         plan.routes.push(Route {
             object,
             resolved_refs: resolved,
-            parents,
+            parent_refs_with_acceptance: parents,
         });
     }
 }

@@ -147,7 +147,7 @@ impl StatusBuilder<'_> {
         let conditions = [
             accepted,
             Condition::from_result("Programmed", &programmed),
-            Condition::from_result(VALID_ANNOTATIONS, &gateway.annotations_valid),
+            Condition::from_result(VALID_ANNOTATIONS, &gateway.annotation_validation_result),
         ];
         let addresses = allocation.addresses.iter();
         let addresses = addresses.map(|ip| json!({ "type": "IPAddress", "value": ip }));
@@ -208,7 +208,7 @@ impl StatusBuilder<'_> {
         let (old_entries, mut parents): (Vec<_>, Vec<_>) = before()
             .cloned()
             .partition(|entry| entry["controllerName"] == CONTROLLER_NAME);
-        let new_entries = route.parents.iter().map(|(parent, accepted)| {
+        let new_entries = route.parent_refs_with_acceptance.iter().map(|(parent, accepted)| {
             let mut parent = json!(parent);
             if let Some(fields) = parent.as_object_mut() {
                 fields.retain(|_, value| !value.is_null());

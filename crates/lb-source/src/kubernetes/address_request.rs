@@ -21,7 +21,7 @@ const SHARING_ANNOTATION: &str = "allow-shared-ip";
 
 /// Returns whether Naru validates the value of this annotation, so that it can make a Service invalid. That
 /// is true of `naru.dev/*` and MetalLB's `loadBalancerIPs`. Pool names and sharing keys accept any text.
-pub(crate) fn can_annotation_be_invalid(annotation: &str) -> bool {
+pub(crate) fn is_annotation_value_validated(annotation: &str) -> bool {
     let mut prefixes = METALLB_PREFIXES.iter();
     annotation.starts_with(super::annotations::PREFIX)
         || prefixes.any(|prefix| annotation.strip_prefix(prefix) == Some(IPS_ANNOTATION))

@@ -26,7 +26,7 @@ pub(super) struct ServiceAddresses {
     /// announce them.
     pub(super) external_ips: BTreeSet<IpAddr>,
     /// The subset of `external_ips` that another load balancer has assigned.
-    pub(super) foreign_load_balancer_ips: BTreeSet<IpAddr>,
+    pub(super) ips_from_other_load_balancer: BTreeSet<IpAddr>,
     /// `spec.clusterIPs`, unless they are left to kube-proxy.
     pub(super) cluster_ips: BTreeSet<IpAddr>,
     /// Whether Naru serves the node ports listed in the spec.
@@ -43,7 +43,7 @@ impl ServiceAddresses {
     /// Returns whether Naru has anything to serve for the Service port: an external address, a
     /// cluster IP, or a node port that is left to kube-proxy but may still have connections through
     /// Naru.
-    pub(super) fn is_reachable(&self, port: &ParsedPort) -> bool {
+    pub(super) fn has_anything_to_serve_on_port(&self, port: &ParsedPort) -> bool {
         let drains = self.node_ports_left_to_kube_proxy && port.node_port.is_some();
         !self.cluster_ips.is_empty() || self.is_externally_reachable(port) || drains
     }
@@ -125,7 +125,7 @@ pub(super) fn parse_addresses(
             } else {
                 addresses.external_ips = address_request::ingress_ips_with_vip_mode(service);
                 addresses
-                    .foreign_load_balancer_ips
+                    .ips_from_other_load_balancer
                     .clone_from(&addresses.external_ips);
             }
         }

@@ -35,7 +35,7 @@ pub struct TranslationCache {
     pub(super) gateway_listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
     /// For each accepted Gateway, the backends of all its listeners, and whether the Gateway was refused
     /// for exceeding a size limit, such as the number of endpoints.
-    pub(super) gateway_backends: Vec<(Vec<Backend>, bool)>,
+    pub(super) gateway_backends_and_is_over_limit: Vec<(Vec<Backend>, bool)>,
     /// The Service that got each frontend (IP, port and protocol) on an external IP in the last successful
     /// translation. It keeps the frontend if another Service lists the same external IP.
     pub(super) external_ip_owners: ExternalIpOwners,

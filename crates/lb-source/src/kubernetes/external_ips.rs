@@ -31,13 +31,13 @@ enum FrontendUsage {
 /// One Service's use of a frontend (IP, port and protocol) that other Services may use too. The fields are
 /// compared in order, and the Service with the smallest value gets the frontend.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim<'a> {
+struct FrontendClaim<'a> {
     kind: FrontendUsage,
     /// Whether the frontend belonged to no Service or to another one in the last translation.
     is_new: bool,
     /// Whether the time of the Service's last change is unknown, and that time. The flag comes first so
     /// that an unknown time sorts last, and loses a conflict.
-    modified: (bool, Option<&'a Time>),
+    modification_time_sort_key: (bool, Option<&'a Time>),
     service: &'a ObjectKey,
 }
 
@@ -54,17 +54,17 @@ impl ExternalIpOwners {
         services: &TranslatedServices,
         nodes: &BTreeMap<String, Node>,
     ) -> Self {
-        let mut winners: BTreeMap<Frontend, Claim<'_>> = BTreeMap::new();
+        let mut winners: BTreeMap<Frontend, FrontendClaim<'_>> = BTreeMap::new();
         let build_claim = |key, frontend: &Frontend, kind| {
             let (service, entry) = services.get_key_value::<ObjectKey>(key)?;
             let modified = entry.input.service.object.last_modified();
-            Some(Claim {
+            Some(FrontendClaim {
                 kind,
                 is_new: self
                     .0
                     .get(frontend)
                     .is_none_or(|(owner, _)| owner != service),
-                modified: (modified.is_none(), modified),
+                modification_time_sort_key: (modified.is_none(), modified),
                 service,
             })
         };
@@ -73,7 +73,7 @@ impl ExternalIpOwners {
             for frontend in ports.flat_map(|(_, port)| &port.external_ip_frontends) {
                 let kind = match entry
                     .translated
-                    .foreign_load_balancer_ips
+                    .ips_from_other_load_balancer
                     .contains(&frontend.addr.ip())
                 {
                     true => FrontendUsage::LoadBalancerIp,
@@ -165,7 +165,7 @@ impl ExternalIpOwners {
             // The controller publishes an Event for a rejection. In a file, a rejection would mark
             // the whole configuration as not applied.
             object_rejected: *origin == SourceLocation::Cluster,
-            is_mistake: false,
+            fails_config_check: false,
         });
     }
 

@@ -63,7 +63,8 @@ impl TranslationCache {
                 source_ranges: listeners.len() * template.source_ranges.len(),
             };
             let checked = size.check_limits();
-            self.gateway_backends.push((backends, checked.is_err()));
+            self.gateway_backends_and_is_over_limit
+                .push((backends, checked.is_err()));
             if let Err(refusal) = checked {
                 gateway.accepted = fail_condition(OVER_LIMIT, &refusal);
                 desired
@@ -91,8 +92,8 @@ impl TranslationCache {
                         "listener {} ignores naru.dev/health-check: {error}",
                         listener.name
                     );
-                    gateway.annotations_valid = gateway
-                        .annotations_valid
+                    gateway.annotation_validation_result = gateway
+                        .annotation_validation_result
                         .clone()
                         .and(fail_condition("Invalid", message));
                     service.health_check = None;
@@ -140,7 +141,7 @@ impl TranslationCache {
         changed: impl Fn(&ObjectKey) -> bool,
         desired: &mut DesiredState,
     ) -> Option<()> {
-        for (backends, is_refused) in &self.gateway_backends {
+        for (backends, is_refused) in &self.gateway_backends_and_is_over_limit {
             if backends.iter().any(|backend| changed(&backend.service))
                 && (*is_refused
                     || self.count_backend_endpoints(backends) > MAX_BACKENDS_PER_SERVICE)
@@ -220,7 +221,7 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
         .accepted
         .clone()
         .and(condition_from_diagnostics("InvalidParameters", &fatal));
-    gateway.annotations_valid = condition_from_diagnostics("Invalid", &fatal)
+    gateway.annotation_validation_result = condition_from_diagnostics("Invalid", &fatal)
         .and(condition_from_diagnostics("Invalid", &minor));
     (request, template)
 }

@@ -75,8 +75,11 @@ impl TranslationCache {
                 ..options.clone()
             };
             let mut diagnostics = Diagnostics::default();
-            let TranslatedService { ports, refusal, .. } =
-                service::translate_service(key, &input, &options, &mut diagnostics);
+            let TranslatedService {
+                ports,
+                size_limit_error: refusal,
+                ..
+            } = service::translate_service(key, &input, &options, &mut diagnostics);
             let mut pairs = entry.translated.ports.iter().zip(&ports);
             let only_endpoints_differ = entry.translated.ports.len() == ports.len()
                 && pairs.all(|(before, after)| {
@@ -84,7 +87,7 @@ impl TranslationCache {
                 });
             if !only_endpoints_differ
                 || diagnostics != entry.diagnostics
-                || refusal != entry.translated.refusal
+                || refusal != entry.translated.size_limit_error
             {
                 return None;
             }
@@ -131,8 +134,8 @@ impl KubernetesObjects {
             bgp_advertisements,
             communities,
             bfd_profiles,
-            credentials,
-            legacy_configs,
+            bgp_password_secrets: credentials,
+            legacy_metallb_configs: legacy_configs,
             gateway_classes,
             gateways,
             tcp_routes,
@@ -149,8 +152,8 @@ impl KubernetesObjects {
             && all_ptr_eq(bgp_advertisements, &newer.bgp_advertisements)
             && all_ptr_eq(communities, &newer.communities)
             && all_ptr_eq(bfd_profiles, &newer.bfd_profiles)
-            && all_ptr_eq(credentials, &newer.credentials)
-            && all_ptr_eq(legacy_configs, &newer.legacy_configs)
+            && all_ptr_eq(credentials, &newer.bgp_password_secrets)
+            && all_ptr_eq(legacy_configs, &newer.legacy_metallb_configs)
             && all_ptr_eq(gateway_classes, &newer.gateway_classes)
             && all_ptr_eq(gateways, &newer.gateways)
             && all_ptr_eq(tcp_routes, &newer.tcp_routes)

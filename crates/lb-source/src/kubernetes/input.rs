@@ -19,7 +19,7 @@ pub(super) struct ServiceTranslationInputs {
     /// The Service's Endpoints object, converted to one EndpointSlice for each of its `subsets`. It is
     /// stored so that the conversion is not repeated for each port.
     pub(super) legacy_slices: Vec<CompactEndpointSlice>,
-    /// Whether load balancer IPs are allocated from pools.
+    /// Whether load balancer IPs are allocated only from pools.
     pub(super) allocate_only_from_pools: bool,
 }
 
@@ -47,10 +47,10 @@ pub(super) struct TranslatedService {
     pub(super) address_request: Option<Arc<lb_model::AddressRequest>>,
     /// The IPs that another load balancer has assigned to the Service. Naru serves them like
     /// `spec.externalIPs`.
-    pub(super) foreign_load_balancer_ips: BTreeSet<IpAddr>,
+    pub(super) ips_from_other_load_balancer: BTreeSet<IpAddr>,
     /// The reason why the Service is refused, if it exceeds the limit on frontends, backends or source
     /// ranges. `ports` is then empty.
-    pub(super) refusal: Option<String>,
+    pub(super) size_limit_error: Option<String>,
 }
 
 /// The cached translation of one Service, with the inputs that produced it.

@@ -31,7 +31,7 @@ use lb_model::{DesiredState, Frontend, Labels, LoadBalancerName};
 
 pub use self::address_request::load_balancer_ingress;
 pub(super) use self::{
-    address_request::can_annotation_be_invalid, incremental::all_ptr_eq,
+    address_request::is_annotation_value_validated, incremental::all_ptr_eq,
     nodes::are_node_versions_equivalent, policies::has_valid_source_ranges,
 };
 pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
@@ -96,9 +96,9 @@ pub struct KubernetesObjects {
     /// The `metallb.io/v1beta1` BFDProfile objects.
     pub bfd_profiles: Vec<Arc<WithOrigin<BfdProfile>>>,
     /// The `v1` Secrets of type `kubernetes.io/basic-auth`, which hold BGP passwords.
-    pub credentials: Vec<Arc<WithOrigin<PasswordSecret>>>,
+    pub bgp_password_secrets: Vec<Arc<WithOrigin<PasswordSecret>>>,
     /// MetalLB's legacy ConfigMap, which its CRDs replaced.
-    pub legacy_configs: Vec<Arc<WithOrigin<LegacyMetalLbConfig>>>,
+    pub legacy_metallb_configs: Vec<Arc<WithOrigin<LegacyMetalLbConfig>>>,
     /// The Gateway API's GatewayClass objects.
     pub gateway_classes: Vec<Arc<WithOrigin<GatewayClass>>>,
     /// The Gateway API's Gateway objects.
@@ -129,8 +129,10 @@ impl KubernetesObjects {
                 .extend_from_slice(&source.bgp_advertisements);
             all.communities.extend_from_slice(&source.communities);
             all.bfd_profiles.extend_from_slice(&source.bfd_profiles);
-            all.credentials.extend_from_slice(&source.credentials);
-            all.legacy_configs.extend_from_slice(&source.legacy_configs);
+            all.bgp_password_secrets
+                .extend_from_slice(&source.bgp_password_secrets);
+            all.legacy_metallb_configs
+                .extend_from_slice(&source.legacy_metallb_configs);
             all.gateway_classes
                 .extend_from_slice(&source.gateway_classes);
             all.gateways.extend_from_slice(&source.gateways);
@@ -144,29 +146,29 @@ impl KubernetesObjects {
 
     /// Returns the objects of all kinds.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &dyn StoredObject> {
-        fn erase<T: KubeObject>(
+        fn as_dyn_stored_objects<T: KubeObject>(
             objects: &[Arc<WithOrigin<T>>],
         ) -> impl Iterator<Item = &dyn StoredObject> {
             objects.iter().map(|object| &**object as &dyn StoredObject)
         }
-        erase(&self.services)
-            .chain(erase(&self.endpoints))
-            .chain(erase(&self.slices))
-            .chain(erase(&self.nodes))
-            .chain(erase(&self.namespaces))
-            .chain(erase(&self.pools))
-            .chain(erase(&self.l2_advertisements))
-            .chain(erase(&self.bgp_peers))
-            .chain(erase(&self.bgp_advertisements))
-            .chain(erase(&self.communities))
-            .chain(erase(&self.bfd_profiles))
-            .chain(erase(&self.credentials))
-            .chain(erase(&self.legacy_configs))
-            .chain(erase(&self.gateway_classes))
-            .chain(erase(&self.gateways))
-            .chain(erase(&self.tcp_routes))
-            .chain(erase(&self.udp_routes))
-            .chain(erase(&self.reference_grants))
+        as_dyn_stored_objects(&self.services)
+            .chain(as_dyn_stored_objects(&self.endpoints))
+            .chain(as_dyn_stored_objects(&self.slices))
+            .chain(as_dyn_stored_objects(&self.nodes))
+            .chain(as_dyn_stored_objects(&self.namespaces))
+            .chain(as_dyn_stored_objects(&self.pools))
+            .chain(as_dyn_stored_objects(&self.l2_advertisements))
+            .chain(as_dyn_stored_objects(&self.bgp_peers))
+            .chain(as_dyn_stored_objects(&self.bgp_advertisements))
+            .chain(as_dyn_stored_objects(&self.communities))
+            .chain(as_dyn_stored_objects(&self.bfd_profiles))
+            .chain(as_dyn_stored_objects(&self.bgp_password_secrets))
+            .chain(as_dyn_stored_objects(&self.legacy_metallb_configs))
+            .chain(as_dyn_stored_objects(&self.gateway_classes))
+            .chain(as_dyn_stored_objects(&self.gateways))
+            .chain(as_dyn_stored_objects(&self.tcp_routes))
+            .chain(as_dyn_stored_objects(&self.udp_routes))
+            .chain(as_dyn_stored_objects(&self.reference_grants))
     }
 
     /// Copies back the objects of `previous` that are missing from `self`, if `filter` accepts
@@ -177,7 +179,7 @@ impl KubernetesObjects {
         previous: &Self,
         filter: &dyn Fn(&SourceLocation, &str) -> bool,
     ) -> bool {
-        fn restore<T: KubeObject>(
+        fn restore_missing_objects_of_kind<T: KubeObject>(
             current: &mut Vec<Arc<WithOrigin<T>>>,
             previous: &[Arc<WithOrigin<T>>],
             filter: &dyn Fn(&SourceLocation, &str) -> bool,
@@ -192,32 +194,48 @@ impl KubernetesObjects {
             }));
             current.len() > before
         }
-        restore(&mut self.services, &previous.services, filter)
-            | restore(&mut self.endpoints, &previous.endpoints, filter)
-            | restore(&mut self.slices, &previous.slices, filter)
-            | restore(&mut self.nodes, &previous.nodes, filter)
-            | restore(&mut self.namespaces, &previous.namespaces, filter)
-            | restore(&mut self.pools, &previous.pools, filter)
-            | restore(
+        restore_missing_objects_of_kind(&mut self.services, &previous.services, filter)
+            | restore_missing_objects_of_kind(&mut self.endpoints, &previous.endpoints, filter)
+            | restore_missing_objects_of_kind(&mut self.slices, &previous.slices, filter)
+            | restore_missing_objects_of_kind(&mut self.nodes, &previous.nodes, filter)
+            | restore_missing_objects_of_kind(&mut self.namespaces, &previous.namespaces, filter)
+            | restore_missing_objects_of_kind(&mut self.pools, &previous.pools, filter)
+            | restore_missing_objects_of_kind(
                 &mut self.l2_advertisements,
                 &previous.l2_advertisements,
                 filter,
             )
-            | restore(&mut self.bgp_peers, &previous.bgp_peers, filter)
-            | restore(
+            | restore_missing_objects_of_kind(&mut self.bgp_peers, &previous.bgp_peers, filter)
+            | restore_missing_objects_of_kind(
                 &mut self.bgp_advertisements,
                 &previous.bgp_advertisements,
                 filter,
             )
-            | restore(&mut self.communities, &previous.communities, filter)
-            | restore(&mut self.bfd_profiles, &previous.bfd_profiles, filter)
-            | restore(&mut self.credentials, &previous.credentials, filter)
-            | restore(&mut self.legacy_configs, &previous.legacy_configs, filter)
-            | restore(&mut self.gateway_classes, &previous.gateway_classes, filter)
-            | restore(&mut self.gateways, &previous.gateways, filter)
-            | restore(&mut self.tcp_routes, &previous.tcp_routes, filter)
-            | restore(&mut self.udp_routes, &previous.udp_routes, filter)
-            | restore(
+            | restore_missing_objects_of_kind(&mut self.communities, &previous.communities, filter)
+            | restore_missing_objects_of_kind(
+                &mut self.bfd_profiles,
+                &previous.bfd_profiles,
+                filter,
+            )
+            | restore_missing_objects_of_kind(
+                &mut self.bgp_password_secrets,
+                &previous.bgp_password_secrets,
+                filter,
+            )
+            | restore_missing_objects_of_kind(
+                &mut self.legacy_metallb_configs,
+                &previous.legacy_metallb_configs,
+                filter,
+            )
+            | restore_missing_objects_of_kind(
+                &mut self.gateway_classes,
+                &previous.gateway_classes,
+                filter,
+            )
+            | restore_missing_objects_of_kind(&mut self.gateways, &previous.gateways, filter)
+            | restore_missing_objects_of_kind(&mut self.tcp_routes, &previous.tcp_routes, filter)
+            | restore_missing_objects_of_kind(&mut self.udp_routes, &previous.udp_routes, filter)
+            | restore_missing_objects_of_kind(
                 &mut self.reference_grants,
                 &previous.reference_grants,
                 filter,
@@ -258,7 +276,12 @@ fn translate_all(
     let endpoints = index_by_key(&objects.endpoints, &mut diagnostics);
     let endpoints = endpoints::EndpointIndex::new(slices, endpoints, &services, &mut diagnostics);
 
-    let legacy = || objects.legacy_configs.iter().map(|config| &config.object);
+    let legacy = || {
+        objects
+            .legacy_metallb_configs
+            .iter()
+            .map(|config| &config.object)
+    };
     for config in legacy() {
         diagnostics.extend_from(&config.diagnostics);
     }
@@ -284,7 +307,11 @@ fn translate_all(
             bfd_profiles: (objects.bfd_profiles.iter().map(|profile| &**profile))
                 .chain(legacy().flat_map(|config| &config.bfd_profiles))
                 .collect(),
-            password_secrets: objects.credentials.iter().map(|secret| &**secret).collect(),
+            password_secrets: objects
+                .bgp_password_secrets
+                .iter()
+                .map(|secret| &**secret)
+                .collect(),
             namespaces: objects.namespaces.iter().map(|object| &**object).collect(),
         },
         &mut diagnostics,
@@ -425,12 +452,12 @@ fn add_service_ports(
     for (key, entry) in &cache.entries {
         let translated = &entry.translated;
         let service_name = || LoadBalancerName(key.to_string());
-        if let Some(refusal) = &translated.refusal {
+        if let Some(refusal) = &translated.size_limit_error {
             desired
                 .refused_services
                 .insert(service_name(), refusal.clone());
         }
-        let foreign_load_balancer_ips = translated.foreign_load_balancer_ips.iter();
+        let foreign_load_balancer_ips = translated.ips_from_other_load_balancer.iter();
         desired
             .unmanaged_service_addresses
             .extend(foreign_load_balancer_ips.map(|&ip| (ip, service_name())));

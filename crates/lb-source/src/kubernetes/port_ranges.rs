@@ -103,7 +103,7 @@ pub(super) fn affinity_spans_ports(
 /// the Service's `ports` that have the range's protocol, or of all its ports if none has.
 ///
 /// The range is not served on `spec.externalIPs`, because any user can write any address there.
-pub(super) fn build_range_service(
+pub(super) fn build_port_range_service(
     range: FrontendPorts,
     template: &Service,
     addresses: &ServiceAddresses,
@@ -122,7 +122,8 @@ pub(super) fn build_range_service(
             endpoints.insert(any_port, endpoint.clone());
         }
     }
-    let frontends_for = |ips: &BTreeSet<IpAddr>| ips.iter().map(|&ip| range.at(ip)).collect();
+    let frontends_for =
+        |ips: &BTreeSet<IpAddr>| ips.iter().map(|&ip| range.to_frontend_at(ip)).collect();
     Service {
         frontends: frontends_for(&addresses.load_balancer_ips),
         cluster_ip_frontends: frontends_for(&addresses.cluster_ips),

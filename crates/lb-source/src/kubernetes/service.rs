@@ -59,7 +59,7 @@ pub(super) fn translate_service(
     template.health_check_node_port = template
         .health_check_node_port
         .filter(|_| !options.coexists_with_kube_proxy);
-    template.foreign_load_balancer_ips = addresses.foreign_load_balancer_ips.clone();
+    template.ips_of_other_load_balancers = addresses.ips_from_other_load_balancer.clone();
 
     let ports = spec.ports.as_deref().unwrap_or_default();
     if ports.is_empty() {
@@ -77,7 +77,7 @@ pub(super) fn translate_service(
     let size = compute_service_size((spec, ranges.len()), &addresses, &template, input);
     if let Err(refusal) = size.check_limits() {
         return TranslatedService {
-            refusal: Some(refusal),
+            size_limit_error: Some(refusal),
             ..TranslatedService::default()
         };
     }
@@ -114,13 +114,15 @@ pub(super) fn translate_service(
             );
             reporter.warn(message);
         }
-        if !addresses.is_reachable(&port) {
+        if !addresses.has_anything_to_serve_on_port(&port) {
             continue;
         }
         let endpoints = input.collect_endpoints(key, &port, &weights, reporter);
         let frontend_port = FrontendPorts::single(port.number, port.protocol);
         let frontends_for = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Frontend> {
-            ips.iter().map(|&ip| frontend_port.at(ip)).collect()
+            ips.iter()
+                .map(|&ip| frontend_port.to_frontend_at(ip))
+                .collect()
         };
         // A pod in the host's network may listen at an external IP itself, where packets would loop.
         let mut external_ip_frontends = frontends_for(&addresses.external_ips);
@@ -164,7 +166,7 @@ pub(super) fn translate_service(
         }
         validate_service(&served, reporter);
         for endpoint in &served.endpoints {
-            let result = rules::reject_direct_port_rewrite(&served, endpoint, *number);
+            let result = rules::reject_port_rewrite_in_direct_mode(&served, endpoint, *number);
             reporter.ok_or_report_field("annotation naru.dev/mode", result);
         }
         if addresses.allocates_ips_from_pool {
@@ -190,7 +192,7 @@ pub(super) fn translate_service(
     }
     for range in ranges {
         let ports = &services[..port_count];
-        let served = port_ranges::build_range_service(range, &template, &addresses, ports);
+        let served = port_ranges::build_port_range_service(range, &template, &addresses, ports);
         if served.protocol().is_some() || addresses.allocates_ips_from_pool {
             validate_service(&served, reporter);
             services.push((
@@ -221,8 +223,8 @@ pub(super) fn translate_service(
     TranslatedService {
         ports: services.collect(),
         address_request: balancer,
-        foreign_load_balancer_ips: addresses.foreign_load_balancer_ips,
-        refusal: None,
+        ips_from_other_load_balancer: addresses.ips_from_other_load_balancer,
+        size_limit_error: None,
     }
 }
 

@@ -54,7 +54,7 @@ pub(crate) struct ManifestDirectory {
     save_queue: Option<SaveQueue>,
     /// Whether the last valid object versions that were saved before the agent restarted have been read
     /// from the state directory. That happens after the first successful scan of the manifests.
-    has_restored_objects: bool,
+    has_read_saved_objects: bool,
 }
 
 /// The files in a directory that may have changed.
@@ -108,7 +108,7 @@ impl ManifestDirectory {
             cache: kubernetes::TranslationCache::default(),
             last_valid_objects: LastValidObjects::default(),
             save_queue: None,
-            has_restored_objects: false,
+            has_read_saved_objects: false,
         }
     }
 
@@ -123,15 +123,15 @@ impl ManifestDirectory {
     /// Returns a closure that saves the last valid version of each object in the state directory, for use
     /// after a restart. Returns `None` if there is no state directory, or the saved versions have not been
     /// read yet. The closure blocks on file I/O, and may run concurrently with reloads.
-    pub(crate) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
+    pub(crate) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() + use<>> {
         let queue = self.save_queue.as_mut();
-        let queue = queue.filter(|_| self.has_restored_objects)?;
+        let queue = queue.filter(|_| self.has_read_saved_objects)?;
         Some(queue.prepare_save(Arc::clone(&self.last_valid_objects.objects)))
     }
 
     /// Returns a closure that lists the manifest files and calls `stat` on each, as input for
     /// [`Self::find_changes`]. The closure blocks on file I/O, and may run concurrently with reloads.
-    pub(crate) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
+    pub(crate) fn build_directory_listing_task(&self) -> impl FnOnce() -> DirectoryListing + use<> {
         let (path, only) = (self.path.clone(), self.only_file_to_read.clone());
         // The reload reports why the directory cannot be listed.
         move || DirectoryListing::read(&path, only.as_deref()).unwrap_or_default()
@@ -187,7 +187,7 @@ impl ManifestDirectory {
             Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
         if let Some(queue) = &mut self.save_queue
-            && !std::mem::replace(&mut self.has_restored_objects, true)
+            && !std::mem::replace(&mut self.has_read_saved_objects, true)
         {
             self.last_valid_objects.objects = Arc::new(queue.restore_objects());
         }
@@ -197,8 +197,12 @@ impl ManifestDirectory {
             .partial_write_deadlines
             .keys()
             .filter_map(|name| name.to_str());
-        self.last_valid_objects
-            .translate(objects, diagnostics, &names.collect(), &mut self.cache)
+        self.last_valid_objects.translate_with_last_valid_fallback(
+            objects,
+            diagnostics,
+            &names.collect(),
+            &mut self.cache,
+        )
     }
 
     /// Rereads the files that have changed, and returns the diagnostics of all files. If
@@ -229,7 +233,7 @@ impl ManifestDirectory {
         for name in candidates {
             let Some(&stamp) = self.listing.files.get(&name) else {
                 if self.files.remove(&name).is_some() {
-                    self.record_change(&name, None);
+                    self.queue_file_change_for_saving(&name, None);
                     self.partial_write_deadlines.insert(name, until);
                 }
                 continue;
@@ -273,7 +277,7 @@ impl ManifestDirectory {
                 Ok((file, new_text)) => self.store_file(name, file, new_text),
                 Err(error) => {
                     report_unreadable_file(&path, &error, &mut diagnostics);
-                    self.record_change(&name, None);
+                    self.queue_file_change_for_saving(&name, None);
                     self.files_to_check_again.insert(name);
                 }
             }
@@ -307,7 +311,7 @@ impl ManifestDirectory {
     fn store_file(&mut self, name: OsString, file: CachedFile, new_text: Option<String>) {
         if let Some(text) = new_text {
             let (hash, objects) = (file.content_hash, file.parsed.objects.clone());
-            self.record_change(
+            self.queue_file_change_for_saving(
                 &name,
                 Some(FileContents {
                     hash,
@@ -322,7 +326,7 @@ impl ManifestDirectory {
         self.files.insert(name, file);
     }
 
-    fn record_change(&mut self, name: &OsStr, contents: Option<FileContents>) {
+    fn queue_file_change_for_saving(&mut self, name: &OsStr, contents: Option<FileContents>) {
         if let Some(queue) = &mut self.save_queue {
             queue.record_change(name, contents);
         }

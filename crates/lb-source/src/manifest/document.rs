@@ -123,7 +123,8 @@ impl UntypedObject<'_> {
             ("v1", "Service") => objects.services.extend(self.deserialize(reporter)),
             ("v1", "Endpoints") => objects.endpoints.extend(self.deserialize(reporter)),
             ("discovery.k8s.io/v1", "EndpointSlice") => {
-                let slice = self.deserialize_with(reporter, |slice: EndpointSlice| slice.into());
+                let slice =
+                    self.deserialize_and_convert(reporter, |slice: EndpointSlice| slice.into());
                 objects.slices.extend(slice);
             }
             (_, "EndpointSlice") if group == Some("discovery.k8s.io") => reporter.add_problem(
@@ -139,8 +140,9 @@ impl UntypedObject<'_> {
                 self.parse_legacy_config_map(&name, objects, diagnostics);
             }
             ("v1", "Secret") if self.json["type"] == password_secret::SECRET_TYPE => {
-                let credential = self.deserialize_with(reporter, |secret: Secret| secret.into());
-                objects.credentials.extend(credential);
+                let credential =
+                    self.deserialize_and_convert(reporter, |secret: Secret| secret.into());
+                objects.bgp_password_secrets.extend(credential);
             }
             ("metallb.io/v1beta1", "IPAddressPool") => {
                 objects.pools.extend(self.deserialize(reporter));
@@ -232,7 +234,7 @@ impl UntypedObject<'_> {
             }
         };
         let config = LegacyConfigText::from_config_map(self.file, name, text, diagnostics);
-        objects.legacy_configs.extend(config.map(|config| {
+        objects.legacy_metallb_configs.extend(config.map(|config| {
             let (origin, object) = (
                 SourceLocation::at_line(self.file, self.line),
                 LegacyMetalLbConfig::from_text(&config),
@@ -246,12 +248,12 @@ impl UntypedObject<'_> {
         &self,
         reporter: &mut ObjectDiagnostics<'_>,
     ) -> Option<Arc<WithOrigin<T>>> {
-        self.deserialize_with(reporter, |object| object)
+        self.deserialize_and_convert(reporter, |object| object)
     }
 
     /// Deserializes the object as the Kubernetes type `K`, and converts it to `T` with `convert`. Reports
     /// errors and unknown fields.
-    fn deserialize_with<K: DeserializeOwned + Serialize, T>(
+    fn deserialize_and_convert<K: DeserializeOwned + Serialize, T>(
         &self,
         reporter: &mut ObjectDiagnostics<'_>,
         convert: fn(K) -> T,

@@ -27,7 +27,7 @@ impl LastValidObjects {
     /// # Errors
     ///
     /// Fails if there are problems and no object is usable, either now or from an earlier load.
-    pub(super) fn translate(
+    pub(super) fn translate_with_last_valid_fallback(
         &mut self,
         mut objects: KubernetesObjects,
         mut diagnostics: Diagnostics,
@@ -101,6 +101,6 @@ fn to_rejection_warning(problem: ConfigProblem) -> ConfigWarning {
         object_name: problem.object_name,
         message: format!("{message}; {remedy}; Naru keeps using the last valid version"),
         object_rejected: true,
-        is_mistake: false,
+        fails_config_check: false,
     }
 }

@@ -48,10 +48,10 @@ pub(super) struct FileContents {
 struct SavedVersions {
     directory: PathBuf,
     /// The absolute path of the manifest source.
-    source: String,
+    manifest_source_path: String,
     /// The current version of each manifest file, and the earlier versions that are still needed because
     /// they hold the last valid version of an object.
-    versions: BTreeMap<VersionId, Version>,
+    versions: BTreeMap<VersionId, ManifestFileVersion>,
     /// The contents of `index.json` as last written. `None` before the first write, and after a failed one.
     written_index: Option<Vec<u8>>,
     last_save_failed: bool,
@@ -65,7 +65,7 @@ struct VersionId {
 }
 
 #[derive(Debug)]
-struct Version {
+struct ManifestFileVersion {
     /// The objects parsed from this version of the file, one set for each time that it was parsed. If the
     /// file was changed and then changed back, the applied configuration may still use an object of an
     /// earlier set.
@@ -166,7 +166,7 @@ impl SavedVersions {
         let source: PathBuf = source.components().collect();
         Self {
             directory: state_dir.join(DIRECTORY),
-            source: source.display().to_string(),
+            manifest_source_path: source.display().to_string(),
             versions: BTreeMap::new(),
             written_index: None,
             last_save_failed: false,
@@ -176,11 +176,14 @@ impl SavedVersions {
     fn add_version(&mut self, file: &str, contents: FileContents, is_current: bool) {
         if contents.objects.iter().next().is_some() {
             let id = VersionId::new(file, &contents.hash);
-            let version = self.versions.entry(id).or_insert_with(|| Version {
-                objects_per_parse: Vec::with_capacity(1),
-                unsaved_text: Some(contents.text),
-                is_current,
-            });
+            let version = self
+                .versions
+                .entry(id)
+                .or_insert_with(|| ManifestFileVersion {
+                    objects_per_parse: Vec::with_capacity(1),
+                    unsaved_text: Some(contents.text),
+                    is_current,
+                });
             version.objects_per_parse.push(contents.objects);
             version.is_current = is_current;
         }
@@ -241,7 +244,7 @@ impl SavedVersions {
             }
         }
         let previous_index = self.written_index.take();
-        let source = self.source.clone();
+        let source = self.manifest_source_path.clone();
         let index = serde_json::to_vec(&Index { source, files })?;
         let mut obsolete = BTreeSet::new();
         for id in unneeded {
@@ -270,14 +273,14 @@ impl SavedVersions {
                 obsolete.insert(entry?.file_name());
             }
         }
-        self.remove_unneeded_copies(obsolete)?;
+        self.remove_untracked_manifest_copies(obsolete)?;
         self.written_index = Some(index);
         Ok(())
     }
 
     /// Deletes the files `names` from the directory of saved manifests, except the index and the copies of
     /// the file versions that are still tracked.
-    fn remove_unneeded_copies(&self, mut names: BTreeSet<OsString>) -> io::Result<()> {
+    fn remove_untracked_manifest_copies(&self, mut names: BTreeSet<OsString>) -> io::Result<()> {
         let copies = self.versions.keys().map(|id| id.sha256.as_str());
         for needed in copies.chain([INDEX_FILE]) {
             names.remove(OsStr::new(needed));
@@ -292,7 +295,7 @@ impl SavedVersions {
 
     fn read_index(&self) -> Option<Index<'static>> {
         let index: Index<'_> = state_file::load(&self.directory.join(INDEX_FILE))?;
-        (index.source == self.source).then_some(index)
+        (index.source == self.manifest_source_path).then_some(index)
     }
 
     /// Reads the saved copy of an earlier version of a manifest file, verifies its hash, parses it, and
@@ -319,7 +322,7 @@ impl SavedVersions {
     }
 }
 
-impl Version {
+impl ManifestFileVersion {
     /// Returns the entry of `index.json` that lists which objects of this file version are applied, or
     /// `None` if none is. `in_use` holds the memory addresses of all applied objects. Also drops the
     /// results of earlier parses that contain no applied object.

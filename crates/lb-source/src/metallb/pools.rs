@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_model::{AddressRange, Pool, ServiceAllocation, is_ipv6_with_zero_prefix};
+use lb_model::{AddressRange, Pool, PoolServiceRestrictions, is_ipv6_with_zero_prefix};
 
 use super::{
     NamedObject, parse_selectors, range,
@@ -132,7 +132,7 @@ fn parse_service_allocation(
     spec: &ServiceAllocationSpec,
     namespaces_known: bool,
     reporter: &mut ObjectDiagnostics<'_>,
-) -> ServiceAllocation {
+) -> PoolServiceRestrictions {
     let mut parse_field = |field: &str, label_selectors: &Option<_>| {
         parse_selectors(
             &format!("serviceAllocation.{field}"),
@@ -156,7 +156,7 @@ fn parse_service_allocation(
         );
         0
     });
-    ServiceAllocation {
+    PoolServiceRestrictions {
         priority,
         namespaces: spec.namespaces.iter().flatten().cloned().collect(),
         namespace_selectors,

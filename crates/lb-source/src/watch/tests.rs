@@ -55,7 +55,7 @@ async fn wait_for_vip(watch: &mut mpsc::Receiver<SourceUpdate<LoadResult>>, ip: 
                 .recv()
                 .await
                 .expect("the watch is still running")
-                .state;
+                .new_config;
             if vips_or_error(&result) == ip {
                 return;
             }
@@ -86,7 +86,7 @@ async fn a_change_is_loaded_within_50_ms_and_an_invalid_change_is_reported() {
         .recv()
         .await
         .expect("the watch is still running")
-        .state;
+        .new_config;
     assert_eq!(
         vips_or_error(&result),
         "10.1.0.11",
@@ -156,7 +156,11 @@ async fn a_service_survives_a_slow_rewrite_of_its_file_but_is_removed_when_delet
             drop(open);
             tokio::time::sleep(2 * WRITE_GRACE_PERIOD).await;
             while let Ok(update) = watch.try_recv() {
-                assert_eq!(vips_or_error(&update.state), all, "{is_config} {reopens}");
+                assert_eq!(
+                    vips_or_error(&update.new_config),
+                    all,
+                    "{is_config} {reopens}"
+                );
             }
         }
 
@@ -172,7 +176,7 @@ async fn a_deleted_and_recreated_directory_is_watched_again() {
     let dir = tempfile::tempdir().expect("directory");
     let inner = dir.path().join("manifests");
     let mut watch = ConfigSource::Manifests(inner.clone()).watch();
-    let first = watch.recv().await.expect("first").state;
+    let first = watch.recv().await.expect("first").new_config;
     assert!(first.is_err(), "not there yet");
     for n in 1..4 {
         let ip = format!("10.1.0.{n}");

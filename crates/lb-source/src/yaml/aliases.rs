@@ -13,7 +13,7 @@ pub(super) const MAX_ADDED_BYTES: usize = 32 << 20;
 /// small file cannot exhaust memory.
 #[derive(Default)]
 pub(crate) struct AliasBudget {
-    added: Size,
+    size_added_by_aliases: ExpandedSize,
 }
 
 /// The error for a document whose aliases exceed the budget.
@@ -24,7 +24,7 @@ pub(super) struct AliasLimitExceeded {
 
 /// The size of a YAML node with all aliases expanded.
 #[derive(Clone, Copy, Default)]
-struct Size {
+struct ExpandedSize {
     values: usize,
     bytes: usize,
 }
@@ -40,23 +40,23 @@ impl AliasBudget {
         if !(document.contains('&') && document.contains('*')) {
             return Ok(());
         }
-        let mut added = self.added;
+        let mut added = self.size_added_by_aliases;
         let mut size_by_anchor = HashMap::new();
-        let mut open_collections: Vec<(usize, Size)> = Vec::new();
+        let mut open_collections: Vec<(usize, ExpandedSize)> = Vec::new();
         for (event, span) in Parser::new_from_str(document).map_while(Result::ok) {
             let (anchor, size) = match event {
                 Event::MappingStart(_, anchor, _) => {
-                    open_collections.push((anchor, Size::EMPTY_MAPPING));
+                    open_collections.push((anchor, ExpandedSize::EMPTY_MAPPING));
                     continue;
                 }
                 Event::SequenceStart(_, anchor, _) => {
-                    open_collections.push((anchor, Size::of_value("")));
+                    open_collections.push((anchor, ExpandedSize::of_value("")));
                     continue;
                 }
                 Event::SequenceEnd | Event::MappingEnd => {
                     open_collections.pop().unwrap_or_default()
                 }
-                Event::Scalar(text, _, anchor, _) => (anchor, Size::of_value(&text)),
+                Event::Scalar(text, _, anchor, _) => (anchor, ExpandedSize::of_value(&text)),
                 Event::Alias(anchor) => {
                     let size = size_by_anchor.get(&anchor).copied().unwrap_or_default();
                     added += size;
@@ -76,12 +76,12 @@ impl AliasBudget {
                 *parent += size;
             }
         }
-        self.added = added;
+        self.size_added_by_aliases = added;
         Ok(())
     }
 }
 
-impl Size {
+impl ExpandedSize {
     /// The size counted for an empty YAML mapping. It is several values, because even a small mapping
     /// allocates a whole B-tree node.
     const EMPTY_MAPPING: Self = Self {
@@ -95,7 +95,7 @@ impl Size {
     }
 }
 
-impl AddAssign for Size {
+impl AddAssign for ExpandedSize {
     fn add_assign(&mut self, other: Self) {
         self.values += other.values;
         self.bytes += other.bytes;

@@ -51,7 +51,7 @@ impl Lines<'_> {
         (depth < MAX_DEPTH).then_some(())?;
         let mut fields = Map::new();
         while let Some(line) = self.0.pop_if(|line| line.indent == indent) {
-            let (key, rest) = split_key(line.content)?;
+            let (key, rest) = split_key_and_value(line.content)?;
             let value = match rest {
                 "" => self.parse_nested_value(indent, depth + 1)?,
                 scalar => parse_scalar(scalar)?,
@@ -79,7 +79,7 @@ impl Lines<'_> {
         let is_item = |line: &mut Line<'_>| line.indent == indent && line.is_list_item();
         while let Some(line) = self.0.pop_if(is_item) {
             let (indent, content) = (indent + 2, &line.content[2..]);
-            items.push(match split_key(content) {
+            items.push(match split_key_and_value(content) {
                 Some(_) => {
                     self.0.push(Line { indent, content });
                     self.parse_mapping(indent, depth + 1)?
@@ -98,7 +98,7 @@ impl Line<'_> {
 }
 
 /// Splits `key: value` or `key:` into the key and the text of the value.
-fn split_key(content: &str) -> Option<(&str, &str)> {
+fn split_key_and_value(content: &str) -> Option<(&str, &str)> {
     let colon = content.bytes().position(|byte| byte == b':')?;
     let (key, value) = match content.split_at(colon) {
         (key, ":") => (key, ""),

@@ -32,7 +32,7 @@ pub(crate) struct AddressAssigner {
     /// configuration has been loaded.
     pub(crate) latest_assignment: Option<AddressAssignment>,
     /// The Services of the latest assignment that fit into the BPF maps, and those that are refused.
-    pub(crate) admission: Admission,
+    pub(crate) map_capacity_admission: Admission,
     /// The services that fit into the BPF maps and have a VIP, for which a node must be elected.
     services_with_vips: ServiceSubset,
     /// The DHCP clients that the assigned Services need, by client name.
@@ -51,7 +51,7 @@ pub(crate) struct AddressAssigner {
 impl AddressAssigner {
     pub(crate) fn new(allowed_external_ips: &[IpNet]) -> Self {
         Self {
-            admission: Admission::new(&DesiredState::default(), allowed_external_ips),
+            map_capacity_admission: Admission::new(&DesiredState::default(), allowed_external_ips),
             latest_assignment: None,
             services_with_vips: ServiceSubset::with_predicate(election::has_vips),
             dhcp_clients: BTreeMap::new(),
@@ -64,7 +64,10 @@ impl AddressAssigner {
     /// Returns, for each address of the served Services, the group of VIPs that fail over together with
     /// it.
     pub(crate) fn build_vip_groups(&self) -> BTreeMap<IpAddr, VipGroup<'_>> {
-        election::group_vips_of_services(&self.admission.admitted, self.services_with_vips.iter())
+        election::group_vips_of_services(
+            &self.map_capacity_admission.admitted,
+            self.services_with_vips.iter(),
+        )
     }
 
     /// Returns the admitted Services with their addresses, before health checks, drains and node
@@ -72,7 +75,7 @@ impl AddressAssigner {
     pub(crate) fn desired_with_addresses(&self) -> Option<&DesiredState> {
         self.latest_assignment
             .as_ref()
-            .map(|_| &self.admission.admitted)
+            .map(|_| &self.map_capacity_admission.admitted)
     }
 
     /// Decides which Services of the latest assignment fit into the BPF maps, and logs new refusals and
@@ -81,18 +84,26 @@ impl AddressAssigner {
         let Some(assignment) = &self.latest_assignment else {
             return;
         };
-        let refused_before = self.admission.admitted.refused_services.clone();
-        let warnings_before = self.admission.warnings.clone();
-        self.admission
+        let refused_before = self
+            .map_capacity_admission
+            .admitted
+            .refused_services
+            .clone();
+        let warnings_before = self.map_capacity_admission.warnings.clone();
+        self.map_capacity_admission
             .update_desired_state(&assignment.desired_with_addresses);
         self.services_with_vips
-            .update(&self.admission.admitted.services);
-        for (name, message) in self.admission.list_refusals() {
+            .update(&self.map_capacity_admission.admitted.services);
+        for (name, message) in self.map_capacity_admission.list_refusals() {
             if !refused_before.contains_key(name) {
                 tracing::warn!("{message}");
             }
         }
-        for warning in self.admission.warnings.difference(&warnings_before) {
+        for warning in self
+            .map_capacity_admission
+            .warnings
+            .difference(&warnings_before)
+        {
             tracing::warn!("{warning}");
         }
     }
@@ -192,11 +203,14 @@ impl AddressAssigner {
     /// Returns the Services that do not fit into the BPF maps, each with a message for a Kubernetes
     /// Event. Returns none unless `is_reporter`: all nodes refuse the same Services, so only one of
     /// them reports.
-    pub(crate) fn refusals_to_report(
+    pub(crate) fn map_capacity_refusals_to_report(
         &self,
         is_reporter: bool,
     ) -> BTreeMap<LoadBalancerName, String> {
-        let refusals = self.admission.list_refusals().filter(|_| is_reporter);
+        let refusals = self
+            .map_capacity_admission
+            .list_refusals()
+            .filter(|_| is_reporter);
         refusals
             .map(|(name, message)| (name.clone(), message))
             .collect()
@@ -245,7 +259,7 @@ impl AddressAssigner {
         });
         assignment_warnings
             .chain(default_mode)
-            .chain(self.admission.warnings.iter().cloned())
+            .chain(self.map_capacity_admission.warnings.iter().cloned())
     }
 
     /// Returns the address pools and their usage for `naru pools`. Fails if no valid configuration

@@ -70,7 +70,7 @@ fn instant_after_secs(seconds: u64) -> Instant {
 
 impl LeaseRenewalState {
     /// Creates the state of a lease that this node has just become responsible for.
-    fn take_over(record: &DhcpLease) -> Self {
+    fn for_inherited_lease(record: &DhcpLease) -> Self {
         let lease_secs = record
             .last_granted_lease
             .map_or(0, |grant| grant.lease_secs);
@@ -133,7 +133,7 @@ impl DhcpLeases {
         let latest_exchange_at = match remote.granted_lease_unless_ended() {
             // Another node has extended the lease, so this node's deadlines no longer apply.
             Some(_) => {
-                lease.timers = LeaseRenewalState::take_over(remote).timers;
+                lease.timers = LeaseRenewalState::for_inherited_lease(remote).timers;
                 lease.timers.rebind_at
             }
             None => instant_after_secs(RETRY_DELAY_RANGE_SECS.0),
@@ -178,7 +178,7 @@ impl DhcpLeases {
             }
             let mut lease = previously_managed
                 .remove(client)
-                .unwrap_or_else(|| LeaseRenewalState::take_over(&record));
+                .unwrap_or_else(|| LeaseRenewalState::for_inherited_lease(&record));
             lease.interface.clone_from(&request.interface);
             if let Some(ip) = leased_address
                 .map(IpAddr::from)

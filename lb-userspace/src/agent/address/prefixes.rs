@@ -61,20 +61,22 @@ pub(crate) fn merge_ipv6_prefixes_of_all_nodes<'a>(
 #[derive(Default)]
 pub(crate) struct PrefixHoldDown {
     /// The prefixes in use for each interface, with the time at which all nodes have lost them, if they have.
-    latest: BTreeMap<String, (Vec<Ipv6Addr>, Option<Instant>)>,
+    prefixes_and_loss_time_by_interface: BTreeMap<String, (Vec<Ipv6Addr>, Option<Instant>)>,
 }
 
 impl PrefixHoldDown {
     /// Returns whether a pool uses a prefix that no node has.
     pub(crate) fn holds_lost_prefix(&self) -> bool {
-        self.latest.values().any(|(_, lost_at)| lost_at.is_some())
+        self.prefixes_and_loss_time_by_interface
+            .values()
+            .any(|(_, lost_at)| lost_at.is_some())
     }
 
     /// Restores an interface's previous prefixes in `current` if it has just lost all of them, or all but
     /// unique local ones.
     pub(crate) fn restore_lost_prefixes(&mut self, current: &mut InterfacePrefixes, now: Instant) {
         let rank = |prefixes: &[Ipv6Addr]| prefixes.first().map(|prefix| !prefix.is_unique_local());
-        let mut previous = std::mem::take(&mut self.latest);
+        let mut previous = std::mem::take(&mut self.prefixes_and_loss_time_by_interface);
         for (interface, prefixes) in current {
             let held = previous.remove(interface).and_then(|(held, lost_at)| {
                 let lost_at = lost_at.unwrap_or(now);
@@ -83,7 +85,8 @@ impl PrefixHoldDown {
             });
             let latest = held.unwrap_or_else(|| (prefixes.clone(), None));
             prefixes.clone_from(&latest.0);
-            self.latest.insert(interface.clone(), latest);
+            self.prefixes_and_loss_time_by_interface
+                .insert(interface.clone(), latest);
         }
     }
 }

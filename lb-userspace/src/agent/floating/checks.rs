@@ -33,7 +33,7 @@ struct RunningCheck {
     /// Whether the check has passed every time, and at least once. `None` before its first result.
     has_always_passed: Option<bool>,
     /// The reason why this host could not run the check the last time.
-    host_error: Option<String>,
+    failure_to_run_check: Option<String>,
 }
 
 /// The combined result of a group's checks, from the best to the worst.
@@ -91,7 +91,7 @@ impl FloatingChecks {
                         |old| old.health.clone(),
                     ),
                     has_always_passed: old.and_then(|old| old.has_always_passed),
-                    host_error: old.and_then(|old| old.host_error.clone()),
+                    failure_to_run_check: old.and_then(|old| old.failure_to_run_check.clone()),
                 };
                 self.checks.insert(name, check);
             }
@@ -144,7 +144,7 @@ impl FloatingChecks {
             Ok(()) => check.record_outcome(Ok(())),
             Err(CheckError::Backend(error)) => check.record_outcome(Err(error)),
             Err(CheckError::Host(cause)) => {
-                let is_new = check.host_error.replace(cause.clone()).is_none();
+                let is_new = check.failure_to_run_check.replace(cause.clone()).is_none();
                 if is_new {
                     tracing::warn!("{} cannot run on this host: {cause}", check.label);
                 }
@@ -156,7 +156,7 @@ impl FloatingChecks {
     /// Returns a warning for each check that this host could not run the last time.
     pub(crate) fn host_error_warnings(&self) -> impl Iterator<Item = String> {
         self.checks.values().filter_map(|check| {
-            let (label, cause) = (&check.label, check.host_error.as_ref()?);
+            let (label, cause) = (&check.label, check.failure_to_run_check.as_ref()?);
             Some(format!("{label} cannot run, and keeps its state: {cause}"))
         })
     }
@@ -216,7 +216,7 @@ impl RunningCheck {
         };
         let (before, was_healthy) = (read_state(self), self.health.healthy);
         let is_first = self.has_always_passed.is_none();
-        self.host_error = None;
+        self.failure_to_run_check = None;
         self.has_always_passed = Some(outcome.is_ok() && self.has_always_passed != Some(false));
         self.health
             .record_result(&self.settings, outcome, Instant::now());
@@ -244,7 +244,7 @@ impl RunningCheck {
             (false, None, Some(true)) if is_vacant => GroupHealth::Passing,
             (false, None, Some(true)) => GroupHealth::Unknown(describe_rise()),
             (false, None, Some(false)) => GroupHealth::Recovering(describe_rise()),
-            (false, None, None) => GroupHealth::Unknown(match &self.host_error {
+            (false, None, None) => GroupHealth::Unknown(match &self.failure_to_run_check {
                 Some(cause) => format!("{label} cannot run: {cause}"),
                 None => format!("{label} has no result yet"),
             }),

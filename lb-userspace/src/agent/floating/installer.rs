@@ -43,10 +43,10 @@ pub(crate) struct AddressInstaller(Arc<Mutex<InstalledFloatingAddresses>>);
 struct InstalledFloatingAddresses {
     addresses: BTreeSet<FloatingAddress>,
     /// The number of times that this agent has added each address.
-    additions: BTreeMap<IpAddr, u64>,
+    install_count_by_address: BTreeMap<IpAddr, u64>,
     /// The deadline until which this node may announce addresses, which a running agent keeps
     /// extending. `None` until the maps are open.
-    lease: Option<ArpResponderDeadline>,
+    announcement_deadline: Option<ArpResponderDeadline>,
     /// The time until which a starting agent renews the lifetimes of the previous agent's floating
     /// addresses, although it may not announce addresses yet.
     startup_deadline: Option<Instant>,
@@ -83,15 +83,15 @@ impl AddressInstaller {
         let weak = Arc::downgrade(&held);
         let thread = thread::Builder::new().name("floating".to_owned());
         thread
-            .spawn(move || renew_until_dropped(&weak))
+            .spawn(move || renew_lifetimes_until_installer_dropped(&weak))
             .context("starting the thread that renews floating addresses")?;
         Ok(Self(held))
     }
 
     /// Sets the deadline until which this node may announce addresses. After the startup, the
     /// addresses' lifetimes are renewed only while that deadline has not passed.
-    pub(super) fn set_lease(&self, lease: ArpResponderDeadline) {
-        lock_addresses(&self.0).lease = Some(lease);
+    pub(super) fn set_announcement_deadline(&self, lease: ArpResponderDeadline) {
+        lock_addresses(&self.0).announcement_deadline = Some(lease);
     }
 
     /// Ends the startup phase, in which the floating addresses are kept from expiring even if this node
@@ -108,7 +108,7 @@ impl AddressInstaller {
     }
 
     /// Returns whether this host has `ip` as a floating address.
-    pub(crate) fn holds(&self, ip: IpAddr) -> bool {
+    pub(crate) fn is_address_installed(&self, ip: IpAddr) -> bool {
         let held = lock_addresses(&self.0);
         held.addresses.iter().any(|held| held.address.addr() == ip)
     }
@@ -123,8 +123,16 @@ impl AddressInstaller {
     pub(crate) fn count_installs_by_address(&self) -> BTreeMap<IpAddr, u64> {
         let held = lock_addresses(&self.0);
         let ips = held.addresses.iter().map(|held| held.address.addr());
-        ips.map(|ip| (ip, held.additions.get(&ip).copied().unwrap_or_default()))
-            .collect()
+        ips.map(|ip| {
+            (
+                ip,
+                held.install_count_by_address
+                    .get(&ip)
+                    .copied()
+                    .unwrap_or_default(),
+            )
+        })
+        .collect()
     }
 
     /// Returns whether a floating address has disappeared from its interface since the last call.
@@ -137,7 +145,7 @@ impl AddressInstaller {
     /// host may have taken them.
     pub(super) fn forget_removed_addresses(&self) {
         let mut held = lock_addresses(&self.0);
-        if !held.read_remaining_lease().is_zero() {
+        if !held.read_time_until_announcement_deadline().is_zero() {
             held.forget_missing_addresses();
         }
     }
@@ -164,14 +172,17 @@ impl AddressInstaller {
         let mut failures = Vec::new();
         for gained in desired - &held.addresses {
             let ip = gained.address.addr();
-            match gained.install(held.read_remaining_lease().max(MIN_LIFETIME)) {
+            match gained.install(
+                held.read_time_until_announcement_deadline()
+                    .max(MIN_LIFETIME),
+            ) {
                 Ok(()) => {
                     tracing::info!("added the floating address {ip}");
                     if held.addresses.is_empty() {
                         held.renewed_at = Some(Instant::now());
                     }
                     held.addresses.insert(gained);
-                    *held.additions.entry(ip).or_default() += 1;
+                    *held.install_count_by_address.entry(ip).or_default() += 1;
                 }
                 Err(error) => failures.push((ip, error)),
             }
@@ -181,8 +192,11 @@ impl AddressInstaller {
 }
 
 impl InstalledFloatingAddresses {
-    fn read_remaining_lease(&self) -> Duration {
-        let remaining = self.lease.as_ref().map(ArpResponderDeadline::remaining);
+    fn read_time_until_announcement_deadline(&self) -> Duration {
+        let remaining = self
+            .announcement_deadline
+            .as_ref()
+            .map(ArpResponderDeadline::remaining);
         remaining
             .unwrap_or(Ok(Duration::ZERO))
             .unwrap_or_else(|error| {
@@ -198,7 +212,7 @@ impl InstalledFloatingAddresses {
         let is_starting = self
             .startup_deadline
             .is_some_and(|time| Instant::now() < time);
-        if is_due && (is_starting || !self.read_remaining_lease().is_zero()) {
+        if is_due && (is_starting || !self.read_time_until_announcement_deadline().is_zero()) {
             self.renew_lifetimes();
         }
     }
@@ -208,7 +222,9 @@ impl InstalledFloatingAddresses {
     fn renew_lifetimes(&mut self) {
         // A renewal would add a missing address without an announcement or an event.
         self.forget_missing_addresses();
-        let lifetime = self.read_remaining_lease().max(MIN_LIFETIME);
+        let lifetime = self
+            .read_time_until_announcement_deadline()
+            .max(MIN_LIFETIME);
         self.renewed_at = Some(Instant::now());
         self.addresses.retain(|held| {
             let Err(error) = held.install(lifetime) else {
@@ -259,7 +275,7 @@ fn create_startup_marker(path: &Path) -> bool {
     }
 }
 
-fn renew_until_dropped(held: &Weak<Mutex<InstalledFloatingAddresses>>) {
+fn renew_lifetimes_until_installer_dropped(held: &Weak<Mutex<InstalledFloatingAddresses>>) {
     loop {
         thread::sleep(POLL_INTERVAL);
         match held.upgrade() {

@@ -25,8 +25,8 @@ use tokio::sync::mpsc;
 pub(super) use self::installer::AddressInstaller;
 use self::{
     checks::{FloatingChecks, GroupHealth},
-    placement::PlacementFault,
-    standing::{Observation, PossessionHistory},
+    placement::InterfaceSelectionError,
+    standing::{OwnershipHistory, OwnershipObservation},
 };
 use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
 use crate::health::{CheckResult, HealthChecker};
@@ -40,10 +40,10 @@ pub(crate) struct Candidacy {
     pub(crate) first_ip: IpAddr,
     /// The address as this node would install it on each of its interfaces, or the reason why the node
     /// is ineligible.
-    pub(crate) placement: Result<Vec<FloatingAddress>, String>,
+    pub(crate) addresses_or_ineligibility_reason: Result<Vec<FloatingAddress>, String>,
     /// The message of a failing health check, if any. This node may then have the address only if the
     /// checks fail on all other nodes too.
-    pub(crate) failure: Option<String>,
+    pub(crate) health_check_failure: Option<String>,
     /// A message if an interface of the address's group is down or has no carrier.
     pub(crate) link_fault: Option<String>,
 }
@@ -57,14 +57,14 @@ pub(crate) struct FloatingAddresses {
     pub(super) checks: FloatingChecks,
     pub(super) installer: AddressInstaller,
     /// The host's links and own addresses as of the last reconcile.
-    snapshot: Arc<NetworkSnapshot>,
+    network_snapshot: Arc<NetworkSnapshot>,
     /// The addresses that the kernel has rejected, each with the reason. This node stays ineligible
     /// for them until its network or the configuration changes, so that they do not move back and forth.
-    rejections: BTreeMap<IpAddr, String>,
+    kernel_rejection_reasons: BTreeMap<IpAddr, String>,
     /// The floating addresses with a health-checked service that has had no healthy backend since this
     /// node started or last lost all its peers. This node leaves them to their current owner.
     awaiting_backends: BTreeSet<IpAddr>,
-    history_by_floating_ip: BTreeMap<IpAddr, PossessionHistory>,
+    history_by_floating_ip: BTreeMap<IpAddr, OwnershipHistory>,
 }
 
 impl FloatingAddresses {
@@ -75,13 +75,13 @@ impl FloatingAddresses {
         lease: ArpResponderDeadline,
     ) -> (Self, mpsc::Receiver<CheckResult>) {
         let (checker, results) = HealthChecker::new();
-        installer.set_lease(lease);
+        installer.set_announcement_deadline(lease);
         let mut floating = Self {
             groups: Vec::new(),
             checks: FloatingChecks::new(checker),
             installer,
-            snapshot: Arc::default(),
-            rejections: BTreeMap::new(),
+            network_snapshot: Arc::default(),
+            kernel_rejection_reasons: BTreeMap::new(),
             awaiting_backends: groups.iter().flat_map(FloatingGroup::ips).collect(),
             history_by_floating_ip: BTreeMap::new(),
         };
@@ -96,7 +96,7 @@ impl FloatingAddresses {
             self.checks.sync_checks(groups);
             self.checks
                 .assume_healthy_for_held_addresses(&self.list_held_ips());
-            self.rejections.clear();
+            self.kernel_rejection_reasons.clear();
             let configured: BTreeSet<IpAddr> = self.configured_ips().collect();
             self.history_by_floating_ip
                 .retain(|ip, _| configured.contains(ip));
@@ -104,14 +104,14 @@ impl FloatingAddresses {
     }
 
     /// Stores the host's current links and addresses.
-    pub(super) fn set_snapshot(&mut self, snapshot: &Arc<NetworkSnapshot>) {
-        if !self.rejections.is_empty() && self.snapshot != *snapshot {
-            self.rejections.clear();
+    pub(super) fn set_network_snapshot(&mut self, snapshot: &Arc<NetworkSnapshot>) {
+        if !self.kernel_rejection_reasons.is_empty() && self.network_snapshot != *snapshot {
+            self.kernel_rejection_reasons.clear();
         }
-        if !Arc::ptr_eq(&self.snapshot, snapshot) {
+        if !Arc::ptr_eq(&self.network_snapshot, snapshot) {
             self.installer.forget_removed_addresses();
         }
-        self.snapshot = Arc::clone(snapshot);
+        self.network_snapshot = Arc::clone(snapshot);
     }
 
     /// Iterates over the configured addresses.
@@ -131,7 +131,7 @@ impl FloatingAddresses {
     pub(super) fn list_ranks_by_address(&self) -> BTreeMap<IpAddr, u8> {
         let history_by_floating_ip = self.history_by_floating_ip.iter();
         history_by_floating_ip
-            .filter_map(|(ip, possession)| Some((*ip, possession.rank()?)))
+            .filter_map(|(ip, possession)| Some((*ip, possession.rank_in_ownership_conflict()?)))
             .collect()
     }
 
@@ -150,7 +150,9 @@ impl FloatingAddresses {
     /// message.
     pub(super) fn list_failing_addresses(&self) -> impl Iterator<Item = (IpAddr, String)> {
         self.groups.iter().filter_map(|group| {
-            let held = group.ips().find(|ip| self.installer.holds(*ip))?;
+            let held = group
+                .ips()
+                .find(|ip| self.installer.is_address_installed(*ip))?;
             Some((held, self.checks.describe_failing_check_on_owner(group)?))
         })
     }
@@ -188,7 +190,7 @@ impl FloatingAddresses {
         gossip.other_members().find_map(|(name, member)| {
             let state = &member.state.vip_election_state;
             let claims = state.announced_vips.contains(&ip);
-            let rank = member.state.floating_standings.get(&ip).copied();
+            let rank = member.state.conflict_rank_by_floating_address.get(&ip).copied();
             // A member that listens has a rank, but no claims.
             let has_address = claims || rank.is_some();
             // This node would refuse all clients until its backends have passed their checks.
@@ -198,7 +200,7 @@ impl FloatingAddresses {
                      was cut off, so {name} keeps the address; `naru backends` shows the results"
                 ));
             }
-            let is_outranked = rank.is_some_and(|rank| possession.yields_to(rank, claims));
+            let is_outranked = rank.is_some_and(|rank| possession.must_yield_address_to_peer(rank, claims));
             is_outranked.then(|| format!("{name} has kept {ip} while the two hosts did not hear each other"))
         })
     }
@@ -206,9 +208,9 @@ impl FloatingAddresses {
     /// Returns whether the floating address `configured` is on an interface without Naru having added
     /// it. A link-local address counts only on its configured interface.
     fn is_added_by_other_program(&self, configured: &GroupAddress) -> bool {
-        let mut copies = self.snapshot.addresses.iter();
+        let mut copies = self.network_snapshot.addresses.iter();
         copies.any(|copy| {
-            let link = self.snapshot.links.get(&copy.interface);
+            let link = self.network_snapshot.links.get(&copy.interface);
             copy.addr == configured.address.addr()
                 && (!configured.is_link_local()
                     || link.map(|link| &link.name) == configured.interface.as_ref())
@@ -227,26 +229,34 @@ impl FloatingAddresses {
         self.checks.assume_healthy_for_held_addresses(&held);
         for group in &self.groups {
             let placements = group.addresses.iter().map(|configured| {
-                match self.rejections.get(&configured.address.addr()) {
-                    Some(rejection) => Err(PlacementFault::NoInterface(rejection.clone())),
-                    None => placement::place_address(configured, &self.snapshot, links, options),
+                match self
+                    .kernel_rejection_reasons
+                    .get(&configured.address.addr())
+                {
+                    Some(rejection) => Err(InterfaceSelectionError::NoInterface(rejection.clone())),
+                    None => placement::select_interface_for_address(
+                        configured,
+                        &self.network_snapshot,
+                        links,
+                        options,
+                    ),
                 }
             });
             let placements: Vec<_> = placements.collect();
             let link_fault = placements.iter().find_map(|placement| match placement {
-                Err(PlacementFault::LinkDown(fault)) => Some(fault.clone()),
+                Err(InterfaceSelectionError::LinkDown(fault)) => Some(fault.clone()),
                 _ => None,
             });
             for ip in group.ips() {
                 self.history_by_floating_ip
                     .entry(ip)
                     .or_default()
-                    .record_observation(Observation {
+                    .record_observation(OwnershipObservation {
                         is_held: held.contains(&ip),
                         is_link_down: link_fault.is_some(),
                         is_claimed_elsewhere: is_claimed_elsewhere(ip, gossip),
                         is_isolated: gossip.membership_view.is_isolated(),
-                        is_listening: !gossip.is_converged(),
+                        is_discovering_peers: !gossip.is_converged(),
                         awaits_backends: self.awaiting_backends.contains(&ip),
                     });
             }
@@ -258,14 +268,14 @@ impl FloatingAddresses {
                 let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
                     priority,
                     first_ip: group.ips().next().unwrap_or(ip),
-                    placement: fitness.clone().map(|_| Vec::new()),
-                    failure: fitness.clone().unwrap_or_default(),
+                    addresses_or_ineligibility_reason: fitness.clone().map(|_| Vec::new()),
+                    health_check_failure: fitness.clone().unwrap_or_default(),
                     link_fault: link_fault.clone(),
                 });
-                match (&mut candidacy.placement, placement) {
+                match (&mut candidacy.addresses_or_ineligibility_reason, placement) {
                     (Ok(placed), Ok(address)) => placed.push(address),
-                    (_, Err(PlacementFault::NoInterface(fault))) => {
-                        candidacy.placement = Err(fault);
+                    (_, Err(InterfaceSelectionError::NoInterface(fault))) => {
+                        candidacy.addresses_or_ineligibility_reason = Err(fault);
                     }
                     _ => {}
                 }
@@ -293,7 +303,7 @@ impl FloatingAddresses {
             self.is_added_by_other_program(configured) && !held.contains(&configured.address.addr())
         });
         if let Some(foreign) = foreign {
-            return Err(describe_foreign_address(foreign));
+            return Err(describe_address_added_by_other_program(foreign));
         }
         let is_held = group.ips().any(|ip| held.contains(&ip));
         let is_vacant = !group.ips().any(|ip| is_claimed_elsewhere(ip, gossip));
@@ -335,7 +345,7 @@ impl FloatingAddresses {
     ) -> BTreeMap<IpAddr, String> {
         let placed = candidacies
             .values()
-            .flat_map(|candidacy| candidacy.placement.iter().flatten());
+            .flat_map(|candidacy| candidacy.addresses_or_ineligibility_reason.iter().flatten());
         let desired: BTreeSet<FloatingAddress> = if is_listening {
             let eligible: BTreeSet<IpAddr> = placed.map(|placed| placed.address.addr()).collect();
             let held = self.installer.list_addresses().into_iter();
@@ -363,7 +373,7 @@ impl FloatingAddresses {
             tracing::error!("{reason}");
             rejections.insert(ip, reason);
         }
-        self.rejections.extend(rejections.clone());
+        self.kernel_rejection_reasons.extend(rejections.clone());
         rejections
     }
 
@@ -371,10 +381,13 @@ impl FloatingAddresses {
     pub(super) fn list_ipv6_router_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let held = self.installer.list_addresses().into_iter();
         let is_forwarding = |held: &FloatingAddress| {
-            self.snapshot.links.get(&held.ifindex).is_some_and(|link| {
-                let path = format!("/proc/sys/net/ipv6/conf/{}/forwarding", link.name);
-                std::fs::read_to_string(path).is_ok_and(|value| value.trim() != "0")
-            })
+            self.network_snapshot
+                .links
+                .get(&held.ifindex)
+                .is_some_and(|link| {
+                    let path = format!("/proc/sys/net/ipv6/conf/{}/forwarding", link.name);
+                    std::fs::read_to_string(path).is_ok_and(|value| value.trim() != "0")
+                })
         };
         held.filter(move |held| held.address.addr().is_ipv6() && is_forwarding(held))
             .map(|held| held.address.addr())
@@ -389,7 +402,7 @@ impl FloatingAddresses {
         let nodes = view.members.keys().chain(view.absent_member_states.keys());
         let nodes: Vec<&str> = nodes.map(String::as_str).collect();
         let unmatched = self.groups.iter().filter_map(|group| {
-            let name = group.find_unmatched_node_name(this_node, &nodes)?;
+            let name = group.find_possible_misspelling_of_this_node(this_node, &nodes)?;
             Some(format!(
                 "the `priority` of {} names {name}, which is no known node, and not this node, which \
                  therefore has priority 0; add {this_node} there, or set --node-name",
@@ -397,7 +410,7 @@ impl FloatingAddresses {
             ))
         });
         foreign
-            .map(describe_foreign_address)
+            .map(describe_address_added_by_other_program)
             .chain(unmatched)
             .collect()
     }
@@ -408,7 +421,7 @@ fn is_claimed_elsewhere(ip: IpAddr, gossip: &GossipState) -> bool {
     members.any(|(_, member)| member.state.vip_election_state.announced_vips.contains(&ip))
 }
 
-fn describe_foreign_address(configured: &GroupAddress) -> String {
+fn describe_address_added_by_other_program(configured: &GroupAddress) -> String {
     let ip = configured.address.addr();
     format!(
         "another program has put the floating address {ip} on an interface, so Naru cannot move it; \

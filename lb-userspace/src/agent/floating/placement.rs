@@ -13,7 +13,7 @@ use crate::agent::{
 
 /// The reason why this host cannot have an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum PlacementFault {
+pub(super) enum InterfaceSelectionError {
     /// The address's interface is down, so this host cannot serve its group.
     LinkDown(String),
     /// No interface can have the address. The rest of its group is not affected.
@@ -25,13 +25,13 @@ pub(super) enum PlacementFault {
 /// # Errors
 ///
 /// Returns the reason why no interface of this host can have the address now.
-pub(super) fn place_address(
+pub(super) fn select_interface_for_address(
     configured: &GroupAddress,
     snapshot: &NetworkSnapshot,
     links: &HostInterfaces,
     options: &Options,
-) -> Result<FloatingAddress, PlacementFault> {
-    use PlacementFault::{LinkDown, NoInterface};
+) -> Result<FloatingAddress, InterfaceSelectionError> {
+    use InterfaceSelectionError::{LinkDown, NoInterface};
 
     let (address, configured_interface) = (configured.address, configured.interface.as_deref());
     let ip = address.addr();

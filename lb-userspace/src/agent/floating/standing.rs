@@ -29,19 +29,19 @@ enum Standing {
 /// A snapshot of the facts that decide whether this host keeps one floating address: who has it, and
 /// the state of the link, of gossip and of the backends.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Observation {
+pub(super) struct OwnershipObservation {
     pub(super) is_held: bool,
     pub(super) is_link_down: bool,
     pub(super) is_claimed_elsewhere: bool,
     pub(super) is_isolated: bool,
-    pub(super) is_listening: bool,
+    pub(super) is_discovering_peers: bool,
     pub(super) awaits_backends: bool,
 }
 
 /// Tracks how this host got one floating address and whether it has received packets since. That
 /// decides who keeps the address if two hosts have it after an outage of the LAN.
 #[derive(Debug, Default)]
-pub(super) struct PossessionHistory {
+pub(super) struct OwnershipHistory {
     standing: Option<Standing>,
     ticks_with_packets: u8,
     /// Whether the last known owner is another host.
@@ -49,15 +49,16 @@ pub(super) struct PossessionHistory {
     /// Whether this host has had the address while it heard no peer, and has not served clients since.
     was_held_in_isolation: bool,
     ticks_to_await_previous_owner: u8,
-    latest: Observation,
+    last_observation: OwnershipObservation,
 }
 
-impl PossessionHistory {
+impl OwnershipHistory {
     /// Stores the latest facts about the floating address. Updates the strength of this host's right to
     /// keep it, and the time for which this host still leaves it to its previous owner.
-    pub(super) fn record_observation(&mut self, current: Observation) {
-        let is_cut_off = |state: Observation| state.is_isolated || state.is_listening;
-        let previous = std::mem::replace(&mut self.latest, current);
+    pub(super) fn record_observation(&mut self, current: OwnershipObservation) {
+        let is_cut_off =
+            |state: OwnershipObservation| state.is_isolated || state.is_discovering_peers;
+        let previous = std::mem::replace(&mut self.last_observation, current);
         let was_just_cut_off = is_cut_off(current) && !is_cut_off(previous);
         if !current.is_held || was_just_cut_off {
             self.ticks_with_packets = 0;
@@ -85,9 +86,9 @@ impl PossessionHistory {
     /// Records whether the address is on an interface of this host, after addresses were added or
     /// removed.
     pub(super) fn record_is_address_installed(&mut self, is_held: bool) {
-        self.record_observation(Observation {
+        self.record_observation(OwnershipObservation {
             is_held,
-            ..self.latest
+            ..self.last_observation
         });
     }
 
@@ -96,11 +97,14 @@ impl PossessionHistory {
     /// whether this host's right to keep the address has become stronger, or the wait has ended.
     pub(super) fn record_tick(&mut self, has_received_packets: bool) -> bool {
         let before = (self.standing, self.awaits_previous_owner());
-        if !self.latest.is_link_down {
+        if !self.last_observation.is_link_down {
             self.ticks_to_await_previous_owner =
                 self.ticks_to_await_previous_owner.saturating_sub(1);
         }
-        if self.standing.is_some() && has_received_packets && !self.latest.is_listening {
+        if self.standing.is_some()
+            && has_received_packets
+            && !self.last_observation.is_discovering_peers
+        {
             self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
             if self.ticks_with_packets >= TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING {
                 (self.standing, self.was_held_elsewhere) = (Some(Standing::Serving), false);
@@ -113,8 +117,8 @@ impl PossessionHistory {
     /// Returns this host's rank for the address, or `None` if it does not have the address. Two hosts
     /// that both have it after an outage compare their ranks. Healthy backends count first, then the
     /// [`Standing`].
-    pub(super) fn rank(&self) -> Option<u8> {
-        let base = match self.latest.awaits_backends {
+    pub(super) fn rank_in_ownership_conflict(&self) -> Option<u8> {
+        let base = match self.last_observation.awaits_backends {
             true => 0,
             false => HEALTHY_BACKENDS_RANK_BONUS,
         };
@@ -126,7 +130,7 @@ impl PossessionHistory {
     /// and both lack a healthy backend: their ranks then decide.
     pub(super) fn must_yield_for_lack_of_backends(&self, other_rank: Option<u8>) -> bool {
         let does_other_await = other_rank.is_some_and(|rank| rank < HEALTHY_BACKENDS_RANK_BONUS);
-        self.latest.awaits_backends && !(self.standing.is_some() && does_other_await)
+        self.last_observation.awaits_backends && !(self.standing.is_some() && does_other_await)
     }
 
     /// Returns whether this host leaves the address to a previous owner whose link may be about to
@@ -140,15 +144,20 @@ impl PossessionHistory {
     /// A host that has been elected among peers yields only while it is rediscovering them by gossip.
     /// Otherwise a member whose agent hangs would keep an address that has long expired. Of two hosts
     /// that meet after an outage, the first to hear the other does not rediscover, and must yield too.
-    pub(super) fn yields_to(&self, other_rank: u8, does_other_claim: bool) -> bool {
-        self.rank()
-            .is_some_and(|rank| match self.latest.is_listening {
+    pub(super) fn must_yield_address_to_peer(
+        &self,
+        other_rank: u8,
+        does_other_claim: bool,
+    ) -> bool {
+        self.rank_in_ownership_conflict().is_some_and(|rank| {
+            match self.last_observation.is_discovering_peers {
                 true => other_rank > rank || other_rank == rank && does_other_claim,
                 false => {
                     other_rank > rank
                         && (self.was_held_in_isolation || self.standing == Some(Standing::Unproven))
                 }
-            })
+            }
+        })
     }
 }
 
@@ -158,17 +167,17 @@ mod tests {
 
     /// Replays steps. Each is `.` for a silent tick, `+` for a tick with packets, or an observation:
     /// `h` held, `d` link down, `c` claimed elsewhere, `i` isolated, `l` listening, `b` awaiting backends.
-    fn replay(steps: &str) -> PossessionHistory {
-        let mut possession = PossessionHistory::default();
+    fn replay(steps: &str) -> OwnershipHistory {
+        let mut possession = OwnershipHistory::default();
         for step in steps.split(' ') {
             match step {
                 "." | "+" => _ = possession.record_tick(step == "+"),
-                _ => possession.record_observation(Observation {
+                _ => possession.record_observation(OwnershipObservation {
                     is_held: step.contains('h'),
                     is_link_down: step.contains('d'),
                     is_claimed_elsewhere: step.contains('c'),
                     is_isolated: step.contains('i'),
-                    is_listening: step.contains('l'),
+                    is_discovering_peers: step.contains('l'),
                     awaits_backends: step.contains('b'),
                 }),
             }
@@ -180,8 +189,8 @@ mod tests {
     fn meet(first: &str, second: &str) -> [bool; 2] {
         let (first, second) = (replay(first), replay(second));
         [(&first, &second), (&second, &first)].map(|(this, other)| {
-            this.yields_to(other.rank().unwrap(), false)
-                || this.must_yield_for_lack_of_backends(other.rank())
+            this.must_yield_address_to_peer(other.rank_in_ownership_conflict().unwrap(), false)
+                || this.must_yield_for_lack_of_backends(other.rank_in_ownership_conflict())
         })
     }
 

@@ -7,7 +7,7 @@
 use std::time::{Duration, SystemTime};
 
 use lb_model::DesiredState;
-use lb_node::{datapath::ResettingDriver, net::Link};
+use lb_node::{datapath::DriverWithResetOnXdpAttach, net::Link};
 
 use super::attach_mode;
 use crate::agent::Options;
@@ -36,12 +36,12 @@ pub enum StaggerAttach {
 /// The recurring time slot in which a node may attach native XDP, so that the nodes do not reset their
 /// links at once. The cycle of slots starts at the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AttachTurn {
+pub(crate) struct XdpAttachTimeSlot {
     index: u32,
     count: u32,
 }
 
-impl AttachTurn {
+impl XdpAttachTimeSlot {
     /// Returns the time slot that this node must await before it attaches native XDP to `link`, so that
     /// the nodes do not reset their links at once. Returns `None` if no wait is needed: attaching does
     /// not disturb the link, or there are no other nodes.
@@ -59,7 +59,9 @@ impl AttachTurn {
             return None;
         }
         let must_wait = match options.stagger_attach {
-            StaggerAttach::Auto => ResettingDriver::find_for_interface(&link.name).is_some(),
+            StaggerAttach::Auto => {
+                DriverWithResetOnXdpAttach::find_for_interface(&link.name).is_some()
+            }
             StaggerAttach::Always => true,
             StaggerAttach::Never => false,
         };
@@ -92,7 +94,7 @@ impl AttachTurn {
 
     /// Returns whether the node's time slot for attaching native XDP has just begun, so that it may
     /// attach now.
-    pub(crate) fn is_open(self) -> bool {
+    pub(crate) fn may_attach_now(self) -> bool {
         self.measure_time_since_turn_start(SystemTime::now()) < ATTACH_WINDOW
     }
 
@@ -134,7 +136,7 @@ mod tests {
         for (count, known) in [(2, 2), (3, 3), (4, 4), (4, 0)] {
             let mut attach_times = Vec::new();
             for name in &names[..count] {
-                let turn = AttachTurn::assign_to_node(name, &names[..known], true).unwrap();
+                let turn = XdpAttachTimeSlot::assign_to_node(name, &names[..known], true).unwrap();
                 for start in (0..100).map(|step| Duration::from_millis(step * 700)) {
                     let now = SystemTime::UNIX_EPOCH + start;
                     let delay = turn.compute_startup_delay(now);
@@ -156,7 +158,7 @@ mod tests {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut nodes_per_turn = [0; MAX_TURNS];
         for name in &names {
-            let turn = AttachTurn::assign_to_node(name, &names, true).unwrap();
+            let turn = XdpAttachTimeSlot::assign_to_node(name, &names, true).unwrap();
             nodes_per_turn[turn.index as usize] += 1;
         }
         assert_eq!(nodes_per_turn, [25; MAX_TURNS]);
@@ -164,7 +166,10 @@ mod tests {
 
     #[test]
     fn a_single_node_does_not_wait() {
-        assert_eq!(AttachTurn::assign_to_node("nuc01", &["nuc01"], true), None);
-        assert_eq!(AttachTurn::assign_to_node("nuc01", &[], false), None);
+        assert_eq!(
+            XdpAttachTimeSlot::assign_to_node("nuc01", &["nuc01"], true),
+            None
+        );
+        assert_eq!(XdpAttachTimeSlot::assign_to_node("nuc01", &[], false), None);
     }
 }

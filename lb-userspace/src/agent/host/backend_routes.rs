@@ -45,7 +45,7 @@ pub(crate) struct BackendRoutes {
 
 impl BackendRoutes {
     /// Returns whether the routes have been looked up since the cache was last emptied.
-    pub(crate) fn is_filled(&self) -> bool {
+    pub(crate) fn has_looked_up_routes(&self) -> bool {
         self.services_at_last_update.is_some()
     }
 

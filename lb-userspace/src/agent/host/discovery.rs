@@ -56,7 +56,7 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// pods. Such a bridge then needs no TC programs for the clients behind it.
     pub(crate) has_pods: bool,
     /// Whether this agent serves only the address of an API server, beside another agent.
-    pub(crate) serves_api_server: bool,
+    pub(crate) serves_only_api_server_vip: bool,
 }
 
 /// The interfaces discovered so far, with their roles.
@@ -221,12 +221,12 @@ impl InterfaceDiscovery {
             }
         }
         self.discover_interfaces_in_vip_subnets(snapshot, &inputs.backend_routes.frontend_ips);
-        self.discover_second_cards(snapshot);
+        self.discover_interfaces_sharing_a_subnet(snapshot);
     }
 
     /// Selects the interfaces that share a subnet with a selected one. Linux answers ARP for the host's
     /// addresses on both, so neighbours may send any packet to either.
-    fn discover_second_cards(&mut self, snapshot: &NetworkSnapshot) {
+    fn discover_interfaces_sharing_a_subnet(&mut self, snapshot: &NetworkSnapshot) {
         let selected = self.roles_by_ifindex.keys();
         let subnets = selected.flat_map(|index| snapshot.subnets(*index));
         let subnets: BTreeSet<IpNet> = subnets.map(|subnet| subnet.trunc()).collect();

@@ -16,7 +16,7 @@ use lb_node::{
 
 use super::{
     attach_mode,
-    attach_turns::AttachTurn,
+    attach_turns::XdpAttachTimeSlot,
     discovery::{InterfaceDiscovery, InterfaceDiscoveryInputs, InterfaceRole},
     interfaces::{InterfaceSelector, is_discovery_enabled},
     side_interfaces::select_side_interfaces,
@@ -275,7 +275,7 @@ impl HostInterfaces {
             .discovery
             .select_interfaces(selectors, snapshot, inputs);
         self.side_interfaces.clear();
-        if is_discovery_enabled(selectors) && !inputs.serves_api_server {
+        if is_discovery_enabled(selectors) && !inputs.serves_only_api_server_vip {
             let selected = &self.interfaces_selected_for_attachment().collect();
             self.side_interfaces =
                 select_side_interfaces(snapshot, selected, inputs.backend_routes, !inputs.has_pods);
@@ -442,8 +442,8 @@ impl HostInterfaces {
             if self.bpf_attachments.contains_key(&link.name) {
                 continue;
             }
-            let turn = AttachTurn::find_for_link(options, desired, link);
-            if let Some(turn) = turn.filter(|turn| !turn.is_open()) {
+            let turn = XdpAttachTimeSlot::find_for_link(options, desired, link);
+            if let Some(turn) = turn.filter(|turn| !turn.may_attach_now()) {
                 failures.push(AttachFailure {
                     message: turn.describe_wait(&link.name),
                     is_fatal: false,
@@ -515,7 +515,8 @@ impl HostInterfaces {
         for link in native.iter().filter_map(|index| snapshot.links.get(index)) {
             match datapath.disable_vlan_stripping(&link.name, link.index) {
                 Ok(false) if snapshot.carries_vlans(link) => {
-                    let outcome = self.handle_stripped_vlans(requested, datapath, link);
+                    let outcome =
+                        self.fall_back_to_tc_for_stripped_vlans(requested, datapath, link);
                     errors.extend(outcome.err());
                 }
                 outcome => errors.extend(outcome.err()),
@@ -538,7 +539,7 @@ impl HostInterfaces {
 
     /// Switches an interface whose driver always strips VLAN tags to TC, which sees them. Only
     /// warns if the operator has `requested` native XDP.
-    fn handle_stripped_vlans(
+    fn fall_back_to_tc_for_stripped_vlans(
         &mut self,
         requested: AttachMode,
         datapath: &mut Datapath,

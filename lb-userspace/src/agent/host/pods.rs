@@ -45,7 +45,7 @@ pub(crate) struct PodVeths {
     pub(crate) problems: Vec<String>,
     /// Whether DNAT of the packets that pods and the node's processes send to services was enabled at
     /// the last scan of the veths.
-    pub(crate) translates: bool,
+    pub(crate) is_service_dnat_enabled: bool,
     /// The time at which each veth may get the programs, by interface index.
     attach_times: BTreeMap<u32, Instant>,
     /// Whether every pod veth has the TC programs that translate its packets, except those that are too
@@ -53,7 +53,7 @@ pub(crate) struct PodVeths {
     are_all_attached: bool,
     /// The routes that lead the node's own sockets to the veth pair on which their packets are
     /// translated. `None` while that pair is not set up.
-    alias_routes: Option<Vec<AliasRoute>>,
+    routes_to_service_aliases: Option<Vec<AliasRoute>>,
     last_scan_at: Option<Instant>,
 }
 
@@ -68,17 +68,17 @@ pub(crate) struct PodVethInputs<'a> {
     pub(crate) node: Option<&'a Node>,
     /// Whether TC programs must apply DNAT to the packets that pods and the node's processes send to
     /// services.
-    pub(crate) translates: bool,
+    pub(crate) needs_service_dnat: bool,
 }
 
 impl PodVeths {
     /// Returns whether the periodic scan is due, or a veth is waiting for the programs.
     pub(crate) fn is_scan_due(&self) -> bool {
         let is_old = |time: Instant| time.elapsed() >= SCAN_INTERVAL;
-        self.last_scan_at.is_none_or(is_old) || self.is_any_veth_waiting()
+        self.last_scan_at.is_none_or(is_old) || self.is_any_veth_awaiting_attach()
     }
 
-    fn is_any_veth_waiting(&self) -> bool {
+    fn is_any_veth_awaiting_attach(&self) -> bool {
         let mut attach_times = self.attach_times.values();
         attach_times.any(|time| Some(*time) > self.last_scan_at)
     }
@@ -92,7 +92,7 @@ impl PodVeths {
         datapath: &mut Datapath,
     ) {
         let previous_problems = std::mem::take(&mut self.problems);
-        self.translates = inputs.translates;
+        self.is_service_dnat_enabled = inputs.needs_service_dnat;
         if let Err(error) = self.sync_node_veth(inputs, network, datapath).await {
             self.problems.push(error.to_string());
         }
@@ -112,7 +112,7 @@ impl PodVeths {
     /// Tells the cgroup socket programs whether all pod veths have the TC programs, and how soon a new
     /// one gets them. They serve the pods that the TC programs do not. Call it on every tick.
     pub(crate) fn report_veth_coverage_to_socket_programs(&self, datapath: &Datapath) {
-        let attach_delay = match self.is_any_veth_waiting() {
+        let attach_delay = match self.is_any_veth_awaiting_attach() {
             true => CLSACT_ATTACH_DELAY,
             false => Duration::ZERO,
         };
@@ -128,13 +128,14 @@ impl PodVeths {
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
-        if !inputs.translates {
+        if !inputs.needs_service_dnat {
             return Ok(datapath.remove_node_veth()?);
         }
-        datapath.set_podless_devices(inputs.snapshot.list_podless_interfaces())?;
+        datapath
+            .set_non_pod_interfaces(inputs.snapshot.list_addressed_interfaces_without_pods())?;
         let routes = select_alias_routes(inputs);
         datapath.set_node_addresses(&routes, inputs.snapshot.host_addresses().into_iter())?;
-        let stack_end = net::find_node_veth().map(|veth| veth.stack_end);
+        let stack_end = net::find_node_veth().map(|veth| veth.host_stack_end_ifindex);
         let ends = inputs.snapshot.links.values();
         let mut is_intact =
             stack_end.is_some() && ends.filter(|link| link.is_node_veth()).all(|link| link.up);
@@ -148,10 +149,10 @@ impl PodVeths {
                 is_intact &= network.route_to(addr.to_ip()).await?.egress_ifindex == egress;
             }
         }
-        if !is_intact || self.alias_routes.as_ref() != Some(&routes) {
-            self.alias_routes = None;
+        if !is_intact || self.routes_to_service_aliases.as_ref() != Some(&routes) {
+            self.routes_to_service_aliases = None;
             datapath.set_up_node_veth(&routes)?;
-            self.alias_routes = Some(routes);
+            self.routes_to_service_aliases = Some(routes);
         }
         Ok(())
     }
@@ -165,7 +166,7 @@ impl PodVeths {
         let pods: Vec<&Link> = select_pod_veths(inputs).collect();
         let uses_clsact = datapath.tc_mechanism() == TcMechanism::Clsact;
         let mut links = inputs.snapshot.links.values();
-        let translates = inputs.translates
+        let translates = inputs.needs_service_dnat
             && !links.any(|link| BPF_CNI_INTERFACES.contains(&link.name.as_str()));
         let now = Instant::now();
         let is_first_scan = self.last_scan_at.replace(now).is_none();
@@ -192,7 +193,8 @@ impl PodVeths {
         let mut veths = BTreeMap::new();
         for link in pods {
             let qdisc = qdiscs.get(&link.index);
-            let blocker = find_bypass_blocker(link, qdisc.is_some() && !uses_clsact, datapath);
+            let blocker =
+                find_host_stack_bypass_blocker(link, qdisc.is_some() && !uses_clsact, datapath);
             self.host_stack_bypass_blockers
                 .insert(link.name.clone(), blocker);
             let may_bypass_stack = blocker.is_none() && datapath.is_stack_bypass_enabled();
@@ -210,7 +212,7 @@ impl PodVeths {
                     .and_then(|index| inputs.snapshot.links.get(&index));
                 let bridge = master.filter(|master| master.kind == LinkKind::Bridge);
                 let veth = PodVeth {
-                    bridge: bridge.map_or(0, |bridge| bridge.index),
+                    bridge_ifindex: bridge.map_or(0, |bridge| bridge.index),
                     may_bypass_stack: may_bypass_stack.into(),
                 };
                 veths.insert(link.index, veth);
@@ -244,18 +246,20 @@ fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
 }
 
 /// Returns the reason why other software must see every packet of a veth, if there is one.
-fn find_bypass_blocker(
+fn find_host_stack_bypass_blocker(
     link: &Link,
     has_foreign_filters: bool,
     datapath: &Datapath,
 ) -> Option<&'static str> {
-    if datapath.bypasses_stack_despite_foreign_tc() {
+    if datapath.bypasses_stack_despite_third_party_tc() {
         None
     } else if link.has_qdisc {
         Some("a queue limits its rate")
     } else if has_foreign_filters {
         Some("other TC filters are attached")
-    } else if datapath.is_stack_bypass_enabled() && datapath.has_foreign_tcx_programs(link.index) {
+    } else if datapath.is_stack_bypass_enabled()
+        && datapath.has_third_party_tcx_programs(link.index)
+    {
         Some("other BPF programs are attached")
     } else {
         None

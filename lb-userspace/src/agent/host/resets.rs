@@ -16,7 +16,7 @@ use lb_node::{
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::health::{EndpointKey, LoneFailures};
+use crate::health::{EndpointKey, IsolatedBackendFailureTracker};
 
 /// The delay before each attempt to provoke an ACK from a client whose connection is to be reset. The
 /// first lets the announcement of a VIP that has just moved go ahead. Linux sends a connection's
@@ -35,7 +35,7 @@ const RESCAN_PERIOD: Duration = Duration::from_secs(30);
 /// Resets the connections of clients on the LAN, of pods and of this node's processes.
 #[derive(Default)]
 pub(crate) struct ConnectionResetter {
-    lone_failures: LoneFailures,
+    backends_failing_alone: IsolatedBackendFailureTracker,
     rescan_until: Option<Instant>,
     /// The frontends whose stale sockets have already been aborted. A socket of this node is stale if
     /// it connected to the frontend before Naru began to serve it.
@@ -53,35 +53,37 @@ pub(crate) struct AppliedMaps<'a> {
 impl ConnectionResetter {
     /// Records health check results, and resets the connections of each backend that fails while other
     /// backends pass. Call it after the results have been applied to the maps.
-    pub(crate) fn record_results(
+    pub(crate) fn on_health_check_results(
         &mut self,
         results: &[(EndpointKey, bool)],
         maps: AppliedMaps<'_>,
     ) {
         let mut has_new_failure = false;
         for (key, passed) in results {
-            has_new_failure |= self.lone_failures.record_result(maps.desired, key, *passed);
+            has_new_failure |=
+                self.backends_failing_alone
+                    .record_result(maps.desired, key, *passed);
         }
         if has_new_failure {
-            self.start_resetting_failed_connections(maps);
-            abort_translated_sockets(self.list_failed_backends(maps), maps.datapath);
+            self.start_resets_for_failed_backends(maps);
+            abort_sockets_to_failed_backends(self.list_failed_backends(maps), maps.datapath);
         }
         if maps.datapath.serves_api_server() && results.iter().any(|(_, passed)| *passed) {
-            self.abort_untranslated_sockets(maps.datapath);
+            self.abort_untranslated_api_server_sockets(maps.datapath);
         }
     }
 
     /// Resets the forwarded connections to the failed backends, now and during [`RESCAN_PERIOD`]. Call
     /// it when this node has gained a VIP.
-    pub(crate) fn start_resetting_failed_connections(&mut self, maps: AppliedMaps<'_>) {
+    pub(crate) fn start_resets_for_failed_backends(&mut self, maps: AppliedMaps<'_>) {
         self.rescan_until = Some(Instant::now() + RESCAN_PERIOD);
-        self.scan_if_due(maps);
+        self.rescan_flows_and_reset_if_due(maps);
     }
 
     /// Scans the flow table again and resets the connections to failed backends, if a backend has
     /// failed or this node has gained a VIP within [`RESCAN_PERIOD`]. Call it on every tick.
-    pub(crate) fn scan_if_due(&mut self, maps: AppliedMaps<'_>) {
-        self.lone_failures.retain_backends_of(maps.desired);
+    pub(crate) fn rescan_flows_and_reset_if_due(&mut self, maps: AppliedMaps<'_>) {
+        self.backends_failing_alone.retain_backends_of(maps.desired);
         if self.rescan_until.is_none_or(|end| end < Instant::now()) {
             return;
         }
@@ -95,9 +97,11 @@ impl ConnectionResetter {
     fn list_failed_backends(&self, maps: AppliedMaps<'_>) -> FailedBackendsByService {
         let services = maps.image.service_names.iter();
         let failed = services.filter_map(|(index, name)| {
-            let addresses = self.lone_failures.find_backends(name)?;
+            let addresses = self
+                .backends_failing_alone
+                .find_unhealthy_while_others_pass(name)?;
             let service = maps.desired.services.get(name)?;
-            Some((*index, describe_failed_backends(service, addresses)))
+            Some((*index, build_failed_backends(service, addresses)))
         });
         failed.collect()
     }
@@ -105,7 +109,7 @@ impl ConnectionResetter {
     /// Aborts, once, the sockets that have connected to the API server's address over the LAN. The
     /// kubelet starts before this agent. Its socket would hang once this node owns the VIP, because a
     /// node does not answer its own ARP requests.
-    fn abort_untranslated_sockets(&mut self, datapath: &Datapath) {
+    fn abort_untranslated_api_server_sockets(&mut self, datapath: &Datapath) {
         let frontends = datapath.socket_frontends();
         let new_frontends: Vec<SocketAddr> = frontends
             .filter(|frontend| self.frontends_with_aborted_sockets.insert(*frontend))
@@ -119,7 +123,7 @@ impl ConnectionResetter {
     }
 }
 
-fn describe_failed_backends(service: &Service, addresses: &BTreeSet<SocketAddr>) -> FailedBackends {
+fn build_failed_backends(service: &Service, addresses: &BTreeSet<SocketAddr>) -> FailedBackends {
     // An entry that leads to another node names no backend. With the VIP as the SNAT source, only the
     // connections to that node's own backends have such entries.
     let nodes = addresses.iter().map(SocketAddr::ip).filter(|ip| {
@@ -159,7 +163,7 @@ pub(crate) async fn provoke_segments_from_clients(flows: Vec<Tuple>) {
     }
 }
 
-fn abort_translated_sockets(failed: FailedBackendsByService, datapath: &Datapath) {
+fn abort_sockets_to_failed_backends(failed: FailedBackendsByService, datapath: &Datapath) {
     match datapath.open_socket_abort_handle() {
         Ok(None) => {}
         Ok(Some(sockets)) => drop(spawn_blocking(move || {

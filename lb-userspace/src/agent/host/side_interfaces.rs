@@ -20,7 +20,7 @@ pub(super) fn select_side_interfaces(
     backends: &BackendRoutes,
     may_have_containers: bool,
 ) -> BTreeSet<u32> {
-    let mut candidates: BTreeSet<u32> = snapshot.list_podless_interfaces().collect();
+    let mut candidates: BTreeSet<u32> = snapshot.list_addressed_interfaces_without_pods().collect();
     if may_have_containers {
         let links = snapshot.links.values();
         let bridges = links.filter(|link| link.kind == LinkKind::Bridge);
@@ -95,7 +95,7 @@ mod tests {
             master,
             parent: (kind == Stacked).then_some(UPLINK),
             vlan_id: (kind == Stacked).then_some(10),
-            can_connect_pods: kind == Veth,
+            is_pod_interface_type: kind == Veth,
             ..Link::default()
         });
         let addresses = (UPLINK..=DUMMY).map(|interface| Address {

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use lb_common::{Backend, BackendId, FlowState, ForwardingMode, Protocol};
 use lb_node::{
     compile::image::MapImage,
-    datapath::{Attempt, Datapath, DatapathError},
+    datapath::{ConnectionAttempt, Datapath, DatapathError},
 };
 
 use super::refusals::RefusalProber;
@@ -34,7 +34,7 @@ const UDP_PORTS_WITH_REPLIES: [u16; 2] = [53, 123];
 /// Finds the backends whose clients get no answer, from the connection attempts that the BPF program
 /// samples.
 #[derive(Default)]
-pub(crate) struct AttemptMonitor {
+pub(crate) struct ConnectionAttemptMonitor {
     /// The current problems, by the index of the service and the backend.
     problems: BTreeMap<(u32, BackendId), Problem>,
     refusal_prober: RefusalProber,
@@ -42,7 +42,7 @@ pub(crate) struct AttemptMonitor {
 
 /// The way in which an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Failure {
+enum AttemptFailureKind {
     /// The backend or a firewall has refused the SYN.
     Refused,
     /// No reply has passed this node.
@@ -56,14 +56,14 @@ enum Failure {
 /// A summary of the failed connection attempts to one backend.
 #[derive(Clone, Copy, Debug)]
 struct BackendFailure {
-    failure: Failure,
+    failure: AttemptFailureKind,
     /// The latest attempt that has failed.
-    example: Attempt,
-    failed: usize,
-    judged: usize,
+    last_failed_attempt: ConnectionAttempt,
+    failed_attempt_count: usize,
+    evaluated_attempt_count: usize,
 }
 
-impl AttemptMonitor {
+impl ConnectionAttemptMonitor {
     /// Reads the sampled connection attempts, and updates the list of backends whose clients get no
     /// answer. `image` has the services and backends.
     pub(crate) fn poll(
@@ -71,8 +71,8 @@ impl AttemptMonitor {
         datapath: &Datapath,
         image: &MapImage,
     ) -> Result<(), DatapathError> {
-        let mut by_backend: BTreeMap<(u32, BackendId), Vec<Attempt>> = BTreeMap::new();
-        for attempt in datapath.read_attempts()? {
+        let mut by_backend: BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>> = BTreeMap::new();
+        for attempt in datapath.read_sampled_connection_attempts()? {
             let key = (attempt.sample.service, attempt.sample.backend);
             by_backend.entry(key).or_default().push(attempt);
         }
@@ -94,17 +94,19 @@ impl AttemptMonitor {
             let mut abandoned = attempts.iter().filter(|attempt| is_abandoned(attempt));
             let is_refusing = abandoned.nth(1).is_some_and(|attempt| {
                 self.refusal_prober
-                    .probe_server(attempt_destination(backend, attempt))
+                    .poll_whether_server_refuses(attempt_destination(backend, attempt))
             });
             let failure_of_service = failing_services.get(&service).copied();
-            let failure_of_service =
-                failure_of_service.filter(|failure| failure.example.sample.backend == id);
-            let Some(failing) = find_failure(&attempts, is_refusing).or(failure_of_service) else {
+            let failure_of_service = failure_of_service
+                .filter(|failure| failure.last_failed_attempt.sample.backend == id);
+            let Some(failing) =
+                detect_backend_failure(&attempts, is_refusing).or(failure_of_service)
+            else {
                 continue;
             };
             // Syslog and similar protocols have no replies, and those of mode `dsr` take another way.
-            let port = failing.example.sample.tuple.dst_port.get();
-            let must_see_replies = is_tcp(&failing.example)
+            let port = failing.last_failed_attempt.sample.tuple.dst_port.get();
+            let must_see_replies = is_tcp(&failing.last_failed_attempt)
                 || UDP_PORTS_WITH_REPLIES.contains(&port) && backend.mode() != ForwardingMode::Dsr;
             if !must_see_replies && datapath.backend_stats(id.index())?.packets_to_clients == 0 {
                 continue;
@@ -132,16 +134,17 @@ impl AttemptMonitor {
 /// Returns the failure of each service whose TCP attempts have all failed. The few attempts of a single client
 /// may be spread over too many backends for any of them to be reported.
 fn find_services_without_answers(
-    by_backend: &BTreeMap<(u32, BackendId), Vec<Attempt>>,
+    by_backend: &BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>>,
 ) -> BTreeMap<u32, BackendFailure> {
-    let mut by_service: BTreeMap<u32, Vec<Attempt>> = BTreeMap::new();
+    let mut by_service: BTreeMap<u32, Vec<ConnectionAttempt>> = BTreeMap::new();
     for ((service, _), attempts) in by_backend {
         let tcp_attempts = attempts.iter().filter(|attempt| is_tcp(attempt));
         by_service.entry(*service).or_default().extend(tcp_attempts);
     }
     let failures = by_service.into_iter().filter_map(|(service, attempts)| {
-        let failure = find_failure(&attempts, false)?;
-        (failure.failed == failure.judged).then_some((service, failure))
+        let failure = detect_backend_failure(&attempts, false)?;
+        (failure.failed_attempt_count == failure.evaluated_attempt_count)
+            .then_some((service, failure))
     });
     failures.collect()
 }
@@ -149,18 +152,28 @@ fn find_services_without_answers(
 /// Summarizes the failed connection attempts to one backend. Returns `None` unless enough of them have
 /// failed, for long enough. `is_refusing` says whether the backend has refused a connection of the
 /// agent.
-fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<BackendFailure> {
+fn detect_backend_failure(
+    attempts: &[ConnectionAttempt],
+    is_refusing: bool,
+) -> Option<BackendFailure> {
     let outcomes = attempts
         .iter()
-        .filter_map(|attempt| Some((judge_attempt(attempt, is_refusing)?, attempt)));
-    let outcomes: Vec<(Result<(), Failure>, &Attempt)> = outcomes.collect();
+        .filter_map(|attempt| Some((classify_attempt_outcome(attempt, is_refusing)?, attempt)));
+    let outcomes: Vec<(Result<(), AttemptFailureKind>, &ConnectionAttempt)> = outcomes.collect();
     let failed = outcomes
         .iter()
         .filter_map(|(outcome, attempt)| Some((outcome.err()?, *attempt)));
-    let (failure, latest) = failed.clone().min_by_key(|(_, attempt)| attempt.idle)?;
+    let (failure, latest) = failed
+        .clone()
+        .min_by_key(|(_, attempt)| attempt.time_since_last_transmission)?;
     let oldest = failed.clone().map(|(_, attempt)| attempt.age).max()?;
-    let count_packets = |(_, attempt): (_, &Attempt)| {
-        1 + usize::from(attempt.sample.syn_repeats.max(attempt.sample.data_repeats))
+    let count_packets = |(_, attempt): (_, &ConnectionAttempt)| {
+        1 + usize::from(
+            attempt
+                .sample
+                .syn_retransmissions
+                .max(attempt.sample.late_first_data_segments),
+        )
     };
     let failed_count = failed.clone().count();
     // Once several attempts have failed, the successes before them no longer speak for the backend.
@@ -168,82 +181,90 @@ fn find_failure(attempts: &[Attempt], is_refusing: bool) -> Option<BackendFailur
         .iter()
         .filter(|(_, attempt)| failed_count < MIN_UNANSWERED_PACKETS || attempt.age <= oldest)
         .count();
-    let is_failing = latest.idle <= RECOVERY_TIME
-        && oldest.saturating_sub(latest.idle) >= MIN_FAILURE_TIME
+    let is_failing = latest.time_since_last_transmission <= RECOVERY_TIME
+        && oldest.saturating_sub(latest.time_since_last_transmission) >= MIN_FAILURE_TIME
         && failed.map(count_packets).sum::<usize>() >= MIN_UNANSWERED_PACKETS
         && failed_count * MAX_ATTEMPTS_PER_FAILURE >= judged;
     is_failing.then_some(BackendFailure {
         failure,
-        example: *latest,
-        failed: failed_count,
-        judged,
+        last_failed_attempt: *latest,
+        failed_attempt_count: failed_count,
+        evaluated_attempt_count: judged,
     })
 }
 
 /// Returns whether a sampled connection attempt of a client was answered, or else how it failed.
 /// Returns `None` if that is not known yet. `is_refusing` says whether the backend has refused the
 /// agent's own connection.
-fn judge_attempt(attempt: &Attempt, is_refusing: bool) -> Option<Result<(), Failure>> {
+fn classify_attempt_outcome(
+    attempt: &ConnectionAttempt,
+    is_refusing: bool,
+) -> Option<Result<(), AttemptFailureKind>> {
     let has = |flag| attempt.state.is_some_and(|state| state.contains(flag));
     let is_overdue = attempt.age >= ANSWER_TIMEOUT;
     if !is_tcp(attempt) {
         return match has(FlowState::REPLIED) {
             true => Some(Ok(())),
-            false => (is_overdue && attempt.state.is_some()).then_some(Err(Failure::NoReply)),
+            false => {
+                (is_overdue && attempt.state.is_some()).then_some(Err(AttemptFailureKind::NoReply))
+            }
         };
     }
-    if attempt.sample.data_repeats >= 2 {
-        return Some(Err(Failure::Stalled));
+    if attempt.sample.late_first_data_segments >= 2 {
+        return Some(Err(AttemptFailureKind::Stalled));
     } else if has(FlowState::CONFIRMED) {
         return is_overdue.then_some(Ok(()));
     } else if has(FlowState::BACKEND_RST) || is_refusing && is_abandoned(attempt) {
-        return Some(Err(Failure::Refused));
+        return Some(Err(AttemptFailureKind::Refused));
     }
-    match attempt.sample.syn_repeats {
+    match attempt.sample.syn_retransmissions {
         // The SYNs of a flood or a scan are not repeated, so they count as answered.
         0 => is_overdue.then_some(Ok(())),
         // Without a flow entry, only the next repeat shows that this one was not answered either.
         1 if attempt.state.is_none() => None,
-        _ if has(FlowState::REPLIED) => Some(Err(Failure::ReplyLost)),
-        _ => Some(Err(Failure::NoReply)),
+        _ if has(FlowState::REPLIED) => Some(Err(AttemptFailureKind::ReplyLost)),
+        _ => Some(Err(AttemptFailureKind::NoReply)),
     }
 }
 
 /// Returns whether neither an answer nor another packet of the client has followed a SYN.
-fn is_abandoned(attempt: &Attempt) -> bool {
+fn is_abandoned(attempt: &ConnectionAttempt) -> bool {
     let answered = FlowState::REPLIED.0 | FlowState::CONFIRMED.0 | FlowState::BACKEND_RST.0;
     is_tcp(attempt)
         && attempt.age >= ANSWER_TIMEOUT
-        && attempt.sample.syn_repeats == 0
+        && attempt.sample.syn_retransmissions == 0
         && attempt.state.is_some_and(|state| state.0 & answered == 0)
 }
 
 /// Returns the address and port to which an attempt was sent.
-fn attempt_destination(backend: &Backend, attempt: &Attempt) -> SocketAddr {
-    let port = backend.port_for(attempt.sample.tuple.dst_port);
+fn attempt_destination(backend: &Backend, attempt: &ConnectionAttempt) -> SocketAddr {
+    let port = backend.target_port_for(attempt.sample.tuple.dst_port);
     SocketAddr::new(backend.addr.to_ip(), port.get())
 }
 
-fn is_tcp(attempt: &Attempt) -> bool {
+fn is_tcp(attempt: &ConnectionAttempt) -> bool {
     attempt.sample.tuple.protocol == Protocol::Tcp as u8
 }
 
 impl BackendFailure {
     /// Describes the failure, its likely causes and the evidence.
     fn describe(&self, backend: &Backend) -> String {
-        let (tuple, reply) = (self.example.sample.tuple, self.example.reply_tuple);
-        let server = attempt_destination(backend, &self.example);
+        let (tuple, reply) = (
+            self.last_failed_attempt.sample.tuple,
+            self.last_failed_attempt.reply_tuple,
+        );
+        let server = attempt_destination(backend, &self.last_failed_attempt);
         let (client, vip) = (tuple.src.to_ip(), tuple.dst.to_ip());
         let source = reply.map_or(client, |reply| reply.dst.to_ip());
         let is_unchanged = backend.mode() == ForwardingMode::Dsr
             && reply.is_none()
-            && self.example.sample.is_from_socket == 0;
+            && self.last_failed_attempt.sample.is_from_socket_lb == 0;
         let cause = match self.failure {
-            Failure::Refused => "refuses connections; check that the server runs and listens on \
+            AttemptFailureKind::Refused => "refuses connections; check that the server runs and listens on \
                                  this port and that no firewall rejects them, and give the service \
                                  a health check"
                 .to_owned(),
-            Failure::NoReply if is_unchanged => format!(
+            AttemptFailureKind::NoReply if is_unchanged => format!(
                 "does not answer in mode {}; check that {}, that no firewall drops the packets, and \
                  that the switch admits frames from a source MAC address that starts with 6e:61:72 \
                  and from {vip}, or use mode nat",
@@ -253,19 +274,19 @@ impl BackendFailure {
                     false => "Naru and the server run on its node",
                 },
             ),
-            Failure::NoReply => format!(
+            AttemptFailureKind::NoReply => format!(
                 "does not answer; check that the server runs, that no firewall drops packets from \
                  {source} to it, and that it routes its replies to {source} through this node"
             ),
-            Failure::ReplyLost => format!(
+            AttemptFailureKind::ReplyLost => format!(
                 "answers, but its replies do not reach them; check the route to them (`ip route get \
                  {client}`), and that no firewall or reverse path filter drops packets from {vip}"
             ),
-            Failure::Stalled => "accepts connections, but acknowledges no data; look for a firewall or \
+            AttemptFailureKind::Stalled => "accepts connections, but acknowledges no data; look for a firewall or \
                                  NAT rule that hits open connections, and for a smaller MTU on the way"
                 .to_owned(),
         };
-        let (failed, judged) = (self.failed, self.judged);
+        let (failed, judged) = (self.failed_attempt_count, self.evaluated_attempt_count);
         format!(
             "backend {server} {cause} ({failed} of {judged} recent attempts, the last from {client})"
         )
@@ -281,29 +302,31 @@ mod tests {
     const ESTABLISHED: FlowState = FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0);
 
     /// Returns a TCP attempt whose SYN was repeated `syn_repeats` times, once a second.
-    fn attempt(age_ms: u64, syn_repeats: u8, state: Option<FlowState>) -> Attempt {
+    fn attempt(age_ms: u64, syn_repeats: u8, state: Option<FlowState>) -> ConnectionAttempt {
         let (any, port) = (Addr::UNSPECIFIED, Port::new(80));
-        Attempt {
+        ConnectionAttempt {
             sample: AttemptSample {
                 tuple: Tuple::new(any, port, any, port, Protocol::Tcp as u8),
-                syn_repeats,
+                syn_retransmissions: syn_repeats,
                 ..AttemptSample::default()
             },
             age: Duration::from_millis(age_ms),
-            idle: Duration::from_millis(age_ms - 1000 * u64::from(syn_repeats)),
+            time_since_last_transmission: Duration::from_millis(
+                age_ms - 1000 * u64::from(syn_repeats),
+            ),
             state,
             reply_tuple: None,
         }
     }
 
-    fn failure_of(attempts: &[Attempt]) -> Option<Failure> {
-        find_failure(attempts, false).map(|failing| failing.failure)
+    fn failure_of(attempts: &[ConnectionAttempt]) -> Option<AttemptFailureKind> {
+        detect_backend_failure(attempts, false).map(|failing| failing.failure)
     }
 
     #[test]
     fn one_hanging_client_is_a_failure_unless_the_others_are_served() {
         let hanging = attempt(2500, 2, Some(FlowState::NEW));
-        assert_eq!(failure_of(&[hanging]), Some(Failure::NoReply));
+        assert_eq!(failure_of(&[hanging]), Some(AttemptFailureKind::NoReply));
         let mut attempts = vec![attempt(2000, 0, Some(ESTABLISHED)); 4];
         attempts.push(hanging);
         assert_eq!(failure_of(&attempts), None);
@@ -314,21 +337,24 @@ mod tests {
         let failure_in = |state| failure_of(&[attempt(2500, 2, state)]);
         assert_eq!(
             failure_in(Some(FlowState::REPLIED)),
-            Some(Failure::ReplyLost)
+            Some(AttemptFailureKind::ReplyLost)
         );
-        assert_eq!(failure_in(None), Some(Failure::NoReply));
+        assert_eq!(failure_in(None), Some(AttemptFailureKind::NoReply));
         assert_eq!(failure_in(Some(ESTABLISHED)), None);
         let mut stalled = attempt(2500, 0, Some(ESTABLISHED));
-        (stalled.sample.data_repeats, stalled.idle) = (2, Duration::ZERO);
-        assert_eq!(failure_of(&[stalled]), Some(Failure::Stalled));
+        (
+            stalled.sample.late_first_data_segments,
+            stalled.time_since_last_transmission,
+        ) = (2, Duration::ZERO);
+        assert_eq!(failure_of(&[stalled]), Some(AttemptFailureKind::Stalled));
     }
 
     #[test]
     fn lone_syns_are_a_failure_only_if_the_backend_refuses_the_agent_too() {
         let attempts = [4000, 3000, 1500].map(|age| attempt(age, 0, Some(FlowState::NEW)));
         assert_eq!(failure_of(&attempts), None);
-        let failure = find_failure(&attempts, true).map(|failing| failing.failure);
-        assert_eq!(failure, Some(Failure::Refused));
+        let failure = detect_backend_failure(&attempts, true).map(|failing| failing.failure);
+        assert_eq!(failure, Some(AttemptFailureKind::Refused));
     }
 
     #[test]
@@ -347,6 +373,6 @@ mod tests {
             None
         );
         let lasting = series([3000, 2000, 100], FlowState::BACKEND_RST);
-        assert_eq!(failure_of(&lasting), Some(Failure::Refused));
+        assert_eq!(failure_of(&lasting), Some(AttemptFailureKind::Refused));
     }
 }

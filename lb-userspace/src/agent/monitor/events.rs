@@ -11,7 +11,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use crate::{
     control::{AddressMoves, Event, EventKind},
-    ownership::Move,
+    ownership::AddressMove,
 };
 
 /// Number of events that are kept.
@@ -23,7 +23,7 @@ pub(crate) struct EventLog {
     events: VecDeque<Event>,
     /// The number of times that this node has gained and lost each address, with the time of the last
     /// change.
-    moves: BTreeMap<IpAddr, (AddressMoves, Instant)>,
+    ownership_changes_by_address: BTreeMap<IpAddr, (AddressMoves, Instant)>,
 }
 
 impl EventLog {
@@ -40,13 +40,13 @@ impl EventLog {
     }
 
     /// Records that this node has gained or lost an address: logs it, counts it, and adds an event.
-    pub(crate) fn record_move(
+    pub(crate) fn record_ownership_change(
         &mut self,
-        Move {
+        AddressMove {
             address,
             is_gain,
             reason,
-        }: &Move,
+        }: &AddressMove,
     ) {
         let kind = if *is_gain {
             EventKind::Gained
@@ -55,18 +55,19 @@ impl EventLog {
         };
         tracing::info!("{} {address}: {reason}", kind.name());
         self.record_event(kind, address.to_string(), reason.clone());
-        let (mut moves, _) = self.moves.remove(address).unzip();
+        let (mut moves, _) = self.ownership_changes_by_address.remove(address).unzip();
         let counts = moves.get_or_insert_default();
         counts.gains += u64::from(*is_gain);
         counts.losses += u64::from(!is_gain);
         counts.reason.clone_from(reason);
-        self.moves
+        self.ownership_changes_by_address
             .insert(*address, (counts.clone(), Instant::now()));
     }
 
     /// Drops the counters of the addresses that no longer exist.
     pub(crate) fn retain_addresses(&mut self, exists: impl Fn(IpAddr) -> bool) {
-        self.moves.retain(|ip, _| exists(*ip));
+        self.ownership_changes_by_address
+            .retain(|ip, _| exists(*ip));
     }
 
     /// Returns the events, oldest first.
@@ -74,17 +75,20 @@ impl EventLog {
         self.events.iter().cloned().collect()
     }
 
-    pub(crate) fn list_moves(&self) -> BTreeMap<IpAddr, AddressMoves> {
-        let moves = self.moves.iter().map(|(ip, (moves, time))| {
-            let age_secs = time.elapsed().as_secs();
-            (
-                *ip,
-                AddressMoves {
-                    age_secs,
-                    ..moves.clone()
-                },
-            )
-        });
+    pub(crate) fn list_ownership_change_counts(&self) -> BTreeMap<IpAddr, AddressMoves> {
+        let moves = self
+            .ownership_changes_by_address
+            .iter()
+            .map(|(ip, (moves, time))| {
+                let age_secs = time.elapsed().as_secs();
+                (
+                    *ip,
+                    AddressMoves {
+                        age_secs,
+                        ..moves.clone()
+                    },
+                )
+            });
         moves.collect()
     }
 }

@@ -36,7 +36,7 @@ const PORTS_REMEDY: &str = "add backends, widen --snat-ports, or use mode dsr";
 pub(crate) struct FlowTableMonitor {
     /// The result of the last scan. `None` until the first scan has finished.
     pub(crate) status: Option<FlowTableStatus>,
-    warnings: BTreeMap<Condition, String>,
+    warnings: BTreeMap<WarningKind, String>,
     running_scan: Option<JoinHandle<Result<FlowTableUsage, DatapathError>>>,
     next_scan_at: Option<Instant>,
     table_full_drops: RecentLosses,
@@ -48,7 +48,7 @@ pub(crate) struct FlowTableMonitor {
 /// The kind of a warning about the flow table or the SNAT ports. A warning is logged when its kind
 /// first appears, and not again when only the numbers in its text change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Condition {
+enum WarningKind {
     ScanFailed,
     ResizeFailed,
     TableNearlyFull,
@@ -65,7 +65,7 @@ enum Condition {
 struct RecentLosses {
     /// The last value of the counter. `None` at first, because a pinned counter includes the losses
     /// under earlier agents.
-    total: Option<u64>,
+    last_counter_value: Option<u64>,
     recent: u64,
     last_loss_at: Option<Instant>,
 }
@@ -75,10 +75,12 @@ impl FlowTableMonitor {
     /// SNAT port ranges.
     pub(crate) async fn poll(&mut self, datapath: &Datapath, image: &MapImage) {
         if let Some(scan) = self.running_scan.take_if(|scan| scan.is_finished()) {
-            let evaluated = async { anyhow::Ok(self.evaluate(&scan.await??, datapath, image)?) };
+            let evaluated = async {
+                anyhow::Ok(self.record_scan_and_build_warnings(&scan.await??, datapath, image)?)
+            };
             let warnings = evaluated.await.unwrap_or_else(|error| {
                 let message = format!("the usage of the flow table is unknown: {error}");
-                [(Condition::ScanFailed, message)].into()
+                [(WarningKind::ScanFailed, message)].into()
             });
             for (condition, message) in &warnings {
                 if !self.warnings.contains_key(condition) {
@@ -104,12 +106,12 @@ impl FlowTableMonitor {
     }
 
     /// Stores the result of a scan, reads the loss counters, and returns the warnings.
-    fn evaluate(
+    fn record_scan_and_build_warnings(
         &mut self,
         usage: &FlowTableUsage,
         datapath: &Datapath,
         image: &MapImage,
-    ) -> Result<BTreeMap<Condition, String>, DatapathError> {
+    ) -> Result<BTreeMap<WarningKind, String>, DatapathError> {
         let now = Instant::now();
         let evictions = datapath.eviction_counts()?;
         let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
@@ -130,12 +132,12 @@ impl FlowTableMonitor {
                 .into_iter()
                 .map(|(state, count)| (state.to_owned(), count))
                 .collect(),
-            fullest_snat_ports: find_fullest_snat_ports(usage, image),
+            fullest_snat_ports: find_fullest_snat_port_pool(usage, image),
         });
 
         let mut warnings = BTreeMap::new();
         if let Some(message) = datapath.last_resize_failure() {
-            warnings.insert(Condition::ResizeFailed, message.to_owned());
+            warnings.insert(WarningKind::ResizeFailed, message.to_owned());
         }
         let (established, max_flows) = (status.established, status.max_flows);
         if is_nearly_full(established, max_flows) {
@@ -143,23 +145,23 @@ impl FlowTableMonitor {
                 "the flow table holds {established} established connections and is sized for \
                  {max_flows}; new connections are dropped when it is full; {TABLE_REMEDY}"
             );
-            warnings.insert(Condition::TableNearlyFull, message);
+            warnings.insert(WarningKind::TableNearlyFull, message);
         }
         // Two CPUs that race for one entry cause the same verdict in a table with plenty of room.
-        let was_reported = self.warnings.contains_key(&Condition::NewFlowsDropped);
+        let was_reported = self.warnings.contains_key(&WarningKind::NewFlowsDropped);
         if table_full_drops > 0 && (was_reported || is_nearly_full(established, max_flows)) {
             let message = format!(
                 "{table_full_drops} packets of new connections were dropped recently, because the flow \
                  table was full (table_full); {TABLE_REMEDY}"
             );
-            warnings.insert(Condition::NewFlowsDropped, message);
+            warnings.insert(WarningKind::NewFlowsDropped, message);
         }
         if evicted > 0 {
             let message = format!(
                 "{evicted} idle established connections were evicted recently, because the flow \
                  table was full; {TABLE_REMEDY}"
             );
-            warnings.insert(Condition::ConnectionsEvicted, message);
+            warnings.insert(WarningKind::ConnectionsEvicted, message);
         }
         let ports = status.fullest_snat_ports.as_ref();
         if let Some(ports) = ports.filter(|ports| is_nearly_full(ports.used, ports.max)) {
@@ -168,14 +170,14 @@ impl FlowTableMonitor {
                  dropped when none is left; {PORTS_REMEDY}",
                 ports.used, ports.max, ports.source, ports.backend, ports.protocol
             );
-            warnings.insert(Condition::PortsNearlyExhausted, message);
+            warnings.insert(WarningKind::PortsNearlyExhausted, message);
         }
         if snat_port_exhaustion_drops > 0 {
             let message = format!(
                 "{snat_port_exhaustion_drops} packets of new connections were dropped recently, because no source \
                  port to their backend was free (ports_exhausted); {PORTS_REMEDY}"
             );
-            warnings.insert(Condition::PortsExhausted, message);
+            warnings.insert(WarningKind::PortsExhausted, message);
         }
         if syn_flood_drops > 0 {
             let message = format!(
@@ -183,7 +185,7 @@ impl FlowTableMonitor {
                  (syn_flood); new connections to that service take a second longer; look for a \
                  flood or for backends that do not answer, or raise --half-open-limit"
             );
-            warnings.insert(Condition::SynFlood, message);
+            warnings.insert(WarningKind::SynFlood, message);
         }
         Ok(warnings)
     }
@@ -192,7 +194,7 @@ impl FlowTableMonitor {
 impl RecentLosses {
     /// Records the counter's value at time `now`, and returns the number of recent losses.
     fn update(&mut self, total: u64, now: Instant) -> u64 {
-        let added = total.saturating_sub(self.total.replace(total).unwrap_or(total));
+        let added = total.saturating_sub(self.last_counter_value.replace(total).unwrap_or(total));
         if added > 0 {
             self.recent += added;
             self.last_loss_at = Some(now);
@@ -212,7 +214,7 @@ fn is_nearly_full(used: u32, max: u32) -> bool {
 
 /// Returns the usage of the SNAT port pool with the largest share in use. Pools of addresses that
 /// new flows no longer get are skipped.
-fn find_fullest_snat_ports(usage: &FlowTableUsage, image: &MapImage) -> Option<SnatPortUsage> {
+fn find_fullest_snat_port_pool(usage: &FlowTableUsage, image: &MapImage) -> Option<SnatPortUsage> {
     let devices = image.devices.values();
     let sources = devices.flat_map(|device| [device.snat_v4, device.snat_v6]);
     let port_counts: BTreeMap<_, u32> = sources

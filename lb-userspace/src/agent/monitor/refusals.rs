@@ -29,7 +29,7 @@ struct Probe {
 
 impl RefusalProber {
     /// Returns whether `server` has refused its latest probe, and starts the next one if it is due.
-    pub(super) fn probe_server(&mut self, server: SocketAddr) -> bool {
+    pub(super) fn poll_whether_server_refuses(&mut self, server: SocketAddr) -> bool {
         let probe = self
             .0
             .entry(server)

@@ -31,7 +31,7 @@ const PROBES_PER_TICK: usize = 8;
 
 /// Detects attached interfaces that have a carrier but receive nothing, from their packet counters.
 #[derive(Default)]
-pub(crate) struct SilenceMonitor {
+pub(crate) struct SilentInterfaceMonitor {
     by_interface: BTreeMap<u32, InterfaceActivity>,
     /// The interfaces whose probes were recently not answered while this node heard other nodes.
     outage_by_interface: BTreeMap<u32, Outage>,
@@ -44,14 +44,14 @@ struct Outage {
     /// The number of consecutive ticks with unanswered probes, or 0 if the interface receives again.
     unanswered_ticks: usize,
     /// The number of ticks for which a standby still counts as cut off.
-    ticks_of_doubt: usize,
+    standby_hold_down_ticks_left: usize,
 }
 
 /// Tracks whether one interface receives packets, and the probes of its neighbours while it does not.
 #[derive(Default)]
 struct InterfaceActivity {
     name: String,
-    packets: u64,
+    rx_packets_at_last_poll: u64,
     is_quiet: bool,
     /// The IP addresses that were in the interface's neighbour table when it stopped receiving. They
     /// are saved for probing, because the kernel soon drops their entries.
@@ -63,7 +63,7 @@ struct InterfaceActivity {
     port_without_carrier: Option<String>,
 }
 
-impl SilenceMonitor {
+impl SilentInterfaceMonitor {
     /// Reads the receive counters of `interfaces`, and sends ARP or NDP probes to the neighbours on
     /// those that have received nothing since the last tick. `nodes` returns the addresses of Naru's
     /// nodes and VIPs. Of these, only the `live_peers` are probed, whose answer shows that the link works.
@@ -76,7 +76,7 @@ impl SilenceMonitor {
         live_peers: &BTreeSet<IpAddr>,
     ) -> anyhow::Result<()> {
         let mut previous = std::mem::take(&mut self.by_interface);
-        let responders = self.prober.take_hosts_that_replied();
+        let responders = self.prober.drain_hosts_that_replied();
         let links = interfaces
             .iter()
             .filter_map(|index| snapshot.links.get(index));
@@ -91,13 +91,13 @@ impl SilenceMonitor {
                     link.index,
                     InterfaceActivity {
                         name,
-                        packets,
+                        rx_packets_at_last_poll: packets,
                         ..reception
                     },
                 );
                 continue;
             };
-            (reception.packets, reception.is_quiet) = (packets, true);
+            (reception.rx_packets_at_last_poll, reception.is_quiet) = (packets, true);
             let cards = list_physical_ports(link, snapshot);
             let is_cut_off = cards.iter().all(|card| !card.carrier);
             let unplugged = cards.into_iter().find(|card| !card.carrier);
@@ -141,11 +141,13 @@ impl SilenceMonitor {
             let outage = match activity.probed_ticks > 1 {
                 true => Outage {
                     unanswered_ticks: outage.unanswered_ticks + 1,
-                    ticks_of_doubt: TICKS_OF_DOUBT,
+                    standby_hold_down_ticks_left: TICKS_OF_DOUBT,
                 },
                 false => Outage {
                     unanswered_ticks: 0,
-                    ticks_of_doubt: outage.ticks_of_doubt.checked_sub(1)?,
+                    standby_hold_down_ticks_left: outage
+                        .standby_hold_down_ticks_left
+                        .checked_sub(1)?,
                 },
             };
             has_live_peers.then_some((*index, outage))
@@ -230,7 +232,7 @@ impl InterfaceActivity {
             .neighbours
             .iter()
             .any(|neighbour| responders.contains(neighbour));
-        packets.wrapping_sub(self.packets) <= u64::from(!has_answer)
+        packets.wrapping_sub(self.rx_packets_at_last_poll) <= u64::from(!has_answer)
     }
 
     /// Sends ARP or NDP probes to the next few neighbours, and warns once too many ticks have passed

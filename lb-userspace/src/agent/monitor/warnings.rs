@@ -257,7 +257,10 @@ fn check_ipvs_strict_arp(
     links: &HostInterfaces,
     snapshot: &NetworkSnapshot,
 ) -> Option<String> {
-    let ipvs = snapshot.links.values().find(|link| link.is_ipvs())?;
+    let ipvs = snapshot
+        .links
+        .values()
+        .find(|link| link.holds_ipvs_service_addresses())?;
     let mut is_off = |name: &str| {
         let path = format!("/proc/sys/net/ipv4/conf/{name}/arp_ignore");
         sysctls.read_and_record(path).as_deref() == Some("0")
@@ -423,7 +426,7 @@ fn warn_of_services_broken_by_ecmp(applied_desired: &DesiredState) -> impl Itera
 /// Returns the IP addresses of the remote backends that are not reached through a peer.
 fn routed_backend_addresses(image: &MapImage) -> BTreeSet<IpAddr> {
     let backends = image.backends.values();
-    let routed = backends.filter(|backend| backend.is_reached_by_own_route());
+    let routed = backends.filter(|backend| backend.is_remote_and_routed_by_backend_addr());
     routed.map(|backend| backend.addr.to_ip()).collect()
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct NodeAddresses {
 
 /// Maps the IP address of an endpoint without a node name to the name of the other node that has this
 /// address.
-pub(crate) struct EndpointHosts(BTreeMap<IpAddr, String>);
+pub(crate) struct NodeNamesByEndpointIp(BTreeMap<IpAddr, String>);
 
 impl NodeAddresses {
     /// Selects the addresses to gossip. Temporary IPv6 addresses are left out, because no backend
@@ -66,7 +66,7 @@ impl NodeAddresses {
 
     /// Returns the addresses of all nodes, each with the node's name, from the Node objects and from
     /// gossip.
-    pub(crate) fn list_with_node_names<'a>(
+    pub(crate) fn list_addresses_with_node_names<'a>(
         &'a self,
         gossip: &'a GossipState,
         source: &'a ConfigSourceState,
@@ -82,12 +82,12 @@ impl NodeAddresses {
     /// Finds the nodes of the endpoints that have no node name, from the Node objects and from
     /// gossip. An address that several hosts have, as a floating or anycast address does, belongs to
     /// no node.
-    pub(crate) fn find_endpoint_hosts(
+    pub(crate) fn infer_endpoint_node_names(
         &self,
         gossip: &GossipState,
         source: &ConfigSourceState,
-    ) -> EndpointHosts {
-        let addresses = self.list_with_node_names(gossip, source);
+    ) -> NodeNamesByEndpointIp {
+        let addresses = self.list_addresses_with_node_names(gossip, source);
         let mut names_by_address: BTreeMap<IpAddr, BTreeSet<&String>> = BTreeMap::new();
         for (ip, name) in addresses.filter(|(ip, _)| source.has_endpoint_without_node_name_at(*ip))
         {
@@ -99,11 +99,11 @@ impl NodeAddresses {
             let name = names.pop_first().filter(|_| names.is_empty())?;
             (!is_local(ip) && !gossip.is_this_node(name)).then(|| (ip, name.clone()))
         });
-        EndpointHosts(hosts.collect())
+        NodeNamesByEndpointIp(hosts.collect())
     }
 }
 
-impl EndpointHosts {
+impl NodeNamesByEndpointIp {
     /// Returns the node of the endpoint at `address`: the one that the source names, or else the
     /// other node that has the address.
     pub(crate) fn node_of<'a>(
@@ -120,7 +120,7 @@ impl EndpointHosts {
     /// Afterwards an endpoint keeps the name only if the user chose mode `dsr` and the Node object
     /// lists the address, so that all nodes agree. Elsewhere the name would switch a backend from NAT
     /// to DSR unasked, and the backend would see other source addresses.
-    pub(crate) fn with_node_names(
+    pub(crate) fn update_with_inferred_node_names(
         &self,
         desired: &mut DesiredState,
         update: impl FnOnce(&mut DesiredState),
@@ -189,7 +189,7 @@ mod tests {
                 .collect()
         };
         let hosts = [(1, "listed"), (2, "gossiped"), (3, "listed")];
-        let hosts = EndpointHosts(
+        let hosts = NodeNamesByEndpointIp(
             hosts
                 .map(|(last, name)| (address(last).ip(), name.into()))
                 .into(),
@@ -216,7 +216,9 @@ mod tests {
                 ..DesiredState::default()
             };
             let mut during_update = Vec::new();
-            hosts.with_node_names(&mut desired, |desired| during_update = node_names(desired));
+            hosts.update_with_inferred_node_names(&mut desired, |desired| {
+                during_update = node_names(desired);
+            });
             assert_eq!(during_update, ["listed", "gossiped", "named", ""]);
             assert_eq!(node_names(&desired), [kept, "", "named", ""]);
         }

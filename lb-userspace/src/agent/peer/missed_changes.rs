@@ -20,8 +20,8 @@ const DETECTION_HEARTBEATS: u32 = 4;
 /// The changes that each peer without an agent has missed.
 #[derive(Debug)]
 pub(crate) struct MissedChanges {
-    detection_time: Duration,
-    /// The versions of the services, oldest first, from the one that was current `detection_time` ago.
+    absence_detection_time: Duration,
+    /// The versions of the services, oldest first, from the one that was current `absence_detection_time` ago.
     recent_versions: VecDeque<(Instant, Services)>,
     absent_peers: BTreeMap<String, AbsentPeer>,
 }
@@ -29,17 +29,18 @@ pub(crate) struct MissedChanges {
 #[derive(Debug, Default)]
 struct AbsentPeer {
     /// The services as the peer's maps have them.
-    last_seen: Services,
+    last_applied_services: Services,
     /// The peer's endpoints of each service in mode `dsr` whose endpoints there have changed.
-    unknown_endpoints: BTreeMap<ServiceName, Vec<SocketAddr>>,
+    changed_dsr_endpoints: BTreeMap<ServiceName, Vec<SocketAddr>>,
     /// The VIPs of each UDP service that has lost an endpoint.
-    stale_vips: BTreeMap<ServiceName, Vec<IpAddr>>,
+    udp_vips_with_removed_endpoints: BTreeMap<ServiceName, Vec<IpAddr>>,
 }
 
 impl MissedChanges {
     pub(crate) fn new(heartbeat_interval: Duration) -> Self {
         Self {
-            detection_time: MIN_DETECTION_TIME.max(DETECTION_HEARTBEATS * heartbeat_interval),
+            absence_detection_time: MIN_DETECTION_TIME
+                .max(DETECTION_HEARTBEATS * heartbeat_interval),
             recent_versions: VecDeque::new(),
             absent_peers: BTreeMap::new(),
         }
@@ -61,7 +62,7 @@ impl MissedChanges {
         }
         let (now, versions) = (Instant::now(), &mut self.recent_versions);
         versions.push_back((now, services.clone()));
-        let is_old = |(time, _): &(Instant, _)| now - *time >= self.detection_time;
+        let is_old = |(time, _): &(Instant, _)| now - *time >= self.absence_detection_time;
         while versions.get(1).is_some_and(is_old) {
             versions.pop_front();
         }
@@ -69,7 +70,7 @@ impl MissedChanges {
         for &name in absent.iter().filter(|_| is_converged) {
             self.absent_peers.entry(name.clone()).or_insert_with(|| {
                 let mut peer = AbsentPeer {
-                    last_seen: seen_by_all.clone(),
+                    last_applied_services: seen_by_all.clone(),
                     ..AbsentPeer::default()
                 };
                 peer.compare_changed_services(name, services, seen_by_all);
@@ -80,15 +81,15 @@ impl MissedChanges {
 
     /// Returns the endpoints that DSR must not be used for. Their node would drop the packets for a new
     /// pod, or send them to an old one.
-    pub(crate) fn list_unknown_endpoints(&self) -> impl Iterator<Item = SocketAddr> {
+    pub(crate) fn list_endpoints_unsafe_for_dsr(&self) -> impl Iterator<Item = SocketAddr> {
         let peers = self.absent_peers.values();
-        peers.flat_map(|peer| peer.unknown_endpoints.values().flatten().copied())
+        peers.flat_map(|peer| peer.changed_dsr_endpoints.values().flatten().copied())
     }
 
     /// Returns pairs of a VIP and an absent peer that may send its datagrams to a removed endpoint.
-    pub(crate) fn list_stale_relays(&self) -> impl Iterator<Item = (IpAddr, &String)> {
+    pub(crate) fn list_stale_udp_vips_with_peer(&self) -> impl Iterator<Item = (IpAddr, &String)> {
         self.absent_peers.iter().flat_map(|(name, peer)| {
-            let vips = peer.stale_vips.values().flatten();
+            let vips = peer.udp_vips_with_removed_endpoints.values().flatten();
             vips.map(move |vip| (*vip, name))
         })
     }
@@ -99,15 +100,16 @@ impl AbsentPeer {
     /// `node` has last seen.
     fn compare_changed_services(&mut self, node: &str, services: &Services, previous: &Services) {
         for name in services.diff_keys(previous) {
-            self.unknown_endpoints.remove(name);
-            self.stale_vips.remove(name);
-            let (Some(current), old) = (services.get(name), self.last_seen.get(name)) else {
+            self.changed_dsr_endpoints.remove(name);
+            self.udp_vips_with_removed_endpoints.remove(name);
+            let (Some(current), old) = (services.get(name), self.last_applied_services.get(name))
+            else {
                 continue;
             };
             let on_peer = list_dsr_endpoints(current, node);
             if !on_peer.is_empty() && old.is_none_or(|old| list_dsr_endpoints(old, node) != on_peer)
             {
-                self.unknown_endpoints.insert(name.clone(), on_peer);
+                self.changed_dsr_endpoints.insert(name.clone(), on_peer);
             }
             let mut old_endpoints = old.into_iter().flat_map(|old| old.endpoints.keys());
             if current.protocol() == Some(Protocol::Udp)
@@ -115,7 +117,8 @@ impl AbsentPeer {
                 && old_endpoints.any(|address| !current.endpoints.contains_key(address))
             {
                 let vips = current.frontends.iter().map(|frontend| frontend.addr.ip());
-                self.stale_vips.insert(name.clone(), vips.collect());
+                self.udp_vips_with_removed_endpoints
+                    .insert(name.clone(), vips.collect());
             }
         }
     }

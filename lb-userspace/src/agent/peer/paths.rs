@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_common::hook_probe::Token;
+use lb_common::hook_probe::HookProbeToken;
 use lb_node::{
     datapath::Datapath,
     net::{Link, Mac, NetlinkClient},
@@ -28,7 +28,7 @@ const MISSES_BEFORE_NAT_FALLBACK: u8 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerPath {
     /// This node's address and the peer's.
-    pub(crate) addresses: (IpAddr, IpAddr),
+    pub(crate) local_and_peer_address: (IpAddr, IpAddr),
     /// The interface on which the peer is a neighbour. `None` if it is behind a router.
     pub(crate) link: Option<Link>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct PeerPath {
 pub(crate) struct PathMonitor {
     peers: BTreeMap<String, ProbedPeer>,
     /// The peers that DSR does not reach. Only an answer removes one, not an outage or a restart.
-    failing: BTreeSet<String>,
+    peers_unreachable_by_dsr: BTreeSet<String>,
     sender: PeerProbeSender,
     tick: u64,
 }
@@ -48,9 +48,9 @@ struct ProbedPeer {
     is_on_link: bool,
     /// The MAC address with which the last probe has succeeded.
     mac: Option<Mac>,
-    outstanding: Option<Token>,
+    pending_probe: Option<HookProbeToken>,
     probed_at_tick: u64,
-    misses: u8,
+    lost_probes: u8,
     has_answered: bool,
 }
 
@@ -58,7 +58,7 @@ impl PathMonitor {
     /// Creates a monitor that begins with the `failing` peers of the previous agent.
     pub(crate) fn new(failing: BTreeSet<String>) -> Self {
         Self {
-            failing,
+            peers_unreachable_by_dsr: failing,
             ..Self::default()
         }
     }
@@ -66,7 +66,8 @@ impl PathMonitor {
     /// Forgets the failures of the peers for which `answers_probes` is false, such as one that was
     /// downgraded to a release without probes. No reply could ever clear them.
     pub(crate) fn retain_failing_peers(&mut self, answers_probes: impl Fn(&str) -> bool) {
-        self.failing.retain(|name| answers_probes(name));
+        self.peers_unreachable_by_dsr
+            .retain(|name| answers_probes(name));
     }
 
     /// Collects the replies to the last probes, and sends the next. Call it on every tick.
@@ -79,18 +80,20 @@ impl PathMonitor {
         self.tick += 1;
         for (name, peer) in &mut self.peers {
             match peer
-                .outstanding
+                .pending_probe
                 .take()
-                .map(|token| datapath.finish_peer_probe(token))
+                .map(|token| datapath.finish_peer_probe_and_check_reply(token))
                 .transpose()?
             {
-                Some(true) => (peer.misses, peer.has_answered) = (0, true),
-                Some(false) => (peer.misses, peer.mac) = (peer.misses.saturating_add(1), None),
+                Some(true) => (peer.lost_probes, peer.has_answered) = (0, true),
+                Some(false) => {
+                    (peer.lost_probes, peer.mac) = (peer.lost_probes.saturating_add(1), None);
+                }
                 None => {}
             }
-            match peer.misses >= MISSES_BEFORE_NAT_FALLBACK {
-                true => self.failing.insert(name.clone()),
-                false => self.failing.remove(name),
+            match peer.lost_probes >= MISSES_BEFORE_NAT_FALLBACK {
+                true => self.peers_unreachable_by_dsr.insert(name.clone()),
+                false => self.peers_unreachable_by_dsr.remove(name),
             };
         }
         // A peer without a path is down or of an older release. Its misses prove nothing.
@@ -98,8 +101,8 @@ impl PathMonitor {
         for (name, path) in &paths {
             let peer = self.peers.entry(name.clone()).or_default();
             peer.is_on_link = path.link.is_some();
-            if self.failing.contains(name) {
-                peer.misses = MISSES_BEFORE_NAT_FALLBACK;
+            if self.peers_unreachable_by_dsr.contains(name) {
+                peer.lost_probes = MISSES_BEFORE_NAT_FALLBACK;
             }
         }
         let mut on_link = self
@@ -108,15 +111,15 @@ impl PathMonitor {
             .filter(|peer| peer.is_on_link)
             .peekable();
         let is_filtered = on_link.peek().is_some()
-            && on_link.all(|peer| peer.misses >= MISSES_BEFORE_USING_OWN_MAC);
+            && on_link.all(|peer| peer.lost_probes >= MISSES_BEFORE_USING_OWN_MAC);
         // A previous owner that is down for a moment must not end what the filter has made necessary.
         if self
             .peers
             .values()
-            .any(|peer| peer.is_on_link && peer.misses == 0 && peer.mac.is_some())
+            .any(|peer| peer.is_on_link && peer.lost_probes == 0 && peer.mac.is_some())
             || is_filtered
         {
-            datapath.set_forwarding_from_own_mac(is_filtered);
+            datapath.set_own_source_mac_for_forwarding(is_filtered);
         }
         self.send_probes(&paths, datapath, netlink).await
     }
@@ -131,7 +134,7 @@ impl PathMonitor {
         let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
         due.sort_by_key(|(peer, _)| {
             (
-                !(1..MISSES_BEFORE_NAT_FALLBACK).contains(&peer.misses),
+                !(1..MISSES_BEFORE_NAT_FALLBACK).contains(&peer.lost_probes),
                 peer.probed_at_tick,
             )
         });
@@ -144,7 +147,14 @@ impl PathMonitor {
             true => Vec::new(),
             false => netlink.resolved_neighbours(&interfaces).await?,
         };
-        for (peer, PeerPath { addresses, link }) in due {
+        for (
+            peer,
+            PeerPath {
+                local_and_peer_address: addresses,
+                link,
+            },
+        ) in due
+        {
             let neighbour = neighbours.iter().find(|(_, ip, _)| *ip == addresses.1);
             (peer.mac, peer.probed_at_tick) =
                 (peer.mac.or(neighbour.map(|(.., mac)| *mac)), self.tick);
@@ -155,10 +165,10 @@ impl PathMonitor {
                 (None, _) => send_routed_probe(*addresses, token),
             };
             match sent {
-                Ok(()) => peer.outstanding = Some(token),
+                Ok(()) => peer.pending_probe = Some(token),
                 Err(error) => {
                     tracing::debug!("probing the path to {}: {error}", addresses.1);
-                    datapath.finish_peer_probe(token)?;
+                    datapath.finish_peer_probe_and_check_reply(token)?;
                 }
             }
         }
@@ -170,12 +180,12 @@ impl PathMonitor {
     pub(crate) fn list_peers_that_stopped_answering(&self) -> impl Iterator<Item = &String> {
         let peers = self.peers.iter();
         peers.filter_map(|(name, peer)| {
-            (peer.has_answered && peer.misses >= MISSES_BEFORE_USING_OWN_MAC).then_some(name)
+            (peer.has_answered && peer.lost_probes >= MISSES_BEFORE_USING_OWN_MAC).then_some(name)
         })
     }
 
     /// Returns the peers that DSR does not reach.
     pub(crate) const fn failing_peers(&self) -> &BTreeSet<String> {
-        &self.failing
+        &self.peers_unreachable_by_dsr
     }
 }

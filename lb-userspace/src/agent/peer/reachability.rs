@@ -118,7 +118,13 @@ impl ForwardingPeers {
                 ),
             };
             let addresses = (*local_by_peer_address.get(&peer)?, peer);
-            Some((name.clone(), PeerPath { addresses, link }))
+            Some((
+                name.clone(),
+                PeerPath {
+                    local_and_peer_address: addresses,
+                    link,
+                },
+            ))
         });
         paths.collect()
     }

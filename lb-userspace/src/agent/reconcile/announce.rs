@@ -18,7 +18,7 @@ use crate::{
     agent::{host::conntrack, state::AgentState, stop_signals::StopReason, vip::bgp},
     election::EXCLUDE_LB_LABEL,
     membership::ForwardingFeature,
-    ownership::Probe,
+    ownership::ConflictProbe,
 };
 
 /// Time for which the BPF program of a standalone node keeps answering ARP and NDP without an
@@ -40,38 +40,45 @@ impl AgentState {
     pub(crate) fn reconcile_announcements(&mut self) {
         let announceable = self.announceable_vips();
         self.run_address_self_tests(&announceable);
-        let mut actions = self.step_ownership(&announceable);
+        let mut actions = self.run_ownership_state_machine(&announceable);
         let bgp_vips = self.vips_to_advertise_by_bgp(&announceable);
-        self.set_previous_owners_of_new_bgp_vips(&bgp_vips, &mut actions.gained);
-        self.keep_connections_of_moving_vips(&actions.gained, &actions.unsettled);
+        self.set_previous_owners_of_new_bgp_vips(&bgp_vips, &mut actions.gained_addresses);
+        self.keep_connections_of_moving_vips(
+            &actions.gained_addresses,
+            &actions.addresses_with_resets_suppressed,
+        );
         // A floating address must be usable before it is announced, and gone before gossip releases it.
-        let failures = self.floating.install_owned_addresses(
-            self.ownership.claims(),
-            &self.eligibility.floating_candidacies,
+        let failures = self.floating_addresses.install_owned_addresses(
+            self.ownership.announced_addresses(),
+            &self.vip_eligibility.floating_candidacies,
             !self.gossip.is_converged(),
         );
         self.ownership.stop_announcing_failed_addresses(&failures);
         self.announce_owned_addresses(&actions.announce_again);
-        let gained = actions.gained.iter().copied();
-        let installed = gained.filter(|ip| self.floating.installer.holds(*ip));
+        let gained = actions.gained_addresses.iter().copied();
+        let installed =
+            gained.filter(|ip| self.floating_addresses.installer.is_address_installed(*ip));
         let installed = installed.collect();
-        self.reset_stranded_connections(&installed);
+        self.reset_connections_via_off_link_owners(&installed);
         conntrack::end_stale_udp_flows(installed, &self.datapath);
         // A rejected address is an input of the next step, which hands it to another node.
         self.next_ownership_step = match failures.is_empty() {
             true => actions.next_deadline.map(Instant::from_std),
             false => Some(Instant::now()),
         };
-        self.gossip.watch_vip_owners(actions.owners_to_watch);
-        self.lan_prober
-            .set_hosts_to_poll(&actions.polls, &actions.restarting, &self.links);
+        self.gossip
+            .set_vip_owners_to_ping(actions.vip_owners_to_ping);
+        self.lan_prober.set_hosts_to_poll(
+            &actions.host_to_poll_by_address,
+            &actions.addresses_kept_during_restart,
+            &self.links,
+        );
         if let Some(probe) = actions.probe {
             self.start_lan_probe(probe);
         }
-        if !actions.gained.is_empty() {
-            self.connection_resetter.start_resetting_failed_connections(
-                self.applied.view_with_datapath(&self.datapath),
-            );
+        if !actions.gained_addresses.is_empty() {
+            self.connection_resetter
+                .start_resets_for_failed_backends(self.applied.view_with_datapath(&self.datapath));
         }
         self.update_path_mtu_relays();
         self.advertise_bgp_routes(&bgp_vips);
@@ -80,7 +87,7 @@ impl AgentState {
         for conflict in actions.new_conflicts {
             tracing::warn!("{conflict}");
         }
-        self.report_moves(&actions.moves);
+        self.report_ownership_changes(&actions.address_moves);
         self.publish_kubernetes_status();
         self.update_notify_hook();
     }
@@ -94,8 +101,8 @@ impl AgentState {
         }
     }
 
-    fn start_lan_probe(&mut self, probe: Probe) {
-        let nodes = match probe.identifies_nodes {
+    fn start_lan_probe(&mut self, probe: ConflictProbe) {
+        let nodes = match probe.also_probes_node_addresses {
             true => self.gossip.other_nodes_by_address(&self.config_source),
             false => BTreeMap::new(),
         };
@@ -115,7 +122,7 @@ impl AgentState {
         gained: &mut BTreeSet<IpAddr>,
     ) {
         for ip in self.bgp.record_newly_advertised_vips(bgp_vips) {
-            let established_peer = self
+            let peer_open_if_established = self
                 .gossip
                 .peers_neither_starting_nor_leaving()
                 .filter(|name| self.gossip.peer_supports(name, ForwardingFeature::BgpDsr))
@@ -124,9 +131,11 @@ impl AgentState {
                         .peer_address_for_forwarding(name, ip)
                         .is_some()
                 });
-            if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
+            if let Some(peer_open_if_established) =
+                peer_open_if_established.filter(|_| gained.insert(ip))
+            {
                 self.ownership
-                    .set_previous_owner(ip, established_peer.clone());
+                    .set_previous_owner(ip, peer_open_if_established.clone());
             }
         }
     }
@@ -136,11 +145,11 @@ impl AgentState {
     /// already had them.
     fn announce_owned_addresses(&mut self, announce_again: &BTreeSet<IpAddr>) {
         let mut answerable = announce::filter_arp_ndp_capable_interfaces(
-            self.ownership.claims(),
+            self.ownership.announced_addresses(),
             &self.links.by_index,
         );
         // The stack answers for floating addresses.
-        answerable.retain(|ip, _| !self.eligibility.floating_candidacies.contains_key(ip));
+        answerable.retain(|ip, _| !self.vip_eligibility.floating_candidacies.contains_key(ip));
         if let Err(error) = self.datapath.set_arp_ndp_addresses(&answerable) {
             let (failure, answered) = (
                 format!("claiming addresses: {error}"),
@@ -155,8 +164,12 @@ impl AgentState {
             self.warnings.reconcile_failures.push(failure);
         }
         let announcer = &self.gratuitous_arp_announcer;
-        announcer.set_router_addresses(self.floating.list_ipv6_router_addresses().collect());
-        announcer.set_announced_vips(self.ownership.claims().clone());
+        announcer.set_router_addresses(
+            self.floating_addresses
+                .list_ipv6_router_addresses()
+                .collect(),
+        );
+        announcer.set_announced_vips(self.ownership.announced_addresses().clone());
         announcer.reannounce(announce_again);
     }
 
@@ -204,7 +217,7 @@ impl AgentState {
                 self.gossip.is_converged() || self.bgp.advertised_vips.contains_key(&ip);
             may_announce
                 && may_advertise_now
-                && self.eligibility.can_serve_vip(ip)
+                && self.vip_eligibility.can_serve_vip(ip)
                 && group.is_some_and(|group| group.may_be_advertised_by(&options.node_name))
                 && desired_with_addresses
                     .bgp_advertisements_for(ip)
@@ -272,11 +285,14 @@ impl AgentState {
         let Some(hook) = &self.notify_hook else {
             return;
         };
-        let claimed = self.ownership.claims().keys().copied();
+        let claimed = self.ownership.announced_addresses().keys().copied();
         let snat_addresses = &self.options.snat.dedicated_addresses;
         let claimed = claimed.filter(|ip| !snat_addresses.contains(ip));
         // Floating addresses stay on their interfaces while this node looks for its peers.
-        let held = self.floating.installer.count_installs_by_address();
+        let held = self
+            .floating_addresses
+            .installer
+            .count_installs_by_address();
         let claimed = claimed.map(|ip| (ip, 0)).chain(held);
         hook.update_state(claimed.collect(), &self.applied.desired.services);
     }
@@ -287,8 +303,16 @@ impl AgentState {
         // Only the probes of the other nodes keep them from taking an address that stays here.
         self.gossip.is_restarting =
             reason == StopReason::Restart && self.options.detect_address_conflicts;
-        let mut owned: BTreeSet<IpAddr> = self.ownership.claims().keys().copied().collect();
-        owned.retain(|ip| !(self.gossip.is_restarting && self.floating.installer.holds(*ip)));
+        let mut owned: BTreeSet<IpAddr> = self
+            .ownership
+            .announced_addresses()
+            .keys()
+            .copied()
+            .collect();
+        owned.retain(|ip| {
+            !(self.gossip.is_restarting
+                && self.floating_addresses.installer.is_address_installed(*ip))
+        });
         self.gossip.is_shutting_down = true;
         self.reconcile_announcements();
         let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
@@ -327,9 +351,16 @@ impl AgentState {
     /// stops at once.
     pub(crate) fn set_arp_responder_deadline_at_exit(&self) {
         // In a group, the lifetime of a floating address is longer than the grace period.
-        let needs_lease =
-            |ip: &&IpAddr| self.gossip.is_standalone() || !self.floating.installer.holds(**ip);
-        let remaining_vips = self.ownership.claims().keys().filter(needs_lease).count();
+        let needs_lease = |ip: &&IpAddr| {
+            self.gossip.is_standalone()
+                || !self.floating_addresses.installer.is_address_installed(**ip)
+        };
+        let remaining_vips = self
+            .ownership
+            .announced_addresses()
+            .keys()
+            .filter(needs_lease)
+            .count();
         let grace_period = match (remaining_vips, self.gossip.is_standalone()) {
             (0, true) => return self.arp_responder_deadline.expire_now(),
             // The BPF program holds resets for a while after this deadline, as the VIPs have moved.

@@ -97,7 +97,7 @@ impl AgentState {
             // The source has never been valid, so use the backends that the previous agent left in
             // the maps.
             let backends = self.applied.bpf_map_contents.backends.values();
-            let remote = backends.filter(|backend| backend.is_reached_by_own_route());
+            let remote = backends.filter(|backend| backend.is_remote_and_routed_by_backend_addr());
             let remote = remote.map(|backend| backend.addr.to_ip()).collect();
             netlink_cache
                 .backend_routes
@@ -175,7 +175,7 @@ impl AgentState {
             serves_internal_clients: self.datapath.serves_internal_clients(),
             has_pods: self.datapath.serves_internal_clients()
                 || matches!(self.options.config_source, ConfigSource::Cluster(_)),
-            serves_api_server: self.datapath.serves_api_server(),
+            serves_only_api_server_vip: self.datapath.serves_api_server(),
         };
         self.links
             .select_interfaces_to_attach(&self.options.interfaces, snapshot, &inputs);

@@ -10,7 +10,7 @@ use crate::{
         replication::{FlowReplication, RESET_HOLD_PERIOD, ReplicationPlan},
         state::AgentState,
     },
-    ownership::Tenure,
+    ownership::LocalOwnership,
 };
 
 impl AgentState {
@@ -33,7 +33,7 @@ impl AgentState {
             let vips = self.announceable_vips().into_iter().map(Addr::from);
             self.datapath
                 .open_reset_suppression_handle()
-                .hold(vips, RESET_HOLD_PERIOD)?;
+                .suppress_resets_for_vips(vips, RESET_HOLD_PERIOD)?;
         }
         Ok(())
     }
@@ -68,7 +68,7 @@ impl AgentState {
             .set_previous_vip_owners(&previous_owners, gained);
         if let Some(replication) = &self.flow_replication {
             let unsettled = unsettled.iter().copied().map(Addr::from).collect();
-            result = result.and(replication.hold_resets(&unsettled));
+            result = result.and(replication.suppress_tcp_resets(&unsettled));
             if gained.iter().any(|vip| is_served(*vip)) {
                 result = result.and(
                     self.datapath
@@ -83,7 +83,9 @@ impl AgentState {
             if let Some(dead_ends) = new_dead_ends {
                 let flows = self.datapath.open_flow_reader();
                 spawn_blocking(move || {
-                    flows.remove_datagram_flows_through(|vip, node| dead_ends.contains(vip, node));
+                    flows.remove_datagram_flows_by_vip_and_node(|vip, node| {
+                        dead_ends.contains(vip, node)
+                    });
                 });
             }
         }
@@ -105,16 +107,16 @@ impl AgentState {
         let histories = self.ownership.list_histories();
         for (vip, history) in histories.filter(|(vip, _)| is_served(*vip)) {
             for name in history
-                .list_recipients(now)
+                .list_replication_targets(now)
                 .filter(|name| peers.contains(name))
             {
                 let vips = plan.vips_by_recipient.entry(name.clone()).or_default();
                 vips.insert(vip.into());
             }
-            match history.tenure {
-                Tenure::Never => {}
-                Tenure::Current => _ = plan.owned_vips.insert(vip.into()),
-                Tenure::EndedAt(time) => {
+            match history.local_ownership {
+                LocalOwnership::Never => {}
+                LocalOwnership::Current => _ = plan.owned_vips.insert(vip.into()),
+                LocalOwnership::EndedAt(time) => {
                     let owner = history.remote_owner.clone();
                     let heir = owner.filter(|_| now >= time + RESET_HOLD_PERIOD);
                     plan.new_owner_by_released_vip.insert(vip.into(), heir);
@@ -131,15 +133,15 @@ impl AgentState {
         if !failed.is_empty() {
             plan.dead_ends.failed_nodes = self
                 .node_addresses
-                .list_with_node_names(&self.gossip, &self.config_source)
+                .list_addresses_with_node_names(&self.gossip, &self.config_source)
                 .filter(|(_, name)| failed.contains(name))
                 .map(|(ip, _)| ip.into())
                 .collect();
         }
-        let without_backend = self.eligibility.peers_without_backend.iter();
+        let without_backend = self.vip_eligibility.peers_without_backend.iter();
         plan.dead_ends.nodes_without_backend = without_backend
             .map(|(vip, node)| (*vip, node))
-            .chain(self.missed_changes.list_stale_relays())
+            .chain(self.missed_changes.list_stale_udp_vips_with_peer())
             .filter_map(|(vip, node)| Some((Addr::from(vip), *plan.peer_addresses.get(node)?)))
             .collect();
         plan
@@ -167,7 +169,7 @@ impl AgentState {
             return;
         }
         self.keep_connections_of_moving_vips(&BTreeSet::new(), &BTreeSet::new());
-        let claims = self.ownership.claims();
+        let claims = self.ownership.announced_addresses();
         let services = self.datapath.snapshot_services();
         let snat_vips = claims
             .iter()

@@ -36,7 +36,7 @@ impl AgentState {
             .retain(|name| down.contains_key(name));
         let may_be_cut_off = self.excluded_nodes.may_be_cut_off();
         if !may_be_cut_off && down.len() > self.nodes_with_reset_connections.len() {
-            self.move_udp_flows_off_shared_backends();
+            self.move_udp_flows_off_dead_shared_backends();
         }
         for (name, since) in down {
             if self.nodes_with_reset_connections.contains(name)
@@ -64,7 +64,7 @@ impl AgentState {
 
     /// Moves the UDP flows off the backends on dead nodes that still count as alive, because they are
     /// the last of another service. The program moves the flows of all other backends itself.
-    fn move_udp_flows_off_shared_backends(&self) {
+    fn move_udp_flows_off_dead_shared_backends(&self) {
         let (image, desired) = (&self.applied.bpf_map_contents, &self.applied.desired);
         let list_on_dead_nodes = |service: &Service, is_unhealthy: bool| {
             let endpoints = service.endpoints.iter().filter(|(_, endpoint)| {
@@ -101,11 +101,11 @@ impl AgentState {
 
     /// Resets the connections through the previous owner of each `gained` floating address, if that host
     /// has left the clients' link together with the address. Its replies would have no way back.
-    pub(super) fn reset_stranded_connections(&self, gained: &BTreeSet<IpAddr>) {
+    pub(super) fn reset_connections_via_off_link_owners(&self, gained: &BTreeSet<IpAddr>) {
         let previous_owners = self.ownership.list_previous_owners();
-        for (ip, name) in previous_owners
-            .filter(|(ip, name)| gained.contains(ip) && self.has_left_link_of(name, *ip))
-        {
+        for (ip, name) in previous_owners.filter(|(ip, name)| {
+            gained.contains(ip) && self.are_both_nodes_unnumbered_on_link_of(name, *ip)
+        }) {
             let node = DeadNode {
                 vips: [ip.into()].into(),
                 are_backends_reachable: true,
@@ -121,9 +121,11 @@ impl AgentState {
 
     /// Returns whether neither this host nor the member `node` has an address of its own on the link of
     /// the floating address `ip`.
-    fn has_left_link_of(&self, node: &str, ip: IpAddr) -> bool {
-        let candidacies = &self.eligibility.floating_candidacies;
-        let placements = candidacies.get(&ip).map(|candidacy| &candidacy.placement);
+    fn are_both_nodes_unnumbered_on_link_of(&self, node: &str, ip: IpAddr) -> bool {
+        let candidacies = &self.vip_eligibility.floating_candidacies;
+        let placements = candidacies
+            .get(&ip)
+            .map(|candidacy| &candidacy.addresses_or_ineligibility_reason);
         let (Some(Ok(placements)), Some(member)) =
             (placements, self.gossip.membership_view.members.get(node))
         else {
@@ -145,11 +147,11 @@ impl AgentState {
         let histories = self.ownership.list_histories();
         let taken_over = histories.filter(|(ip, history)| {
             history.previous_owner.as_ref() == Some(name)
-                && self.ownership.claims().contains_key(ip)
+                && self.ownership.announced_addresses().contains_key(ip)
         });
         let addresses = self
             .node_addresses
-            .list_with_node_names(&self.gossip, &self.config_source);
+            .list_addresses_with_node_names(&self.gossip, &self.config_source);
         let own = addresses
             .filter(|(_, node)| *node == name)
             .map(|(ip, _)| ip);

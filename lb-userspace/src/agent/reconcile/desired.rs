@@ -25,8 +25,12 @@ impl AgentState {
     /// Applies a configuration update from files, flags or Kubernetes, or records the errors for
     /// which it is rejected.
     pub(crate) async fn on_source_update(&mut self, update: SourceUpdate<LoadResult>) {
-        match update.state {
-            Ok(loaded) if self.config_source.may_lack_last_valid_versions(&loaded) => {
+        match update.new_config {
+            Ok(loaded)
+                if self
+                    .config_source
+                    .may_drop_service_with_invalid_manifest(&loaded) =>
+            {
                 self.config_source.reject_update(
                     loaded.rejected_file_object_warnings(),
                     INHERITED_CONFIG_DESCRIPTION,
@@ -63,7 +67,7 @@ impl AgentState {
                 &self.state_writer,
             );
         }
-        self.floating
+        self.floating_addresses
             .set_groups(&desired_from_source.floating_groups);
         self.config_source.desired_with_network_facts = Some(desired_from_source);
         self.gossip.update_seeds(&self.config_source);
@@ -152,7 +156,7 @@ impl AgentState {
                 &self.links,
                 (
                     |ip| addresses_in_maps.contains_key(&Addr::from(ip)),
-                    |ip| self.ownership.claims().contains_key(&ip),
+                    |ip| self.ownership.announced_addresses().contains_key(&ip),
                 ),
             );
         }
@@ -184,7 +188,7 @@ impl AgentState {
             self.reconcile().await;
         }
         self.connection_resetter
-            .record_results(&results, self.applied.view_with_datapath(&self.datapath));
+            .on_health_check_results(&results, self.applied.view_with_datapath(&self.datapath));
         if needs_save {
             self.backend_health
                 .save_health_states(&mut self.persisted, &self.state_writer);
@@ -209,8 +213,8 @@ impl AgentState {
         self.exclude_unreachable_backends(&mut effective_desired, attached);
         // This comes after the other exclusions, because it must know which other endpoints remain.
         self.node_addresses
-            .find_endpoint_hosts(&self.gossip, &self.config_source)
-            .with_node_names(&mut effective_desired, |desired| {
+            .infer_endpoint_node_names(&self.gossip, &self.config_source)
+            .update_with_inferred_node_names(&mut effective_desired, |desired| {
                 self.excluded_nodes.mark_endpoints_unhealthy(desired);
             });
         self.slow_starts.scale_weights(&mut effective_desired);

@@ -9,17 +9,17 @@ use std::{
 use crate::{
     agent::state::AgentState,
     k8s::status::{AddressMoveEvent, NodeStatusReport},
-    ownership::Move,
+    ownership::AddressMove,
 };
 
 impl AgentState {
     /// Logs and counts this node's gains and losses of addresses, and publishes an Event for each.
-    pub(super) fn report_moves(&mut self, moves: &[Move]) {
+    pub(super) fn report_ownership_changes(&mut self, moves: &[AddressMove]) {
         if moves.is_empty() {
             return;
         }
         for change in moves {
-            self.events.record_move(change);
+            self.events.record_ownership_change(change);
         }
         self.events
             .retain_addresses(|ip| self.ownership.has_record(ip));
@@ -29,12 +29,12 @@ impl AgentState {
         ) else {
             return;
         };
-        let moves: BTreeMap<IpAddr, &Move> = moves
+        let moves: BTreeMap<IpAddr, &AddressMove> = moves
             .iter()
             .map(|change| (change.address, change))
             .collect();
         for (name, addresses) in &assignment.addresses {
-            for Move {
+            for AddressMove {
                 address,
                 is_gain,
                 reason,
@@ -62,7 +62,7 @@ impl AgentState {
         ) else {
             return;
         };
-        let claims = self.ownership.claims();
+        let claims = self.ownership.announced_addresses();
         let attached = self.links.client_facing_interfaces();
         let announced = assignment.addresses.iter().filter_map(|(name, addresses)| {
             let claimed: Vec<_> = addresses.iter().filter_map(|ip| claims.get(ip)).collect();
@@ -100,7 +100,10 @@ impl AgentState {
         let is_served_here = |ip: &IpAddr| {
             claims.contains_key(ip)
                 || self.bgp.advertised_vips.contains_key(ip)
-                || self.eligibility.vips_unreachable_via_this_node.contains(ip)
+                || self
+                    .vip_eligibility
+                    .vips_unreachable_via_this_node
+                    .contains(ip)
         };
         let failing = self
             .path_prober
@@ -128,7 +131,9 @@ impl AgentState {
             bgp_sessions: sessions.collect(),
             announce_failures: failures.collect(),
             forwarding_self_test_failures: failed_path_probes.collect(),
-            refusals: self.address_assigner.refusals_to_report(is_reporter),
+            services_over_size_limit: self
+                .address_assigner
+                .map_capacity_refusals_to_report(is_reporter),
             unusable_addresses: unusable
                 .filter(|(ip, _)| pools.values().any(|pool| pool.contains(*ip)))
                 .collect(),

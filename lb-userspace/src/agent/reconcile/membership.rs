@@ -157,7 +157,7 @@ impl AgentState {
             conflicting_host_mac_by_vip: foreign_users
                 .map(|(ip, mac)| (ip, mac.to_string()))
                 .collect(),
-            self_test_passed_by_vip: self.eligibility.path_probe_passed_by_vip.clone(),
+            self_test_passed_by_vip: self.vip_eligibility.path_probe_passed_by_vip.clone(),
             forwarding_features: ForwardingFeatures::supported_by_this_release().with_feature(
                 ForwardingFeature::DefaultDsr,
                 self.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,
@@ -166,12 +166,12 @@ impl AgentState {
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes,
             interfaces_without_carrier: unplugged,
-            vacant_vips: self
+            vips_unannounced_by_winner: self
                 .ownership
-                .list_vacant_addresses(Instant::now())
+                .list_addresses_unannounced_by_winner(Instant::now())
                 .collect(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
-            floating_standings: self.floating.list_ranks_by_address(),
+            conflict_rank_by_floating_address: self.floating_addresses.list_ranks_by_address(),
         });
         membership.acknowledge_view(self.gossip.membership_view.sequence);
     }

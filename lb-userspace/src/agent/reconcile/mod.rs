@@ -63,7 +63,9 @@ impl AgentState {
             // unchanged.
             Ok(loaded)
                 if has_inherited_config
-                    && self.config_source.may_lack_last_valid_versions(&loaded) =>
+                    && self
+                        .config_source
+                        .may_drop_service_with_invalid_manifest(&loaded) =>
             {
                 self.config_source.reject_update(
                     loaded.rejected_file_object_warnings(),
@@ -154,7 +156,7 @@ impl AgentState {
         self.netlink_cache.invalidate_if_oversized(&self.netlink);
         let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
         let previous_links = self.links.update_from_snapshot(&snapshot);
-        self.floating.set_snapshot(&snapshot);
+        self.floating_addresses.set_network_snapshot(&snapshot);
         self.lan_prober
             .record_link_changes(&previous_links, &self.links.by_index);
         self.cache_host_addresses_and_prefixes(&snapshot);
@@ -177,7 +179,7 @@ impl AgentState {
             .map(|attachment| (attachment.ifindex, attachment.is_native_xdp))
             .collect();
         self.apply_desired_to_maps(&snapshot, &attached).await?;
-        if self.pod_veths.translates != self.translates_internal_clients() {
+        if self.pod_veths.is_service_dnat_enabled != self.needs_dnat_for_internal_clients() {
             self.sync_pod_veths().await?;
         }
         self.sync_policy_routing_of_replies().await?;
@@ -198,7 +200,7 @@ impl AgentState {
     /// VIP as the source. Replies to a VIP that is a SNAT source need the same second route lookup,
     /// because the stack has routed them to the VIP and not to the client.
     async fn sync_policy_routing_of_replies(&mut self) -> anyhow::Result<()> {
-        let rule_sources = self.netlink.rule_source_prefixes().await?;
+        let rule_sources = self.netlink.policy_rule_source_prefixes().await?;
         let mut frontends = self.datapath.addresses();
         let has_rule_for_vip = frontends.any(|(addr, usage)| {
             let ip = addr.to_ip();
@@ -206,7 +208,8 @@ impl AgentState {
                 || usage.contains(AddressRoles::VIP)
                     && rule_sources.iter().any(|network| network.contains(&ip))
         });
-        self.datapath.set_route_replies_by_vip(has_rule_for_vip);
+        self.datapath
+            .set_reply_routing_uses_vip_as_source(has_rule_for_vip);
         Ok(())
     }
 
@@ -223,7 +226,7 @@ impl AgentState {
     /// Returns whether the TC programs must apply DNAT to the packets that pods and the node's
     /// processes send to services. While another service proxy such as kube-proxy runs, they must only
     /// if Naru has a frontend for such clients.
-    fn translates_internal_clients(&self) -> bool {
+    fn needs_dnat_for_internal_clients(&self) -> bool {
         let detector = self.options.kube_proxy_detector.as_ref();
         self.datapath.serves_internal_clients()
             && (detector.is_none_or(|detector| detector.status.borrow().is_served_by_naru())
@@ -231,7 +234,7 @@ impl AgentState {
     }
 
     async fn sync_pod_veths(&mut self) -> Result<(), lb_node::net::NetError> {
-        let translates = self.translates_internal_clients();
+        let translates = self.needs_dnat_for_internal_clients();
         let (netlink_cache, netlink) = (&mut self.netlink_cache, &self.netlink);
         let snapshot = netlink_cache.snapshot(netlink).await?;
         let default_route_interfaces = netlink_cache.default_route_interfaces(netlink).await?;
@@ -240,7 +243,7 @@ impl AgentState {
             links: &self.links,
             default_route_interfaces: &default_route_interfaces,
             node: self.config_source.find_node(&self.options.node_name),
-            translates,
+            needs_service_dnat: translates,
         };
         self.pod_veths
             .sync_attachments(inputs, netlink, &mut self.datapath)
@@ -344,8 +347,10 @@ impl AgentState {
         let is_converged = self.gossip.membership_view.converged;
         self.missed_changes
             .update(&effective_desired.services, &absent, is_converged);
-        node_facts.endpoints_unknown_to_their_node =
-            self.missed_changes.list_unknown_endpoints().collect();
+        node_facts.endpoints_unknown_to_their_node = self
+            .missed_changes
+            .list_endpoints_unsafe_for_dsr()
+            .collect();
         let applied = &mut self.applied;
         let only_endpoints_changed =
             applied.differs_only_in_endpoints(&effective_desired, &node_facts);
@@ -357,7 +362,9 @@ impl AgentState {
             if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
                 let flows = self.datapath.open_flow_reader();
                 tokio::task::spawn_blocking(move || {
-                    flows.remove_datagram_flows_through(|_, source| lost.contains(&source.to_ip()));
+                    flows.remove_datagram_flows_by_vip_and_node(|_, source| {
+                        lost.contains(&source.to_ip())
+                    });
                 });
             }
         }

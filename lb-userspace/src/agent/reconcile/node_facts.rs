@@ -71,7 +71,7 @@ impl AgentState {
         );
         (node_facts.host_addresses).retain(|ip| !direct_vips.contains(ip));
         // Services on a floating address take only their own ports, as on an address of the host.
-        let floating_ips = self.floating.configured_ips();
+        let floating_ips = self.floating_addresses.configured_ips();
         let floating_frontends = floating_ips.filter(|ip| {
             let services = desired_with_network_facts.iter();
             let services = services.flat_map(|desired| desired.services.values());

@@ -17,7 +17,7 @@ use crate::{
         vip::eligibility::AnnouncingInterfaces,
     },
     election::{self, MemberElectionState, VipGroup},
-    ownership::{Actions, Evidence, Host, Inputs, LocalAddress, Tenure},
+    ownership::{Actions, Host, Inputs, LocalAddress, LocalOwnership, NetworkEvent},
 };
 
 impl AgentState {
@@ -35,19 +35,22 @@ impl AgentState {
             &self.links,
             &self.applied,
         );
-        self.eligibility
+        self.vip_eligibility
             .dry_run_checks
             .check_new_and_failing_vips(&testable, &mut runner);
         let is_isolated = self.gossip.membership_view.is_isolated();
-        self.floating
+        self.floating_addresses
             .update_addresses_awaiting_backends(&self.applied.desired, is_isolated);
     }
 
     /// Decides which addresses this node announces, from the current membership and configuration and
     /// the ARP and NDP observations since the last call. Returns the actions that follow.
-    pub(super) fn step_ownership(&mut self, announceable: &BTreeSet<IpAddr>) -> Actions {
-        self.eligibility.floating_candidacies =
-            self.floating
+    pub(super) fn run_ownership_state_machine(
+        &mut self,
+        announceable: &BTreeSet<IpAddr>,
+    ) -> Actions {
+        self.vip_eligibility.floating_candidacies =
+            self.floating_addresses
                 .evaluate_candidacies(&self.options, &self.links, &self.gossip);
         let served = self.datapath.addresses();
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
@@ -56,34 +59,39 @@ impl AgentState {
         let desired = self.address_assigner.desired_with_addresses();
         let mut groups = self.address_assigner.build_vip_groups();
         let without_backend = self.list_vips_that_may_linger(&served, announceable, &groups);
-        self.lingering.update(&without_backend, &self.datapath);
-        self.eligibility.vips_cut_off_from_endpoints =
+        self.lingering_vips.update(&without_backend, &self.datapath);
+        self.vip_eligibility.vips_cut_off_from_endpoints =
             self.find_vips_cut_off_from_endpoints(&groups);
         let interfaces = AnnouncingInterfaces::new(&self.links, &self.options.node_name, desired);
-        let mut unservable_vips = self.eligibility.find_unservable_vips(&groups, &interfaces);
+        let mut unservable_vips = self
+            .vip_eligibility
+            .find_unservable_vips(&groups, &interfaces);
         let addresses = announceable
-            .union(&self.lingering.vips)
+            .union(&self.lingering_vips.vips)
             .copied()
-            .chain(self.floating.configured_ips());
+            .chain(self.floating_addresses.configured_ips());
         let electable = addresses.map(|ip| {
             (
                 ip,
-                self.describe_local_address(ip, &interfaces, groups.get(&ip)),
+                self.build_local_address_input(ip, &interfaces, groups.get(&ip)),
             )
         });
         let electable: BTreeMap<IpAddr, LocalAddress> = electable.collect();
         self.add_groups_for_inherited_vips(&mut groups, electable.keys());
-        self.eligibility.declined_vips = self.find_vips_to_decline(&groups);
-        unservable_vips.extend(&self.eligibility.declined_vips);
+        self.vip_eligibility.declined_vips = self.find_vips_to_decline(&groups);
+        unservable_vips.extend(&self.vip_eligibility.declined_vips);
         if self.persisted.in_maintenance {
             unservable_vips.extend(groups.keys());
         }
-        let candidacies = self.eligibility.floating_candidacies.iter();
+        let candidacies = self.vip_eligibility.floating_candidacies.iter();
         // The self-tests of the services on a floating address do not affect its election.
-        let mut failing = self.eligibility.vips_better_served_by_other_nodes.clone();
+        let mut failing = self
+            .vip_eligibility
+            .vips_better_served_by_other_nodes
+            .clone();
         for (&ip, candidacy) in candidacies.clone() {
             failing.remove(&ip);
-            failing.extend(candidacy.failure.is_some().then_some(ip));
+            failing.extend(candidacy.health_check_failure.is_some().then_some(ip));
         }
         failing.extend(self.find_addresses_cut_off_from_clients(&electable, &groups));
         let inputs = Inputs {
@@ -103,9 +111,9 @@ impl AgentState {
                 in_maintenance: self.persisted.in_maintenance,
                 unservable_vips,
                 vips_failing_self_test: failing,
-                lingering_vips: self.lingering.vips.clone(),
+                vips_with_only_open_connections: self.lingering_vips.vips.clone(),
                 subnets: Some(self.links.attached_subnets()),
-                floating_entries: candidacies
+                floating_group_by_address: candidacies
                     .clone()
                     .map(|(&ip, candidacy)| (ip, candidacy.first_ip))
                     .collect(),
@@ -116,18 +124,18 @@ impl AgentState {
             },
             desired,
             groups: &groups,
-            electable: &electable,
-            served: &served.into_keys().collect(),
-            host: &self.describe_host(),
+            announceable_addresses: &electable,
+            vips_in_bpf_maps: &served.into_keys().collect(),
+            host: &self.build_host_input(),
         };
-        let mut evidence = std::mem::take(&mut self.lan_prober.evidence);
+        let mut evidence = std::mem::take(&mut self.lan_prober.pending_lan_events);
         let conflicts = self
             .gratuitous_arp_announcer
-            .take_address_conflicts()
+            .drain_address_conflicts()
             .into_iter();
-        evidence.extend(conflicts.map(|(ip, mac)| Evidence::AddressUsed(ip, mac)));
+        evidence.extend(conflicts.map(|(ip, mac)| NetworkEvent::AddressUsed(ip, mac)));
         let actions = self.ownership.step(&inputs, evidence, Instant::now());
-        self.eligibility.peers_without_backend = self.find_peers_without_backend(&groups);
+        self.vip_eligibility.peers_without_backend = self.find_peers_without_backend(&groups);
         actions
     }
 
@@ -141,7 +149,7 @@ impl AgentState {
         served: &BTreeMap<IpAddr, AddressRoles>,
         announceable: &BTreeSet<IpAddr>,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
-    ) -> Vec<(IpAddr, Tenure)> {
+    ) -> Vec<(IpAddr, LocalOwnership)> {
         if !self.gossip.membership_view.failed_members.is_empty() {
             return Vec::new();
         }
@@ -152,7 +160,7 @@ impl AgentState {
                 && groups.get(ip).is_some_and(VipGroup::has_endpoint)
         });
         without_backend
-            .map(|(ip, history)| (ip, history.tenure))
+            .map(|(ip, history)| (ip, history.local_ownership))
             .collect()
     }
 
@@ -163,11 +171,11 @@ impl AgentState {
         let declined = self.gossip.other_members().flat_map(|(_, member)| {
             let state = &member.state.vip_election_state;
             let still_announced = self
-                .eligibility
+                .vip_eligibility
                 .declined_vips
                 .intersection(&state.announced_vips);
             still_announced
-                .chain(&member.state.vacant_vips)
+                .chain(&member.state.vips_unannounced_by_winner)
                 .filter(|ip| {
                     groups.get(ip).is_none_or(|group| {
                         state.in_rejoin_hold_down
@@ -186,7 +194,7 @@ impl AgentState {
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
     ) -> Vec<(IpAddr, String)> {
         let mut pairs = Vec::new();
-        let owned = self.ownership.claims().keys();
+        let owned = self.ownership.announced_addresses().keys();
         for (&vip, group) in owned.filter_map(|vip| groups.get_key_value(vip)) {
             let is_local = group.external_traffic_policy == TrafficPolicy::Local;
             let reports_fault = |state: &MemberElectionState| {
@@ -212,13 +220,15 @@ impl AgentState {
         electable: &BTreeMap<IpAddr, LocalAddress>,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
     ) -> Vec<IpAddr> {
-        let [as_standby, as_owner] =
-            [false, true].map(|is_owner| self.silence_monitor.list_cut_off_interfaces(is_owner));
+        let [as_standby, as_owner] = [false, true].map(|is_owner| {
+            self.silent_interface_monitor
+                .list_cut_off_interfaces(is_owner)
+        });
         if as_standby.is_empty() {
             return Vec::new();
         }
         let cut_off = electable.iter().filter(|(ip, address)| {
-            let is_owner = self.ownership.claims().contains_key(*ip);
+            let is_owner = self.ownership.announced_addresses().contains_key(*ip);
             let required = self
                 .links
                 .interfaces_required_for_vip(**ip, address.interfaces.clone());
@@ -229,35 +239,36 @@ impl AgentState {
         groups.flat_map(|group| group.addresses.clone()).collect()
     }
 
-    fn describe_local_address(
+    fn build_local_address_input(
         &self,
         ip: IpAddr,
         interfaces: &AnnouncingInterfaces<'_>,
         group: Option<&VipGroup<'_>>,
     ) -> LocalAddress {
-        let candidacy = self.eligibility.floating_candidacies.get(&ip);
-        let fault = self.eligibility.explain_fault(ip, &self.path_prober);
-        let is_untested = !self.eligibility.can_serve_vip(ip);
+        let candidacy = self.vip_eligibility.floating_candidacies.get(&ip);
+        let fault = self.vip_eligibility.explain_fault(ip, &self.path_prober);
+        let is_untested = !self.vip_eligibility.can_serve_vip(ip);
         LocalAddress {
             interfaces: match candidacy {
                 Some(candidacy) => candidacy
-                    .placement
+                    .addresses_or_ineligibility_reason
                     .iter()
                     .flatten()
                     .map(|placed| placed.ifindex)
                     .collect(),
                 None => interfaces.select_for_vip(ip, group),
             },
-            fault: fault.or_else(|| {
+            unservable_reason: fault.or_else(|| {
                 is_untested.then(|| "it has not passed this node's self-test".to_owned())
             }),
-            is_lingering: self.lingering.vips.contains(&ip),
+            has_only_open_connections: self.lingering_vips.vips.contains(&ip),
             is_snat_source: self.options.snat.dedicated_addresses.contains(&ip),
-            is_installed: candidacy.is_some() && self.floating.installer.holds(ip),
+            is_assigned_to_interface: candidacy.is_some()
+                && self.floating_addresses.installer.is_address_installed(ip),
         }
     }
 
-    fn describe_host(&self) -> Host {
+    fn build_host_input(&self) -> Host {
         let client_interfaces = self.links.client_facing_interfaces();
         let is_down = |index: &u32| {
             let (any_vip, links) = (Ipv4Addr::UNSPECIFIED.into(), &self.links.by_index);
@@ -317,7 +328,7 @@ impl AgentState {
         }
         let hosts = self
             .node_addresses
-            .find_endpoint_hosts(&self.gossip, &self.config_source);
+            .infer_endpoint_node_names(&self.gossip, &self.config_source);
         let cut_off = groups.iter().filter(|(_, group)| {
             group.has_only_serving_endpoints_where(|address, endpoint| {
                 let node = hosts.node_of(address, endpoint);
@@ -338,7 +349,7 @@ impl AgentState {
         announceable.extend(claimed.filter(|&ip| {
             let roles = roles_by_address.get(&Addr::from(ip));
             roles.is_some_and(|roles| roles.contains(AddressRoles::HOST))
-                && !self.eligibility.floating_candidacies.contains_key(&ip)
+                && !self.vip_eligibility.floating_candidacies.contains_key(&ip)
                 && self.vip_has_usable_backend(ip)
         }));
         announceable
@@ -348,7 +359,7 @@ impl AgentState {
     /// floating addresses.
     pub(crate) fn list_electable_addresses(&self) -> BTreeSet<IpAddr> {
         let mut addresses = self.announceable_vips();
-        addresses.extend(self.floating.configured_ips());
+        addresses.extend(self.floating_addresses.configured_ips());
         addresses
     }
 
@@ -370,11 +381,11 @@ impl AgentState {
         }
         self.path_prober
             .update_vips_awaiting_first_reply(&announced_by_peers, self.gossip.is_converged());
-        let eligibility = &mut self.eligibility;
+        let eligibility = &mut self.vip_eligibility;
         let evaluation = self
             .path_prober
             .evaluate_results(peer_results.as_ref(), |ip| {
-                self.ownership.claims().contains_key(&ip)
+                self.ownership.announced_addresses().contains_key(&ip)
             });
         let changed = eligibility.vips_better_served_by_other_nodes
             != evaluation.vips_better_served_by_other_nodes
@@ -401,7 +412,7 @@ impl AgentState {
             &self.links,
             &self.applied,
         );
-        self.eligibility
+        self.vip_eligibility
             .dry_run_checks
             .recheck_next_batch_of_vips(&mut runner)
     }

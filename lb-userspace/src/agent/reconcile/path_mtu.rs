@@ -1,9 +1,9 @@
-//! Selects the nodes to which the BPF program relays "packet too big" errors. [`PathMtuRelay`] has the
+//! Selects the nodes to which the BPF program relays "packet too big" errors. [`PacketTooBigRelayTargets`] has the
 //! entry of one VIP.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use lb_common::{Addr, PathMtuRelay};
+use lb_common::{Addr, PacketTooBigRelayTargets};
 use lb_model::TrafficPolicy;
 
 use crate::{agent::state::AgentState, election::VipGroup};
@@ -28,7 +28,7 @@ impl AgentState {
         }
     }
 
-    fn select_path_mtu_relay(&self, vip: IpAddr, group: &VipGroup<'_>) -> PathMtuRelay {
+    fn select_path_mtu_relay(&self, vip: IpAddr, group: &VipGroup<'_>) -> PacketTooBigRelayTargets {
         let find_address = |node: &str| {
             let is_reachable = !self.gossip.is_node_down(node)
                 && !self.path_monitor.failing_peers().contains(node);
@@ -38,7 +38,7 @@ impl AgentState {
         let nodes = group.list_nodes_with_serving_endpoint();
         let this_node = self.options.node_name.as_str();
         let mut later_nodes = nodes.clone().filter(|node| *node > this_node);
-        PathMtuRelay {
+        PacketTooBigRelayTargets {
             first_node: nodes.clone().find_map(find_address).unwrap_or_default(),
             next_node: later_nodes.find_map(find_address).unwrap_or_default(),
         }

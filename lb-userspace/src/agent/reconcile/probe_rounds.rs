@@ -15,15 +15,15 @@ use crate::{agent::state::AgentState, membership::ForwardingFeature};
 impl AgentState {
     /// Looks for backends whose clients get no answer, and for attached interfaces that receive no
     /// packets.
-    pub(crate) async fn detect_unserved_clients(&mut self) -> anyhow::Result<()> {
-        self.attempt_monitor
+    pub(crate) async fn detect_silent_backends_and_interfaces(&mut self) -> anyhow::Result<()> {
+        self.connection_attempt_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)?;
         let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
         let interfaces = self.links.attached_interfaces();
-        let mut monitor = std::mem::take(&mut self.silence_monitor);
+        let mut monitor = std::mem::take(&mut self.silent_interface_monitor);
         let list_nodes = || {
             let addresses = &self.node_addresses;
-            let nodes = addresses.list_with_node_names(&self.gossip, &self.config_source);
+            let nodes = addresses.list_addresses_with_node_names(&self.gossip, &self.config_source);
             nodes
                 .map(|(ip, _)| ip)
                 .chain(self.list_electable_addresses())
@@ -43,7 +43,7 @@ impl AgentState {
             .await;
         self.excluded_nodes
             .record_tick(monitor.has_received_packets());
-        self.silence_monitor = monitor;
+        self.silent_interface_monitor = monitor;
         polled
     }
 
@@ -148,7 +148,7 @@ impl AgentState {
         let &(index, client, mac) = { clients }.nth(position)?;
         let link = self.links.by_index.get(&index)?;
         Some(PathProbe {
-            interface: (index, link.name.clone(), link.mac?),
+            ingress_index_name_and_mac: (index, link.name.clone(), link.mac?),
             spoofed_client: (client, mac),
             source_port: 1,
             frontend: frontend.addr,

@@ -45,8 +45,8 @@ impl AgentState {
             return BTreeMap::new();
         };
         desired.find_unusable_snat_sources(|ip| {
-            let mut of_nodes =
-                (self.node_addresses).list_with_node_names(&self.gossip, &self.config_source);
+            let mut of_nodes = (self.node_addresses)
+                .list_addresses_with_node_names(&self.gossip, &self.config_source);
             // This host counts too, so that all nodes decide alike.
             self.options.gossip.is_some()
                 && (self.unusable_addresses.host_addresses.contains(&ip)

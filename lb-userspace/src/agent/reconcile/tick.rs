@@ -35,10 +35,14 @@ impl AgentState {
             .poll(&self.datapath, &self.applied.bpf_map_contents)
             .await;
         let list_cut_off_interfaces = |state: &Self| {
-            [false, true].map(|is_owner| state.silence_monitor.list_cut_off_interfaces(is_owner))
+            [false, true].map(|is_owner| {
+                state
+                    .silent_interface_monitor
+                    .list_cut_off_interfaces(is_owner)
+            })
         };
         let cut_off_before = list_cut_off_interfaces(self);
-        if let Err(error) = self.detect_unserved_clients().await {
+        if let Err(error) = self.detect_silent_backends_and_interfaces().await {
             tracing::warn!("watching whether clients are served: {error:#}");
         }
         let has_cut_off_changed = cut_off_before != list_cut_off_interfaces(self);
@@ -46,7 +50,7 @@ impl AgentState {
             .hook_monitor
             .check_hooks(&mut self.links, &mut self.datapath);
         let dry_run_changed = self.self_test_next_batch_of_vips();
-        let has_lingering_ended = self.lingering.remove_idle_vips(&self.datapath);
+        let has_lingering_ended = self.lingering_vips.remove_idle_vips(&self.datapath);
         // This node may have waited long enough for the other nodes, and may now allocate addresses
         // alone.
         let became_allocator =
@@ -64,7 +68,7 @@ impl AgentState {
         let has_neighbour_sync_failed = self.sync_peer_neighbours().await.is_err();
         self.maintain_connections_of_moving_vips().await;
         self.connection_resetter
-            .scan_if_due(self.applied.view_with_datapath(&self.datapath));
+            .rescan_flows_and_reset_if_due(self.applied.view_with_datapath(&self.datapath));
         self.start_path_probes_if_due().await;
         let has_veth_scan_failed =
             self.pod_veths.is_scan_due() && self.sync_pod_veths().await.is_err();
@@ -78,10 +82,10 @@ impl AgentState {
         let sysctl_changed = self.warnings.is_check_of_changed_sysctl_due();
         self.reset_connections_of_dead_owners();
         let have_paths_changed = self.probe_paths_to_peers().await;
-        let has_check_failed = self.run_deferred_check_if_due().await.is_err();
+        let has_check_failed = self.run_deferred_misconfig_check_if_due().await.is_err();
         let floating_changed = self
-            .floating
-            .record_tick(self.silence_monitor.has_received_packets());
+            .floating_addresses
+            .record_tick(self.silent_interface_monitor.has_received_packets());
         if self.update_excluded_nodes()
             || became_allocator
             || has_prefix_hold_ended
@@ -109,9 +113,11 @@ impl AgentState {
 
     /// Runs the misconfiguration check if changes of endpoints have postponed it and it is due now. It
     /// runs without a reconcile, which would delay the next change for longer.
-    async fn run_deferred_check_if_due(&mut self) -> Result<(), lb_node::net::NetError> {
+    async fn run_deferred_misconfig_check_if_due(&mut self) -> Result<(), lb_node::net::NetError> {
         // A network change empties the cache of routes. Its reconcile then fills it and checks.
-        if self.warnings.is_deferred_check_due() && self.netlink_cache.backend_routes.is_filled() {
+        if self.warnings.is_deferred_check_due()
+            && self.netlink_cache.backend_routes.has_looked_up_routes()
+        {
             let snapshot = self.netlink_cache.snapshot(&self.netlink).await?;
             self.check_misconfigurations(&snapshot);
         }

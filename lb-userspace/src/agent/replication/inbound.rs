@@ -8,11 +8,13 @@ use std::{
 };
 
 use lb_common::Addr;
-use lb_node::datapath::{DatapathError, Replica, ReplicaImporter, ResetHolds, ServiceSnapshot};
+use lb_node::datapath::{
+    DatapathError, Replica, ReplicaImporter, ServiceSnapshot, TcpResetSuppression,
+};
 
 use super::{
     plan::{RESET_HOLD_PERIOD, ReplicationPlan},
-    protocol::Update,
+    protocol::ReplicaUpdate,
     store::ReplicaStore,
 };
 
@@ -31,7 +33,7 @@ const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
 pub(super) struct InboundReplicas {
     store: ReplicaStore,
     importer: ReplicaImporter,
-    reset_holds: ResetHolds,
+    tcp_reset_suppressions: TcpResetSuppression,
     owned_vips: BTreeSet<Addr>,
     peer_addresses: BTreeMap<String, Addr>,
     pending_imports: VecDeque<PendingImport>,
@@ -55,11 +57,11 @@ pub(super) fn random_id() -> u64 {
 }
 
 impl InboundReplicas {
-    pub(super) fn new(importer: ReplicaImporter, reset_holds: ResetHolds) -> Self {
+    pub(super) fn new(importer: ReplicaImporter, reset_holds: TcpResetSuppression) -> Self {
         Self {
             store: ReplicaStore::new(importer.capacity()),
             importer,
-            reset_holds,
+            tcp_reset_suppressions: reset_holds,
             owned_vips: BTreeSet::new(),
             peer_addresses: BTreeMap::new(),
             pending_imports: VecDeque::new(),
@@ -90,13 +92,13 @@ impl InboundReplicas {
         }
         self.owned_vips.clone_from(&plan.owned_vips);
         self.peer_addresses.clone_from(&plan.peer_addresses);
-        self.importer.set_dead_ends(&plan.dead_ends);
+        self.importer.set_nodes_dropping_datagrams(&plan.dead_ends);
         self.importer.set_services(services);
     }
 
     /// Writes the peers' entries that are queued for import into the BPF maps, for about `time_limit`.
     /// Returns whether some remain.
-    pub(super) fn import_pending(&mut self, time_limit: Duration) -> bool {
+    pub(super) fn import_pending_replicas(&mut self, time_limit: Duration) -> bool {
         let started_at = Instant::now();
         while started_at.elapsed() < time_limit
             && let Some(mut pending) = self.pending_imports.pop_front()
@@ -122,7 +124,7 @@ impl InboundReplicas {
         &mut self,
         peer: &str,
         session: u64,
-        updates: &[Update],
+        updates: &[ReplicaUpdate],
     ) -> Option<u64> {
         let receipt =
             self.store
@@ -138,7 +140,7 @@ impl InboundReplicas {
         let replicas = updates.iter().filter_map(|(_, replica)| *replica);
         self.import_replicas(
             peer,
-            replicas.filter_map(|replica| replica.aged(Duration::ZERO)),
+            replicas.filter_map(|replica| replica.with_added_idle_time(Duration::ZERO)),
         );
         (!receipt.has_overflowed).then_some(receipt.epoch)
     }
@@ -168,18 +170,21 @@ impl InboundReplicas {
 
     /// Makes the datapath drop packets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`],
     /// instead of answering them with a TCP reset.
-    pub(super) fn hold_resets(&mut self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
-        self.reset_holds
-            .hold(vips.iter().copied(), RESET_HOLD_PERIOD)
+    pub(super) fn suppress_tcp_resets(
+        &mut self,
+        vips: &BTreeSet<Addr>,
+    ) -> Result<(), DatapathError> {
+        self.tcp_reset_suppressions
+            .suppress_resets_for_vips(vips.iter().copied(), RESET_HOLD_PERIOD)
     }
 
     /// Drops the entries of peers that have stopped sending, and the expired periods in which resets
     /// are suppressed. Also switches to the new BPF maps after a resize.
-    pub(super) fn remove_expired(&mut self) -> Result<(), DatapathError> {
+    pub(super) fn expire_replicas_and_suppressions(&mut self) -> Result<(), DatapathError> {
         self.store.remove_silent_peers(Instant::now());
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
         self.importer.switch_to_current_maps();
-        self.reset_holds.remove_expired()
+        self.tcp_reset_suppressions.remove_expired()
     }
 }

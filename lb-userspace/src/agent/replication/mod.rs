@@ -25,7 +25,7 @@ use std::{
 
 use anyhow::Context;
 use lb_common::Addr;
-use lb_node::datapath::{Datapath, DatapathError, DeadEnds, ServiceSnapshot};
+use lb_node::datapath::{Datapath, DatapathError, NodesDroppingDatagrams, ServiceSnapshot};
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -35,7 +35,7 @@ use tokio::{
 pub(super) use self::plan::{RESET_HOLD_PERIOD, ReplicationPlan};
 use self::{
     inbound::InboundReplicas,
-    worker::{Instructions, Worker, describe_stall, lock_inbound},
+    worker::{Worker, WorkerInputs, describe_stall, lock_inbound},
 };
 use crate::membership::{PeerMessage, PeerSender};
 
@@ -48,8 +48,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 /// Handle to the replication thread, which ends when this is dropped.
 pub(super) struct FlowReplication {
     inbound: Arc<Mutex<InboundReplicas>>,
-    instructions: watch::Sender<Instructions>,
-    flushed: watch::Receiver<bool>,
+    worker_inputs: watch::Sender<WorkerInputs>,
+    is_flush_complete: watch::Receiver<bool>,
     stalled_peers: watch::Receiver<BTreeSet<String>>,
 }
 
@@ -65,7 +65,7 @@ impl FlowReplication {
             datapath.open_reset_suppression_handle(),
         );
         let inbound = Arc::new(Mutex::new(inbound));
-        let (instructions, instructions_rx) = watch::channel(Instructions::default());
+        let (instructions, instructions_rx) = watch::channel(WorkerInputs::default());
         let (flushed_tx, flushed) = watch::channel(false);
         let (stalled_peers_tx, stalled_peers) = watch::channel(BTreeSet::new());
         let exporter = datapath.create_replica_exporter();
@@ -84,39 +84,39 @@ impl FlowReplication {
             .context("starting the thread for flow replication")?;
         Ok(Self {
             inbound,
-            instructions,
-            flushed,
+            worker_inputs: instructions,
+            is_flush_complete: flushed,
             stalled_peers,
         })
     }
 
     /// Makes the datapath drop packets of unknown connections to `vips` for [`RESET_HOLD_PERIOD`],
     /// instead of answering them with a TCP reset.
-    pub(super) fn hold_resets(&self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
+    pub(super) fn suppress_tcp_resets(&self, vips: &BTreeSet<Addr>) -> Result<(), DatapathError> {
         match vips.is_empty() {
             true => Ok(()),
-            false => lock_inbound(&self.inbound).hold_resets(vips),
+            false => lock_inbound(&self.inbound).suppress_tcp_resets(vips),
         }
     }
 
     /// Sets which flow entries go to which peer. Also writes the entries that peers have sent for newly
     /// gained VIPs into the BPF maps.
     pub(super) fn set_plan(&self, plan: ReplicationPlan, services: ServiceSnapshot) {
-        self.instructions.send_if_modified(|current| {
+        self.worker_inputs.send_if_modified(|current| {
             if current.plan == plan && current.services == services {
                 return false;
             }
             let mut inbound = lock_inbound(&self.inbound);
             inbound.set_plan(&plan, &services);
-            inbound.import_pending(IMPORT_TIME_LIMIT);
+            inbound.import_pending_replicas(IMPORT_TIME_LIMIT);
             (current.plan, current.services) = (plan, services);
             true
         });
     }
 
     /// Returns whether the replication thread has already been told of all `dead_ends`.
-    pub(super) fn knows_dead_ends(&self, dead_ends: &DeadEnds) -> bool {
-        dead_ends.is_subset(&self.instructions.borrow().plan.dead_ends)
+    pub(super) fn knows_dead_ends(&self, dead_ends: &NodesDroppingDatagrams) -> bool {
+        dead_ends.is_subset(&self.worker_inputs.borrow().plan.dead_ends)
     }
 
     /// Returns a warning for each reason why connections are not replicated.
@@ -129,9 +129,9 @@ impl FlowReplication {
 
     /// Sends the latest entries, and waits briefly until the recipients have them.
     pub(super) async fn flush_replicas(&mut self) {
-        self.instructions
+        self.worker_inputs
             .send_modify(|current| current.is_flush_requested = true);
-        let flushed = self.flushed.wait_for(|is_flushed| *is_flushed);
+        let flushed = self.is_flush_complete.wait_for(|is_flushed| *is_flushed);
         if !matches!(timeout(FLUSH_TIMEOUT, flushed).await, Ok(Ok(_))) {
             tracing::info!("not all nodes have confirmed the newest connections");
         }

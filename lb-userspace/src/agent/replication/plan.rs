@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::Addr;
-use lb_node::datapath::DeadEnds;
+use lb_node::datapath::NodesDroppingDatagrams;
 
 /// Time after a VIP has moved, or a node has failed or returned, during which unknown connections
 /// are not reset. A cable or a switch that is out for less than this breaks no connection.
@@ -25,5 +25,5 @@ pub(crate) struct ReplicationPlan {
     pub(crate) new_owner_by_released_vip: BTreeMap<Addr, Option<String>>,
     /// The address to which packets for each on-link peer are forwarded, by node name.
     pub(crate) peer_addresses: BTreeMap<String, Addr>,
-    pub(crate) dead_ends: DeadEnds,
+    pub(crate) dead_ends: NodesDroppingDatagrams,
 }

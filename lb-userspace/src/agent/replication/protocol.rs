@@ -11,7 +11,7 @@
 use std::net::IpAddr;
 
 use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
-use lb_node::datapath::{AffinityReplica, FlowReplica, FlowRoute, Replica};
+use lb_node::datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 
 const UPDATES: u8 = 1;
 const ACK: u8 = 2;
@@ -37,20 +37,20 @@ pub struct DatagramId {
 }
 
 /// The new content of the sender's entry at an index, or `None` if the entry has ended.
-pub type Update = (u32, Option<Replica>);
+pub type ReplicaUpdate = (u32, Option<Replica>);
 
 /// The content of a datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Datagram {
     /// Changed entries. An empty list means that the receiver has all entries of the session.
-    Updates(DatagramId, Vec<Update>),
+    Updates(DatagramId, Vec<ReplicaUpdate>),
     /// Confirms a datagram of updates. The number is the receiver's epoch, which changes whenever it
     /// has forgotten the sender's entries.
     Ack(DatagramId, u64),
 }
 
 /// Returns the start of a datagram of updates, which [`append_update`] continues.
-pub fn start_updates(id: DatagramId) -> Vec<u8> {
+pub fn encode_updates_header(id: DatagramId) -> Vec<u8> {
     encode_header(UPDATES, id)
 }
 
@@ -69,26 +69,26 @@ fn encode_header(kind: u8, id: DatagramId) -> Vec<u8> {
 }
 
 /// Appends an entry to a datagram of updates.
-pub fn append_update(out: &mut Vec<u8>, (index, replica): &Update) {
+pub fn append_update(out: &mut Vec<u8>, (index, replica): &ReplicaUpdate) {
     out.extend(index.to_be_bytes());
     match replica {
         None => out.push(REMOVED),
         Some(Replica::Flow(flow)) => {
-            out.push(match flow.route {
-                FlowRoute::Local => LOCAL_FLOW,
-                FlowRoute::Dsr(_) => DSR_FLOW,
-                FlowRoute::VipSnat(_) => VIP_SNAT_FLOW,
-                FlowRoute::NodeSnat => NODE_SNAT_FLOW,
+            out.push(match flow.forwarding_path {
+                FlowForwardingPath::Local => LOCAL_FLOW,
+                FlowForwardingPath::Dsr(_) => DSR_FLOW,
+                FlowForwardingPath::VipSnat(_) => VIP_SNAT_FLOW,
+                FlowForwardingPath::NodeSnat => NODE_SNAT_FLOW,
             });
             append_endpoint(out, (flow.tuple.src, flow.tuple.src_port));
             append_endpoint(out, (flow.tuple.dst, flow.tuple.dst_port));
             append_endpoint(out, flow.backend);
             out.extend([flow.tuple.protocol, flow.state.0]);
             out.extend(flow.idle_ticks.to_be_bytes());
-            match flow.route {
-                FlowRoute::Dsr(node) => append_addr(out, node),
-                FlowRoute::VipSnat(port) => out.extend(port.get().to_be_bytes()),
-                FlowRoute::Local | FlowRoute::NodeSnat => {}
+            match flow.forwarding_path {
+                FlowForwardingPath::Dsr(node) => append_addr(out, node),
+                FlowForwardingPath::VipSnat(port) => out.extend(port.get().to_be_bytes()),
+                FlowForwardingPath::Local | FlowForwardingPath::NodeSnat => {}
             }
         }
         Some(Replica::Affinity(affinity)) => {
@@ -169,7 +169,7 @@ impl Reader<'_> {
         Some((self.read_addr()?, self.read_port()?))
     }
 
-    fn read_update(&mut self) -> Option<Update> {
+    fn read_update(&mut self) -> Option<ReplicaUpdate> {
         let index = self.read_u32()?;
         let replica = match self.read_bytes()? {
             [REMOVED] => None,
@@ -188,11 +188,11 @@ impl Reader<'_> {
             backend,
             state: FlowState(state),
             idle_ticks: self.read_u32()?,
-            route: match kind {
-                LOCAL_FLOW => FlowRoute::Local,
-                DSR_FLOW => FlowRoute::Dsr(self.read_addr()?),
-                VIP_SNAT_FLOW => FlowRoute::VipSnat(self.read_port()?),
-                NODE_SNAT_FLOW => FlowRoute::NodeSnat,
+            forwarding_path: match kind {
+                LOCAL_FLOW => FlowForwardingPath::Local,
+                DSR_FLOW => FlowForwardingPath::Dsr(self.read_addr()?),
+                VIP_SNAT_FLOW => FlowForwardingPath::VipSnat(self.read_port()?),
+                NODE_SNAT_FLOW => FlowForwardingPath::NodeSnat,
                 _ => return None,
             },
         })

@@ -9,7 +9,7 @@ use std::{
 use lb_common::Addr;
 use lb_node::datapath::Replica;
 
-use super::protocol::Update;
+use super::protocol::ReplicaUpdate;
 
 /// Time without a datagram after which a peer's replicas are dropped. The VIPs of a peer that has
 /// failed have long moved by then.
@@ -27,7 +27,7 @@ struct PeerReplicas {
     heard_at: Instant,
     /// The ID of the latest replication session in which the peer has finished sending all its entries.
     /// A peer starts a new session whenever it sends everything anew.
-    complete_session: Option<u64>,
+    last_fully_synced_session: Option<u64>,
     by_index: BTreeMap<u32, StoredReplica>,
 }
 
@@ -38,7 +38,7 @@ struct StoredReplica {
 }
 
 /// The result of storing one datagram's updates.
-pub(super) struct Receipt {
+pub(super) struct ApplyUpdatesOutcome {
     /// The number to put into the acknowledgement. It changes whenever this node has dropped the
     /// sender's entries, which makes the sender repeat them all.
     pub(super) epoch: u64,
@@ -59,19 +59,19 @@ impl ReplicaStore {
     pub(super) fn apply_updates(
         &mut self,
         (peer, session): (&str, u64),
-        updates: &[Update],
+        updates: &[ReplicaUpdate],
         now: Instant,
         new_epoch: u64,
-    ) -> Receipt {
+    ) -> ApplyUpdatesOutcome {
         let mut count = self.count_replicas();
         let peer = self.peers.entry(peer.to_owned()).or_insert(PeerReplicas {
             epoch: new_epoch,
             heard_at: now,
-            complete_session: None,
+            last_fully_synced_session: None,
             by_index: BTreeMap::new(),
         });
         peer.heard_at = now;
-        if updates.is_empty() && peer.complete_session.replace(session) != Some(session) {
+        if updates.is_empty() && peer.last_fully_synced_session.replace(session) != Some(session) {
             peer.by_index.retain(|_, stored| stored.session == session);
         }
         let mut has_overflowed = false;
@@ -94,7 +94,7 @@ impl ReplicaStore {
                 (Entry::Vacant(_), stored) => has_overflowed |= stored.is_some(),
             }
         }
-        Receipt {
+        ApplyUpdatesOutcome {
             epoch: peer.epoch,
             has_overflowed,
         }
@@ -123,7 +123,11 @@ impl ReplicaStore {
         let mut entries = peer.flat_map(|peer| peer.by_index.range(first..));
         let batch = entries.by_ref().take(limit).map(|(_, stored)| stored);
         let batch = batch.filter(|stored| vips.contains(&stored.replica.vip()));
-        let batch = batch.filter_map(|stored| stored.replica.aged(now - stored.received_at));
+        let batch = batch.filter_map(|stored| {
+            stored
+                .replica
+                .with_added_idle_time(now - stored.received_at)
+        });
         (batch.collect(), entries.next().map(|(index, _)| *index))
     }
 

@@ -31,11 +31,11 @@ pub(super) struct OutboundStream {
     peer_epoch: Option<u64>,
     /// The indices of the entries that must be sent, because the peer's copy may be missing or out of
     /// date.
-    unsent: BTreeSet<u32>,
-    /// The index from which `unsent` is served next, so that busy entries do not starve others.
-    cursor: u32,
+    indices_to_send: BTreeSet<u32>,
+    /// The index from which `indices_to_send` is served next, so that busy entries do not starve others.
+    round_robin_cursor: u32,
     /// The indices for which the peer may have an entry.
-    sent: BTreeSet<u32>,
+    indices_peer_may_have: BTreeSet<u32>,
     /// The time of sending and the indices of each unacknowledged datagram, by sequence number.
     in_flight: BTreeMap<u32, (Instant, Vec<u32>)>,
     /// The time of sending of the latest datagrams that count as lost. A late acknowledgement still
@@ -58,9 +58,9 @@ impl OutboundStream {
             session,
             next_sequence: 0,
             peer_epoch: None,
-            unsent: BTreeSet::new(),
-            cursor: 0,
-            sent: BTreeSet::new(),
+            indices_to_send: BTreeSet::new(),
+            round_robin_cursor: 0,
+            indices_peer_may_have: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             lost_datagrams_sent_at: BTreeMap::new(),
             ack_timeout: MIN_ACK_TIMEOUT,
@@ -74,33 +74,33 @@ impl OutboundStream {
     /// Records that the entry at `index` has changed. `is_wanted` says whether the peer should have
     /// the new entry.
     pub(super) fn record_change(&mut self, index: u32, is_wanted: bool) {
-        if is_wanted || self.sent.contains(&index) {
-            self.unsent.insert(index);
+        if is_wanted || self.indices_peer_may_have.contains(&index) {
+            self.indices_to_send.insert(index);
         }
     }
 
     /// Records whether the peer should have the unchanged entry at `index`.
-    pub(super) fn set_wanted(&mut self, index: u32, is_wanted: bool) {
-        if is_wanted != self.sent.contains(&index) {
-            self.unsent.insert(index);
+    pub(super) fn set_whether_peer_needs_entry(&mut self, index: u32, is_wanted: bool) {
+        if is_wanted != self.indices_peer_may_have.contains(&index) {
+            self.indices_to_send.insert(index);
         }
     }
 
     /// Returns whether the peer has acknowledged every change.
     pub(super) fn is_in_sync(&self) -> bool {
         let mut in_flight = self.in_flight.values();
-        self.unsent.is_empty() && in_flight.all(|(_, indices)| indices.is_empty())
+        self.indices_to_send.is_empty() && in_flight.all(|(_, indices)| indices.is_empty())
     }
 
     /// Returns whether a change could be sent now.
     pub(super) fn has_sendable_changes(&self) -> bool {
-        !self.unsent.is_empty()
+        !self.indices_to_send.is_empty()
             && self.in_flight.len() < if self.is_backing_off { 1 } else { WINDOW }
     }
 
     /// Returns the indices for which the peer may have an entry.
     pub(super) fn sent_indices(&self) -> impl Iterator<Item = u32> {
-        self.sent.iter().copied()
+        self.indices_peer_may_have.iter().copied()
     }
 
     /// Returns whether the peer has acknowledged nothing for a long time.
@@ -127,7 +127,7 @@ impl OutboundStream {
             .replace(epoch)
             .is_some_and(|known| known != epoch)
         {
-            self.unsent.extend(&self.sent);
+            self.indices_to_send.extend(&self.indices_peer_may_have);
         }
     }
 
@@ -144,18 +144,18 @@ impl OutboundStream {
         }
         let sequence = self.next_sequence;
         self.next_sequence = sequence.wrapping_add(1);
-        let mut datagram = protocol::start_updates(DatagramId {
+        let mut datagram = protocol::encode_updates_header(DatagramId {
             session: self.session,
             sequence,
         });
         let mut indices = Vec::new();
         while datagram.len() + MAX_UPDATE_LEN <= MAX_PEER_PAYLOAD_LEN
-            && let Some(index) = self.take_next_unsent()
+            && let Some(index) = self.pop_next_index_to_send()
         {
             let replica = read(index);
             match replica {
-                Some(_) => self.sent.insert(index),
-                None => self.sent.remove(&index),
+                Some(_) => self.indices_peer_may_have.insert(index),
+                None => self.indices_peer_may_have.remove(&index),
             };
             protocol::append_update(&mut datagram, &(index, replica));
             indices.push(index);
@@ -168,16 +168,16 @@ impl OutboundStream {
         Some(datagram)
     }
 
-    fn take_next_unsent(&mut self) -> Option<u32> {
-        let after_cursor = self.unsent.range(self.cursor..).next();
-        self.cursor = *after_cursor.or_else(|| self.unsent.first())?;
-        self.unsent.take(&self.cursor)
+    fn pop_next_index_to_send(&mut self) -> Option<u32> {
+        let after_cursor = self.indices_to_send.range(self.round_robin_cursor..).next();
+        self.round_robin_cursor = *after_cursor.or_else(|| self.indices_to_send.first())?;
+        self.indices_to_send.take(&self.round_robin_cursor)
     }
 
     fn is_keepalive_due(&self, now: Instant) -> bool {
-        self.unsent.is_empty()
+        self.indices_to_send.is_empty()
             && self.in_flight.is_empty()
-            && !(self.sent.is_empty() && self.has_replaced_earlier_sessions)
+            && !(self.indices_peer_may_have.is_empty() && self.has_replaced_earlier_sessions)
             && self
                 .keepalive_sent_at
                 .is_none_or(|sent_at| now >= sent_at + KEEPALIVE_INTERVAL)
@@ -187,7 +187,7 @@ impl OutboundStream {
         self.in_flight.retain(|sequence, (sent_at, indices)| {
             let is_lost = now >= *sent_at + self.ack_timeout;
             if is_lost {
-                self.unsent.extend(&*indices);
+                self.indices_to_send.extend(&*indices);
                 self.is_backing_off = true;
                 self.lost_datagrams_sent_at.insert(*sequence, *sent_at);
                 if self.lost_datagrams_sent_at.len() > WINDOW {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
-use lb_node::datapath::{AffinityReplica, FlowReplica, FlowRoute, Replica};
+use lb_node::datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::{
@@ -29,10 +29,10 @@ fn build_replica(number: u16) -> Replica {
     let vip = parse_addr(VIPS[usize::from(number % 2)]);
     let port = Port::new(number);
     let route = match number % 5 {
-        0 => FlowRoute::Local,
-        1 => FlowRoute::Dsr(parse_addr("fd00::66")),
-        2 => FlowRoute::VipSnat(port),
-        3 => FlowRoute::NodeSnat,
+        0 => FlowForwardingPath::Local,
+        1 => FlowForwardingPath::Dsr(parse_addr("fd00::66")),
+        2 => FlowForwardingPath::VipSnat(port),
+        3 => FlowForwardingPath::NodeSnat,
         _ => {
             return Replica::Affinity(AffinityReplica {
                 frontend: Frontend::new(vip, Port::new(80), 6),
@@ -45,7 +45,7 @@ fn build_replica(number: u16) -> Replica {
     Replica::Flow(FlowReplica {
         tuple: Tuple::new(vip, port, vip, Port::new(80), 6),
         backend: (vip, Port::new(3000)),
-        route,
+        forwarding_path: route,
         state: FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0),
         idle_ticks: 7,
     })
@@ -163,7 +163,7 @@ proptest! {
                     pair.stream = OutboundStream::new(pair.next_id);
                     pair.table.retain(|index, _| index % 2 == 0);
                     for &index in pair.table.keys() {
-                        pair.stream.set_wanted(index, true);
+                        pair.stream.set_whether_peer_needs_entry(index, true);
                     }
                 }
                 Event::RestartReceiver => pair.store = ReplicaStore::new(1000),
@@ -190,7 +190,7 @@ fn every_kind_of_replica_survives_encoding() {
     };
     let updates = (0..10).map(|number| (u32::from(number), Some(build_replica(number))));
     let updates: Vec<_> = updates.chain([(10, None)]).collect();
-    let mut datagram = protocol::start_updates(id);
+    let mut datagram = protocol::encode_updates_header(id);
     for update in &updates {
         let before = datagram.len();
         protocol::append_update(&mut datagram, update);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_node::datapath::{
-    DatapathError, FlowReplica, FlowRoute, Replica, ReplicaExporter, ServiceSnapshot,
+    DatapathError, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter, ServiceSnapshot,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -46,7 +46,7 @@ const MAX_IMPORT_LOCK_TIME: Duration = Duration::from_millis(2);
 /// The replication plan and the services, as the agent's main loop last passed them to the replication
 /// thread.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Instructions {
+pub(super) struct WorkerInputs {
     pub(super) plan: ReplicationPlan,
     pub(super) services: ServiceSnapshot,
     /// Whether the agent waits for all current entries to be acknowledged.
@@ -58,10 +58,10 @@ pub(super) struct Worker {
     inbound: Arc<Mutex<InboundReplicas>>,
     outbox: PeerSender,
     /// Set to true once a requested flush is complete.
-    flushed: watch::Sender<bool>,
+    is_flush_complete: watch::Sender<bool>,
     /// The recipients that do not acknowledge their entries.
     stalled_peers: watch::Sender<BTreeSet<String>>,
-    instructions: Instructions,
+    inputs: WorkerInputs,
     streams: BTreeMap<String, OutboundStream>,
     next_scan_at: Instant,
     /// The earliest time at which a changed plan or a flush may trigger a scan of the flow table.
@@ -93,9 +93,9 @@ impl Worker {
             exporter,
             inbound,
             outbox,
-            flushed,
+            is_flush_complete: flushed,
             stalled_peers,
-            instructions: Instructions::default(),
+            inputs: WorkerInputs::default(),
             streams: BTreeMap::new(),
             next_scan_at: now,
             scan_allowed_at: now,
@@ -109,7 +109,7 @@ impl Worker {
     /// Runs until the agent or gossip has stopped.
     pub(super) async fn run_until_stopped(
         mut self,
-        mut instructions: watch::Receiver<Instructions>,
+        mut instructions: watch::Receiver<WorkerInputs>,
         mut inbox: mpsc::Receiver<PeerMessage>,
     ) {
         let (mut delay, mut woke_at) = (Duration::ZERO, Instant::now());
@@ -131,12 +131,13 @@ impl Worker {
             let held = self.suppress_resets_after_agent_pause(woke_at - previous_wakeup);
             if has_new_instructions {
                 let latest = instructions.borrow_and_update().clone();
-                self.apply_instructions(latest);
+                self.apply_inputs(latest);
             }
             for message in messages {
                 self.on_message(message);
             }
-            let is_importing = lock_inbound(&self.inbound).import_pending(MAX_IMPORT_LOCK_TIME);
+            let is_importing =
+                lock_inbound(&self.inbound).import_pending_replicas(MAX_IMPORT_LOCK_TIME);
             let result = held.and(self.scan_if_due()).and(self.clean_up_if_due());
             let error = result.err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
@@ -173,16 +174,16 @@ impl Worker {
         if self.streams.is_empty() || time_since_wakeup < PAUSE_THRESHOLD {
             return Ok(());
         }
-        lock_inbound(&self.inbound).hold_resets(&self.instructions.plan.owned_vips)
+        lock_inbound(&self.inbound).suppress_tcp_resets(&self.inputs.plan.owned_vips)
     }
 
     /// Applies a new replication plan from the agent's main loop: opens and closes the streams to
     /// peers, and queues the flow entries of the VIPs that a peer should newly get or no longer keep.
-    fn apply_instructions(&mut self, instructions: Instructions) {
-        let previous = std::mem::replace(&mut self.instructions, instructions);
-        let Instructions { plan, services, .. } = &self.instructions;
+    fn apply_inputs(&mut self, instructions: WorkerInputs) {
+        let previous = std::mem::replace(&mut self.inputs, instructions);
+        let WorkerInputs { plan, services, .. } = &self.inputs;
         self.exporter.set_services(services);
-        if *plan != previous.plan || self.instructions.is_flush_requested {
+        if *plan != previous.plan || self.inputs.is_flush_requested {
             (self.next_scan_at, self.packets_at_last_scan) = (self.scan_allowed_at, None);
         }
         let recipients = &plan.vips_by_recipient;
@@ -194,8 +195,11 @@ impl Worker {
             let stream = self.streams.entry(peer.clone());
             let stream = stream.or_insert_with(|| OutboundStream::new(random_id()));
             for index in self.exporter.list_exported_indices() {
-                let vip = self.exporter.read(index).as_ref().map(Replica::vip);
-                stream.set_wanted(index, vip.is_some_and(|vip| vips.contains(&vip)));
+                let vip = self.exporter.read_replica(index).as_ref().map(Replica::vip);
+                stream.set_whether_peer_needs_entry(
+                    index,
+                    vip.is_some_and(|vip| vips.contains(&vip)),
+                );
             }
         }
     }
@@ -230,13 +234,13 @@ impl Worker {
         {
             return Ok(());
         }
-        let plan = &self.instructions.plan;
+        let plan = &self.inputs.plan;
         self.packets_at_last_scan = None;
         for index in self
             .exporter
-            .scan(|vip| plan.new_owner_by_released_vip.contains_key(&vip))?
+            .scan_for_changed_entries(|vip| plan.new_owner_by_released_vip.contains_key(&vip))?
         {
-            let vip = self.exporter.read(index).as_ref().map(Replica::vip);
+            let vip = self.exporter.read_replica(index).as_ref().map(Replica::vip);
             // Both maps have the same keys.
             for (stream, vips) in self
                 .streams
@@ -261,10 +265,10 @@ impl Worker {
         let mut is_sending = true;
         while is_sending && self.datagrams_in_burst < DATAGRAMS_PER_BURST {
             is_sending = false;
-            let recipients = &self.instructions.plan.vips_by_recipient;
+            let recipients = &self.inputs.plan.vips_by_recipient;
             for (stream, (peer, vips)) in self.streams.values_mut().zip(recipients) {
                 let is_wanted = |replica: &Replica| vips.contains(&replica.vip());
-                let read = |index| self.exporter.read(index).filter(is_wanted);
+                let read = |index| self.exporter.read_replica(index).filter(is_wanted);
                 if let Some(datagram) = stream.next_datagram(now, read) {
                     send_to_peer(&self.outbox, peer.clone(), datagram);
                     self.datagrams_in_burst += 1;
@@ -274,8 +278,8 @@ impl Worker {
         }
         let has_scanned = self.packets_at_last_scan.is_some();
         let is_in_sync = |stream: &OutboundStream| has_scanned && stream.is_in_sync();
-        if self.instructions.is_flush_requested && self.streams.values().all(is_in_sync) {
-            self.flushed.send_replace(true);
+        if self.inputs.is_flush_requested && self.streams.values().all(is_in_sync) {
+            self.is_flush_complete.send_replace(true);
         }
     }
 
@@ -302,13 +306,13 @@ impl Worker {
         // Flows also end without a client's packet.
         self.packets_at_last_scan = None;
         self.exporter.switch_to_current_maps();
-        lock_inbound(&self.inbound).remove_expired()
+        lock_inbound(&self.inbound).expire_replicas_and_suppressions()
     }
 
     /// Removes the entries of flows that the new owner of their VIP continues without this node.
     /// This node would never see them end.
     fn remove_handed_over_flows(&self) {
-        let owners = &self.instructions.plan.new_owner_by_released_vip;
+        let owners = &self.inputs.plan.new_owner_by_released_vip;
         for (peer, stream) in &self.streams {
             if !stream.is_in_sync() || !owners.values().flatten().any(|owner| owner == peer) {
                 continue;
@@ -317,7 +321,10 @@ impl Worker {
                 owners
                     .get(&flow.tuple.dst)
                     .is_some_and(|owner| owner.as_ref() == Some(peer))
-                    && matches!(flow.route, FlowRoute::VipSnat(_) | FlowRoute::Dsr(_))
+                    && matches!(
+                        flow.forwarding_path,
+                        FlowForwardingPath::VipSnat(_) | FlowForwardingPath::Dsr(_)
+                    )
                     && u64::from(flow.idle_ticks) >= RESET_HOLD_PERIOD.as_secs()
             };
             for index in stream.sent_indices() {

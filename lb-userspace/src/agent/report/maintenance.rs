@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::{agent::state::AgentState, control::MaintenanceStatus, ownership::Tenure};
+use crate::{agent::state::AgentState, control::MaintenanceStatus, ownership::LocalOwnership};
 
 impl AgentState {
     /// Starts or ends maintenance, in which this node announces no address. Returns the addresses whose
@@ -20,16 +20,17 @@ impl AgentState {
             tracing::info!("maintenance is {}", if is_on { "on" } else { "off" });
             self.reconcile_announcements();
         }
-        let is_moving = |(ip, tenure): &(IpAddr, Tenure)| match self.ownership.find_winner(*ip) {
-            Some(winner) if self.gossip.is_this_node(winner) => {
-                !self.ownership.claims().contains_key(ip)
-            }
-            _ => *tenure != Tenure::Never && !self.is_handed_over(*ip),
-        };
+        let is_moving =
+            |(ip, tenure): &(IpAddr, LocalOwnership)| match self.ownership.find_winner(*ip) {
+                Some(winner) if self.gossip.is_this_node(winner) => {
+                    !self.ownership.announced_addresses().contains_key(ip)
+                }
+                _ => *tenure != LocalOwnership::Never && !self.is_handed_over(*ip),
+            };
         let tenures = self
             .ownership
             .list_histories()
-            .map(|(ip, history)| (ip, history.tenure));
+            .map(|(ip, history)| (ip, history.local_ownership));
         Ok(MaintenanceStatus {
             is_on,
             moving_addresses: tenures.filter(is_moving).map(|(ip, _)| ip).collect(),
@@ -38,7 +39,7 @@ impl AgentState {
     }
 
     fn find_address_without_successor(&self) -> Option<IpAddr> {
-        let mut claims = self.ownership.claims().keys().copied();
+        let mut claims = self.ownership.announced_addresses().keys().copied();
         let claimed = claims.find(|ip| {
             self.ownership.find_winner(*ip).is_some()
                 && self.ownership.find_successor(*ip).is_none()

@@ -77,9 +77,9 @@ impl AgentState {
             );
         }
         let reason = self
-            .eligibility
+            .vip_eligibility
             .explain_fault(ip, &self.path_prober)
-            .or_else(|| self.explain_address_of_host(ip))
+            .or_else(|| self.explain_if_vip_is_host_address(ip))
             .unwrap_or_else(|| {
                 "all its backends are drained, unhealthy or gone; see `naru backends`".to_owned()
             });
@@ -88,7 +88,7 @@ impl AgentState {
     }
 
     /// Returns why a VIP is not announced if the reason is that this host has it on an interface.
-    fn explain_address_of_host(&self, ip: IpAddr) -> Option<String> {
+    fn explain_if_vip_is_host_address(&self, ip: IpAddr) -> Option<String> {
         let roles = self
             .applied
             .bpf_map_contents
@@ -107,11 +107,11 @@ impl AgentState {
         let members = self
             .ownership
             .list_election_states(&self.gossip.membership_view);
-        let candidacies = self.eligibility.floating_candidacies.iter();
+        let candidacies = self.vip_eligibility.floating_candidacies.iter();
         let statuses = candidacies.map(|(&address, candidacy)| {
             let mut members = members.iter();
             let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
-            let placement = candidacy.placement.as_ref();
+            let placement = candidacy.addresses_or_ineligibility_reason.as_ref();
             let links = placement.iter().copied().flatten();
             let links = links.filter_map(|placed| self.links.by_index.get(&placed.ifindex));
             let names: Vec<&str> = links.map(|link| link.name.as_str()).collect();
@@ -120,7 +120,7 @@ impl AgentState {
                 owner: owner.map(|(name, _)| name.clone()),
                 priority: candidacy.priority,
                 interface: placement.is_ok().then(|| names.join(", ")),
-                failing_check: candidacy.failure.clone(),
+                failing_check: candidacy.health_check_failure.clone(),
                 ineligible_reason: placement.err().cloned(),
             }
         });

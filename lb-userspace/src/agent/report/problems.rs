@@ -4,11 +4,11 @@ use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::Family;
 use lb_model::{EndpointCondition, Service, ServiceName, TrafficPolicy};
-use lb_node::compile::image::Shortage;
+use lb_node::compile::image::MapEntryShortage;
 
 use crate::{
     agent::{
-        monitor::warnings::describe_strict_rp_filter, peer::addresses::EndpointHosts,
+        monitor::warnings::describe_strict_rp_filter, peer::addresses::NodeNamesByEndpointIp,
         replication::FlowReplication, state::AgentState,
     },
     control::{Problem, ProblemKind},
@@ -26,7 +26,7 @@ impl AgentState {
         let failures = failures.chain(&self.forwarding_peers.neighbour_refresh_error);
         let failures = failures.chain(&self.gossip.key_reload_error);
         let failures = failures.chain(&self.pod_veths.problems);
-        let failures = failures.chain(&self.affinity_renewal.failure);
+        let failures = failures.chain(&self.affinity_renewal.failure_warning);
         let failures = failures.chain(&self.conntrack_limits.problems);
         let failures = failures.chain(self.links.hook_faults.values());
         let failures = failures.chain(&self.hook_monitor.errors);
@@ -55,12 +55,12 @@ impl AgentState {
             .map(|(_, reason)| reason.to_owned());
         let other_warnings = other_warnings
             .chain(self.ownership.list_election_disagreements(Instant::now()))
-            .chain(self.eligibility.link_down_warnings())
+            .chain(self.vip_eligibility.link_down_warnings())
             .chain(
-                self.floating
+                self.floating_addresses
                     .list_warnings(&self.options.node_name, &self.gossip),
             )
-            .chain(self.floating.checks.host_error_warnings())
+            .chain(self.floating_addresses.checks.host_error_warnings())
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)
@@ -76,7 +76,7 @@ impl AgentState {
                 .list_vips_without_route()
                 .map(|(_, message)| message),
         );
-        let shortages = self.applied.describe_shortages().into_iter();
+        let shortages = self.applied.describe_map_entry_shortages().into_iter();
         let failures = failures.chain(shortages.map(|(_, _, message)| message));
         failures.chain(other_warnings).chain(outages).collect()
     }
@@ -117,7 +117,7 @@ impl AgentState {
 
     /// Returns a problem for each backend and floating address whose clients get no answer.
     fn list_failing_backends(&self) -> impl Iterator<Item = Problem> {
-        let candidacies = self.eligibility.floating_candidacies.iter();
+        let candidacies = self.vip_eligibility.floating_candidacies.iter();
         let unplugged = candidacies.filter_map(|(&ip, candidacy)| {
             let fault = candidacy.link_fault.as_ref().filter(|_| candidacy.first_ip == ip)?;
             let message = format!(
@@ -125,17 +125,17 @@ impl AgentState {
             );
             Some((ip, message))
         });
-        let floating =
-            self.floating
-                .list_failing_addresses()
-                .chain(unplugged)
-                .map(|(ip, message)| Problem {
-                    kind: ProblemKind::ClientsFail,
-                    affected_object: ip.to_string(),
-                    message,
-                });
+        let floating = self
+            .floating_addresses
+            .list_failing_addresses()
+            .chain(unplugged)
+            .map(|(ip, message)| Problem {
+                kind: ProblemKind::ClientsFail,
+                affected_object: ip.to_string(),
+                message,
+            });
         let rp_filter = LazyCell::new(|| describe_strict_rp_filter(&self.links));
-        self.attempt_monitor
+        self.connection_attempt_monitor
             .problems()
             .map(move |mut problem| {
                 if let Some(rp_filter) = &*rp_filter {
@@ -166,7 +166,7 @@ impl AgentState {
         let services = self.applied.desired.services.iter();
         let hosts = self
             .node_addresses
-            .find_endpoint_hosts(&self.gossip, &self.config_source);
+            .infer_endpoint_node_names(&self.gossip, &self.config_source);
         let unserved = services.filter_map(|(name, service)| {
             service.protocol()?;
             let message = match service.has_usable_endpoint() {
@@ -181,7 +181,7 @@ impl AgentState {
         });
         let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
         let ownerless = ownerless.map(|(ip, reason)| {
-            let local_reason = self.eligibility.explain_fault(ip, &self.path_prober);
+            let local_reason = self.vip_eligibility.explain_fault(ip, &self.path_prober);
             let local_reason =
                 local_reason.map_or_else(String::new, |reason| format!(". On this node, {reason}"));
             (
@@ -191,7 +191,7 @@ impl AgentState {
         });
         let probe_failures = self.path_prober.failing_vips();
         let probe_failures =
-            probe_failures.filter(|(ip, _)| self.ownership.claims().contains_key(ip));
+            probe_failures.filter(|(ip, _)| self.ownership.announced_addresses().contains_key(ip));
         let probe_failures = probe_failures.map(|(ip, reason)| (ip, reason.to_owned()));
         // A node that answers for an address serves its clients, whichever program answers there.
         let conflicts = self.list_address_conflicts();
@@ -209,7 +209,7 @@ impl AgentState {
         let with_backend =
             LazyCell::new(|| BTreeSet::from_iter(self.list_vips_with_usable_backend()));
         let unanswered = unanswered.filter(|(ip, _)| {
-            self.eligibility.floating_candidacies.contains_key(ip) || with_backend.contains(ip)
+            self.vip_eligibility.floating_candidacies.contains_key(ip) || with_backend.contains(ip)
         });
         let dhcp_clients = &self.address_assigner.dhcp_clients;
         let unanswered = unanswered.chain(self.dhcp_leases.list_lost_addresses(dhcp_clients));
@@ -235,7 +235,7 @@ impl AgentState {
             })
         });
         // An uplink that is down is the likeliest cause of these, so the message names it first.
-        let link_down = self.eligibility.link_down_warnings().next();
+        let link_down = self.vip_eligibility.link_down_warnings().next();
         let name_link = |mut problem: Problem| {
             if let Some(link_down) = &link_down {
                 problem.message = format!("{link_down}. Also, {}", problem.message);
@@ -245,7 +245,7 @@ impl AgentState {
         self.capacity_problems()
             .chain(self.config_source.unserved_gateways.clone())
             .chain(lost_hooks)
-            .chain(self.silence_monitor.problems())
+            .chain(self.silent_interface_monitor.problems())
             .chain(unserved.map(name_link))
             .chain(unanswered)
             .chain(self.list_failing_backends().map(name_link))
@@ -284,10 +284,10 @@ impl AgentState {
     /// Returns a problem for each Service that does not fit into the BPF maps, and for each lack of map
     /// entries that affects clients.
     fn capacity_problems(&self) -> impl Iterator<Item = Problem> {
-        let refusals = self.address_assigner.admission.list_refusals();
+        let refusals = self.address_assigner.map_capacity_admission.list_refusals();
         let refusals = refusals.map(|(name, message)| (name.to_string(), message));
-        let shortages = self.applied.describe_shortages().into_iter();
-        let shortages = shortages.filter(|(shortage, ..)| *shortage != Shortage::TableSize);
+        let shortages = self.applied.describe_map_entry_shortages().into_iter();
+        let shortages = shortages.filter(|(shortage, ..)| *shortage != MapEntryShortage::TableSize);
         let shortages = shortages.map(|(_, name, message)| (name.to_string(), message));
         refusals.chain(shortages).map(|(name, message)| Problem {
             kind: ProblemKind::OverLimit,
@@ -313,7 +313,7 @@ impl AgentState {
         &self,
         name: &ServiceName,
         service: &Service,
-        hosts: &EndpointHosts,
+        hosts: &NodeNamesByEndpointIp,
     ) -> String {
         let summary =
             format!("{name} has no backend that takes connections, so clients cannot connect");

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use crate::{
     agent::{
         drain::{self, DrainTarget},
-        peer::addresses::EndpointHosts,
+        peer::addresses::NodeNamesByEndpointIp,
         state::AgentState,
     },
     control::{
@@ -24,12 +24,12 @@ use crate::{
 };
 
 /// The reply to a control request, or a closure that computes it and is too slow for the event loop.
-enum Answer {
+enum ReadyOrDeferredReply {
     Ready(Reply),
     Slow(Box<dyn FnOnce() -> anyhow::Result<Reply> + Send>),
 }
 
-impl Answer {
+impl ReadyOrDeferredReply {
     fn defer(work: impl FnOnce() -> anyhow::Result<Reply> + Send + 'static) -> Self {
         Self::Slow(Box::new(work))
     }
@@ -46,15 +46,17 @@ impl AgentState {
             // The client may have disconnected, which is not an error.
             let _ = sender.send(reply.unwrap_or_else(|error| Reply::Failed(error.to_string())));
         };
-        match self.start_request(request).await {
-            Ok(Answer::Ready(reply)) => send_reply(Ok(reply)),
-            Ok(Answer::Slow(work)) => drop(tokio::task::spawn_blocking(|| send_reply(work()))),
+        match self.dispatch_request(request).await {
+            Ok(ReadyOrDeferredReply::Ready(reply)) => send_reply(Ok(reply)),
+            Ok(ReadyOrDeferredReply::Slow(work)) => {
+                drop(tokio::task::spawn_blocking(|| send_reply(work())));
+            }
             Err(error) => send_reply(Err(error)),
         }
     }
 
-    async fn start_request(&mut self, request: Request) -> anyhow::Result<Answer> {
-        Ok(Answer::Ready(match request {
+    async fn dispatch_request(&mut self, request: Request) -> anyhow::Result<ReadyOrDeferredReply> {
+        Ok(ReadyOrDeferredReply::Ready(match request {
             Request::Status => Reply::Status(Box::new(self.build_status_report()?)),
             Request::Services => Reply::Services(self.list_services()?),
             Request::Backends => Reply::Backends(self.list_backends()?),
@@ -66,13 +68,13 @@ impl AgentState {
             Request::Explain(question) => self.handle_explain_packet_request(&question),
             Request::Flows(limit) => {
                 let flows = self.datapath.open_flow_reader();
-                return Ok(Answer::defer(move || {
+                return Ok(ReadyOrDeferredReply::defer(move || {
                     Ok(Reply::Flows(list_flows(&flows, limit)?))
                 }));
             }
             Request::Connections => {
                 let flows = self.datapath.open_flow_reader();
-                return Ok(Answer::defer(move || {
+                return Ok(ReadyOrDeferredReply::defer(move || {
                     Ok(Reply::Connections(flows.count_connections_by_backend()?))
                 }));
             }
@@ -82,8 +84,8 @@ impl AgentState {
                     (self.datapath.open_flow_reader(), self.state_writer.clone());
                 let affinities = self.datapath.open_session_affinity_handle();
                 let counted =
-                    self.list_with_backends_kept_from_port_change(&result.matching_backends);
-                return Ok(Answer::defer(move || {
+                    self.include_backends_from_before_port_change(&result.matching_backends);
+                return Ok(ReadyOrDeferredReply::defer(move || {
                     let counts = flows.count_connections_by_backend()?;
                     let count_for = |address: &SocketAddr| {
                         (*address, counts.get(address).copied().unwrap_or_default())
@@ -101,7 +103,7 @@ impl AgentState {
             Request::Maintenance(is_on) => {
                 let (mut status, state_writer) =
                     (self.set_maintenance(is_on)?, self.state_writer.clone());
-                return Ok(Answer::defer(move || {
+                return Ok(ReadyOrDeferredReply::defer(move || {
                     status.warning = state_writer.wait_until_saved();
                     Ok(Reply::Maintenance(status))
                 }));
@@ -142,7 +144,7 @@ impl AgentState {
             flow_table: self.flow_table_monitor.status.clone(),
             gossip: self.gossip_status(),
             announced_vips: self.list_announced_vips()?,
-            address_moves: self.events.list_moves(),
+            address_moves: self.events.list_ownership_change_counts(),
             in_maintenance: self.persisted.in_maintenance,
             floating_addresses: self.list_floating_addresses(),
             bgp_sessions: self.bgp.session_statuses(),
@@ -289,7 +291,7 @@ impl AgentState {
         }
         let hosts = self
             .node_addresses
-            .find_endpoint_hosts(&self.gossip, &self.config_source);
+            .infer_endpoint_node_names(&self.gossip, &self.config_source);
         let mut backends = Vec::new();
         for (name, service) in self.applied.desired.services.iter() {
             let Some(protocol) = service.protocol() else {
@@ -349,7 +351,7 @@ impl AgentState {
         service: &ServiceName,
         address: SocketAddr,
         endpoint: &Endpoint,
-        hosts: &EndpointHosts,
+        hosts: &NodeNamesByEndpointIp,
     ) -> &'static str {
         let mut drained = self.persisted.drained_backends.iter();
         if drained.any(|target| target.matches_endpoint(service, address, endpoint)) {
@@ -380,7 +382,7 @@ impl AgentState {
 
     /// Returns `backends`, plus the old backends on the same IP addresses that remain from a change
     /// between a single port and a port range. Those keep only their existing connections.
-    fn list_with_backends_kept_from_port_change(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
+    fn include_backends_from_before_port_change(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
         let image = &self.applied.bpf_map_contents;
         let indices = image.backends_kept_for_old_flows.iter();
         let kept = indices.filter_map(|index| image.backends.get(index));
@@ -562,7 +564,8 @@ fn list_flows(flows: &FlowReader, limit: usize) -> Result<FlowTableListing, Data
             let tuple = entry.tuple;
             let direct = entry.flow.backend == BackendId::POD_IP;
             let backend = entry.backend;
-            let backend = backend.map(|backend| (backend.addr, backend.port_for(tuple.dst_port)));
+            let backend =
+                backend.map(|backend| (backend.addr, backend.target_port_for(tuple.dst_port)));
             let backend = backend.or(direct.then_some((tuple.dst, tuple.dst_port)));
             Flow {
                 protocol: protocol_name(tuple.protocol),

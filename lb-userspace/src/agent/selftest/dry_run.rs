@@ -193,7 +193,7 @@ impl<'a> TestPacketRunner<'a> {
                         destinations.find(|port| port == frontend || !frontends.contains(port));
                     let packet = (
                         destination.unwrap_or(*frontend),
-                        test_client_address(service, ip),
+                        select_test_client_address(service, ip),
                     );
                     packets.entry(ip).or_default().push(packet);
                 }
@@ -245,7 +245,7 @@ fn is_forwarded(verdict: Verdict) -> bool {
 
 /// Returns a client address for a test packet: one from the service's source ranges, or else one
 /// from the documentation ranges (RFC 5737, RFC 3849), which no real neighbour uses.
-fn test_client_address(service: &Service, vip: IpAddr) -> SocketAddr {
+fn select_test_client_address(service: &Service, vip: IpAddr) -> SocketAddr {
     let has_vip_family = |range: &&ipnet::IpNet| Family::of(range.addr()) == Family::of(vip);
     let allowed_range = service.source_ranges.iter().find(has_vip_family);
     let ip = match (allowed_range, vip) {

@@ -83,7 +83,7 @@ pub(crate) struct PathProber {
     /// whether this node reaches any backend. Elections prefer other nodes for them.
     vips_awaiting_first_reply: BTreeSet<IpAddr>,
     /// The time at which gossip first converged.
-    joined_at: Option<Instant>,
+    gossip_converged_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -198,13 +198,13 @@ impl PathProber {
         announced_by_peers: &BTreeSet<IpAddr>,
         is_gossip_converged: bool,
     ) {
-        if self.joined_at.is_none() {
+        if self.gossip_converged_at.is_none() {
             self.vips_awaiting_first_reply
                 .clone_from(announced_by_peers);
-            self.joined_at = is_gossip_converged.then(Instant::now);
+            self.gossip_converged_at = is_gossip_converged.then(Instant::now);
         }
         let is_overdue = self
-            .joined_at
+            .gossip_converged_at
             .is_some_and(|joined_at| joined_at.elapsed() >= MAX_PREEMPTION_DELAY);
         self.vips_awaiting_first_reply.retain(|ip| {
             let is_done = self

@@ -309,8 +309,9 @@ fn routes_for_peer(
         let frontends = service.frontends.iter().map(|frontend| frontend.addr.ip());
         for ip in frontends.filter(|ip| serves(*ip)) {
             let advertisements = desired_with_addresses.bgp_advertisements_for(ip);
-            let matching = advertisements
-                .filter(|advertisement| applies_to(advertisement, node_labels, labels, peer_name));
+            let matching = advertisements.filter(|advertisement| {
+                advertisement_matches(advertisement, node_labels, labels, peer_name)
+            });
             for advertisement in matching {
                 let length = advertisement.aggregation_lengths[usize::from(ip.is_ipv6())];
                 let Ok(net) = IpNet::new(ip, length) else {
@@ -344,8 +345,9 @@ pub(crate) fn find_vips_without_advertiser(
         desired.bgp_peers.iter().any(|(peer_name, peer)| {
             let mut advertisements = desired.bgp_advertisements_for(ip);
             selectors_match(&peer.node_selectors, &node.labels)
-                && advertisements
-                    .any(|advertisement| applies_to(advertisement, &node.labels, labels, peer_name))
+                && advertisements.any(|advertisement| {
+                    advertisement_matches(advertisement, &node.labels, labels, peer_name)
+                })
         })
     };
     let unadvertised = groups.iter().filter(|(ip, group)| {
@@ -373,7 +375,7 @@ fn map_labels_by_service(desired: &DesiredState) -> BTreeMap<&ServiceName, &Labe
 }
 
 /// Returns whether `advertisement` selects the node, the Service and the peer.
-fn applies_to(
+fn advertisement_matches(
     advertisement: &BgpAdvertisementConfig,
     node_labels: &Labels,
     service_labels: &Labels,

@@ -21,7 +21,7 @@ static NO_LABELS: Labels = Labels::new();
 
 /// The results of the self-tests and link checks that decide which addresses this node can serve.
 #[derive(Debug, Default)]
-pub(crate) struct Eligibility {
+pub(crate) struct VipEligibility {
     /// The VIPs that this node cannot serve because of its interfaces, each with the fault.
     link_faults: BTreeMap<IpAddr, LinkFault>,
     /// This node's priority and eligibility for each floating address.
@@ -82,13 +82,13 @@ impl<'a> AnnouncingInterfaces<'a> {
     }
 }
 
-impl Eligibility {
+impl VipEligibility {
     /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, test
     /// SYNs through the real path have not shown it to be unreachable, and the node is not cut off
     /// from all its endpoints. For a floating address, only this node's candidacy counts.
     pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
         if let Some(candidacy) = self.floating_candidacies.get(&ip) {
-            return candidacy.placement.is_ok();
+            return candidacy.addresses_or_ineligibility_reason.is_ok();
         }
         self.dry_run_checks.is_vip_working(ip)
             && !self.vips_unreachable_via_this_node.contains(&ip)
@@ -99,7 +99,7 @@ impl Eligibility {
     /// an interface comes first, because it also makes the other checks fail.
     pub(crate) fn explain_fault(&self, ip: IpAddr, path_prober: &PathProber) -> Option<String> {
         if let Some(candidacy) = self.floating_candidacies.get(&ip) {
-            return candidacy.placement.clone().err();
+            return candidacy.addresses_or_ineligibility_reason.clone().err();
         }
         self.link_faults
             .get(&ip)

@@ -14,16 +14,16 @@ use tokio::task::JoinHandle;
 
 use crate::{
     agent::host::links::HostInterfaces,
-    ownership::{Evidence, Probe, ProbeReplies},
+    ownership::{ConflictProbe, NetworkEvent, ProbeReplies},
 };
 
 /// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
 /// results for the ownership state machine.
 #[derive(Default)]
 pub(crate) struct LanProber {
-    probe: Option<JoinHandle<ProbeReplies>>,
-    poller: AddressOwnerMonitor,
-    pub(crate) evidence: Vec<Evidence>,
+    running_probe: Option<JoinHandle<ProbeReplies>>,
+    owner_monitor: AddressOwnerMonitor,
+    pub(crate) pending_lan_events: Vec<NetworkEvent>,
 }
 
 impl LanProber {
@@ -31,7 +31,7 @@ impl LanProber {
     /// for their own addresses, which reveals their MAC addresses.
     pub(crate) fn start_probe(
         &mut self,
-        probe: Probe,
+        probe: ConflictProbe,
         (nodes, expects_more_agents): (BTreeMap<IpAddr, String>, bool),
         links: &HostInterfaces,
     ) {
@@ -39,13 +39,13 @@ impl LanProber {
         let node_targets = nodes.keys().map(|ip| (*ip, interfaces.clone()));
         let targets = node_targets.chain(probe.addresses).collect();
         let links = links.by_index.clone();
-        self.probe = Some(tokio::spawn(async move {
+        self.running_probe = Some(tokio::spawn(async move {
             let macs = announce::probe_for_conflicts(&targets, &links).await;
             let nodes = nodes.into_iter();
             let nodes = nodes.filter_map(|(ip, name)| Some((*macs.get(&ip)?, (name, ip))));
             ProbeReplies {
-                nodes: nodes.collect(),
-                macs,
+                node_name_and_address_by_mac: nodes.collect(),
+                responder_mac_by_address: macs,
                 expects_more_agents,
             }
         }));
@@ -61,8 +61,10 @@ impl LanProber {
         links: &HostInterfaces,
     ) {
         let interfaces = links.client_facing_interfaces();
-        self.poller.set_targets(polls, &interfaces, &links.by_index);
-        self.poller.extend_timeout_for_restarting_owners(restarting);
+        self.owner_monitor
+            .set_monitored_addresses(polls, &interfaces, &links.by_index);
+        self.owner_monitor
+            .extend_timeout_for_restarting_owners(restarting);
     }
 
     /// Notes the links that have gone down, flapped or disappeared.
@@ -77,29 +79,30 @@ impl LanProber {
             changed.filter(|(index, link)| current.get(index).map(state) != Some(state(link)));
         let changed: BTreeSet<u32> = changed.map(|(index, _)| *index).collect();
         if !changed.is_empty() {
-            self.evidence.push(Evidence::LinksChanged(changed));
+            self.pending_lan_events
+                .push(NetworkEvent::LinksChanged(changed));
         }
     }
 
     /// Waits until the probe ends or a polled host stops answering. Cancel safe.
-    pub(crate) async fn wait_for_evidence(&mut self) {
+    pub(crate) async fn wait_for_lan_event(&mut self) {
         let probe = async {
-            match &mut self.probe {
+            match &mut self.running_probe {
                 Some(probe) => probe.await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             replies = probe => {
-                self.probe = None;
-                self.evidence.push(Evidence::ProbeFinished(replies.unwrap_or_else(|error| {
+                self.running_probe = None;
+                self.pending_lan_events.push(NetworkEvent::ProbeFinished(replies.unwrap_or_else(|error| {
                     tracing::error!("probing the LAN for an address: {error}");
                     ProbeReplies::default()
                 })));
             }
-            changes = self.poller.next_owner_changes() => {
-                let stopped = changes.into_iter().map(|(ip, change)| Evidence::HostStopped(ip, change));
-                self.evidence.extend(stopped);
+            changes = self.owner_monitor.next_owner_changes() => {
+                let stopped = changes.into_iter().map(|(ip, change)| NetworkEvent::HostStopped(ip, change));
+                self.pending_lan_events.extend(stopped);
             }
         }
     }

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::ownership::Tenure;
+use crate::ownership::LocalOwnership;
 
 /// Time for which a VIP can still begin to linger after this node has released it. Nodes notice the loss
 /// of a backend one after the other, so the VIP may first pass to a node that is about to lose it too.
@@ -34,15 +34,19 @@ pub(crate) struct LingeringVips {
 impl LingeringVips {
     /// Updates the lingering VIPs. `without_backend` has the VIPs for which this node has no usable
     /// backend, each with this node's tenure of it.
-    pub(crate) fn update(&mut self, without_backend: &[(IpAddr, Tenure)], datapath: &Datapath) {
+    pub(crate) fn update(
+        &mut self,
+        without_backend: &[(IpAddr, LocalOwnership)],
+        datapath: &Datapath,
+    ) {
         let all: BTreeSet<IpAddr> = without_backend.iter().map(|(ip, _)| *ip).collect();
         self.vips.retain(|ip| all.contains(ip));
         self.idle_vips.retain(|ip| all.contains(ip));
         for &(ip, tenure) in without_backend {
             let was_just_owned = match tenure {
-                Tenure::Never => false,
-                Tenure::Current => true,
-                Tenure::EndedAt(time) => time.elapsed() < HANDOVER_PERIOD,
+                LocalOwnership::Never => false,
+                LocalOwnership::Current => true,
+                LocalOwnership::EndedAt(time) => time.elapsed() < HANDOVER_PERIOD,
             };
             if was_just_owned && !self.idle_vips.contains(&ip) && self.vips.insert(ip) {
                 self.next_scan_at = None;

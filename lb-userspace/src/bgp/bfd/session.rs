@@ -27,10 +27,10 @@ pub(super) struct Session {
     diagnostic: Diagnostic,
     local_discriminator: u32,
     /// The peer's last packet, and the time at which it expires unless another one arrives.
-    remote: Option<(ControlPacket, Instant)>,
+    last_rx_packet_and_expiry: Option<(ControlPacket, Instant)>,
     /// The time of the last periodic packet, and the percentage of the transmit interval after which
     /// the next one is due. `None` if a packet is due now.
-    last_tx: Option<(Instant, u32)>,
+    last_tx_time_and_interval_percent: Option<(Instant, u32)>,
     /// Whether a Poll Sequence is in progress, in which the peer confirms the new transmit
     /// interval.
     poll_pending: bool,
@@ -46,8 +46,8 @@ impl Session {
             state: SessionState::Down,
             diagnostic: Diagnostic::None,
             local_discriminator,
-            remote: None,
-            last_tx: None,
+            last_rx_packet_and_expiry: None,
+            last_tx_time_and_interval_percent: None,
             poll_pending: false,
             failures: 0,
         }
@@ -59,7 +59,8 @@ impl Session {
 
     /// Returns the peer's state, or `None` if it has been silent for the detection time.
     pub(super) fn remote_state(&self) -> Option<SessionState> {
-        self.remote.map(|(packet, _)| packet.state)
+        self.last_rx_packet_and_expiry
+            .map(|(packet, _)| packet.state)
     }
 
     /// Returns how often the session has left the Up state since the last call. A peer's AdminDown
@@ -85,7 +86,9 @@ impl Session {
 
     /// Returns the time of the next timer event: a periodic transmission or the detection timeout.
     pub(super) fn next_deadline(&self, now: Instant) -> Option<Instant> {
-        let detection_deadline = self.remote.map(|(_, expires_at)| expires_at);
+        let detection_deadline = self
+            .last_rx_packet_and_expiry
+            .map(|(_, expires_at)| expires_at);
         self.next_tx_at(now)
             .into_iter()
             .chain(detection_deadline)
@@ -105,7 +108,7 @@ impl Session {
         self.poll_pending &= !packet.is_final;
         let interval = packet.desired_min_tx_interval;
         let detection_time = interval.max(self.profile.min_rx_interval) * packet.detect_mult.into();
-        self.remote = Some((*packet, now + detection_time));
+        self.last_rx_packet_and_expiry = Some((*packet, now + detection_time));
         match (self.state, packet.state) {
             (SessionState::Init | SessionState::Up, SessionState::AdminDown) => {
                 self.change_state(SessionState::Down, Diagnostic::NeighborSignaledDown);
@@ -133,7 +136,9 @@ impl Session {
     /// Runs the session's timers, and returns a packet if one is due. `jitter` is a random number
     /// that shortens the next interval, so that systems do not synchronize (section 6.8.7).
     pub(super) fn run_timers(&mut self, now: Instant, jitter: u32) -> Option<ControlPacket> {
-        let expired = self.remote.take_if(|(_, expires_at)| *expires_at <= now);
+        let expired = self
+            .last_rx_packet_and_expiry
+            .take_if(|(_, expires_at)| *expires_at <= now);
         if expired.is_some() && self.state != SessionState::Down {
             self.failures += u64::from(self.is_up());
             self.change_state(SessionState::Down, Diagnostic::DetectionTimeExpired);
@@ -143,7 +148,7 @@ impl Session {
             1 => 90,
             _ => 100,
         };
-        self.last_tx = Some((now, 75 + jitter % (max_percent - 74)));
+        self.last_tx_time_and_interval_percent = Some((now, 75 + jitter % (max_percent - 74)));
         Some(self.build_packet())
     }
 
@@ -151,7 +156,7 @@ impl Session {
     /// 6.8.7).
     fn next_tx_at(&self, now: Instant) -> Option<Instant> {
         let mut interval = self.desired_tx_interval();
-        match self.remote {
+        match self.last_rx_packet_and_expiry {
             None if self.profile.passive => return None,
             None => {}
             Some((remote, _)) => {
@@ -164,7 +169,10 @@ impl Session {
             }
         }
         let after_last = |(sent_at, percent)| sent_at + interval * percent / 100;
-        Some(self.last_tx.map_or(now, after_last))
+        Some(
+            self.last_tx_time_and_interval_percent
+                .map_or(now, after_last),
+        )
     }
 
     /// Enters a state, and makes a packet due that tells the peer.
@@ -172,7 +180,11 @@ impl Session {
         // The Up state has its own transmit interval, and each change of that interval needs a Poll
         // Sequence (section 6.8.3).
         self.poll_pending |= self.is_up() != (state == SessionState::Up);
-        (self.state, self.diagnostic, self.last_tx) = (state, diagnostic, None);
+        (
+            self.state,
+            self.diagnostic,
+            self.last_tx_time_and_interval_percent,
+        ) = (state, diagnostic, None);
     }
 
     fn desired_tx_interval(&self) -> Duration {
@@ -191,7 +203,9 @@ impl Session {
             demand: false,
             detect_mult: self.profile.detect_multiplier,
             my_discriminator: self.local_discriminator,
-            your_discriminator: self.remote.map_or(0, |(packet, _)| packet.my_discriminator),
+            your_discriminator: self
+                .last_rx_packet_and_expiry
+                .map_or(0, |(packet, _)| packet.my_discriminator),
             desired_min_tx_interval: self.desired_tx_interval(),
             required_min_rx_interval: self.profile.min_rx_interval,
         }

@@ -19,7 +19,7 @@ struct FakeCluster {
     service: Value,
     resource_version: u32,
     ledger: AllocationLedger,
-    tracker: ForeignStatusWriteTracker,
+    tracker: OtherControllerWriteTracker,
     now: Instant,
     events: Vec<PlannedEvent>,
 }
@@ -51,7 +51,7 @@ impl FakeCluster {
             service,
             resource_version: 0,
             ledger: AllocationLedger::default(),
-            tracker: ForeignStatusWriteTracker::default(),
+            tracker: OtherControllerWriteTracker::default(),
             now: Instant::now(),
             events: Vec::new(),
         }

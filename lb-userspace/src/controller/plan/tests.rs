@@ -196,7 +196,7 @@ fn each_invalid_object_gets_one_warning_event() {
         object_name: object.to_owned(),
         message: format!("what is wrong with {object}"),
         object_rejected: refused,
-        is_mistake: false,
+        fails_config_check: false,
     };
     let (web, pool_label) = ("Service default/web", "IPAddressPool naru-system/pool");
     let config = "ConfigMap metallb-system/config";

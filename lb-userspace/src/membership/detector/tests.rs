@@ -16,11 +16,11 @@ struct Simulation {
     detector: FailureDetector,
     peer: SocketAddr,
     now: Instant,
-    probes: Vec<Probe>,
+    probes: Vec<ProbeOrFailureReport>,
 }
 
 impl Simulation {
-    fn new(watch: Option<Watch>) -> Self {
+    fn new(watch: Option<PingReason>) -> Self {
         let (peer, now) = ("192.0.2.2:7947".parse().unwrap(), Instant::now());
         let mut detector = FailureDetector::new(HEARTBEAT, now);
         detector.set_peers(&[peer].into(), now);
@@ -43,19 +43,19 @@ impl Simulation {
             for probe in self.detector.poll_probes(self.now) {
                 self.probes.push(probe);
                 match (probe, answering) {
-                    (Probe::Agent(_), Answering::Agent)
-                    | (Probe::Indirect(_), Answering::AgentThroughOthers) => {
+                    (ProbeOrFailureReport::Agent(_), Answering::Agent)
+                    | (ProbeOrFailureReport::Indirect(_), Answering::AgentThroughOthers) => {
                         self.detector.record_datagram(self.peer, self.now);
                         self.detector.record_agent_answer(self.peer, self.now);
                     }
-                    (Probe::Kernel(_), Answering::KernelOnly) => {
+                    (ProbeOrFailureReport::Kernel(_), Answering::KernelOnly) => {
                         let hosts = [self.peer.ip()].into();
                         self.detector.record_kernel_answers(&hosts, self.now);
                     }
                     _ => {}
                 }
             }
-            if self.detector.take_status_changed() {
+            if self.detector.read_and_clear_status_changed() {
                 let verdict = match self.detector.peer_status(self.peer) {
                     PeerStatus::Unknown => "unknown",
                     PeerStatus::Live => "live",
@@ -69,7 +69,7 @@ impl Simulation {
         verdicts
     }
 
-    fn count_probes(&self, kind: fn(SocketAddr) -> Probe) -> usize {
+    fn count_probes(&self, kind: fn(SocketAddr) -> ProbeOrFailureReport) -> usize {
         let probes = self.probes.iter();
         probes.filter(|probe| **probe == kind(self.peer)).count()
     }
@@ -77,24 +77,24 @@ impl Simulation {
 
 #[test]
 fn a_dead_owner_is_down_after_four_heartbeat_intervals_at_most_and_is_reported_three_times() {
-    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
     assert_eq!(simulation.run_for(5000, Answering::Nobody), [(200, "down")]);
-    assert_eq!(simulation.count_probes(Probe::Report), 3);
+    assert_eq!(simulation.count_probes(ProbeOrFailureReport::Report), 3);
 }
 
 #[test]
 fn a_dead_owner_is_down_only_after_the_old_timeout_while_an_older_release_is_present() {
-    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
     simulation.detector.uses_timing_of_older_release = true;
     assert_eq!(simulation.run_for(2000, Answering::Nobody), [(650, "down")]);
 }
 
 #[test]
 fn a_peer_whose_kernel_answers_is_silent_but_not_down_until_the_kernel_stops_too() {
-    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
     let verdicts = simulation.run_for(10_000, Answering::KernelOnly);
     assert_eq!(verdicts, [(650, "silent")]);
-    assert!(simulation.count_probes(Probe::Kernel) <= 50);
+    assert!(simulation.count_probes(ProbeOrFailureReport::Kernel) <= 50);
     let verdicts = simulation.run_for(1000, Answering::Nobody);
     assert!(matches!(verdicts[..], [(..=300, "down")]), "{verdicts:?}");
     let verdicts = simulation.run_for(3000, Answering::KernelOnly);
@@ -105,7 +105,7 @@ fn a_peer_whose_kernel_answers_is_silent_but_not_down_until_the_kernel_stops_too
 
 #[test]
 fn a_late_agent_and_one_that_only_others_reach_stay_live() {
-    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
     assert_eq!(simulation.run_for(500, Answering::KernelOnly), []);
     assert_eq!(simulation.run_for(500, Answering::Agent), []);
     assert_eq!(simulation.run_for(5000, Answering::AgentThroughOthers), []);
@@ -113,7 +113,7 @@ fn a_late_agent_and_one_that_only_others_reach_stay_live() {
 
 #[test]
 fn a_pause_of_this_node_does_not_count_against_a_peer() {
-    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
     assert_eq!(simulation.run_for(60, Answering::Nobody), []);
     simulation.now += Duration::from_secs(10);
     assert_eq!(simulation.run_for(1000, Answering::Agent), []);
@@ -128,17 +128,21 @@ fn a_peer_that_is_not_watched_is_probed_only_when_it_is_suspected() {
         .detector
         .schedule_immediate_ping(simulation.peer, simulation.now);
     assert_eq!(simulation.run_for(1000, Answering::Nobody), [(401, "down")]);
-    assert_eq!(simulation.count_probes(Probe::Report), 0);
+    assert_eq!(simulation.count_probes(ProbeOrFailureReport::Report), 0);
 }
 
 #[test]
 fn a_node_that_goes_down_causes_a_check_of_the_nodes_that_nobody_watches() {
-    let mut simulation = Simulation::new(Some(Watch::Owner));
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
     let (detector, now) = (&mut simulation.detector, simulation.now);
     let unwatched = "192.0.2.3:7947".parse().unwrap();
     detector.set_peers(&[simulation.peer, unwatched].into(), now);
     detector.poll_probes(now);
     detector.record_agent_answer(unwatched, now);
     simulation.run_for(210, Answering::Nobody);
-    assert!(simulation.probes.contains(&Probe::Agent(unwatched)));
+    assert!(
+        simulation
+            .probes
+            .contains(&ProbeOrFailureReport::Agent(unwatched))
+    );
 }

@@ -247,7 +247,7 @@ impl Collector for AgentMetrics {
         let help = "Bytes by hook and verdict";
         encode_metric_family(encoder, MetricKind::Counter, "naru_bytes", help, bytes)?;
 
-        group::encode_group_metrics(encoder, status)?;
+        group::encode_node_and_address_move_metrics(encoder, status)?;
         if let Some(table) = &status.flow_table {
             flow_table::encode_usage_metrics(encoder, table)?;
         }

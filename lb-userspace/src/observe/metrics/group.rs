@@ -22,7 +22,7 @@ const NODE_STATES: [&str; 9] = [
     "never heard",
 ];
 
-pub(super) fn encode_group_metrics(
+pub(super) fn encode_node_and_address_move_metrics(
     encoder: &mut DescriptorEncoder<'_>,
     status: &Status,
 ) -> fmt::Result {

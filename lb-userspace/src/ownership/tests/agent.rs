@@ -14,7 +14,7 @@ use lb_node::net::Mac;
 use crate::{
     election::{MemberElectionState, VipGroup},
     membership::{MembershipView, simulated::SimulatedMember},
-    ownership::{Actions, Evidence, Host, Inputs, LocalAddress, Ownership, Settings},
+    ownership::{Actions, Host, Inputs, LocalAddress, NetworkEvent, Ownership, Settings},
 };
 
 const INTERFACE: u32 = 2;
@@ -48,7 +48,7 @@ pub(super) struct Agent {
     pub(super) ownership: Ownership,
     /// The view of the last step.
     pub(super) view: MembershipView,
-    pub(super) evidence: Vec<Evidence>,
+    pub(super) evidence: Vec<NetworkEvent>,
     pub(super) is_leaving: bool,
     pub(super) is_view_outdated: bool,
 }
@@ -63,7 +63,7 @@ impl Agent {
     ) -> Self {
         let settings = Settings {
             node_name: node_name(node),
-            announces: true,
+            is_announcing_enabled: true,
             detects_conflicts: true,
             no_preempt: config.no_preempt,
             ignore_exclude_from_lb_label: false,
@@ -139,12 +139,12 @@ impl Agent {
             },
             desired: Some(&desired),
             groups: &groups,
-            electable: &config
+            announceable_addresses: &config
                 .addresses
                 .iter()
                 .map(|ip| (*ip, local.clone()))
                 .collect(),
-            served: &config.addresses,
+            vips_in_bpf_maps: &config.addresses,
             host: &Host {
                 client_interfaces: [INTERFACE].into(),
                 gossip_address: Some(node_address(self.node).ip()),
@@ -156,11 +156,16 @@ impl Agent {
             .ownership
             .step(&inputs, std::mem::take(&mut self.evidence), now);
         self.member.edit_local_state().vip_election_state = MemberElectionState {
-            announced_vips: self.ownership.claims().keys().copied().collect(),
+            announced_vips: self
+                .ownership
+                .announced_addresses()
+                .keys()
+                .copied()
+                .collect(),
             ..inputs.local_state
         };
         self.member
-            .acknowledge_view(actions.owners_to_watch.clone());
+            .acknowledge_view(actions.vip_owners_to_ping.clone());
         actions
     }
 

@@ -12,7 +12,7 @@ use lb_node::{announce::AddressOwnerChange, net::Mac};
 use super::agent::{Agent, Config, node_address, node_mac, node_name};
 use crate::{
     membership::simulated::Datagram,
-    ownership::{Actions, Evidence, Probe, ProbeReplies},
+    ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies},
 };
 
 const PROBE_DURATION: Duration = Duration::from_millis(300);
@@ -47,7 +47,7 @@ pub(super) struct Machine {
 enum Event {
     Datagram(usize, Datagram),
     KernelAnswer(usize),
-    ProbeEnds(Probe),
+    ProbeEnds(ConflictProbe),
     PollEnds(IpAddr, Mac),
     Arp(IpAddr, Mac),
 }
@@ -205,15 +205,15 @@ impl Lan {
                 return;
             }
             _ if machine.is_paused => return self.schedule_event(POLL_DURATION, node, event),
-            Event::Arp(ip, mac) => Evidence::AddressUsed(ip, mac),
+            Event::Arp(ip, mac) => NetworkEvent::AddressUsed(ip, mac),
             Event::ProbeEnds(probe) => {
                 let addresses = probe.addresses.into_keys();
-                let nodes = (0..self.machines.len()).filter(|_| probe.identifies_nodes);
-                Evidence::ProbeFinished(ProbeReplies {
-                    macs: addresses
+                let nodes = (0..self.machines.len()).filter(|_| probe.also_probes_node_addresses);
+                NetworkEvent::ProbeFinished(ProbeReplies {
+                    responder_mac_by_address: addresses
                         .filter_map(|ip| Some((ip, find_others(ip).next()?)))
                         .collect(),
-                    nodes: nodes
+                    node_name_and_address_by_mac: nodes
                         .map(|peer| (node_mac(peer), (node_name(peer), node_address(peer).ip())))
                         .collect(),
                     expects_more_agents: false,
@@ -229,7 +229,7 @@ impl Lan {
                     _ => AddressOwnerChange::Moved,
                 };
                 self.machines[node].polls.remove(&ip);
-                Evidence::HostStopped(ip, change)
+                NetworkEvent::HostStopped(ip, change)
             }
         };
         self.machines[node]
@@ -252,7 +252,7 @@ impl Lan {
         );
         machine.lease_ends_at = machine
             .lease_ends_at
-            .max(Some(agent.member.lease_ends_at.into_std()));
+            .max(Some(agent.member.arp_ndp_lease_ends_at.into_std()));
         let needs_step = agent.member.view.sequence != agent.view.sequence
             || machine.next_step_at.is_some_and(|time| time <= self.now);
         for (address, datagram) in std::mem::take(&mut agent.member.outbox) {
@@ -276,7 +276,7 @@ impl Lan {
             return;
         };
         let actions = agent.step(&machine.config, self.now);
-        let claims = agent.ownership.claims();
+        let claims = agent.ownership.announced_addresses();
         machine.claims.retain(|ip, _| claims.contains_key(ip));
         let gained: Vec<IpAddr> = claims
             .keys()
@@ -302,9 +302,12 @@ impl Lan {
         if let Some(probe) = actions.probe {
             self.schedule_event(PROBE_DURATION, node, Event::ProbeEnds(probe));
         }
-        let previous = std::mem::replace(&mut self.machines[node].polls, actions.polls.clone());
+        let previous = std::mem::replace(
+            &mut self.machines[node].polls,
+            actions.host_to_poll_by_address.clone(),
+        );
         for (ip, mac) in actions
-            .polls
+            .host_to_poll_by_address
             .into_iter()
             .filter(|(ip, mac)| previous.get(ip) != Some(mac))
         {

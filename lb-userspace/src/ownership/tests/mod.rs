@@ -13,7 +13,7 @@ use self::{
     agent::{Config, node_mac, node_name},
     lan::{FOREIGN_MAC, Lan},
 };
-use super::{Evidence, ProbeReplies};
+use super::{NetworkEvent, ProbeReplies};
 
 const DEFAULT_SEEDS: &str = "0-199";
 /// Time after the last fault at which a wrong number of owners must be reported.
@@ -245,7 +245,9 @@ fn the_owner_answers_foreign_announcements_at_most_once_in_ten_seconds() {
     let mut is_defended_after = |seconds| {
         lan.run_for(Duration::from_secs(seconds));
         let agent = lan.machines[0].agent.as_mut().unwrap();
-        agent.evidence.push(Evidence::AddressUsed(ip, FOREIGN_MAC));
+        agent
+            .evidence
+            .push(NetworkEvent::AddressUsed(ip, FOREIGN_MAC));
         let actions = agent.step(&config, lan.now);
         let is_defended = actions.announce_again.contains(&ip);
         lan.perform_actions(0, actions, &[]);
@@ -265,12 +267,12 @@ fn a_node_that_releases_an_address_is_its_previous_owner_although_the_claim_come
     let ip = *config.addresses.first().unwrap();
     config.unavailable_node = Some(1);
     let agent = lan.machines[0].agent.as_mut().unwrap();
-    let speaker_replies = Evidence::ProbeFinished(ProbeReplies {
-        macs: [(ip, node_mac(1))].into(),
-        nodes: [].into(),
+    let speaker_replies = NetworkEvent::ProbeFinished(ProbeReplies {
+        responder_mac_by_address: [(ip, node_mac(1))].into(),
+        node_name_and_address_by_mac: [].into(),
         expects_more_agents: false,
     });
-    let speaker_stops = Evidence::HostStopped(ip, AddressOwnerChange::Released);
+    let speaker_stops = NetworkEvent::HostStopped(ip, AddressOwnerChange::Released);
     for (evidence, is_view_outdated) in [
         (None, false),
         (Some(speaker_replies), false),
@@ -279,7 +281,7 @@ fn a_node_that_releases_an_address_is_its_previous_owner_although_the_claim_come
         agent.evidence.extend(evidence);
         agent.is_view_outdated = is_view_outdated;
         agent.step(&config, lan.now);
-        assert!(agent.ownership.claims().is_empty());
+        assert!(agent.ownership.announced_addresses().is_empty());
     }
     agent.is_view_outdated = false;
     agent.step(&config, lan.now);

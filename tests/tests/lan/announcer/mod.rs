@@ -195,7 +195,7 @@ impl Responder {
         let image = compile(
             &DesiredState::default(),
             &node_facts,
-            &datapath.indices_in_use(),
+            &datapath.snapshot_live_map_state(),
         )
         .unwrap();
         datapath.apply(&image).unwrap();

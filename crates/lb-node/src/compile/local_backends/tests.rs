@@ -116,8 +116,8 @@ fn a_backend_keeps_an_inherited_frontend_only_if_the_release_has_used_it() {
     for was_used in [false, true] {
         let mut before = compile_from_scratch(&[maglev_service(&[VIP], &[POD_A])]);
         let inherited = before.local_backends.get_mut(&a).expect("an entry");
-        inherited.inherited_addr = Addr::from(tcp_frontend(VIP).addr.ip());
-        inherited.inherited_port = Port::new(80);
+        inherited.legacy_reverse_nat_addr = Addr::from(tcp_frontend(VIP).addr.ip());
+        inherited.legacy_reverse_nat_port = Port::new(80);
         let backend = before.backends.get_mut(&inherited.backend.index());
         backend.expect("a backend").had_stateless_flows = was_used.into();
         let services = [maglev_service(&[VIP], &[POD_A, POD_B])];
@@ -126,8 +126,11 @@ fn a_backend_keeps_an_inherited_frontend_only_if_the_release_has_used_it() {
             &test_node_facts(),
             &LiveMapState::from_image(&before),
         );
-        assert_eq!(image.local_backends[&a].has_inherited_frontend(), was_used);
-        assert!(!image.local_backends[&b].has_inherited_frontend());
+        assert_eq!(
+            image.local_backends[&a].has_legacy_reverse_nat_addr(),
+            was_used
+        );
+        assert!(!image.local_backends[&b].has_legacy_reverse_nat_addr());
     }
 }
 

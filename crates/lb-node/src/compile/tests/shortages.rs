@@ -17,7 +17,7 @@ fn table_lens(image: &MapImage) -> Vec<u32> {
         .collect()
 }
 
-fn shortage_of(shortage: Shortage, service: u8) -> image::Shortages {
+fn shortage_of(shortage: MapEntryShortage, service: u8) -> image::Shortages {
     [(shortage, service_name(service))].into()
 }
 
@@ -56,13 +56,17 @@ fn a_table_keeps_its_range_or_shrinks_until_slots_become_free() {
     let image = compile_services(&grown, &node_facts, &live);
     assert_eq!(table_lens(&image), [1_021, 2, 0]);
     let kinds: Vec<_> = image
-        .shortages
+        .map_entry_shortages
         .iter()
         .map(|(shortage, _)| *shortage)
         .collect();
     assert_eq!(
         kinds,
-        [Shortage::TableSize, Shortage::TableSize, Shortage::Slots]
+        [
+            MapEntryShortage::TableSize,
+            MapEntryShortage::TableSize,
+            MapEntryShortage::Slots
+        ]
     );
 
     let mut live = LiveMapState::default();
@@ -73,7 +77,7 @@ fn a_table_keeps_its_range_or_shrinks_until_slots_become_free() {
 
     let image = compile_services(&grown, &node_facts, &LiveMapState::from_image(&image));
     assert_eq!(
-        (table_lens(&image), image.shortages.len()),
+        (table_lens(&image), image.map_entry_shortages.len()),
         (vec![4_093, 3, 1], 0)
     );
 }
@@ -87,7 +91,10 @@ fn small_services_get_the_last_backend_indices() {
     let services = [with_pods(100, None, simple_service(1)), simple_service(2)];
     let image = compile_services(&services, &NodeFacts::default(), &live);
     assert_eq!(table_lens(&image), [9, 1]);
-    assert_eq!(image.shortages, shortage_of(Shortage::Backends, 0));
+    assert_eq!(
+        image.map_entry_shortages,
+        shortage_of(MapEntryShortage::Backends, 0)
+    );
 }
 
 #[test]
@@ -102,7 +109,10 @@ fn a_service_without_a_free_index_is_left_out() {
         &live,
     );
     assert_eq!(image.frontends.len(), 1);
-    assert_eq!(image.shortages, shortage_of(Shortage::ServiceIndices, 1));
+    assert_eq!(
+        image.map_entry_shortages,
+        shortage_of(MapEntryShortage::ServiceIndices, 1)
+    );
 }
 
 #[test]
@@ -121,7 +131,10 @@ fn the_newest_service_loses_the_local_backends_that_do_not_fit() {
     ];
     let image = compile_services(&services, &node_facts, &LiveMapState::default());
     assert_eq!(table_lens(&image), [MAX_LOCAL_BACKENDS as u32 - 1, 1]);
-    assert_eq!(image.shortages, shortage_of(Shortage::LocalBackends, 0));
+    assert_eq!(
+        image.map_entry_shortages,
+        shortage_of(MapEntryShortage::LocalBackends, 0)
+    );
 }
 
 fn node_port_service(port: u16, created_at: i64) -> Service {
@@ -147,7 +160,10 @@ fn the_newest_service_loses_the_node_ports_that_do_not_fit() {
     };
     let services = [node_port_service(30_000, 2), node_port_service(30_001, 1)];
     let image = compile_services(&services, &node_facts, &LiveMapState::default());
-    assert_eq!(image.shortages, shortage_of(Shortage::NodePorts, 0));
+    assert_eq!(
+        image.map_entry_shortages,
+        shortage_of(MapEntryShortage::NodePorts, 0)
+    );
 }
 
 #[test]

@@ -17,7 +17,7 @@ use lb_model::format_error_chain;
 use nix::{errno::Errno, net::if_::if_indextoname};
 
 use super::pins::{
-    API_SERVER_INDEX_PREFIX, BRIDGE_PORT_INDEX_PREFIX, find_errno, has_index_prefix,
+    API_SERVER_INDEX_PREFIX, BRIDGE_PORT_INDEX_PREFIX, find_errno, has_prefix_before_ifindex,
     parse_interface_pin, remove_pin,
 };
 use crate::{
@@ -39,10 +39,10 @@ pub(crate) const FILTER_PIN_SUFFIX: &str = "-clsact";
 /// The two positions, each a priority and a handle, that one of Naru's clsact filters can have: the usual
 /// one, and one ahead of all other filters.
 struct FilterPriorities {
-    usual: TcFilter,
+    default_position: TcFilter,
     /// The priority and handle of a filter that was moved ahead of other software's filters. The kernel
     /// runs a new BPF filter before the older ones of its priority.
-    front: TcFilter,
+    front_position: TcFilter,
 }
 
 impl FilterPriorities {
@@ -50,14 +50,14 @@ impl FilterPriorities {
     /// because one hook can hold several of Naru's filters: those of the main agent and of the agent
     /// for the API server's address, and on a veth in a bridge those for a pod and for a bridge port.
     fn for_pin(pin: &Path) -> Self {
-        let offset = u16::from(has_index_prefix(pin, API_SERVER_INDEX_PREFIX))
-            + 2 * u16::from(has_index_prefix(pin, BRIDGE_PORT_INDEX_PREFIX));
+        let offset = u16::from(has_prefix_before_ifindex(pin, API_SERVER_INDEX_PREFIX))
+            + 2 * u16::from(has_prefix_before_ifindex(pin, BRIDGE_PORT_INDEX_PREFIX));
         Self {
-            usual: TcFilter {
+            default_position: TcFilter {
                 priority: PRIORITY + offset,
                 handle: HANDLE,
             },
-            front: TcFilter {
+            front_position: TcFilter {
                 priority: 1,
                 handle: HANDLE + u32::from(offset),
             },
@@ -65,7 +65,7 @@ impl FilterPriorities {
     }
 
     fn contains(&self, filter: &TcFilter) -> bool {
-        [self.usual, self.front].contains(filter)
+        [self.default_position, self.front_position].contains(filter)
     }
 }
 
@@ -87,9 +87,11 @@ pub(crate) fn attach_filter(
     let filters = list_filters(ifindex, direction).map_err(format_error_chain)?;
     let id = match filters.into_iter().find(|filter| places.contains(filter)) {
         Some(existing) => classifier.attach_to_link(open_filter(interface, direction, existing)?),
-        None => {
-            classifier.attach_with_options(interface, direction, build_attach_options(places.usual))
-        }
+        None => classifier.attach_with_options(
+            interface,
+            direction,
+            build_attach_options(places.default_position),
+        ),
     };
     keep_filter_after_exit(classifier, id.map_err(format_error_chain)?)?;
     if pin.exists() {
@@ -107,15 +109,22 @@ pub(super) fn move_filter_to_front(
     pin: &Path,
 ) -> Result<(), String> {
     let places = FilterPriorities::for_pin(pin);
-    delete_filters(ifindex, direction, |filter| *filter == places.front)?;
-    let id =
-        classifier.attach_with_options(interface, direction, build_attach_options(places.front));
+    delete_filters(ifindex, direction, |filter| {
+        *filter == places.front_position
+    })?;
+    let id = classifier.attach_with_options(
+        interface,
+        direction,
+        build_attach_options(places.front_position),
+    );
     let id = id.map_err(|error| {
         let error = format_error_chain(error);
         format!("the kernel refuses a BPF filter with priority 1 ({error})")
     })?;
     keep_filter_after_exit(classifier, id)?;
-    delete_filters(ifindex, direction, |filter| *filter == places.usual)
+    delete_filters(ifindex, direction, |filter| {
+        *filter == places.default_position
+    })
 }
 
 /// Returns the number of filters that run before the one that `pin` represents, or `None` if that is

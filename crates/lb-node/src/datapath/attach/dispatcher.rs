@@ -25,7 +25,7 @@ use aya_obj::{
 };
 
 use crate::datapath::{
-    error::{DatapathError, Result, describe_pin_error},
+    error::{DatapathError, Result, pin_error_converter},
     kernel::syscall::{self, XdpProgramSpec, encode_instruction, opcode},
     pin_dir::create_private_dir,
 };
@@ -60,14 +60,14 @@ impl DispatcherPins {
     }
 
     /// Returns whether both the dispatcher program and its program array are pinned.
-    pub(super) fn are_complete(&self) -> bool {
+    pub(super) fn are_dispatcher_and_array_pinned(&self) -> bool {
         self.dispatcher.exists() && self.program_array.exists()
     }
 
     /// Makes the dispatcher call `program`, and returns the dispatcher. Each packet runs either the
     /// previous program or this one. Creates the dispatcher if there is no usable one.
     pub(super) fn install_program(&self, program: &ProgramFd) -> Result<Xdp> {
-        if self.are_complete() {
+        if self.are_dispatcher_and_array_pinned() {
             match self.replace_program(program) {
                 Ok(dispatcher) => return Ok(dispatcher),
                 // For example, an array holds either JIT-compiled programs or interpreted ones.
@@ -96,9 +96,9 @@ impl DispatcherPins {
         MapData::from_pin(&self.program_array)
             .and_then(|array| ProgramArray::try_from(Map::ProgramArray(array)))
             .and_then(|mut array| array.set(0, program, 0))
-            .map_err(describe_pin_error(&self.program_array))?;
+            .map_err(pin_error_converter(&self.program_array))?;
         Xdp::from_pin(&self.dispatcher, XdpAttachType::Interface)
-            .map_err(describe_pin_error(&self.dispatcher))
+            .map_err(pin_error_converter(&self.dispatcher))
     }
 
     fn create_dispatcher(&self) -> Result<()> {
@@ -112,7 +112,7 @@ impl DispatcherPins {
             instructions: &assemble_dispatcher(array.fd().as_fd().as_raw_fd()),
             // The kernel requires the same value of the dispatcher and the programs in its array.
             has_frags: true,
-            functions: None,
+            btf_fd_and_func_info: None,
         };
         let dispatcher =
             syscall::load_xdp_instructions(&spec).map_err(|error| DatapathError::Load {
@@ -121,7 +121,7 @@ impl DispatcherPins {
             })?;
         array
             .pin(&self.program_array)
-            .map_err(describe_pin_error(&self.program_array))?;
+            .map_err(pin_error_converter(&self.program_array))?;
         syscall::pin_object(dispatcher.as_fd(), &self.dispatcher)
             .map_err(DatapathError::from_io_error(&self.dispatcher))
     }

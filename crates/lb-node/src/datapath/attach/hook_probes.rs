@@ -1,15 +1,15 @@
 //! Registers and evaluates hook probes: frames that the agent sends to check that packets reach its TC
 //! programs. A random token identifies each probe, see [`lb_common::hook_probe`].
 
-use lb_common::hook_probe::{SEEN_AT_EGRESS, SEEN_AT_INGRESS, Token};
+use lb_common::hook_probe::{HookProbeToken, SEEN_AT_EGRESS, SEEN_AT_INGRESS};
 
 use super::tc::Direction;
 use crate::datapath::{Datapath, error::Result, maps::flow_tables::random_secret};
 
 impl Datapath {
     /// Registers and returns a random token for the payload of a probe packet. The TC programs record
-    /// where they see it, until [`Self::finish_hook_probe`].
-    pub fn start_hook_probe(&mut self) -> Result<Token> {
+    /// where they see it, until [`Self::finish_probe_and_find_missed_hook`].
+    pub fn start_hook_probe(&mut self) -> Result<HookProbeToken> {
         let random = random_secret();
         let token = [random as u32, (random >> 32) as u32];
         self.maps.hook_probes.insert(token, 0)?;
@@ -18,8 +18,11 @@ impl Datapath {
 
     /// Unregisters a probe's token. Returns the first TC hook, egress before ingress, at which Naru's
     /// program has not seen the probe, or `None` if both have.
-    pub fn finish_hook_probe(&mut self, token: Token) -> Result<Option<Direction>> {
-        let seen = self.take_hooks_seen_by_probe(token)?;
+    pub fn finish_probe_and_find_missed_hook(
+        &mut self,
+        token: HookProbeToken,
+    ) -> Result<Option<Direction>> {
+        let seen = self.remove_probe_and_read_seen_hooks(token)?;
         let hooks = [
             (SEEN_AT_EGRESS, Direction::Egress),
             (SEEN_AT_INGRESS, Direction::Ingress),
@@ -30,11 +33,11 @@ impl Datapath {
 
     /// Unregisters the token of a probe that was sent to another node, and returns whether that node's
     /// reply has arrived.
-    pub fn finish_peer_probe(&mut self, token: Token) -> Result<bool> {
-        Ok(self.take_hooks_seen_by_probe(token)? & SEEN_AT_INGRESS != 0)
+    pub fn finish_peer_probe_and_check_reply(&mut self, token: HookProbeToken) -> Result<bool> {
+        Ok(self.remove_probe_and_read_seen_hooks(token)? & SEEN_AT_INGRESS != 0)
     }
 
-    fn take_hooks_seen_by_probe(&mut self, token: Token) -> Result<u32> {
+    fn remove_probe_and_read_seen_hooks(&mut self, token: HookProbeToken) -> Result<u32> {
         let probes = &self.maps.hook_probes;
         let seen = probes.add_map_name_to_error(probes.map.get(&token, 0))?;
         probes.remove(&token)?;

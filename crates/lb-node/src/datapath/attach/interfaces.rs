@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::{
     dispatcher::DispatcherPins,
     pins::{
-        API_SERVER_INDEX_PREFIX, device_is_gone, find_errno, has_index_prefix, open_pinned_link,
-        parse_interface_pin,
+        API_SERVER_INDEX_PREFIX, device_is_gone, find_errno, has_prefix_before_ifindex,
+        open_pinned_link, parse_interface_pin,
     },
     tc::{AttachRole, Direction},
     unpin,
@@ -25,7 +25,7 @@ use super::{
 use crate::datapath::{
     Datapath,
     error::{DatapathError, Result},
-    kernel::{drivers::ResettingDriver, syscall, tc_mechanism::TcMechanism},
+    kernel::{drivers::DriverWithResetOnXdpAttach, syscall, tc_mechanism::TcMechanism},
     load::{XDP, load_error, load_xdp_program},
     options::Options,
     pin_dir::{LINKS_DIR, list_pins},
@@ -114,12 +114,14 @@ impl Options {
     /// Returns whether the pin directory holds the links of an agent with the other role. An agent serves
     /// either the node's Services or only the Kubernetes API server's address
     /// ([`Self::serves_api_server`]). Taking them over would remove that agent's services.
-    pub fn has_links_of_other_kind_of_agent(&self) -> Result<bool> {
+    pub fn has_links_of_agent_with_other_role(&self) -> Result<bool> {
         let names = list_pins(&self.pin_dir.join(LINKS_DIR))?;
         let pins = names.iter().map(Path::new);
         Ok(pins
             .filter(|pin| parse_interface_pin(pin).is_some())
-            .any(|pin| has_index_prefix(pin, API_SERVER_INDEX_PREFIX) != self.serves_api_server))
+            .any(|pin| {
+                has_prefix_before_ifindex(pin, API_SERVER_INDEX_PREFIX) != self.serves_api_server
+            }))
     }
 }
 
@@ -177,8 +179,12 @@ impl Datapath {
                 .and_then(|link| syscall::read_xdp_link_ifindex(link.as_fd()))
                 .is_ok_and(|linked_index| linked_index == index)
         };
-        let lacks_dispatcher =
-            || attachment.is_native_xdp && !self.dispatcher_pins(index).are_complete();
+        let lacks_dispatcher = || {
+            attachment.is_native_xdp
+                && !self
+                    .dispatcher_pins(index)
+                    .are_dispatcher_and_array_pinned()
+        };
         attachment.has_xdp() && (!is_linked() || lacks_dispatcher())
     }
 
@@ -307,11 +313,11 @@ impl Datapath {
         );
         let program = load_xdp_program(&mut self.ebpf, true)?.fd();
         let mut dispatcher = dispatcher_pins.install_program(program.map_err(load_error(XDP))?)?;
-        let driver = ResettingDriver::find_for_interface(interface);
+        let driver = DriverWithResetOnXdpAttach::find_for_interface(interface);
         let dispatcher_id = dispatcher.info().map_err(load_error(XDP))?.id();
         if read_linked_program_id(interface, &pin)?.is_some_and(|id| id != dispatcher_id) {
             let action = "replacing the driver's XDP program with the dispatcher";
-            let driver = driver.filter(|driver| driver.resets_on_replacement);
+            let driver = driver.filter(|driver| driver.resets_on_program_replacement);
             log_driver_attachment(interface, action, driver);
         }
         // The kernel does not call the driver if the link already has this program. The update also
@@ -338,9 +344,13 @@ impl Datapath {
 }
 
 /// Logs that a driver is about to get an XDP program, with a warning if it will reset the link.
-fn log_driver_attachment(interface: &str, action: &str, driver: Option<ResettingDriver>) {
+fn log_driver_attachment(
+    interface: &str,
+    action: &str,
+    driver: Option<DriverWithResetOnXdpAttach>,
+) {
     match driver {
-        Some(ResettingDriver { name, .. }) => tracing::warn!(
+        Some(DriverWithResetOnXdpAttach { name, .. }) => tracing::warn!(
             "{interface}: {action}; the driver {name} resets the device for this, and the link may \
              be down for some seconds. Restarts and upgrades will not repeat it"
         ),

@@ -20,7 +20,7 @@ pub(super) const BRIDGE_PORT_INDEX_PREFIX: &str = "port";
 pub(super) const API_SERVER_INDEX_PREFIX: &str = "api";
 
 /// Returns whether the name of a pin has `prefix` before its interface index.
-pub(super) fn has_index_prefix(pin: &Path, prefix: &str) -> bool {
+pub(super) fn has_prefix_before_ifindex(pin: &Path, prefix: &str) -> bool {
     let name = pin.file_name().unwrap_or_default().to_string_lossy();
     name.split_once('@')
         .is_some_and(|(_, index)| index.contains(prefix))

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, Family, Frontend, PodVeth, Setting,
     config::MAX_DEVICES,
-    internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodCoverage},
+    internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodsWithTcPrograms},
 };
 
 use super::tc::{AttachRole, Direction};
@@ -43,7 +43,7 @@ pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
         net::delete_alias_routes().map_err(DatapathError::NodeVeth)?;
     }
     net::find_node_veth()
-        .filter(|veth| is_pinned(veth.translating_end, Direction::Ingress))
+        .filter(|veth| is_pinned(veth.nat_end_ifindex, Direction::Ingress))
         .map_or(Ok(()), net::delete_node_veth)
         .map_err(DatapathError::NodeVeth)
 }
@@ -55,9 +55,9 @@ impl Datapath {
         let veth = net::configure_node_veth().map_err(DatapathError::NodeVeth)?;
         for (index, direction) in [
             (LOOPBACK_IFINDEX, Direction::Egress),
-            (veth.stack_end, Direction::Ingress),
-            (veth.stack_end, Direction::Egress),
-            (veth.translating_end, Direction::Ingress),
+            (veth.host_stack_end_ifindex, Direction::Ingress),
+            (veth.host_stack_end_ifindex, Direction::Egress),
+            (veth.nat_end_ifindex, Direction::Ingress),
         ] {
             self.attach_tc_program(AttachRole::PodVeth.hook(index, direction))?;
         }
@@ -72,7 +72,7 @@ impl Datapath {
     /// Sets the interfaces behind which there is no pod. Their packets to a service may be source-NATed
     /// to the node's address, on the veth pair that translates the packets of the node's own processes.
     /// Call it before [`Self::set_up_node_veth`].
-    pub fn set_podless_devices(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
+    pub fn set_non_pod_interfaces(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
         let entries: OrdMap<u32, u8> = indices
             .take(MAX_DEVICES)
             .map(|index| (index, 1_u8))
@@ -128,14 +128,14 @@ impl Datapath {
         if node_veth != NodeVeth::default() {
             kept.extend([
                 LOOPBACK_IFINDEX,
-                node_veth.stack_end,
-                node_veth.translating_end,
+                node_veth.host_stack_end_ifindex,
+                node_veth.nat_end_ifindex,
             ]);
         }
         self.detach_devices_of_role_except(AttachRole::PodVeth, &kept)?;
         let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
-        let bridges = veths.values().filter(|veth| veth.bridge != 0);
-        entries.extend(bridges.map(|veth| (veth.bridge, PodVeth::default())));
+        let bridges = veths.values().filter(|veth| veth.bridge_ifindex != 0);
+        entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
         let before = self.mirrors.pod_veths.entries.clone();
         self.mirrors.pod_veths.apply_diff(&before, &entries)?;
         let failures = veths.keys().filter_map(|&index| {
@@ -156,19 +156,20 @@ impl Datapath {
         attach_delay: Option<Duration>,
     ) -> Result<()> {
         let now = Duration::from_nanos(monotonic_now_ns()?);
-        let coverage = attach_delay.map_or(PodCoverage::NONE, |delay| {
-            PodCoverage::new(now.saturating_sub(delay).as_nanos() as u64, delay.is_zero())
+        let coverage = attach_delay.map_or(PodsWithTcPrograms::NONE, |delay| {
+            PodsWithTcPrograms::new(now.saturating_sub(delay).as_nanos() as u64, delay.is_zero())
         });
-        self.maps.write_setting(Setting::PodCoverage, coverage.0);
+        self.maps
+            .write_setting(Setting::PodsWithTcPrograms, coverage.0);
         Ok(())
     }
 
     /// Makes the cgroup socket programs load-balance for the pods that start from now on, whose veths
     /// will get no TC programs. Call it when the agent exits.
     pub fn leave_new_pods_to_socket_programs(&self) {
-        let coverage = PodCoverage(self.maps.read_setting(Setting::PodCoverage));
+        let coverage = PodsWithTcPrograms(self.maps.read_setting(Setting::PodsWithTcPrograms));
         self.maps
-            .write_setting(Setting::PodCoverage, coverage.without_new_pods().0);
+            .write_setting(Setting::PodsWithTcPrograms, coverage.without_new_pods().0);
     }
 
     /// Rewrites the `CLUSTER_IPS` map from the current frontends and addresses.

@@ -15,7 +15,7 @@ use super::{
     clsact::{self, FILTER_PIN_SUFFIX},
     pins::{
         API_SERVER_INDEX_PREFIX, BRIDGE_PORT_INDEX_PREFIX, POD_FILTER_INDEX_PREFIX, device_is_gone,
-        has_index_prefix, open_pinned_link, parse_interface_pin, read_pinned_program_id,
+        has_prefix_before_ifindex, open_pinned_link, parse_interface_pin, read_pinned_program_id,
         remove_pin,
     },
     unpin,
@@ -83,7 +83,7 @@ impl AttachRole {
         let kind = parse_interface_pin(pin).map(|(kind, _)| kind);
         match kind.map(|kind| kind.trim_end_matches(FILTER_PIN_SUFFIX)) {
             Some(TC_FROM_POD | TC_TO_POD) => Self::PodVeth,
-            _ if has_index_prefix(pin, BRIDGE_PORT_INDEX_PREFIX) => Self::BridgePort,
+            _ if has_prefix_before_ifindex(pin, BRIDGE_PORT_INDEX_PREFIX) => Self::BridgePort,
             _ => Self::Interface,
         }
     }
@@ -123,7 +123,7 @@ impl Direction {
 
 impl TcHook {
     /// Returns the name of the hook's program on an Ethernet device, which also names its pin.
-    fn link_kind(self) -> &'static str {
+    fn base_program_name(self) -> &'static str {
         match (self.role, self.direction) {
             (AttachRole::PodVeth, Direction::Ingress) => TC_FROM_POD,
             (AttachRole::PodVeth, Direction::Egress) => TC_TO_POD,
@@ -149,7 +149,7 @@ impl TcHook {
             true => API_SERVER_INDEX_PREFIX,
             false => "",
         };
-        let (kind, ifindex) = (self.link_kind(), self.ifindex);
+        let (kind, ifindex) = (self.base_program_name(), self.ifindex);
         let name = format!("{kind}{suffix}@{agent_prefix}{role_prefix}{ifindex}");
         options.pin_dir.join(LINKS_DIR).join(name)
     }
@@ -160,10 +160,10 @@ impl TcHook {
         mechanisms.any(|mechanism| self.pin_path(options, mechanism).exists())
     }
 
-    fn describe_failure(self, reason: String) -> DatapathError {
+    fn build_attach_error(self, reason: String) -> DatapathError {
         DatapathError::Attach {
             interface: self.find_interface_name(),
-            program: self.link_kind(),
+            program: self.base_program_name(),
             reason,
         }
     }
@@ -177,7 +177,7 @@ impl TcHook {
 
 /// Returns the program that a link of this `kind` must run on an interface: for the TC programs of
 /// an interface without link-layer headers, their L3 variant.
-pub(crate) fn select_program_variant(kind: &str, ifindex: u32) -> Result<&str> {
+pub(crate) fn select_l2_or_l3_program(kind: &str, ifindex: u32) -> Result<&str> {
     let l3_variant = match kind {
         TC_INGRESS => TC_INGRESS_L3,
         TC_EGRESS => TC_EGRESS_L3,
@@ -242,7 +242,7 @@ impl Datapath {
                 clsact::attach_filter(classifier, &interface, (hook.ifindex, direction), &pin)
             }
         }
-        .map_err(|reason| hook.describe_failure(reason))
+        .map_err(|reason| hook.build_attach_error(reason))
     }
 
     /// Attaches the programs of a device for all `directions`. Returns the error unless the device
@@ -285,7 +285,7 @@ impl Datapath {
                 clsact::move_filter_to_front(classifier, &interface, (ifindex, direction), &pin)
             }
         }
-        .map_err(|reason| hook.describe_failure(reason))
+        .map_err(|reason| hook.build_attach_error(reason))
     }
 
     /// Asks the kernel whether Naru's TC program on an interface runs first, runs behind others, or is
@@ -352,7 +352,7 @@ impl Datapath {
     }
 
     /// Returns whether a pod's veth has TCX programs other than this agent's, or cannot be queried.
-    pub fn has_foreign_tcx_programs(&self, ifindex: u32) -> bool {
+    pub fn has_third_party_tcx_programs(&self, ifindex: u32) -> bool {
         Direction::BOTH.into_iter().any(|direction| {
             let hooks = [AttachRole::PodVeth, AttachRole::BridgePort]
                 .map(|role| role.hook(ifindex, direction));
@@ -368,8 +368,10 @@ impl Datapath {
     /// Returns the program of a hook, loading it into the kernel on first use.
     fn load_classifier(&mut self, hook: TcHook) -> Result<&mut SchedClassifier> {
         let name = match hook.role {
-            AttachRole::Interface => select_program_variant(hook.link_kind(), hook.ifindex)?,
-            AttachRole::PodVeth | AttachRole::BridgePort => hook.link_kind(),
+            AttachRole::Interface => {
+                select_l2_or_l3_program(hook.base_program_name(), hook.ifindex)?
+            }
+            AttachRole::PodVeth | AttachRole::BridgePort => hook.base_program_name(),
         };
         let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
         if classifier.fd().is_err() {

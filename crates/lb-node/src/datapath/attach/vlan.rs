@@ -68,7 +68,9 @@ impl Datapath {
             }
         }
         if !to_disable.is_empty() {
-            features.request_state(&to_disable, false).map_err(failed)?;
+            features
+                .request_features_on_or_off(&to_disable, false)
+                .map_err(failed)?;
         }
         for name in STRIPPING_FEATURES {
             if features.read_state(name).map_err(failed)?.is_on {
@@ -121,7 +123,9 @@ pub(crate) fn restore_vlan_stripping(pin_dir: &Path, keep: &BTreeSet<u32>) -> Re
             source,
         };
         if let Some(features) = InterfaceFeatures::open(ifindex).map_err(failed)? {
-            features.request_state(&names, true).map_err(failed)?;
+            features
+                .request_features_on_or_off(&names, true)
+                .map_err(failed)?;
         }
     }
     Ok(())

@@ -42,7 +42,10 @@ impl Datapath {
     /// Returns the interval at which [`SessionAffinities::renew`] must run so that no affinity of a
     /// connected client expires, or `None` if no service has session affinity.
     pub fn affinity_renewal_interval(&self) -> Option<Duration> {
-        let settings = self.applied_image()?.affinity_timeout_by_service.values();
+        let settings = self
+            .last_applied_map_contents()?
+            .affinity_timeout_by_service
+            .values();
         let shortest = settings
             .map(|setting| setting & !SHARES_AFFINITY_FLAG)
             .min()?;
@@ -53,7 +56,10 @@ impl Datapath {
     /// knows the services that were last written to the maps.
     pub fn open_session_affinity_handle(&self) -> SessionAffinities {
         SessionAffinities {
-            image: self.applied_image().cloned().unwrap_or_default(),
+            image: self
+                .last_applied_map_contents()
+                .cloned()
+                .unwrap_or_default(),
             maps: self.maps.clone(),
         }
     }

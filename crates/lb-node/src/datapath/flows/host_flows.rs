@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// A handle for ending host flows on another thread, because a dump of conntrack takes long.
-pub struct HostFlows(CurrentMaps);
+pub struct HostFlowHandle(CurrentMaps);
 
-impl HostFlows {
+impl HostFlowHandle {
     /// Ends the UDP flows that the host has masqueraded on their way to `addresses`, which it now has
     /// itself. Their datagrams would bypass the services on those addresses, and netfilter would change
     /// the source port of any reply.
@@ -132,8 +132,8 @@ impl MapSet {
 
 impl Datapath {
     /// Returns a handle with which another thread can end host flows.
-    pub fn open_host_flow_handle(&self) -> HostFlows {
-        HostFlows(self.current_maps.clone())
+    pub fn open_host_flow_handle(&self) -> HostFlowHandle {
+        HostFlowHandle(self.current_maps.clone())
     }
 
     /// Starts tracking the host's open connections, before the desired map contents `image` make
@@ -155,10 +155,11 @@ impl Datapath {
     fn try_import_existing_host_connections(&mut self, image: &MapImage) -> Result<bool> {
         let mut found = Vec::new();
         let mut collect = |connection: Connection| {
-            let tuples = inbound_tuples(&connection, image);
+            let tuples = inbound_tuples_to_shared_addresses(&connection, image);
             found.extend(tuples.map(|inbound| (inbound, connection.established)));
         };
-        let listed = net::visit_conntrack(&mut collect).and(net::visit_sockets(&mut collect));
+        let listed = net::for_each_conntrack_entry(&mut collect)
+            .and(net::for_each_socket_connection(&mut collect));
         // Half of the map stays for the entries that it has already.
         let made_room = self.ensure_map_capacity(&[(table::HOST_FLOWS, 2 * found.len())]);
         let to_frontends = self.maps.import_existing_connections(found, image)?;
@@ -173,7 +174,10 @@ impl Datapath {
 /// Returns the tuples of a connection's inbound packets that the BPF programs could mistake for
 /// load-balanced traffic, because they go to a frontend, a SNAT address or another address that Naru
 /// shares with the host.
-fn inbound_tuples(connection: &Connection, image: &MapImage) -> impl Iterator<Item = Tuple> {
+fn inbound_tuples_to_shared_addresses(
+    connection: &Connection,
+    image: &MapImage,
+) -> impl Iterator<Item = Tuple> {
     let Connection {
         original, reply, ..
     } = *connection;

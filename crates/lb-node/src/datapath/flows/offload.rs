@@ -40,7 +40,7 @@ impl Datapath {
 
     /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other
     /// software's TC programs (`--local-path direct`).
-    pub fn bypasses_stack_despite_foreign_tc(&self) -> bool {
+    pub fn bypasses_stack_despite_third_party_tc(&self) -> bool {
         self.options.stack_bypass_mode == StackBypassMode::Direct
     }
 
@@ -48,7 +48,7 @@ impl Datapath {
     /// network stack, to be run with [`StackBypassApprover::serve`]. Returns `None` if bypassing is
     /// disabled. Call it only once.
     #[allow(deprecated, reason = "the replacement API is unsafe")]
-    pub fn take_stack_bypass_approver(&mut self) -> Result<Option<StackBypassApprover>> {
+    pub fn create_stack_bypass_approver(&mut self) -> Result<Option<StackBypassApprover>> {
         if !self.options.is_stack_bypass_enabled() {
             return Ok(None);
         }

@@ -8,28 +8,31 @@ use lb_common::{BackendId, Flow, OpenFlows};
 use crate::datapath::maps::mmap_array::MmapArray;
 
 /// The state of one scan of the flow table that recounts the open flows of each backend.
-pub(super) struct OpenFlowScan<'a> {
-    counters: &'a MmapArray,
+pub(super) struct BackendFlowRecount<'a> {
+    open_flow_counter_map: &'a MmapArray,
     /// For each backend whose flows are counted: its counter at the start of the scan, and the open
     /// flows found since.
-    counted: BTreeMap<BackendId, (OpenFlows, u32)>,
+    initial_and_found_counts_by_backend: BTreeMap<BackendId, (OpenFlows, u32)>,
 }
 
-impl<'a> OpenFlowScan<'a> {
+impl<'a> BackendFlowRecount<'a> {
     /// Starts a scan for the flows of `backends`. `counters` is the map `OPEN_FLOWS`.
     pub(crate) fn start(counters: &'a MmapArray, backends: &BTreeSet<BackendId>) -> Self {
         let counted = backends
             .iter()
             .map(|&id| (id, (OpenFlows(counters.get(id.index() as usize)), 0)));
         Self {
-            counted: counted.collect(),
-            counters,
+            initial_and_found_counts_by_backend: counted.collect(),
+            open_flow_counter_map: counters,
         }
     }
 
     /// Counts a flow that garbage collection keeps as an open flow of its backend, unless it is closing.
     pub(super) fn record_kept_flow(&mut self, flow: &Flow) {
-        if let Some((_, found)) = self.counted.get_mut(&flow.backend) {
+        if let Some((_, found)) = self
+            .initial_and_found_counts_by_backend
+            .get_mut(&flow.backend)
+        {
             *found += u32::from(!flow.state.is_closing());
         }
     }
@@ -37,13 +40,15 @@ impl<'a> OpenFlowScan<'a> {
     /// Records that a flow has been removed from the table. Its backend's counter counts it as closed,
     /// unless the flow was already closing.
     pub(super) fn record_removed_flow(&mut self, flow: &Flow) {
-        if let Some((before, _)) = self.counted.get_mut(&flow.backend)
+        if let Some((before, _)) = self
+            .initial_and_found_counts_by_backend
+            .get_mut(&flow.backend)
             && !flow.state.is_closing()
         {
             // The scan knows that it has not counted this flow.
             before.0 = before.0.wrapping_add(OpenFlows::ONE_CLOSED);
             let index = flow.backend.index() as usize;
-            self.counters
+            self.open_flow_counter_map
                 .update(index, |word| word.wrapping_add(OpenFlows::ONE_CLOSED));
         }
     }
@@ -51,10 +56,11 @@ impl<'a> OpenFlowScan<'a> {
     /// Ends the scan, and corrects each backend's counter of open flows by the number of flows that the
     /// scan has found.
     pub(super) fn correct_counters(self) {
-        for (id, (before, found)) in self.counted {
-            self.counters.update(id.index() as usize, |word| {
-                OpenFlows(word).corrected_by_scan(before, found).0
-            });
+        for (id, (before, found)) in self.initial_and_found_counts_by_backend {
+            self.open_flow_counter_map
+                .update(id.index() as usize, |word| {
+                    OpenFlows(word).corrected_by_scan(before, found).0
+                });
         }
     }
 }

@@ -92,7 +92,7 @@ impl FlowReader {
             // The FIN of a backend behind another node does not pass through this one.
             let is_relayed = stored.serving_node().is_some() && !flow.state.is_closing();
             if stored.origin == FlowOrigin::External
-                && stored.is_open(now)
+                && stored.is_established_client_flow(now)
                 && (is_relayed || backend.is_some_and(is_forwarded))
                 && vips.remove(&tuple.dst.to_ip())
                 && vips.is_empty()

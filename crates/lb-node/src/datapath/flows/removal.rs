@@ -66,8 +66,9 @@ impl FlowReader {
     pub fn abort_connections_to(&self, failed: &FailedBackendsByService) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
         let flows = self.flow_tables.iter();
-        let connections =
-            flows.filter(|stored| is_open_connection(stored, now) && self.leads_to(stored, failed));
+        let connections = flows.filter(|stored| {
+            is_open_connection(stored, now) && self.is_flow_to_failed_backend(stored, failed)
+        });
         let aborted = connections.filter(|stored| self.abort_connection(stored, now));
         Ok(aborted.map(|stored| stored.tuple).collect())
     }
@@ -75,13 +76,19 @@ impl FlowReader {
     /// Removes the UDP flows to the `failed` backends, so that their next datagram gets another one.
     pub fn remove_udp_flows_to(&self, failed: &FailedBackendsByService) {
         for stored in self.flow_tables.iter() {
-            if stored.tuple.protocol == Protocol::Udp as u8 && self.leads_to(&stored, failed) {
+            if stored.tuple.protocol == Protocol::Udp as u8
+                && self.is_flow_to_failed_backend(&stored, failed)
+            {
                 self.flow_tables.remove(&stored);
             }
         }
     }
 
-    fn leads_to(&self, stored: &StoredFlow, failed: &FailedBackendsByService) -> bool {
+    fn is_flow_to_failed_backend(
+        &self,
+        stored: &StoredFlow,
+        failed: &FailedBackendsByService,
+    ) -> bool {
         let Some(failed) = failed.get(&stored.service_index) else {
             return false;
         };
@@ -118,21 +125,21 @@ impl FlowReader {
         } = stored.tuple;
         let aborted = NewFlow {
             tuple: stored.tuple,
-            translated: Tuple::new(client, client_port, vip, vip_port, 0),
+            tuple_after_nat: Tuple::new(client, client_port, vip, vip_port, 0),
             flow: Flow::new(
                 BackendId::NONE,
                 now,
                 FlowState(stored.flow.state.0 & !FlowState::NAT.0),
                 true,
             ),
-            service_index: stored.origin.tag_service_index(stored.service_index),
+            service_index: stored.origin.pack_with_service_index(stored.service_index),
         };
         self.flow_tables.insert(&aborted, now).is_some()
     }
 
     /// Removes the datagram flows for which `is_dead_end` holds. It gets a flow's VIP, and the node that the
     /// flow is forwarded to or else its SNAT source. The next datagram then starts a new flow.
-    pub fn remove_datagram_flows_through(&self, is_dead_end: impl Fn(Addr, Addr) -> bool) {
+    pub fn remove_datagram_flows_by_vip_and_node(&self, is_dead_end: impl Fn(Addr, Addr) -> bool) {
         for stored in self.flow_tables.iter() {
             let source = stored.snat_endpoint().map(|(source, _)| source);
             let relay = stored.serving_node().or(source);
@@ -168,5 +175,5 @@ impl FlowReader {
 }
 
 fn is_open_connection(stored: &StoredFlow, now: u32) -> bool {
-    stored.tuple.protocol == Protocol::Tcp as u8 && stored.is_open(now)
+    stored.tuple.protocol == Protocol::Tcp as u8 && stored.is_established_client_flow(now)
 }

@@ -13,7 +13,7 @@ use lb_common::{
     Tuple, config::MAX_SERVICES, flow::ESTABLISHED_TIMEOUT, hash,
 };
 
-use super::open_flows::OpenFlowScan;
+use super::open_flows::BackendFlowRecount;
 use crate::{
     compile::image::MapImage,
     datapath::{
@@ -86,7 +86,7 @@ impl FlowGarbageCollector {
     pub fn sweep(&mut self) -> Result<FlowGcResult> {
         let current_maps = self.current_maps.clone();
         let maps = current_maps.prevent_replacement();
-        if !maps.is(&self.maps) {
+        if !maps.has_same_handles_as(&self.maps) {
             self.maps = maps.clone();
             self.entries_locked_at_last_pass.clear();
         }
@@ -97,7 +97,7 @@ impl FlowGarbageCollector {
         let frontends = self.read_frontends();
         let mut drained_candidates = self.slots_with_old_backend_flows(&frontends);
         let counted_backends = self.find_backends_with_counted_flows();
-        let mut open_flows = OpenFlowScan::start(&maps.open_flows, &counted_backends);
+        let mut open_flows = BackendFlowRecount::start(&maps.open_flows, &counted_backends);
         let mut reset_flows = Vec::new();
         for stored in self.maps.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);

@@ -14,11 +14,11 @@ use nix::libc;
 
 /// A driver that closes and reopens its device when native XDP is attached or detached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ResettingDriver {
+pub struct DriverWithResetOnXdpAttach {
     /// The name that `ethtool -i` shows.
     pub name: &'static str,
     /// Whether the driver also resets the device when one XDP program replaces another.
-    pub(crate) resets_on_replacement: bool,
+    pub(crate) resets_on_program_replacement: bool,
 }
 
 /// The drivers that reset the device when a native XDP program is attached, and again whenever it is
@@ -38,7 +38,7 @@ struct DriverInfo {
     other_fields: [u8; 160],
 }
 
-impl ResettingDriver {
+impl DriverWithResetOnXdpAttach {
     /// Returns the driver of `interface` if it is known to reset the device when an XDP program is attached.
     pub fn find_for_interface(interface: &str) -> Option<Self> {
         let driver = read_driver_name(interface)
@@ -49,7 +49,7 @@ impl ResettingDriver {
             .chain(&DRIVERS_RESETTING_FOR_FIRST_PROGRAM);
         known.find(|name| **name == driver).map(|name| Self {
             name,
-            resets_on_replacement: DRIVERS_RESETTING_FOR_EVERY_PROGRAM.contains(name),
+            resets_on_program_replacement: DRIVERS_RESETTING_FOR_EVERY_PROGRAM.contains(name),
         })
     }
 }

@@ -76,7 +76,7 @@ impl InterfaceFeatures {
 
     /// Asks the driver to turn the features `names` on or off, all in one step. The driver may
     /// decline without an error.
-    pub(crate) fn request_state(&self, names: &[&str], is_on: bool) -> io::Result<()> {
+    pub(crate) fn request_features_on_or_off(&self, names: &[&str], is_on: bool) -> io::Result<()> {
         let blocks = self.count_blocks();
         let mut request = vec![ETHTOOL_SFEATURES, blocks as u32];
         // Each block has the words `valid` and `requested`.

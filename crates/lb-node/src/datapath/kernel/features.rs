@@ -133,7 +133,7 @@ pub(super) fn list_missing_features(features: &[Feature]) -> Vec<String> {
                 "context arguments of global functions (CONFIG_DEBUG_INFO_BTF, or the tag arg:ctx \
                  of Linux 6.8)"
                     .to_owned(),
-                match accepts_context_tags() {
+                match verifier_accepts_arg_ctx_tag() {
                     true => Ok(true),
                     false => {
                         probe_context_argument(&btf::build_probe_btf()).map_err(format_error_chain)
@@ -158,7 +158,7 @@ pub(crate) fn has_tcx() -> bool {
 }
 
 /// Returns whether the verifier recognises a context argument by the BTF tag `arg:ctx`.
-pub(crate) fn accepts_context_tags() -> bool {
+pub(crate) fn verifier_accepts_arg_ctx_tag() -> bool {
     static ACCEPTS_TAGS: LazyLock<bool> = LazyLock::new(|| {
         let tagged = btf::add_context_tags_to_btf(&btf::build_probe_btf());
         tagged.is_some_and(|btf| matches!(probe_context_argument(&btf), Ok(true)))
@@ -204,7 +204,7 @@ fn probe_context_argument(btf: &[u8]) -> io::Result<bool> {
                 encode_instruction(opcode::LOAD_U32, 0, 1, 12, 0),
                 encode_instruction(opcode::EXIT, 0, 0, 0, 0),
             ],
-            functions: Some((btf.as_fd(), &functions)),
+            btf_fd_and_func_info: Some((btf.as_fd(), &functions)),
             ..XdpProgramSpec::default()
         })
     }))

@@ -56,7 +56,7 @@ pub(crate) struct XdpProgramSpec<'a> {
     pub(crate) has_frags: bool,
     /// The file descriptor of the program's BTF, and the instruction offset and BTF type of each of its
     /// functions.
-    pub(crate) functions: Option<(BorrowedFd<'a>, &'a [bpf_func_info])>,
+    pub(crate) btf_fd_and_func_info: Option<(BorrowedFd<'a>, &'a [bpf_func_info])>,
 }
 
 /// Loads an XDP program.
@@ -75,7 +75,7 @@ pub(crate) fn load_xdp_instructions(spec: &XdpProgramSpec<'_>) -> io::Result<Own
     for (target, byte) in load.prog_name[..15].iter_mut().zip(spec.name.bytes()) {
         *target = byte as libc::c_char;
     }
-    if let Some((btf, functions)) = spec.functions {
+    if let Some((btf, functions)) = spec.btf_fd_and_func_info {
         load.prog_btf_fd = btf.as_raw_fd() as u32;
         load.func_info = functions.as_ptr() as u64;
         load.func_info_cnt = functions.len() as u32;

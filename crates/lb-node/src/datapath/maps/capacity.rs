@@ -84,12 +84,12 @@ impl MapGroup {
 
 /// The capacity of each growing map and of the flow tables, by map name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Capacities(BTreeMap<&'static str, u32>);
+pub(crate) struct MapCapacities(BTreeMap<&'static str, u32>);
 
-impl Capacities {
+impl MapCapacities {
     /// Returns the capacities of the maps below `pin_dir`, and chooses those of the missing ones. The
     /// `preallocated` groups start at their largest size.
-    pub(crate) fn read_or_choose(
+    pub(crate) fn read_pinned_or_choose_initial(
         pin_dir: &Path,
         preallocated: &BTreeSet<MapGroup>,
         max_flows: u32,
@@ -172,7 +172,10 @@ impl Capacities {
 /// Iterates over the growing maps other than the flow tables, each with its group and largest capacity.
 fn list_growing_maps() -> impl Iterator<Item = (&'static MapSpec, MapGroup, usize)> {
     let maps = table::ALL.iter();
-    maps.filter_map(|map| map.growth.map(|(group, largest)| (map, group, largest)))
+    maps.filter_map(|map| {
+        map.growth_group_and_max_capacity
+            .map(|(group, largest)| (map, group, largest))
+    })
 }
 
 /// Returns the capacity of `map`, or `None` if it is not pinned.
@@ -183,7 +186,7 @@ pub(super) fn read_pinned_capacity(pin_dir: &Path, map: &MapSpec) -> Result<Opti
     }
     let info = MapInfo::from_pin(pin).map_err(DatapathError::from_map_error(map.name))?;
     // The slots are the elements of a single value.
-    Ok(Some(match map.is(&table::SLOTS) {
+    Ok(Some(match map.has_same_name_as(&table::SLOTS) {
         true => info.value_size() / size_of::<Slot>() as u32,
         false => info.max_entries(),
     }))

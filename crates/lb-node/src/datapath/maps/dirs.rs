@@ -11,7 +11,7 @@ use std::{
 use lb_common::{ABI_VERSION, FULL_CAPACITY_ABI_VERSION};
 
 use super::{
-    spec::{Lifetime, MapSpec},
+    spec::{MapLifetime, MapSpec},
     table,
 };
 use crate::datapath::{
@@ -35,15 +35,17 @@ pub(crate) fn pinned_abi_version(pin_dir: &Path) -> u32 {
 
 /// Returns the directory of the maps that each agent creates anew. They are pinned only so that the
 /// programs that it loads for a resize get the same ones.
-pub(crate) fn agent_maps_dir(pin_dir: &Path) -> PathBuf {
+pub(crate) fn per_agent_run_maps_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v1")
 }
 
 /// Returns the path at which `map` is pinned while it is in use.
 pub(crate) fn pin_path(pin_dir: &Path, map: &MapSpec) -> PathBuf {
     match map.lifetime {
-        Lifetime::Host => maps_dir(pin_dir).join(map.pin_name),
-        Lifetime::Agent | Lifetime::AgentAndDryRun => agent_maps_dir(pin_dir).join(map.pin_name),
+        MapLifetime::Host => maps_dir(pin_dir).join(map.pin_name),
+        MapLifetime::Agent | MapLifetime::AgentAndDryRun => {
+            per_agent_run_maps_dir(pin_dir).join(map.pin_name)
+        }
     }
 }
 
@@ -89,7 +91,7 @@ pub(crate) fn discard_staged_maps(pin_dir: &Path) -> Result<()> {
 /// Completes or discards a resize of the maps that the previous agent left unfinished, and unpins the
 /// maps that each agent creates anew.
 pub(crate) fn clean_up_after_previous_agent(pin_dir: &Path) -> Result<()> {
-    let own_dir = agent_maps_dir(pin_dir);
+    let own_dir = per_agent_run_maps_dir(pin_dir);
     create_private_dir(&own_dir)?;
     move_committed_maps(pin_dir)?;
     discard_staged_maps(pin_dir)?;

@@ -43,7 +43,7 @@ impl<M> NamedMap<M> {
         result.map_err(DatapathError::from_map_error(self.name))
     }
 
-    fn convert_write_error(&self, result: io::Result<()>) -> Result<()> {
+    fn add_map_name_to_write_error(&self, result: io::Result<()>) -> Result<()> {
         result.map_err(|error| DatapathError::Map {
             map: self.name,
             reason: format!("writing an entry failed: {error}"),
@@ -51,10 +51,10 @@ impl<M> NamedMap<M> {
     }
 
     /// Converts the error of a removal into one that names this map. A missing key is no error.
-    fn convert_removal_error(&self, result: io::Result<()>) -> Result<()> {
+    fn check_removal_ignoring_missing_key(&self, result: io::Result<()>) -> Result<()> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => self.convert_write_error(result),
+            result => self.add_map_name_to_write_error(result),
         }
     }
 }
@@ -66,7 +66,7 @@ impl<V: Pod> ArrayHandle<V> {
 
     pub(crate) fn set(&self, index: u32, value: V) -> Result<()> {
         // SAFETY: the types are those of the map.
-        self.convert_write_error(unsafe {
+        self.add_map_name_to_write_error(unsafe {
             update_element(self.map.map().fd().as_fd(), &index, &[value])
         })
     }
@@ -99,34 +99,38 @@ impl<V: Pod + Default + AddAssign> PerCpuHandle<V> {
                 // SAFETY: the types are those of the map, and there is a value for each possible CPU.
                 unsafe { update_element(self.map.map().fd().as_fd(), &index, &values) }
             });
-        self.convert_write_error(written)
+        self.add_map_name_to_write_error(written)
     }
 }
 
 impl<K: Pod, V: Pod> HashHandle<K, V> {
     pub(crate) fn insert(&self, key: K, value: V) -> Result<()> {
         // SAFETY: the types are those of the map.
-        self.convert_write_error(unsafe {
+        self.add_map_name_to_write_error(unsafe {
             update_element(self.map.map().fd().as_fd(), &key, &[value])
         })
     }
 
     pub(crate) fn remove(&self, key: &K) -> Result<()> {
         // SAFETY: the type is that of the map's key.
-        self.convert_removal_error(unsafe { delete_element(self.map.map().fd().as_fd(), key) })
+        self.check_removal_ignoring_missing_key(unsafe {
+            delete_element(self.map.map().fd().as_fd(), key)
+        })
     }
 }
 
 impl<K: Pod, V: Pod> LpmTrieHandle<K, V> {
     pub(crate) fn insert(&self, key: &Key<K>, value: V) -> Result<()> {
         // SAFETY: the types are those of the map.
-        self.convert_write_error(unsafe {
+        self.add_map_name_to_write_error(unsafe {
             update_element(self.map.map().fd().as_fd(), key, &[value])
         })
     }
 
     pub(crate) fn remove(&self, key: &Key<K>) -> Result<()> {
         // SAFETY: the type is that of the map's key.
-        self.convert_removal_error(unsafe { delete_element(self.map.map().fd().as_fd(), key) })
+        self.check_removal_ignoring_missing_key(unsafe {
+            delete_element(self.map.map().fd().as_fd(), key)
+        })
     }
 }

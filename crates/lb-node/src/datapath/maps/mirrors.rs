@@ -6,7 +6,8 @@ use aya::Pod;
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, BridgePort, Device, Frontend, FrontendMapValue, LocalBackend,
-    NodePortState, PathMtuRelay, PodVeth, affinity_link::ServiceBackend, port_range::PortRanges,
+    NodePortState, PacketTooBigRelayTargets, PodVeth, affinity_link::ServiceBackend,
+    port_range::PortRanges,
 };
 
 use super::{
@@ -40,7 +41,7 @@ macro_rules! declare_mirrors {
 
             /// Replaces the map handles with those of `maps` after a resize, and keeps the in-memory
             /// copies. The new maps must have the same contents as the old ones.
-            pub(crate) fn switch_to(&mut self, maps: &Maps) {
+            pub(crate) fn replace_map_handles(&mut self, maps: &Maps) {
                 $(self.$field.map = Arc::clone(&maps.$field);)*
             }
         }
@@ -58,7 +59,7 @@ declare_mirrors! {
     local_backends: Frontend => LocalBackend,
     node_addresses: Addr => Addr,
     node_ports: Frontend => NodePortState,
-    path_mtu_relays: Addr => PathMtuRelay,
+    path_mtu_relays: Addr => PacketTooBigRelayTargets,
     peers: Addr => Addr,
     pod_veths: u32 => PodVeth,
     podless_devices: u32 => u8,

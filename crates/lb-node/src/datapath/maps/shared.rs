@@ -31,7 +31,7 @@ impl MapSet {
     }
 
     /// Returns whether `self` and `other` are clones of the same set of map handles.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_handles_as(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.maps, &other.maps)
     }
 }
@@ -62,7 +62,7 @@ impl CurrentMaps {
     }
 
     /// Returns whether another thread uses the maps at this moment.
-    pub(crate) fn is_in_use(&self) -> bool {
+    pub(crate) fn is_locked_by_another_thread(&self) -> bool {
         matches!(self.0.try_write(), Err(TryLockError::WouldBlock))
     }
 }

@@ -5,19 +5,19 @@
 pub(crate) struct MapSpec {
     /// The name in the BPF object and in the code.
     pub(crate) name: &'static str,
-    /// The file name under which the map is pinned. If the map outlives the agent ([`Lifetime::Host`]),
+    /// The file name under which the map is pinned. If the map outlives the agent ([`MapLifetime::Host`]),
     /// a change of its layout needs a new name.
     pub(crate) pin_name: &'static str,
-    pub(crate) lifetime: Lifetime,
+    pub(crate) lifetime: MapLifetime,
     /// For a map that starts small and grows, the group of maps that it grows with and its largest
     /// capacity. It is `None` for the flow tables, whose size the operator chooses.
-    pub(crate) growth: Option<(MapGroup, usize)>,
+    pub(crate) growth_group_and_max_capacity: Option<(MapGroup, usize)>,
 }
 
 /// Whether a BPF map survives a restart of the agent, and whether the dry-run copy of the program shares
 /// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lifetime {
+pub(crate) enum MapLifetime {
     /// The map outlives the agent, and the next agent reuses it with its contents.
     Host,
     /// Each agent creates the map anew. The dry-run copy of the program has one of its own.
@@ -42,12 +42,12 @@ pub enum MapGroup {
 }
 
 impl MapSpec {
-    pub(crate) const fn new(name: &'static str, lifetime: Lifetime) -> Self {
+    pub(crate) const fn new(name: &'static str, lifetime: MapLifetime) -> Self {
         Self {
             name,
             pin_name: name,
             lifetime,
-            growth: None,
+            growth_group_and_max_capacity: None,
         }
     }
 
@@ -55,12 +55,15 @@ impl MapSpec {
         Self { pin_name, ..self }
     }
 
-    pub(super) const fn grows(self, group: MapGroup, largest: usize) -> Self {
+    pub(super) const fn growing_with_group(self, group: MapGroup, largest: usize) -> Self {
         let growth = Some((group, largest));
-        Self { growth, ..self }
+        Self {
+            growth_group_and_max_capacity: growth,
+            ..self
+        }
     }
 
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_name_as(&self, other: &Self) -> bool {
         self.name == other.name
     }
 }

@@ -8,15 +8,16 @@ use std::{path::PathBuf, sync::Arc};
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CpuState, Device,
     DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
-    LocalBackend, NodePortState, PathMtuRelay, PodVeth, ServiceClient, SessionAffinityEntry,
-    Setting, TrafficCounters, Tuple, VerdictCount, affinity_link::ServiceBackend,
-    attempt::SampleRow, config, hook_probe, port_range::PortRanges, stats::CounterId,
+    LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ServiceClient,
+    SessionAffinityEntry, Setting, TrafficCounters, Tuple, VerdictCount,
+    affinity_link::ServiceBackend, attempt::SampleRow, config, hook_probe, port_range::PortRanges,
+    stats::CounterId,
 };
 
 use super::{
     handles::{ArrayHandle, HashHandle, LpmTrieHandle, PerCpuHandle},
     mmap_array::MmapArray,
-    spec::{Lifetime, MapGroup, MapSpec},
+    spec::{MapGroup, MapLifetime, MapSpec},
 };
 use crate::datapath::error::Result;
 
@@ -26,7 +27,7 @@ macro_rules! declare_maps {
         $(pub(crate) const $name: MapSpec = {
             #[allow(unused_imports, reason = "only some maps grow")]
             use MapGroup::*;
-            MapSpec::new(stringify!($name), Lifetime::$lifetime)$(.$method($($argument),*))*
+            MapSpec::new(stringify!($name), MapLifetime::$lifetime)$(.$method($($argument),*))*
         };)*
 
         /// The descriptions of all maps.
@@ -50,19 +51,19 @@ macro_rules! declare_maps {
 
 declare_maps! {
     // Services
-    ADDRESSES: Host.grows(Services, config::MAX_ADDRESSES) => addresses: HashHandle<Addr, AddressRoles>;
-    FRONTENDS: Host.grows(Services, config::MAX_FRONTENDS) => frontends: HashHandle<Frontend, FrontendMapValue>;
-    NODE_PORTS: Host.grows(Services, config::MAX_FRONTENDS) => node_ports: HashHandle<Frontend, NodePortState>;
+    ADDRESSES: Host.growing_with_group(Services, config::MAX_ADDRESSES) => addresses: HashHandle<Addr, AddressRoles>;
+    FRONTENDS: Host.growing_with_group(Services, config::MAX_FRONTENDS) => frontends: HashHandle<Frontend, FrontendMapValue>;
+    NODE_PORTS: Host.growing_with_group(Services, config::MAX_FRONTENDS) => node_ports: HashHandle<Frontend, NodePortState>;
     PORT_RANGES: Host => port_ranges: HashHandle<Frontend, PortRanges>;
     SERVICES: Host => services: MmapArray;
-    SLOTS: Host.grows(Slots, config::MAX_SLOTS) => slots: MmapArray;
-    BACKENDS: Host.grows(Services, config::MAX_BACKENDS) => backends: ArrayHandle<Backend>;
+    SLOTS: Host.growing_with_group(Slots, config::MAX_SLOTS) => slots: MmapArray;
+    BACKENDS: Host.growing_with_group(Services, config::MAX_BACKENDS) => backends: ArrayHandle<Backend>;
     SOURCE_RANGES: Host.pinned_as("SOURCES") => source_ranges: LpmTrieHandle<ServiceClient, u32>;
     RR_COUNTERS: Host.pinned_as("TURNS") => rr_counters: ArrayHandle<u64>;
-    OPEN_FLOWS: Host.grows(Services, config::MAX_BACKENDS) => open_flows: MmapArray;
+    OPEN_FLOWS: Host.growing_with_group(Services, config::MAX_BACKENDS) => open_flows: MmapArray;
     AFFINITY_TICKS: Host => affinity_ticks: ArrayHandle<u32>;
     AFFINITY_LINKS: Host => affinity_links: HashHandle<ServiceBackend, ServiceBackend>;
-    AFFINITY: Host.grows(Connections, config::MAX_AFFINITY_CLIENTS)
+    AFFINITY: Host.growing_with_group(Connections, config::MAX_AFFINITY_CLIENTS)
         => affinity: HashHandle<ServiceClient, SessionAffinityEntry>;
 
     // Interfaces, and the caches of the fast path
@@ -70,7 +71,7 @@ declare_maps! {
     ATTACHED_VLANS: Agent => attached_vlans: HashHandle<u64, u32>;
     BRIDGE_PORTS: Agent => bridge_ports: HashHandle<u32, BridgePort>;
     BRIDGE_SHORTCUTS: AgentAndDryRun;
-    HOOK_PROBES: Agent => hook_probes: HashHandle<hook_probe::Token, u32>;
+    HOOK_PROBES: Agent => hook_probes: HashHandle<hook_probe::HookProbeToken, u32>;
     DEVICE_CACHE: Host.pinned_as("NEAR") => device_cache: MmapArray;
     FRONTEND_CACHE: Host.pinned_as("NEAR_FRONTENDS") => frontend_cache: MmapArray;
     SNAT_ADDRS: Host.pinned_as("NEAR_SOURCES") => snat_addrs: MmapArray;
@@ -81,27 +82,27 @@ declare_maps! {
     FLOW_TUPLES: Host.pinned_as("ENDS");
     REPLIES: Host;
     HASH_SECRET: Host.pinned_as("SECRET") => hash_secret: MmapArray;
-    PORT_CURSORS: Host.grows(Services, config::MAX_BACKENDS);
+    PORT_CURSORS: Host.growing_with_group(Services, config::MAX_BACKENDS);
     FRAGMENTS: Host;
     HALF_OPEN: Agent;
     DROPPED_SYNS: AgentAndDryRun;
-    LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").grows(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
+    LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;
-    POD_IP_FLOWS: Host.pinned_as("DIRECT").grows(Connections, config::MAX_POD_IP_CONNECTIONS)
+    POD_IP_FLOWS: Host.pinned_as("DIRECT").growing_with_group(Connections, config::MAX_POD_IP_CONNECTIONS)
         => pod_ip_flows: HashHandle<Tuple, DirectToPodConnection>;
-    HOST_FLOWS: Host.grows(Connections, config::MAX_HOST_FLOWS) => host_flows: HashHandle<Tuple, HostStackConnection>;
-    HOST_PORTS: Host.grows(Connections, config::MAX_HOST_FLOWS) => host_ports: HashHandle<Tuple, u16>;
+    HOST_FLOWS: Host.growing_with_group(Connections, config::MAX_HOST_FLOWS) => host_flows: HashHandle<Tuple, HostStackConnection>;
+    HOST_PORTS: Host.growing_with_group(Connections, config::MAX_HOST_FLOWS) => host_ports: HashHandle<Tuple, u16>;
     HOST_CACHE: Agent;
     ADOPTIONS: Host => adoptions: MmapArray;
 
     // Ownership, and the other nodes
-    CLAIMS: Host.grows(Services, config::MAX_CLAIMS) => claims: HashHandle<ArpNdpResponderKey, ArpNdpCounters>;
+    CLAIMS: Host.growing_with_group(Services, config::MAX_CLAIMS) => claims: HashHandle<ArpNdpResponderKey, ArpNdpCounters>;
     ARP_DEADLINE: Host.pinned_as("LEASE") => arp_deadline: MmapArray;
-    PREVIOUS_OWNERS: Host.pinned_as("FORMERS").grows(Services, config::MAX_PREVIOUS_OWNERS)
+    PREVIOUS_OWNERS: Host.pinned_as("FORMERS").growing_with_group(Services, config::MAX_PREVIOUS_OWNERS)
         => previous_owners: HashHandle<Addr, Addr>;
-    RESET_HOLDS: Host.grows(Services, config::MAX_RESET_HOLDS) => reset_holds: HashHandle<Addr, u32>;
-    PATH_MTU_RELAYS: AgentAndDryRun.grows(Services, config::MAX_ADDRESSES)
-        => path_mtu_relays: HashHandle<Addr, PathMtuRelay>;
+    RESET_HOLDS: Host.growing_with_group(Services, config::MAX_RESET_HOLDS) => reset_holds: HashHandle<Addr, u32>;
+    PATH_MTU_RELAYS: AgentAndDryRun.growing_with_group(Services, config::MAX_ADDRESSES)
+        => path_mtu_relays: HashHandle<Addr, PacketTooBigRelayTargets>;
     PEERS: Host => peers: HashHandle<Addr, Addr>;
     TETHER: Agent;
 
@@ -112,9 +113,9 @@ declare_maps! {
     BYPASS_REQUESTS: Agent;
 
     // Internal clients
-    SOCKET_FRONTENDS: Host.pinned_as("INTERNAL").grows(Services, config::MAX_SOCKET_FRONTENDS)
+    SOCKET_FRONTENDS: Host.pinned_as("INTERNAL").growing_with_group(Services, config::MAX_SOCKET_FRONTENDS)
         => socket_frontends: HashHandle<Frontend, u32>;
-    CLUSTER_IPS: AgentAndDryRun.grows(Services, config::MAX_SOCKET_FRONTENDS) => cluster_ips: HashHandle<Addr, u8>;
+    CLUSTER_IPS: AgentAndDryRun.growing_with_group(Services, config::MAX_SOCKET_FRONTENDS) => cluster_ips: HashHandle<Addr, u8>;
     ALIASES: Host;
     NODE_VETH: Host => node_veth: MmapArray;
     NODE_ADDRESSES: Agent => node_addresses: HashHandle<Addr, Addr>;
@@ -124,12 +125,12 @@ declare_maps! {
     UNKNOWN_SEGMENTS: AgentAndDryRun;
     SOCKET_PEERS: Host;
     DATAGRAM_PEERS: Host;
-    SOCKETS: Host.grows(LegacySockets, config::MAX_SOCKETS);
+    SOCKETS: Host.growing_with_group(LegacySockets, config::MAX_SOCKETS);
     LISTENERS: Agent;
 
     // Counters and samples
     VERDICTS: Host.pinned_as("VERDICTS-2") => verdicts: PerCpuHandle<VerdictCount>;
-    TRAFFIC: Host.grows(Services, CounterId::SHARED_LEN) => traffic: MmapArray;
+    TRAFFIC: Host.growing_with_group(Services, CounterId::SHARED_LEN) => traffic: MmapArray;
     CPU_TRAFFIC: Host => cpu_traffic: PerCpuHandle<TrafficCounters>;
     TRAFFIC_OWNERS: Host => traffic_owners: MmapArray;
     ATTEMPTS: Agent => attempts: ArrayHandle<SampleRow>;
@@ -160,7 +161,7 @@ mod tests {
 
     #[test]
     fn pins_that_the_next_agent_takes_over_match_the_golden_file() {
-        let maps = ALL.iter().filter(|map| map.lifetime == Lifetime::Host);
+        let maps = ALL.iter().filter(|map| map.lifetime == MapLifetime::Host);
         let mut pins: Vec<&str> = maps.map(|map| map.pin_name).collect();
         pins.sort_unstable();
         let golden = include_str!("../../../../../tests/formats/pinned-maps.txt");

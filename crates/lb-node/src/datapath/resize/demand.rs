@@ -38,7 +38,7 @@ impl Datapath {
 
     /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
     /// maximum, or the present capacity if that is larger.
-    pub(crate) fn largest_flow_entry_count(&self) -> u32 {
+    pub(crate) fn max_flow_table_capacity(&self) -> u32 {
         let limit = flow_bucket_count(self.options.max_flows) * WAYS;
         limit.max(self.maps.flow_tables.capacity())
     }
@@ -80,17 +80,17 @@ impl Datapath {
     pub(crate) fn ensure_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
         let mut too_small = BTreeSet::new();
         for &(map, demand) in demands {
-            let group = map.growth.map(|(group, _)| group);
+            let group = map.growth_group_and_max_capacity.map(|(group, _)| group);
             let group = group.filter(|group| !self.capacities.is_full_size(*group));
             let capacity = self.capacities.get(&map) as usize;
             too_small.extend(group.filter(|_| demand > capacity));
-            let is_nearly_full = match map.is(&table::SLOTS) {
+            let is_nearly_full = match map.has_same_name_as(&table::SLOTS) {
                 // A slot table is replaced whole, as when its backends fail and return.
                 true => demand > capacity / 2,
                 false => demand > capacity / 4 * 3,
             };
             self.options
-                .preallocated
+                .preallocated_map_groups
                 .extend(group.filter(|_| is_nearly_full));
         }
         self.grow_maps_now(too_small)
@@ -99,7 +99,7 @@ impl Datapath {
     /// Returns the groups of maps that need a resize: those that are filling up, and those that should
     /// have their maximum size but do not.
     pub(super) fn find_groups_to_resize(&self) -> Result<BTreeSet<MapGroup>> {
-        let mut groups = self.options.preallocated.clone();
+        let mut groups = self.options.preallocated_map_groups.clone();
         groups.retain(|group| !self.capacities.is_full_size(*group));
         let replicas = self
             .resize
@@ -119,7 +119,10 @@ impl Datapath {
     fn needs_flow_table_resize(&self, replicas: usize) -> Result<bool> {
         let buckets = self.capacities.flow_buckets();
         let limit = flow_bucket_count(self.options.max_flows);
-        let is_preallocated = self.options.preallocated.contains(&MapGroup::Flows);
+        let is_preallocated = self
+            .options
+            .preallocated_map_groups
+            .contains(&MapGroup::Flows);
         if buckets == limit || buckets > limit && !is_preallocated {
             return Ok(false);
         }

@@ -15,7 +15,7 @@ use crate::datapath::{
         dispatcher::DispatcherPins,
         interfaces::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
         pins::parse_interface_pin,
-        tc::select_program_variant,
+        tc::select_l2_or_l3_program,
         unpin,
     },
     error::{DatapathError, Result},
@@ -44,7 +44,7 @@ pub(super) fn list_links_and_load_programs(
             Some((kind, ifindex)) => match kind.trim_end_matches(FILTER_PIN_SUFFIX) {
                 NATIVE_XDP_LINK => XDP,
                 GENERIC_XDP_LINK => XDP_GENERIC,
-                kind => select_program_variant(kind, ifindex)?,
+                kind => select_l2_or_l3_program(kind, ifindex)?,
             },
         };
         if let Some(found) = ebpf.program_mut(program) {

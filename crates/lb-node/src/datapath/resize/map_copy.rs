@@ -13,7 +13,7 @@ pub(super) struct MapCopy {
     source: RawMap,
     target: RawMap,
     /// The entries of the source at the last pass, except the empty elements of an array.
-    copied: HashMap<Vec<u8>, Vec<u8>>,
+    source_entries_at_last_pass: HashMap<Vec<u8>, Vec<u8>>,
 }
 
 impl MapCopy {
@@ -22,7 +22,7 @@ impl MapCopy {
         Self {
             source,
             target,
-            copied: HashMap::new(),
+            source_entries_at_last_pass: HashMap::new(),
         }
     }
 
@@ -35,7 +35,7 @@ impl MapCopy {
         let entries = self.source.read_entries(limit)?;
         let is_array = self.source.map_type == MapType::Array;
         let is_empty = |value: &[u8]| is_array && value.iter().all(|byte| *byte == 0);
-        let mut previous = std::mem::take(&mut self.copied);
+        let mut previous = std::mem::take(&mut self.source_entries_at_last_pass);
         for (key, value) in entries.iter() {
             if !is_empty(value) {
                 let previous_value = previous.remove(key);
@@ -48,7 +48,8 @@ impl MapCopy {
                         self.target.set(key, value)?;
                     }
                 }
-                self.copied.insert(key.to_vec(), value.to_vec());
+                self.source_entries_at_last_pass
+                    .insert(key.to_vec(), value.to_vec());
             }
         }
         // An entry that a full LRU map has evicted is still needed. It has its own expiry.

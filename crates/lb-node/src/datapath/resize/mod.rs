@@ -61,7 +61,7 @@ pub(super) struct ResizeState {
     /// Whether a link still runs a program that uses replaced maps.
     has_links_to_old_programs: bool,
     /// The time and the error message of the last attempt to resize, if it failed.
-    failure: Option<(Instant, String)>,
+    last_failure_time_and_message: Option<(Instant, String)>,
 }
 
 /// The thread that creates and fills the new maps of a resize. Dropping it waits for the thread, and
@@ -91,7 +91,7 @@ impl Datapath {
                 "resizing the BPF maps failed, and will be tried again: {error}; check the agent's \
                  memory limit and --max-flows"
             );
-            self.resize.failure = Some((Instant::now(), message));
+            self.resize.last_failure_time_and_message = Some((Instant::now(), message));
         }
         match self.is_resizing_maps() {
             true => STAGING_POLL_INTERVAL,
@@ -106,7 +106,7 @@ impl Datapath {
 
     /// Returns a warning if the last attempt to resize maps has failed.
     pub fn last_resize_failure(&self) -> Option<&str> {
-        let failure = self.resize.failure.as_ref();
+        let failure = self.resize.last_failure_time_and_message.as_ref();
         failure.map(|(_, message)| message.as_str())
     }
 
@@ -128,7 +128,7 @@ impl Datapath {
         if let Some(staging) = &self.resize.staging {
             let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
             // A sweep of the flow table would keep the caller waiting.
-            return match is_staged && !self.current_maps.is_in_use() {
+            return match is_staged && !self.current_maps.is_locked_by_another_thread() {
                 true => self.finish_resize(),
                 false => Ok(()),
             };
@@ -137,15 +137,18 @@ impl Datapath {
             let pin_dir = &self.options.pin_dir;
             let links = links::list_links_and_load_programs(pin_dir, &mut self.ebpf)?;
             links::switch_links(pin_dir, &links, &mut self.ebpf)?;
-            (self.resize.has_links_to_old_programs, self.resize.failure) = (false, None);
+            (
+                self.resize.has_links_to_old_programs,
+                self.resize.last_failure_time_and_message,
+            ) = (false, None);
         }
-        let failure = self.resize.failure.as_ref();
+        let failure = self.resize.last_failure_time_and_message.as_ref();
         if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
             return Ok(());
         }
         let groups = self.find_groups_to_resize()?;
         if groups.is_empty() {
-            self.resize.failure = None;
+            self.resize.last_failure_time_and_message = None;
         }
         self.start_resize(groups)
     }
@@ -160,14 +163,14 @@ impl Datapath {
         let loaded =
             loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
         let plan = ResizePlan {
-            object: self.object,
+            bpf_object_bytes: self.bpf_object_bytes,
             options: self.options.clone(),
-            current: self.capacities.clone(),
-            resized: self
+            current_capacities: self.capacities.clone(),
+            new_capacities: self
                 .capacities
                 .with_max_capacity_for(&groups, self.options.max_flows),
             flow_tables: self.flow_tables(),
-            programs: loaded.map(|(name, _)| name.to_owned()).collect(),
+            program_names: loaded.map(|(name, _)| name.to_owned()).collect(),
         };
         let pin_dir = self.options.pin_dir.clone();
         dirs::discard_staged_maps(&pin_dir)?;
@@ -192,7 +195,7 @@ impl Datapath {
         };
         let staged = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
         let pause = self.switch_to_staged_maps(staged)?;
-        self.resize.failure = None;
+        self.resize.last_failure_time_and_message = None;
         let names: Vec<_> = staging
             .groups
             .iter()
@@ -235,7 +238,7 @@ impl Datapath {
         });
         self.resize.has_links_to_old_programs = switched.is_err();
         current_maps.clone_from(&staged.maps);
-        self.mirrors.switch_to(&staged.maps);
+        self.mirrors.replace_map_handles(&staged.maps);
         self.maps = staged.maps;
         (self.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
         self.capacities = staged.capacities;

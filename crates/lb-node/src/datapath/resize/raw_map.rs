@@ -30,15 +30,15 @@ pub(super) struct RawMap {
 pub(super) struct RawEntries {
     keys: Vec<u8>,
     values: Vec<u8>,
-    sizes: (usize, usize),
+    key_and_value_size: (usize, usize),
     /// Whether the map has no further entries.
     pub(super) is_complete: bool,
 }
 
 impl RawEntries {
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let keys = self.keys.chunks(self.sizes.0);
-        keys.zip(self.values.chunks(self.sizes.1))
+        let keys = self.keys.chunks(self.key_and_value_size.0);
+        keys.zip(self.values.chunks(self.key_and_value_size.1))
     }
 }
 
@@ -81,29 +81,30 @@ impl RawMap {
         Ok(RawEntries {
             keys,
             values,
-            sizes: (self.key_size, self.value_size),
+            key_and_value_size: (self.key_size, self.value_size),
             is_complete,
         })
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let (is_found, value) = self.run_command(bpf_cmd::BPF_MAP_LOOKUP_ELEM, key, Some(&[]))?;
+        let (is_found, value) =
+            self.run_bpf_command_on_entry(bpf_cmd::BPF_MAP_LOOKUP_ELEM, key, Some(&[]))?;
         Ok(is_found.then_some(value))
     }
 
     /// Stores an entry. A short `value` is padded with zeros.
     pub(crate) fn set(&self, key: &[u8], value: &[u8]) -> Result<()> {
-        self.run_command(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(value))
+        self.run_bpf_command_on_entry(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(value))
             .map(drop)
     }
 
     pub(crate) fn remove(&self, key: &[u8]) -> Result<()> {
-        self.run_command(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None)
+        self.run_bpf_command_on_entry(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None)
             .map(drop)
     }
 
     /// Runs a command on one entry. Returns whether the key was found, and the value afterwards.
-    fn run_command(
+    fn run_bpf_command_on_entry(
         &self,
         command: bpf_cmd,
         key: &[u8],

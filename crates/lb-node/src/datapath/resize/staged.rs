@@ -11,7 +11,7 @@ use crate::datapath::{
     kernel::clock::current_tick,
     load::{load_live_and_dry_run_objects, load_programs},
     maps::{
-        capacity::Capacities,
+        capacity::MapCapacities,
         dirs::{self, staging_dir},
         flow_tables::{FlowTableCopy, FlowTables},
         shared::MapSet,
@@ -24,26 +24,26 @@ use crate::datapath::{
 
 /// The inputs from which [`Self::stage_maps`] creates the resized maps and loads programs for them.
 pub(super) struct ResizePlan {
-    pub(crate) object: &'static [u8],
+    pub(crate) bpf_object_bytes: &'static [u8],
     pub(crate) options: Options,
-    pub(crate) current: Capacities,
-    pub(crate) resized: Capacities,
+    pub(crate) current_capacities: MapCapacities,
+    pub(crate) new_capacities: MapCapacities,
     pub(crate) flow_tables: Arc<FlowTables>,
     /// The names of the programs to load.
-    pub(crate) programs: Vec<String>,
+    pub(crate) program_names: Vec<String>,
 }
 
 /// The resized BPF maps and the programs that were loaded for them, ready to replace those in use.
 pub(super) struct StagedDatapath {
-    pub(crate) capacities: Capacities,
+    pub(crate) capacities: MapCapacities,
     pub(crate) ebpf: Ebpf,
     pub(crate) dry_run_ebpf: Ebpf,
     pub(crate) maps: MapSet,
-    pub(super) copies: Copies,
+    pub(super) copies: MapCopiesInProgress,
 }
 
 /// The running copy operations from the maps in use to their resized replacements.
-pub(super) struct Copies {
+pub(super) struct MapCopiesInProgress {
     pub(crate) flows: Option<FlowTableCopy>,
     maps: Vec<MapCopy>,
 }
@@ -53,22 +53,27 @@ impl ResizePlan {
         let pin_dir = &self.options.pin_dir;
         let staging_dir = staging_dir(pin_dir);
         create_private_dir(&staging_dir)?;
-        let is_staged = |map: &MapSpec| self.current.get(map) != self.resized.get(map);
+        let is_staged =
+            |map: &MapSpec| self.current_capacities.get(map) != self.new_capacities.get(map);
         let find_pin = |map: &MapSpec| match is_staged(map) {
             true => staging_dir.join(map.pin_name),
             false => dirs::pin_path(pin_dir, map),
         };
-        let (mut ebpf, mut dry_run_ebpf) =
-            load_live_and_dry_run_objects(self.object, &self.options, &self.resized, find_pin)?;
+        let (mut ebpf, mut dry_run_ebpf) = load_live_and_dry_run_objects(
+            self.bpf_object_bytes,
+            &self.options,
+            &self.new_capacities,
+            find_pin,
+        )?;
         let maps = MapSet::open(find_pin)?;
         let copy_flows = || FlowTableCopy::new(self.flow_tables, Arc::clone(&maps.flow_tables));
-        let mut copies = Copies {
+        let mut copies = MapCopiesInProgress {
             flows: is_staged(&table::FLOWS).then(copy_flows),
             maps: Vec::new(),
         };
         for map in table::ALL
             .iter()
-            .filter(|map| map.growth.is_some() && is_staged(map))
+            .filter(|map| map.growth_group_and_max_capacity.is_some() && is_staged(map))
         {
             let source = RawMap::open(map.name, &dirs::pin_path(pin_dir, map))?;
             let target = RawMap::open(map.name, &find_pin(map))?;
@@ -76,10 +81,10 @@ impl ResizePlan {
         }
         // The first pass comes before the verification, during which a full LRU map loses entries.
         copies.copy_all_changes(false)?;
-        load_programs(&mut ebpf, &mut dry_run_ebpf, &self.programs)?;
+        load_programs(&mut ebpf, &mut dry_run_ebpf, &self.program_names)?;
         copies.copy_all_changes(false)?;
         Ok(StagedDatapath {
-            capacities: self.resized,
+            capacities: self.new_capacities,
             ebpf,
             dry_run_ebpf,
             maps,
@@ -88,7 +93,7 @@ impl ResizePlan {
     }
 }
 
-impl Copies {
+impl MapCopiesInProgress {
     /// Copies what has changed since the last pass to each resized map. A flow that cannot be copied
     /// now is left to a later pass.
     pub(crate) fn copy_all_changes(&mut self, is_target_in_use: bool) -> Result<()> {

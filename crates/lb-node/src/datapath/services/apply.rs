@@ -126,7 +126,7 @@ impl Datapath {
     /// Returns the backend indices, service indices and slot ranges that are in use or were freed
     /// too recently to be reused. `compile` takes them as input, so that existing services and
     /// backends keep their indices.
-    pub fn indices_in_use(&mut self) -> LiveMapState {
+    pub fn snapshot_live_map_state(&mut self) -> LiveMapState {
         self.cached_map_state.release_indices_after_reuse_delay();
         let live = &self.cached_map_state;
         let reserved = live.slot_ranges_freed_at.iter().map(|(table, _)| table);
@@ -228,7 +228,7 @@ impl Datapath {
 
     /// Returns the desired map contents that were last written to the BPF maps, or `None` if this agent
     /// has not written any completely.
-    pub(crate) fn applied_image(&self) -> Option<&MapImage> {
+    pub(crate) fn last_applied_map_contents(&self) -> Option<&MapImage> {
         self.cached_map_state.last_applied_map_contents.as_ref()
     }
 
@@ -323,7 +323,7 @@ impl Datapath {
                 && change.image.backends_kept_for_old_flows.contains(&index)
             {
                 backend.accepts_new_flows = live.accepts_new_flows;
-                backend.keeps_affinities = live.keeps_affinities;
+                backend.is_draining_with_affinity = live.is_draining_with_affinity;
             }
             if live == Some(backend) {
                 continue;

@@ -46,7 +46,7 @@ impl Datapath {
 
     /// Rebuilds the fast path's Bloom filter of addresses from the current addresses, if it may contain
     /// bits of removed ones.
-    pub(crate) fn prune_address_filter(&mut self) {
+    pub(crate) fn rebuild_address_filter_if_stale(&mut self) {
         if !std::mem::take(&mut self.cached_map_state.address_filter_needs_rebuild) {
             return;
         }

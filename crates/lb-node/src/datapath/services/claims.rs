@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey, PathMtuRelay};
+use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey, PacketTooBigRelayTargets};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
@@ -151,7 +151,10 @@ impl Datapath {
     /// # Errors
     ///
     /// Fails if the map cannot grow or be written.
-    pub fn set_path_mtu_relays(&mut self, relays: &BTreeMap<IpAddr, PathMtuRelay>) -> Result<()> {
+    pub fn set_path_mtu_relays(
+        &mut self,
+        relays: &BTreeMap<IpAddr, PacketTooBigRelayTargets>,
+    ) -> Result<()> {
         self.ensure_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
         let desired = relays.iter().map(|(&vip, &relay)| (Addr::from(vip), relay));
         let mirror = &mut self.mirrors.path_mtu_relays;

@@ -23,7 +23,7 @@ use lb_common::{
     service::previous_maglev_table_index,
 };
 
-use super::predecessors::Predecessors;
+use super::predecessors::PreviousServicesOfPorts;
 use crate::datapath::{
     Datapath,
     error::Result,
@@ -146,7 +146,7 @@ impl Datapath {
     pub(super) fn write_slots(
         &mut self,
         change: &MapContentsChange<'_>,
-        predecessors_by_service: &BTreeMap<u32, Predecessors>,
+        predecessors_by_service: &BTreeMap<u32, PreviousServicesOfPorts>,
     ) -> usize {
         let MapContentsChange { before, image } = change;
         let now = self
@@ -186,7 +186,7 @@ impl Datapath {
             if let Some(predecessors) = predecessors_by_service.get(&index)
                 && allows_stateless_flows(*table)
             {
-                origin = match self.find_table_of_predecessor(predecessors, *table) {
+                origin = match self.find_compatible_previous_lookup_table(predecessors, *table) {
                     Some(old) => ExistingFlowsOrigin::Predecessor(predecessors, old),
                     None => ExistingFlowsOrigin::RoundRobinTable,
                 };
@@ -212,9 +212,9 @@ impl Datapath {
                         self.build_slot_from_replaced_service(predecessors, old_slot, desired)
                     }
                     ExistingFlowsOrigin::PreviousTable => {
-                        let always_tracked = desired.with_conntrack_for_all_flows(false) != desired;
+                        let always_tracked = desired.with_track_all_flows_flag(false) != desired;
                         Slot::new(desired.current_backend(), BackendId::NONE)
-                            .with_conntrack_for_all_flows(always_tracked)
+                            .with_track_all_flows_flag(always_tracked)
                     }
                 };
                 if self.maps.slots.set(slot as usize, next.0) {
@@ -425,7 +425,7 @@ impl Datapath {
     /// clears the bits of removed addresses from the address filter. Call it about once a second.
     pub fn apply_expired_drain_timers(&mut self) -> Result<()> {
         self.remove_expired_rev_nat()?;
-        self.prune_address_filter();
+        self.rebuild_address_filter_if_stale();
         let window = self.options.connection_drain_period;
         let timers = &mut self.cached_map_state.drain_timers;
         // Add one decisecond, because start times are rounded down.
@@ -539,7 +539,7 @@ enum ExistingFlowsOrigin<'a> {
     PreviousTable,
     /// The flows started under the given Maglev table of another service, which served their ports
     /// before.
-    Predecessor(&'a Predecessors, SlotTable),
+    Predecessor(&'a PreviousServicesOfPorts, SlotTable),
 }
 
 /// Returns the keys of the timers that started at least `duration` ago.

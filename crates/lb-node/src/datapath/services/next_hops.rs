@@ -16,7 +16,7 @@ pub(super) const CLIENT_HOP_WORDS: usize = 3;
 impl Datapath {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
     /// true, otherwise the pod's own address, as the kernel's stack does.
-    pub fn set_route_replies_by_vip(&self, by_vip: bool) {
+    pub fn set_reply_routing_uses_vip_as_source(&self, by_vip: bool) {
         self.maps
             .write_setting(Setting::PolicyRouting, by_vip.into());
     }
@@ -30,7 +30,7 @@ impl Datapath {
 
     /// Sets whether frames that are forwarded to a VIP's previous owner node get the interface's own
     /// MAC address as their source.
-    pub fn set_forwarding_from_own_mac(&self, is_needed: bool) {
+    pub fn set_own_source_mac_for_forwarding(&self, is_needed: bool) {
         self.maps
             .write_setting(Setting::OwnSourceMac, is_needed.into());
     }

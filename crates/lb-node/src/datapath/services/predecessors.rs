@@ -25,9 +25,9 @@ use crate::{
 
 /// The services that previously served the ports of a new service, together with the new service's
 /// backend for each server address.
-pub(super) struct Predecessors {
+pub(super) struct PreviousServicesOfPorts {
     /// The indices of the services that served these ports before. Services with a port range come first.
-    services: Vec<u32>,
+    service_indices: Vec<u32>,
     backend_by_server: BTreeMap<Addr, BackendId>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Predecessors {
 /// result is keyed by the new service's index.
 pub(super) fn find_previous_services_of_ports(
     change: &MapContentsChange<'_>,
-) -> BTreeMap<u32, Predecessors> {
+) -> BTreeMap<u32, PreviousServicesOfPorts> {
     let MapContentsChange { before, image } = change;
     if before.port_ranges.is_empty() && image.port_ranges.is_empty() {
         return BTreeMap::new();
@@ -46,11 +46,11 @@ pub(super) fn find_previous_services_of_ports(
         if before.lookup_table_by_service.contains_key(&service) {
             continue;
         }
-        let ports = list_ports(image, &frontend);
+        let ports = port_range_of_frontend(image, &frontend);
         let first_of_address = Frontend::new(frontend.addr, Port::new(0), 0);
         let earlier = before.frontends.range(first_of_address..);
         for (old, old_value) in earlier.take_while(|(old, _)| old.addr == frontend.addr) {
-            let old_ports = list_ports(before, old);
+            let old_ports = port_range_of_frontend(before, old);
             let overlaps = old_ports.start() <= ports.end() && ports.start() <= old_ports.end();
             // A single port that remains wins over the new range.
             let remains = !old.is_range() && image.frontends.contains_key(old);
@@ -63,8 +63,8 @@ pub(super) fn find_previous_services_of_ports(
     let add_backends = |(service, earlier): (u32, BTreeSet<(bool, u32)>)| {
         let ids = image.list_backends_of(service).into_iter();
         let backends = ids.filter_map(|id| Some((image.backends.get(&id.index())?.addr, id)));
-        let predecessors = Predecessors {
-            services: earlier.into_iter().map(|(_, index)| index).collect(),
+        let predecessors = PreviousServicesOfPorts {
+            service_indices: earlier.into_iter().map(|(_, index)| index).collect(),
             backend_by_server: backends.collect(),
         };
         (service, predecessors)
@@ -73,7 +73,7 @@ pub(super) fn find_previous_services_of_ports(
 }
 
 /// Returns the ports of a frontend of `image`.
-fn list_ports(image: &MapImage, frontend: &Frontend) -> RangeInclusive<u16> {
+fn port_range_of_frontend(image: &MapImage, frontend: &Frontend) -> RangeInclusive<u16> {
     let first = frontend.port.get();
     let ranges = image.port_ranges.get(&frontend.port_ranges_key());
     let ranges = ranges.filter(|_| frontend.is_range());
@@ -85,13 +85,13 @@ impl Datapath {
     /// Finds, among the services that served a new service's ports before, a slot table that hashes
     /// each flow to the same position as the new `table`. Only one table is returned, because a slot
     /// has room for one previous backend.
-    pub(super) fn find_table_of_predecessor(
+    pub(super) fn find_compatible_previous_lookup_table(
         &self,
-        predecessors: &Predecessors,
+        predecessors: &PreviousServicesOfPorts,
         table: SlotTable,
     ) -> Option<SlotTable> {
         let live_tables = &self.cached_map_state.lookup_table_by_index;
-        let services = predecessors.services.iter();
+        let services = predecessors.service_indices.iter();
         let mut tables = services.filter_map(|service| live_tables.get(service).copied());
         tables.find(|old| {
             old.is_hash_based()
@@ -104,7 +104,7 @@ impl Datapath {
     /// the slot of the service that had the ports before, and new flows go to the backend of `desired`.
     pub(super) fn build_slot_from_replaced_service(
         &self,
-        predecessors: &Predecessors,
+        predecessors: &PreviousServicesOfPorts,
         old: Slot,
         desired: Slot,
     ) -> Slot {
@@ -113,7 +113,7 @@ impl Datapath {
             translate(old.current_backend()),
             translate(old.previous_backend()),
         )
-        .with_conntrack_for_all_flows(old.tracks_all_flows());
+        .with_track_all_flows_flag(old.tracks_all_flows());
         if old.may_have_flows_on_previous_vip_owner() {
             inherited = inherited.with_vip_takeover_flag();
         }
@@ -127,12 +127,12 @@ impl Datapath {
     pub(super) fn copy_affinities_to_new_services(
         &mut self,
         image: &MapImage,
-        predecessors_by_service: &BTreeMap<u32, Predecessors>,
+        predecessors_by_service: &BTreeMap<u32, PreviousServicesOfPorts>,
     ) -> Result<()> {
         let mut heirs_by_predecessor: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for (&service, predecessors) in predecessors_by_service {
             if image.affinity_timeout_by_service.contains_key(&service) {
-                for &earlier in &predecessors.services {
+                for &earlier in &predecessors.service_indices {
                     let heirs = heirs_by_predecessor.entry(earlier).or_default();
                     heirs.push((service, predecessors));
                 }
@@ -170,7 +170,7 @@ impl Datapath {
     /// taken over the ports of `id`'s service.
     fn find_successor_backend(
         &self,
-        predecessors: &Predecessors,
+        predecessors: &PreviousServicesOfPorts,
         id: BackendId,
     ) -> Option<BackendId> {
         let backend = self.cached_map_state.backends.get(id.index());

@@ -14,7 +14,7 @@ use crate::datapath::{
 
 /// Handle to the `RESET_HOLDS` map, which lists the VIPs whose unknown TCP connections are dropped
 /// instead of reset for a while. It can be moved to another thread.
-pub struct ResetHolds {
+pub struct TcpResetSuppression {
     maps: CurrentMaps,
     /// Whether resets are ever suppressed. They are not for the address of a Kubernetes API server,
     /// whose clients reconnect at once after a reset but wait long for a silent connection.
@@ -23,15 +23,15 @@ pub struct ResetHolds {
 
 impl Datapath {
     /// Returns a handle for temporarily suppressing the TCP resets for unknown connections to VIPs.
-    pub fn open_reset_suppression_handle(&self) -> ResetHolds {
-        ResetHolds {
+    pub fn open_reset_suppression_handle(&self) -> TcpResetSuppression {
+        TcpResetSuppression {
             maps: self.current_maps.clone(),
             is_enabled: !self.options.serves_api_server,
         }
     }
 }
 
-impl ResetHolds {
+impl TcpResetSuppression {
     /// Suppresses TCP resets for `vips`, for about `duration` from now. The BPF program then drops the
     /// packets that would reset a connection which this node or its backend does not know. The
     /// suppression expires by itself, even if the agent has stopped.
@@ -39,7 +39,11 @@ impl ResetHolds {
     /// # Errors
     ///
     /// Fails if the map is full or the clock cannot be read.
-    pub fn hold(&mut self, vips: impl IntoIterator<Item = Addr>, duration: Duration) -> Result<()> {
+    pub fn suppress_resets_for_vips(
+        &mut self,
+        vips: impl IntoIterator<Item = Addr>,
+        duration: Duration,
+    ) -> Result<()> {
         if !self.is_enabled {
             return Ok(());
         }
@@ -58,7 +62,7 @@ impl ResetHolds {
     ///
     /// Fails if the map is full or the clock cannot be read.
     pub fn drop_unknown_dnat_replies_briefly(&mut self) -> Result<()> {
-        self.hold([flow::DROP_UNMATCHED_REPLIES_KEY], Duration::from_secs(2))
+        self.suppress_resets_for_vips([flow::DROP_UNMATCHED_REPLIES_KEY], Duration::from_secs(2))
     }
 
     /// Removes the entries of the VIPs whose resets are no longer suppressed.

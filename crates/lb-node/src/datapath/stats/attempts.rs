@@ -12,13 +12,13 @@ use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
 /// A sampled recent attempt of a client to open a connection or UDP flow, with the state that the flow
 /// has now.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Attempt {
+pub struct ConnectionAttempt {
     /// The record of the connection attempt, as the BPF program has written it.
     pub sample: AttemptSample,
     /// The time since the client's first packet.
     pub age: Duration,
     /// The time since the client last retransmitted, or since its first packet if it has not.
-    pub idle: Duration,
+    pub time_since_last_transmission: Duration,
     /// The connection tracking state of the flow, or `None` if it has no flow entry and the sample
     /// records no state either.
     pub state: Option<FlowState>,
@@ -29,7 +29,7 @@ pub struct Attempt {
 impl Datapath {
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
-    pub fn read_attempts(&self) -> Result<Vec<Attempt>> {
+    pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
         let rows = (0..SAMPLE_ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
         let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
         let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
@@ -42,15 +42,15 @@ impl Datapath {
         let attempts = rows.iter().flatten().filter(is_current).map(|sample| {
             let stored = flows
                 .get(&sample.tuple)
-                .filter(|_| sample.is_from_socket == 0);
+                .filter(|_| sample.is_from_socket_lb == 0);
             let backend = self.cached_map_state.backends.get(sample.backend.index());
-            let has_own_state = sample.is_from_socket != 0
+            let has_own_state = sample.is_from_socket_lb != 0
                 || sample.tuple.protocol == Protocol::Tcp as u8
                     && backend.is_some_and(Backend::is_plain_server);
-            Attempt {
+            ConnectionAttempt {
                 sample: *sample,
                 age: time_since(sample.started_at),
-                idle: time_since(sample.last_sent_at),
+                time_since_last_transmission: time_since(sample.last_sent_at),
                 state: stored
                     .map(|stored| stored.flow.state)
                     .or(has_own_state.then_some(sample.state)),

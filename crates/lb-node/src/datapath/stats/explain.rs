@@ -90,7 +90,7 @@ impl Datapath {
             service_index: trace.service_index_plus_one.checked_sub(1),
             lookup_slot_index: trace.slot_index_plus_one.checked_sub(1),
             backend: backend.copied().map(|mut backend| {
-                backend.port = backend.port_for(trace.tuple_before_nat.dst_port);
+                backend.port = backend.target_port_for(trace.tuple_before_nat.dst_port);
                 backend
             }),
             matched_existing_flow: trace.matched_existing_flow != 0,

@@ -10,7 +10,7 @@ use std::{
 use lb_common::{
     TrafficCounters,
     config::MAX_SERVICES,
-    stats::{CounterId, CounterOwner},
+    stats::{CounterId, PerCpuCounterOwner},
 };
 
 use crate::datapath::{Datapath, error::Result, maps::table::Maps};
@@ -29,12 +29,12 @@ const PER_CPU_TAKEOVER_RATE_FACTOR: u64 = 2;
 /// The previous readings of the traffic counters. The update rates that follow from them decide which
 /// services and backends get per-CPU counters.
 pub(crate) struct TrafficSamples {
-    last_round_at: Instant,
+    last_sampled_at: Instant,
     /// The update count of each shared counter in the last round, by counter ID.
-    shared_samples: Vec<u64>,
+    last_update_count_by_shared_counter: Vec<u64>,
     /// The update count at the last sampling round of each per-CPU entry that a busy shared counter may
     /// take over, by the entry's index.
-    per_cpu_samples: BTreeMap<u32, u64>,
+    last_update_count_by_per_cpu_entry: BTreeMap<u32, u64>,
 }
 
 impl Datapath {
@@ -89,7 +89,7 @@ impl Maps {
 
     /// Sets a counter to zero, for a new service or backend.
     fn reset_traffic(&self, id: CounterId) -> Result<()> {
-        for word in shared_word_indices(id) {
+        for word in counter_offsets_in_traffic_map(id) {
             self.traffic.set(word, 0);
         }
         if self.owns_per_cpu_entry(id) {
@@ -101,7 +101,10 @@ impl Maps {
 
     /// Adds `traffic` to a counter's shared entry, which the programs may update at the same time.
     pub(crate) fn add_to_shared_traffic(&self, id: CounterId, traffic: TrafficCounters) {
-        for (word, amount) in shared_word_indices(id).into_iter().zip(traffic.to_words()) {
+        for (word, amount) in counter_offsets_in_traffic_map(id)
+            .into_iter()
+            .zip(traffic.to_words())
+        {
             self.traffic
                 .update(word, |count| count.wrapping_add(amount));
         }
@@ -110,9 +113,9 @@ impl Maps {
     /// Completes the handover of each per-CPU entry that is being reassigned to another counter: adds
     /// its counts to the old counter's shared entry, and lets the new counter use it. The state is in
     /// the map, so a restarted agent finishes the handovers too.
-    fn finish_per_cpu_handovers(&self) -> Result<()> {
+    fn finish_per_cpu_entry_reassignments(&self) -> Result<()> {
         for index in 0..CounterId::PER_CPU_LEN as u32 {
-            let owner = self.read_traffic_owner(index);
+            let owner = self.read_owner_of_per_cpu_entry(index);
             if let Some(successor) = owner.successor() {
                 let counts = self.cpu_traffic.sum_over_cpus(index)?;
                 self.cpu_traffic
@@ -125,25 +128,27 @@ impl Maps {
     }
 
     fn read_shared_traffic(&self, id: CounterId) -> TrafficCounters {
-        TrafficCounters::from_words(shared_word_indices(id).map(|word| self.traffic.get(word)))
+        TrafficCounters::from_words(
+            counter_offsets_in_traffic_map(id).map(|word| self.traffic.get(word)),
+        )
     }
 
-    fn read_traffic_owner(&self, per_cpu_index: u32) -> CounterOwner {
-        CounterOwner(self.traffic_owners.get(per_cpu_index as usize))
+    fn read_owner_of_per_cpu_entry(&self, per_cpu_index: u32) -> PerCpuCounterOwner {
+        PerCpuCounterOwner(self.traffic_owners.get(per_cpu_index as usize))
     }
 
     fn owns_per_cpu_entry(&self, id: CounterId) -> bool {
         let index = id.per_cpu_index();
-        self.read_traffic_owner(index).counter_id(index) == id
+        self.read_owner_of_per_cpu_entry(index).counter_id(index) == id
     }
 }
 
 impl TrafficSamples {
     pub(crate) fn new() -> Self {
         Self {
-            last_round_at: Instant::now(),
-            shared_samples: Vec::new(),
-            per_cpu_samples: BTreeMap::new(),
+            last_sampled_at: Instant::now(),
+            last_update_count_by_shared_counter: Vec::new(),
+            last_update_count_by_per_cpu_entry: BTreeMap::new(),
         }
     }
 
@@ -157,12 +162,12 @@ impl TrafficSamples {
         last_id: CounterId,
         now: Instant,
     ) -> Result<()> {
-        if now.saturating_duration_since(self.last_round_at) < ROUND_INTERVAL {
+        if now.saturating_duration_since(self.last_sampled_at) < ROUND_INTERVAL {
             return Ok(());
         }
-        self.last_round_at = now;
-        maps.finish_per_cpu_handovers()?;
-        let previous_samples = mem::take(&mut self.per_cpu_samples);
+        self.last_sampled_at = now;
+        maps.finish_per_cpu_entry_reassignments()?;
+        let previous_samples = mem::take(&mut self.last_update_count_by_per_cpu_entry);
         for (index, (updates, challenger)) in self.find_busiest_shared_counters(maps, last_id) {
             let sample = maps.cpu_traffic.sum_over_cpus(index)?.update_count();
             let owner_updates = previous_samples
@@ -172,11 +177,12 @@ impl TrafficSamples {
                 .is_some_and(|owner_updates| updates / PER_CPU_TAKEOVER_RATE_FACTOR > owner_updates)
             {
                 let closed = maps
-                    .read_traffic_owner(index)
+                    .read_owner_of_per_cpu_entry(index)
                     .closed_for_handover_to(challenger);
                 maps.traffic_owners.set(index as usize, closed.0);
             } else {
-                self.per_cpu_samples.insert(index, sample);
+                self.last_update_count_by_per_cpu_entry
+                    .insert(index, sample);
             }
         }
         Ok(())
@@ -195,19 +201,23 @@ impl TrafficSamples {
             .map(|id| maps.read_shared_traffic(id).update_count());
         let samples: Vec<u64> = samples.collect();
         let mut busiest = BTreeMap::new();
-        for (id, (sample, previous)) in ids.zip(samples.iter().zip(&self.shared_samples)) {
+        for (id, (sample, previous)) in ids.zip(
+            samples
+                .iter()
+                .zip(&self.last_update_count_by_shared_counter),
+        ) {
             let updates = sample.saturating_sub(*previous);
             if updates >= BUSY_UPDATES_PER_ROUND && !maps.owns_per_cpu_entry(id) {
                 let best = busiest.entry(id.per_cpu_index()).or_insert((updates, id));
                 *best = (updates, id).max(*best);
             }
         }
-        self.shared_samples = samples;
+        self.last_update_count_by_shared_counter = samples;
         busiest
     }
 }
 
 /// Returns the positions of a counter's words in the `TRAFFIC` map.
-fn shared_word_indices(id: CounterId) -> [usize; TrafficCounters::WORDS] {
+fn counter_offsets_in_traffic_map(id: CounterId) -> [usize; TrafficCounters::WORDS] {
     std::array::from_fn(|word| id.0 as usize * TrafficCounters::WORDS + word)
 }

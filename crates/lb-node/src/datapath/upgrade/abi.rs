@@ -10,7 +10,7 @@ use crate::datapath::{
     attach::dispatcher::DISPATCHERS_DIR,
     error::{DatapathError, Result},
     maps::{
-        capacity::Capacities,
+        capacity::MapCapacities,
         dirs::{self, maps_dir},
         spec::MapGroup,
     },
@@ -22,7 +22,7 @@ use crate::datapath::{
 /// downgrade.
 pub(crate) fn move_full_size_maps_to_older_abi(
     pin_dir: &Path,
-    capacities: &Capacities,
+    capacities: &MapCapacities,
 ) -> Result<()> {
     let target = dirs::abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION);
     let are_full = MapGroup::ALL
@@ -46,7 +46,7 @@ impl Datapath {
         let dir = &self.options.pin_dir;
         let own = [
             maps_dir(dir),
-            dirs::agent_maps_dir(dir),
+            dirs::per_agent_run_maps_dir(dir),
             dirs::staging_dir(dir),
             dir.join(DISPATCHERS_DIR),
         ];

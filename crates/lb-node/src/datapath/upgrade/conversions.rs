@@ -48,12 +48,12 @@ const CONVERSIONS: &[Conversion] = &[
     Conversion {
         old_pins: &[OLD_FIRST_VERDICTS_PIN],
         new_maps: &[table::VERDICTS],
-        convert: convert_first_verdicts,
+        convert: convert_low_numbered_verdict_counts,
     },
     Conversion {
         old_pins: &[LATER_VERDICTS],
         new_maps: &[table::VERDICTS],
-        convert: convert_later_verdicts,
+        convert: convert_high_numbered_verdict_counts,
     },
 ];
 
@@ -64,7 +64,7 @@ impl PendingConversions {
     /// Finds the maps of earlier releases below `pin_dir` that need a conversion. Call it before the
     /// object is loaded: it unpins any maps in the new layout, which are stale because they date from
     /// before a downgrade.
-    pub(crate) fn prepare(pin_dir: &Path) -> Result<Self> {
+    pub(crate) fn find_and_unpin_stale_targets(pin_dir: &Path) -> Result<Self> {
         let (dir, mut pending) = (maps_dir(pin_dir), Vec::new());
         for conversion in CONVERSIONS {
             if conversion.old_pins.iter().all(|pin| dir.join(pin).exists()) {
@@ -129,13 +129,13 @@ fn convert_traffic(datapath: &Datapath, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn convert_first_verdicts(datapath: &Datapath, dir: &Path) -> Result<()> {
+fn convert_low_numbered_verdict_counts(datapath: &Datapath, dir: &Path) -> Result<()> {
     add_verdict_counts(datapath, dir, OLD_FIRST_VERDICTS_PIN, |hook, verdict| {
         (verdict < FIRST_VERDICT_COUNT).then_some(hook * FIRST_VERDICT_COUNT + verdict)
     })
 }
 
-fn convert_later_verdicts(datapath: &Datapath, dir: &Path) -> Result<()> {
+fn convert_high_numbered_verdict_counts(datapath: &Datapath, dir: &Path) -> Result<()> {
     add_verdict_counts(datapath, dir, LATER_VERDICTS, |hook, verdict| {
         Some(verdict.checked_sub(FIRST_VERDICT_COUNT)? * Hook::ALL.len() + hook)
     })

@@ -395,7 +395,7 @@ fn the_store_is_synced_once_every_kind_is_listed_or_known_to_be_absent() {
     let mut store = ObjectStore::new(TranslateOptions::default());
     for_each_table!(&mut store, table => { table.apply_event(list_error(404)); });
     assert!(!store.is_synced());
-    let problems = store.sync_error().problems;
+    let problems = store.incomplete_initial_list_error().problems;
     assert_eq!(problems.len(), 1);
     // The optional kinds, such as MetalLB's, are not reported.
     let expected = "Service, EndpointSlice, Node, Namespace, ConfigMap objects cannot be listed: 404 it \
@@ -435,13 +435,13 @@ fn an_invalid_metallb_config_map_falls_back_to_its_last_valid_version() {
         .services
         .apply_event(service_event("web", json!({}), "192.0.2.1"));
     store
-        .legacy_configs
+        .legacy_metallb_configs
         .apply_event(config_map_event(config_map("192.0.2.8-192.0.2.9")));
     assert_eq!(translate_store(&mut store).desired.pools.len(), 1);
 
     // The range is reversed, so the last valid version is used.
     store
-        .legacy_configs
+        .legacy_metallb_configs
         .apply_event(config_map_event(config_map("192.0.2.9-192.0.2.8")));
     let loaded = translate_store(&mut store);
     assert_eq!(service_names(&loaded), ["default/web:80"]);

@@ -178,7 +178,7 @@ proptest! {
 }
 
 fn poll(directory: &ManifestDirectory) -> Option<ChangedFiles> {
-    directory.find_changes(&directory.prepare_poll()())
+    directory.find_changes(&directory.build_directory_listing_task()())
 }
 
 /// Loads a directory, and reloads it once its timestamps are old enough to be trusted.
@@ -459,7 +459,9 @@ fn start_with_state(dir: &Path, state_dir: &Path) -> (LoadResult, ManifestDirect
 
 fn reload_and_save(directory: &mut ManifestDirectory) -> LoadResult {
     let result = directory.reload(&ChangedFiles::All);
-    directory.prepare_save().expect("a state directory")();
+    directory
+        .build_save_objects_task()
+        .expect("a state directory")();
     result
 }
 

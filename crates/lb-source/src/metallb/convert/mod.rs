@@ -68,7 +68,9 @@ pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSou
     let mut resources = MetalLbResources::default();
     let mut found_config = false;
     for document in &documents::split_documents(text) {
-        for (config_text, namespace) in extract_configs(&file, document, &mut diagnostics) {
+        for (config_text, namespace) in
+            extract_legacy_configs_with_namespaces(&file, document, &mut diagnostics)
+        {
             resources.extend(convert_config(&config_text, &namespace, &mut diagnostics));
             found_config = true;
         }
@@ -104,7 +106,7 @@ pub fn convert_file(name: &str, text: &str) -> Result<ConvertedFile, RejectedSou
 
 /// Returns the legacy configurations in a YAML document, each with the namespace for its generated
 /// resources.
-fn extract_configs(
+fn extract_legacy_configs_with_namespaces(
     file: &Arc<str>,
     document: &YamlDocument<'_>,
     diagnostics: &mut Diagnostics,

@@ -21,7 +21,7 @@ fn add_managed_lease<'a>(
     client: &str,
     record: DhcpLease,
 ) -> &'a mut LeaseRenewalState {
-    let state = LeaseRenewalState::take_over(&record);
+    let state = LeaseRenewalState::for_inherited_lease(&record);
     leases.records_by_client.insert(client.to_owned(), record);
     leases
         .leases_renewed_by_this_node

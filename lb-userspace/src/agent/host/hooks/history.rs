@@ -16,7 +16,7 @@ const CHECKS_TO_RECOVER: u8 = 5;
 
 /// A reason why packets do not reach a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Defect {
+pub(super) enum HookDefect {
     /// A program has been removed.
     Removed,
     /// Another TC program or filter ends the chain before Naru's.
@@ -25,7 +25,7 @@ pub(super) enum Defect {
 
 /// The result of one check of whether an interface's packets reach Naru's BPF programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Observation {
+pub(super) enum HookCheckResult {
     /// Packets reach Naru's programs: no other TC program runs before them, or a test frame has got
     /// through.
     Working,
@@ -33,7 +33,7 @@ pub(super) enum Observation {
     /// through.
     Unknown,
     /// One of Naru's programs has been detached, or a test frame has not reached it.
-    Defective(Defect),
+    Defective(HookDefect),
 }
 
 /// The recent checks and repairs of one interface.
@@ -41,18 +41,18 @@ pub(super) enum Observation {
 pub(super) struct HookHistory {
     lost_probes: u8,
     passed_checks: u8,
-    repairs: BTreeMap<Defect, u8>,
+    repair_count_by_defect: BTreeMap<HookDefect, u8>,
     /// The defect that has persisted despite repairs, with the reason. The interface serves no VIP
     /// while this is set.
-    pub(super) fault: Option<(Defect, String)>,
+    pub(super) unrepairable_defect: Option<(HookDefect, String)>,
 }
 
 impl HookHistory {
     /// Records the result of a check. Returns the defect to repair now, if any.
-    pub(super) fn record_check(&mut self, observation: Observation) -> Option<Defect> {
+    pub(super) fn record_check(&mut self, observation: HookCheckResult) -> Option<HookDefect> {
         let defect = match observation {
-            Observation::Unknown => return None,
-            Observation::Working => {
+            HookCheckResult::Unknown => return None,
+            HookCheckResult::Working => {
                 self.lost_probes = 0;
                 self.passed_checks += 1;
                 if self.passed_checks == CHECKS_TO_RECOVER {
@@ -60,19 +60,19 @@ impl HookHistory {
                 }
                 return None;
             }
-            Observation::Defective(defect) => defect,
+            HookCheckResult::Defective(defect) => defect,
         };
         self.passed_checks = 0;
         self.lost_probes += 1;
-        if defect != Defect::Removed && self.lost_probes < LOST_PROBES_BEFORE_BYPASSED {
+        if defect != HookDefect::Removed && self.lost_probes < LOST_PROBES_BEFORE_BYPASSED {
             return None;
         }
         self.lost_probes = 0;
-        let repairs = self.repairs.entry(defect).or_default();
+        let repairs = self.repair_count_by_defect.entry(defect).or_default();
         if *repairs < MAX_REPAIRS {
             *repairs += 1;
-        } else if self.fault.is_none() {
-            self.fault = Some((defect, "each repair is undone".to_owned()));
+        } else if self.unrepairable_defect.is_none() {
+            self.unrepairable_defect = Some((defect, "each repair is undone".to_owned()));
         }
         Some(defect)
     }
@@ -80,12 +80,15 @@ impl HookHistory {
 
 #[cfg(test)]
 mod tests {
-    use super::{Observation::*, *};
+    use super::{HookCheckResult::*, *};
 
-    const INGRESS: Defect = Defect::Bypassed(Direction::Ingress);
-    const EGRESS: Defect = Defect::Bypassed(Direction::Egress);
+    const INGRESS: HookDefect = HookDefect::Bypassed(Direction::Ingress);
+    const EGRESS: HookDefect = HookDefect::Bypassed(Direction::Egress);
 
-    fn list_repairs(history: &mut HookHistory, observations: &[Observation]) -> Vec<Defect> {
+    fn list_repairs(
+        history: &mut HookHistory,
+        observations: &[HookCheckResult],
+    ) -> Vec<HookDefect> {
         let repairs = observations
             .iter()
             .filter_map(|seen| history.record_check(*seen));
@@ -99,30 +102,30 @@ mod tests {
             list_repairs(history, &[Defective(INGRESS), Working].repeat(20)),
             []
         );
-        assert_eq!(history.fault, None);
+        assert_eq!(history.unrepairable_defect, None);
     }
 
     #[test]
     fn different_defects_in_a_row_are_repaired_without_a_fault() {
         let history = &mut HookHistory::default();
-        let defects = [Defect::Removed, EGRESS, EGRESS, INGRESS, INGRESS].map(Defective);
+        let defects = [HookDefect::Removed, EGRESS, EGRESS, INGRESS, INGRESS].map(Defective);
         assert_eq!(
             list_repairs(history, &defects),
-            [Defect::Removed, EGRESS, INGRESS]
+            [HookDefect::Removed, EGRESS, INGRESS]
         );
-        assert_eq!(history.fault, None);
+        assert_eq!(history.unrepairable_defect, None);
     }
 
     #[test]
     fn a_defect_that_keeps_returning_is_a_fault_until_the_interface_has_worked_for_a_while() {
         let history = &mut HookHistory::default();
-        let round = [Defective(Defect::Removed), Working, Unknown, Working];
+        let round = [Defective(HookDefect::Removed), Working, Unknown, Working];
         assert_eq!(list_repairs(history, &round.repeat(2)).len(), 2);
-        assert_eq!(history.fault, None);
-        assert_eq!(list_repairs(history, &round), [Defect::Removed]);
+        assert_eq!(history.unrepairable_defect, None);
+        assert_eq!(list_repairs(history, &round), [HookDefect::Removed]);
         list_repairs(history, &[Working; 2]);
-        assert!(history.fault.is_some());
+        assert!(history.unrepairable_defect.is_some());
         list_repairs(history, &[Working]);
-        assert_eq!(history.fault, None);
+        assert_eq!(history.unrepairable_defect, None);
     }
 }

@@ -9,14 +9,14 @@ mod history;
 use std::collections::BTreeMap;
 
 use anyhow::Context;
-use lb_common::hook_probe::Token;
+use lb_common::hook_probe::HookProbeToken;
 use lb_node::{
     datapath::{Datapath, Direction, HookPosition, InterfaceAttachment},
     hook_probe::HookProbeSender,
     net::Link,
 };
 
-use self::history::{Defect, HookHistory, Observation};
+use self::history::{HookCheckResult, HookDefect, HookHistory};
 use super::links::HostInterfaces;
 
 /// The number of ticks between two checks of the pod veths and bridge ports, which may be many.
@@ -38,7 +38,7 @@ struct InterfaceMonitor {
     /// The packet socket that sends test frames through the TC hooks. It is opened on first use.
     sender: Option<HookProbeSender>,
     /// The identifier of the test frame that the last check has sent through the TC hooks.
-    pending_probe: Option<Token>,
+    pending_probe: Option<HookProbeToken>,
 }
 
 impl HookMonitor {
@@ -67,16 +67,17 @@ impl HookMonitor {
                         .push(format!("{name}: checking the hooks failed: {error:#}"));
                     None
                 });
-            if let Some((defect, cause)) = &monitor.history.fault {
+            if let Some((defect, cause)) = &monitor.history.unrepairable_defect {
                 faults.insert(link.index, describe_fault(name, *defect, cause));
             }
-            defect != Some(Defect::Removed)
+            defect != Some(HookDefect::Removed)
         });
         // The probes of interfaces that are no longer attached would stay in their map.
         let abandoned = previous_monitors
             .into_values()
             .filter_map(|monitor| monitor.pending_probe);
-        let failures = abandoned.filter_map(|token| datapath.finish_hook_probe(token).err());
+        let failures =
+            abandoned.filter_map(|token| datapath.finish_probe_and_find_missed_hook(token).err());
         self.errors.extend(failures.map(|error| error.to_string()));
         let have_veths_lost_programs = self.check_veths_and_ports_if_due(datapath);
         for error in self
@@ -125,11 +126,11 @@ impl InterfaceMonitor {
         link: &Link,
         attachment: &InterfaceAttachment,
         datapath: &mut Datapath,
-    ) -> anyhow::Result<Option<Defect>> {
+    ) -> anyhow::Result<Option<HookDefect>> {
         let probe_result = self
             .pending_probe
             .take()
-            .map(|token| datapath.finish_hook_probe(token));
+            .map(|token| datapath.finish_probe_and_find_missed_hook(token));
         let probe_result = probe_result.transpose()?;
         let mut positions = Vec::new();
         for direction in Direction::BOTH {
@@ -143,25 +144,25 @@ impl InterfaceMonitor {
             _ if positions.contains(&HookPosition::Missing)
                 || datapath.has_lost_xdp(attachment) =>
             {
-                Observation::Defective(Defect::Removed)
+                HookCheckResult::Defective(HookDefect::Removed)
             }
-            _ if probe_mac.is_none() => Observation::Working,
-            None => Observation::Unknown,
-            Some(None) => Observation::Working,
-            Some(Some(direction)) => Observation::Defective(Defect::Bypassed(direction)),
+            _ if probe_mac.is_none() => HookCheckResult::Working,
+            None => HookCheckResult::Unknown,
+            Some(None) => HookCheckResult::Working,
+            Some(Some(direction)) => HookCheckResult::Defective(HookDefect::Bypassed(direction)),
         };
         let defect = self.history.record_check(observation);
         if let Some(defect) = defect {
             self.repair_defect(defect, link, datapath);
         }
-        if let Some(mac) = probe_mac.filter(|_| defect != Some(Defect::Removed)) {
+        if let Some(mac) = probe_mac.filter(|_| defect != Some(HookDefect::Removed)) {
             let sender = match self.sender.take() {
                 Some(sender) => sender,
                 None => HookProbeSender::open(link).context("opening a packet socket")?,
             };
             let token = datapath.start_hook_probe()?;
             if let Err(error) = sender.send(mac, token) {
-                datapath.finish_hook_probe(token)?;
+                datapath.finish_probe_and_find_missed_hook(token)?;
                 return Err(error).context("sending a probe");
             }
             (self.sender, self.pending_probe) = (Some(sender), Some(token));
@@ -169,22 +170,24 @@ impl InterfaceMonitor {
         Ok(defect)
     }
 
-    fn repair_defect(&mut self, defect: Defect, link: &Link, datapath: &mut Datapath) {
+    fn repair_defect(&mut self, defect: HookDefect, link: &Link, datapath: &mut Datapath) {
         let name = &link.name;
-        let is_news = self.history.fault.is_none();
+        let is_news = self.history.unrepairable_defect.is_none();
         match defect {
-            Defect::Removed if is_news => {
+            HookDefect::Removed if is_news => {
                 tracing::warn!("the programs on {name} were removed; attaching them again");
             }
-            Defect::Removed => {}
-            Defect::Bypassed(direction) => {
+            HookDefect::Removed => {}
+            HookDefect::Bypassed(direction) => {
                 match datapath.move_tc_program_to_front(link.index, direction) {
                     Ok(()) if is_news => tracing::warn!(
                         "{name}: another TC {} program ended the chain; Naru now runs before it",
                         direction.name()
                     ),
                     Ok(()) => {}
-                    Err(error) => self.history.fault = Some((defect, error.to_string())),
+                    Err(error) => {
+                        self.history.unrepairable_defect = Some((defect, error.to_string()));
+                    }
                 }
             }
         }
@@ -208,13 +211,13 @@ fn replace_hook_faults(links: &mut HostInterfaces, faults: BTreeMap<u32, String>
     previous != links.hook_faults
 }
 
-fn describe_fault(interface: &str, defect: Defect, cause: &str) -> String {
+fn describe_fault(interface: &str, defect: HookDefect, cause: &str) -> String {
     let (symptom, remedy) = match defect {
-        Defect::Removed => (
+        HookDefect::Removed => (
             "another program keeps removing Naru's programs".to_owned(),
             "find it with `tc monitor`, and exclude the interface in its configuration".to_owned(),
         ),
-        Defect::Bypassed(direction) => {
+        HookDefect::Bypassed(direction) => {
             let direction = direction.name();
             (
                 format!("another TC {direction} program ends the chain before Naru's"),

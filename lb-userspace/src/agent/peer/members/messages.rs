@@ -40,8 +40,11 @@ impl GossipState {
                 changes.push((name.clone(), "is down"));
             }
         }
-        for name in view.silent_members() {
-            if !previous_view.silent_members().any(|silent| silent == name) {
+        for name in view.failed_members_with_live_kernel() {
+            if !previous_view
+                .failed_members_with_live_kernel()
+                .any(|silent| silent == name)
+            {
                 tracing::warn!("{}", describe_silent_member(name));
                 changes.push((name.clone(), "is up, but its agent does not answer"));
             }
@@ -54,7 +57,7 @@ impl GossipState {
         }
         if let Some(warning) = self
             .describe_duplicate_node_name()
-            .filter(|_| view.namesake != previous_view.namesake)
+            .filter(|_| view.host_with_same_node_name != previous_view.host_with_same_node_name)
         {
             tracing::error!("{warning}");
         }
@@ -63,7 +66,10 @@ impl GossipState {
 
     /// Returns a warning if another host has this node's name.
     fn describe_duplicate_node_name(&self) -> Option<String> {
-        let (namesake, name) = (self.membership_view.namesake?, &self.node_name);
+        let (namesake, name) = (
+            self.membership_view.host_with_same_node_name?,
+            &self.node_name,
+        );
         let standby = if namesake.has_precedence {
             "this host"
         } else {

@@ -201,9 +201,9 @@ impl GossipState {
 
     /// Sets the VIP owners that gossip pings at the heartbeat interval, because this node would take
     /// over from them.
-    pub(crate) fn watch_vip_owners(&self, owners: BTreeSet<String>) {
+    pub(crate) fn set_vip_owners_to_ping(&self, owners: BTreeSet<String>) {
         if let Some(membership) = &self.membership {
-            membership.update_setting(|settings| &mut settings.watched_owners, owners);
+            membership.update_setting(|settings| &mut settings.vip_owners_to_ping, owners);
         }
     }
 

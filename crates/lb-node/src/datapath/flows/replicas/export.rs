@@ -14,13 +14,13 @@ use lb_common::{
     path_probe,
 };
 
-use super::types::{AffinityReplica, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ServiceSnapshot};
 use crate::datapath::{
     Datapath,
     error::Result,
     kernel::clock::current_tick,
     maps::{
-        flow_tables::set_bits,
+        flow_tables::positions_of_set_bits,
         shared::{CurrentMaps, MapSet},
     },
 };
@@ -46,14 +46,14 @@ pub struct ReplicaExporter {
     /// position here plus the length of `flow_versions`.
     affinities: Vec<Option<(ServiceClient, SessionAffinityEntry)>>,
     /// The time of the last scan, in ticks of about a second.
-    now: u32,
+    last_scan_tick: u32,
 }
 
 /// A summary of a flow entry. When it changes, the entry is sent to the other nodes again.
 #[derive(Clone, Copy)]
 struct FlowVersion {
     /// A hash of the flow entry without its expiry time.
-    identity: u64,
+    hash_without_expiry: u64,
     /// Whether the flow's idle timeout has been restarted, which shows that the flow has lasted longer
     /// than a tick (about a second).
     has_refreshed_idle_timer: bool,
@@ -71,7 +71,7 @@ impl FlowVersion {
         .wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Self {
             // The top bit keeps the word from being 0.
-            identity: (mixed ^ entry.0[0] << 32) & Self::IDENTITY_MASK | 1 << 63,
+            hash_without_expiry: (mixed ^ entry.0[0] << 32) & Self::IDENTITY_MASK | 1 << 63,
             has_refreshed_idle_timer: false,
             expires_at_tick: flow.expires_at_tick,
         }
@@ -79,14 +79,14 @@ impl FlowVersion {
 
     const fn from_word(word: u64) -> Self {
         Self {
-            identity: word & Self::IDENTITY_MASK,
+            hash_without_expiry: word & Self::IDENTITY_MASK,
             has_refreshed_idle_timer: word & Self::REFRESHED != 0,
             expires_at_tick: word as u32 & TICK_MASK,
         }
     }
 
     fn to_word(self) -> u64 {
-        self.identity
+        self.hash_without_expiry
             | (u64::from(self.has_refreshed_idle_timer) * Self::REFRESHED)
             | u64::from(self.expires_at_tick)
     }
@@ -95,7 +95,7 @@ impl FlowVersion {
     /// version causes an export. An entry whose expiry has merely been extended therefore gets one only
     /// once in a quarter of its timeout, and at the first extension if it may be a datagram flow.
     fn version_after_scan(self, current: Self, now: u32) -> Self {
-        if current.identity != self.identity {
+        if current.hash_without_expiry != self.hash_without_expiry {
             return current;
         }
         let extended_by = flow::ticks_left(current.expires_at_tick, self.expires_at_tick);
@@ -117,7 +117,7 @@ impl Datapath {
     /// Creates a handle that reads this node's flow entries and session affinities, for replication to
     /// other nodes.
     pub fn create_replica_exporter(&self) -> ReplicaExporter {
-        let capacity = self.largest_flow_entry_count() as usize;
+        let capacity = self.max_flow_table_capacity() as usize;
         ReplicaExporter {
             current_maps: self.current_maps.clone(),
             maps: self.maps.clone(),
@@ -128,7 +128,7 @@ impl Datapath {
             flow_versions: vec![0; capacity],
             exported_flow_bitmap: vec![0; capacity.div_ceil(u64::BITS as usize)],
             affinities: Vec::new(),
-            now: 0,
+            last_scan_tick: 0,
         }
     }
 }
@@ -176,22 +176,25 @@ impl ReplicaExporter {
     ///
     /// Fails if the clock or the session affinities cannot be read. The next scan then reports the
     /// changes.
-    pub fn scan(&mut self, includes_handshakes: impl Fn(Addr) -> bool) -> Result<Vec<u32>> {
+    pub fn scan_for_changed_entries(
+        &mut self,
+        includes_handshakes: impl Fn(Addr) -> bool,
+    ) -> Result<Vec<u32>> {
         self.switch_to_current_maps();
-        self.now = current_tick()?;
+        self.last_scan_tick = current_tick()?;
         let mut changed = self.scan_affinities()?;
         for (chunk, exported) in self.exported_flow_bitmap.iter_mut().enumerate() {
             let first = chunk as u32 * u64::BITS;
-            let candidates = self.maps.flow_tables.occupied_entries_from(first) | *exported;
+            let candidates = self.maps.flow_tables.read_occupancy_bitmask_from(first) | *exported;
             if candidates == 0 {
                 continue;
             }
-            for bit in set_bits(candidates) {
+            for bit in positions_of_set_bits(candidates) {
                 let entry = self.maps.flow_tables.read_packed_entry(first + bit);
                 let flow = Flow::from_entry(entry);
                 let is_exported = entry.is_occupied()
                     && flow.backend.index() != 0
-                    && !flow.is_expired(self.now)
+                    && !flow.is_expired(self.last_scan_tick)
                     && !flow.state.is_closed()
                     && (flow.state.contains(FlowState::CONFIRMED)
                         || self
@@ -202,7 +205,7 @@ impl ReplicaExporter {
                 let stored = &mut self.flow_versions[(first + bit) as usize];
                 let version = match is_exported {
                     true => FlowVersion::from_word(*stored)
-                        .version_after_scan(FlowVersion::from_entry(entry), self.now)
+                        .version_after_scan(FlowVersion::from_entry(entry), self.last_scan_tick)
                         .to_word(),
                     false => 0,
                 };
@@ -233,7 +236,9 @@ impl ReplicaExporter {
             // The iteration starts again whenever its current key is evicted.
             for entry in self.maps.affinity.map.iter().take(2 * MAX_AFFINITY_CLIENTS) {
                 let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
-                if frontends.contains_key(&client.service_index) && !affinity.is_expired(self.now) {
+                if frontends.contains_key(&client.service_index)
+                    && !affinity.is_expired(self.last_scan_tick)
+                {
                     current.insert(client, affinity);
                 }
             }
@@ -260,19 +265,20 @@ impl ReplicaExporter {
     }
 
     /// Returns the indices of all flow entries and session affinities that the last scan found for
-    /// replication to other nodes. [`Self::read`] takes such an index.
+    /// replication to other nodes. [`Self::read_replica`] takes such an index.
     pub fn list_exported_indices(&self) -> impl Iterator<Item = u32> {
         let chunks = (0..)
             .step_by(u64::BITS as usize)
             .zip(&self.exported_flow_bitmap);
-        let flows = chunks.flat_map(|(first, mask)| set_bits(*mask).map(move |bit| first + bit));
+        let flows = chunks
+            .flat_map(|(first, mask)| positions_of_set_bits(*mask).map(move |bit| first + bit));
         let affinities = (self.flow_versions.len() as u32..).zip(&self.affinities);
         flows.chain(affinities.filter_map(|(index, affinity)| affinity.map(|_| index)))
     }
 
     /// Returns the flow entry or session affinity at `index` in a form that another node can import, or
     /// `None` if there is none that it could use.
-    pub fn read(&self, index: u32) -> Option<Replica> {
+    pub fn read_replica(&self, index: u32) -> Option<Replica> {
         match (index as usize).checked_sub(self.flow_versions.len()) {
             None => self.read_flow(index).map(Replica::Flow),
             Some(position) => self.read_affinity(position).map(Replica::Affinity),
@@ -296,10 +302,10 @@ impl ReplicaExporter {
         }
         let backend = self.find_backend(flow.backend)?;
         let route = match (stored.snat_endpoint(), backend.mode()) {
-            (Some((source, port)), _) if source == tuple.dst => FlowRoute::VipSnat(port),
-            (_, ForwardingMode::Local) => FlowRoute::Local,
-            (None, ForwardingMode::Dsr) => FlowRoute::Dsr(backend.dsr_node_addr),
-            _ => FlowRoute::NodeSnat,
+            (Some((source, port)), _) if source == tuple.dst => FlowForwardingPath::VipSnat(port),
+            (_, ForwardingMode::Local) => FlowForwardingPath::Local,
+            (None, ForwardingMode::Dsr) => FlowForwardingPath::Dsr(backend.dsr_node_addr),
+            _ => FlowForwardingPath::NodeSnat,
         };
         // Most datagram flows are one request and one reply. Without the replies in sight, only the
         // passing of time tells the others apart.
@@ -309,9 +315,9 @@ impl ReplicaExporter {
         (is_tcp || is_long_lived).then(|| FlowReplica {
             tuple,
             backend: (backend.addr, backend.port),
-            route,
+            forwarding_path: route,
             state: flow.state,
-            idle_ticks: flow.idle_ticks(self.now, is_tcp),
+            idle_ticks: flow.idle_ticks(self.last_scan_tick, is_tcp),
         })
     }
 
@@ -323,7 +329,7 @@ impl ReplicaExporter {
             frontend: Frontend::new(key.addr, key.port, key.protocol),
             client: client.addr,
             backend: (backend.addr, backend.port),
-            ticks_left: affinity.ticks_left(self.now),
+            ticks_left: affinity.ticks_left(self.last_scan_tick),
         })
     }
 

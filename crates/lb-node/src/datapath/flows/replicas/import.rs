@@ -18,7 +18,10 @@ use lb_common::{
     ServiceClient, SessionAffinityEntry, Slot, Tuple, affinity_link::ServiceBackend, flow, hash,
 };
 
-use super::types::{AffinityReplica, DeadEnds, FlowReplica, FlowRoute, Replica, ServiceSnapshot};
+use super::types::{
+    AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
+    ServiceSnapshot,
+};
 use crate::{
     compile::image,
     datapath::{
@@ -57,7 +60,7 @@ pub struct ReplicaImporter {
     /// The addresses that other nodes no longer have. A flow entry that forwards to one of them is
     /// replaced by any replica of that flow.
     former_node_addresses: BTreeSet<Addr>,
-    dead_ends: DeadEnds,
+    nodes_dropping_datagrams: NodesDroppingDatagrams,
     has_warned_of_conntrack: bool,
 }
 
@@ -68,13 +71,13 @@ impl Datapath {
         ReplicaImporter {
             current_maps: self.current_maps.clone(),
             maps: self.maps.clone(),
-            largest_flow_entry_count: self.largest_flow_entry_count(),
+            largest_flow_entry_count: self.max_flow_table_capacity(),
             replicas_to_import_on_failover: Arc::clone(&self.resize.replicas_to_import_on_failover),
             slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
-            dead_ends: DeadEnds::default(),
+            nodes_dropping_datagrams: NodesDroppingDatagrams::default(),
             has_warned_of_conntrack: false,
         }
     }
@@ -96,8 +99,8 @@ impl ReplicaImporter {
 
     /// Sets the nodes that would drop a datagram flow. A flow that would be forwarded to one of them is
     /// not imported, so that it gets a new backend.
-    pub fn set_dead_ends(&mut self, dead_ends: &DeadEnds) {
-        self.dead_ends.clone_from(dead_ends);
+    pub fn set_nodes_dropping_datagrams(&mut self, dead_ends: &NodesDroppingDatagrams) {
+        self.nodes_dropping_datagrams.clone_from(dead_ends);
     }
 
     /// Returns the number of flows and session affinities that the maps can grow to hold.
@@ -151,7 +154,7 @@ impl ReplicaImporter {
             return;
         }
         let timeout = TICK * flow::ticks_left(new.flow.expires_at_tick, now);
-        if let Err(error) = net::insert_conntrack_entry(&new.translated, timeout)
+        if let Err(error) = net::insert_conntrack_entry(&new.tuple_after_nat, timeout)
             && !std::mem::replace(&mut self.has_warned_of_conntrack, true)
         {
             tracing::warn!(
@@ -190,7 +193,7 @@ impl ReplicaImporter {
         let last_packet = now.wrapping_sub(replica.idle_ticks);
         let without_nat = |backend: BackendId, dst: Addr| NewFlow {
             tuple,
-            translated: Tuple::new(tuple.src, tuple.src_port, dst, tuple.dst_port, 0),
+            tuple_after_nat: Tuple::new(tuple.src, tuple.src_port, dst, tuple.dst_port, 0),
             flow: Flow::new(
                 backend,
                 last_packet,
@@ -210,10 +213,10 @@ impl ReplicaImporter {
         // say which source port a flow was given after a collision.
         let by_dnat = || {
             let backend = with_mode(ForwardingMode::Local)?;
-            let port = backend.port_for(tuple.dst_port);
+            let port = backend.target_port_for(tuple.dst_port);
             let keeps_source = !replica.state.contains(FlowState::NAT);
             (backend.is_plain_server() && keeps_source).then(|| NewFlow {
-                translated: Tuple::new(
+                tuple_after_nat: Tuple::new(
                     tuple.src,
                     tuple.src_port,
                     backend.addr,
@@ -225,16 +228,16 @@ impl ReplicaImporter {
         };
         // A connection waits for a failed node. A datagram is better sent to a new backend.
         let through = |node: Addr| {
-            (replica.is_tcp() || !self.dead_ends.contains(tuple.dst, node))
+            (replica.is_tcp() || !self.nodes_dropping_datagrams.contains(tuple.dst, node))
                 .then(|| without_nat(BackendId::PREVIOUS_OWNER, node))
         };
-        match replica.route {
+        match replica.forwarding_path {
             // This node has seen every packet of the flow, and has chosen the backend itself.
-            FlowRoute::Dsr(_) if with_mode(ForwardingMode::Local).is_some() => None,
-            FlowRoute::Dsr(node) => by_dsr().or_else(|| through(node)),
-            FlowRoute::Local => by_dnat().or_else(by_dsr).or_else(|| through(origin?)),
-            FlowRoute::NodeSnat => through(origin?),
-            FlowRoute::VipSnat(snat_port) => {
+            FlowForwardingPath::Dsr(_) if with_mode(ForwardingMode::Local).is_some() => None,
+            FlowForwardingPath::Dsr(node) => by_dsr().or_else(|| through(node)),
+            FlowForwardingPath::Local => by_dnat().or_else(by_dsr).or_else(|| through(origin?)),
+            FlowForwardingPath::NodeSnat => through(origin?),
+            FlowForwardingPath::VipSnat(snat_port) => {
                 let modes = [
                     ForwardingMode::Nat,
                     ForwardingMode::Local,
@@ -255,7 +258,7 @@ impl ReplicaImporter {
                     tuple.dst,
                     snat_port,
                     backend.addr,
-                    backend.port_for(tuple.dst_port),
+                    backend.target_port_for(tuple.dst_port),
                     tuple.protocol,
                 );
                 let accepts_replies = self
@@ -263,7 +266,7 @@ impl ReplicaImporter {
                     .has_role(tuple.dst, AddressRoles::VIP_SNAT_REPLIES);
                 accepts_replies.then_some(NewFlow {
                     tuple,
-                    translated,
+                    tuple_after_nat: translated,
                     flow,
                     service_index,
                 })
@@ -295,7 +298,7 @@ impl ReplicaImporter {
 
     fn insert_flow(&self, new: &NewFlow, replica: &FlowReplica, now: u32) -> bool {
         let tables = &self.maps.flow_tables;
-        let reply = (new.translated.protocol != 0).then(|| new.translated.reversed());
+        let reply = (new.tuple_after_nat.protocol != 0).then(|| new.tuple_after_nat.reversed());
         let names_former_address = |stored: &StoredFlow| {
             let node = stored.serving_node();
             node.is_some_and(|node| self.former_node_addresses.contains(&node))
@@ -312,7 +315,7 @@ impl ReplicaImporter {
                 return false;
             }
             if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now).is_some() {
-                self.force_flow_lookup(new);
+                self.flag_slot_for_flow_table_lookup(new);
                 return true;
             }
         }
@@ -321,7 +324,7 @@ impl ReplicaImporter {
 
     /// Flags the Maglev slot of an imported flow so that its packets are looked up in the flow table.
     /// Otherwise they could go by hash alone to another backend than the entry names.
-    fn force_flow_lookup(&self, new: &NewFlow) {
+    fn flag_slot_for_flow_table_lookup(&self, new: &NewFlow) {
         let table = self.services.slot_tables.get(&new.service_index);
         let Some(table) = table.filter(|table| table.is_hash_based() && !table.has_affinity())
         else {

@@ -11,5 +11,8 @@ mod types;
 pub use self::{
     export::ReplicaExporter,
     import::ReplicaImporter,
-    types::{AffinityReplica, DeadEnds, FlowReplica, FlowRoute, Replica, ServiceSnapshot},
+    types::{
+        AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
+        ServiceSnapshot,
+    },
 };

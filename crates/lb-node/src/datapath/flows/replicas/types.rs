@@ -32,7 +32,7 @@ pub struct FlowReplica {
     /// ranges therefore find no such backend.
     pub backend: (Addr, Port),
     /// The way in which the exporting node reaches the backend.
-    pub route: FlowRoute,
+    pub forwarding_path: FlowForwardingPath,
     /// The flow's connection tracking state.
     pub state: FlowState,
     /// The time since the flow's last packet, in ticks of about a second.
@@ -41,7 +41,7 @@ pub struct FlowReplica {
 
 /// The way in which a node forwards a flow to its backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlowRoute {
+pub enum FlowForwardingPath {
     /// The backend is on the node itself.
     Local,
     /// The flow is forwarded by DSR to the node with this address.
@@ -77,7 +77,7 @@ impl Replica {
 
     /// Returns this flow entry or session affinity with `time` added to its idle time, or `None` if it
     /// has expired by then.
-    pub fn aged(mut self, time: Duration) -> Option<Self> {
+    pub fn with_added_idle_time(mut self, time: Duration) -> Option<Self> {
         let ticks = duration_to_ticks(time);
         match &mut self {
             Self::Flow(flow) => {
@@ -129,7 +129,7 @@ impl Datapath {
             port_ranges: self.mirrors.port_ranges.entries.clone(),
             slot_tables: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.clone(),
-            backends_kept_for_affinities: (self.applied_image())
+            backends_kept_for_affinities: (self.last_applied_map_contents())
                 .map(|image| image.backends_kept_for_affinities.clone())
                 .unwrap_or_default(),
         }
@@ -139,14 +139,14 @@ impl Datapath {
 /// The other nodes that no longer serve the datagram flows that are forwarded to them. Such a flow gets
 /// a new backend, whereas a TCP connection waits for its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DeadEnds {
+pub struct NodesDroppingDatagrams {
     /// The addresses of the nodes that are down, or whose programs are gone.
     pub failed_nodes: BTreeSet<Addr>,
     /// Pairs of a VIP and the address of a node that has no backend for it.
     pub nodes_without_backend: BTreeSet<(Addr, Addr)>,
 }
 
-impl DeadEnds {
+impl NodesDroppingDatagrams {
     /// Returns whether `node` would drop a datagram for `vip`.
     pub fn contains(&self, vip: Addr, node: Addr) -> bool {
         self.failed_nodes.contains(&node) || self.nodes_without_backend.contains(&(vip, node))

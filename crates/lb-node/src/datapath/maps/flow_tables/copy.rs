@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use lb_common::{Flow, FlowState, PackedTableEntry, Protocol, flow::ticks_left};
 
-use super::{FlowTables, NewFlow, StoredFlow, WORD0, WORD1, set_bits};
+use super::{FlowTables, NewFlow, StoredFlow, WORD0, WORD1, positions_of_set_bits};
 
 /// The remaining lifetime, in ticks of about a second, below which a restart of a flow's timeout is
 /// copied to the new table at once. With more time left, that can wait for the next complete copy pass,
@@ -24,7 +24,7 @@ pub(crate) struct FlowTableCopy {
     copied_entry_bitmap: Vec<u64>,
     /// For each entry of the old flow table: its two 64-bit words when it was last copied, and its index
     /// in the new table. Plain integers leave the pages unallocated until flows use them.
-    records: Vec<[u64; 3]>,
+    copied_words_and_target_indices: Vec<[u64; 3]>,
 }
 
 impl FlowTableCopy {
@@ -35,7 +35,7 @@ impl FlowTableCopy {
             source,
             target,
             copied_entry_bitmap: vec![0; capacity.div_ceil(u64::BITS as usize)],
-            records: vec![[0; 3]; capacity],
+            copied_words_and_target_indices: vec![[0; 3]; capacity],
         }
     }
 
@@ -70,11 +70,13 @@ impl FlowTableCopy {
         for chunk in 0..self.copied_entry_bitmap.len() {
             let first = chunk as u32 * u64::BITS;
             let copied_entry_bitmap = self.copied_entry_bitmap[chunk];
-            for bit in set_bits(self.source.occupied_entries_from(first) | copied_entry_bitmap) {
+            for bit in positions_of_set_bits(
+                self.source.read_occupancy_bitmask_from(first) | copied_entry_bitmap,
+            ) {
                 let index = first + bit;
                 let current = self.source.read_packed_entry(index);
                 if copied_entry_bitmap >> bit & 1 != 0 {
-                    let [word0, word1, _] = self.records[index as usize];
+                    let [word0, word1, _] = self.copied_words_and_target_indices[index as usize];
                     let copied = PackedTableEntry([word0, word1]);
                     if copied == current || can_wait(copied, current) {
                         continue;
@@ -101,7 +103,7 @@ impl FlowTableCopy {
     /// Brings the copy of a changed entry up to date, and returns whether that succeeded. Returns
     /// `None` if the entry no longer holds the flow that was copied, or the copy is gone.
     fn update_or_remove_copy(&mut self, index: u32, now: u32) -> Option<bool> {
-        let [word0, word1, copy_index] = self.records[index as usize];
+        let [word0, word1, copy_index] = self.copied_words_and_target_indices[index as usize];
         let copied = Flow::from_entry(PackedTableEntry([word0, word1]));
         let copy = self.target.read_flow(copy_index as u32)?;
         if (copy.raw_entry.0[0] ^ word0) & PackedTableEntry::FINGERPRINT_MASK != 0 {
@@ -162,7 +164,7 @@ impl FlowTableCopy {
 
     fn record_copy(&mut self, stored: &StoredFlow, copy_index: u32) {
         let (index, PackedTableEntry([word0, word1])) = (stored.flow_table_index, stored.raw_entry);
-        self.records[index as usize] = [word0, word1, copy_index.into()];
+        self.copied_words_and_target_indices[index as usize] = [word0, word1, copy_index.into()];
         self.copied_entry_bitmap[(index / u64::BITS) as usize] |= 1 << (index % u64::BITS);
     }
 }
@@ -175,9 +177,9 @@ impl StoredFlow {
         }
         NewFlow {
             tuple: self.tuple,
-            translated,
+            tuple_after_nat: translated,
             flow: self.flow,
-            service_index: self.origin.tag_service_index(self.service_index),
+            service_index: self.origin.pack_with_service_index(self.service_index),
         }
     }
 

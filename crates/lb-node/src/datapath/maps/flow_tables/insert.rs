@@ -13,7 +13,7 @@ pub(crate) struct NewFlow {
     /// The tuple as sent by the client.
     pub(crate) tuple: Tuple,
     /// The tuple after NAT. The flow gets a reply entry unless the protocol is 0.
-    pub(crate) translated: Tuple,
+    pub(crate) tuple_after_nat: Tuple,
     pub(crate) flow: Flow,
     pub(crate) service_index: u32,
 }
@@ -37,18 +37,18 @@ impl FlowTables {
             let flows = candidate_indices(key).filter_map(|index| self.read_flow(index));
             let mut expired = flows.filter(|stored| stored.flow.is_expired(now));
             expired.find(|stored| self.remove(stored))?;
-            self.flows.lock_free_entry(key)
+            self.flows.find_and_lock_free_entry(key)
         };
         if self.flows.indices_with_fingerprint(key).next().is_some() {
             return None;
         }
         let index = self
             .flows
-            .lock_free_entry(key)
+            .find_and_lock_free_entry(key)
             .or_else(lock_expired_entry)?;
         self.remove_reply_entry(self.read_service_and_reply_index(index)[1], index);
         self.write_tuples(index, new, FlowTuples::NO_INDEX);
-        if new.translated.protocol != 0 {
+        if new.tuple_after_nat.protocol != 0 {
             let Some(reply_index) = self.insert_reply_entry(index, key, new, now) else {
                 self.flows.free_entry(index);
                 return None;
@@ -67,7 +67,7 @@ impl FlowTables {
     }
 
     fn write_tuples(&self, index: u32, new: &NewFlow, reply_index: u32) {
-        let tuples = [new.tuple, new.translated].map(|tuple| tuple.to_words());
+        let tuples = [new.tuple, new.tuple_after_nat].map(|tuple| tuple.to_words());
         let indices = join_words(new.service_index, reply_index);
         let words = tuples.into_iter().flatten().chain([indices]);
         for (offset, word) in (index as usize * FLOW_TUPLES_WORDS..).zip(words) {
@@ -85,8 +85,8 @@ impl FlowTables {
         now: u32,
     ) -> Option<u32> {
         let replies = &self.replies;
-        let key = replies.hash_tuple(&new.translated.reversed(), self.hash_secret.get(0));
-        let index = replies.lock_free_entry(key)?;
+        let key = replies.hash_tuple(&new.tuple_after_nat.reversed(), self.hash_secret.get(0));
+        let index = replies.find_and_lock_free_entry(key)?;
         // The fields of `ReverseNatData` after the first, which is the entry's second word.
         let fields = [key.hash].into_iter().chain(new.tuple.to_words());
         let fields = fields.chain([join_words(new.flow.backend.0, new.service_index)]);
@@ -123,7 +123,7 @@ impl<B: BucketLayout> BucketTable<B> {
     }
 
     /// Locks a free entry in the emptier of the key's two buckets, and returns its index.
-    fn lock_free_entry(&self, key: HashedTuple) -> Option<u32> {
+    fn find_and_lock_free_entry(&self, key: HashedTuple) -> Option<u32> {
         let is_free = |index: &u32| self.read_first_word_of_entry(*index) == PackedTableEntry::FREE;
         let buckets = [key.second_bucket, key.first_bucket].into_iter();
         let bucket =

@@ -102,7 +102,7 @@ impl StoredFlow {
 
     /// Returns whether this is a client's flow that has not ended at tick `now`. A TCP connection counts
     /// once its handshake is complete.
-    pub(crate) fn is_open(&self, now: u32) -> bool {
+    pub(crate) fn is_established_client_flow(&self, now: u32) -> bool {
         let state = self.flow.state;
         (self.tuple.protocol != Protocol::Tcp as u8 || state.contains(FlowState::CONFIRMED))
             && !state.is_closed()
@@ -141,7 +141,8 @@ impl FlowTables {
         let sample_len = self.flows.capacity.min(SAMPLED_ENTRIES);
         let chunks = (0..sample_len).step_by(u64::BITS as usize);
         let occupied = chunks.flat_map(|first| {
-            set_bits(self.occupied_entries_from(first)).map(move |bit| first + bit)
+            positions_of_set_bits(self.read_occupancy_bitmask_from(first))
+                .map(move |bit| first + bit)
         });
         let is_live =
             |index: &u32| !Flow::from_entry(self.flows.read_entry(*index)).is_expired(now);
@@ -271,7 +272,7 @@ impl FlowTables {
     }
 
     /// Returns a bitmask of the occupied entries among the 64 that start at index `first`.
-    pub(crate) fn occupied_entries_from(&self, first: u32) -> u64 {
+    pub(crate) fn read_occupancy_bitmask_from(&self, first: u32) -> u64 {
         let [offset, _] = BucketTable::<FlowBucket>::word_offsets(first);
         occupied_flow_entries(self.flows.words.words_from(offset))
     }
@@ -295,7 +296,7 @@ impl FlowTables {
         };
         let translated = tuple(1);
         let [tagged_service, reply_index] = self.read_service_and_reply_index(index);
-        let (origin, service_index) = FlowOrigin::split_service_index(tagged_service);
+        let (origin, service_index) = FlowOrigin::unpack_origin_and_service_index(tagged_service);
         let reply_entry = self.replies.read_entry(reply_index);
         let has_reply_entry = reply_entry.is_occupied() && reply_entry.0[1] as u32 == index;
         let stored = StoredFlow {
@@ -390,7 +391,7 @@ pub(crate) fn random_secret() -> u64 {
 }
 
 /// Returns the positions of the bits that are set in `mask`, lowest first.
-pub(crate) fn set_bits(mut mask: u64) -> impl Iterator<Item = u32> {
+pub(crate) fn positions_of_set_bits(mut mask: u64) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let bit = (mask != 0).then(|| mask.trailing_zeros())?;
         mask &= mask - 1;

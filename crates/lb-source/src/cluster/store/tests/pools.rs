@@ -88,12 +88,12 @@ fn the_newer_object_loses_a_conflict_between_a_pool_and_the_metallb_config_map()
     // The pool has the same name as the ConfigMap's pool, or overlaps its addresses.
     for name in ["lan", "over"] {
         let mut running = store_with_allocations(&web);
-        running.legacy_configs.apply_event(map());
+        running.legacy_metallb_configs.apply_event(map());
         translate_store(&mut running);
         running.pools.apply_event(pool_event(name, 2025));
         let mut restarted = store_with_allocations(&web);
         restarted.pools.apply_event(pool_event(name, 2025));
-        restarted.legacy_configs.apply_event(map());
+        restarted.legacy_metallb_configs.apply_event(map());
         for store in [&mut running, &mut restarted] {
             assert_eq!(
                 pool_ranges(store, "lan"),
@@ -103,14 +103,14 @@ fn the_newer_object_loses_a_conflict_between_a_pool_and_the_metallb_config_map()
         }
         // The pool takes effect once the ConfigMap is deleted, as after a migration to CRDs.
         running
-            .legacy_configs
+            .legacy_metallb_configs
             .apply_event(with_event_type(map(), Event::Delete));
         assert_eq!(pool_ranges(&mut running, name), ["192.0.2.13-192.0.2.19"]);
     }
     // The ConfigMap loses if it was modified more recently than the pool.
     let mut restarted = store_with_allocations(&web);
     restarted.pools.apply_event(pool_event("over", 2020));
-    restarted.legacy_configs.apply_event(map());
+    restarted.legacy_metallb_configs.apply_event(map());
     assert_eq!(
         pool_ranges(&mut restarted, "over"),
         ["192.0.2.13-192.0.2.19"]
