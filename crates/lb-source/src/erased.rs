@@ -31,7 +31,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Erased<T> {
     }
 }
 
-/// The message for a deserializer that does not call a seed or a visitor exactly once.
+/// The error message for a deserializer that calls a seed or a visitor never, or more than once.
 const NOT_ONE_VALUE_MESSAGE: &str = "the deserializer gave no value, or more than one";
 
 /// One `visit_*` method of serde's [`Visitor`] with its argument, as a value that can be passed to a trait
@@ -351,7 +351,8 @@ impl<'de> Visitor<'de> for VisitorShim<'_> {
 #[derive(Debug, thiserror::Error)]
 #[error("{self:?}")]
 enum Error {
-    /// The deserializer has failed, and its [`ErasedInput`] holds the error.
+    /// The wrapped concrete deserializer has failed. Its own error is stored in the [`ErasedInput`]
+    /// that wraps it.
     OfSource,
     Protocol,
     OfVisitor(Box<VisitorError>),

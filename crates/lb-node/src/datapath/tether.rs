@@ -29,11 +29,12 @@ use super::{
     pin_dir::create_private_dir,
 };
 
-/// The directory in which each agent's tether is mounted: an empty network namespace whose end stops
-/// the BPF programs. It is below the kubelet's directory, so a reset of the node unmounts it.
+/// The directory in which each agent mounts an empty network namespace, called its tether. A reset of
+/// the node unmounts everything below the kubelet's directory, including this namespace, and the BPF
+/// programs then stop serving.
 pub const TETHER_MOUNT_DIR: &str = "/var/lib/kubelet/plugins/naru.dev";
-/// The name of the array of maps whose only entry is the device map, in which the BPF programs check
-/// that the node has not been reset.
+/// The name of the BPF array of maps through which the programs reach the device map `DEVICE_MAP`. They
+/// look into that device map to check that the node has not been reset, as by `kubeadm reset`.
 const TETHER_OUTER_MAP: &str = table::TETHER.name;
 /// The name of the BPF device map, and of its pin, that holds the loopback device of an empty network
 /// namespace. The kernel removes that entry when a reset of the node unmounts the namespace.
@@ -109,7 +110,8 @@ fn create_device_map() -> Result<DevMap<MapData>, XdpMapError> {
     Ok(devices)
 }
 
-/// Moves this thread into a new network namespace, and mounts that in place of any earlier one.
+/// Moves this thread into a new network namespace, and bind-mounts the namespace at `mount_point`,
+/// replacing any earlier mount there.
 fn enter_mounted_namespace(mount_point: &Path) -> io::Result<()> {
     match umount2(mount_point, MntFlags::MNT_DETACH) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}

@@ -48,8 +48,9 @@ pub struct LeaseGrant {
     pub lease: GrantedLease,
     /// The lease's deadlines.
     pub timers: LeaseTimers,
-    /// Another address that the server has offered in place of the one that it has granted again, as it
-    /// does after a reservation.
+    /// A different address that the server offered while the client was extending its lease, for
+    /// example because a reservation was added. The client ignored the offer and kept its current
+    /// address.
     pub ignored_offer: Option<Ipv4Addr>,
 }
 
@@ -83,7 +84,8 @@ pub(super) struct Exchange<'a, F> {
     goal: LeaseGoal,
     is_address_acceptable: F,
     state: State,
-    /// The time at which the state was entered, from which a granted lease counts.
+    /// The time at which the current state was entered. If a lease is granted in this state, its lease
+    /// time starts at this instant.
     state_entered_at: Instant,
     transmission_count: u32,
     timeout_at: Instant,

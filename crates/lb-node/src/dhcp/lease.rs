@@ -78,8 +78,9 @@ impl LeaseTimers {
         }
     }
 
-    /// Returns the time of the next attempt after one that failed: halfway to T2 or, after T2, to
-    /// the expiry. Returns `None` if the lease has expired.
+    /// Returns when to try again after a failed attempt to extend the lease: halfway to the rebinding
+    /// time (T2), or halfway to the expiry if the attempt started after T2. The delay is limited to
+    /// `RETRY_DELAY_RANGE`. Returns `None` if the lease has expired.
     pub fn retry_at(&self, now: Instant, attempt_started_at: Instant) -> Option<Instant> {
         let next_stage_at = match attempt_started_at < self.rebind_at {
             true => self.rebind_at,

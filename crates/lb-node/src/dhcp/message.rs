@@ -144,8 +144,9 @@ impl Reply {
     }
 }
 
-/// Returns the value of an option, which may be split into several parts (RFC 3396). The value of a
-/// missing option is empty. An area ends at its first truncated option.
+/// Returns the value of the DHCP option `wanted_code`, concatenating its parts (RFC 3396), or an empty
+/// value if it is missing. `areas` are the fields of the message that hold options. Each is read only
+/// up to its first truncated option.
 fn read_concatenated_option_value(areas: &[&[u8]], wanted_code: u8) -> Vec<u8> {
     let mut value = Vec::new();
     for mut options in areas.iter().copied() {

@@ -36,7 +36,8 @@ const SK_DIAG_BPF_STORAGE_MAP_VALUE: u16 = 3;
 /// Aborts the connected or connecting TCP sockets of this network namespace that `should_abort`
 /// selects, as `ss --kill` does. Returns their number.
 ///
-/// `should_abort` gets the socket's real peer, and its value in the socket storage map `storage`.
+/// `should_abort` gets the peer address to which the kernel has actually connected the socket, and the
+/// socket's value in the BPF socket storage map `storage`.
 ///
 /// # Errors
 ///

@@ -90,8 +90,9 @@ pub fn for_each_conntrack_entry(mut visit: impl FnMut(Connection)) -> io::Result
 }
 
 /// Relaxes conntrack's window checks and timeouts for the TCP connections to `vips` that have crossed a
-/// bridge of this host. Their packets bypass the bridge, and so conntrack, while this node has their
-/// VIP, and cross it again afterwards.
+/// bridge of this host. While this node holds a VIP, the packets to it bypass the bridge, so conntrack
+/// misses them. Conntrack must still accept the connection when the VIP moves away and its packets
+/// cross the bridge again.
 ///
 /// # Errors
 ///

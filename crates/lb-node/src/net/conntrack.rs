@@ -1,4 +1,5 @@
-//! Tells conntrack about the connections of which it does not see every packet.
+//! Creates, adjusts and removes conntrack entries for connections whose packets partly bypass
+//! conntrack.
 
 use std::{io, net::IpAddr, time::Duration};
 
@@ -43,9 +44,9 @@ const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 /// byte.
 const BE_LIBERAL_FLAGS: [u8; 2] = [8, 8];
 
-/// Relaxes conntrack for a TCP connection most of whose packets will bypass it: it must not check the
-/// windows, or expire the entry early for lack of an ACK. `request` is the tuple of the client's
-/// packets. Does nothing if conntrack has no such entry.
+/// Relaxes the conntrack entry of a TCP connection whose packets will mostly bypass conntrack.
+/// Conntrack then neither checks the TCP windows nor expires the entry early for lack of an ACK.
+/// `request` is the tuple of the client's packets. Does nothing if conntrack has no such entry.
 ///
 /// # Errors
 ///

@@ -6,18 +6,21 @@ use std::{fs, io, path::Path};
 
 /// The directory of conntrack's sysctls. They appear when the module is loaded.
 const SYSCTL_DIR: &str = "/proc/sys/net/netfilter";
-/// The place at which `deploy/` mounts [`SYSCTL_DIR`], which is read-only in a container.
+/// The path at which the manifests in `deploy/` mount the host's [`SYSCTL_DIR`] for writing, because
+/// the container's own is read-only.
 const HOST_SYSCTL_DIR: &str = "/host/proc/sys/net/netfilter";
 
 /// The time for which Naru keeps an idle connection, in seconds.
 const IDLE_SECONDS: u32 = 26 * 3600;
 /// The time for which Naru and kube-proxy keep a half-closed connection, in seconds.
 const HALF_CLOSED_SECONDS: u32 = 3600;
-/// The table size that kube-proxy sets for each CPU. It counts at least [`MIN_CPUS`].
+/// The number of conntrack table entries that kube-proxy configures per CPU. A host with fewer than
+/// [`MIN_CPUS`] CPUs is treated as having that many.
 const ENTRIES_PER_CPU: u32 = 32_768;
 const MIN_CPUS: u32 = 4;
 
-/// Returns whether conntrack has entries in this network namespace. It has none unless a rule needs them.
+/// Returns whether conntrack has entries in this network namespace. The kernel tracks connections only
+/// if a firewall or NAT rule needs that.
 pub(super) fn is_conntrack_in_use() -> io::Result<bool> {
     Ok(read_sysctl("nf_conntrack_count")?.is_some_and(|count| count != 0))
 }

@@ -62,8 +62,8 @@ impl NetlinkClient {
         Ok(entry.iter().flat_map(egress_interfaces).collect())
     }
 
-    /// Whether routing rules or VRFs can give a forwarded packet another route than [`Self::route_to`]
-    /// reports, which looks up a packet of the host itself.
+    /// Returns whether routing rules or VRFs can route a forwarded packet differently from a packet
+    /// that the host itself sends. [`Self::route_to`] reports only the route of the latter.
     ///
     /// # Errors
     /// Fails if the kernel does not answer.

@@ -41,8 +41,9 @@ pub fn provoke_challenge_acks(flows: &[Tuple]) -> io::Result<()> {
     results.into_iter().collect()
 }
 
-/// Resets established connections of this host, each given as its local address and its peer. Returns
-/// the number of resets. It misses a connection whose packets do not reach any interface.
+/// Resets established TCP connections of this host's sockets, each given as (local address, peer
+/// address), and returns how many were reset. A connection is not reset if its packets pass no
+/// interface, because the socket's challenge ACK must be captured there.
 ///
 /// # Errors
 ///

@@ -52,7 +52,7 @@ const LOOSE_REVERSE_PATH_FILTER: i32 = 2;
 pub struct AliasRoute {
     /// The source address of the node's packets.
     pub source: IpAddr,
-    /// The size of the largest packet that reaches every backend.
+    /// The route's MTU: the size of the largest packet that can reach every backend.
     pub mtu: u32,
 }
 
@@ -130,10 +130,10 @@ fn create_veth_pair() -> io::Result<()> {
     )
 }
 
-/// Adds or replaces the two routes of one family that the node's own processes need to reach services.
-/// The alias prefix, whose addresses sockets use in place of frontends, is routed to the loopback
-/// interface. The hairpin source, a SNAT address for flows whose replies would otherwise pass no
-/// program, is routed to `veth`.
+/// Adds or replaces the two routes of one address family that the node's own processes need to reach
+/// services. The first leads the aliases (the addresses that sockets use in place of frontend
+/// addresses) to the loopback interface. The second leads the hairpin SNAT address to `veth`. Flows get
+/// that address as their source if their replies would otherwise pass none of Naru's BPF programs.
 ///
 /// # Errors
 ///

@@ -188,9 +188,10 @@ impl NetworkSnapshot {
         self.select_source_address(interface, ipv6, &BTreeSet::new())
     }
 
-    /// Selects as [`Self::preferred_source_address`] does, but prefers an IPv6 address in the prefix of
-    /// one of the `route_sources`, which the kernel has selected by RFC 6724. A connection to a unique
-    /// local address then does not depend on the provider's prefix.
+    /// Returns the interface's source address for new flows as [`Self::preferred_source_address`] does,
+    /// but prefers an IPv6 address in the same prefix as one of `route_sources`. Those are the source
+    /// addresses that the kernel has selected for routes (RFC 6724). A connection to a unique local
+    /// address thus does not depend on the prefix that the Internet provider assigns.
     fn select_source_address(
         &self,
         interface: u32,

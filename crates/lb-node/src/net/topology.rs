@@ -53,8 +53,7 @@ impl NetworkSnapshot {
         self
     }
 
-    /// Returns the subnets that an interface has a global address in. Host addresses (/32, /128) have
-    /// none.
+    /// Returns the subnets of the interface's global addresses, skipping /32 and /128 addresses.
     pub fn subnets(&self, interface: u32) -> impl Iterator<Item = IpNet> {
         let addresses = self.addresses.iter();
         addresses
@@ -86,8 +85,9 @@ impl NetworkSnapshot {
         }
     }
 
-    /// Returns the indices of the interfaces with an address that lead to no pod, such as a VPN, a
-    /// card, or a bridge of virtual machines. An empty bridge may be waiting for its first pod.
+    /// Returns the indices of the interfaces that have a global address and lead to no pod, such as a
+    /// VPN, a network card, or a bridge of virtual machines. A bridge without ports is left out,
+    /// because it may be waiting for its first pod.
     pub fn list_addressed_interfaces_without_pods(&self) -> impl Iterator<Item = u32> {
         let addresses = self.addresses.iter().filter(|address| address.global);
         let addressed: BTreeSet<u32> = addresses.map(|address| address.interface).collect();

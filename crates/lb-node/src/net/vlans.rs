@@ -6,8 +6,8 @@ use super::snapshot::{Link, LinkKind, NetworkSnapshot};
 
 impl NetworkSnapshot {
     /// Returns the VLANs whose frames reach one of `interfaces`, each as the parent's index and the
-    /// VLAN ID. These are the VLAN devices among them, and those below a bridge, bond or stacked
-    /// device among them.
+    /// VLAN ID. A VLAN counts if its device is one of `interfaces`, or is a lower device of one, such
+    /// as a port of a bridge or bond.
     pub fn find_vlans_leading_to(
         &self,
         interfaces: impl Iterator<Item = u32>,

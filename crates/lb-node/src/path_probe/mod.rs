@@ -75,8 +75,8 @@ pub enum ProbeLastSeenAt {
     ProbeForwarded,
     /// The backend's reply arrived at this host.
     ReplyArrived,
-    /// The reply left through the interface with this index, which the kernel program is not
-    /// attached to.
+    /// The reply left through the interface with this index, to which Naru's BPF programs are not
+    /// attached.
     ReplyLeftVia(u32),
 }
 

@@ -154,8 +154,8 @@ impl ApiServerFailoverClient {
     }
 
     /// Lists alternative API server addresses: those saved on disk and, in a pod, the peers of this
-    /// node's TCP connections to common API server ports. On the first start, only the kubelet's
-    /// connection reveals an address.
+    /// node's TCP connections to common API server ports. The peers matter on the first start, when
+    /// nothing has been saved yet and only the kubelet's connection reveals an address.
     async fn list_fallback_addresses(&self) -> Vec<SocketAddr> {
         let in_pod =
             env::var("KUBERNETES_SERVICE_HOST").is_ok_and(|host| host == self.configured_host());

@@ -344,8 +344,8 @@ impl<T: KubeObject> ObjectTable<T> {
         }
     }
 
-    /// Records, after a successful validation, the version of each object that was used as its last valid
-    /// version. `fallbacks` names the invalid objects, whose current version was not used.
+    /// Records, after a successful validation, the last valid version of each object. This is the
+    /// object's current version, unless `fallbacks` lists the object as invalid.
     pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
         self.has_changed = false;
         let objects = fallbacks

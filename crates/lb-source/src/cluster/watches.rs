@@ -274,8 +274,8 @@ where
     )
 }
 
-/// Returns the older API version if the server does not serve the newest one, so that the watch
-/// does not report the kind as missing.
+/// Returns `older` if the server does not serve the `newest` API version, so that the watch does not
+/// report the kind as missing. Returns `newest` otherwise.
 async fn select_api_version<K>((newest, older): (Api<K>, Option<Api<K>>)) -> Api<K>
 where
     K: Clone + std::fmt::Debug + DeserializeOwned,

@@ -82,9 +82,9 @@ pub(super) fn parse_floating_groups(
     groups
 }
 
-/// Adds a group of floating addresses to `groups`, and merges it with the earlier groups that have one of
-/// its link-local addresses on another interface. Only one node holds an address at a time, so those groups
-/// can only fail over together. Fails if their settings differ.
+/// Adds a group of floating addresses to `groups`. If an earlier group has the same link-local address
+/// on another interface, the two are merged: only one node holds an address at a time, so they can only
+/// fail over together. Fails if the settings of two such groups differ.
 fn add_group(
     groups: &mut Vec<FloatingGroup>,
     mut group: FloatingGroup,

@@ -253,8 +253,9 @@ fn validate_certificate_file(key: &str, path: &str) -> Result<PathBuf, Validatio
     validate_pem_file(key, path, "certificate", health::has_pem_certificate)
 }
 
-/// Checks that the file of the field `key` is readable and has the `expected` content. The agent
-/// reads it again for every check, so that a renewed certificate needs no reload.
+/// Checks that the PEM file at `path`, which the configuration field `key` names, is readable and has
+/// the `expected` content. The agent reads the file again for every health check, so that a renewed
+/// certificate needs no reload.
 fn validate_pem_file(
     key: &str,
     path: &str,

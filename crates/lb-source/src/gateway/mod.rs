@@ -1,9 +1,9 @@
 //! Gateway API support for TCP and UDP. Decides which Gateways, listeners and routes are accepted
 //! (a [`GatewayEvaluation`]), and derives their status from that, without any I/O.
 //!
-//! The agents and the controller reach the same result. [`crate::kubernetes`] turns each Gateway
-//! into an address request and each listener into a service, so later stages do not deal with
-//! routes.
+//! The node agents and the controller each run this evaluation, and reach the same result.
+//! [`crate::kubernetes`] turns each Gateway into an address request and each listener into a service,
+//! so later stages do not deal with routes.
 //!
 //! An invalid object never falls back to an earlier version: a route must lose a backend as soon as
 //! its ReferenceGrant is deleted, and the status must describe the current generation.

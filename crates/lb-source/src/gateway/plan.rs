@@ -18,7 +18,7 @@ pub(super) const CONTROLLER_NAME: &str = "naru.dev/naru";
 /// The condition reason for a Gateway that exceeds a limit.
 pub(crate) const OVER_LIMIT: &str = "Invalid";
 /// The separator in `NAMESPACE/gateway/NAME`, the name under which a Gateway requests addresses. No
-/// Service name can contain it, so the two cannot collide.
+/// Service name can contain it, so a Gateway's request never has the same name as a Service's.
 const GATEWAY_SEPARATOR: &str = "/gateway/";
 
 /// The acceptance state and route attachments of all Gateway API objects that concern Naru.
@@ -76,7 +76,8 @@ pub(crate) struct Gateway {
     pub(crate) annotation_validation_result: ConditionResult,
     pub(crate) annotations: Labels,
     pub(crate) labels: Labels,
-    /// The addresses requested in `spec.addresses`. `None` lets Naru allocate the address.
+    /// The addresses requested in `spec.addresses`. For an entry that is `None`, Naru chooses the
+    /// address.
     pub(crate) addresses: Vec<Option<IpAddr>>,
     pub(crate) listeners: Vec<Listener>,
 }

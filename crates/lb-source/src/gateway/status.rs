@@ -189,8 +189,8 @@ impl StatusBuilder<'_> {
         })
     }
 
-    /// Clears Naru's status from a Gateway whose class was deleted, because its address may now be
-    /// reallocated.
+    /// Returns a patch that clears the status that Naru wrote to a Gateway whose GatewayClass has been
+    /// deleted. The address in that status may now be allocated to another object.
     fn clear_status_of_classless_gateway(&self) -> Option<StatusPatch> {
         let before = &self.object.status;
         json_array_items(&before["conditions"])

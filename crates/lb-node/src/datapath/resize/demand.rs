@@ -23,9 +23,8 @@ use crate::{
     },
 };
 
-/// The divisor of a map's capacity that gives its threshold for growth: with 4, a map of connections
-/// grows once it is a quarter full. The free entries take the new connections that arrive until the
-/// larger maps are ready.
+/// A map of connections grows once its entry count exceeds its capacity divided by this number. The
+/// free entries take the new connections that arrive until the larger maps are ready.
 const GROWTH_THRESHOLD_DIVISOR: usize = 4;
 /// The LRU maps of [`MapGroup::Connections`].
 const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
@@ -43,8 +42,9 @@ impl Datapath {
         limit.max(self.maps.flow_tables.capacity())
     }
 
-    /// Grows the maps before returning if they cannot hold their current contents and `image` together.
-    /// Schedules their growth in the background if they will be nearly full.
+    /// Ensures that the BPF maps can hold their current contents and the desired contents `image`
+    /// together. A map that is too small grows before this returns, and one that will be nearly full
+    /// grows in the background.
     pub(crate) fn ensure_map_capacity_for_image(&mut self, image: &MapImage) -> Result<()> {
         let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);

@@ -30,7 +30,8 @@ pub(super) struct AttachedProgram {
     program: String,
 }
 
-/// Lists the links below `pin_dir` whose program `ebpf` has, and loads those programs.
+/// Lists the BPF links pinned below `pin_dir`, and loads from `ebpf` the new program for each of them.
+/// A link is left out if `ebpf` has no program for it.
 pub(super) fn list_links_and_load_programs(
     pin_dir: &Path,
     ebpf: &mut Ebpf,
@@ -68,7 +69,8 @@ pub(super) fn switch_links(
 }
 
 impl AttachedProgram {
-    /// Replaces the program. It is not an error if the interface or cgroup is gone.
+    /// Makes this link or filter run the program of the same name in `ebpf`. It is not an error if the
+    /// interface or cgroup is gone.
     fn switch_to(&self, pin_dir: &Path, ebpf: &mut Ebpf) -> Result<()> {
         let Self { pin, program } = self;
         if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {

@@ -11,9 +11,9 @@
 //! 4. One rename commits the staged maps. The agent switches every link, and ends the pause.
 //! 5. The agent merges what the old programs have written in the meantime.
 //!
-//! If the agent dies before the commit, the next one discards the staged maps, and afterwards it
-//! adopts them. No flow is lost either way, because the pause lasts until that agent has attached
-//! its own programs.
+//! If the agent dies before step 4, the next agent discards the staged maps. If it dies after the
+//! rename, the next agent adopts them. No flow is lost either way, because flow creation stays paused
+//! until the next agent has attached its own programs.
 
 mod demand;
 mod links;

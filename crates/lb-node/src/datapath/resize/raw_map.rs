@@ -31,7 +31,7 @@ pub(super) struct RawEntries {
     keys: Vec<u8>,
     values: Vec<u8>,
     key_and_value_size: (usize, usize),
-    /// Whether the map has no further entries.
+    /// Whether `keys` and `values` hold all entries of the map.
     pub(super) is_complete: bool,
 }
 
@@ -103,7 +103,8 @@ impl RawMap {
             .map(drop)
     }
 
-    /// Runs a command on one entry. Returns whether the key was found, and the value afterwards.
+    /// Runs the `bpf(2)` command `command` on the map entry with `key`. Returns whether the key was
+    /// found, and the contents of the `value` buffer after the call, which a lookup fills.
     fn run_bpf_command_on_entry(
         &self,
         command: bpf_cmd,

@@ -244,7 +244,8 @@ impl Datapath {
     /// slots, services, frontends, addresses. Old entries are removed in the reverse order, once
     /// nothing refers to them.
     ///
-    /// If the maps are too small for `image`, they grow first, which takes as long as a start.
+    /// If the maps are too small for `image`, they grow first. That reloads the BPF programs, and so
+    /// takes as long as starting the agent.
     pub fn apply(&mut self, image: &MapImage) -> Result<MapWriteCounts> {
         self.ensure_map_capacity_for_image(image)?;
         let mut applied = MapWriteCounts::default();
@@ -338,9 +339,10 @@ impl Datapath {
         Ok(count)
     }
 
-    /// Stops new flows to the backends that are kept only for existing flows. [`Self::add_backends`]
-    /// lets them accept new flows until the frontends are switched, because session affinities still
-    /// name them. Returns the number of backends written.
+    /// Stops new flows to the backends that `image` keeps only for existing flows, and returns the
+    /// number of backends written. Call it after the frontends have been updated. Until then, session
+    /// affinities still refer to these backends, so [`Self::add_backends`] does not stop their new
+    /// flows.
     fn stop_new_flows_to_replaced_backends(&mut self, image: &MapImage) -> Result<usize> {
         let mut count = 0;
         for index in &image.backends_kept_for_old_flows {

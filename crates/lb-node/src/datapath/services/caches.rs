@@ -137,8 +137,8 @@ fn any_device_lacks_native_xdp<'a>(mut devices: impl Iterator<Item = &'a Device>
     devices.any(|device| device.accepts_xdp_redirect == 0)
 }
 
-/// Returns the address filter bits, as word index and mask, that admit packets to `addresses` and
-/// replies from the backends in `local_backends`.
+/// Returns the bits to set in the fast path's Bloom filter of addresses, as word index and mask, so
+/// that it matches packets to `addresses` and replies from the backends in `local_backends`.
 fn address_filter_bits<'a>(
     addresses: impl Iterator<Item = (&'a Addr, AddressRoles)>,
     local_backends: impl Iterator<Item = &'a Frontend>,

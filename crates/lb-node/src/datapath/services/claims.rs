@@ -145,8 +145,8 @@ impl Datapath {
             .collect()
     }
 
-    /// Sets the nodes to which the BPF program relays each VIP's "packet too big" errors about unknown
-    /// connections.
+    /// Sets, for each VIP, the nodes to which the BPF program relays an ICMP "packet too big" error if
+    /// this node does not know the connection that the error refers to.
     ///
     /// # Errors
     ///

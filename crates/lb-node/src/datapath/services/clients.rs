@@ -95,8 +95,9 @@ impl Datapath {
     /// happens if a service index is reused, or if a backend leaves one service but still serves
     /// others.
     ///
-    /// Call it after obsolete services have been removed. Their indices are quarantined before
-    /// reuse, so they have no entries left by then.
+    /// Call it after obsolete services have been removed, so that it removes their affinity entries
+    /// too. A service index is reused only after a delay, so a new service inherits none of those
+    /// entries.
     pub(super) fn remove_stale_affinities(
         &mut self,
         change: &MapContentsChange<'_>,

@@ -1,5 +1,5 @@
-//! Timers of the drain window, during which stateless flows that started before a change keep their
-//! backend.
+//! Timers of the drain window: the period after a change during which older stateless flows (those
+//! without a flow table entry) keep their backend.
 //!
 //! - A changed slot keeps its previous backend for one window. After that, its packets still need a
 //!   flow lookup until no flow entry points to another backend (see [`Slot`]).
@@ -40,15 +40,15 @@ const REV_NAT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// reassigned slots, replaced lookup tables and reverse NAT entries.
 #[derive(Default)]
 pub(crate) struct DrainTimers {
-    /// The start of each draining slot's window, by slot index. Times are in deciseconds since
-    /// `clock` started, to save memory when there are many slots.
+    /// The time at which each lookup table slot began to drain its previous backend, by slot index.
+    /// Times are in deciseconds since `clock` started, to save memory when there are many slots.
     drain_start_decisecond_by_slot: BTreeMap<u32, u32>,
     clock: DecisecondClock,
     /// The previous slot table of each service, by service index, and the time when it was
     /// replaced.
     replaced_lookup_tables: BTreeMap<u32, (SlotTable, Instant)>,
-    /// Reverse NAT entries of removed local backends, by backend address, and the time of the
-    /// removal.
+    /// The time at which each local backend was removed, by backend address. The backend's reverse NAT
+    /// entry stays for a grace period from then.
     removal_time_by_local_backend: BTreeMap<Frontend, Instant>,
     /// Counter of updates to the backend lookup tables, which lets the flow garbage collector
     /// detect that slots changed while it ran.
@@ -276,8 +276,9 @@ impl Datapath {
         draining_slots.extend(slots.into_iter().map(|slot| (slot, now)));
     }
 
-    /// Makes packets to these newly gained VIPs consult the flow table. The previous owner may have
-    /// forwarded flows here by DSR whose entries point to a backend other than their slot's.
+    /// Makes packets to the VIPs in `gained`, which have just moved to this node, consult the flow
+    /// table. The node that had such a VIP before may have forwarded flows here by DSR, and their flow
+    /// entries may name a different backend than the hash would select.
     pub(super) fn force_flow_lookups_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
         self.update_slots_of_vips(gained, |slot| match slot.is_stateless() {
             true => slot.with_old_backend_flows(),
@@ -537,8 +538,8 @@ enum ExistingFlowsOrigin<'a> {
     RoundRobinTable,
     /// The flows started under the service's previous Maglev table.
     PreviousTable,
-    /// The flows started under the given Maglev table of another service, which served their ports
-    /// before.
+    /// The service's existing flows started under the given Maglev table, which belongs to another
+    /// service that served the same ports before.
     Predecessor(&'a PreviousServicesOfPorts, SlotTable),
 }
 

@@ -1,8 +1,9 @@
 //! Hands the clients of a service over to the new service that takes its ports, as when a port is
 //! widened to a range or a range is split.
 //!
-//! The new service has another index and other backends. Flows with an entry keep their backend, which
-//! `compile` leaves in the maps. Stateless flows and session affinities are led to the same server here.
+//! The new service has its own service index and backend IDs. A flow with a flow table entry keeps its
+//! old backend, which `compile` leaves in the maps. This module points session affinities, and flows
+//! without an entry, to the new backend that has the same IP address as their old one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -100,8 +101,9 @@ impl Datapath {
         })
     }
 
-    /// Returns the initial value of a new service's slot. Existing flows stay with the server of `old`,
-    /// the slot of the service that had the ports before, and new flows go to the backend of `desired`.
+    /// Returns the initial value of a lookup table slot for a new service that takes over another
+    /// service's ports. `old` is the corresponding slot of that other service. Existing flows stay with
+    /// the server that `old` selects, and new flows go to the backend of `desired`.
     pub(super) fn build_slot_from_replaced_service(
         &self,
         predecessors: &PreviousServicesOfPorts,
@@ -166,8 +168,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns the backend that has the same IP address as the backend `id`, in the new service that has
-    /// taken over the ports of `id`'s service.
+    /// Finds the counterpart of the old backend `id` in the new service that has taken over its
+    /// service's ports: the backend with the same IP address.
     fn find_successor_backend(
         &self,
         predecessors: &PreviousServicesOfPorts,

@@ -16,8 +16,9 @@ use crate::datapath::{
 /// instead of reset for a while. It can be moved to another thread.
 pub struct TcpResetSuppression {
     maps: CurrentMaps,
-    /// Whether resets are ever suppressed. They are not for the address of a Kubernetes API server,
-    /// whose clients reconnect at once after a reset but wait long for a silent connection.
+    /// Whether this handle suppresses resets at all. It is false in an agent that serves the address of a
+    /// Kubernetes API server, whose clients reconnect at once after a reset but wait long on a silent
+    /// connection.
     is_enabled: bool,
 }
 

@@ -22,18 +22,19 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of updates between two samples at which a traffic counter that all CPUs share counts as
 /// busy, and may get a per-CPU entry. At lower rates, CPUs hardly ever contend for its cache line.
 const BUSY_UPDATES_PER_ROUND: u64 = 1000;
-/// The factor by which a traffic counter must be busier than the one that has a per-CPU entry, to take
-/// that entry from it. It keeps two counters with similar rates from taking turns.
+/// A traffic counter takes over a per-CPU entry only if its update rate is more than this many times
+/// that of the entry's current owner. This keeps two counters with similar rates from taking turns.
 const PER_CPU_TAKEOVER_RATE_FACTOR: u64 = 2;
 
 /// The previous readings of the traffic counters. The update rates that follow from them decide which
 /// services and backends get per-CPU counters.
 pub(crate) struct TrafficSamples {
     last_sampled_at: Instant,
-    /// The update count of each shared counter in the last round, by counter ID.
+    /// The update count, at the last sampling, of each traffic counter that all CPUs share, by counter
+    /// ID.
     last_update_count_by_shared_counter: Vec<u64>,
-    /// The update count at the last sampling round of each per-CPU entry that a busy shared counter may
-    /// take over, by the entry's index.
+    /// The update count of per-CPU traffic counter entries at the last sampling, by entry index. An
+    /// entry is sampled only while another busy counter competes for it.
     last_update_count_by_per_cpu_entry: BTreeMap<u32, u64>,
 }
 
@@ -48,8 +49,9 @@ impl Datapath {
         self.maps.read_traffic(CounterId::of_backend(index))
     }
 
-    /// Gives the per-CPU counters to the busiest services and backends, so that CPUs do not contend
-    /// for the shared ones. Call it periodically. It changes no total.
+    /// Assigns the limited number of per-CPU traffic counters to the busiest services and backends, so
+    /// that CPUs do not contend for one cache line when they count that traffic. Call it periodically.
+    /// The reported packet and byte totals are not affected.
     pub fn give_per_cpu_counters_to_busiest(&mut self, now: Instant) -> Result<()> {
         let state = &self.cached_map_state;
         let mut services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
@@ -78,7 +80,8 @@ impl Datapath {
 }
 
 impl Maps {
-    /// Returns the total of a counter over its shared entry and all CPUs.
+    /// Returns the total of the traffic counter `id`: the entry that all CPUs share, plus its per-CPU
+    /// entry if it has one.
     fn read_traffic(&self, id: CounterId) -> Result<TrafficCounters> {
         let mut total = self.read_shared_traffic(id);
         if self.owns_per_cpu_entry(id) {
@@ -99,7 +102,8 @@ impl Maps {
         Ok(())
     }
 
-    /// Adds `traffic` to a counter's shared entry, which the programs may update at the same time.
+    /// Adds `traffic` to the entry of counter `id` that all CPUs share. The BPF programs may update
+    /// that entry at the same time.
     pub(crate) fn add_to_shared_traffic(&self, id: CounterId, traffic: TrafficCounters) {
         for (word, amount) in counter_offsets_in_traffic_map(id)
             .into_iter()
@@ -188,8 +192,9 @@ impl TrafficSamples {
         Ok(())
     }
 
-    /// Samples the shared counters. Returns the busiest one for each per-CPU index, with its number
-    /// of updates since the last round. Counters that are not busy are left out.
+    /// Samples the traffic counters that all CPUs share. Returns, by index of per-CPU entry, the
+    /// busiest counter that could take over that entry, with its number of updates since the last
+    /// sampling. Counters that are not busy are left out.
     fn find_busiest_shared_counters(
         &mut self,
         maps: &Maps,

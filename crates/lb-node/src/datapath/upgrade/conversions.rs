@@ -1,7 +1,8 @@
-//! Converts the maps whose layout has changed since a release.
+//! Converts the BPF maps of an earlier release whose layout differs from this version's.
 //!
-//! Each layout has its own pin name, so the release's programs keep their map until they are replaced.
-//! After a downgrade, the release creates its map anew. That map then wins at the next upgrade.
+//! Each layout has its own pin name, so the earlier release's programs keep their map until they are
+//! replaced. After a downgrade, the earlier release creates its map anew. The next upgrade converts
+//! that map again, and discards the stale map in the new layout.
 
 use std::path::Path;
 
@@ -61,9 +62,9 @@ const CONVERSIONS: &[Conversion] = &[
 pub(crate) struct PendingConversions(Vec<&'static Conversion>);
 
 impl PendingConversions {
-    /// Finds the maps of earlier releases below `pin_dir` that need a conversion. Call it before the
-    /// object is loaded: it unpins any maps in the new layout, which are stale because they date from
-    /// before a downgrade.
+    /// Finds the maps of earlier releases below `pin_dir` that need a conversion. If the target map of
+    /// such a conversion is already pinned, it is left over from before a downgrade, and is unpinned.
+    /// Call it before the BPF object is loaded, so that loading creates the target maps anew.
     pub(crate) fn find_and_unpin_stale_targets(pin_dir: &Path) -> Result<Self> {
         let (dir, mut pending) = (maps_dir(pin_dir), Vec::new());
         for conversion in CONVERSIONS {
