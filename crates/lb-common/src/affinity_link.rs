@@ -1,9 +1,10 @@
 //! Session affinity that a Service's ports and traffic policies share, so that a client reaches the
 //! same server through all of them.
 //!
-//! Each port and policy is a service of its own in the maps, with its own backend for the same server.
-//! `AFFINITY_LINKS` joins these backends in a ring, and a new flow writes its client's affinity for
-//! every member of the ring. Reading, expiring and replicating an affinity needs no link.
+//! In the BPF maps, each combination of port and traffic policy is a separate service, so one server
+//! has a different backend id in each. The `AFFINITY_LINKS` map joins the backends of one server in a
+//! circular list. A new flow records its client's affinity for every backend in that list. Only this
+//! write follows the list; reading, expiring and replicating an affinity do not.
 
 use crate::BackendId;
 

@@ -1,8 +1,9 @@
 //! Samples of clients' attempts to connect, from which the agent learns that clients get no answer.
 //!
-//! A client that repeats its SYN or its first data has not been answered, whatever the mode, the source
-//! address and the way back. The program keeps a few attempts for each backend, and counts their
-//! repeats. At a high rate, most attempts only read the time of their backend's last sample.
+//! A client that retransmits its SYN or its first data segment has received no answer. This holds for
+//! any forwarding mode, source address and return path. The BPF program samples a few attempts for each
+//! backend, and counts their retransmissions. At a high connection rate most attempts are not sampled,
+//! and cost only a read of the time of their backend's last sample.
 
 use crate::{BackendId, FlowState, Port, Tuple};
 
@@ -14,15 +15,15 @@ const SAMPLES_PER_ROW: u32 = 32;
 /// `ATTEMPTS`). Without it, a busy backend would fill its row at once, and then go unwatched until the
 /// samples expire.
 pub const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SAMPLES_PER_ROW;
-/// The time, in about milliseconds, for which a sampled connection attempt cannot be replaced by
-/// another. It covers two retransmissions of a SYN.
+/// The time for which a sampled connection attempt cannot be replaced by another, in units of about a
+/// millisecond. It is long enough to see two retransmissions of a SYN.
 const SAMPLE_LIFETIME: u32 = 6000;
 /// The binary logarithm of the time unit of sampled connection attempts. The unit is 2²⁰ ns, about a
 /// millisecond.
 pub const TIME_UNIT_BITS: u32 = 20;
-/// The time, in about milliseconds, that must pass after a sampled connection's last recorded packet
-/// before the next one counts as a retransmission. The first data segment follows the SYN after one
-/// round trip, and so is not counted.
+/// The minimum delay after a sampled connection's last recorded packet for the next packet to count as
+/// a retransmission, in units of about a millisecond. The delay keeps the original first data segment,
+/// which follows the SYN after one round trip, from being counted.
 const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 
 /// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
@@ -48,9 +49,9 @@ pub struct AttemptSample {
     pub last_sent_at: u32,
     /// The number of times that the SYN was repeated.
     pub syn_retransmissions: u8,
-    /// The number of times that the client's first data segment was seen about 0.5 s or more after the
-    /// last recorded packet. The first time need not be a retransmission, because the client may just
-    /// have waited.
+    /// The number of times that the client's first data segment arrived about 0.5 s or more after
+    /// `last_sent_at`. These are retransmissions, except perhaps the first: the client may just have
+    /// waited before sending its data.
     pub late_first_data_segments: u8,
     /// The outcome of the TCP handshake, as state flags. It is needed for connections that have no flow
     /// entry to read it from.
@@ -72,8 +73,9 @@ pub const fn sample_row_index(backend: BackendId) -> u32 {
     backend.index() % SAMPLE_ROW_COUNT as u32
 }
 
-/// Returns the position of a client's connection attempt within its backend's [`SampleRow`]. The lowest
-/// bit of the port is left out, because Linux gives `connect()` even ports.
+/// Returns the position of a client's connection attempt within its backend's [`SampleRow`], derived
+/// from the client's port. The port's lowest bit is ignored, because Linux prefers even source ports
+/// for `connect()`.
 #[inline(always)]
 pub const fn sample_index_in_row(client_port: Port) -> usize {
     (client_port.get() as usize >> 1) % SAMPLES_PER_ROW as usize

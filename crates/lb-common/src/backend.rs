@@ -14,9 +14,9 @@ pub struct BackendId(pub u32);
 impl BackendId {
     /// The id that means "no backend".
     pub const NONE: Self = Self(0);
-    /// Pseudo backend id for flows that started on the node that held the VIP before this one, and
-    /// are forwarded back to that node. No entry of the `BACKENDS` map has this id. If the
-    /// destination of the flow's translated tuple is not the VIP, it is the address of that node.
+    /// Pseudo backend id for flows that started on the node that held the VIP before this one, and are
+    /// forwarded back to that node. No entry of the `BACKENDS` map has this id. Such a flow's
+    /// translated tuple has either the VIP or that node's address as its destination.
     pub const PREVIOUS_OWNER: Self = Self(1 << Self::INDEX_BITS);
     /// Pseudo id for flows that a client opened to a backend's own IP address instead of to a VIP.
     pub const POD_IP: Self = Self(2 << Self::INDEX_BITS);
@@ -134,13 +134,15 @@ pub struct Backend {
     /// backend, or the backend's own if it is a server that runs no Naru. Unspecified in other modes.
     pub dsr_node_addr: Addr,
     /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
-    /// `dsr` it has the VIP itself, and in mode `local` this node is its gateway.
+    /// `dsr`, that machine has the VIP configured on an interface. In mode `local`, it uses this node
+    /// as its gateway.
     is_plain_server: u32,
     /// 1 while the backend is drained in a service with session affinity; otherwise 0. It then gets new
     /// flows only from the clients that already have an affinity to it.
     pub is_draining_with_affinity: u32,
-    /// The weight by which the algorithm `least-connections` divides the backend's open flows. It
-    /// is 0 if no service selects the backend that way, and its flows are then not counted.
+    /// The backend's weight for the `least-connections` algorithm, which compares backends by open
+    /// flows divided by weight. It is 0 if no service uses that algorithm for this backend; the
+    /// backend's open flows are then not counted.
     pub least_connections_weight: u32,
 }
 

@@ -69,12 +69,13 @@ impl ChecksumDelta {
         matches!(self.sum(), 0 | 0xffff)
     }
 
-    /// Detects checksum offload (`CHECKSUM_PARTIAL`) from how the kernel updated a checksum field,
-    /// from `before` to `after`, for this address change.
+    /// Returns whether a packet uses checksum offload (`CHECKSUM_PARTIAL`). `self` is the delta of an
+    /// address change. `before` and `after` are the packet's checksum field before and after the kernel
+    /// updated it for that change.
     ///
-    /// With offload the field holds the pseudo-header sum, so the delta is added to it. A finished
-    /// checksum holds the complement, so the delta is subtracted. A neutral delta fits both cases
-    /// and returns true.
+    /// With offload the field holds the pseudo-header sum, so the kernel adds the delta. A finished
+    /// checksum holds the complement of the sum, so the kernel subtracts the delta. A delta that
+    /// changes no checksum fits both cases, and the result is then true.
     #[inline(always)]
     pub const fn indicates_checksum_offload(self, before: u16, after: u16) -> bool {
         Self(self.0 + before as u64 + (!after) as u64).leaves_checksum_unchanged()

@@ -26,9 +26,9 @@ pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
 pub const BUCKETS: &str = "BUCKETS";
 /// Name of the `u64` global that holds the number of slots in the `SLOTS` map.
 pub const SLOT_COUNT: &str = "SLOT_COUNT";
-/// Name of the `u32` global that holds the threshold of the SYN flood defence: the growth of a
-/// service's half-open connections within about a second beyond which only retransmitted SYNs are
-/// accepted.
+/// Name of the `u32` global that holds the threshold of the SYN flood defence. Once a service's
+/// half-open connections have grown by this number within about a second, the service accepts only
+/// retransmitted SYNs.
 pub const HALF_OPEN_LIMIT: &str = "HALF_OPEN_LIMIT";
 /// Name of the `u64` global that holds the seed of the flow hash.
 pub const SEED: &str = "SEED";
@@ -95,7 +95,8 @@ pub const HOST_CACHE_LEN: usize = 1 << 12;
 pub const MAX_DEVICES: usize = 256;
 /// Capacity of the `BRIDGE_PORTS` map. A bridge has at most 1,023 ports.
 pub const MAX_BRIDGE_PORTS: usize = 1 << 12;
-/// Capacity of the `ATTACHED_VLANS` map. An attached interface may be on top of several VLANs.
+/// Capacity of the `ATTACHED_VLANS` map, which holds the VLANs that lead to an interface that Naru is
+/// attached to. One interface may need several entries, because VLANs can be stacked.
 pub const MAX_ATTACHED_VLANS: usize = 1 << 12;
 /// Default limit of the flow table, in flows.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;

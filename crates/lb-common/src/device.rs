@@ -215,7 +215,8 @@ impl Device {
     /// Returns the source MAC address for frames that this interface forwards to another node by
     /// DSR.
     ///
-    /// The address must differ between nodes, because switches learn its port.
+    /// The address must differ between nodes, because a switch learns from each source MAC address
+    /// which of its ports leads to the sender.
     #[inline(always)]
     pub const fn dsr_source_mac(&self) -> [u8; 6] {
         node_to_node_source_mac(self.mac, 0)

@@ -20,8 +20,9 @@ pub mod tcp_flag {
         flags & (SYN | FIN | RST) != 0
     }
 
-    /// Returns whether RST is set without ACK. TCP sends that in response to a segment of a
-    /// connection that it does not know (RFC 9293 section 3.10.7.1). It refuses a SYN with ACK set.
+    /// Returns whether RST is set without ACK. TCP sends such a reset in response to a segment of a
+    /// connection that it does not know (RFC 9293 section 3.10.7.1). In contrast, the reset that
+    /// refuses a SYN has ACK set.
     #[inline(always)]
     pub const fn is_rst_without_ack(flags: u8) -> bool {
         flags & (RST | ACK) == RST
@@ -57,8 +58,9 @@ pub const fn ticks_left(expires: u32, now: u32) -> u32 {
     expires.wrapping_sub(now) & TICK_MASK
 }
 
-/// Upper bound of all flow timeouts, in ticks. An entry with more time left has in fact expired. It
-/// stays recognizable as expired for 206 days, until the 24-bit tick wraps around.
+/// Upper bound of all flow timeouts, in ticks of about a second. The time until a flow entry expires is
+/// computed modulo 2²⁴, so a result above this bound means that the expiry time is in the past. This
+/// test works for 206 days after the expiry, until the 24-bit tick wraps around.
 pub const MAX_TIMEOUT_TICKS: u32 = (1 << MAX_TIMEOUT_BITS) - 1;
 /// Number of bits in `MAX_TIMEOUT_TICKS`, the upper bound of all flow timeouts.
 pub const MAX_TIMEOUT_BITS: u32 = 17;
@@ -85,9 +87,10 @@ pub const DATAGRAM_ACTIVE_TICKS: u32 = 20;
 /// Returns 1 if a flow is established and has had a packet recently, so that it must not be evicted,
 /// and 0 otherwise. `ticks_left` is the time until the flow expires, or 0 if it has expired.
 ///
-/// The remaining lifetime stands in for the protocol, which a flow entry does not store. The code
-/// has no branch, because the verifier would follow it for each entry of a bucket. The BPF program
-/// passes an optimisation barrier as `opaque`, which keeps the compiler from adding one.
+/// The idle limit depends on the protocol, which a flow entry does not store. The protocol is inferred
+/// from `ticks_left`, because established TCP flows have a far longer timeout than others. The code is
+/// branch-free, because the verifier would explore a branch once for each entry of a bucket. The BPF
+/// program passes an optimisation barrier as `opaque`, so that the compiler adds no branch.
 #[inline(always)]
 pub fn is_active_branchless(state: FlowState, ticks_left: u32, opaque: impl Fn(u64) -> u64) -> u64 {
     let is_active_tcp =
@@ -156,10 +159,10 @@ pub const fn can_skip_timeout_refresh(until: u32, now: u32) -> bool {
 /// flow's idle timeout.
 const MAX_SKIP_REFRESH_TICKS: u32 = 64;
 
-/// A special key in the `RESET_HOLDS` map, whose other keys are VIPs. Until its entry expires, a
-/// backend's TCP segment that matches no flow is dropped, because another node may still be replicating
-/// the flow's entry to this one. This applies to servers in mode `dnat`, and to replies to a floating
-/// address.
+/// A special key in the `RESET_HOLDS` map, whose other keys are VIPs. While this key has an unexpired
+/// entry, a backend's TCP segment that matches no flow is dropped, because the flow's entry may still
+/// be on its way from another node. This applies to segments from servers in mode `dnat`, and to
+/// segments addressed to a floating IP address.
 pub const DROP_UNMATCHED_REPLIES_KEY: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
@@ -414,9 +417,10 @@ impl Flow {
         ticks_left(self.expires_at_tick, now) > MAX_TIMEOUT_TICKS
     }
 
-    /// Returns whether a packet at tick `now` may still use this entry. That is so if the entry has not
-    /// expired, or if the flow was established until an RST, which the receiver may have ignored. Such
-    /// an entry expires soon, so that any new flow may replace it, but it works until it is replaced.
+    /// Returns whether a packet at tick `now` may still use this flow entry: the entry has not expired,
+    /// or the flow was established when an RST was seen. The receiver may have ignored that RST, so the
+    /// entry stays usable even after its short timeout. Expiry then only allows a new flow to replace
+    /// it.
     #[inline(always)]
     pub const fn can_continue(&self, now: u32) -> bool {
         !self.is_expired(now) || self.state.may_continue_after_reset()

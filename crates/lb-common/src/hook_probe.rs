@@ -1,9 +1,10 @@
 //! Hook probes: frames with which the agent checks that packets reach its TC programs although
 //! other programs run before them.
 //!
-//! The agent enters a random token into the `HOOK_PROBES` map and sends it in an IPv4 packet. TC
-//! egress records the token and redirects the packet to the ingress of the same interface, and TC
-//! ingress records and drops it. The programs of another agent do not know the token, and pass it.
+//! The agent enters a random token into the `HOOK_PROBES` map and sends it in an IPv4 packet. TC egress
+//! records the token and redirects the packet to the ingress of the same interface, and TC ingress
+//! records and drops it. If a second Naru agent runs on the host, its programs do not know the token,
+//! and let the packet pass.
 
 /// The IP protocol number of the packets with which the agent checks that its TC programs run. RFC 3692
 /// reserves it for experiments.

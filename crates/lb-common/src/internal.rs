@@ -1,9 +1,10 @@
 //! Map types for internal clients: the node's pods and its own processes.
 //!
-//! A pod's packets are translated on the host side of its veth pair. The node's own processes have
-//! no such pair, so the agent creates one, the *node veth*. Socket programs send their packets
-//! there by replacing a frontend's address with an *alias*. The aliases are routed to the loopback
-//! interface, whose traffic every firewall admits, and a program there diverts them.
+//! A pod's packets are translated on the host side of its veth pair. The node's own processes have no
+//! such pair, so the agent creates one, the *node veth*. To steer a process's packets there, the BPF
+//! socket programs replace the frontend's address with a substitute address, its *alias*. Aliases are
+//! routed to the loopback interface, whose traffic every firewall admits. A BPF program on that
+//! interface redirects the packets to the node veth.
 
 use crate::{Addr, Family, bits::BitField, hash};
 
@@ -94,9 +95,10 @@ pub const fn candidate_frontend_alias_addr(addr: &Addr, attempt: u32) -> Addr {
     address_in_alias_prefix(addr.family(), host | 1)
 }
 
-/// Returns the SNAT address for flows of the node's own processes whose replies would otherwise pass
-/// none of Naru's programs, such as flows to a pod of Cilium. The address is routed to the node veth,
-/// where the replies get reverse NAT.
+/// Returns the SNAT address for flows that the node's own processes open, if the replies would
+/// otherwise bypass all of Naru's BPF programs (for example, replies from a pod that Cilium manages).
+/// The address is routed to the veth pair on which Naru translates the node's own packets, so the
+/// replies get reverse NAT there.
 #[inline(always)]
 pub const fn node_hairpin_source(family: Family) -> Addr {
     address_in_alias_prefix(family, 2)
@@ -160,9 +162,9 @@ impl PodsWithTcPrograms {
     /// The value which says that no pod is known to have the TC programs on its veth.
     pub const NONE: Self = Self(0);
     const COVERS_NEW_PODS: u64 = 1;
-    /// The time for which new pods are assumed to get the TC programs after the agent has last written
-    /// a `PodsWithTcPrograms`. The agent writes one every second, so an older one means that it may have
-    /// stopped.
+    /// The time after the agent's last write of `PodsWithTcPrograms` during which new pods are assumed
+    /// to get the TC programs. The agent writes that setting every second, so an older timestamp means
+    /// that the agent may have stopped.
     const MAX_AGE_NS: u64 = 2_000_000_000;
 
     /// Creates the value which says that every pod that existed at `monotonic_ns` has the TC programs

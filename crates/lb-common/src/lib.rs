@@ -75,10 +75,10 @@ pub use stats::{CpuState, EvictionCounters, TrafficCounters, VerdictCount};
 pub use trace::DryRunTrace;
 pub use verdict::{Hook, Verdict};
 
-/// The number that names the directory of the pinned maps.
+/// The version number in the name of the bpffs directory that holds the pinned BPF maps.
 ///
-/// A new number discards all maps, and with them all connections. To change the layout of a map, give
-/// its pin a new version instead.
+/// Changing this number discards all maps, and with them all connections. To change the layout of one
+/// map, keep this number and give only that map's pin a new version.
 pub const ABI_VERSION: u32 = 11;
 /// The older version number of the pinned maps. It has the same map layouts as [`ABI_VERSION`], but
 /// releases that use it expect every map except the flow tables to have its maximum capacity. Once the

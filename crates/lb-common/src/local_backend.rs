@@ -28,10 +28,12 @@ pub struct LocalBackend {
 }
 
 impl LocalBackend {
-    /// Returns the new `LOCAL_BACKENDS` value for the backend `id`. It keeps the frontend address and
-    /// port that an earlier release of Naru stored in this value only if that release forwarded
-    /// connections without flow entries, whose replies need them for reverse NAT. `live` is this
-    /// value's backend in `BACKENDS`, which records whether it did.
+    /// Returns a copy of this `LOCAL_BACKENDS` value that refers to the backend `id`.
+    ///
+    /// An earlier release of Naru may have stored a frontend address and port in the value. The copy
+    /// keeps them only if that release forwarded connections without flow entries, because the replies
+    /// of those connections need them for reverse NAT. `live` is the `BACKENDS` entry of the backend
+    /// that `self` refers to; it records whether there were such connections.
     #[must_use]
     pub fn with_backend_keeping_needed_legacy_nat(
         self,

@@ -27,17 +27,17 @@ impl OpenFlows {
         (self.0 >> 32) as u32
     }
 
-    /// Returns the number of open flows. It is negative if flows have closed that had opened before
-    /// the backend's flows were counted.
+    /// Returns the number of open flows: those opened minus those closed. The result can be negative,
+    /// because a flow that opened before counting began is still counted when it closes.
     #[inline(always)]
     pub const fn count(self) -> i32 {
         self.opened().wrapping_sub(self.closed()).cast_signed()
     }
 
-    /// Returns the counters, corrected to agree with a scan of the flow table. `before` is their value
-    /// when the scan began, and `found` the number of open flows that it saw. The scan may or may not
-    /// have seen the flows that opened or closed meanwhile, so the count moves to the nearest value
-    /// that agrees with it.
+    /// Returns the counters, corrected to agree with a scan of the flow table. `before` holds the
+    /// counters from the start of the scan, and `found` is the number of open flows that the scan saw.
+    /// Flows that opened or closed during the scan may or may not be in `found`, so a range of counts
+    /// is possible. The open flow count is clamped to that range.
     #[must_use]
     pub fn corrected_by_scan(self, before: Self, found: u32) -> Self {
         let opened = self.opened().wrapping_sub(before.opened());

@@ -1,9 +1,9 @@
 //! The relay of "packet too big" errors between the nodes that share a VIP by ECMP.
 //!
-//! Most routers hash an ICMP error by its outer header, so it reaches another node than the connection
-//! that it quotes. With the traffic policy `Local`, no hash gives that connection's node. The error
-//! therefore visits the nodes with endpoints in the order of their names, until one knows the connection.
-//! The order is the same on all nodes, so it cannot loop.
+//! Most routers hash an ICMP error by its outer header, so the error may reach a node that does not
+//! have the quoted connection. With the traffic policy `Local`, the right node cannot be computed from
+//! a hash. The nodes that have endpoints therefore pass the error on in the order of their names, until
+//! one knows the connection. All nodes use the same order, so the error cannot loop.
 
 use crate::Addr;
 
@@ -12,8 +12,10 @@ use crate::Addr;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(C)]
 pub struct PacketTooBigRelayTargets {
-    /// The first other node in the order. It gets the errors that come from a router.
+    /// The address of the first node, by name, among the other nodes that have endpoints. This node
+    /// relays to it the "packet too big" errors that come directly from a router.
     pub first_node: Addr,
-    /// The node that follows this one in the order. It gets the errors that another node has relayed.
+    /// The address of the node that follows this one, by name, among the nodes that have endpoints.
+    /// This node relays to it the "packet too big" errors that another node has already relayed.
     pub next_node: Addr,
 }

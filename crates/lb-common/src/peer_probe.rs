@@ -1,15 +1,18 @@
 //! Peer probes, which test whether packets for DSR reach the programs of another node.
 //!
-//! A probe is a UDP datagram to the tunnel port. To a peer on the same link it has the source MAC address
-//! of DSR. The peer's TC ingress turns it into a reply, also while its agent is stopped. This node's
-//! TC ingress marks the reply's token in `HOOK_PROBES`, so neither host's firewall has a say.
+//! A probe is a UDP datagram to the GUE tunnel port. If the peer is on the same link, the probe has the
+//! source MAC address that marks DSR frames. The peer's TC ingress program turns the probe into a
+//! reply, even while the peer's agent is stopped. This node's TC ingress program records the reply's
+//! token in the `HOOK_PROBES` map. Neither packet reaches a host's firewall. The payload, with sizes in
+//! bytes:
 //!
 //! ```text
 //! kind (4) │ token (8) │ the sender's own MAC address (6)
 //! ```
 
-/// The UDP source port of both probes and replies. A reply's tuple is therefore not the reverse of its
-/// probe's, and no flow table takes the two for one flow.
+/// The UDP source port of both the probes that test the DSR path to another node and their replies.
+/// Because a reply does not swap the ports, its tuple is not the reverse of its probe's, and no flow
+/// table takes the two for one flow.
 pub const SOURCE_PORT: u16 = 6081;
 /// The first four payload bytes of a probe, which mark it as a request. They do not begin with a valid
 /// IP version, so the probe is not mistaken for GUE.

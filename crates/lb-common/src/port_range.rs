@@ -35,8 +35,9 @@ impl PortRanges {
 
     /// Returns the range that contains `port`.
     ///
-    /// The binary search has no branch, because the verifier would follow each of them. The BPF
-    /// program passes an optimisation barrier as `opaque`, which keeps the compiler from adding one.
+    /// The binary search is branch-free, because the BPF verifier would explore both sides of every
+    /// branch. The BPF program passes an optimisation barrier as `opaque`, so that the compiler adds no
+    /// branch.
     #[inline(always)]
     pub fn find_branchless(&self, port: Port, opaque: impl Fn(u64) -> u64) -> Option<PortRange> {
         let (port, mut index) = (port.get(), 0);

@@ -85,8 +85,9 @@ impl FrontendMapValue {
         Self::SERVICE.get(self.0 as u64) as u32
     }
 
-    /// Returns a copy in which one flag is set to `receives_replies`. The flag says that a packet to
-    /// this frontend may be a reply, either to a SNAT flow or to one of the host's own connections.
+    /// Returns a copy with the `RECEIVES_REPLIES` flag set to `receives_replies`. The flag says that a
+    /// packet to this frontend may be a reply, either to a SNAT flow or to one of the host's own
+    /// connections.
     #[inline(always)]
     #[must_use]
     pub const fn with_snat_or_host_replies_flag(self, receives_replies: bool) -> Self {
@@ -261,8 +262,8 @@ pub enum Algorithm {
     RoundRobin = 0,
     /// Picks a slot by the hash of the 5-tuple, from a Maglev consistent-hashing table (NSDI'16).
     Maglev = 1,
-    /// Picks the backend with the fewest open flows for its weight, among those of the next slots
-    /// of a round-robin table.
+    /// Picks the backend with the fewest open flows relative to its weight. Only the backends in the
+    /// next slots of the service's round-robin table are compared.
     LeastConnections = 2,
 }
 

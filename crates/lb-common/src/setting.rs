@@ -11,9 +11,9 @@ pub enum Setting {
     /// Nonzero if a routing rule matches a frontend address as the source, so that replies must be
     /// routed again after reverse NAT.
     PolicyRouting,
-    /// Nonzero if the switch drops frames with an unknown source MAC address. Frames forwarded to the
-    /// node that announced a VIP before then get the interface's real address, instead of one with
-    /// Naru's marker prefix.
+    /// Nonzero if the network switch drops frames with an unknown source MAC address. When this node
+    /// forwards a frame to a VIP's previous owner, it then uses the interface's real MAC address as the
+    /// source, instead of an address with the prefix that marks forwarded frames.
     OwnSourceMac,
     /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. Zero
     /// disables MSS clamping.

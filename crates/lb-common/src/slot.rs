@@ -50,8 +50,8 @@ impl Slot {
         Self(Self::PREVIOUS.with_value(word, previous.0 as u64))
     }
 
-    /// Returns a copy in which one flag is set to `always_tracked`. With that flag, every flow that
-    /// hashes to the slot gets an entry in the flow table.
+    /// Returns a copy with the `ALWAYS_TRACKED` flag set to `always_tracked`. With that flag, every
+    /// flow that hashes to the slot gets an entry in the flow table.
     #[inline(always)]
     #[must_use]
     pub const fn with_track_all_flows_flag(self, always_tracked: bool) -> Self {
@@ -140,11 +140,11 @@ impl Slot {
     }
 
     /// Returns the value to write when this lookup table slot is reassigned to the backend of
-    /// `desired`. The result keeps the old backend for existing flows. `desired` is either stateless,
-    /// or flagged so that every flow gets a flow entry.
+    /// `desired`. `desired` must be either stateless, or flagged so that every flow gets a flow entry.
     ///
-    /// Flows without an entry stay on the backend they started with, which is the one from before
-    /// the first change in this drain window. If the slot was always tracked, no such flows exist.
+    /// The result keeps a previous backend, so that existing flows without a flow entry stay where they
+    /// started. If the slot changes again while it is still draining, the previous backend remains the
+    /// one from before the first change. None is kept if all of the slot's flows have entries.
     #[must_use]
     pub const fn transition_to(self, desired: Self) -> Self {
         let (old, new) = (self.current_backend(), desired.current_backend());
@@ -197,8 +197,9 @@ impl Slot {
             .with_track_all_flows_flag(self.has_track_all_flows_flag())
     }
 
-    /// Returns whether flow entries for the slot's earlier backends may remain, so that packets
-    /// still need a flow table lookup. A sweep that finds no such entries clears this flag.
+    /// Returns whether flow entries for the slot's earlier backends may remain, so that packets still
+    /// need a flow table lookup. The agent clears this flag when a scan of the flow table finds no such
+    /// entry.
     #[inline(always)]
     pub const fn may_have_old_backend_flows(self) -> bool {
         Self::HAS_OLD_BACKEND_FLOWS.is_nonzero(self.0)

@@ -1,13 +1,14 @@
 //! Packet, byte and flow counters.
 //!
-//! The kernel allocates a per-CPU map for every possible CPU, so one with an entry for each possible
-//! service and backend would be too large. Each service and backend has an entry in the shared map
+//! A per-CPU map with an entry for every possible service and backend would be too large, because the
+//! kernel allocates it for every possible CPU. Each service and backend has an entry in the shared map
 //! `TRAFFIC` instead, which needs atomic operations. Its [`CounterId`] also selects an entry in the
-//! small per-CPU map `CPU_TRAFFIC`. The programs count there if `TRAFFIC_OWNERS` names it as the
-//! [`PerCpuCounterOwner`] of that entry. A counter's value is the sum of both entries.
+//! small per-CPU map `CPU_TRAFFIC`, for which several counters compete. The BPF programs use that entry
+//! only for the counter that `TRAFFIC_OWNERS` names as the entry's [`PerCpuCounterOwner`]. A counter's
+//! value is the sum of its shared entry and, if it owns one, its per-CPU entry.
 //!
-//! Initially the lowest indices own the per-CPU entries. The agent hands an entry over to another
-//! counter that is much busier.
+//! Initially, the counters with the lowest IDs own the per-CPU entries. The agent reassigns an entry
+//! when a competing counter is much busier than its owner.
 
 use crate::{FlowState, config};
 

@@ -17,9 +17,9 @@ pub const DROPPED_SYN_BUCKETS: usize = 1 << 19;
 
 /// The growth of a service's half-open flows within one tick: an entry of the `HALF_OPEN` map.
 ///
-/// Bits 32–63 hold the tick. Bits 0–31 hold the number of flows that were started, less the number
-/// of handshakes that were completed, with a bias that keeps an addition to the word from carrying
-/// into the tick.
+/// Bits 32–63 hold the tick (a time unit of about a second). Bits 0–31 hold the number of flows started
+/// in that tick, minus the number of handshakes completed, plus 2³¹. That bias keeps increments and
+/// decrements of the whole word from changing the tick bits.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HalfOpenFlowGrowth(pub u64);
@@ -34,8 +34,8 @@ impl HalfOpenFlowGrowth {
         Self((now as u64) << 32 | Self::BIAS as u64)
     }
 
-    /// Returns whether the counter belongs to a tick before `now`. A CPU whose clock lags therefore
-    /// does not restart it.
+    /// Returns whether the counter is for a tick (about a second) before `now`, and so must be reset. A
+    /// counter for a later tick is not outdated, so that a CPU whose clock lags does not reset it.
     #[inline(always)]
     pub const fn is_outdated(self, now: u32) -> bool {
         has_expired((self.0 >> 32) as u32, now)
@@ -77,8 +77,8 @@ impl SynKey {
 /// The fingerprints of the last seven dropped SYNs of one bucket: an entry of the `DROPPED_SYNS` map.
 ///
 /// A new fingerprint pushes the oldest one out, so the map needs no timestamps and no garbage
-/// collection, and remembers a SYN for longer the weaker the flood is. Seven of 511 SYNs match by
-/// chance, at any rate.
+/// collection. The weaker the flood, the longer a SYN is remembered. A new SYN matches a stored
+/// fingerprint by chance with a probability of 7 in 511, whatever the rate of the flood.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DroppedSyns(pub u64);

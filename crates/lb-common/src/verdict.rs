@@ -1,5 +1,5 @@
-//! Verdicts: all possible outcomes of processing a packet, each with its own counter. The texts are
-//! operator documentation: each says what happened and what to do.
+//! Verdicts: all possible outcomes of processing a packet, each with its own counter. Each verdict also
+//! has an explanation for operators, which says what happened and what to do.
 
 /// The kernel hook at which a BPF program processes a packet.
 #[repr(u8)]

@@ -87,9 +87,9 @@ impl Frontend {
         self.last_port.is_some()
     }
 
-    /// Returns the range from the single-port frontend at this frontend's first port to that at its
-    /// last port, for a range query in an ordered collection. Frontends of other protocols also sort
-    /// into that range.
+    /// Returns the bounds for looking up, in an ordered collection, the single-port frontends within
+    /// this frontend's port range. The bounds have this frontend's address with its first and its last
+    /// port. Frontends of other protocols also sort between them.
     pub fn single_port_frontend_range(&self) -> RangeInclusive<Self> {
         let (first, last) = self.ports().numbers().into_inner();
         let at_port = |port| Self::new(SocketAddr::new(self.addr.ip(), port), self.protocol);

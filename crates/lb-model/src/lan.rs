@@ -88,8 +88,9 @@ impl Pool {
             || self.addresses_from_old_prefixes.contains(&ip)
     }
 
-    /// Returns the prefixes that cover the addresses which the pool leases by DHCP, each with the
-    /// interface on whose link they are.
+    /// Returns the CIDR prefixes that cover the pool's IPv4 addresses, each with the name of the
+    /// interface on which the addresses are leased by DHCP. Returns nothing if the pool does not use
+    /// DHCP.
     pub fn list_leased_prefixes(&self) -> impl Iterator<Item = (&str, IpNet)> {
         let subnets = self
             .ranges

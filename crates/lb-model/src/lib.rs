@@ -186,8 +186,8 @@ pub struct ServiceName(pub String);
 const NO_NAMESPACE: &str = "-/";
 
 impl ServiceName {
-    /// Returns the name of the Service or Gateway that the port belongs to. A service that does not
-    /// come from Kubernetes is its own owner.
+    /// Returns the `namespace/name` of the Service or Gateway that the port belongs to. For a service
+    /// that does not come from Kubernetes, returns the whole name, including the port.
     pub fn service_or_gateway_name(&self) -> &str {
         match self.0.split_once(':') {
             Some((owner, _)) if !owner.starts_with(NO_NAMESPACE) => owner,
@@ -235,7 +235,8 @@ pub struct NodeFacts {
     /// The names of the nodes that do not answer the probes that test the DSR path to them. Their
     /// endpoints are reached by NAT.
     pub peers_without_dsr_path: BTreeSet<String>,
-    /// The endpoints that have changed while their node's agent was away. They are reached by NAT.
+    /// The endpoints that changed while no Naru agent was running on their node, so that the node's BPF
+    /// maps may not have them. They are reached by NAT instead of DSR.
     pub endpoints_unknown_to_their_node: BTreeSet<SocketAddr>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
@@ -246,8 +247,9 @@ pub struct NodeFacts {
 }
 
 impl NodeFacts {
-    /// Returns the addresses that may be the source of `nat` flows, and that the node no longer has
-    /// according to the `later` facts. A flow keeps its source when another address becomes the preferred one.
+    /// Returns this node's possible SNAT addresses that it no longer has in the `later` facts. All host
+    /// addresses except IPv6 link-local ones are considered, not only the current SNAT addresses,
+    /// because a flow keeps its source address when another address becomes the preferred one.
     pub fn list_snat_addresses_missing_in(&self, later: &Self) -> BTreeSet<IpAddr> {
         let kept: BTreeSet<IpAddr> = later.list_snat_addresses().collect();
         let is_missing = |ip: &IpAddr| !kept.contains(ip) && !later.host_addresses.contains(ip);

@@ -52,9 +52,10 @@ pub struct Service {
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
     /// [`NodeFacts::tunnel_addresses_by_peer`].
     pub remote_forwarding_mode: ForwardingMode,
-    /// Whether the endpoints without a node are plain servers: machines that run no Naru and see the
-    /// client's address. They are reached by direct routing if [`Self::remote_forwarding_mode`] is DSR.
-    /// Otherwise this node is their gateway, and translates only the destination.
+    /// Whether the endpoints without a node name are plain servers: machines that run no Naru and see
+    /// the client's address. If [`Self::remote_forwarding_mode`] is DSR, they have the VIP configured
+    /// and reply directly to the client. Otherwise this node is their gateway, and translates only the
+    /// destination.
     pub has_plain_servers: bool,
     /// The source address of `nat` flows to [`Self::frontends`]. `None` if the user has not chosen
     /// one, which means the node's address unless [`ServiceDefaults`] says otherwise.
@@ -132,10 +133,12 @@ pub struct ServiceDefaults {
 }
 
 impl DesiredState {
-    /// Applies `defaults` to the settings that the user has not set (forwarding mode, SNAT source,
-    /// closing of unhealthy endpoints' connections). The first two apply only to services with a load
-    /// balancer address. Services that are advertised by BGP have their own defaults. They never use
-    /// the VIP as the SNAT source, because routers would send the replies to any node.
+    /// Applies `defaults` to the settings that the user has not set: the forwarding mode, the SNAT
+    /// source, and whether an unhealthy endpoint's connections are closed. The forwarding mode and the
+    /// SNAT source are applied only to services with a load balancer address.
+    ///
+    /// Services that are advertised by BGP default to DSR and Maglev instead. They never use the VIP as
+    /// the SNAT source, because routers could send the replies to any node.
     pub fn apply_service_defaults(&mut self, defaults: ServiceDefaults) {
         self.default_bgp_services_to_dsr_and_maglev();
         if defaults.close_connections {

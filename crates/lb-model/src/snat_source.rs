@@ -11,12 +11,13 @@ use lb_common::ForwardingMode;
 use super::{DesiredState, Endpoint, Service, SnatSourceKind};
 
 impl DesiredState {
-    /// Returns the floating addresses that a service wants as its SNAT address but cannot use, each
-    /// with a backend that prevents it: a backend in mode `nat` that runs on a node. When that node
-    /// takes over the address, its stack drops the incoming packets that have the address as their
-    /// source.
+    /// Returns the floating addresses that a service requests as its SNAT address but cannot use, each
+    /// with a backend that prevents the use. A backend prevents it if it is in mode `nat` and runs on a
+    /// Naru node: once that node takes over the floating address, its kernel drops incoming packets
+    /// with that source address.
     ///
-    /// `is_on_node` recognizes the backends on nodes that the configuration does not show as such.
+    /// `is_on_node` tells whether a backend's IP address is on a Naru node, for backends that the
+    /// configuration does not assign to a node.
     pub fn find_unusable_snat_sources(
         &self,
         is_on_node: impl Fn(IpAddr) -> bool,

@@ -7,8 +7,8 @@ use lb_model::{MAX_SLOTS_PER_SERVICE, Service, ServiceName};
 
 use super::tables::{LookupTableSizePlan, count_tables};
 
-/// The number of node addresses per family for which a node port is charged. The real number
-/// differs between nodes, and must not affect admission.
+/// The number of node addresses per family that is assumed when counting a node port's frontends. The
+/// real number differs between nodes, but all nodes must admit the same Services.
 const ADDRESSES_PER_NODE_PORT: usize = 2;
 /// The number of lookup table slots that are kept in reserve, and never given to Services. A slot table
 /// that is moved within the slot array occupies both its old and its new range for a while.
@@ -17,9 +17,9 @@ const SPARE_SLOTS: usize = 1 << 17;
 /// The Maglev table sizes, largest first, as (size, ceiling). A Service gets a size only if the Maglev
 /// slots of all Services admitted so far, including its own, stay within the ceiling.
 ///
-/// The first Services cannot keep large tables and leave room for thousands of later ones unless
-/// the size falls as the array fills. Shrinking all tables alike would instead let one new Service
-/// change the tables of all others.
+/// Sizes fall as the `SLOTS` map fills, so that the first Services can keep large tables and thousands
+/// of later ones still fit. Shrinking all tables equally would instead let one new Service change the
+/// tables of all others.
 const MAGLEV_SIZE_STEPS: [(u32, usize); 6] = [
     (65_537, MAX_SLOTS_PER_SERVICE),
     (16_381, 5 << 17),
@@ -75,8 +75,9 @@ impl MapEntryKind {
         }
     }
 
-    /// Returns the number of used entries from which only small Services are admitted. The last eighth
-    /// of the entries is reserved for them, so that a few large Services cannot lock them out.
+    /// Returns the total number of entries of this kind that may be in use after a large Service is
+    /// admitted. The last eighth of the capacity is reserved for small Services, so that a few large
+    /// ones cannot lock them out.
     const fn limit_for_large_services(self) -> usize {
         self.max_entries() - self.max_entries() / 8
     }
@@ -161,12 +162,13 @@ type BackendKey = (SocketAddr, Option<Protocol>, ForwardingMode);
 /// The map entries that are reserved for the Services admitted so far.
 pub(super) struct MapEntryBudget {
     used: MapEntryDemand,
-    /// The Maglev slots of the admitted Services, not counting those that a table gets in addition
-    /// because it has many endpoints. Scaling one Service therefore does not resize the tables of
+    /// The total number of Maglev slots of the admitted Services. It excludes the extra slots that a
+    /// table gets for having many endpoints, so that scaling one Service does not resize the tables of
     /// others.
     maglev_slots: usize,
-    /// The distinct backends of the admitted Services. `None` if all backends fit even when one that
-    /// several Services share is counted once for each, which is much faster than keeping this set.
+    /// The distinct backends of the admitted Services, kept so that a backend of several Services is
+    /// counted only once. `None` if all backends fit without this deduplication, because plain counting
+    /// is much faster than keeping the set.
     backends: Option<HashSet<BackendKey>>,
     /// Whether lack of map entries has forced any Service to take smaller tables, or to be refused.
     ran_out_of_map_entries: bool,
@@ -272,9 +274,9 @@ impl MapEntryBudget {
         })
     }
 
-    /// Returns the map entries that the admitted Services need in total, against which a change of
-    /// endpoints can be checked without admitting all Services again. Returns `None` if entries were
-    /// short for any Service, or if shared backends had to be deduplicated to fit.
+    /// Returns the map entries that the admitted Services need in total. With this total, a change of
+    /// endpoints can be checked without admitting all Services again. Returns `None` if a lack of
+    /// entries affected any Service, or if the backends fit only because shared ones were counted once.
     pub(super) fn into_total_demand_if_no_shortage(self) -> Option<MapEntryDemand> {
         (!self.ran_out_of_map_entries && self.backends.is_none()).then_some(self.used)
     }

@@ -183,8 +183,9 @@ impl Admission {
     }
 }
 
-/// Groups ports by their Service, and sorts the Services by age. Among Services of equal or unknown
-/// age the smaller one comes first. Endpoints do not count there, so that scaling keeps the order.
+/// Groups ports by their Service, and sorts the Services oldest first. Among Services of equal or
+/// unknown age, the one with fewer ports, and then with fewer frontends, comes first. The number of
+/// endpoints is ignored, so that scaling a Service does not change the order.
 fn group_ports_by_service_oldest_first<'a>(
     ports: impl Iterator<Item = (&'a ServiceName, &'a Service)>,
 ) -> Vec<(&'a str, Vec<(&'a ServiceName, &'a Service)>)> {
