@@ -1,7 +1,7 @@
 //! Parses health check specifications such as `http:/healthz interval=2s timeout=1s rise=2 fall=3`.
 //!
-//! Anyone who may annotate a Service writes this text, so nothing here names a file or a program of
-//! the host. Only `config::health_check` parses those settings.
+//! Anyone who may annotate a Service can write such a specification, so this module accepts no option
+//! that names a file or a program on the host. Only `config::health_check` parses options of that kind.
 
 use std::{ops::RangeInclusive, sync::Arc, time::Duration};
 

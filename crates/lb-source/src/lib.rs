@@ -355,8 +355,9 @@ impl ObjectDiagnostics<'_> {
 pub(crate) struct Diagnostics {
     pub(crate) problems: Vec<ConfigProblem>,
     pub(crate) warnings: Vec<ConfigWarning>,
-    /// Copies, in the form of errors, of the warnings about entries that cannot work as intended. If the
-    /// source is rejected, they are reported with its errors, because they may be the cause.
+    /// An error for each warning about a configuration entry that cannot work as intended, such as an
+    /// IPv4 frontend with only IPv6 backends. These errors are reported only if `problems` cause the
+    /// source to be rejected, because such an entry may be the cause.
     misconfigured_entry_problems: Vec<ConfigProblem>,
 }
 

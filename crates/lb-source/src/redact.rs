@@ -1,10 +1,10 @@
-//! Keeps BGP passwords out of the messages about input that cannot be decoded.
+//! Keeps BGP passwords out of the error messages about YAML or JSON that cannot be deserialized.
 //!
-//! Such input has no known structure: a typo can turn a password into a key, a tag or a part of
-//! another value. So a message repeats no value at all from a document that may hold a password.
+//! The password cannot be located in such a document: a typo can turn it into a key, a tag or a part of
+//! another value. If a document may hold a password, error messages therefore quote none of its values.
 
-/// Substrings that mark a YAML or JSON document as possibly holding a BGP password. Each kind of such
-/// document contains several of them, so that a typo in one does not matter.
+/// Substrings that mark a YAML or JSON document as possibly holding a BGP password. Every document with
+/// a password normally contains several of them, so it is still recognized if one is misspelled.
 const PASSWORD_DOCUMENT_MARKERS: [&str; 7] = [
     "passw",
     "secret",

@@ -234,7 +234,8 @@ fn parse_port_number(text: &str) -> Result<u16, ValidationError> {
     })
 }
 
-/// Parses `PORT`, `FIRST-LAST` or `*` into the first port, and the last one of a range.
+/// Parses `PORT`, `FIRST-LAST` or `*` (all ports). Returns the first and the last port, where the last
+/// is `None` for a single port.
 fn parse_port_or_range(text: &str) -> Result<(u16, Option<u16>), ValidationError> {
     if text == ALL_PORTS {
         return Ok((1, Some(u16::MAX)));
@@ -253,8 +254,9 @@ fn parse_port_or_range(text: &str) -> Result<(u16, Option<u16>), ValidationError
     }
 }
 
-/// Splits `/tcp`, `/udp` or `/sctp` off `text`. Without one, `*` stands for all protocols, and any
-/// other port for TCP.
+/// Splits the suffix `/tcp`, `/udp` or `/sctp` off `text`, and returns the rest and the selected
+/// protocols. Without a suffix, the port `*` selects all three protocols, and any other port selects
+/// TCP.
 fn split_protocols(text: &str) -> Result<(&str, &'static [Protocol]), ValidationError> {
     match text.split_once('/') {
         None if text.ends_with(ALL_PORTS) => {
@@ -390,8 +392,8 @@ pub(crate) fn require_port_for_health_check_of_range(
     }
 }
 
-/// Rejects a session affinity that is shared by `count` ports and port ranges of a service, if that exceeds
-/// the datapath's limit, `MAX_LINKED_PORTS`.
+/// Fails if more than `MAX_LINKED_PORTS` ports and port ranges of a service share one session affinity,
+/// which is the datapath's limit. `count` is the number that share it.
 pub(crate) fn validate_affinity_port_count(count: usize) -> Result<(), ValidationError> {
     if count <= MAX_LINKED_PORTS {
         return Ok(());

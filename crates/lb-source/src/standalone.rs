@@ -163,7 +163,8 @@ impl DefinedFrontends {
     }
 }
 
-/// Adds a warning for each floating address of `file` that cannot be the SNAT source of its services.
+/// Warns about each floating IP that is configured as an SNAT source but cannot work as one, because a
+/// backend in mode `nat` runs on a Naru node. `file` is the configuration file that the warnings name.
 pub(super) fn warn_of_unusable_snat_sources(file: &str, loaded: &mut crate::LoadedSource) {
     let mut diagnostics = Diagnostics::default();
     for (ip, backend) in loaded.desired.find_unusable_snat_sources(|_| false) {

@@ -18,10 +18,12 @@ use crate::{
     },
 };
 
-/// Returns whether a packet without a flow entry must take the slow path, where connection attempts are
-/// sampled. That is so if it would start a new sample, or may be the SYN or first data of a sampled
-/// connection. Segments after the SYN matter only if the backend runs no Naru, because otherwise the
-/// backend's node samples them.
+/// Returns whether a packet that is forwarded without a flow entry must take the slow path, which
+/// samples connection attempts to detect unanswered clients. That is so for a SYN that would start a
+/// new sample, and for a segment that may be the SYN or first data of a sampled connection.
+///
+/// Segments after the SYN are checked only if the backend's machine does not run Naru. Otherwise Naru
+/// samples them on that machine.
 #[inline(always)]
 pub fn must_sample_stateless_packet(
     ctx: Context<'_>,

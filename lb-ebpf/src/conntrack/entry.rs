@@ -84,8 +84,8 @@ pub fn find_reply_entry_with_prefetch(
     })
 }
 
-/// Prefetches the reverse NAT data of the entry that `key` is most likely to have in `bucket`, so that
-/// it arrives together with the fingerprints.
+/// Prefetches into the CPU cache the reverse NAT data of the entry that `key` most likely occupies in
+/// `bucket` of `REPLIES`. That cache miss then overlaps with the one for the bucket's fingerprints.
 #[inline(always)]
 fn prefetch_likely_reply_data(key: &HashedTuple, bucket: u32) {
     if let Some(reply) = reply_data_ptr(table::preferred_entry_index(key, bucket)) {
@@ -94,9 +94,9 @@ fn prefetch_likely_reply_data(key: &HashedTuple, bucket: u32) {
     }
 }
 
-/// Prefetches the memory that the insertion of a flow from `client` to [`Scratch::translated`] will
-/// use. The insertion would otherwise wait for three cache misses, one after the other. The buckets
-/// in `FLOWS` are in the cache since the lookup.
+/// Prefetches into the CPU cache the table memory needed to insert a flow with the tuple `client`
+/// before NAT and [`Scratch::translated`] after NAT. The insertion would otherwise wait for three cache
+/// misses, one after the other. The buckets in `FLOWS` are already cached from the preceding lookup.
 #[inline(always)]
 pub fn prefetch_for_insertion(client: &Tuple, scratch: &Scratch) {
     let free_index = table::find_free_entry(&FLOWS, &table::flow_key(client));

@@ -77,9 +77,11 @@ pub fn are_resets_suppressed(vip: &Addr, now: u32) -> bool {
         || has_agent_just_stopped()
 }
 
-/// Returns whether the agent has stopped within the last 30 s, which shows in an expired
-/// `ARP_DEADLINE`. Its VIPs then move to other nodes. Segments that match no flow must not get a reset
-/// meanwhile, and no agent is there to arrange that. A deadline of 0 means that none is set.
+/// Returns whether the agent appears to have just stopped: `ARP_DEADLINE`, which a running agent keeps
+/// renewing, expired less than 30 s ago. A deadline of 0 means that none is set.
+///
+/// This node's VIPs then move to other nodes, and TCP segments that match no flow must not get a reset
+/// meanwhile. The program has to detect this itself, because no agent is there to suppress the resets.
 #[inline(always)]
 fn has_agent_just_stopped() -> bool {
     const HOLD_NS: u64 = 30_000_000_000;

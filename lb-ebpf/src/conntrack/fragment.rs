@@ -15,11 +15,12 @@ use crate::{
 /// waits 30 s for reassembly, and RFC 8200 specifies 60 s.
 const LIFETIME_TICKS: u32 = 30;
 
-/// Fills in the ports of a non-first fragment from the cache. Returns false if the first fragment
-/// was not seen or its entry has expired.
+/// Fills in the ports of a non-first fragment from the cache. Returns false if the first fragment was
+/// not seen or its entry has expired.
 ///
-/// A first fragment replaces the entry of an earlier packet with its IP ID, even if it is not for a
-/// service. Its later fragments would otherwise be translated as part of that packet.
+/// Given a first fragment, overwrites any cache entry left by an earlier packet with the same IP ID,
+/// even if the new packet is not for a service. The new packet's remaining fragments would otherwise be
+/// translated with the earlier packet's ports.
 #[inline(always)]
 pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool {
     if headers.fragment_kind == FragmentKind::Unfragmented {

@@ -1,14 +1,14 @@
 //! A cache that lets the busy connections of the host itself and of its pods pass TC without any hash
 //! map lookup.
 //!
-//! The host's address is also Naru's source for SNAT, so its packets get past the address filter. An
-//! entry says that the slow path has passed a packet of the connection in this tick, and changed
-//! nothing. The next such packet would change nothing either. Whatever changes the connection's entry
-//! in `HOST_FLOWS` removes the cache entry, and the agent invalidates all entries when it changes
-//! frontends or addresses.
+//! Naru also uses the host's address for SNAT, so the address alone does not show that a packet needs
+//! no NAT. A cache entry records that the slow path has passed a packet of the connection in the
+//! current tick (about a second) without changing the packet or any state. Further such packets can
+//! then skip the slow path. Any change to the connection's entry in `HOST_FLOWS` removes the cache
+//! entry, and the agent invalidates all entries when it changes frontends or addresses.
 //!
-//! On a pod's veth, an entry says that no flow has the tuple. A new flow of an internal client removes
-//! the entries of its tuples.
+//! On a pod's veth, a cache entry records that no flow has the packet's tuple. A new flow from a pod or
+//! a process of the node removes the cache entries of its tuples.
 
 use lb_common::{Protocol, Setting, Tuple, Verdict, config::HOST_CACHE_LEN, flow::tcp_flag, hash};
 
@@ -18,8 +18,8 @@ use crate::{
     support::block,
 };
 
-/// The kinds of packet of a connection that a cache entry lets pass TC unchanged. Each is a flag in the
-/// entry's lowest bits, below the hash.
+/// The direction in which a cache entry lets a connection's packets pass TC unchanged. Each variant is
+/// a flag in the entry's lowest bits. The other bits hold a hash that identifies the connection.
 #[derive(Clone, Copy)]
 pub enum PassThroughDirection {
     /// Outgoing packets.
@@ -36,8 +36,8 @@ pub enum PassThroughDirection {
 
 const PASS_KIND_BITS: u64 = 31;
 
-/// A pointer to the cache entry to which a connection hashes, and the key that the entry has if it
-/// describes that connection.
+/// A connection's slot in the cache of connections whose packets may pass TC unchanged. The slot may
+/// currently hold another connection; it holds this one only if its contents match `key`.
 pub struct HostCacheSlot {
     entry: *mut u64,
     /// A hash of the connection's tuple, the current tick, and a counter that the agent increments to

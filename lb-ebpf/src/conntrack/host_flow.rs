@@ -235,12 +235,13 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
     evicts
 }
 
-/// Handles an incoming packet if it belongs to one of the host's own tracked connections, and
-/// updates that connection's state. Returns the rewrite to apply (`Ok`) or the verdict for passing
-/// it on (`Err`). Returns `None` if normal processing continues.
+/// Handles an incoming packet if it belongs to one of the host's own tracked connections, and updates
+/// that connection's state. Returns the rewrite to apply (`Ok`) or the verdict for passing the packet
+/// on (`Err`). Returns `None` if normal processing continues.
 ///
-/// `pass_kind` is given if nothing else would keep the packet from the host. It is cached unless the
-/// packet changes something here.
+/// The caller sets `pass_kind` if the rest of the datapath would pass the packet to the host unchanged.
+/// If this function changes neither the packet nor the connection's state, it stores `pass_kind` in
+/// `HOST_CACHE`, so that the next packets skip the lookups.
 #[inline(always)]
 pub fn track_inbound_host_packet(
     ctx: Context<'_>,

@@ -18,8 +18,8 @@ pub fn lookup_by_reply_source(reply: &Tuple) -> Option<&'static LocalBackend> {
     unsafe { LOCAL_BACKENDS.get(&key) }
 }
 
-/// Returns whether `backend` serves a port range. Any packet from its address then matches it, also
-/// those of its own connections.
+/// Returns whether `backend` serves a port range. Such a backend has no fixed port, so every packet
+/// from its IP address looks like its reply, even a packet of a connection that the backend has opened.
 #[inline(always)]
 pub fn serves_port_range(backend: &LocalBackend) -> bool {
     (BACKENDS.get(backend.backend.index())).is_some_and(|backend| backend.port == Port::new(0))

@@ -21,13 +21,16 @@ use crate::{
 /// Number of source ports tried before a flow is refused. With 50,000 of the default 64,512 ports
 /// in use, fewer than one flow in a billion is refused.
 pub const MAX_PORT_ATTEMPTS: u32 = 96;
-/// Number of SNAT ports tried before a closed connection is evicted early: if closed connections hold
-/// all of them, the first port is taken. At more than 1,000 connections a second to one backend, closed
-/// connections hold all ports, and each further attempt would cost three cache misses in vain.
+/// Number of SNAT port attempts after which the search gives up on finding an unused port, if every
+/// port tried is held by a closed connection. The connection on the first of those ports is then
+/// evicted.
+///
+/// At more than 1,000 connections a second to one backend, closed connections hold the whole port
+/// range, and each further attempt would cost three cache misses in vain.
 const CLOSED_PORTS_TRIED_BEFORE_EVICTING: u32 = 3;
-/// Number of SNAT ports tried at first, while only an unused port is accepted. Later attempts also
-/// evict closed flows, although the backend's socket may be in TIME_WAIT, and idle flows that are not
-/// assured.
+/// Number of initial SNAT port attempts, which look for an unused port. Later attempts may also take
+/// the port of a closed flow, although the backend's socket may be in TIME_WAIT, or the port of an idle
+/// flow that is not assured (confirmed in both directions).
 const PORT_ATTEMPTS_BEFORE_EVICTING: u32 = 18;
 /// Number of failed SNAT port attempts after which a port may be taken even from an active flow
 /// that is not assured (confirmed in both directions). In a SYN flood, all flows are of that kind.

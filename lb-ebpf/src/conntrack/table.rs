@@ -180,8 +180,8 @@ pub fn try_lock_free_entry<B: BucketLayout>(table: &'static BucketTable<B>, inde
 /// Locks the entry of the flow that is closest to expiry in the buckets of `key`, and returns its
 /// previous contents. An active established flow is never chosen.
 ///
-/// Among flows that expire in the same tick the victim is arbitrary, because the newest may be a
-/// real client whose reply is about to arrive.
+/// Among flows that expire in the same tick, the choice is arbitrary. Always evicting the newest could
+/// hit a real client whose reply is about to arrive.
 #[inline(always)]
 pub fn lock_flow_to_evict(key: &HashedTuple, now: u32) -> Option<TableEntrySnapshot> {
     let start_way = start_position_in_bucket(key);
@@ -205,8 +205,8 @@ pub fn lock_flow_to_evict(key: &HashedTuple, now: u32) -> Option<TableEntrySnaps
     (is_still_cheapest && try_lock_entry(&FLOWS, found)).then_some(found)
 }
 
-/// Returns the position in a bucket at which the search for `key` starts. It breaks ties between
-/// entries of equal cost.
+/// Returns the position within a hash bucket at which a search for an entry to hold `key` starts. If
+/// several entries have the same eviction cost, the first one from this position is chosen.
 #[inline(always)]
 const fn start_position_in_bucket(key: &HashedTuple) -> u32 {
     (key.fingerprint >> PackedTableEntry::FINGERPRINT_SHIFT) as u32
@@ -394,8 +394,8 @@ fn matching_fingerprints_bitmask<B: BucketLayout>(
     matches
 }
 
-/// Returns the position of the lowest set bit in an 8-bit mask. If two entries share a fingerprint,
-/// all CPUs therefore pick the same one.
+/// Returns the position of the lowest set bit in an 8-bit mask. Lookups use it to choose among a
+/// bucket's matching entries, so that all CPUs pick the same one if two entries share a fingerprint.
 #[inline(always)]
 const fn lowest_set_bit(mask: u32) -> u32 {
     let lowest = mask & 0_u32.wrapping_sub(mask);

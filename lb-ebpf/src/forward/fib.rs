@@ -421,8 +421,8 @@ pub fn reroute_by_source<F: Frame>(frame: &mut F) -> Option<i32> {
 }
 
 impl Context<'_> {
-    /// Returns whether a peer forwarded the frame by DSR. Such a frame must be served on this node.
-    /// Only a "packet too big" error may be relayed further.
+    /// Returns whether another Naru node forwarded the frame here by direct server return (DSR). This
+    /// node must not forward such a frame to a third node, unless it is an ICMP "packet too big" error.
     #[inline(always)]
     pub fn is_dsr_from_peer(&self) -> bool {
         self.view.load(6).is_some_and(mac_has_dsr_prefix)
@@ -470,8 +470,8 @@ impl Context<'_> {
                 && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
-    /// Returns whether the packet has arrived on a side interface: one, such as a VPN, on which Naru
-    /// only serves clients. It has TC programs and no entry in `DEVICES`.
+    /// Returns whether the packet arrived on an interface that Naru uses only to serve clients, such as
+    /// a VPN interface. Such an interface has Naru's TC programs attached, but no entry in `DEVICES`.
     #[inline(always)]
     pub fn is_on_side_interface(&self) -> bool {
         self.hook != Hook::Xdp

@@ -44,9 +44,10 @@ pub fn encap<F: Frame>(frame: &mut F, headers: &Headers, scratch: &Scratch) -> R
     frame.write_bytes_at(ETH_HEADER_LEN + ip_header_len(family), [ports, length])
 }
 
-/// Turns an IPv4 packet that is too long for the tunnel into one of two fragments. The first pass
-/// produces the first fragment, as large as the tunnel allows, and re-injects a clone that becomes
-/// the second.
+/// Splits an IPv4 packet that is too long for the GUE tunnel into two fragments, one per call. The
+/// first call re-injects a marked clone of the packet, and trims the original to the largest first
+/// fragment that fits. When the clone passes through the program, the second call trims it to the
+/// remainder.
 #[inline(always)]
 pub fn fragment_ipv4<F: Frame>(
     frame: &mut F,

@@ -1,9 +1,9 @@
-//! Records in socket storage, for each UDP socket, the backend that the cgroup programs have chosen for
-//! each frontend that it sends to.
+//! Records in each UDP socket's BPF socket storage which backend was chosen for each frontend that the
+//! socket sends to.
 //!
-//! The socket programs write the entries, and restore the frontend as the source of a reply. A pod's
-//! veth reads them, because `sendmsg` of a connected socket runs no program that could replace a
-//! backend that has left its service.
+//! The cgroup socket programs write these records, and use them to show the frontend as the source of a
+//! reply. The TC program on a pod's veth reads them to replace a backend that has left its service. The
+//! cgroup programs cannot do that for a connected socket, because its `sendmsg` runs none of them.
 
 use core::ptr;
 

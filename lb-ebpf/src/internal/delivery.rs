@@ -52,9 +52,9 @@ pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> Pack
     step.into_intermediate_plan()
 }
 
-/// Decides how a reply that a backend sends through its own veth reaches the client. Only the flows of
-/// the node and those of a pod to itself get reverse NAT there. Other replies get it on the interface
-/// through which they leave.
+/// Decides how a reply that a backend pod sends through its veth reaches the client. The reply gets
+/// reverse NAT on this veth only if the client is a process of the node, or the backend pod itself.
+/// Otherwise returns `Err`, and the reply gets reverse NAT on the interface through which it leaves.
 #[inline(always)]
 pub fn plan_delivery_to_client(
     origin: FlowOrigin,

@@ -1,9 +1,10 @@
 //! Recognizes the TCP connections from pods and the node's own processes whose NAT state the node has
 //! lost, so that they can be reset.
 //!
-//! A segment without a flow proves nothing, because kube-proxy's rules may translate its connection.
-//! So Naru remembers a segment that has evidently stayed untranslated, and resets its retransmission.
-//! A single one is not enough: those rules also skip a segment that conntrack regards as invalid.
+//! A missing flow entry does not prove such a loss, because kube-proxy's rules may translate the
+//! connection. Naru therefore records a segment that neither it nor kube-proxy has translated, and
+//! answers the retransmission of that segment with a reset. It waits for the retransmission because
+//! kube-proxy's rules also skip a single segment that conntrack regards as invalid.
 
 use lb_common::{Family, Protocol, Tuple};
 

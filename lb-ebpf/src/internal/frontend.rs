@@ -84,8 +84,8 @@ pub fn resolve_alias_to_frontend_address(addr: &Addr) -> Option<&'static Addr> {
 }
 
 /// Returns the alias of the frontend address `addr` (the substitute address that sockets use for it),
-/// and assigns one if it has none. An alias keeps its meaning, so a socket that is connected to it
-/// follows its Service for as long as it exists.
+/// and assigns one if it has none. An alias is never reassigned to another frontend address, so a
+/// socket that is connected to an alias keeps reaching the same Service.
 #[inline(always)]
 pub fn get_or_assign_frontend_alias(addr: &Addr) -> Option<Addr> {
     for attempt in 0..internal::ALIAS_CANDIDATES {

@@ -289,10 +289,11 @@ pub fn lookup_reply_to_pod(
 /// returns whether it has done so. [`Scratch::translated`] then holds the tuple that delivers the
 /// packet to the socket that has sent the SYN.
 ///
-/// Call it for a segment that cannot answer a SYN. It belongs to a connection that the pod has opened
-/// directly to the backend from the same port, which has no flow entry. Usually it is the challenge ACK
-/// for the SYN (RFC 5961 section 4), or the ACK of a socket in TIME-WAIT. If the connecting socket gets
-/// that, Linux retransmits the SYN at once, and the new flow takes another source port.
+/// Call this only for a segment with neither SYN nor RST, which cannot be the answer to a SYN. Such a
+/// segment belongs to another connection, without a flow entry, that the pod has opened from the same
+/// port directly to the backend. Usually the segment is the challenge ACK for the SYN (RFC 5961 section
+/// 4), or the ACK of a socket in TIME-WAIT. If the connecting socket receives that ACK, Linux
+/// retransmits the SYN at once, and the new flow takes another source port.
 #[inline(always)]
 fn remove_reply_entry_if_syn_unanswered(
     reply: &Tuple,

@@ -1,7 +1,10 @@
-//! Decides which packets move between the loopback interface and the node veth.
+//! Decides which packets move between the loopback interface and the node veth, the veth pair on which
+//! the connections of the node's own processes get NAT.
 //!
-//! To the node's firewall and reverse path filter, a flow to an alias is loopback traffic in both
-//! directions. So is its second leg if the backend is a server of the node, as with kube-proxy.
+//! Such a process connects to an alias, a substitute for a frontend's address. The node's firewall and
+//! reverse path filter see that connection as loopback traffic in both directions. If the backend
+//! listens on an address of the node, they also see the packets after NAT as loopback traffic, as with
+//! kube-proxy.
 
 use lb_common::{Addr, Family, FlowOrigin, Protocol, Verdict, internal};
 
@@ -52,8 +55,8 @@ pub fn replace_loopback_source(addr: &Addr) -> Option<&Addr> {
 }
 
 /// Checks whether a packet of the node's own connections must be delivered on the loopback interface
-/// after NAT. Returns `Ok` for a request to a server on the node, or a reply to a process of the node
-/// whose source is an alias (a frontend's substitute address).
+/// after NAT. Returns `Ok` for a request to a server on the node. Also returns `Ok` for a reply to a
+/// process of the node, if the reply's source address is an alias (a frontend's substitute address).
 #[inline(always)]
 pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;
@@ -102,11 +105,12 @@ pub fn match_reply_to_node_flow(
 }
 
 /// Prepares to rewrite an ICMP error that quotes an alias (a frontend's substitute address) so that it
-/// shows the frontend's real address, because no socket program runs when an application reads its
-/// error queue.
+/// shows the frontend's real address. The cgroup socket programs cannot do that, because none of them
+/// runs when an application reads its error queue.
 ///
-/// A connected socket accepts only errors that quote its peer, and the kernel stores a path MTU for the
-/// quoted address. Those errors keep the alias.
+/// Two kinds of error keep the alias: errors for a connected socket, which accepts only errors that
+/// quote its peer, and "packet too big" errors, because the kernel stores the path MTU for the quoted
+/// address.
 #[inline(always)]
 pub fn plan_replacing_alias_in_icmp_error(
     ctx: Context<'_>,

@@ -126,9 +126,9 @@ pub fn match_frontend(
     Ok(SlowPathStep::SelectSlot.into_intermediate_plan())
 }
 
-/// Returns whether the service's `loadBalancerSourceRanges` allow the address `source`. The agent adds
-/// an extra range that applies only to the node's own processes, and stores it under the service index
-/// combined with that `origin`.
+/// Returns whether the service's `loadBalancerSourceRanges` allow the address `source`. Also checks the
+/// extra range that the agent allows only for the node's own processes. That range is stored under the
+/// service index combined with `origin`, the kind of client (a `FlowOrigin` as a number).
 #[inline(always)]
 fn is_source_allowed(source: &Addr, frontend: FrontendMapValue, origin: u32) -> bool {
     let service = frontend.service_index();
@@ -146,8 +146,9 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
     classification.is_from_side_interface = 0;
 }
 
-/// Handles a pod's SYN or datagram that is not for a frontend. It passes unchanged, unless a flow to
-/// a service has the same tuple after DNAT. It then gets a flow with another source port.
+/// Handles a pod's SYN or datagram that is not addressed to a frontend. The packet passes unchanged,
+/// unless its tuple equals the tuple that a flow to a service has after DNAT. In that case the packet
+/// starts a flow of its own, which translates its source port.
 #[inline(always)]
 pub fn handle_non_service_packet(
     headers: &Headers,
@@ -227,9 +228,9 @@ fn find_pod_acting_as_gateway(
     fib::read_routable_gateway(scratch).filter(|_| is_sender && scratch.fib.ifindex == ctx.ifindex)
 }
 
-/// Chooses the SNAT address and port range for a flow from one of the node's own processes. Its replies
-/// must pass one of Naru's programs, and must not be confused with replies to the same socket from the
-/// backend's own address.
+/// Chooses the SNAT address and port range for a flow from one of the node's own processes. The choice
+/// makes the backend's replies pass one of Naru's programs. It also keeps them distinct from the
+/// replies that the same socket gets when it sends directly to the backend's address.
 #[inline(always)]
 fn select_snat_source_for_node_flow(
     ctx: Context<'_>,

@@ -19,8 +19,9 @@ const IPS_ANNOTATION: &str = "loadBalancerIPs";
 const POOL_ANNOTATION: &str = "address-pool";
 const SHARING_ANNOTATION: &str = "allow-shared-ip";
 
-/// Returns whether Naru validates the value of this annotation, so that it can make a Service invalid. That
-/// is true of `naru.dev/*` and MetalLB's `loadBalancerIPs`. Pool names and sharing keys accept any text.
+/// Returns whether an invalid value of this annotation makes Naru reject the Service. That is true of
+/// `naru.dev/*` and MetalLB's `loadBalancerIPs`. The annotations for pool names and IP sharing keys
+/// accept any text.
 pub(crate) fn is_annotation_value_validated(annotation: &str) -> bool {
     let mut prefixes = METALLB_PREFIXES.iter();
     annotation.starts_with(super::annotations::PREFIX)

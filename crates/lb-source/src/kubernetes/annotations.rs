@@ -164,8 +164,9 @@ pub(super) fn apply_annotations(
     weights
 }
 
-/// Warns if a Service has the annotation `naru.dev/maglev-slots` but cannot use Maglev. It can if it
-/// selects that algorithm, or if it selects none and may be advertised by BGP, where Maglev is the default.
+/// Warns if a Service has the annotation `naru.dev/maglev-slots` but cannot use Maglev. A Service can
+/// use Maglev if it selects that algorithm. It also can if it selects no algorithm and may be
+/// advertised by BGP, because Maglev is the default with BGP.
 pub(super) fn warn_of_unused_maglev_slots(
     annotations: Option<&BTreeMap<String, String>>,
     port: &Service,

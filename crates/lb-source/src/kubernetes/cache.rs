@@ -36,8 +36,9 @@ pub struct TranslationCache {
     /// For each accepted Gateway, the backends of all its listeners, and whether the Gateway was refused
     /// for exceeding a size limit, such as the number of endpoints.
     pub(super) gateway_backends_and_is_over_limit: Vec<(Vec<Backend>, bool)>,
-    /// The Service that got each frontend (IP, port and protocol) on an external IP in the last successful
-    /// translation. It keeps the frontend if another Service lists the same external IP.
+    /// For each frontend (IP, port and protocol) on an external IP, the Service that got its traffic in
+    /// the last successful translation. That Service keeps the frontend if another one lists the same
+    /// external IP.
     pub(super) external_ip_owners: ExternalIpOwners,
 }
 

@@ -1,7 +1,7 @@
-//! Resolves conflicts over the frontends of external IPs.
+//! Decides which Service gets a frontend (IP, port and protocol) on an external IP if several use it.
 //!
-//! Any user may write any address into `spec.externalIPs`, so an external IP loses against every
-//! address that was assigned. Its Service gives up only the contested frontend.
+//! Any user may write any address into `spec.externalIPs`, so cluster IPs, load balancer IPs and node
+//! ports take precedence over external IPs. The losing Service keeps all of its other frontends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,12 +28,13 @@ enum FrontendUsage {
     ExternalIp,
 }
 
-/// One Service's use of a frontend (IP, port and protocol) that other Services may use too. The fields are
-/// compared in order, and the Service with the smallest value gets the frontend.
+/// One Service's claim to a frontend (IP, port and protocol) that other Services may claim too. Claims
+/// are ordered by their fields, from first to last, and the claim that sorts first wins the frontend.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FrontendClaim<'a> {
     kind: FrontendUsage,
-    /// Whether the frontend belonged to no Service or to another one in the last translation.
+    /// Whether the claiming Service did not own the frontend in the last translation. `false` sorts
+    /// first, so the previous owner wins against other claims of the same `kind`.
     is_new: bool,
     /// Whether the time of the Service's last change is unknown, and that time. The flag comes first so
     /// that an unknown time sorts last, and loses a conflict.

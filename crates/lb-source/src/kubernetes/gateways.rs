@@ -33,8 +33,9 @@ const MAX_DENOMINATOR: u128 = 1 << 48;
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
 
 impl TranslationCache {
-    /// Adds an address request for each accepted Gateway and a service for each listener, and
-    /// caches `plan`, their validation result. All Services must already be in the cache.
+    /// Adds to `desired` an address request for each accepted Gateway, and a service for each listener.
+    /// `plan` is the result of validating the Gateways and routes, and is stored in the cache. All
+    /// Services must already be in the cache.
     pub(super) fn translate_gateways(
         &mut self,
         mut plan: GatewayEvaluation,

@@ -39,8 +39,8 @@ pub(super) struct ParsedPort {
 /// The result of translating one Kubernetes Service.
 #[derive(Debug, Default)]
 pub(super) struct TranslatedService {
-    /// One load-balanced service for each reachable port of the Kubernetes Service. It has no load
-    /// balancer IP yet if that is allocated from a pool.
+    /// One load-balanced service for each reachable port of the Kubernetes Service. Load balancer IPs
+    /// that come from a pool are not included, because they are allocated later.
     pub(super) ports: Vec<(ServiceName, Arc<lb_model::Service>)>,
     /// The request for load balancer IPs, if Naru is the Service's load balancer. The caller fills
     /// in the namespace labels.

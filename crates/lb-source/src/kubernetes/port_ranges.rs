@@ -99,8 +99,9 @@ pub(super) fn affinity_spans_ports(
         .unwrap_or_default()
 }
 
-/// Builds the load-balanced service for one port range in `naru.dev/port-ranges`. It gets the endpoints of
-/// the Service's `ports` that have the range's protocol, or of all its ports if none has.
+/// Builds the load-balanced service for one port range in `naru.dev/port-ranges`. Its endpoints come
+/// from the entries of `ports` with the range's protocol. If no entry has that protocol, they come from
+/// all entries.
 ///
 /// The range is not served on `spec.externalIPs`, because any user can write any address there.
 pub(super) fn build_port_range_service(

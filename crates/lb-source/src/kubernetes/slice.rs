@@ -202,8 +202,9 @@ fn convert_topology_hints(hints: EndpointHints) -> TopologyHints {
     }
 }
 
-/// Maps discovery/v1 `EndpointConditions` to ready, draining or unhealthy. An endpoint that does not
-/// serve stays a backend, because a failed readiness probe must not end its connections.
+/// Maps discovery/v1 `EndpointConditions` to ready, draining or unhealthy. An endpoint with
+/// `serving: false` is kept as an unhealthy backend, because a failed readiness probe must not end its
+/// connections.
 fn convert_endpoint_conditions(conditions: Option<&EndpointConditions>) -> EndpointCondition {
     let ready = conditions.and_then(|flags| flags.ready).unwrap_or(true);
     let serving = conditions.and_then(|flags| flags.serving).unwrap_or(true);

@@ -55,8 +55,8 @@ pub(crate) fn parse_document(
     object.parse_by_kind(objects, diagnostics);
 }
 
-/// The label of objects that belong to another service proxy, whatever its value. The watches of the
-/// API server exclude them by a label selector.
+/// The label that hands an object to another service proxy. The label's value does not matter. Naru's
+/// watches on the API server exclude such objects with a label selector.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 const TEMPLATE_WARNING: &str = "ignored: it is a template; give Naru the rendered YAML, for example from \
                         `helm template`";
@@ -80,8 +80,8 @@ struct UntypedObject<'a> {
     default_version_and_kind: (&'a str, &'a str),
 }
 
-/// The part of a manifest that an object was read from, which determines how precise error lines
-/// are.
+/// Whether a Kubernetes object is a whole YAML document or an item of a List. This determines how
+/// precise the line numbers in its errors are.
 #[derive(Clone, Copy)]
 enum DocumentOrListItem<'a> {
     /// The object is a whole YAML document, so errors in it are reported with their exact line.

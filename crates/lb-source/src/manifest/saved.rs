@@ -1,9 +1,9 @@
-//! Saves the last valid version of each manifest object in the state directory. An agent that
-//! starts with an invalid file then continues as if it had kept running.
+//! Saves the last valid version of each manifest object in the state directory. An agent that restarts
+//! while a manifest is invalid can then use the same objects as before the restart.
 //!
-//! Objects are saved as the text of their file, in a copy that is named after its SHA-256 hash. An
-//! index lists the copies that hold objects in use. Nothing is synced to disk: a copy that a crash
-//! has damaged no longer matches its name, and is ignored.
+//! Objects are saved by copying the text of their manifest file. Each copy is named after the SHA-256
+//! hash of its text, and an index lists the copies that hold objects in use. Nothing is synced to disk:
+//! a copy that a crash has damaged no longer matches its name, and is ignored.
 
 use std::{
     borrow::Cow,
@@ -123,9 +123,9 @@ impl SaveQueue {
             .push((file.to_string_lossy().into_owned(), contents));
     }
 
-    /// Reads from the state directory the objects that were applied before the agent restarted. Call it
-    /// after recording the current files, so that an unchanged file is not parsed again, and its objects
-    /// count as unchanged.
+    /// Reads from the state directory the objects that were applied before the agent restarted. Call
+    /// `record_change` for the current manifest files first. A file that equals its saved copy is then
+    /// not parsed again, and its objects count as unchanged.
     pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
         let changes = std::mem::take(&mut self.changes);
         lock_and_apply_file_changes(&self.saved_versions, changes).restore_objects()

@@ -1,5 +1,5 @@
-//! The fast path for YAML in simple block style, as `kubectl get -o yaml` and most generators write
-//! it. The full parser would take most of the start of an agent with thousands of manifests.
+//! A fast parser for YAML in simple block style, as `kubectl get -o yaml` and most generators write it.
+//! With thousands of manifests, the full parser would account for most of the agent's startup time.
 //!
 //! A document with any other syntax, or with a scalar whose type is not obvious, is left to the full
 //! parser, which also reports all errors.

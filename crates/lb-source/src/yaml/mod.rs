@@ -216,9 +216,11 @@ pub(crate) fn list_item_lines(text: &str, first_line: u64) -> Vec<u64> {
         .collect()
 }
 
-/// Returns parser options that accept the same YAML as Kubernetes: an empty value is an empty
-/// string where a string is expected. The size of a file is checked on reading, and the expansion
-/// of its aliases by [`AliasBudget`], so the parser's own limits are set above both.
+/// Returns parser options that accept the same YAML as Kubernetes: an empty value is an empty string
+/// where a string is expected.
+///
+/// The parser's own size limits are set so high that they do not apply. Naru limits the size of a file
+/// when it reads the file, and limits the expansion of aliases with [`AliasBudget`].
 fn parser_options(text: &str) -> Options {
     // A list or mapping is two events.
     let max_replayed_events = 2 * MAX_ADDED_VALUES;

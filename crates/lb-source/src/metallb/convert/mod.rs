@@ -223,8 +223,8 @@ pub(super) fn convert_config(
     resources
 }
 
-/// Builds the custom resources for one entry of the legacy configuration, with that entry's origin
-/// and the target namespace.
+/// Builds the custom resources for one entry, such as a pool, of MetalLB's legacy configuration. Each
+/// resource gets the entry's source location and the namespace `namespace`.
 struct ResourceBuilder<'a> {
     origin: SourceLocation,
     namespace: &'a str,
