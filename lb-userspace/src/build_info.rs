@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 
 /// The version of the workspace.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The container image repository of a build that names none. No registry can exist under `.invalid`
-/// (RFC 6761), so a stranger cannot supply this image.
+/// The placeholder container image repository, used if the build does not specify one. No registry can
+/// exist under `.invalid` (RFC 6761), so an attacker cannot publish an image under this name.
 const UNPUBLISHED_REPOSITORY: &str = "naru.invalid/naru";
 
 static BUILD: OnceLock<BuildInfo> = OnceLock::new();

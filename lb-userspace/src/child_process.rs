@@ -2,9 +2,10 @@
 
 use std::{path::Path, process::Command};
 
-/// The variables that systemd addresses to the main process of a unit (systemd.exec(5)). A child
-/// that has them reports its own state as the unit's, and systemd logs a warning for each message.
-/// Variables about the whole unit, such as `STATE_DIRECTORY`, are useful to a child and stay.
+/// The environment variables that systemd intends only for a unit's main process (systemd.exec(5)), and
+/// that the agent does not pass to child processes. A child that inherits them reports its own state as
+/// the unit's, and systemd logs a warning for each message. Variables about the whole unit, such as
+/// `STATE_DIRECTORY`, are useful to a child and are not in this list.
 const MAIN_PROCESS_VARIABLES: [&str; 11] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",

@@ -32,8 +32,9 @@ use super::{
 
 /// The interval at which a session that is down checks whether its source address has changed.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The delays before the first retries of a session that replaces another. A router refuses connections
-/// for a moment after a session has ended, and an edit restarts the sessions of all nodes at once.
+/// The delays before the first connection retries of a BGP session that was restarted because its
+/// configuration changed. A router refuses connections for a moment after a session has ended, and a
+/// configuration change restarts the sessions of all nodes at once.
 const RETRY_DELAYS_AFTER_EDIT: [Duration; 3] = [
     Duration::from_millis(200),
     Duration::from_secs(1),
@@ -409,7 +410,11 @@ impl PeerTask<'_> {
     }
 }
 
-/// Waits until the route to the peer has another source address than in `endpoints`, and returns it.
+/// Waits until the source address of the last connection attempt is not on this host and the route to
+/// the peer has a different one. Returns the new source address.
+///
+/// `endpoints` holds the peer's address and the source address of that attempt. If it is `None`, this
+/// function waits forever.
 async fn wait_for_new_source_address(
     peer: &BgpPeerConfig,
     endpoints: Option<(SocketAddr, Option<IpAddr>)>,

@@ -26,8 +26,8 @@ use super::{
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which a closing connection waits for the peer's FIN.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
-/// The TTL of all segments. It reaches a distant peer, and a peer with TTL security (RFC 5082)
-/// accepts no lower one from a neighbour.
+/// The IP TTL of all packets sent to a BGP peer. The maximum value reaches a peer that is several hops
+/// away, and is the only value that a directly connected peer with TTL security (RFC 5082) accepts.
 const TTL: u32 = 255;
 
 /// A TCP connection that carries BGP messages.

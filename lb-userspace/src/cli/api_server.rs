@@ -108,8 +108,8 @@ fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     address.ok_or("write an address of the LAN, such as 192.168.56.10 or [fd00::10]:6443")
 }
 
-/// Returns the name of the node in `source` that has an address of this host. All nodes can thus
-/// share one manifest, which needs to know none of their host names.
+/// Returns this host's node name: the name of the node in `source` whose address is on this host.
+/// Looking the name up by address lets all nodes share one manifest that contains no host names.
 pub(super) fn find_own_node_name(source: &ConfigSource) -> anyhow::Result<String> {
     let nodes = source.load().context("refused")?.desired.nodes;
     let interfaces = getifaddrs().context("listing this host's addresses")?;

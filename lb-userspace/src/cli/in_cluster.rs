@@ -99,11 +99,12 @@ pub(super) async fn run_agent(
     }
 }
 
-/// Returns the listen addresses for kube-proxy's health port (10256), which Naru serves only while
-/// it replaces kube-proxy.
+/// Returns the addresses on which to serve kube-proxy's health port (10256) while Naru replaces
+/// kube-proxy. `flag` is the value of `--healthz`.
 ///
-/// A `--healthz` address on that port is taken out of `flag`. An address on another port stays in
-/// `flag` and is served all the time; the result is then empty.
+/// If `flag` is unset, returns the wildcard addresses. If it has port 10256, moves its address into the
+/// result. If it has another port, returns nothing and leaves the address in `flag`, to be served
+/// whether or not Naru replaces kube-proxy.
 fn split_off_kube_proxy_healthz_addresses(flag: &mut Option<SocketAddr>) -> Vec<SocketAddr> {
     let any_v4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, HEALTHZ_PORT));
     let any_v6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, HEALTHZ_PORT));

@@ -1,7 +1,8 @@
 //! Escapes control characters in everything that is printed to the terminal or written to the log.
 //!
-//! Names, annotations and error messages come from whoever may create an object. They are escaped
-//! here, at the place of output, so the code that formats them need not care.
+//! Names, annotations and error messages are untrusted, because anyone who may create a Kubernetes
+//! object can influence them. They are escaped here, on output, so the code that formats them need not
+//! do it.
 
 use std::fmt;
 
@@ -34,8 +35,8 @@ pub(super) fn escape_controls_in_strings<T: Serialize + DeserializeOwned>(
     serde_json::from_str(&(escaped + rest))
 }
 
-/// Prints JSON text. The value is unchanged, but the control characters that JSON allows in a
-/// string are written as escape sequences.
+/// Prints JSON text, with escape sequences in place of the control characters that JSON allows
+/// unescaped in a string. The output parses to the same JSON value as `json`.
 pub(super) fn print_json(json: &str) {
     println!("{}", escape_controls_except_newlines(json));
 }

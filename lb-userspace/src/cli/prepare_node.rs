@@ -6,9 +6,11 @@ use anyhow::Context;
 use lb_node::datapath::{self, BPFFS, TETHER_MOUNT_DIR};
 use nix::sched::{CloneFlags, setns};
 
-/// Joins the node's mount namespace, given as the file `namespace`. There it mounts a BPF file system
-/// if none exists, and creates the tether: a mount whose removal by a node reset stops the BPF programs
-/// from serving. The process must be single-threaded, or the kernel refuses to let it join.
+/// Joins the node's mount namespace, given as the file `namespace`, and mounts a BPF file system there
+/// if none exists. Also creates a marker mount (the tether): when a node reset removes that mount, the
+/// BPF programs stop serving.
+///
+/// The process must be single-threaded, or the kernel refuses to let it join the namespace.
 pub(super) fn run(namespace: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> {
     File::open(namespace)
         .and_then(|file| Ok(setns(file, CloneFlags::CLONE_NEWNS)?))

@@ -520,7 +520,8 @@ fn format_address_count(count: u64) -> String {
     }
 }
 
-/// Formats an endpoint's health state, its duration and the last error.
+/// Formats an endpoint's health state, the time since that state last changed, and the error of the
+/// last health check.
 pub(super) fn format_health(health: &HealthCheckStatus) -> String {
     let state = format!(
         "{} {}",

@@ -276,8 +276,9 @@ pub enum ProblemKind {
     NoBackend,
     /// A Gateway, or one of its listeners, is invalid and therefore not served.
     GatewayNotAccepted,
-    /// No node answers ARP and NDP requests for a VIP, no BGP session can carry its route, or an
-    /// aggregated route draws its clients to a node that does not serve it.
+    /// Clients cannot reach a VIP for one of three reasons: no node answers ARP and NDP requests for
+    /// it, no BGP session can carry its route, or an aggregated route leads to a node that does not
+    /// serve it.
     #[serde(rename = "unanswered")]
     VipUnanswered,
     /// A BGP session is down, and this node advertises the affected routes to no other peer.
@@ -309,8 +310,8 @@ pub struct DrainResult {
     /// The backends that currently match the address or pod name in the drain request.
     #[serde(rename = "backends")]
     pub matching_backends: Vec<SocketAddr>,
-    /// The services that the drain leaves without any backend of nonzero weight, among those that
-    /// use a matching backend.
+    /// The services that use a drained backend and have no backend of nonzero weight left after the
+    /// drain.
     #[serde(rename = "without")]
     pub services_without_backend: Vec<String>,
     /// Number of tracked connections of each matching backend.
@@ -426,12 +427,13 @@ pub struct Service {
     pub name: String,
     /// The addresses and ports at which clients reach the service, all of one IP family.
     ///
-    /// A dual-stack service is listed twice. So is a service that uses different backend lookup
-    /// tables for local sockets and for incoming packets.
+    /// The list of services has a separate entry for each IP family of a dual-stack service. It also
+    /// has two entries for a service whose local sockets and incoming packets use different backend
+    /// lookup tables.
     pub frontends: Vec<String>,
-    /// The frontends through which only clients on this node (its processes and pods) reach the backends
-    /// listed for this service. These are cluster IPs, and frontends for which external clients use another
-    /// backend lookup table.
+    /// The frontends that lead to this entry's backends only for clients on this node (its processes
+    /// and pods). They are the cluster IPs, and any frontend that has a separate backend lookup table
+    /// for external clients.
     #[serde(default)]
     #[serde(rename = "internal")]
     pub in_cluster_frontends: Vec<String>,

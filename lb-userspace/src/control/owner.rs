@@ -95,8 +95,8 @@ pub struct GossipStatus {
     /// The names of members whose agents stopped answering without announcing a shutdown.
     #[serde(rename = "lost")]
     pub lost_members: Vec<String>,
-    /// The names of the nodes that are down: neither their agent nor their kernel answers probes. Their
-    /// backends get no new flows, unless they are a service's last.
+    /// The names of the nodes that are down: neither their agent nor their kernel answers probes. A
+    /// backend on such a node gets no new flows, unless its service has no other backend left.
     #[serde(rename = "unreachable", default)]
     pub unreachable_nodes: Vec<String>,
     /// The names of the former members whose agents have shut down.

@@ -12,7 +12,8 @@ pub(super) struct CachedAssignment {
 }
 
 impl CachedAssignment {
-    /// Caches the assignment for `snapshot`. All of its status writes must have succeeded.
+    /// Caches the address assignment that was computed from `snapshot`. Call this only after all status
+    /// patches for that assignment have succeeded.
     pub(super) fn new(snapshot: ClusterSnapshot, assignment: AddressAssignment) -> Self {
         Self {
             snapshot,
@@ -20,8 +21,9 @@ impl CachedAssignment {
         }
     }
 
-    /// Tries to reuse the cached assignment for a newer snapshot. Returns `true` if only endpoints have
-    /// changed, which happens constantly, and the change cannot affect any address.
+    /// Tries to reuse the cached address assignment for a newer snapshot. Returns `true` if the
+    /// snapshots differ only in endpoints, which change constantly, and the difference cannot affect
+    /// any assigned address.
     pub(super) fn try_update_to_snapshot(&mut self, snapshot: &ClusterSnapshot) -> bool {
         if !self.snapshot.has_same_objects(snapshot) {
             return false;

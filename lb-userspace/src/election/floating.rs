@@ -1,8 +1,9 @@
-//! The election rules that keep floating addresses on one host if they are configured together, in one
-//! entry of `floating_addresses`.
+//! The election rules that keep a group of floating addresses on one host. A group is one entry of
+//! `floating_addresses` in the configuration file.
 //!
-//! They judge each member by the entry that it has published, and not by this node's file. All nodes
-//! therefore elect the same owner, also while their files differ.
+//! The rules evaluate each gossip member by the groups that this member has published, not by the local
+//! configuration file. All nodes thus elect the same owner, even while their configuration files
+//! differ.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,14 +1,14 @@
-//! Elects the node that announces each VIP. The election is a pure function, so all nodes with the
-//! same membership view get the same result.
+//! Elects the node that announces each VIP. The election is a pure function, so all nodes with the same
+//! membership view get the same result.
 //!
-//! The rules and the order are MetalLB's, so both elect the same node. The nodes that an
+//! The basic rules are MetalLB's, so that Naru and MetalLB elect the same node. The nodes that an
 //! L2Advertisement selects are sorted by descending preference, then by the bytes of
-//! `sha256(node + "#" + address)`, and the first node wins. Removing any other node therefore
+//! `sha256(node + "#" + address)`, and the first node wins. Removing a node other than the winner
 //! changes nothing, and a new node takes over a VIP only if it sorts first.
 //!
-//! One rule precedes MetalLB's: a node with an interface in the VIP's subnet sorts before a node
-//! without one, whose announcements may reach no client. Another follows them: if no node has a backend,
-//! a node that has open connections is elected.
+//! Naru adds two rules. Before MetalLB's order applies, a node with an interface in the VIP's subnet
+//! sorts ahead of a node without one, whose announcements may reach no client. And as a fallback, if no
+//! node has a backend, a node that still has open connections is elected.
 
 mod floating;
 mod vip_group;
@@ -121,8 +121,8 @@ pub enum IneligibleReason {
     NotSelected,
     /// The address is a floating address, and the node's configuration does not have it.
     NotConfigured,
-    /// Another floating address that must move together with this one is on a node that cannot take
-    /// this one.
+    /// Another node holds a floating address of the same group, whose addresses must stay on one node,
+    /// and that node cannot take the address being elected.
     EntryOwnedElsewhere,
     /// The traffic policy is `Local`, and the node has no serving endpoint.
     NoLocalEndpoint,
@@ -149,8 +149,9 @@ pub struct VipOwnerCandidate {
     pub preference_weight: u32,
     /// The tie-breaker between equal preferences: `sha256(node + "#" + address)`.
     pub tie_break_hash: [u8; 32],
-    /// Number of VIPs in the group that the node can serve on an interface in their subnet. It is 0
-    /// for all nodes while an eligible member runs an older release.
+    /// Number of VIPs in the group that the node can serve on an interface in the VIP's subnet. It is 0
+    /// for all nodes if the election ignores subnets, for example because an eligible member runs an
+    /// older release that does not publish its subnets.
     pub on_link_vip_count: usize,
     /// Number of VIPs in the group that the node cannot serve.
     pub unservable_vip_count: usize,
@@ -206,8 +207,8 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
 }
 
 impl MemberElectionState {
-    /// Returns the addresses whose elections can differ between this state and `other`, or `None` if
-    /// all can.
+    /// Returns the addresses whose election result may change if the member's state changes from `self`
+    /// to `other`. Returns `None` if the change may affect every address.
     pub fn list_changed_addresses(&self, other: &Self) -> Option<BTreeSet<IpAddr>> {
         let Self {
             starting,
@@ -447,8 +448,9 @@ fn find_ineligible_reason(
     }
 }
 
-/// If no node can take new connections to the group, makes a node that still has open ones the first
-/// of the sorted `candidates`, preferably the present owner. Returns whether it has done so.
+/// Elects a node that still has open connections to the VIPs of `group`, if no node can accept new
+/// connections. Prefers the current owner. Moves the elected node to the front of the sorted
+/// `candidates`, and returns whether it elected one.
 fn elect_node_with_open_connections(
     candidates: &mut [VipOwnerCandidate],
     group: &VipGroup<'_>,
@@ -480,12 +482,15 @@ fn elect_node_with_open_connections(
     true
 }
 
-/// Sets every candidate's `on_link_vip_count` to 0 if an eligible node runs an older release, whose
-/// elections ignore subnets. That node and a newer one could otherwise elect each other, and neither
-/// would announce the VIP.
+/// Sets every candidate's `on_link_vip_count` to 0 if the election must ignore subnets.
 ///
-/// A floating address can be on a configured interface outside its subnet. Subnets count for it only
-/// while a candidate runs the older release that does not publish `floating_group_by_address`.
+/// For a service's VIP, subnets are ignored if an eligible node runs an older release that ignores
+/// them. That node and a newer one could otherwise elect each other, and neither would announce the
+/// VIP.
+///
+/// For a floating address, subnets are normally ignored, because its configured interface may be
+/// outside its subnet. They count only while an eligible node runs an older release that does not
+/// publish `floating_group_by_address`.
 fn clear_on_link_counts_if_inapplicable(
     candidates: &mut [VipOwnerCandidate],
     group: &VipGroup<'_>,
@@ -506,10 +511,11 @@ fn clear_on_link_counts_if_inapplicable(
     }
 }
 
-/// Marks candidates as ineligible if they fail their forwarding self-test or have only just
-/// rejoined (hold-down), provided that another eligible candidate remains. Hold-down does not apply
-/// to a node that already announces the VIP. A node outside the VIP's subnet is no alternative to one
-/// inside it.
+/// Marks candidates as ineligible if they fail their forwarding self-test or have only just rejoined
+/// (hold-down). Hold-down does not apply to a node that already announces the VIP.
+///
+/// Does nothing unless an eligible candidate with the highest `on_link_vip_count` would remain, so that
+/// a node outside the VIP's subnet never replaces one inside it.
 fn exclude_last_resort_candidates(
     candidates: &mut [VipOwnerCandidate],
     context: &ElectionContext<'_>,

@@ -26,12 +26,12 @@ pub struct VipGroup<'a> {
     pub service_names: BTreeSet<&'a ServiceName>,
     /// The L2Advertisements that determine which nodes may announce the VIPs.
     pub announce_scope: AnnounceScope<'a>,
-    /// The group's external traffic policy: `Local` if every service in the group uses it, or if one does
-    /// and all select the same pods.
+    /// The group's external traffic policy. It is `Local` if all services in the group have the policy
+    /// `Local`, or if at least one has it and all of them select the same pods.
     pub external_traffic_policy: TrafficPolicy,
     /// The floating address that this election is for, if any. Each floating address has its own
-    /// election, because the members' files may group them differently. The services on it do not
-    /// affect that election.
+    /// election, because the nodes' configuration files may group the addresses differently. Services
+    /// that use the address do not affect its election.
     pub floating_ip: Option<IpAddr>,
     /// The definitions of the group's services. `None` if only the address is known.
     service_specs: Option<Vec<&'a Service>>,
@@ -45,7 +45,7 @@ pub struct VipGroup<'a> {
 pub struct GroupElectionInputs {
     ip_hashed_for_election: IpAddr,
     addresses: BTreeSet<IpAddr>,
-    /// `None` stands for [`AnnounceScope::Everywhere`].
+    /// The L2Advertisements that apply to the group. `None` stands for [`AnnounceScope::Everywhere`].
     advertisements: Option<Vec<L2AdvertisementConfig>>,
     is_floating: bool,
     has_serving_endpoint: bool,
@@ -73,7 +73,8 @@ pub fn vip_groups(desired: &DesiredState) -> BTreeMap<IpAddr, VipGroup<'_>> {
     group_vips_of_services(desired, services.filter(|(_, service)| has_vips(service)))
 }
 
-/// Returns whether a service has an address that needs an owner. Most have only cluster IPs.
+/// Returns whether a service has a VIP, for which an announcing node must be elected. Most services
+/// have only cluster IPs, which need no election.
 pub fn has_vips(service: &Service) -> bool {
     !service.frontends.is_empty()
 }

@@ -29,10 +29,10 @@ const KEPT_OUTPUT_BYTES: usize = 4 * MAX_QUOTED_CHARS;
 /// Time between two attempts to reap a process that has been killed.
 const REAP_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The process group of a running command. Dropping it kills and reaps the group.
+/// The process group of a running health check command. Dropping it kills and reaps the group.
 ///
-/// The leader is not reaped before that, so its ID cannot have passed to another process when the
-/// signal is sent.
+/// The group leader is reaped only after the kill signal is sent, so the kernel cannot have reused its
+/// process ID for an unrelated process by then.
 struct ProcessGroup {
     leader: Pid,
 }
@@ -89,8 +89,8 @@ fn build_command(probe: &CommandProbe, target: SocketAddr) -> Command {
     command
 }
 
-/// Runs `command` in a new process group, and stores the start of its stdout and stderr in
-/// `output`. Returns `None` if it wrote too much.
+/// Runs `command` in a new process group, and stores the start of its stdout and stderr in `output`.
+/// Returns its exit status, or `None` if its output reached `MAX_OUTPUT_BYTES`.
 async fn run_until_exit(
     mut command: Command,
     output: &mut Vec<u8>,

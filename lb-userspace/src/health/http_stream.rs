@@ -44,8 +44,9 @@ fn is_closed_by_server(error: &io::Error) -> bool {
     )
 }
 
-/// Returns `Ok(success)` in place of an error that only says that the server has closed the connection.
-/// After a write, the next read still reports the close if the server has sent no response.
+/// Returns `Ok(success)` if `result` is an error that only means that the server has closed the
+/// connection. Ignoring such an error on a write hides no failure: if the server has sent no response,
+/// the next read reports the close.
 fn ignore_close_by_server<T>(result: io::Result<T>, success: T) -> io::Result<T> {
     match result {
         Err(error) if is_closed_by_server(&error) => Ok(success),

@@ -1,8 +1,10 @@
-//! Tells a backend that fails alone from a stall of all backends of its service. Does no I/O.
+//! Distinguishes the failure of a single backend from a stall of all backends of a service. Does no
+//! I/O.
 //!
-//! Backends that stall together are found unhealthy one by one, and recover one by one. So it is not
-//! enough that another backend is healthy at some moment. An unhealthy backend fails alone only if
-//! another one has passed every check from before the last `fall` failures until after them.
+//! Backends that stall together are found unhealthy one by one, and recover one by one, so another
+//! backend being healthy at one moment proves nothing. An unhealthy backend counts as failing alone
+//! only if another backend passed every check throughout the unhealthy one's last `fall` failed checks.
+//! `fall` is the number of consecutive failures that make a backend unhealthy.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

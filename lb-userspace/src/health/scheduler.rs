@@ -1,9 +1,10 @@
-//! Shares a fixed number of concurrent health checks fairly: first among namespaces, then among
-//! the Services of each namespace.
+//! Shares a fixed number of concurrent health checks fairly: first among namespaces, then among the
+//! Services of each namespace.
 //!
-//! The shares are max-min fair. One Service may use all slots while no other needs one. A Service
-//! below its share does not wait for a check to time out: it preempts the newest check of the
-//! largest user. The preempted check has no result, and runs again when it gets a slot.
+//! Each running check holds one slot, and the shares of slots are max-min fair. One Service may use all
+//! slots while no other needs one. A Service below its share does not wait for a check to time out: it
+//! preempts the newest check of the namespace or Service that holds the most slots. The preempted check
+//! has no result, and runs again when it gets a slot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +23,8 @@ pub(super) struct Scheduler {
     queues: Mutex<Queues>,
 }
 
-/// The namespace and Service to which a health check is charged when the concurrent checks are shared
-/// out. All ports of a Service have one share.
+/// The namespace and Service whose share of the concurrency limit a health check counts against. The
+/// checks of all ports of a Service count against the same share.
 #[derive(Clone)]
 pub(super) struct CheckedService {
     namespace: Arc<str>,
@@ -190,8 +191,8 @@ impl Queues {
 // === impl FairShareGroup ===
 
 impl<U: FairShareUser> FairShareGroup<U> {
-    /// Returns whether a namespace or Service with a waiting check runs at least two checks fewer than
-    /// another one, so that it should preempt one.
+    /// Returns whether a namespace or Service has a waiting check and runs at least two checks fewer
+    /// than the busiest one. If so, it should preempt a check of the busiest one.
     fn is_unbalanced(&self) -> bool {
         let extremes = self
             .waiting

@@ -20,7 +20,8 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::error::truncate_untrusted_text;
 
-/// The signature schemes that `ring` cannot verify. A check without verification offers them too.
+/// The TLS signature schemes that the `ring` crate cannot verify. A health check that has certificate
+/// verification turned off offers them to the server in addition to the supported schemes.
 const UNVERIFIABLE_SCHEMES: [SignatureScheme; 5] = [
     SignatureScheme::ECDSA_NISTP521_SHA512,
     SignatureScheme::ED448,

@@ -25,8 +25,8 @@ pub enum SavedHealthAge {
     /// The saved results may be outdated, because no agent has run for a while. Each applies only until
     /// the endpoint's first new result.
     Old,
-    /// No BPF programs were attached, as after a reboot. An endpoint with a saved health state gets no
-    /// flows until it passes a check.
+    /// The saved results are not trusted, because no BPF programs were attached when the agent started,
+    /// as after a reboot. An endpoint with a saved result gets no flows until it passes a check.
     Void,
 }
 

@@ -1,9 +1,9 @@
-//! Renders the manifest of the agent that serves the address of the Kubernetes API server.
+//! Renders the manifest of the agent pod that serves the virtual IP of the Kubernetes API server.
 //!
-//! The pod must start while no API server answers, so it refers to no other object. Its
-//! configuration file is an annotation, which the kubelet mounts through the downward API. Its gossip
-//! key is the key that signs ServiceAccount tokens, which all control-plane nodes share. An HMAC does
-//! not reveal its key.
+//! The pod must start while no API server answers, so it refers to no other object. Its configuration
+//! file is an annotation, which the kubelet mounts through the downward API. As its gossip key, it uses
+//! the key that signs ServiceAccount tokens, which all control-plane nodes share. Gossip uses that key
+//! only for HMACs, which do not reveal it.
 
 use std::net::SocketAddr;
 
@@ -104,10 +104,12 @@ metadata:
         }
     }
 
-    /// Renders the agent's configuration file. The VIP is the SNAT source, so that connections survive
-    /// the loss of the VIP's owner, and share no ports with the node's main agent. `close_connections`
-    /// is set because a Kubernetes client sends all requests over one HTTP/2 connection, and so stays
-    /// with a failed server until that connection is closed.
+    /// Renders the configuration file of the agent that load-balances the API servers.
+    ///
+    /// The VIP is the SNAT source, so that connections survive the loss of the VIP's owner, and use no
+    /// SNAT ports of the agent that serves Services on the same node. `close_connections` is set
+    /// because a Kubernetes client sends all requests over one HTTP/2 connection, and so stays with a
+    /// failed server until that connection is closed.
     fn render_config(&self) -> String {
         let vip = self.vip;
         let files = self.distribution.health_check_files().iter();

@@ -64,8 +64,8 @@ async fn create_or_update_crd(api: &Api<Crd>, desired: &Crd) -> kube::Result<()>
 }
 
 /// Returns whether the CRD was installed by Naru's controller or by `kubectl apply` of `naru crds`.
-/// Helm and other tools add labels, and MetalLB's CRDs have annotations and a description for
-/// `apiVersion`.
+/// Such a CRD has no labels, no annotations except kubectl's, and no description for `apiVersion`. By
+/// contrast, Helm and other tools add labels, and MetalLB's CRDs have annotations and that description.
 fn is_installed_by_naru(existing: &Crd) -> bool {
     let unmarked = existing.labels().is_empty()
         && existing

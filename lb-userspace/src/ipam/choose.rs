@@ -228,8 +228,9 @@ impl<'a> AddressSelector<'a> {
         })
     }
 
-    /// Returns the Service's first candidate pool with IPv4 addresses, if that pool uses DHCP and
-    /// the Service is not IPv6-only.
+    /// Returns the DHCP pool from which the Service should lease its IPv4 address. Only the first
+    /// candidate pool that has IPv4 addresses is considered. Returns `None` if that pool does not use
+    /// DHCP, or if the Service is IPv6-only.
     pub(super) fn dhcp_pool_for(&self, request: &AddressRequest) -> Option<&'a String> {
         let pools = &self.desired.pools;
         let mut candidates = self.candidate_pools(request).ok()?.into_iter();

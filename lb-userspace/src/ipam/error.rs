@@ -124,7 +124,7 @@ pub enum AllocationError {
         /// The reason why the two Services cannot share the address.
         reason: String,
     },
-    /// Another service uses the same address, port and protocol as a cluster IP.
+    /// The address is another service's cluster IP, and that service uses the same port and protocol.
     #[error("{frontend} is the cluster IP of {owner}; request another address")]
     ClusterIpConflict {
         /// The conflicting address, port and protocol.

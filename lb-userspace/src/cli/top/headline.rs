@@ -59,8 +59,8 @@ impl Dashboard {
 
     /// Returns the one-line alert for the header, or `None` if there is nothing to report.
     ///
-    /// The line summarizes the most severe messages: problems, warnings or informational notes. The
-    /// flag is true for problems and warnings.
+    /// The line summarizes the agent's problems if there are any, otherwise its warnings, otherwise its
+    /// informational notes. The returned `bool` is true if the line is about problems or warnings.
     pub(super) fn alert_line(&self) -> Option<(String, bool)> {
         let status = &self.latest_sample.status.value;
         let summarize = |count: usize, noun: &str, first: &str| match count {
