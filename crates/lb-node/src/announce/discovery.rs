@@ -84,8 +84,8 @@ pub(super) fn build_conflict_probe(own_mac: Mac, vip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Builds the request of ordinary address resolution. Returns an empty frame if the two addresses
-/// are of different families.
+/// Builds an ARP request or neighbour solicitation from `source` that asks for the MAC address of
+/// `target`. Returns an empty frame if the two addresses are of different families.
 pub(super) fn build_resolution_request(own_mac: Mac, source: IpAddr, target: IpAddr) -> Vec<u8> {
     match (source, target) {
         (IpAddr::V4(source), IpAddr::V4(target)) => arp::build_request(own_mac, source, target),

@@ -105,11 +105,14 @@ impl HostProber {
 
     /// Sends one probe to `host`.
     ///
-    /// On a link, the probe is an ordinary request with this host's address as the sender: a
-    /// conflict probe would make a booting host give up its address (RFC 5227, section 2.1.1). It
-    /// is unicast once the MAC address is known, because switches with ARP suppression answer
-    /// broadcasts in the place of a dead host. If that address is not among the `host_macs`, a proxy
-    /// has answered, and the host is asked by ICMP instead.
+    /// A host on a shared link gets an ordinary ARP or NDP request with this host's address as the
+    /// sender, because a conflict probe would make a booting host give up its address (RFC 5227,
+    /// section 2.1.1). The request is unicast once a reply has shown the MAC address, because switches
+    /// with ARP suppression answer broadcasts in the place of a dead host.
+    ///
+    /// An ICMP echo request is sent instead if `host` is behind a router, or if a proxy has answered
+    /// for it: `host_macs` lists the host's real MAC addresses, and the one that replied is not among
+    /// them.
     ///
     /// # Errors
     ///

@@ -21,9 +21,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of unanswered probes after which the host that had an address is assumed to have given it
 /// up.
 const MAX_UNANSWERED_PROBES: u8 = 4;
-/// The number of unanswered probes after which an address counts as released while its owner's agent
-/// restarts. A slow host's kernel answers nothing for up to a second while it creates the maps and
-/// loads the programs.
+/// The number of unanswered probes after which an address counts as released, if the Naru agent on the
+/// host that owns the address is restarting. A slow host answers nothing for up to a second while its
+/// agent creates the BPF maps and loads the programs.
 const MAX_UNANSWERED_PROBES_IN_RESTART: u8 = 30;
 
 /// The result of polling, by ARP or NDP, a host that has stopped answering for an address.

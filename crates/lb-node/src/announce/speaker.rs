@@ -45,8 +45,8 @@ pub(super) struct InterfaceAnnouncer {
 /// The announcement schedule and counters of one VIP on one interface.
 struct AnnouncedVipState {
     counters: Arc<VipAnnounceCounters>,
-    /// The number of requests to announce the VIP again that had been made when the last series of
-    /// announcements started.
+    /// The value that the VIP's `reannounce_requests` counter had when the last series of announcements
+    /// started. A different value means that a new series has been requested.
     reannounce_requests_handled: u64,
     announcement_schedule: AnnouncementBurst,
     conflict_last_logged_at: Option<Instant>,

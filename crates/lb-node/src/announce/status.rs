@@ -89,8 +89,8 @@ pub enum SkipReason {
 /// announces it.
 #[derive(Debug, Default)]
 pub(super) struct VipAnnounceCounters {
-    /// The number of requests to announce the VIP again. Each change starts a new series of
-    /// gratuitous ARP or NDP frames.
+    /// The number of requests to announce the VIP again. When the announcer task sees this counter
+    /// change, it starts a new series of gratuitous ARP or NDP frames.
     pub(super) reannounce_requests: AtomicU64,
     pub(super) gratuitous_sent: AtomicU64,
     pub(super) address_conflicts: AtomicU64,

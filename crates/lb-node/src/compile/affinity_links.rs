@@ -31,9 +31,10 @@ pub(super) fn may_share_affinity(service: &Service) -> bool {
         || service.affinity_timeout.is_some() && policies.contains(&TrafficPolicy::Local)
 }
 
-/// Fills `AFFINITY_LINKS`, so that a client stays with one server on all ports and traffic policies
-/// that share a session affinity. The backends with the same IP address form a circular list. A port is
-/// left out of the list if clients with an affinity cannot use that server on it.
+/// Fills the `AFFINITY_LINKS` map, so that a client stays with one server on all ports and traffic
+/// policies that share a session affinity. Each server (IP address) has one backend per port, and the
+/// map chains these backends into a circular list. The list omits the ports on which that server does
+/// not accept clients with an affinity.
 pub(super) fn link_backends_with_shared_affinity(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,

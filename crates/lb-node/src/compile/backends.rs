@@ -121,8 +121,8 @@ pub(super) fn assign_backend_ids(
 }
 
 /// Removes endpoints that have no backend ID yet, until the remaining ones need at most `free` new
-/// backends. Returns those new backends. Small services get theirs first, so that a large one whose
-/// endpoints change all the time cannot starve them.
+/// backends. Returns those new backends. Services with few endpoints get their backends first, so that
+/// a large service whose endpoints change all the time cannot starve them.
 fn remove_excess_new_endpoints(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     free: usize,
@@ -151,8 +151,9 @@ fn remove_excess_new_endpoints(
     kept
 }
 
-/// Returns `live_table` with each DSR backend whose node has changed its address pointing to the new
-/// address. The backend keeps its ID, and so its connections, which do not contain that address.
+/// Returns a copy of `live_table` in which each DSR backend has the current address of the node that
+/// hosts it. An updated backend keeps its ID. Its connections therefore survive, because flow entries
+/// store the ID and not the node's address.
 fn update_changed_dsr_node_addresses(
     live_table: &BackendTable,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -328,9 +329,9 @@ impl BackendIdentity {
 // === impl BackendsKeptForOldFlows ===
 
 impl BackendsKeptForOldFlows {
-    /// Selects the backends to keep among the `unreferenced` ones, which no service uses for new flows:
-    /// those that still reach an existing endpoint on another node. Existing flows keep the forwarding
-    /// path that they started with, even if new flows take another.
+    /// Selects the backends to keep for existing flows. The candidates are the `unreferenced` backends,
+    /// which no service uses for new flows. A candidate is kept if its forwarding path still reaches an
+    /// endpoint on another node, because existing flows stay on the path that they started with.
     fn select_from_unused_backends(
         unreferenced: &BTreeMap<BackendIdentity, BackendId>,
         variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,

@@ -79,7 +79,7 @@ pub struct MapImage {
 /// lacks.
 pub type Shortages = BTreeSet<(MapEntryShortage, ServiceName)>;
 
-/// A kind of map entry that an admitted service lacks on this node.
+/// The kind of BPF map entry that a service lacks on this node, because the map has no room for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MapEntryShortage {
     /// The service's backend lookup table has another size than intended, because no range of free slots
@@ -203,7 +203,7 @@ pub(crate) fn lookup_frontend<V: Copy>(
 /// A client network that may use a service: a key of the `SOURCE_RANGES` LPM trie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SourceRangeKey {
-    /// The prefix length of `client` in bits, including the 32 bits of the service index.
+    /// The prefix length of `service_and_network` in bits, including the 32 bits of the service index.
     pub prefix_len: u32,
     /// The service index and the network address.
     pub service_and_network: ServiceClient,
@@ -272,9 +272,9 @@ pub struct LiveMapState {
 }
 
 impl MapImage {
-    /// Returns, by service index, the frontends through which only the node's own sockets reach the
-    /// service: cluster IPs, and frontends whose packets go to another service index because the
-    /// traffic policies differ.
+    /// Returns, by service index, the frontends that lead to that index only under socket-level load
+    /// balancing. These are the cluster IPs, and the frontends at which packets from outside the node
+    /// use another service index because they follow another traffic policy.
     pub fn socket_lb_only_frontends(&self) -> BTreeMap<u32, Vec<&Frontend>> {
         let mut by_service: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for (frontend, &service) in &self.socket_lb_frontends {

@@ -4,11 +4,12 @@
 //! Live objects keep their identifiers. A frontend keeps its service index and a backend its ID. A
 //! slot table keeps its offset as long as its length, algorithm and hash function stay the same.
 //!
-//! A new object gets the lowest index that is neither live nor quarantined. A new backend reuses
-//! the index of a removed backend first, or last if connections to removed backends are kept.
+//! A new service or backend gets the lowest index that is neither in use nor freed so recently that
+//! packets may still read it. A new backend reuses the index of a removed backend first, or last if
+//! connections to removed backends are kept.
 //!
-//! The desired state must have passed [`crate::admission`]. If entries are still short on this node,
-//! the image lacks them for single services and lists those in [`MapImage::map_entry_shortages`].
+//! The desired state must have passed [`crate::admission`]. If a map is nevertheless too full on this
+//! node, individual services are left incomplete and listed in [`MapImage::map_entry_shortages`].
 //!
 //! A dual-stack service becomes two services in the kernel, each with its own slot table. So does a
 //! service whose traffic policies for packets and for the node's sockets differ ([`variants`]).
@@ -315,12 +316,13 @@ fn compile_full<'a>(
     Ok((image, variants))
 }
 
-/// Adds source ranges that let the node's own processes use a service from any source address, if the
-/// service's ranges contain an address of this node that faces clients.
+/// Lets the node's own processes use a service from any source address, if the service's source ranges
+/// allow one of this node's client-facing addresses.
 ///
-/// The route to a VIP would select such an address as the source. But local sockets send to an alias of
-/// the VIP, and the route to the aliases has the same source for every VIP. The admission of Services
-/// reserves no room for these entries.
+/// A socket that is routed to the VIP itself would get such an address as its source, and be allowed.
+/// But Naru redirects local sockets to a substitute address (an alias of the VIP), whose route has one
+/// fixed source address for all VIPs. The capacity check for new Services reserves no room for the
+/// added `SOURCE_RANGES` entries, so they are omitted if that map is full.
 fn add_source_ranges_for_node_processes(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -530,10 +532,10 @@ fn flag_load_balancer_addresses(
     }
 }
 
-/// Marks a service's load balancer addresses as the SNAT source for the flows to them, if the service
-/// asks for that. After it stops asking, the replies of its existing flows are still accepted. An
-/// address of the host is marked only if it is a floating address, because no other moves to another
-/// node.
+/// Flags a service's VIPs as the SNAT source address of its flows, if the service is configured that
+/// way. If that setting is removed, a VIP keeps the flag that accepts the replies of existing flows. An
+/// address that is configured on the host is flagged only if it is a floating address, because the
+/// host's other addresses cannot move to another node.
 fn flag_vips_as_snat_sources(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,

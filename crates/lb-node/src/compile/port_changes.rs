@@ -1,9 +1,9 @@
 //! Finds the backends whose flows must continue when a single port becomes part of a port range, or
 //! the reverse.
 //!
-//! The backend of a range has the port 0, so a server gets another backend in such a change, although
-//! it receives the same packets as before. Flow entries name the earlier backend, which therefore stays
-//! in the maps for as long as the server has the new one.
+//! A backend for a port range is stored with port 0. Such a change therefore gives a server a new
+//! `BACKENDS` entry, although the server receives the same packets as before. Existing flow entries
+//! refer to the old entry, so it stays in the map for as long as the server has the new one.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -20,8 +20,9 @@ use super::{
 /// range, or the reverse. Each comes with the endpoint that replaces it. Another service may still use
 /// such a backend.
 ///
-/// A backend that accepts new flows is replaced only if the frontends change in this compile.
-/// Otherwise its server has left the service, and its connections end.
+/// A backend that still accepts new flows counts as replaced only if this compile changes the service's
+/// frontends. If they stay the same, the backend's server has left the service, and its connections
+/// end.
 pub(super) fn find_backends_replaced_by_range_change<'a>(
     variants: &'a BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
     live_backends: &'a BackendTable,
@@ -69,9 +70,9 @@ pub(super) fn find_backends_replaced_by_range_change<'a>(
     replaced
 }
 
-/// Returns whether `endpoint` belongs to a port range, or its server has a backend for one. A change of
-/// the endpoint may then keep or release a backend with another port, which only a full compile
-/// decides.
+/// Returns whether `endpoint` serves a port range (its port is 0), or a backend for a port range exists
+/// at its IP address. If so, changing the endpoint needs a full compile, because it can affect whether
+/// backends on other ports of that address are kept for existing flows.
 pub(super) fn endpoint_or_its_server_has_port_range(
     endpoint: &lb_common::Frontend,
     live_state: &LiveMapState,

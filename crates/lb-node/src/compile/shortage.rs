@@ -1,6 +1,6 @@
-//! Leaves out endpoints when a BPF map is too full on this node. The admission of Services cannot foresee
-//! that, because it depends on the node or on entries that are not reusable yet. Such a shortage affects
-//! single services, and never fails a compile.
+//! Leaves out endpoints when a BPF map is too full on this node. The capacity check for new Services
+//! cannot foresee such a shortage, which depends on the node or on freed entries that are not reusable
+//! yet. A shortage affects only individual services, and never fails a compile.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -121,10 +121,10 @@ impl<'a> LookupTableBuilder<'a> {
     }
 }
 
-/// Returns whether a flow that has no flow entry on this node can continue on the backend that its hash
-/// selects. That holds for DSR, and for TCP to a local backend, whose next packet creates the entry
-/// again. When the lookup table slot of such a local backend is reassigned, it keeps that backend for
-/// existing flows, as do the slots by which other nodes reach it with DSR.
+/// Returns whether a flow can do without a flow entry on this node, and find its backend by hash alone.
+/// That holds for DSR, and for TCP to a local backend, where the next packet recreates the entry. Such
+/// a TCP flow also survives a reassignment of its lookup table slot: the slot remembers the local
+/// backend for existing flows, and so do the slots for packets that other nodes forward here by DSR.
 pub(super) fn can_continue_without_flow_entry(mode: ForwardingMode, protocol: Protocol) -> bool {
     match mode {
         ForwardingMode::Local => protocol == Protocol::Tcp,

@@ -385,9 +385,9 @@ impl ServiceVariant<'_> {
         })
     }
 
-    /// Whether the traffic policy is Local and the service has a healthy endpoint on any node. If
-    /// no endpoint receives new flows here, this means that the usable endpoints are all on other
-    /// nodes.
+    /// Returns whether the traffic policy is Local and the service has a healthy endpoint on any node.
+    /// For a service that has no endpoint for new flows on this node, true means that the policy is the
+    /// cause: all usable endpoints are on other nodes.
     pub(super) fn is_blocked_by_local_policy(&self) -> bool {
         let is_healthy = |endpoint: &ResolvedEndpoint<'_>| {
             endpoint.endpoint.condition != EndpointCondition::Unhealthy
@@ -487,8 +487,8 @@ fn select_forwarding_path(
     peer.map_or(ForwardingPath::Nat, |&via| ForwardingPath::Dsr(via))
 }
 
-/// Whether an endpoint is on this node. The node name from the source takes precedence over the
-/// routing table.
+/// Returns whether an endpoint is on this node. If the endpoint has a node name, that name decides.
+/// Otherwise its IP address must belong to the host or be routed to a local pod.
 pub fn is_on_this_node(addr: SocketAddr, endpoint: &Endpoint, node_facts: &NodeFacts) -> bool {
     let ip = &addr.ip();
     match &endpoint.node {

@@ -1,9 +1,9 @@
 //! Returns freed heap memory to the operating system.
 #![allow(unsafe_code, reason = "calls a C library function")]
 
-/// Returns free heap memory to the operating system. Without this, the memory freed after parsing
-/// the kernel's BTF would be most of a small agent's footprint, and a full compile leaves as much
-/// free memory as its result takes.
+/// Returns free heap memory to the operating system. Without this, the memory freed after parsing the
+/// kernel's BTF would be most of a small agent's footprint. Computing the contents of all BPF maps also
+/// leaves as much freed memory behind as those contents take.
 ///
 /// glibc keeps free memory that lies below any live allocation until `malloc_trim(3)` is called.
 /// musl has no such call and does not need one: an idle agent uses 4 MiB with either library.

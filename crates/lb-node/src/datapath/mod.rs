@@ -5,7 +5,8 @@
 //! the existing pins, so a restart is an ordinary reconcile, and an upgrade replaces the programs
 //! behind live links.
 //!
-//! `kernel` and `maps` do not know [`Datapath`]. Each other folder adds the methods of its job to it.
+//! The modules `kernel` and `maps` do not depend on [`Datapath`]. Each other submodule adds the methods
+//! for its own task to that type.
 
 mod attach;
 mod detach;

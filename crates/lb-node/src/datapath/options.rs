@@ -36,9 +36,9 @@ pub struct Options {
     pub flow_hash_seed: u64,
     /// The policy for TCP connections whose backend has been removed.
     pub removed_backend_policy: RemovedBackendPolicy,
-    /// The time after a slot change during which stateless flows keep their previous backend. A
-    /// flow that sends a packet within this window gets a flow entry and keeps the backend
-    /// permanently.
+    /// The time for which flows without a flow entry keep their backend after their Maglev slot has
+    /// been reassigned. A flow that sends a packet within this time gets a flow entry and keeps the
+    /// backend permanently.
     pub connection_drain_period: Duration,
     /// The mechanism for attaching the TC programs: TCX or clsact.
     pub tc_attach_mode: RequestedTcMechanism,
@@ -46,8 +46,9 @@ pub struct Options {
     pub stack_bypass_mode: StackBypassMode,
     /// Whether the packets of pods and of the node's own processes are translated.
     pub serves_internal_clients: bool,
-    /// Whether the datapath serves the address of a Kubernetes API server. It then leaves XDP to the
-    /// node's main agent, and never suppresses the TCP resets of unknown connections.
+    /// Whether this is the node's second agent, which serves only the address of the Kubernetes API
+    /// server. Such an agent leaves XDP to the main agent, which serves the Services, and never
+    /// suppresses the TCP resets of unknown connections.
     pub serves_api_server: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
@@ -128,9 +129,10 @@ pub enum StackBypassMode {
 }
 
 impl Options {
-    /// Returns whether packets may bypass the host's stack. This requires TCX, because Naru
-    /// cannot tell its own clsact qdisc from one that holds other software's filters. The agent for
-    /// the address of an API server leaves the pods' veths to the other agent.
+    /// Returns whether the packets of local pods may bypass the host's network stack. This requires
+    /// TCX, because Naru cannot tell its own clsact qdisc from one that holds other software's filters.
+    /// It is always false for an agent that serves only the Kubernetes API server's address, because
+    /// the pods' veths belong to the node's main agent.
     pub(super) fn is_stack_bypass_enabled(&self) -> bool {
         self.stack_bypass_mode != StackBypassMode::Stack
             && !self.serves_api_server

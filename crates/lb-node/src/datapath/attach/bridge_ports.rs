@@ -12,8 +12,8 @@ use crate::datapath::{
 };
 
 impl Datapath {
-    /// Attaches the program to the given bridge ports, by interface index, and detaches it from all
-    /// others. Returns the error of each port that exists but could not get the program.
+    /// Attaches the TC ingress program to the given bridge ports, by interface index, and detaches it
+    /// from all other ports. Returns the error of each port that exists but could not get the program.
     pub fn attach_to_bridge_ports(
         &mut self,
         ports: &BTreeMap<u32, BridgePort>,

@@ -111,9 +111,10 @@ impl Options {
             .is_pinned(self)
     }
 
-    /// Returns whether the pin directory holds the links of an agent with the other role. An agent serves
-    /// either the node's Services or only the Kubernetes API server's address
-    /// ([`Self::serves_api_server`]). Taking them over would remove that agent's services.
+    /// Returns whether the BPF links in the pin directory were pinned by an agent with a different
+    /// [`Self::serves_api_server`] setting. A node can run two agents: one for its Services, and one
+    /// only for the Kubernetes API server's address. If one took over the links of the other, it would
+    /// remove the other's services.
     pub fn has_links_of_agent_with_other_role(&self) -> Result<bool> {
         let names = list_pins(&self.pin_dir.join(LINKS_DIR))?;
         let pins = names.iter().map(Path::new);

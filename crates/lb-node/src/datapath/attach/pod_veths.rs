@@ -26,9 +26,10 @@ use crate::{
     net,
 };
 
-/// Deletes the veth pair that translates the packets of the node's own processes, and the routes of the
-/// alias addresses that their sockets use in place of frontends. Each is deleted only if its program is
-/// pinned below `pin_dir`. Sockets that are connected to an alias then stop working.
+/// Deletes the veth pair on which the packets of the node's own processes are load-balanced. Also
+/// deletes the routes to the alias addresses, which local sockets use in place of service addresses, so
+/// sockets that are connected to an alias stop working. The pair and the routes are each deleted only
+/// if the TC program that handles their packets is pinned below `pin_dir`.
 pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
     let options = Options {
         pin_dir: pin_dir.to_owned(),
@@ -82,9 +83,9 @@ impl Datapath {
         Ok(())
     }
 
-    /// Writes the node's own addresses to `NODE_ADDRESSES`, each with the address that a pod sees in
-    /// its place. That is the address itself, or for a loopback address the source of the route of its
-    /// family in `routes`.
+    /// Writes the node's own addresses to the `NODE_ADDRESSES` map, each with the address by which pods
+    /// see it. An ordinary address maps to itself. A loopback address maps to the source address of the
+    /// route in `routes` that has the same address family.
     pub fn set_node_addresses(
         &mut self,
         routes: &[net::AliasRoute],
@@ -102,9 +103,9 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns whether any frontend is served to pods or to the node's processes, or one was earlier,
-    /// so that its flows may still exist. Only then do their packets need the node veth and the
-    /// programs on the pods' veths.
+    /// Returns whether TC programs are needed on the pods' veths and on the veth pair for the node's
+    /// own processes. They are needed if any frontend is served to those clients, or if one was served
+    /// earlier, because its flows may still exist.
     pub fn needs_internal_client_programs(&self) -> bool {
         !self.mirrors.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
     }

@@ -24,8 +24,9 @@ use crate::datapath::{
     pin_dir::LINKS_DIR,
 };
 
-/// The names of the cgroup programs for socket-level load balancing, in attach order. Those that
-/// translate a destination come last, because the others do nothing until then.
+/// The names of the cgroup programs for socket-level load balancing, in attach order. The programs that
+/// translate a destination come last, because the others have no effect until a destination has been
+/// translated.
 pub(crate) const SOCKET_PROGRAMS: [&str; 9] = [
     SOCK_OPS,
     "naru_getpeername4",
@@ -50,8 +51,10 @@ impl Datapath {
     /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
     /// If `cgroup` is `None`, detaches them instead.
     ///
-    /// Old and new programs both run for a moment. An address that one has translated is not a
-    /// frontend for the other. If it is a UDP socket's backend, that socket then sees it as its peer.
+    /// During a replacement, the old and the new programs both run for a moment. No address is
+    /// translated twice, because the first translation yields a backend address, which is not a
+    /// frontend. However, a UDP socket that is translated in that moment sees the backend's address as
+    /// its peer.
     pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
             for name in SOCKET_PROGRAMS {

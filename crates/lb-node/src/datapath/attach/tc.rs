@@ -245,8 +245,9 @@ impl Datapath {
         .map_err(|reason| hook.build_attach_error(reason))
     }
 
-    /// Attaches the programs of a device for all `directions`. Returns the error unless the device
-    /// has disappeared, as the veths of pods and the ports of guests do at any time.
+    /// Attaches the TC programs to a device in all `directions`. Returns the error of a failed attempt,
+    /// unless the device has disappeared. Pod veths and the bridge ports of virtual machines can
+    /// disappear at any time.
     pub(super) fn attach_to_transient_device(
         &mut self,
         role: AttachRole,

@@ -23,9 +23,10 @@ use crate::datapath::{
 
 /// The kernel's names of the features that strip 802.1Q and 802.1ad tags.
 const STRIPPING_FEATURES: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"];
-/// The subdirectory of the pin directory that records the features which Naru has turned off. A BPF
-/// file system has no regular files, so each is an empty directory `FEATURE@IFINDEX@NETNS_COOKIE`.
-/// It is beside the dispatchers, where the `naru detach` of a release removes it.
+/// The subdirectory of the pin directory that records the offload features which Naru has turned off. A
+/// BPF file system has no regular files, so each record is an empty directory
+/// `FEATURE@IFINDEX@NETNS_COOKIE`. The path is below `v0`, because `naru detach` of older releases
+/// removes that directory too.
 const DISABLED_FEATURES_DIR: &str = "v0/vlan-stripping";
 
 impl Datapath {

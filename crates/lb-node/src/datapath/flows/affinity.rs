@@ -121,7 +121,8 @@ impl SessionAffinities {
         Ok(clients.len())
     }
 
-    /// Returns the key of the affinity that a flow keeps alive, and for how many ticks from `now`.
+    /// Returns the key of the session affinity that a flow keeps alive, and the number of ticks (of
+    /// about a second) from `now` for which that affinity must last.
     fn find_affinity_of_flow(&self, stored: &StoredFlow, now: u32) -> Option<(ServiceClient, u32)> {
         let (tuple, flow) = (&stored.tuple, &stored.flow);
         let is_tcp = tuple.protocol == Protocol::Tcp as u8;

@@ -20,13 +20,14 @@ use crate::{
     net::{self, Connection},
 };
 
-/// A handle for ending host flows on another thread, because a dump of conntrack takes long.
+/// A handle for ending the host's masqueraded UDP flows. It can be moved to another thread, because
+/// finding them needs a slow dump of the conntrack table.
 pub struct HostFlowHandle(CurrentMaps);
 
 impl HostFlowHandle {
-    /// Ends the UDP flows that the host has masqueraded on their way to `addresses`, which it now has
-    /// itself. Their datagrams would bypass the services on those addresses, and netfilter would change
-    /// the source port of any reply.
+    /// Ends the masqueraded UDP flows to `addresses`, which this host has just taken over from another
+    /// host. Otherwise their datagrams would bypass the services on those addresses, and netfilter
+    /// would change the source port of any reply.
     pub fn end_masqueraded_udp_flows(&self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
         let removed = net::remove_masqueraded_udp_entries(addresses);
         let requests = removed.map_err(|error| DatapathError::Map {

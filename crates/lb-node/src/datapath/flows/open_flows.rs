@@ -27,7 +27,8 @@ impl<'a> BackendFlowRecount<'a> {
         }
     }
 
-    /// Counts a flow that garbage collection keeps as an open flow of its backend, unless it is closing.
+    /// Adds a flow to the recounted open flows of its backend, unless the flow is closing. Call it for
+    /// each flow that garbage collection leaves in the table.
     pub(super) fn record_kept_flow(&mut self, flow: &Flow) {
         if let Some((_, found)) = self
             .initial_and_found_counts_by_backend

@@ -20,8 +20,9 @@ use crate::datapath::{
 pub struct FailedBackends {
     /// The backends' addresses. The port is 0 for a port range.
     pub addresses: BTreeSet<SocketAddr>,
-    /// The addresses of the other nodes whose forwarded connections all belong to these backends. The
-    /// flow entry of such a connection names the node instead of the backend.
+    /// The addresses of other nodes to which this node forwards only connections of the failed
+    /// backends. They are needed because the flow entry of a forwarded connection names the node, not
+    /// the backend.
     pub nodes: BTreeSet<IpAddr>,
 }
 
@@ -36,8 +37,8 @@ pub struct DeadNode {
     pub vips: BTreeSet<Addr>,
     /// The node's own addresses, and those of its backends.
     pub addresses: BTreeSet<Addr>,
-    /// Whether this node still reaches those backends itself, so that only the connections which it
-    /// relays to the other node are lost.
+    /// Whether this node can still reach the failed node's backends directly. If so, only the
+    /// connections that it forwards to the failed node itself are lost.
     pub are_backends_reachable: bool,
 }
 
@@ -137,8 +138,9 @@ impl FlowReader {
         self.flow_tables.insert(&aborted, now).is_some()
     }
 
-    /// Removes the datagram flows for which `is_dead_end` holds. It gets a flow's VIP, and the node that the
-    /// flow is forwarded to or else its SNAT source. The next datagram then starts a new flow.
+    /// Removes the UDP and other non-TCP flows for which `is_dead_end(vip, node)` returns true, so that
+    /// their next datagram starts a new flow. `node` is the address of the node that the flow is
+    /// forwarded to or, if there is none, the flow's SNAT source address.
     pub fn remove_datagram_flows_by_vip_and_node(&self, is_dead_end: impl Fn(Addr, Addr) -> bool) {
         for stored in self.flow_tables.iter() {
             let source = stored.snat_endpoint().map(|(source, _)| source);

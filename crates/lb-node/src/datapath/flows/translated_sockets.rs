@@ -1,5 +1,6 @@
-//! Aborts the node's TCP sockets that the socket programs have connected straight to a backend. They
-//! have no flow entry, so only `SOCKET_PEERS` tells them from sockets that named the backend themselves.
+//! Aborts the node's TCP sockets that the cgroup programs have redirected from a frontend to a backend.
+//! Such sockets have no flow entry. Only the `SOCKET_PEERS` map distinguishes them from sockets whose
+//! application connected to the backend's address directly.
 
 use std::{
     io,

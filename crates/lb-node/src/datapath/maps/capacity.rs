@@ -1,7 +1,7 @@
 //! The capacities of the maps that start small and grow with need.
 //!
-//! Each such map has two sizes, because a resize verifies all programs again. The maps of a
-//! [`MapGroup`] grow together.
+//! Each such map has only two sizes, an initial and a maximum one, because every resize is expensive:
+//! all programs must pass the verifier again. The maps of a [`MapGroup`] grow together.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,8 @@
 //! The directories below the pin directory that hold maps.
 //!
-//! Each is named `v<number>`, because `naru detach` of every release removes such directories, and
-//! so does a released agent once it has attached its own programs. No ABI has the numbers 0 to 3.
+//! Each is named `v<number>`, so that older releases clean it up too: they remove such directories in
+//! `naru detach`, and once their agent has attached its own programs. The number is normally the ABI
+//! version of the maps. No ABI has the numbers 0 to 3, so these name other directories.
 
 use std::{
     fs,
@@ -24,8 +25,9 @@ pub fn maps_dir(pin_dir: &Path) -> PathBuf {
     abi_dir(pin_dir, pinned_abi_version(pin_dir))
 }
 
-/// Returns the ABI version under which the maps in use are pinned. If the directories of both versions
-/// exist, an earlier release has run after this version, and its maps are the ones in use.
+/// Returns the ABI version under which the maps in use are pinned: `FULL_CAPACITY_ABI_VERSION`, which
+/// older releases use, if its directory exists, and otherwise `ABI_VERSION`. If both directories exist,
+/// there has been a downgrade, so the older release's maps are the ones in use.
 pub(crate) fn pinned_abi_version(pin_dir: &Path) -> u32 {
     match abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION).exists() {
         true => FULL_CAPACITY_ABI_VERSION,
@@ -33,8 +35,8 @@ pub(crate) fn pinned_abi_version(pin_dir: &Path) -> u32 {
     }
 }
 
-/// Returns the directory of the maps that each agent creates anew. They are pinned only so that the
-/// programs that it loads for a resize get the same ones.
+/// Returns the directory of the maps that each agent process creates anew. They are pinned only so that
+/// the programs keep using these maps when the agent reloads the programs to resize other maps.
 pub(crate) fn per_agent_run_maps_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v1")
 }

@@ -14,8 +14,8 @@ pub(crate) struct MapSpec {
     pub(crate) growth_group_and_max_capacity: Option<(MapGroup, usize)>,
 }
 
-/// Whether a BPF map survives a restart of the agent, and whether the dry-run copy of the program shares
-/// it.
+/// Whether a BPF map survives a restart of the agent, and whether it is shared with the second copy of
+/// the XDP program that does dry runs of test packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MapLifetime {
     /// The map outlives the agent, and the next agent reuses it with its contents.

@@ -36,8 +36,9 @@ pub struct ReplicaExporter {
     affinity_frontends: BTreeMap<u32, Frontend>,
     /// Whether the services have changed since `affinity_frontends` was computed.
     affinity_frontends_are_stale: bool,
-    /// The [`FlowVersion`] of each entry of the flow table at the last scan, or 0 if it is not
-    /// exported. It is as long as the table can get, so that the indices of the affinities stay.
+    /// The [`FlowVersion`] of each entry of the flow table at the last scan, or 0 if the entry is not
+    /// exported. Session affinities are numbered from the end of this vector. Its length is therefore
+    /// the table's maximum capacity, so that their numbers do not change when the table grows.
     flow_versions: Vec<u64>,
     /// A bitmap of the flow table entries that are replicated to other nodes: those whose element of
     /// `flow_versions` is not 0.
@@ -91,9 +92,10 @@ impl FlowVersion {
             | u64::from(self.expires_at_tick)
     }
 
-    /// Returns the version to record after a scan has found the entry as `current` at tick `now`. A new
-    /// version causes an export. An entry whose expiry has merely been extended therefore gets one only
-    /// once in a quarter of its timeout, and at the first extension if it may be a datagram flow.
+    /// Returns the version to record after a scan has found the flow entry as `current` at tick `now`.
+    /// Each new version sends the entry to the other nodes again. To limit that traffic, an entry of
+    /// which only the expiry has changed gets a new version only once per quarter of its timeout. As an
+    /// exception, a flow that may be a datagram flow also gets one when its expiry is first extended.
     fn version_after_scan(self, current: Self, now: u32) -> Self {
         if current.hash_without_expiry != self.hash_without_expiry {
             return current;
@@ -354,8 +356,9 @@ impl ReplicaExporter {
     }
 }
 
-/// Returns a frontend that may move between nodes for each service with session affinity, by service
-/// index. A floating address counts as an address of the host.
+/// Returns one frontend of each service with session affinity, by service index. Only frontends whose
+/// address may move to another node are chosen: those on announced VIPs, and those on host addresses,
+/// which may be floating addresses. Node ports on host addresses are not chosen.
 fn find_affinity_frontends(services: &ServiceSnapshot) -> BTreeMap<u32, Frontend> {
     let frontends = services.frontends.iter();
     let with_affinity = frontends.filter(|(frontend, value)| {

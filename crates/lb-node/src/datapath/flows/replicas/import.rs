@@ -139,8 +139,9 @@ impl ReplicaImporter {
         }
     }
 
-    /// Gives conntrack an entry for an open flow whose packets will pass this node's stack. An entry
-    /// from an earlier time on this node needs that too, because its TCP windows are out of date.
+    /// Creates a conntrack entry for an open flow to a local backend, because its packets will pass
+    /// this node's network stack. This is also needed if the flow was on this node before, because the
+    /// TCP windows that conntrack recorded then are out of date.
     fn create_conntrack_entry_if_local(&mut self, new: &NewFlow, now: u32) {
         let Flow { backend, state, .. } = new.flow;
         let passes_stack = self
@@ -285,8 +286,10 @@ impl ReplicaImporter {
         backends.filter(|backend| backend.liveness != 0)
     }
 
-    /// Returns the [`Flow::snat_addr_cache_index`] of a flow with the source address `vip`. For a
-    /// local backend, a value other than 0 tells the fast path that the address is translated.
+    /// Returns the [`Flow::snat_addr_cache_index`] for a flow that is source-NATed to `vip`, or 0 if
+    /// `vip` is not in the SNAT address cache. A flow to a local `backend` always gets the index,
+    /// because a non-zero index tells the BPF program's fast path that its source address is
+    /// translated.
     fn snat_cache_index(&self, vip: Addr, backend: &Backend) -> u8 {
         let (offset, words) = snat_cache_offset_and_words(&vip);
         let is_cached = [offset, offset + 1].map(|word| self.maps.snat_addrs.get(word)) == words;
@@ -379,8 +382,8 @@ impl ReplicaImporter {
         Ok(!keeps_existing)
     }
 
-    /// Returns the index of the affinity's service, and the ID under which that service has
-    /// the backend.
+    /// Returns this node's service index and backend ID for a session affinity that another node has
+    /// sent.
     fn find_affinity_backend(&self, replica: &AffinityReplica) -> Option<(u32, BackendId)> {
         let mut key = replica.frontend;
         if replica.backend.1 == Port::default() {
@@ -411,9 +414,9 @@ impl ReplicaImporter {
 /// Returns whether another node's `replica`, which would become the flow entry `new`, should replace
 /// this node's entry `stored`, which has the same client tuple or reply tuple.
 ///
-/// An entry that was created by a SYN beats one that was inferred from a hash. Among the former,
-/// the one with the later packet wins: the other is left over from a connection whose end its node
-/// did not see.
+/// An entry that was created by a SYN beats one whose backend was inferred from a hash. If both were
+/// created by a SYN, the one with the more recent packet wins, because the older one is left over from
+/// a connection that ended without its node noticing.
 fn should_replica_replace_entry(
     replica: &FlowReplica,
     new: &Flow,

@@ -28,8 +28,8 @@ pub enum Replica {
 pub struct FlowReplica {
     /// The tuple as sent by the client.
     pub tuple: Tuple,
-    /// The address and port of the backend. The port is 0 for a port range, and releases without
-    /// ranges therefore find no such backend.
+    /// The address and port of the backend. The port is 0 if the backend serves a port range. A node
+    /// with an older release, which has no port ranges, then finds no matching backend.
     pub backend: (Addr, Port),
     /// The way in which the exporting node reaches the backend.
     pub forwarding_path: FlowForwardingPath,
@@ -56,7 +56,8 @@ pub enum FlowForwardingPath {
 /// A client's session affinity, independent of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AffinityReplica {
-    /// A frontend of the service. It is the first port of a range if the backend has the port 0.
+    /// A frontend of the service. If the backend serves a port range (its port is 0), the frontend has
+    /// the first port of that range.
     pub frontend: Frontend,
     /// The client's address.
     pub client: Addr,
@@ -98,8 +99,8 @@ impl FlowReplica {
     }
 }
 
-/// The frontends and backends in the maps at one time. Cloning and comparing take time proportional
-/// to the changes in between.
+/// The frontends and backends in the BPF maps at one time. Snapshots share their unchanged entries, so
+/// a clone is cheap, and comparing two takes time proportional to their differences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSnapshot {
     pub(crate) addresses: OrdMap<Addr, AddressRoles>,

@@ -10,9 +10,9 @@ use lb_common::{Flow, FlowState, PackedTableEntry, Protocol, flow::ticks_left};
 
 use super::{FlowTables, NewFlow, StoredFlow, WORD0, WORD1, positions_of_set_bits};
 
-/// The remaining lifetime, in ticks of about a second, below which a restart of a flow's timeout is
-/// copied to the new table at once. With more time left, that can wait for the next complete copy pass,
-/// which comes much sooner.
+/// The remaining lifetime, in ticks of about a second, below which a flow's extended expiry is copied
+/// to the new table at once. A flow with more time left cannot expire before the next complete copy
+/// pass, so its new expiry is left to that pass.
 const EXPIRY_MARGIN_TICKS: u32 = 10;
 
 /// An incremental copy of the flow tables into tables of another size. It remembers what it has copied,
@@ -22,8 +22,9 @@ pub(crate) struct FlowTableCopy {
     target: Arc<FlowTables>,
     /// A bitmap of the entries of the old flow table that have been copied to the new one.
     copied_entry_bitmap: Vec<u64>,
-    /// For each entry of the old flow table: its two 64-bit words when it was last copied, and its index
-    /// in the new table. Plain integers leave the pages unallocated until flows use them.
+    /// For each entry of the old flow table: its two 64-bit words when it was last copied, and its
+    /// index in the new table. The elements are plain integers so that the vector can start as zeroed
+    /// pages, which take no memory until they are written.
     copied_words_and_target_indices: Vec<[u64; 3]>,
 }
 
@@ -149,10 +150,11 @@ impl FlowTableCopy {
         inserted.is_some()
     }
 
-    /// Removes a stale reverse NAT entry from the new tables, which keeps `stored` from being inserted
-    /// because it has the same reply tuple. It is stale if its flow no longer has a reply entry in the
-    /// old tables. That removal leaves the flow's own entry unchanged, so a copy pass does not notice it.
-    /// Returns `None` if nothing was removed.
+    /// Removes a stale reverse NAT entry from the new tables, if one has the reply tuple of `stored`
+    /// and so blocks its insertion. Returns `None` if nothing was removed.
+    ///
+    /// A reverse NAT entry is stale if the original in the old tables has been removed. A copy pass
+    /// misses such a removal, because it compares only the flow entries, which stay unchanged.
     fn remove_stale_reply_entry(&self, stored: &StoredFlow) -> Option<()> {
         let holder = self.target.get_by_reply(&stored.reply_tuple?)?;
         let original = self.source.get(&holder.tuple)?;
