@@ -1,6 +1,8 @@
-//! Writes the log in a thread of its own, so that a stalled reader or a hanging disk only loses lines.
+//! Writes the log in a thread of its own, so that a stalled reader or a hanging disk loses log lines
+//! but does not block the process.
 //!
-//! The writer of `tracing-appender` does not count the lines that fail, which `naru status` reports.
+//! `naru status` reports the lines that could not be written. The `tracing-appender` crate is not used
+//! because it does not count them.
 
 use std::{
     io::{self, Write},
@@ -15,7 +17,7 @@ use std::{
 /// Maximum total size of the log lines that are queued for the writer thread. It is enough for the
 /// lines that a failover of 10,000 addresses logs.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
-/// Maximum time that the end of the process waits for the last lines.
+/// Maximum time that the exiting process waits for the queued log lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between attempts to write the notice that says how many log lines were lost.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

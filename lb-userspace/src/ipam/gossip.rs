@@ -22,8 +22,8 @@ pub struct GossipedAllocations {
 #[derive(Debug, Default)]
 pub struct PeerAllocations {
     ledger: AllocationLedger,
-    /// The Services that are configured on at least one peer. The allocator does not release their
-    /// addresses.
+    /// The Services that are configured on at least one peer. The node that allocates addresses does
+    /// not release theirs, even if its own configuration lacks these Services.
     services_configured_on_peers: BTreeSet<LoadBalancerName>,
 }
 

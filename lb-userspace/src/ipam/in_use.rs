@@ -51,8 +51,9 @@ impl<'a> AddressesInUse<'a> {
         }
     }
 
-    /// Returns the addresses that automatic allocation skips: external IPs, and the addresses that
-    /// are assigned to something else.
+    /// Returns the addresses that automatic allocation skips: the Services' external and cluster IPs,
+    /// the addresses of nodes and other hosts, those allocated by other controllers, and unusable
+    /// addresses.
     pub(super) fn reserved_addresses(desired: &DesiredState) -> BTreeSet<IpAddr> {
         let mut reserved = Self::addresses_assigned_elsewhere(desired);
         reserved.extend(Self::external_ips(desired));
@@ -166,9 +167,9 @@ impl<'a> AddressesInUse<'a> {
         })
     }
 
-    /// Returns an error if `ip` belongs to a Service that Naru does not manage, or is another
-    /// service's cluster IP on one of this Service's ports. An address that is already
-    /// in this Service's status never conflicts.
+    /// Returns an error if the Service of `request` cannot have `ip` because a Service that Naru does
+    /// not manage has it, or because another Service uses it as a cluster IP on one of the requested
+    /// ports. An address that is already in the requesting Service's status never conflicts.
     pub(super) fn conflict_with_externally_assigned_ip(
         &self,
         request: &AddressRequest,
@@ -228,8 +229,8 @@ pub(super) fn serialize_ip_sharing_settings(request: &AddressRequest) -> String 
     format!("{key} {selector} {}", ports.join(","))
 }
 
-/// Returns the selector of the pods that the owner of the Service's address must have. It is empty with
-/// the policy `Cluster`.
+/// Returns the Service's pod selector if its `externalTrafficPolicy` is `Local`, under which the node
+/// that announces its address must run one of those pods. Returns an empty string for `Cluster`.
 fn find_selector_of_local_pods(request: &AddressRequest) -> &str {
     match request.external_policy {
         TrafficPolicy::Local => &request.pod_selector,

@@ -14,9 +14,10 @@ use super::choose::SelectedAddresses;
 /// The maximum number of released allocations that the ledger retains. The oldest are pruned first.
 pub const MAX_RELEASED_ENTRIES: usize = 512;
 
-/// The amount by which an allocation's version advances when the allocating node reaches a majority
-/// of the nodes; otherwise it advances by 1. Allocations made in a minority partition therefore
-/// lose to the majority's when the partition heals.
+/// The step of an allocation's version when the allocating node reaches a majority of the nodes: a
+/// change then raises the version to the next multiple of this number. Without a majority, a change
+/// adds only 1. When a partition heals, the majority's allocations thus have the higher versions and
+/// win the merge.
 const QUORUM_VERSION_STEP: u64 = 1 << 20;
 
 /// The address allocations that a node knows of, with one entry for each Service.
@@ -33,8 +34,8 @@ pub struct AllocationLedger {
     /// The logical (Lamport) clock: the largest entry timestamp seen so far.
     #[serde(rename = "clock")]
     lamport_clock: u64,
-    /// The highest version among the released allocations that were pruned from the ledger. New
-    /// entries start above it.
+    /// The highest version among the released allocations that were pruned from the ledger. New entries
+    /// get a higher version, so that they win a merge against another node's copy of a pruned entry.
     #[serde(default)]
     #[serde(rename = "forgotten")]
     max_pruned_entry_version: u64,
@@ -136,8 +137,8 @@ impl AllocationLedger {
         self.entries.get(name)
     }
 
-    /// Removes a Service's entry, so that the next allocation starts from the addresses in its
-    /// status.
+    /// Removes a Service's entry, so that the next allocation run first tries the addresses in the
+    /// Service's Kubernetes status.
     pub fn remove(&mut self, name: &LoadBalancerName) {
         self.entries.remove(name);
     }
@@ -231,9 +232,8 @@ impl AllocationLedger {
         }
     }
 
-    /// Returns the version for the next change to a Service's entry. A new entry starts above the
-    /// versions of all pruned entries, so that it beats a pruned entry that a returning node may
-    /// still have.
+    /// Returns the version for the next change to a Service's entry. A new entry gets a higher version
+    /// than all pruned entries had, because a node that was offline may still gossip one of those.
     fn next_entry_version(&self, name: &LoadBalancerName, has_quorum: bool) -> u64 {
         let entry = self.entries.get(name);
         let current = entry.map_or(self.max_pruned_entry_version, |entry| entry.version);

@@ -64,8 +64,8 @@ impl AddressAllocator<'_> {
         matches!(self, Self::Standalone | Self::GossipLeader { .. })
     }
 
-    /// Returns whether this allocator's changes take precedence over those made in a minority
-    /// partition.
+    /// Returns false only for a gossip leader that cannot reach a majority of the nodes. Its
+    /// allocations lose to those of the majority when the partition heals.
     fn has_quorum(self) -> bool {
         !matches!(
             self,

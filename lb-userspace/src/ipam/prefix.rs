@@ -115,8 +115,9 @@ pub(super) fn pool_with_current_ipv6_prefix(
     resolved
 }
 
-/// Returns the host part of `ip`, and the pool that contains it among those that take their IPv6
-/// prefix from an interface. Returns `None` if a static range contains the full address.
+/// Returns the host part of `ip` (such as `::100`) and the pool that contains this host part. Searches
+/// only the pools that take their IPv6 prefix from an interface. Returns `None` if a range with a fixed
+/// prefix contains `ip` itself.
 fn find_ipv6_suffix_and_pool(desired: &DesiredState, ip: IpAddr) -> Option<(IpAddr, &Pool)> {
     let suffix = ipv6_prefix(ip).map(|_| with_ipv6_prefix(ip, Ipv6Addr::UNSPECIFIED))?;
     let pools = || desired.pools.values();
@@ -125,8 +126,8 @@ fn find_ipv6_suffix_and_pool(desired: &DesiredState, ip: IpAddr) -> Option<(IpAd
     (ip == suffix || !pools().any(|pool| pool.contains(ip))).then_some((suffix, pool))
 }
 
-/// Returns the prefixes of the pool's interface, except those in which the pool would overlap a
-/// static range.
+/// Returns the IPv6 prefixes of the interface from which `pool` takes its prefix. Omits a prefix if the
+/// pool's addresses in it would overlap an address range that has a fixed prefix.
 fn usable_ipv6_prefixes(desired: &DesiredState, pool: &Pool) -> impl Iterator<Item = Ipv6Addr> {
     let interface = pool.ipv6_prefix_interface.iter();
     let known =

@@ -298,8 +298,8 @@ impl<'a> AllocationRun<'a> {
         }
     }
 
-    /// Uses the addresses in each Service's status. Rejects an address outside the pools: another
-    /// controller wrote it, and it may be a node's own address.
+    /// Takes each Service's addresses from its Kubernetes status. Rejects an address that is in no
+    /// pool, because another controller must have written it, and it may be a node's own address.
     fn use_addresses_from_service_status(&mut self) {
         let desired = self.desired;
         for (name, request) in desired.address_requests.iter() {
@@ -515,8 +515,9 @@ impl<'a> AllocationRun<'a> {
     }
 }
 
-/// Returns the frontends on external IPs that are inside an `allocated` port range. Any user can
-/// choose an external IP, so it must not take a port from the range.
+/// Returns the `externalIPs` frontends whose address and port fall into a port range among the
+/// `allocated` frontends. They must not be served: any user can set `externalIPs`, and could otherwise
+/// take a port away from the Service that has the range.
 fn find_external_ips_in_ranges(
     desired: &DesiredState,
     allocated: &BTreeSet<Frontend>,

@@ -50,8 +50,8 @@ const SERVICE_NAMESPACE_LABEL: &str = "metallb.io/service-namespace";
 pub const UNUSABLE_ADDRESSES_KEY: &str = "naru.dev/unusable";
 /// The annotation in which an agent reports IPv6 prefixes and DHCP leases to the controller.
 const PREFIXES_AND_LEASES_ANNOTATION: &str = "naru.dev/learned";
-/// The interval at which the status objects are listed again and repaired. A node with an outdated
-/// view may have deleted one of them.
+/// The interval at which this node lists its status objects again and repairs them. Another node may
+/// have deleted one because it wrongly believed that it announces the Service itself.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of queued Events about addresses that this node has started or stopped
 /// announcing.
@@ -346,8 +346,9 @@ impl StatusReporter {
         Ok(())
     }
 
-    /// Reports the IPv6 prefixes and DHCP leases of all nodes to the controller. All nodes share
-    /// one object, so a dead node leaves no stale data.
+    /// Reports the IPv6 prefixes and DHCP leases of all nodes to the controller, if they have changed.
+    /// Whichever node reports them writes to the same ServiceL2Status object, so a node that dies
+    /// leaves no stale object behind.
     async fn report_prefixes_and_dhcp_leases(
         &mut self,
         dynamic_addresses: Option<DynamicAddresses>,

@@ -125,7 +125,8 @@ impl ServiceProxyDetector {
     }
 }
 
-/// Returns whether Calico has pinned its map of Service frontends. The name ends with a version.
+/// Returns whether Calico has pinned its BPF map of Service frontends. Only the start of the map's name
+/// is compared, because Calico appends a version number.
 fn has_calico_service_map() -> bool {
     let mut pins = fs::read_dir(CALICO_MAPS_DIR)
         .into_iter()
@@ -139,7 +140,8 @@ fn has_calico_service_map() -> bool {
 }
 
 /// Returns whether a systemd unit such as `kube-proxy.service` or `snap.k8s.kube-proxy.service` has a
-/// process. `root_cgroup` has no units on a host without systemd.
+/// running process, according to the unit's cgroup below `root_cgroup`. Returns false on a host without
+/// systemd.
 fn is_kube_proxy_systemd_unit_running(root_cgroup: &Path) -> bool {
     let units = fs::read_dir(root_cgroup.join("system.slice")).into_iter();
     units.flatten().flatten().any(|unit| {

@@ -47,8 +47,9 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The labels that may name kube-proxy's Pod. kubeadm sets the first, and distributions with static
 /// Pods set the second.
 const POD_NAME_LABELS: [&str; 4] = ["k8s-app", "component", "app", "app.kubernetes.io/name"];
-/// The table and the chain in which kube-proxy matches the Services' IPv4 and IPv6 addresses, for its
-/// nftables and iptables modes, with the command that empties them for IPv4.
+/// The netfilter chains in which kube-proxy matches the Services' IPv4 and IPv6 addresses, one for its
+/// nftables mode and one for its iptables mode. Each entry has the table, the chain, and the shell
+/// command that flushes the IPv4 rules.
 const KUBE_PROXY_CHAINS: [(&str, &str, &str); 2] = [
     ("kube-proxy", "services", "nft flush table ip kube-proxy"),
     ("nat", "KUBE-SERVICES", "iptables -t nat -F KUBE-SERVICES"),
@@ -95,8 +96,9 @@ pub struct ServiceProxyHandle {
 }
 
 impl ServiceProxyHandle {
-    /// Returns a warning if Naru serves this node while kube-proxy's rules are still there. Nobody updates
-    /// them, and they catch what Naru does not translate first.
+    /// Returns a warning if Naru has replaced kube-proxy on this node, but kube-proxy's netfilter rules
+    /// are still installed. These rules are no longer updated, yet they still apply to packets that
+    /// Naru has not already translated, and may send them to pods that are gone.
     pub(crate) fn find_leftover_rules_warning(&self) -> Option<String> {
         if !self.status.borrow().is_served_by_naru() {
             return None;

@@ -36,9 +36,9 @@ impl ServiceProxy {
         }
     }
 
-    /// Returns how long this service proxy may be absent before Naru takes over its Services. Its
-    /// rules keep working in that time, but miss changes. The time is short for kube-proxy, because
-    /// its Pod remains visible during a slow upgrade.
+    /// Returns how long this service proxy may be absent before Naru takes over its Services. Meanwhile
+    /// the proxy's rules keep working, but are not updated. kube-proxy needs only a short period,
+    /// because during a slow upgrade its Pod still exists, so it does not count as absent.
     fn takeover_grace_period(self) -> Duration {
         match self {
             Self::Naru | Self::KubeProxy => Duration::from_secs(30),

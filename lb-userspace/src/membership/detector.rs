@@ -20,13 +20,13 @@ use tokio::time::Instant;
 /// Time without an answer to pings after which a peer's agent counts as stopped. It is longer than the
 /// announce lease, the time for which that peer's kernel keeps answering ARP and NDP without its agent.
 pub(super) const AGENT_TIMEOUT: Duration = Duration::from_millis(600);
-/// Time without an answer from a peer's agent or kernel after which the peer counts as down. For the
-/// owner of a VIP that this node would take over, the timeout is [`MISSED_HEARTBEATS`] heartbeat
-/// intervals instead. If those take longer, they apply to all peers.
+/// Time without an answer from a peer's agent or kernel after which the peer counts as down. It is
+/// extended to [`MISSED_HEARTBEATS`] heartbeat intervals if those take longer. If this node would take
+/// over a VIP from the peer, the timeout is always that number of heartbeat intervals.
 const NODE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Number of consecutive unanswered pings after which a regularly pinged peer is reported to the other
-/// members. The owner of a VIP that this node would take over then also counts as down, unless its
-/// kernel answers.
+/// Number of consecutive unanswered pings after which this node reports a regularly pinged peer to the
+/// other members. If this node would take over a VIP from that peer, the peer also counts as down at
+/// that point, unless its kernel answers probes.
 const MISSED_HEARTBEATS: u32 = 3;
 /// Number of times that the report of an unresponsive peer is sent to all members, because a member may
 /// miss one.
@@ -37,8 +37,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between pings to the next member in name order (the ring neighbour), and between probes of
 /// a peer whose agent does not answer.
 const SLOW_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of unresponsive peers for which each is still probed every [`SLOW_INTERVAL`]. With more
-/// of them, the interval grows, so that the total probe rate stays the same.
+/// Maximum number of unresponsive peers that can each be probed every [`SLOW_INTERVAL`]. If more peers
+/// are unresponsive, the interval grows, so that the total probe rate does not.
 const MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE: usize = 4;
 /// The ratio of direct pings to costly probes of an unresponsive peer. Costly probes are the ARP, NDP or
 /// ICMP probes of a peer that is down, and the pings that other members relay to a peer whose agent has
@@ -253,9 +253,9 @@ impl FailureDetector {
         times.flatten().min()
     }
 
-    /// Returns whether a kernel probe is due, or a ping has timed out. The caller must then record the
-    /// pending answers to kernel probes before it calls [`Self::poll_probes`], which would count them as
-    /// missed.
+    /// Returns whether a probe of some peer's kernel is due, or a ping has timed out. If so, the caller
+    /// must record the kernel probe answers that have arrived before it calls [`Self::poll_probes`],
+    /// which would otherwise count those probes as unanswered.
     pub(super) fn is_probe_timeout_due(&self, now: Instant) -> bool {
         self.peers.values().any(|peer| {
             peer.kernel_probes.is_due(now)
@@ -354,8 +354,9 @@ impl FailureDetector {
 // === impl Peer ===
 
 impl Peer {
-    /// Computes the peer's status from how long its agent and its kernel have not answered. It allows
-    /// for the kernel being first probed one `retry_interval` after the agent.
+    /// Computes the peer's status from how long its agent and its kernel have not answered. The
+    /// kernel's timeout is `retry_interval` shorter than `node_timeout`, because the kernel is first
+    /// probed that much later than the agent.
     fn compute_status(
         &self,
         node_timeout: Duration,
@@ -393,7 +394,8 @@ impl UnansweredProbes {
         self.next_probe_at.is_some_and(|time| time <= now)
     }
 
-    /// Returns whether the next probe is due. If so, an outstanding probe counts as missed.
+    /// Returns whether the next probe is due. If it is, and the previous probe is still unanswered,
+    /// counts that probe as missed.
     fn count_miss_if_due(&mut self, now: Instant) -> bool {
         if self.is_due(now)
             && let Some((sent_at, wait)) = self.outstanding.take()

@@ -19,8 +19,8 @@ use crate::{
 const READY_KEY: &str = "ready";
 const LEAVING_KEY: &str = "leaving";
 const REJOIN_HOLD_DOWN_KEY: &str = "held";
-/// The gossip key of a member in maintenance. Older releases ignore it, so such a member also publishes
-/// all its addresses as ones that it cannot serve.
+/// The gossip key that marks a member as being in maintenance. Older releases ignore this key, so the
+/// member also gossips that it can serve none of its VIPs.
 const MAINTENANCE_KEY: &str = "maintenance";
 /// The legacy gossip key for forwarding features. It is the only such key that an older release
 /// (commit dfde454) writes and reads.
@@ -55,8 +55,9 @@ const FLOATING_PREFIX: &str = "floating/";
 const FLOATING_ENTRY_PREFIX: &str = "floating-entry/";
 const FLOATING_CONFLICT_RANK_PREFIX: &str = "floating-standing/";
 const ALLOCATION_PREFIX: &str = "allocation/";
-/// Key prefix for allocations of Services that are not in the member's configuration. They need a
-/// separate prefix because older releases treat every `allocation/` key as in use.
+/// Gossip key prefix for the address allocations of Services that are not in the member's
+/// configuration. It differs from `allocation/`, because older releases treat every allocation under
+/// that prefix as in use.
 const UNCONFIGURED_SERVICE_ALLOCATION_PREFIX: &str = "unwanted/";
 const FOREIGN_HOST_PREFIX: &str = "station/";
 const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
@@ -82,8 +83,9 @@ pub struct MemberState {
     /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
     /// that fails that test on some node.
     pub self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
-    /// The VIPs that the node which the member has elected does not announce. A node that cannot have
-    /// such a VIP declines it, so that the election passes it over.
+    /// The VIPs that no node announces although this member's election has a winner for them. A node
+    /// whose own configuration rules out such a VIP reacts by gossiping that it declines the VIP, so
+    /// that another node is elected.
     pub vips_unannounced_by_winner: BTreeSet<IpAddr>,
     /// The forwarding features that peers may use towards the member.
     pub forwarding_features: ForwardingFeatures,

@@ -222,9 +222,9 @@ impl Membership {
         });
     }
 
-    /// Reports that the agent has updated the VIPs that it announces for the membership view with
-    /// this sequence number. Without this acknowledgement, the kernel soon stops answering ARP and
-    /// NDP for them.
+    /// Tells the gossip thread that the agent has updated its announced VIPs to match the membership
+    /// view numbered `sequence`. Without this acknowledgement, the kernel program soon stops answering
+    /// ARP and NDP for this node's VIPs.
     pub fn acknowledge_view(&self, sequence: u64) {
         // A mere heartbeat does not wake the gossip thread, which reads it in its next iteration.
         self.agent_heartbeat_and_requests

@@ -13,8 +13,9 @@ use super::key::GossipKeys;
 
 /// Default UDP port for gossip.
 pub const DEFAULT_PORT: u16 = 7947;
-/// Maximum number of nodes in a gossip group. A digest of all members must fit into one datagram,
-/// and for some minutes after a restart a member has two entries in it.
+/// Maximum number of nodes in a gossip group. The limit exists because the gossip digest, which lists
+/// all members, must fit into one datagram even while recently restarted members are listed twice, as
+/// they are for some minutes.
 pub const MAX_MEMBERS: usize = 500;
 
 /// The settings with which this node joins the gossip group.
@@ -26,7 +27,8 @@ pub struct Options {
     pub gossip_address: SocketAddr,
     /// The initial keys that authenticate gossip messages. [`LiveSettings`] can replace them later.
     pub keys: GossipKeys,
-    /// The interval between pings to the owner of a VIP for which this node is next in the election.
+    /// The interval at which this node pings a VIP's owner, if this node is next in line to take over
+    /// that VIP.
     pub heartbeat_interval: Duration,
     /// The maximum size of the group. Once it has this many members, this node refuses new ones.
     pub max_members: usize,
@@ -49,7 +51,8 @@ pub struct LiveSettings {
     /// The gossip address of each node that has ever been a member, by name. The kernels of these
     /// nodes are probed while their agents do not answer.
     pub known_peers: BTreeMap<String, SocketAddr>,
-    /// The names of the owners of the VIPs for which this node is next in the election.
+    /// The names of the nodes that own a VIP which this node is next in line to take over. The failure
+    /// detector pings them regularly.
     pub vip_owners_to_ping: BTreeSet<String>,
     /// This host's directly connected subnets. A peer in one of them is probed by ARP or NDP when its
     /// agent does not answer.

@@ -385,8 +385,9 @@ impl Protocol {
         }
     }
 
-    /// Checks whether the gossip group has reached its maximum size and `sender` is not yet known. Its
-    /// gossip is then ignored, because it would enter the digests of all members.
+    /// Returns whether the gossip group has reached its maximum size and `sender` is not a known peer.
+    /// The caller then ignores the sender's gossip, which would otherwise add the sender to every
+    /// member's gossip digest.
     fn is_group_full_for(&self, sender: SocketAddr) -> bool {
         self.members.len() >= self.max_members
             && !self

@@ -17,8 +17,8 @@ pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
 /// ([`ANNOUNCE_LEASE`]). It is just longer than the interval of each member's regular ping, so that an idle
 /// member does not wake up for a renewal alone.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(210);
-/// Polling interval of the gossip loop while this node is discovering its peers, or waits for the agent
-/// to acknowledge that it has found peers again.
+/// Polling interval of the gossip loop while this node is discovering its peers. It also applies when
+/// an isolated node has found peers again, until the agent acknowledges that membership view.
 const PEER_DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Time to listen to gossip before the view counts as converged, after startup or after the process
 /// or machine was suspended.
@@ -29,9 +29,9 @@ const REJOIN_PEER_DISCOVERY_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum total time for which this node listens to gossip before it announces VIPs, even if it still
 /// does not know whether some peers are live.
 const MAX_PEER_DISCOVERY_PERIOD: Duration = Duration::from_secs(2);
-/// Time that the agent has to update its announced VIPs after a membership change. Meanwhile peers
-/// still see the VIPs that it announces and wait for their release, so a late agent causes no second
-/// owner.
+/// Time that the agent has to update its announced VIPs after a membership change, before the kernel
+/// program's permission to answer ARP and NDP is no longer renewed. The delay cannot give a VIP two
+/// owners, because peers do not take a VIP while this node gossips that it announces it.
 const VIEW_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which a node that was isolated and has found peers again still gossips that it is
 /// starting, and so gets no VIPs. This gives its agent time to request a rediscovery of the peers.
@@ -60,9 +60,9 @@ pub(super) struct AgentHeartbeatAndRequests {
 pub(super) struct ElectionOverrides {
     /// Whether peers must not hand VIPs to this node.
     pub(super) is_starting: bool,
-    /// Whether to gossip an empty set of announced VIPs. It is set while this node is discovering its
-    /// peers or its announce lease has expired, so that peers do not wait for it to release VIPs that
-    /// it does not answer for.
+    /// Whether to gossip an empty set of announced VIPs, so that peers do not wait for this node to
+    /// release them. It is set while this node does not answer ARP and NDP: during peer discovery, and
+    /// when the kernel program's permission to answer has expired.
     pub(super) hides_announced_vips: bool,
     pub(super) is_in_rejoin_hold_down: bool,
 }
@@ -89,9 +89,9 @@ pub(super) struct Readiness {
     /// They reveal whether the process or the machine has been suspended since.
     last_loop_time_and_suspend_time: (Instant, Duration),
     last_view_sequence: u64,
-    /// The sequence number of the first membership view after the peers were last discovered, once it
-    /// is published. Until the agent has acknowledged it, the BPF maps still list the VIPs that this
-    /// node announced before.
+    /// The sequence number of the first membership view since peer discovery last ended. `None` until
+    /// that view is published. Until the agent acknowledges the view, the BPF maps still list the VIPs
+    /// that this node announced before the discovery.
     first_view_after_peer_discovery: Option<u64>,
     /// The time since which the gossip thread has waited for the agent to acknowledge a membership view.
     /// Each acknowledgement resets it.
@@ -192,7 +192,8 @@ impl Readiness {
     }
 
     /// Records the sequence number of the current membership view, which the agent must acknowledge.
-    /// Starts the rejoin hold-down if this node was alone and now has peers. The view may be unchanged.
+    /// May be called repeatedly for the same view. If this node was alone and now has peers, starts the
+    /// rejoin hold-down, in which it takes only VIPs that no other node can announce.
     pub(super) fn record_view(&mut self, sequence: u64, is_only_member: bool, now: Instant) {
         if std::mem::replace(&mut self.last_view_sequence, sequence)
             == self.agent_heartbeat_and_requests.acked_view_sequence

@@ -17,16 +17,17 @@ use tokio::time::Instant;
 
 use super::wire::Trailer;
 
-/// Maximum age of this agent's timestamp that a datagram may echo. The replay state of a peer that has
-/// been quiet for that long can be forgotten.
+/// Maximum age of the timestamp of this agent that a received datagram echoes. A datagram with an older
+/// echo is rejected, so the anti-replay window of a peer that has been quiet for this long can be
+/// dropped.
 const MAX_ECHO_AGE: Duration = Duration::from_secs(60 * 60);
 
 /// Size of each sender's anti-replay window: the number of its latest datagrams that are remembered. An
 /// older datagram is dropped.
 const WINDOW_LEN: usize = 128;
-/// Maximum difference between the send times of a reordered datagram and of the sender's latest one, in
-/// microseconds. It also rejects datagrams from before the sender's restart, whose clock had another
-/// random origin.
+/// Maximum difference, in microseconds, between the send time of an out-of-order datagram and that of
+/// its sender's latest datagram. The limit also rejects datagrams from before the sender's restart,
+/// because each start gives the sender's clock a new random origin.
 const MAX_REORDERING_MICROS: u64 = 1_000_000;
 
 /// The anti-replay window of one sender: the echoed timestamp and the send time of each of its latest

@@ -33,8 +33,9 @@ const GENERATION_FILE: &str = "generation";
 const DISK_TIMEOUT: Duration = Duration::from_millis(300);
 /// Interval of chitchat's own rounds, in which it also forgets dead members and tombstones.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
-/// Time for which chitchat keeps a dead member. It gossips about it for half of that time. Each
-/// agent restart is a new member, so a long period would let a crash loop fill the datagrams.
+/// Time for which chitchat remembers a dead member. During the first half of this time, chitchat still
+/// gossips about that member. The time is kept short because each agent restart leaves a dead member
+/// behind, so a crash loop could fill the gossip datagrams.
 const DEAD_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10 * 60);
 /// Time for which chitchat keeps the tombstones of deleted keys.
 const TOMBSTONE_GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);

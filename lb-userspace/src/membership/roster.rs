@@ -253,9 +253,9 @@ impl Roster {
             .collect()
     }
 
-    /// Returns the sort key that decides which of several hosts with the same node name is accepted as a
-    /// member; the lowest key wins. A host that is ready beats those that are starting, which then never
-    /// become ready. All members come to the same result.
+    /// Returns the sort key that decides which of several hosts with the same node name is accepted as
+    /// a member. The lowest key wins, and all members compute the same keys. A host that has finished
+    /// starting beats those that have not, and the losers stay in the starting state.
     fn rank_for_name_conflict(&self, id: &ChitchatId) -> impl Ord + use<> {
         let is_starting = self
             .incarnations
@@ -312,11 +312,11 @@ impl Roster {
     }
 
     /// Builds the next membership view. `previous` supplies the last known state of the nodes that
-    /// chitchat has forgotten.
+    /// chitchat has forgotten, and `known_peers` the addresses of nodes that chitchat may not know.
     ///
-    /// `known_peers` has the addresses of nodes that the replica may have forgotten, or never had.
-    /// `is_kernel_probe_reliable` tells whether the kernel at an address would answer if it were up.
-    /// Without that evidence, only a node that has failed counts as down: a firewall may drop ICMP.
+    /// `is_kernel_probe_reliable` tells whether the kernel at an address would answer probes if it were
+    /// up; a firewall may drop ICMP. If it returns false, a node that answers nothing counts as down
+    /// only if its agent has stopped without announcing a shutdown.
     pub(super) fn build_view(
         &self,
         previous: &MembershipView,

@@ -22,7 +22,7 @@ const MAX_INCOMPLETE_MESSAGES: usize = 64;
 pub(super) struct Reassembly(VecDeque<IncompleteMessage>);
 
 struct IncompleteMessage {
-    /// The sender, and its number for the message.
+    /// The sender's gossip address, and the ID that the sender has given to the message.
     key: (SocketAddr, u64),
     parts: BTreeMap<u8, Vec<u8>>,
 }

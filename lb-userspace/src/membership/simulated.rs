@@ -27,9 +27,11 @@ type StatesByIncarnation = BTreeMap<ChitchatId, (u64, Arc<MemberState>)>;
 
 pub(crate) enum Datagram {
     Control(FailureDetectorMessage),
-    /// The sender's replica, and whether it asks for the receiver's.
+    /// A gossip message: the sender's copy of all members' states, and whether the receiver should
+    /// reply with its own copy.
     Gossip(Arc<StatesByIncarnation>, bool),
-    /// A probe of the receiver's kernel. [`SimulatedMember::kernel_answers`] takes the answer.
+    /// A probe of the receiver's kernel. The simulation answers it by adding the receiver's address to
+    /// the sender's [`SimulatedMember::kernel_answers`].
     KernelProbe,
 }
 
@@ -45,7 +47,8 @@ pub(crate) struct SimulatedMember {
     has_view_changed: bool,
     vip_owners_to_ping: BTreeSet<String>,
     local_state: MemberState,
-    /// The overrides with which `local_state` was last published. `None` if it may have changed since.
+    /// The election overrides that were applied when `local_state` was last gossiped. `None` if
+    /// `local_state` may have changed since.
     published_overrides: Option<ElectionOverrides>,
     pub(crate) view: MembershipView,
     pub(crate) kernel_answers: BTreeSet<IpAddr>,
@@ -75,13 +78,14 @@ impl SimulatedMember {
         }
     }
 
-    /// Returns the state that the next round publishes.
+    /// Returns this member's own state for modification. The next gossip round publishes it.
     pub(crate) const fn edit_local_state(&mut self) -> &mut MemberState {
         self.published_overrides = None;
         &mut self.local_state
     }
 
-    /// Takes the result of the agent's step for the current view.
+    /// Records that the simulated agent has processed the current membership view. `watched_owners`
+    /// names the VIP owners that this member must ping from now on.
     pub(crate) fn acknowledge_view(&mut self, watched_owners: BTreeSet<String>) {
         self.agent_heartbeat_and_requests.acked_view_sequence = self.view.sequence;
         self.has_view_changed |= self.vip_owners_to_ping != watched_owners;

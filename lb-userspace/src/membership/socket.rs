@@ -76,8 +76,9 @@ pub(super) struct GossipSocket {
     /// messages in IP fragments.
     peers_reassembling_segments: BTreeSet<SocketAddr>,
     reassembly: Reassembly,
-    /// The last failure detector message to each peer. It is sent again if the peer's replay check
-    /// refuses it and replies with a challenge. A peer has no entry if gossip was sent to it since.
+    /// The last failure detector message that was sent to each peer. It is sent again if the peer
+    /// rejects it as a possible replay and replies with a timestamp to echo (a challenge). Sending
+    /// gossip to a peer removes its entry.
     last_control_by_peer: BTreeMap<SocketAddr, FailureDetectorMessage>,
     buffer: Box<[u8]>,
 }
@@ -170,7 +171,8 @@ impl GossipSocket {
         self.send_with_trailer(peer, message, trailer);
     }
 
-    /// Sends the last control message to `peer` again. Returns false if the last message was gossip.
+    /// Sends the last failure detector message to `peer` again. Returns false, and sends nothing, if
+    /// there is none or if gossip has been sent to `peer` since.
     pub(super) fn resend_last_control(&mut self, peer: SocketAddr) -> bool {
         let control = self.last_control_by_peer.get(&peer).copied();
         control
@@ -295,9 +297,9 @@ impl GossipSocket {
         }))
     }
 
-    /// Answers a datagram that has failed the replay check with this agent's current timestamp, which
-    /// the sender can echo in a retry. If the datagram was a replay, the real sender drops this
-    /// challenge as stale.
+    /// Replies to a datagram that has failed the replay check. The reply (a challenge) carries this
+    /// agent's current timestamp, which the sender can echo in a retry. If the datagram really was a
+    /// replay, its original sender drops the challenge as stale.
     fn send_challenge(&mut self, refused: Trailer) {
         let trailer = Trailer {
             echoed_timestamp: refused.sent_at,

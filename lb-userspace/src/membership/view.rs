@@ -15,22 +15,23 @@ use super::member_state::MemberState;
 pub struct MembershipView {
     /// The view's sequence number, with which the agent acknowledges the view.
     pub sequence: u64,
-    /// Whether this node has listened to gossip long enough to know the live members. Until then it
-    /// announces no VIP. It stays false while the other members accept another host under this node's name.
+    /// Whether this node has listened to gossip long enough to know the live members. This node
+    /// announces no VIP while it is false. It is also false while another host has the same node name
+    /// and the group accepts that host instead of this node.
     pub converged: bool,
     /// The members whose agents answer, including this node, by name.
     pub members: BTreeMap<String, Member>,
     /// The names of members whose agents stopped answering without announcing a shutdown.
     pub failed_members: BTreeSet<String>,
-    /// The nodes of which neither the agent nor the kernel answers, each with the time at which it was
-    /// declared down. Such a node may have failed or have left gracefully before.
+    /// The nodes on which neither the agent nor the kernel answers, each with the time at which it was
+    /// declared down. This includes nodes whose agent had shut down gracefully.
     pub down_since_by_node: BTreeMap<String, Instant>,
     /// The last known state of the nodes that have failed or left, by name.
     pub absent_member_states: BTreeMap<String, Arc<MemberState>>,
     /// Another live host that has this node's name.
     pub host_with_same_node_name: Option<HostWithSameNodeName>,
-    /// The number of the agent's requests to rediscover the peers that the gossip thread had
-    /// processed when it built this view.
+    /// The number of peer rediscovery requests from the agent that the gossip thread had handled when
+    /// it built this view.
     pub(super) rediscovery_requests_handled: u64,
 }
 
@@ -50,7 +51,8 @@ pub struct Member {
 pub struct HostWithSameNodeName {
     /// The host's gossip address.
     pub address: SocketAddr,
-    /// Whether the group knows the host at `address` under the duplicate node name, and so ignores this node.
+    /// Whether the gossip group accepts the other host, and not this node, as the member with the
+    /// shared node name.
     pub has_precedence: bool,
 }
 

@@ -109,7 +109,8 @@ pub(super) struct IncarnationHash(u64);
 /// The fields that name a datagram's sender and prove that the datagram is fresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Trailer {
-    /// The sender's gossip address. The tag does not cover the source in the IP header.
+    /// The sender's gossip address. It is repeated here because the HMAC tag does not cover the source
+    /// address in the IP header.
     pub(super) sender: SocketAddr,
     /// The send time in microseconds, on the sender's private clock, which starts at a random value.
     pub(super) sent_at: u64,

@@ -67,7 +67,8 @@ impl CachedElectionInputs {
 }
 
 impl Election {
-    /// Runs the election of `group`, unless `previous` still holds. Returns `None` in that case.
+    /// Elects the owner of the VIPs in `group`. Returns `None` without running the election if none of
+    /// its inputs has changed since the `previous` result.
     pub(super) fn run_if_outdated(
         previous: Option<&Self>,
         group: &VipGroup<'_>,

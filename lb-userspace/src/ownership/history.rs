@@ -24,7 +24,9 @@ pub(crate) struct OwnerHistory {
     pub(super) last_remote_owner: Option<String>,
     /// The other node that announces the address now.
     pub(crate) remote_owner: Option<String>,
-    /// The node to which this node forwards unknown connections, unless it is down.
+    /// The node that owned the address before this node. Unless that node is down, this node forwards
+    /// to it the packets of connections that have no flow entry here. If this node was the first owner,
+    /// it is the next owner instead.
     pub(crate) previous_owner: Option<String>,
     pub(crate) local_ownership: LocalOwnership,
     /// The nodes to which the address's flow entries are replicated. Those that no longer need them
@@ -52,9 +54,9 @@ pub(super) struct Owners<'a> {
 }
 
 impl OwnerHistory {
-    /// Records the nodes that announce the address now, and updates its previous owner and the
-    /// recipients of its flow entries. `is_gained` says that this node has just become the owner, or
-    /// the only one. Returns whether the address has moved.
+    /// Records the nodes that announce the address now, and updates the address's previous owner and
+    /// the recipients of its flow entries. `is_gained` is true if this node has just begun to announce
+    /// the address, or has just become the only node that does. Returns whether the address has moved.
     pub(super) fn record_owners(
         &mut self,
         owners: &Owners<'_>,

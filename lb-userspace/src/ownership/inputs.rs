@@ -36,8 +36,8 @@ pub(crate) struct Inputs<'a> {
     /// Whether the gossip thread has a newer membership view, in which the elections may have other
     /// winners.
     pub(crate) is_view_outdated: bool,
-    /// Whether this agent is leaving only for another one to start, which takes over its floating
-    /// addresses.
+    /// Whether this agent is shutting down for a restart. The next agent on this node then takes over
+    /// the floating addresses.
     pub(crate) is_restarting: bool,
     /// Whether some node that should take part in gossip has never sent a message to this node.
     pub(crate) is_expected_node_missing: bool,
@@ -45,7 +45,8 @@ pub(crate) struct Inputs<'a> {
     pub(crate) local_state: MemberElectionState,
     /// The desired state after Services have been assigned their addresses.
     pub(crate) desired: Option<&'a DesiredState>,
-    /// The election group of each address that needs an owner.
+    /// For each address that needs an owner, the group of addresses whose owner is chosen in the same
+    /// election.
     pub(crate) groups: &'a BTreeMap<IpAddr, VipGroup<'a>>,
     /// The addresses that this node could announce.
     pub(crate) announceable_addresses: &'a BTreeMap<IpAddr, LocalAddress>,
@@ -59,7 +60,8 @@ pub(crate) struct Inputs<'a> {
 pub(crate) struct Host {
     pub(crate) addresses: BTreeSet<IpAddr>,
     pub(crate) client_interfaces: BTreeSet<u32>,
-    /// The client-facing interfaces that are down, where the lack of a reply would prove nothing.
+    /// The indexes of the client-facing interfaces that are down. An unanswered ARP or NDP probe on one
+    /// of them does not show that an address is free.
     pub(crate) down_interfaces: BTreeSet<u32>,
     pub(crate) gossip_address: Option<IpAddr>,
     /// The interface on which gossip probes the peers' kernels.
@@ -100,7 +102,8 @@ pub(crate) struct ProbeReplies {
     pub(crate) responder_mac_by_address: BTreeMap<IpAddr, Mac>,
     /// The name and the address of each node that has answered for its own address.
     pub(crate) node_name_and_address_by_mac: BTreeMap<Mac, (String, IpAddr)>,
-    /// Whether agents are still starting, so that an unknown host may turn out to be a node.
+    /// Whether the agents of other nodes may still be starting, so that a host with an unknown MAC
+    /// address may turn out to be a node.
     pub(crate) expects_more_agents: bool,
 }
 
@@ -215,8 +218,9 @@ impl<'a> OwnershipContext<'a> {
         member.is_some_and(|name| self.list_announcing_members(ip).contains(&name))
     }
 
-    /// Returns whether this node precedes `others` in the hash ranking for `ip`. Nodes can compute that
-    /// ranking without talking to each other, and whatever their configurations.
+    /// Returns whether this node precedes all the nodes in `others` when they are ranked by a hash of
+    /// `ip` and the node name. All nodes compute the same ranking without communicating, even if their
+    /// configurations differ.
     pub(super) fn this_node_ranks_before(&self, others: &[&String], ip: IpAddr) -> bool {
         let nodes = others.iter().copied().chain([&self.settings.node_name]);
         let first = election::rank_nodes_by_hash(ip, nodes.cloned()).next();
@@ -231,12 +235,13 @@ impl<'a> OwnershipContext<'a> {
             || view.failed_members_with_live_kernel().next().is_some()
     }
 
-    /// Returns whether a node that gossip does not reach may be answering for `ip`, so that this node
-    /// must probe the LAN before it announces the address on `interfaces`.
+    /// Returns whether a node that gossip does not reach may be answering ARP or NDP for `ip`. If so,
+    /// this node must probe the LAN before it announces the address on `interfaces`.
     ///
-    /// That applies to the addresses of a member whose kernel answers while its agent does not, because
-    /// it may merely be cut off from gossip. A node that hears nobody assumes that it is cut off
-    /// itself, unless its peers' kernels have not answered on the very link on which it would announce.
+    /// That is the case if a member last announced `ip` and only its kernel still answers, because its
+    /// agent may merely be cut off from gossip. If all other members have failed, this node assumes for
+    /// every address that it is cut off itself. The exception is when no failed member's kernel has
+    /// answered probes on the gossip interface, and `interfaces` contains no other interface.
     pub(super) fn may_unreachable_node_answer_for(
         &self,
         ip: IpAddr,
@@ -257,9 +262,10 @@ impl<'a> OwnershipContext<'a> {
             || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
     }
 
-    /// Returns whether another host may have the floating address `ip` although gossip does not show
-    /// it. An address outlives its agent, and a member gossips no addresses while it discovers its
-    /// peers or hangs. A new agent is a member before it has published its configuration.
+    /// Returns whether another host may have the floating address `ip` on an interface although gossip
+    /// does not show it. That can happen because a floating address stays on the interface when its
+    /// agent stops, and because a member gossips no addresses while it hangs or discovers its peers.
+    /// Any starting member counts, because it may not have gossiped its configuration yet.
     fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
         let mut absent = self.inputs.view.absent_member_states.iter();
         let mut members = self.other_members();

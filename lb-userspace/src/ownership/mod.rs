@@ -67,14 +67,16 @@ pub(crate) struct Ownership {
     /// The time of the last conflict probe for addresses that this node already announces, and the last
     /// address in that probe. The next probe continues after it.
     last_reprobe_time_and_address: Option<(Instant, IpAddr)>,
-    /// The addresses that this node announces and that still need an ARP or NDP conflict probe. It has
-    /// taken them over without one, or has kept them although another host announced them too.
+    /// The addresses that this node announces and that still need an ARP or NDP conflict probe. This
+    /// node has either taken them over without a probe, or kept them while another host announced them
+    /// too.
     addresses_needing_conflict_probe: BTreeSet<IpAddr>,
     /// The names of the live members at the last step.
     live_members: BTreeSet<String>,
     /// The names of the nodes that were down at the last step.
     down_nodes: BTreeSet<String>,
-    /// The time at which each node has returned, within [`FLAP_PERIOD`].
+    /// The time at which each node that was down has come back up. Entries older than [`FLAP_PERIOD`]
+    /// are removed.
     returned_at_by_node: BTreeMap<String, Instant>,
     has_begun_announcing: bool,
 }
@@ -91,7 +93,8 @@ pub(crate) struct ConflictProbe {
 /// announcing the addresses that this node owns ([`Ownership::announced_addresses`]).
 #[derive(Debug, Default)]
 pub(crate) struct Actions {
-    /// The addresses of which this node has just become the owner, or the only owner.
+    /// The addresses that this node has just begun to announce, or that another node has just stopped
+    /// announcing alongside this one.
     pub(crate) gained_addresses: BTreeSet<IpAddr>,
     /// The addresses that need gratuitous ARP or NDP although this node already had them.
     pub(crate) announce_again: BTreeSet<IpAddr>,
@@ -106,7 +109,8 @@ pub(crate) struct Actions {
     /// The elected owners from which this node would take over, and which it must therefore ping.
     pub(crate) vip_owners_to_ping: BTreeSet<String>,
     pub(crate) address_moves: Vec<AddressMove>,
-    /// A message for each host that has turned out to keep this node from announcing an address.
+    /// A message for each newly found address conflict, in which another host keeps this node from
+    /// announcing an address.
     pub(crate) new_conflicts: Vec<String>,
     /// The time at which the next step is due, even if nothing changes.
     pub(crate) next_deadline: Option<Instant>,
@@ -231,10 +235,11 @@ impl Ownership {
         }
     }
 
-    /// Reacts to nodes that have failed or returned. A node that was cut off may have announced any
-    /// address unnoticed, and may have connections to it. So addresses are announced again when a node
-    /// returns, and unknown connections are not reset for a while. For a node that flaps, the latter
-    /// applies only to the addresses that it has had, or resets would be suppressed for ever.
+    /// Reacts to nodes that have gone down or come back. A node that was cut off may have announced any
+    /// address unnoticed, and may have connections to it. When a node returns, this node therefore
+    /// repeats its gratuitous ARP and NDP. In both cases, packets of unknown connections get no TCP
+    /// reset for a while. If the node flaps, resets are suppressed only for the addresses that it has
+    /// owned, because they would otherwise be suppressed permanently for all.
     fn handle_failed_and_returned_nodes(
         &mut self,
         situation: &OwnershipContext<'_>,
@@ -400,8 +405,10 @@ impl Ownership {
     /// Selects, round robin, some of the addresses that this node announces for an ARP or NDP probe, to
     /// find out whether another host answers for them too.
     ///
-    /// A missing node may have taken any of them while the LAN was split, and if gossip does not pass,
-    /// nothing else shows that. A foreign host may have announced one while it moved.
+    /// While gossip does not reach some node, all these addresses are candidates: that node may have
+    /// taken any of them while the LAN was split, and only a probe can reveal it. Otherwise only those
+    /// in `addresses_needing_conflict_probe` are, because a host outside the cluster may have begun to
+    /// use one while it moved between nodes.
     fn select_owned_addresses_to_probe(
         &mut self,
         situation: &OwnershipContext<'_>,
@@ -488,7 +495,8 @@ impl Ownership {
         states
     }
 
-    /// Makes `node` the one to which unknown connections to `ip` are forwarded.
+    /// Records `node` as the previous owner of `ip`. Packets to `ip` that have no flow entry on this
+    /// node are forwarded there.
     pub(crate) fn set_previous_owner(&mut self, ip: IpAddr, node: String) {
         self.records.entry(ip).or_default().history.previous_owner = Some(node);
     }

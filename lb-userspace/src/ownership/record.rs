@@ -15,7 +15,8 @@ use super::{
     rival::{ConflictingHost, HostIdentity, OtherAnnouncer, find_time_to_yield},
 };
 
-/// Time after which an address that a host other than a node has answered for is probed again.
+/// Time after which a conflict probe is repeated, if the host that answered for the address is not a
+/// known node.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum time between two defences of an address (`DEFEND_INTERVAL` of RFC 5227). Two hosts that
 /// defended it at once would flood the LAN.
@@ -79,12 +80,13 @@ pub(super) struct AddressRecord {
     /// because a host that is not a known node has used it.
     needs_defence: bool,
     defended_at: Option<Instant>,
-    /// Set from the time when another host stops answering for the address until the address has an owner
-    /// again. The inner value is that host's name if it is a node.
+    /// Set once another host has stopped answering ARP or NDP for the address, and cleared when the
+    /// address has an owner again. The inner value is that host's node name, or `None` if it is not a
+    /// node.
     pub(super) released_by: Option<Option<String>>,
     pub(super) period_without_owner: Option<PeriodWithoutOwner>,
-    /// Whether this node has last reported gaining the address, and not losing it, in its log and
-    /// events.
+    /// Whether this node's latest log message and Event about the address said that it has gained the
+    /// address, rather than lost it.
     pub(super) is_reported_as_held: bool,
     /// The host whose answer was last reported as a conflict.
     pub(super) reported_conflict_mac: Option<Mac>,
@@ -123,8 +125,8 @@ impl AddressRecord {
         }
     }
 
-    /// Returns the MAC address of the host outside the cluster that has the address. A conflict on one
-    /// interface is no reason to take the address from its service if it is free on another.
+    /// Returns the MAC address of a host outside the cluster that uses the address. Returns `None` if
+    /// the address is free on at least one interface, because the Service can then keep it.
     pub(super) fn find_foreign_host_mac(&self) -> Option<Mac> {
         let responder = self.conflicting_host.as_ref()?;
         (responder.identity == HostIdentity::Foreign && self.conflict_free_interfaces.is_empty())
@@ -312,8 +314,8 @@ impl AddressRecord {
     }
 
     /// Marks the other host that answers ARP or NDP for the address as a member, if a live member now
-    /// gossips its MAC address. After all agents have stopped, the last owner's BPF program still
-    /// answers, and may do so before its agent returns.
+    /// gossips that host's MAC address. The host may have been unknown at first: after all agents have
+    /// stopped, the last owner's BPF program can answer before its agent has rejoined the group.
     fn identify_conflicting_host(&mut self, situation: &OwnershipContext<'_>) {
         if let Some(responder) = &mut self.conflicting_host
             && let Some(name) = situation.find_live_member(responder.mac)
@@ -511,8 +513,9 @@ impl AddressRecord {
         }
     }
 
-    /// Returns whether a gratuitous announcement must defend the address now (RFC 5227, section 2.4),
-    /// and records it as sent. If it is too soon after the last one, adds its time to `deadlines`.
+    /// Returns whether gratuitous ARP or NDP must be sent now to defend the address (RFC 5227, section
+    /// 2.4), and if so records it as sent. If a defence is needed but the previous one is too recent,
+    /// adds the earliest permitted time to `deadlines`.
     fn start_address_defence_if_due(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
         let defence_at = self.defended_at.map_or(now, |time| time + DEFEND_INTERVAL);
         let defends = self.needs_defence && defence_at <= now;

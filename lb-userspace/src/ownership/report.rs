@@ -28,7 +28,8 @@ pub(crate) struct AddressMove {
 /// is reported. A poll or a probe has confirmed it by then.
 const COMPETITOR_REPORT_DELAY: Duration = Duration::from_millis(600);
 
-/// Returns the gain or loss of the address since the last call. Call it before the history is updated.
+/// Returns an `AddressMove` if this node has gained or lost `ip` since the last call. Must be called
+/// before `record.history` is updated, because the reason for a gain is derived from the former owners.
 pub(super) fn detect_address_move(
     ip: IpAddr,
     record: &mut AddressRecord,
@@ -108,7 +109,8 @@ fn explain_gain(ip: IpAddr, record: &AddressRecord, situation: &OwnershipContext
 }
 
 impl Ownership {
-    /// Returns the addresses that hosts outside the cluster use. No node may assign them.
+    /// Returns the addresses that hosts outside the cluster use, each with that host's MAC address.
+    /// They must not be allocated to a Service.
     pub(crate) fn list_addresses_of_foreign_hosts(&self) -> BTreeMap<IpAddr, Mac> {
         let records = self.records.iter();
         let users = records.filter_map(|(&ip, record)| Some((ip, record.find_foreign_host_mac()?)));
@@ -154,8 +156,9 @@ impl Ownership {
         })
     }
 
-    /// Returns a warning for each address on which the members' elections disagree: a node keeps an
-    /// address that this node has won, or does not take one that it has won itself.
+    /// Returns a warning for each address for which another node seems to have a different election
+    /// result. Either this node has elected itself but the other node keeps announcing the address, or
+    /// this node has elected the other node, which does not announce it.
     pub(crate) fn list_election_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
         self.records.iter().filter_map(move |(ip, record)| {
             if let Some((node, since)) = &record.other_announcing_member {

@@ -18,9 +18,10 @@ pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// for it but is cut off from gossip. The delay lets ARP or NDP polling confirm that the member can
 /// still receive packets, and not only send them.
 const CONFIRMATION_DELAY: Duration = Duration::from_millis(800);
-/// Delays after which this node gives up an address for which a node outside gossip answers too. The
-/// first applies if this node has the higher gossip address, the second if it has the lower. This node
-/// yields in both cases, because the other may follow another rule or may not know of the conflict.
+/// Delays after which this node gives up an address if a node that is not a gossip member answers ARP
+/// or NDP for it too. The first delay applies if this node has the higher gossip address of the two,
+/// the second if it has the lower. This node yields in both cases, because the other node may follow a
+/// different rule or may not have noticed the conflict.
 const UNHEARD_NODE_YIELD_DELAYS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
 
 /// Another host that answers ARP or NDP for an address, although it does not announce that address by
@@ -44,7 +45,8 @@ pub(super) struct ConflictingHost {
 pub(super) enum HostIdentity {
     /// A present or former member.
     Member(String),
-    /// A node of the configuration or of `--join` that gossip does not know, with its address.
+    /// A node that is listed in the configuration or in `--join`, but is unknown to gossip. Contains
+    /// its name and IP address.
     UnheardNode(String, IpAddr),
     /// A host that may be a node.
     Unidentified,

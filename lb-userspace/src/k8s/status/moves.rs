@@ -19,8 +19,9 @@ pub struct AddressMoveEvent {
     pub note: String,
 }
 
-/// Publishes each queued `AddressMoveEvent` as a Kubernetes Event, until the agent exits. A failed Event is
-/// not retried, because it would get a wrong timestamp.
+/// Publishes each queued `AddressMoveEvent` as a Kubernetes Event, until the agent exits. A failed
+/// write is not retried, because the Event would show the time of the retry instead of the time of the
+/// move.
 pub(super) async fn publish_address_move_events(
     cluster: KubeSource,
     node: String,

@@ -14,8 +14,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Time that a new connection has to send its request before it may be replaced. A burst of
-/// clients therefore waits in the listen queue, and its clients do not replace each other.
+/// Time that a new connection has to send its request before it may be evicted from a full connection
+/// table. In a burst, further clients wait in the listen queue for this time instead of evicting those
+/// that have just connected.
 const MIN_AGE_BEFORE_EVICTION: Duration = Duration::from_millis(50);
 /// Maximum total size of the responses that clients may not have read yet.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
