@@ -92,8 +92,8 @@ extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
     run_slow_path(frame, SlowPathEntry::from_discriminant(entry))
 }
 
-/// TC ingress entry point on Ethernet interfaces and on the ports of bridges. Handles all incoming
-/// packets, or behind native XDP those that it could not rewrite or send.
+/// TC ingress entry point on Ethernet interfaces and on the ports of bridges. Without native XDP, it
+/// handles all incoming packets. With native XDP, it handles those that XDP could not rewrite or send.
 #[classifier]
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
     const PASS: i32 = TcFrame::<false>::PASS;
@@ -241,9 +241,11 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     action
 }
 
-/// Flags an outgoing packet so that it is not tracked as a host connection again when TC egress of a
-/// lower device sees it, possibly encapsulated. Does nothing in the programs that serve the address of
-/// an API server, because the main agent's programs may run after them and must still track the packet.
+/// Flags an outgoing packet so that TC egress of a lower device, which may see it encapsulated, does
+/// not track it again as one of the host's own connections.
+///
+/// Does nothing in the separate copy of the programs that serves a Kubernetes API server's VIP. The
+/// copy that serves the node's Services may run afterwards, and must still track the packet.
 #[inline(always)]
 fn mark_to_skip_host_tracking(frame: &TcFrame<true>) {
     if SERVES_API_SERVER.load() == 0 {
@@ -264,8 +266,9 @@ extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
     run_slow_path(frame, SlowPathEntry::Parse)
 }
 
-/// TC ingress entry point on the host side of a pod's veth pair, and on the node veth. Lets the
-/// pod's replies bypass the host stack, and translates its packets for services.
+/// TC ingress entry point on the host side of a pod's veth pair, and on the veth pair that translates
+/// the node's own traffic. Lets the pod's replies bypass the host stack, and applies NAT to packets
+/// that are addressed to services.
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::from_program_entry(ctx);
@@ -276,9 +279,10 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
     internal_path::translate_packet_from_pod_or_node(frame)
 }
 
-/// TC egress entry point on the host side of a pod's veth pair, on the node veth and on the loopback
-/// interface. Applies reverse NAT to the replies of services. Learns from all other packets that the
-/// host stack delivers to the pod, so that later ones can bypass the stack, and with it this program.
+/// TC egress entry point on the host side of a pod's veth pair, on the veth pair that translates the
+/// node's own traffic, and on the loopback interface. Applies reverse NAT to the replies of services.
+/// For other packets that the host stack delivers to a pod, it caches the next hop, so that later
+/// packets of the flow can skip both the stack and this program.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::from_program_entry(ctx);
@@ -291,9 +295,9 @@ fn naru_tc_to_pod(ctx: TcContext) -> i32 {
     TcFrame::<false>::PASS
 }
 
-/// Returns whether the packets of pods and of the node's own processes may need translation: the
-/// feature is enabled, and the node veth exists. If kube-proxy runs too, the agent creates that veth
-/// pair only with the first frontend that needs translation.
+/// Returns whether the packets of pods and of the node's own processes may need NAT: load balancing for
+/// these clients is enabled, and the veth pair that translates the node's own traffic exists. If
+/// kube-proxy runs too, the agent creates that pair only once a frontend needs translation.
 #[inline(always)]
 fn is_internal_client_nat_active() -> bool {
     INTERNAL_CLIENTS.load() != 0 && forward::node_veth::read_node_veth().host_stack_end_ifindex != 0

@@ -93,8 +93,9 @@ pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap
 /// itself or, for the loopback address, that of the uplink.
 #[btf_map]
 pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> = HashMap::new();
-/// The sequence and acknowledgment number of the latest segment of each TCP connection to a
-/// frontend that neither Naru nor netfilter translates.
+/// The sequence and acknowledgment numbers of the latest untranslated segment of each TCP connection to
+/// a frontend. A segment is untranslated if neither Naru nor netfilter has applied NAT to it. Its
+/// retransmission is recognised by these numbers, and answered with a reset.
 #[btf_map]
 pub static UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS> = LruHashMap::new();
 /// The time of the first socket call in each pod's network namespace, in nanoseconds of
@@ -112,8 +113,9 @@ pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
 /// The number of flows that each round-robin table has started, which determines its next slot.
 #[btf_map]
 pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
-/// Links the ports that share a session affinity. Maps a server's backend for one port to the same
-/// server's backend for the next port, so that they form a ring.
+/// Lets session affinity span several service ports, so that a client reaches the same server on all of
+/// them. A server has one backend per port. Each entry maps one of these backends to that of the next
+/// port, so that they form a ring.
 #[btf_map]
 pub static AFFINITY_LINKS: HashMap<
     ServiceBackend,
@@ -244,9 +246,10 @@ pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
 /// The agent keeps renewing it.
 #[btf_map]
 pub static ARP_DEADLINE: Array<u64, 1, MMAPABLE> = Array::new();
-/// Tells the programs when the node has left its cluster, if the agent runs in a pod. The inner map
-/// holds one network device, which the kernel removes when the node is reset. The map is nested because
-/// a device map that programs use directly is bound to one program type.
+/// Lets the programs detect that the node has left its Kubernetes cluster, if the agent runs in a pod.
+/// The inner map holds one network device. When the node is reset, the kernel removes that device,
+/// which empties the map. The map is nested because a device map that programs use directly is bound to
+/// one program type.
 #[btf_map]
 pub static TETHER: ArrayOfMaps<DevMap<1>, 1> = ArrayOfMaps::new();
 /// The flow table, keyed by the tuple of the client's packets.

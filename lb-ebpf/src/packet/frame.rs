@@ -52,8 +52,8 @@ pub enum TcIndexFlag {
     /// TC ingress of a lower device has already undone the port translation of this packet, which
     /// belongs to one of the host's own connections.
     HostPortRestored = 1 << 14,
-    /// The packet is in the veth pair for the node's own traffic, but the node has only forwarded it:
-    /// it comes from another interface. Its source may have been masqueraded.
+    /// The node has forwarded this packet from another interface into the veth pair that translates the
+    /// node's own traffic. No local process has sent it. Its source may have been masqueraded.
     Forwarded = 1 << 13,
     /// TC ingress has already handled this packet on a bridge port. When it sees the packet again on
     /// the bridge device, it must let it pass unchanged.
@@ -66,14 +66,15 @@ pub enum TcIndexFlag {
     PathProbe = 1 << 10,
     /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
     FastForwarded = 1 << 9,
-    /// TC ingress has translated this packet for a local backend. The program sees it again while it
-    /// moves between clsact and TCX, and must not take it for a direct packet to the pod IP.
+    /// TC ingress has already translated this packet's destination to a local backend. While the
+    /// program is being moved between clsact and TCX, it runs twice for each packet. The second run
+    /// must not mistake the packet for one that the client has addressed to the pod IP.
     Translated = 1 << 8,
     /// The node has forwarded this packet into the veth pair for its own traffic, from an interface
     /// that may lead to a pod.
     MayBeFromPod = 1 << 7,
-    /// The packet has entered the stack with a local backend as its destination, so netfilter has not
-    /// translated it to that address.
+    /// The packet's destination was already a local backend when it entered the host stack. That
+    /// address is thus not the result of netfilter's DNAT.
     AddressedToBackend = 1 << 6,
 }
 
@@ -198,8 +199,8 @@ pub trait Frame {
     /// Removes the VLAN tags from a frame that is about to be forwarded through another device.
     fn pop_vlan_tags(&mut self, headers: &Headers) -> Result<(), Verdict>;
 
-    /// Removes the priority tag (VLAN ID 0) of a request whose answer must be untagged. XDP has done
-    /// so before it parsed the request.
+    /// Removes the priority tag (VLAN ID 0) from an ARP request or neighbour solicitation, whose answer
+    /// must be untagged. At XDP, the tag was already removed before the request was parsed.
     #[inline(always)]
     fn pop_priority_tag(&mut self) -> Result<(), Verdict> {
         Ok(())
@@ -276,9 +277,10 @@ impl Context<'_> {
         }
     }
 
-    /// Returns whether addresses, ports and checksums may be changed in place, without the kernel's
-    /// knowledge. At TC, that is so if the card or GRO has verified the checksum
-    /// (`CHECKSUM_UNNECESSARY`): it is then complete, and the kernel holds no sum of the packet.
+    /// Returns whether addresses, ports and checksums may be written directly, without the kernel's
+    /// checksum helpers. This is always true at XDP. At TC, it is true if the NIC or GRO has verified
+    /// the checksum (`CHECKSUM_UNNECESSARY`): the checksum field is then final, and there is no
+    /// `skb->csum` to update.
     #[inline(always)]
     pub fn can_rewrite_in_place(&self) -> bool {
         // SAFETY: the helper is called only at TC, with this program's context. The query changes

@@ -177,9 +177,9 @@ impl<const EGRESS: bool> TcFrame<EGRESS> {
     /// Updates the transport checksum at `offset` for a change of IP addresses. If the ports change
     /// too, returns the checksum that the caller must write along with the new ports.
     ///
-    /// The ports need no second helper call. The effect of the first call on the field shows
-    /// whether the checksum is offloaded (`CHECKSUM_PARTIAL`), in which case the device accounts
-    /// for the new ports itself.
+    /// One call of `bpf_l4_csum_replace` covers both changes. The way in which that call changes the
+    /// checksum field shows whether the checksum is offloaded (`CHECKSUM_PARTIAL`). If so, the device
+    /// accounts for the new ports. If not, this function adds `port_delta` to the returned checksum.
     #[inline(always)]
     fn update_l4_checksum(
         &mut self,

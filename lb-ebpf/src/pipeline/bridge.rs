@@ -1,12 +1,13 @@
-//! TC ingress on the ports of an attached bridge.
+//! TC ingress on the ports of a bridge that Naru is attached to.
 //!
-//! With `br_netfilter`, conntrack and the NAT rules see a packet on its bridge port, and never again
-//! on the bridge. The packet must be translated before that. So TC ingress runs on each port too,
+//! With `br_netfilter`, conntrack and the NAT rules see a packet on its bridge port, and never again on
+//! the bridge. Naru must translate the packet before they see it. So TC ingress runs on each port too,
 //! and handles the frames for this host there as if they had arrived on the bridge.
 //!
-//! With direct server return, conntrack may then see only one direction of a connection, which a
-//! firewall drops as invalid. So that direction takes a *shortcut* from port to port: the replies to a
-//! request that was sent on from its port, and the requests of a guest whose backend is on this host.
+//! With direct server return (DSR), conntrack may then see only one direction of a connection, which a
+//! firewall drops as invalid. Those packets are therefore redirected straight from port to port (a
+//! *shortcut*), past conntrack. This applies to the replies to a request that this node has forwarded
+//! by DSR, and to the requests of a VM or container on the bridge whose backend is on this host.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::Tuple;

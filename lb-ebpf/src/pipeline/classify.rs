@@ -206,9 +206,9 @@ fn may_be_reply_of_unreplicated_flow(headers: &Headers, scratch: &mut Scratch) -
         && !host_flow::has_host_flow(tuple, now)
 }
 
-/// Returns the flag with which `HOST_CACHE` may let further packets of this connection pass to the
-/// host, for a packet that matches no frontend and no flow. Returns `None` if the next packet may need
-/// different handling.
+/// Returns the direction to store in `HOST_CACHE` for a packet that matches no frontend and no flow.
+/// The cache entry lets later packets of the connection pass to the host stack without lookups. Returns
+/// `None` if nothing may be cached, because the next packet may need different handling.
 #[inline(always)]
 fn select_pass_through_direction(
     headers: &Headers,

@@ -1,5 +1,5 @@
-//! Drops the TCP segments of a server in mode `dnat` that arrive before another node has sent this node
-//! their flow's entry.
+//! Drops a backend's TCP replies in mode `dnat` while their flow entry, which another node has created,
+//! has not been replicated to this node yet.
 //!
 //! The stack would forward such a segment untranslated, and perhaps masquerade it. The client would
 //! answer with a reset, which ends the connection at the server.

@@ -1,11 +1,12 @@
 //! The fast path of XDP and TC ingress. Handles packets that are not for a service, and packets of
-//! established flows that need only a slot or flow table lookup. All other packets take the slow
-//! path, which must give the same result. A simple packet for a service skips the stages whose work
-//! is already done.
+//! established flows that need only a Maglev or flow table lookup. All other packets take the slow
+//! path, which must give the same result. If the fast path has already parsed a packet and matched it
+//! to a service, the slow path skips those stages.
 //!
-//! Both hooks make the same decisions, and change the frame in place. Only a packet whose checksum the
-//! kernel must adjust, such as a GRO packet, and one that needs encapsulation, go on to
-//! [`apply_pending_rewrite_or_encap`], because this function has no stack space left for them.
+//! Both hooks make the same decisions, and change the frame in place. Two kinds of packet are finished
+//! by [`apply_pending_rewrite_or_encap`] instead, because the fast path has no BPF stack space left for
+//! them: those whose checksum the kernel must adjust, such as GRO packets, and those that need
+//! encapsulation.
 
 use aya_ebpf::{bindings::xdp_action, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::{
@@ -140,8 +141,8 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
 }
 
 /// Returns whether a flow table lookup at `hook` prefetches both candidate buckets or only the first.
-/// At TC, the stack competes for the TLB, so touching a second page for every flow costs more than
-/// waiting for it in the fewer lookups that need it.
+/// At TC, the network stack competes for TLB entries. Prefetching the second bucket's page in every
+/// lookup then costs more than the cache misses of the few lookups that need that bucket.
 #[inline(always)]
 const fn select_prefetch(hook: Hook) -> Prefetch {
     match hook {
@@ -262,8 +263,9 @@ fn drop_flood_syn_or_defer_to_slow_path<F: Frame>(
     hand_over_to_slow_path(ctx, packet, frontend)
 }
 
-/// Stores the headers and the classification of a client's packet for the slow path. Returns
-/// [`ACTION_LOOKUP_FLOW`], or `None` if netfilter may know the packet's connection.
+/// Stores the parsed headers and the matched frontend of a client's packet, so that the slow path can
+/// start at the flow lookup, and returns [`ACTION_LOOKUP_FLOW`]. Returns `None`, which selects the
+/// whole slow path, if the connection may have been imported from netfilter's conntrack.
 #[inline(always)]
 fn hand_over_to_slow_path(
     ctx: Context<'_>,

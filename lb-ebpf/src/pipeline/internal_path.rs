@@ -1,8 +1,9 @@
 //! The slow path for the packets of pods and of the node's own processes. Runs its stages in order, and
 //! then rewrites and sends the packet as they have decided.
 //!
-//! Both directions use the stages and the scratch memory of TC ingress. That is safe because a TC
-//! program runs with softirqs disabled, and redirects a packet only after it has returned.
+//! Packets from a pod and packets to a pod both use the stages and the per-CPU scratch memory of TC
+//! ingress. They cannot overwrite each other's data: a TC program runs with softirqs disabled, and the
+//! kernel carries out a redirect only after the program has returned.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use lb_common::{
@@ -289,9 +290,9 @@ fn apply_reverse_nat(
     rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
-/// Diverts a packet on the loopback interface to the node veth if it is for an alias (a frontend's
-/// substitute address), or is the reply of the node's own server to such a packet. Returns the TC
-/// action, or `Err` for any other packet.
+/// Redirects a packet from the loopback interface to the veth pair that translates the node's own
+/// traffic. This applies to a packet for an alias (a frontend's substitute address), and to a local
+/// server's reply to such a packet. Returns the TC action, or `Err` for any other packet.
 #[inline(always)]
 fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
@@ -316,12 +317,14 @@ fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     frame.send_through_neighbour_subsystem(LOOPBACK_IFINDEX)
 }
 
-/// Diverts a packet that is about to leave the node for a cluster IP or an alias to the node veth.
-/// Returns the TC action, or `None` for any other packet.
+/// Redirects an outgoing packet for a cluster IP or an alias (a frontend's substitute address) to the
+/// veth pair that translates the node's own traffic. Returns the TC action, or `None` for any other
+/// packet.
 ///
-/// A packet for a cluster IP comes from an SCTP socket, from a UDP socket that is older than its
-/// Service, from an interface without the programs, or belongs to a forgotten connection. One for an
-/// alias comes from a socket that names the interface, so that the alias route does not apply.
+/// A packet for a cluster IP is still untranslated here if it comes from an SCTP socket, from a UDP
+/// socket that is older than its Service or from an interface without Naru's programs, or if its
+/// connection has lost its NAT state. A packet for an alias gets here if its socket names the egress
+/// interface, which overrides the route for aliases.
 #[inline(always)]
 pub fn divert_packet_for_cluster_ip(ctx: Context<'_>) -> Option<i32> {
     let action = naru_tc_divert_cluster_ip(ctx.raw.cast());

@@ -176,11 +176,12 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         .ok()
 }
 
-/// Learns the next hop of a client's packet that the host stack delivers to a pod, so that later
+/// Caches the next hop of a client's packet that the host stack delivers to a pod, so that later
 /// packets of the flow can bypass the stack.
 ///
-/// It ignores a packet that netfilter has translated, as for a `hostPort`. A flow to a service may have
-/// the same tuple, and then depends on the other source port that conntrack gives it.
+/// Ignores a packet that netfilter has translated, as for a `hostPort`. One of Naru's own flows may
+/// have the same tuple after DNAT. That flow must keep passing the stack, where conntrack resolves the
+/// clash by changing its source port.
 #[inline(always)]
 pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
     let packet = parse_local_backend_packet(ctx, |network| network.dst)?;

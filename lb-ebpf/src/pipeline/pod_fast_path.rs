@@ -1,8 +1,8 @@
 //! The first stage on a pod's veth, and the only one for packets that need no translation.
 //!
-//! The kernel's stack evicts the maps from the caches and the TLB between two packets, so each bucket
-//! of the flow tables that a program reads is expensive. A busy connection that needs nothing
-//! therefore passes by one word of [`host_cache`].
+//! Between two packets, the kernel's network stack evicts the BPF maps from the CPU caches and the TLB,
+//! so each flow table bucket that a program reads is expensive. To avoid that cost, the packets of a
+//! busy connection that needs no NAT pass after reading a single word of [`host_cache`].
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use lb_common::{Hook, Tuple};
@@ -136,9 +136,10 @@ fn classify_pod_packet<'a>(
     PodFastPathOutcome::Parsed
 }
 
-/// Invalidates the caches that would let packets of the flow just inserted skip NAT. Removes its tuples
-/// from `HOST_CACHE`, and stops its replies from bypassing the host stack. Its packets, and those of a
-/// direct connection with its translated tuple, are then checked for NAT again.
+/// Invalidates the cache entries that would let the packets of a newly inserted flow skip NAT. Removes
+/// the flow's tuples from `HOST_CACHE`, and stops its replies from bypassing the host stack. This also
+/// makes a direct connection to the backend be checked for NAT again, if its tuple equals the flow's
+/// translated tuple.
 #[inline(always)]
 pub fn invalidate_caches_for_new_flow() {
     naru_veth_invalidate_caches_for_new_flow();

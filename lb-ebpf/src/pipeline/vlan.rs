@@ -1,8 +1,9 @@
 //! The handling of VLAN tags that precedes all other stages.
 //!
-//! A frame of a VLAN passes the hooks of both the parent and the VLAN device. If Naru is attached to
-//! both, the parent must leave the frame alone: after its DNAT, the VLAN device would take the
-//! packet for one that the client has addressed to the pod.
+//! A frame of a VLAN passes the hooks of both the parent device and the VLAN device. If Naru is
+//! attached to both, the program on the parent must leave the frame alone. If it applied DNAT, the
+//! program on the VLAN device would mistake the packet for one that the client has addressed to the pod
+//! IP.
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
@@ -33,8 +34,8 @@ pub fn check_tagged_for_attached_vlan_at_xdp(raw: *mut xdp_md) -> bool {
     naru_xdp_vlan_tag(raw) != 0
 }
 
-/// Returns whether a packet at TC belongs to a VLAN device that Naru is attached to, and counts it
-/// if so. The kernel keeps the outer tag beside the packet there.
+/// Returns whether a packet at TC is tagged for a VLAN device that Naru is attached to, and counts the
+/// packet if so. At TC, the outer VLAN tag is in the skb metadata, not in the frame.
 #[inline(always)]
 pub fn is_left_to_vlan_device(ctx: Context<'_>, hook: Hook) -> bool {
     ctx.has_vlan_tag_in_skb()

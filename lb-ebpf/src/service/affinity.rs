@@ -50,8 +50,8 @@ pub fn lookup_affinity(
     flow::lookup_backend(affinity.backend()).filter(|backend| backend.accepts_affinity_clients())
 }
 
-/// Records the backend of a client's new flow, if the service has session affinity. If that spans
-/// several ports, records the same server for each of them.
+/// Records the backend of a client's new flow, if the service has session affinity. If the affinity is
+/// shared by several service ports, records the same server's backend for each of those ports.
 #[inline(always)]
 pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: BackendId, now: u32) {
     if !table.has_affinity() || is_dry_run() {

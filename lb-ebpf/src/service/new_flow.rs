@@ -535,9 +535,10 @@ pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
     );
 }
 
-/// Inserts the entry of a new flow. If the table is full, a Maglev flow whose replies need no entry
-/// continues without one, because its slot finds the backend again. Such a flow may be an
-/// established stateless connection that needs an entry only because its slot has changed.
+/// Inserts a new flow into the flow table. A full table is no error if the service uses Maglev and the
+/// flow's replies need no entry: the flow then continues without an entry, because hashing selects a
+/// backend for each packet. Such a flow may be an established connection that had no entry so far, and
+/// gets one only because the backend in its Maglev slot has changed.
 #[inline(always)]
 pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
     // The index is out of range for the flows of internal clients, and for those to a pod IP.
@@ -556,9 +557,10 @@ pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
     }
 }
 
-/// Returns whether the packet can be forwarded by DSR to the backend's node. Packets for node ports
-/// and cluster IPs cannot, because that node may not serve them and would route them back. Nor
-/// can packets that came from that node, or that would need a tunnel to a plain server.
+/// Returns whether the packet can be forwarded by DSR to the backend's node. Packets for node ports and
+/// cluster IPs cannot, because that node may not serve them and would route them back. Nor can packets
+/// that came from that node, or whose backend runs no Naru and is behind a router, which would need a
+/// tunnel.
 #[inline(always)]
 fn may_use_dsr(
     ctx: Context<'_>,

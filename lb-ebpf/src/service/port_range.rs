@@ -32,10 +32,10 @@ pub fn lookup_range(key: &mut Frontend) -> Option<FrontendMapValue> {
     unsafe { FRONTENDS.get(resolve_range_key(key)?) }.copied()
 }
 
-/// Returns whether a packet to a port range on one of the host's addresses belongs to the host instead
-/// of the service. It does if a socket of the host would receive it, or if it answers a connection that
-/// netfilter has masqueraded. A flow to the range continues even if a socket is bound to its port
-/// later.
+/// Returns whether a packet is for the host itself, although its destination, a host address, matches a
+/// service's port range. That is so if a socket of the host would receive it, or if it answers a
+/// connection that netfilter has masqueraded. An existing flow to the service stays with the service,
+/// even if a socket is bound to its port later.
 #[inline(always)]
 pub fn is_packet_for_host_stack(ctx: *mut c_void, headers: &Headers, now: u32) -> bool {
     if !headers.is_initial_syn() {

@@ -1,12 +1,14 @@
-//! The socket programs, for clients whose packets pass no pod veth with Naru's programs: the node's
-//! own processes, and pods that have started while the agent was down.
+//! The cgroup socket programs. They load-balance the clients whose packets pass no pod veth with Naru's
+//! TC programs: the node's own processes, and pods that have started while the agent was down.
 //!
-//! A TCP socket is connected straight to a backend. A UDP socket must follow its Service, and source
-//! ranges need the source address of a packet. These sockets get the frontend's alias instead, which
-//! leads their packets to the node veth. The application always sees the frontend as its peer.
+//! A TCP socket is normally connected straight to a backend. Two cases need NAT per packet instead: a
+//! UDP socket must follow changes of its Service's backends, and checking source ranges needs a
+//! packet's source address. These sockets get the frontend's alias, a substitute address that is routed
+//! to the veth pair on which TC translates the node's own traffic. The application always sees the
+//! frontend as its peer.
 //!
-//! The node veth gives packets the node's address, so a pod's datagrams go straight to a backend too
-//! ([`datagram_peers`]).
+//! That veth pair gives packets the node's source address, which is wrong for a pod. A pod's UDP
+//! sockets therefore send straight to a backend too ([`datagram_peers`]).
 
 use aya_ebpf::{
     EbpfContext,
@@ -321,9 +323,11 @@ impl SockAddrSyscall {
     }
 
     /// Returns whether the socket's datagrams can get NAT on the veth pair for the node's own traffic.
-    /// The socket must be the node's own, because they get the node's address there. It must also be
-    /// able to receive the replies from that veth. A socket that is bound to another device cannot, but
-    /// systemd-resolved binds its sockets only during `connect`.
+    ///
+    /// The socket must be in the host's network namespace, because that veth pair gives datagrams the
+    /// node's source address. It must also not be bound to a device, or it could not receive the
+    /// replies from that veth. A device binding is ignored during `connect`, because systemd-resolved
+    /// binds its sockets only for the duration of that call.
     #[inline(always)]
     fn can_use_node_veth(&self, is_connect: bool) -> bool {
         // SAFETY: the socket is the context's.
@@ -331,8 +335,9 @@ impl SockAddrSyscall {
             && (is_connect || unsafe { (*self.socket()).bound_dev_if } == 0)
     }
 
-    /// Returns whether a socket of the host may receive what this socket sends to a host address. The
-    /// host's sockets are not visible from a pod.
+    /// Returns whether a socket of the host may receive what this socket sends to the host address
+    /// `addr` and `port`. Always returns true in a pod, from which the host's sockets cannot be looked
+    /// up.
     #[inline(always)]
     fn may_reach_socket_of_host(&self, addr: &Addr, port: Port) -> bool {
         // SAFETY: the socket is the context's.

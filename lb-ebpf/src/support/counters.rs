@@ -101,8 +101,8 @@ fn count_traffic(service: u32, backend: BackendId, traffic: TrafficEvent) {
     }
 }
 
-/// Counts `traffic` in the counter's per-CPU entry if it owns one, and otherwise in its shared
-/// entry. See [`lb_common::stats`].
+/// Adds `traffic` to the counter `id` of a service or backend. Uses the per-CPU map if an entry there
+/// is assigned to this counter, and otherwise the map that all CPUs share. See [`lb_common::stats`].
 #[inline(always)]
 fn update_counter(id: CounterId, traffic: TrafficEvent) {
     if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_index()) == Some(id.to_per_cpu_owner()) {

@@ -83,8 +83,8 @@ pub struct InternalClientPacketState {
     pub frontend: Frontend,
     /// The SNAT address and port range for a new flow whose source must be translated.
     pub snat_source: SnatSource,
-    /// 1 if the port range of `snat_source` is the one below the ephemeral ports, which is used to replace a
-    /// client's port, rather than the configured SNAT range.
+    /// 1 if `snat_source` has the port range below the ephemeral ports, from which a replacement for a
+    /// client's source port is taken. 0 if it has the configured SNAT port range.
     pub uses_ports_below_ephemeral_range: u32,
 }
 

@@ -14,16 +14,18 @@ const MIN_INTERVAL_TO_DURATION_RATIO: u32 = 5;
 /// from expiring.
 #[derive(Default)]
 pub(super) struct AffinityRenewal {
-    /// The renewal under way, which returns its duration.
+    /// The running scan that renews session affinities, if any. The task returns how long the scan
+    /// took.
     running_task: Option<JoinHandle<Result<Duration, DatapathError>>>,
     last_started_at: Option<Instant>,
     last_duration: Duration,
-    /// A warning about the last renewal, if it has failed.
+    /// A warning if the last scan to renew session affinities has failed.
     pub(super) failure_warning: Option<String>,
 }
 
 impl AffinityRenewal {
-    /// Collects the result of the last renewal, and starts the next one if it is due.
+    /// Collects the result of the last scan that renews session affinities, and starts the next scan if
+    /// it is due.
     pub(super) fn start_if_due(&mut self, datapath: &Datapath) {
         if let Some(running) = &mut self.running_task {
             match running.now_or_never() {

@@ -12,8 +12,9 @@ use super::{monitor::events::EventLog, state_writer::StateWriter};
 use crate::control::EventKind;
 use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthAge};
 
-/// Time for which `naru status` still shows that a check could not run, after its next result was due. An
-/// agent without file descriptors cannot answer until the lack has ended.
+/// Time for which `naru status` keeps warning that a health check could not run, counted from when the
+/// check's next result is due. The warning must outlast its cause, because an agent that is out of file
+/// descriptors cannot answer `naru status`.
 const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(5);
 /// Maximum downtime of the agent after which it still fully trusts the saved health states of backends.
 /// After a longer one, a single new check result overrides the saved state.
@@ -25,7 +26,8 @@ pub(super) struct BackendHealth {
     pub(super) tracker: HealthTracker,
     /// The age of the results in the state file.
     saved_results_age: SavedHealthAge,
-    /// The warning about the last check that this host could not run, and the time at which it ends.
+    /// The warning about the last health check that this host could not run, and the time until which
+    /// the warning is shown.
     last_host_failure: Option<(String, Instant)>,
 }
 

@@ -56,11 +56,13 @@ pub(crate) fn merge_ipv6_prefixes_of_all_nodes<'a>(
     merged.collect()
 }
 
-/// Keeps the pools on their IPv6 prefixes while a link bounces. The link loses its addresses until the next
-/// router advertisement, and the Services would lose their connections.
+/// Keeps the address pools on their IPv6 prefixes while a link briefly goes down and up. The interface
+/// has no prefix until the next router advertisement. Without this hold-down, the Services would lose
+/// their addresses meanwhile, and with them their connections.
 #[derive(Default)]
 pub(crate) struct PrefixHoldDown {
-    /// The prefixes in use for each interface, with the time at which all nodes have lost them, if they have.
+    /// For each interface, the IPv6 prefixes that the pools use, and the time since which no node has
+    /// had them. That time is `None` while a node still has them.
     prefixes_and_loss_time_by_interface: BTreeMap<String, (Vec<Ipv6Addr>, Option<Instant>)>,
 }
 

@@ -1,7 +1,8 @@
-//! Runs the checks that make this host eligible for floating addresses.
+//! Runs the health checks that make this host eligible for floating addresses.
 //!
-//! The results are not saved as those of backends are. A host that still has an address passes its
-//! checks until they have failed `fall` times, and any other host must pass them anew.
+//! Unlike the results of backend health checks, these are not saved across restarts. After a restart, a
+//! host that still has a floating address counts as healthy until a check has failed `fall` times. Any
+//! other host must first pass the checks again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,10 @@
 //! Adds this host's floating addresses to their interfaces, and renews the addresses' lifetimes for as
-//! long as the agent keeps extending its deadline for answering ARP and NDP (the announce lease).
+//! long as the agent keeps extending its deadline for answering ARP and NDP.
 //!
-//! A thread renews their lifetimes, so a busy main loop costs no address. The gossip thread does not
-//! do it, because a netlink request may wait for the kernel's routing lock. When the agent is killed
-//! or hangs, the lease ends, and the kernel removes the addresses unless the next agent adopts them.
+//! A dedicated thread renews the lifetimes, so that no address expires while the main loop is busy. The
+//! gossip thread is not used for this, because a netlink request may block on the kernel's routing
+//! lock. When the agent is killed or hangs, the renewals stop, and the kernel removes the addresses
+//! unless the next agent adopts them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,8 +21,9 @@ use anyhow::Context;
 use lb_model::FloatingGroup;
 use lb_node::{datapath::ArpResponderDeadline, net::FloatingAddress};
 
-/// Time between two renewals of the addresses' lifetimes. Each causes a netlink notification, and ntpd
-/// looks for new addresses only after 3 s without one.
+/// Time between two renewals of the floating addresses' lifetimes. It must exceed 3 s: each renewal
+/// causes a netlink notification, and ntpd looks for new addresses only after 3 s without a
+/// notification.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the background thread tests whether it must renew the floating addresses'
 /// lifetimes.

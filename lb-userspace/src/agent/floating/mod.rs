@@ -332,9 +332,10 @@ impl FloatingAddresses {
         reason.map_or(Ok(failure), Err)
     }
 
-    /// Adds the floating addresses that this node has won (`claims`) to their interfaces, and removes
-    /// all others. A node that is still discovering its peers (`is_listening`) has won none. It keeps
-    /// the addresses for which it is eligible, because removing them would interrupt their servers.
+    /// Adds the floating addresses that this node has won in elections (`claims`) to their interfaces,
+    /// and removes all others. While the node is still discovering its peers (`is_listening`), no
+    /// election has taken place. It then adds nothing, and keeps the installed addresses for which it
+    /// is eligible, because removing them would interrupt the servers that use them.
     ///
     /// Returns the addresses that the kernel has rejected, each with the reason.
     pub(super) fn install_owned_addresses(

@@ -1,10 +1,12 @@
 //! Decides which host keeps a floating address after an outage of the LAN. Performs no I/O.
 //!
-//! A host that hears no other cannot tell their failure from the switch's, so each takes the address.
-//! When they meet again, the address belongs where its clients' connections are.
+//! A host that gets no gossip from any peer cannot tell whether the peers or the switch have failed, so
+//! every isolated host takes the address. When the hosts reach each other again, the one that has the
+//! clients' connections should keep it.
 
-/// The number of ticks with received packets after which a host counts as serving clients. The first
-/// and the last tick of an outage may each see packets from outside it.
+/// The number of one-second ticks with received packets after which a host counts as serving clients.
+/// Two are not enough: the ticks in which an outage begins and ends may both count packets from before
+/// or after the outage.
 const TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING: u8 = 3;
 /// The number of seconds for which a host whose link has come back up leaves a floating address to its
 /// previous owner. The ports of a restarting switch do not come up at once.
@@ -139,11 +141,14 @@ impl OwnershipHistory {
         self.ticks_to_await_previous_owner > 0
     }
 
-    /// Returns whether this host must leave the address to another that has it with `other_rank`.
+    /// Returns whether this host must give up the floating address to a peer that has it too, with the
+    /// rank `other_rank`.
     ///
-    /// A host that has been elected among peers yields only while it is rediscovering them by gossip.
-    /// Otherwise a member whose agent hangs would keep an address that has long expired. Of two hosts
-    /// that meet after an outage, the first to hear the other does not rediscover, and must yield too.
+    /// While this host is discovering its peers, it yields to a higher rank, or to an equal one if the
+    /// peer claims the address (`does_other_claim`). At other times it yields only to a higher rank,
+    /// and only if it took or held the address while it was isolated. That covers the host that hears
+    /// the other first after an outage, which skips discovery. An elected owner does not yield then,
+    /// because a peer whose agent hangs may still report an address that has long expired.
     pub(super) fn must_yield_address_to_peer(
         &self,
         other_rank: u8,

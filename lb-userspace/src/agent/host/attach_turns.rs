@@ -1,8 +1,9 @@
 //! Keeps the nodes from resetting their network cards at the same moment.
 //!
-//! With some drivers, the first attachment of native XDP takes the link down. A DaemonSet starts on
-//! all nodes at once, and so does the attachment to the interface that leads to a new backend. So
-//! the nodes take turns by the wall clock, which needs no agreement: they have not met yet.
+//! With some drivers, the first attachment of native XDP takes the link down. All nodes would attach at
+//! once when a DaemonSet starts, or when a new backend is reached through a further interface. So each
+//! node attaches only in its own slot of wall-clock time. This needs no communication, because the
+//! nodes may not have discovered each other yet.
 
 use std::time::{Duration, SystemTime};
 

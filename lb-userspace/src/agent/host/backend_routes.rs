@@ -49,8 +49,8 @@ impl BackendRoutes {
         self.services_at_last_update.is_some()
     }
 
-    /// Looks up the routes to the endpoints that are new in `services`. Skips services whose
-    /// replies need no attached interface.
+    /// Looks up the routes to the endpoints that are new in `services`. Skips the services whose flows
+    /// never use SNAT, because their replies need not arrive on an interface with Naru's BPF programs.
     pub(crate) async fn look_up_routes_to_new_endpoints(
         &mut self,
         services: &PersistentMap<ServiceName, Service>,

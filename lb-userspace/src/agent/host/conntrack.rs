@@ -46,8 +46,8 @@ impl ConntrackLimits {
     }
 }
 
-/// Ends, in the background, the UDP flows that this host has masqueraded towards the previous owner of the
-/// floating addresses that it has `gained`. Their next datagram starts a new flow.
+/// Ends, in the background, the UDP flows that this host has masqueraded to one of the `gained`
+/// floating addresses while another host owned it. The next datagram of each starts a new flow.
 pub(crate) fn end_stale_udp_flows(gained: BTreeSet<IpAddr>, datapath: &Datapath) {
     if gained.is_empty() {
         return;

@@ -44,7 +44,7 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) interfaces_to_bgp_peers: BTreeSet<u32>,
     /// The interface names in the L2Advertisements that select this node.
     pub(crate) interfaces_in_l2_advertisements: BTreeSet<&'a str>,
-    /// The interface names in the entries of floating addresses.
+    /// The interface names that the configuration gives for floating addresses.
     pub(crate) interfaces_of_floating_addresses: BTreeSet<&'a str>,
     /// The prefixes that pools lease by DHCP, each with the name of its interface. They are on that link
     /// even if the host has no address in them.
@@ -55,7 +55,8 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// Whether the veths on a bridge belong to Kubernetes pods, or to containers that Naru serves like
     /// pods. Such a bridge then needs no TC programs for the clients behind it.
     pub(crate) has_pods: bool,
-    /// Whether this agent serves only the address of an API server, beside another agent.
+    /// Whether this agent serves only the VIP of a Kubernetes API server. A separate agent on the same
+    /// node then serves the Services.
     pub(crate) serves_only_api_server_vip: bool,
 }
 

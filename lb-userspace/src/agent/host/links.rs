@@ -239,7 +239,8 @@ impl HostInterfaces {
         subnets.filter_map(move |(index, subnet)| (*index == interface).then_some(*subnet))
     }
 
-    /// Returns the subnets of the attached interfaces, for the elections.
+    /// Returns the subnets of the interfaces that the BPF programs are attached to, each with its
+    /// interface name. They are an input to electing the node that announces each VIP.
     pub(crate) fn attached_subnets(&self) -> InterfaceSubnets {
         let attached = self.attached_interfaces();
         let subnets = self.subnets.iter();
@@ -472,8 +473,9 @@ impl HostInterfaces {
         failures
     }
 
-    /// Attaches the TC programs to the new interfaces that are selected only because clients may be
-    /// behind them. Native XDP could reset a link that Naru does not need.
+    /// Attaches the TC programs to the interfaces that are selected only because clients may be behind
+    /// them, such as a VPN, unless they have the programs already. Native XDP is not used there,
+    /// because attaching it could reset a link that Naru does not otherwise need.
     fn attach_side_interfaces(
         &mut self,
         datapath: &mut Datapath,
@@ -501,9 +503,9 @@ impl HostInterfaces {
         failures
     }
 
-    /// Keeps the stripping of VLAN tags off on the interfaces with native XDP, and restores it on
-    /// all others. It runs after attaching, because some drivers without native XDP reset the card
-    /// for this change.
+    /// Disables the NIC's VLAN tag stripping on the interfaces with native XDP, and restores it on all
+    /// others. Call it after attaching, when it is known which interfaces have native XDP: some drivers
+    /// without native XDP reset the NIC when this setting changes.
     fn sync_vlan_stripping(
         &mut self,
         requested: AttachMode,

@@ -110,7 +110,8 @@ impl PodVeths {
     }
 
     /// Tells the cgroup socket programs whether all pod veths have the TC programs, and how soon a new
-    /// one gets them. They serve the pods that the TC programs do not. Call it on every tick.
+    /// veth gets them. The socket programs load-balance for the pods whose veth lacks the TC programs.
+    /// Call it on every tick.
     pub(crate) fn report_veth_coverage_to_socket_programs(&self, datapath: &Datapath) {
         let attach_delay = match self.is_any_veth_awaiting_attach() {
             true => CLSACT_ATTACH_DELAY,
@@ -266,10 +267,11 @@ fn find_host_stack_bypass_blocker(
     }
 }
 
-/// Returns, for each IP family in which the node has an address, the route to the substitute addresses
-/// (aliases) that the node's sockets use in place of service addresses. Its source is the address of
-/// the first uplink. For IPv6 the Node's address comes first, because a newer one may expire under the
-/// sockets that are bound to it.
+/// Returns one route per IP family in which the node has an address. It leads to the substitute
+/// addresses (aliases) that the node's sockets use in place of service addresses.
+///
+/// The route's source is the address of the first uplink. For IPv6, the address in the Kubernetes Node
+/// object is preferred, because a newer address of the uplink may expire while sockets are bound to it.
 fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
     let PodVethInputs {
         snapshot, links, ..

@@ -19,8 +19,8 @@ use tokio::{task::spawn_blocking, time::sleep};
 use crate::health::{EndpointKey, IsolatedBackendFailureTracker};
 
 /// The delay before each attempt to provoke an ACK from a client whose connection is to be reset. The
-/// first lets the announcement of a VIP that has just moved go ahead. Linux sends a connection's
-/// challenge ACKs at least 500 ms apart.
+/// first delay leaves time to announce a VIP that has just moved here. The others exceed 500 ms, the
+/// minimum interval between Linux's challenge ACKs on one connection.
 const ATTEMPT_DELAYS: [Duration; 3] = [
     Duration::from_millis(20),
     Duration::from_millis(550),
@@ -106,8 +106,9 @@ impl ConnectionResetter {
         failed.collect()
     }
 
-    /// Aborts, once, the sockets that have connected to the API server's address over the LAN. The
-    /// kubelet starts before this agent. Its socket would hang once this node owns the VIP, because a
+    /// Aborts, once, this node's sockets that connected to the Kubernetes API server's VIP before Naru
+    /// could translate them, as the kubelet's does because it starts before this agent. Such a socket
+    /// sends its packets to the VIP over the LAN. It would hang once this node owns the VIP, because a
     /// node does not answer its own ARP requests.
     fn abort_untranslated_api_server_sockets(&mut self, datapath: &Datapath) {
         let frontends = datapath.socket_frontends();

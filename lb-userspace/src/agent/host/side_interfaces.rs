@@ -12,8 +12,9 @@ use lb_node::net::{Link, LinkKind, NetworkSnapshot};
 use super::backend_routes::BackendRoutes;
 
 /// Returns the indices of the interfaces that may have clients behind them, such as a VPN, and are not
-/// already `selected` for other reasons. With `may_have_containers`, bridges of veths are among them, and
-/// so is a veth with a subnet, which is a card if this host is a container itself.
+/// already `selected` for other reasons. With `may_have_containers`, this includes the bridges of
+/// containers. It then also includes a veth with a subnet, which serves as the NIC if this host is
+/// itself a container.
 pub(super) fn select_side_interfaces(
     snapshot: &NetworkSnapshot,
     selected: &BTreeSet<u32>,

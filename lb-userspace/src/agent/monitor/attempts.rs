@@ -1,7 +1,9 @@
-//! Finds the backends whose clients get no answer, from samples of the clients' own attempts.
+//! Finds the backends whose clients get no answer, from samples of the clients' own connection
+//! attempts.
 //!
-//! Unlike a path probe, an attempt has the service's real mode and source address, and the real way
-//! back to the client. The result only goes into the status: it moves no address.
+//! Unlike the agent's synthetic test SYNs, a client's attempt uses the service's real forwarding mode,
+//! source address and return path. The findings are only reported in the status, and never move a VIP
+//! to another node.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
@@ -131,8 +133,9 @@ impl ConnectionAttemptMonitor {
     }
 }
 
-/// Returns the failure of each service whose TCP attempts have all failed. The few attempts of a single client
-/// may be spread over too many backends for any of them to be reported.
+/// Returns a failure summary for each service whose sampled TCP connection attempts have all failed.
+/// This complements the check per backend: the few attempts of a single client may be spread over so
+/// many backends that none has enough failures to be reported.
 fn find_services_without_answers(
     by_backend: &BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>>,
 ) -> BTreeMap<u32, BackendFailure> {

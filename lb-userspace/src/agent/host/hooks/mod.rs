@@ -1,8 +1,9 @@
 //! Checks on every tick that packets still reach the attached programs, and repairs their hooks.
 //!
-//! The kernel tells whether a program is attached, and what runs before it. Only a probe tells
-//! whether such a predecessor ends the chain. Naru overtakes a predecessor only then, because it may
-//! be a firewall or a monitor that must see the packets first.
+//! The kernel reports whether Naru's program is attached, and which TC programs run before it. Only a
+//! test frame shows whether one of those ends the chain, so that Naru's never runs. Naru moves its
+//! program to the front only in that case, because the other program may be a firewall or a monitor
+//! that must see the packets first.
 
 mod history;
 
