@@ -50,7 +50,8 @@ pub(super) struct PersistedState {
     /// field ignore it and read only the list of GUE-capable peers (JSON key `tunnels`).
     #[serde(rename = "features")]
     pub(super) peer_features: BTreeMap<String, ForwardingFeatures>,
-    /// The peers that do not answer the probes of DSR, so that a restarted agent does not try it again.
+    /// The peers that do not answer DSR probes, saved so that a restarted agent does not forward to
+    /// them by DSR again.
     #[serde(rename = "without_dsr", skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) peers_without_dsr_path: BTreeSet<String>,
     /// The addresses allocated from pools, saved so that a restart changes no Service's address.

@@ -62,8 +62,9 @@ impl SlowStarts {
         self.current_step_by_endpoint != previous.current_step_by_endpoint
     }
 
-    /// Lowers the share of the endpoints that are in their slow start. Weights are integers, so
-    /// those of the other endpoints are multiplied instead.
+    /// Lowers the share of new flows for the endpoints that are in slow start. Weights are integers, so
+    /// this multiplies the weight of such an endpoint by its current step, and the weights of the
+    /// service's other endpoints by `STEPS`.
     pub(super) fn scale_weights(&self, effective_desired: &mut DesiredState) {
         for (name, steps) in &self.current_step_by_endpoint {
             let service = effective_desired.services.get_mut(name);

@@ -87,7 +87,7 @@ pub(super) struct AgentState {
     pub(super) forwarding_peers: ForwardingPeers,
     /// The results of probing the path of DSR to each of those nodes.
     pub(super) path_monitor: PathMonitor,
-    /// The changes of endpoints that their node's agent has not seen.
+    /// The endpoint changes that peers have missed while their agents are not running.
     pub(super) missed_changes: MissedChanges,
     /// The nodes that are down, and whose connections this node has reset.
     pub(super) nodes_with_reset_connections: BTreeSet<String>,

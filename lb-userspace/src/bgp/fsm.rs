@@ -13,7 +13,8 @@ use super::{
     parse::{PeerMessage, PeerOpen},
 };
 
-/// The hold time until one has been negotiated. A router may delay its OPEN until BFD is up.
+/// The hold time that applies until the peer's OPEN arrives. It allows for a router that delays its
+/// OPEN until BFD is up.
 const OPEN_HOLD_TIME: Duration = Duration::from_secs(30);
 /// The minimum interval between KEEPALIVE messages (section 4.4).
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);

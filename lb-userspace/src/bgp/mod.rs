@@ -1,9 +1,9 @@
-//! A BGP speaker (RFC 4271) that advertises the VIPs that this node serves. Routes received from
-//! peers are ignored. Each session runs in its own task and gets its routes through a channel.
+//! A BGP speaker (RFC 4271) that advertises the VIPs that this node serves. Routes received from peers
+//! are ignored. Each session runs in its own task and gets its routes through a channel.
 //!
 //! OPEN and UPDATE messages are encoded by `netgauze-bgp-pkt`. That project's parser rejects address
-//! families that it does not know, and its speaker has no API to advertise routes, so this module
-//! implements both for an actively opened session.
+//! families that it does not know, and its speaker has no API to advertise routes. This module
+//! therefore has its own parser and its own speaker, which only opens outgoing connections.
 
 pub mod bfd;
 mod counters;

@@ -63,8 +63,9 @@ enum WarningKind {
 /// counter has been constant for [`LOSS_WARNING_PERIOD`].
 #[derive(Default)]
 struct RecentLosses {
-    /// The last value of the counter. `None` at first, because a pinned counter includes the losses
-    /// under earlier agents.
+    /// The cumulative counter's value at the last update. `None` before the first update, which only
+    /// sets the baseline, because the pinned BPF counter includes losses from before this agent
+    /// started.
     last_counter_value: Option<u64>,
     recent: u64,
     last_loss_at: Option<Instant>,

@@ -1,8 +1,9 @@
-//! Opens the listeners of port 10256 and of the health check node ports.
+//! Opens the listeners of kube-proxy's health port (10256) and of the health check node ports.
 //!
-//! kube-proxy binds these ports as soon as it starts, and does not retry a health check node port
-//! until the Service changes. With `--replace-kube-proxy=auto` the agent therefore never binds them:
-//! a socket lookup program steers their connections to listeners on other ports.
+//! kube-proxy binds these ports as soon as it starts, and if binding a health check node port fails, it
+//! does not retry until the Service changes. With `--replace-kube-proxy=auto`, kube-proxy may start at
+//! any time, so the agent leaves these ports unbound. A socket lookup program steers their connections
+//! to the agent's listeners on other ports.
 
 use std::{io, net::SocketAddr};
 

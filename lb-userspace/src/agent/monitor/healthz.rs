@@ -38,7 +38,8 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Returns whether the main loop has run lately, so that the maps follow the cluster.
+    /// Returns whether the heartbeat is younger than `HEARTBEAT_TIMEOUT`, which shows that the main
+    /// loop still keeps the BPF maps up to date.
     pub(super) fn is_recent(self) -> bool {
         self.sent_at.elapsed() < HEARTBEAT_TIMEOUT
     }

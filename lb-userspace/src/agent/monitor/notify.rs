@@ -40,8 +40,9 @@ enum EventSubject {
     Service(ServiceName),
 }
 
-/// Addresses, each with the number of times that the agent has added it to an interface. An address
-/// that has been added again is reported as lost and gained, because its routes were removed with it.
+/// Maps each address to the number of times that the agent has added it to an interface. When that
+/// number changes, the notify program is told that the address was lost and gained, because the kernel
+/// removed the address's routes while it was off the interface.
 type InstallCountByAddress = BTreeMap<IpAddr, u64>;
 
 /// The currently announced VIPs and applied services. The service map shares its storage with the

@@ -1,7 +1,8 @@
-//! Asks a backend whether it refuses connections.
+//! Tests whether a backend refuses connections, by opening a TCP connection to it from the agent.
 //!
-//! A client that gets an ICMP error, or a reset that does not pass this node, sends one SYN and nothing
-//! more. So does a flood. A connection of the agent's own tells the two apart.
+//! If a backend refuses a client with an ICMP error, or with a reset that bypasses this node, this node
+//! sees only one SYN and nothing more. A SYN flood looks the same. The agent's test connection tells
+//! the two cases apart.
 
 use std::{
     collections::BTreeMap,

@@ -1,11 +1,13 @@
-//! Notices an interface that has a carrier but receives nothing, as behind a switch that has failed.
+//! Detects an interface that has a carrier but receives nothing, as happens behind a failed switch.
 //!
-//! A quiet link looks the same, so the neighbours are asked by ARP or NDP first. The silence of other
-//! nodes alone proves nothing: they may have failed, and this node then serves alone.
+//! An idle link also receives nothing, so the interface's neighbours are first probed by ARP or NDP.
+//! Missing answers from other Naru nodes alone prove nothing: those nodes may have failed, and this
+//! node must then keep serving.
 //!
-//! If gossip runs on another link, the nodes still hear each other, and the owner of an address has to
-//! give it up by itself. A failure of the whole switch must move nothing, although the nodes notice its
-//! start and its end in different ticks. So a standby counts as cut off earlier and longer than an owner.
+//! If gossip runs on another link, the nodes still hear each other, so no node takes over. The owner of
+//! an address must then release it by itself. But if the whole switch fails, no address should move,
+//! even though the nodes notice the failure and the recovery in different ticks. To ensure that, a
+//! standby node counts as cut off from the clients earlier, and for longer, than an address's owner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,9 +24,11 @@ use crate::control::{Problem, ProblemKind};
 
 /// The number of ticks with unanswered probes after which an interface counts as silent.
 const UNANSWERED_TICKS_BEFORE_SILENT: usize = 2;
-/// The number of ticks with unanswered probes after which an owner counts as cut off.
+/// The number of ticks with unanswered ARP or NDP probes after which this node counts as cut off from
+/// the clients of the addresses that it owns.
 const UNANSWERED_TICKS_BEFORE_OWNER_YIELDS: usize = 3;
-/// The number of ticks after an unanswered probe for which a standby counts as cut off.
+/// The number of ticks after an unanswered ARP or NDP probe during which this node counts as cut off
+/// from the clients of the addresses for which it is only a standby.
 const TICKS_OF_DOUBT: usize = 3;
 /// The number of neighbours that are probed in one tick.
 const PROBES_PER_TICK: usize = 8;
@@ -43,7 +47,8 @@ pub(crate) struct SilentInterfaceMonitor {
 struct Outage {
     /// The number of consecutive ticks with unanswered probes, or 0 if the interface receives again.
     unanswered_ticks: usize,
-    /// The number of ticks for which a standby still counts as cut off.
+    /// The remaining number of ticks during which this node counts as cut off from the clients on this
+    /// interface, for the addresses that it does not own.
     standby_hold_down_ticks_left: usize,
 }
 
@@ -64,9 +69,12 @@ struct InterfaceActivity {
 }
 
 impl SilentInterfaceMonitor {
-    /// Reads the receive counters of `interfaces`, and sends ARP or NDP probes to the neighbours on
-    /// those that have received nothing since the last tick. `nodes` returns the addresses of Naru's
-    /// nodes and VIPs. Of these, only the `live_peers` are probed, whose answer shows that the link works.
+    /// Reads the receive counters of `interfaces`, and sends ARP or NDP probes to the neighbours of
+    /// each interface that has received nothing since the last tick.
+    ///
+    /// `nodes` returns the addresses of Naru's nodes and VIPs, which are not probed as neighbours. The
+    /// exceptions are the addresses in `live_peers`, because an answer from one shows that the link
+    /// works.
     pub(crate) async fn poll(
         &mut self,
         interfaces: &BTreeSet<u32>,
@@ -132,8 +140,9 @@ impl SilentInterfaceMonitor {
         Ok(())
     }
 
-    /// Counts one more tick of each outage. An isolated node has none: the other nodes take its addresses
-    /// anyway, and must not see an outdated outage when they meet it again.
+    /// Advances each interface's outage record by one tick. Drops all records if this node has no live
+    /// peer: the other nodes then take over its addresses anyway, and must not be told of an outdated
+    /// outage once they hear this node again.
     fn update_outages(&mut self, has_live_peers: bool) {
         let previous = std::mem::take(&mut self.outage_by_interface);
         let outages = self.by_interface.iter().filter_map(|(index, activity)| {
@@ -155,8 +164,9 @@ impl SilentInterfaceMonitor {
         self.outage_by_interface = outages.collect();
     }
 
-    /// Returns the interfaces on which this node counts as cut off from the clients, as the owner of an
-    /// address or as a standby.
+    /// Returns the indices of the interfaces on which this node counts as cut off from the clients.
+    /// `is_owner` selects the threshold: an address's owner needs more unanswered probes than a
+    /// standby.
     pub(crate) fn list_cut_off_interfaces(&self, is_owner: bool) -> BTreeSet<u32> {
         let outages = self.outage_by_interface.iter().filter(|(_, outage)| {
             !is_owner || outage.unanswered_ticks >= UNANSWERED_TICKS_BEFORE_OWNER_YIELDS
@@ -184,8 +194,8 @@ impl SilentInterfaceMonitor {
     }
 }
 
-/// Returns the devices that connect `link` to the LAN: itself, or the cards of a bridge, which also
-/// receives from its guests.
+/// Returns the devices that connect `link` to the LAN: the physical ports if it is a bridge, or else
+/// `link` itself. A bridge's own counters would include packets from local VMs and containers.
 fn list_physical_ports<'a>(link: &'a Link, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
     let is_card = |port: &&Link| {
         port.master == Some(link.index)
@@ -208,7 +218,8 @@ fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result
     counts.map(|count| Ok(count?.unwrap_or_default())).sum()
 }
 
-/// Returns the resolved neighbours on an interface whose MAC addresses are not those of `nodes`.
+/// Returns the IP addresses of the resolved neighbours on `interface`, except those that have the same
+/// MAC address as one of the IP addresses in `nodes`.
 async fn list_neighbours(
     interface: u32,
     netlink: &NetlinkClient,

@@ -548,8 +548,9 @@ impl SysctlSnapshot {
     }
 }
 
-/// Returns a hint if the host has several attached interfaces and filters reverse paths strictly on one.
-/// Clients' packets may then arrive on another interface than the route to the client has.
+/// Returns a hint for the operator if the host has several attached interfaces and `rp_filter` is
+/// strict on one of them. That interface drops a client's packets if the route back to the client uses
+/// another interface.
 pub(crate) fn describe_strict_rp_filter(links: &HostInterfaces) -> Option<String> {
     let read_mode = |name: &str| read_sysctl(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"));
     let mut names = links.bpf_attachments.keys();

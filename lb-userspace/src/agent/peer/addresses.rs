@@ -117,9 +117,9 @@ impl NodeNamesByEndpointIp {
     /// Temporarily sets the node name of each endpoint that has none but is at another node's address,
     /// and runs `update` on the desired state.
     ///
-    /// Afterwards an endpoint keeps the name only if the user chose mode `dsr` and the Node object
-    /// lists the address, so that all nodes agree. Elsewhere the name would switch a backend from NAT
-    /// to DSR unasked, and the backend would see other source addresses.
+    /// Afterwards the inferred name is removed again, because it would switch the backend from NAT to
+    /// DSR, and so change the source addresses that the backend sees. The name stays only if the user
+    /// chose mode `dsr` and the Node object lists the address, so that all nodes infer the same name.
     pub(crate) fn update_with_inferred_node_names(
         &self,
         desired: &mut DesiredState,

@@ -50,8 +50,9 @@ impl ExcludedNodes {
     /// Excludes the nodes that `view` reports as down, and readmits those that have returned. Returns
     /// whether the endpoints of any node must be treated differently.
     ///
-    /// A node without a carrier, or whose view has not converged, excludes no further nodes. The fault
-    /// is its own, and changed tables would misdirect connections once it is back.
+    /// Excludes no further nodes while this node has no carrier or `view` has not converged. The other
+    /// nodes then only seem to be down, and removing their endpoints from the backend tables would
+    /// misdirect connections once this node is back.
     pub(crate) fn update_from_membership_view(
         &mut self,
         view: &MembershipView,
@@ -147,8 +148,8 @@ impl ExcludedNodes {
     }
 
     /// Marks the endpoints on excluded nodes as unhealthy, or only as draining while this node may
-    /// itself be cut off. A service that would have no endpoint left keeps them all, because this node
-    /// may be wrong.
+    /// itself be cut off from the network. Marks none of a service's endpoints if that would leave it
+    /// without a usable one, because this node may be wrong about the other nodes being down.
     pub(crate) fn mark_endpoints_unhealthy(&self, effective_desired: &mut DesiredState) {
         if self.by_name.is_empty() {
             return;

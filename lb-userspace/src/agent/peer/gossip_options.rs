@@ -13,7 +13,8 @@ use lb_node::net::{Link, NetworkSnapshot};
 
 use crate::membership::{GossipKeys, KeyError};
 
-/// The suffix that turns the name of the key file into that of the second key's file.
+/// The suffix that is appended to the path of the gossip key file to get the path of the optional
+/// second gossip key.
 const SECOND_KEY_SUFFIX: &str = ".second";
 
 /// Gossip settings, by which the nodes that share virtual IPs find and authenticate each other.
@@ -81,8 +82,8 @@ impl GossipOptions {
         Some(SocketAddr::new(ip, self.port))
     }
 
-    /// Returns this host's address on the link of a seed. The other nodes name this one by its
-    /// address there, and gossip listens on one address only.
+    /// Returns this host's address on the link that it shares with a gossip seed. Gossip listens on
+    /// only one address, and this is the one at which the other nodes contact this node.
     fn find_address_on_link_of_seed(&self, snapshot: &NetworkSnapshot) -> Option<IpAddr> {
         self.seed_addresses.iter().find_map(|seed| {
             let mut links = snapshot.links.values().filter(|link| !link.loopback);

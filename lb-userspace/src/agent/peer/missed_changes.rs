@@ -1,5 +1,5 @@
-//! Finds the changes of endpoints that a node has missed because its agent is away. Its maps are frozen, and
-//! its programs keep forwarding by them.
+//! Finds the endpoint changes that a peer has missed while its agent is not running. That peer's BPF
+//! programs keep forwarding packets, using maps that are no longer updated.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,16 +12,18 @@ use lb_model::{EndpointCondition, PersistentMap, Service, ServiceName};
 
 type Services = PersistentMap<ServiceName, Service>;
 
-/// Time for which an agent may have been gone when its absence is noticed, unless the heartbeats take longer.
+/// The lower bound of the assumed delay between a peer's agent stopping and this node noticing it.
 const MIN_DETECTION_TIME: Duration = Duration::from_secs(2);
-/// Number of heartbeat intervals for which an agent may have been gone when its absence is noticed.
+/// The assumed delay between a peer's agent stopping and this node noticing it, in gossip heartbeat
+/// intervals.
 const DETECTION_HEARTBEATS: u32 = 4;
 
-/// The changes that each peer without an agent has missed.
+/// The endpoint changes that each peer has missed because its agent is not running.
 #[derive(Debug)]
 pub(crate) struct MissedChanges {
     absence_detection_time: Duration,
-    /// The versions of the services, oldest first, from the one that was current `absence_detection_time` ago.
+    /// Timestamped snapshots of all services, oldest first. The oldest is the snapshot that was current
+    /// `absence_detection_time` ago.
     recent_versions: VecDeque<(Instant, Services)>,
     absent_peers: BTreeMap<String, AbsentPeer>,
 }
@@ -30,7 +32,8 @@ pub(crate) struct MissedChanges {
 struct AbsentPeer {
     /// The services as the peer's maps have them.
     last_applied_services: Services,
-    /// The peer's endpoints of each service in mode `dsr` whose endpoints there have changed.
+    /// The current endpoints on this peer, by service. Lists only the services in mode `dsr` whose
+    /// endpoints on this peer have changed since its agent stopped.
     changed_dsr_endpoints: BTreeMap<ServiceName, Vec<SocketAddr>>,
     /// The VIPs of each UDP service that has lost an endpoint.
     udp_vips_with_removed_endpoints: BTreeMap<ServiceName, Vec<IpAddr>>,
@@ -46,8 +49,9 @@ impl MissedChanges {
         }
     }
 
-    /// Records the current `services` and the peers whose agents are `absent`. Until the membership
-    /// `is_converged`, no further peer counts as absent.
+    /// Records the current `services`, and updates the changes missed by the `absent` peers, whose
+    /// agents are not running. Starts tracking a newly absent peer only if gossip has converged
+    /// (`is_converged`).
     pub(crate) fn update(
         &mut self,
         services: &Services,
@@ -79,14 +83,15 @@ impl MissedChanges {
         }
     }
 
-    /// Returns the endpoints that DSR must not be used for. Their node would drop the packets for a new
-    /// pod, or send them to an old one.
+    /// Returns the endpoints that must not be reached by DSR, because their node's BPF maps are
+    /// outdated. That node would drop the packets for a new pod, or send them to an old one.
     pub(crate) fn list_endpoints_unsafe_for_dsr(&self) -> impl Iterator<Item = SocketAddr> {
         let peers = self.absent_peers.values();
         peers.flat_map(|peer| peer.changed_dsr_endpoints.values().flatten().copied())
     }
 
-    /// Returns pairs of a VIP and an absent peer that may send its datagrams to a removed endpoint.
+    /// Returns pairs of a UDP service's VIP and the name of a peer whose agent is not running. That
+    /// peer's outdated BPF maps may send the VIP's datagrams to an endpoint that has been removed.
     pub(crate) fn list_stale_udp_vips_with_peer(&self) -> impl Iterator<Item = (IpAddr, &String)> {
         self.absent_peers.iter().flat_map(|(name, peer)| {
             let vips = peer.udp_vips_with_removed_endpoints.values().flatten();
@@ -96,8 +101,9 @@ impl MissedChanges {
 }
 
 impl AbsentPeer {
-    /// Compares each service that differs between `services` and `previous` with the version that the peer
-    /// `node` has last seen.
+    /// Updates the record of the endpoint changes that the peer `node` has missed. Examines only the
+    /// services that differ between `services` and `previous`, and compares each with the version in
+    /// the peer's BPF maps.
     fn compare_changed_services(&mut self, node: &str, services: &Services, previous: &Services) {
         for name in services.diff_keys(previous) {
             self.changed_dsr_endpoints.remove(name);

@@ -16,8 +16,9 @@ use lb_node::{
 
 /// Number of peers that are probed in one tick. Those with missed replies come first.
 const PROBES_PER_TICK: usize = 32;
-/// Number of probes that every on-link peer must leave unanswered before this node concludes that the
-/// switch filters source MAC addresses, and forwards from its own.
+/// Number of DSR probes that every on-link peer must leave unanswered before this node concludes that
+/// the switch filters source MAC addresses. It then forwards packets with its own MAC address as the
+/// source.
 const MISSES_BEFORE_USING_OWN_MAC: u8 = 2;
 /// Number of consecutive unanswered DSR probes after which a peer's endpoints are reached by NAT
 /// instead. It leaves enough time for gossip to report first that the peer has failed, or has been
@@ -37,7 +38,8 @@ pub(crate) struct PeerPath {
 #[derive(Default)]
 pub(crate) struct PathMonitor {
     peers: BTreeMap<String, ProbedPeer>,
-    /// The peers that DSR does not reach. Only an answer removes one, not an outage or a restart.
+    /// The names of the peers that packets forwarded by DSR do not reach. A peer stays in this set
+    /// across outages and restarts, until it answers a probe.
     peers_unreachable_by_dsr: BTreeSet<String>,
     sender: PeerProbeSender,
     tick: u64,
@@ -175,8 +177,9 @@ impl PathMonitor {
         Ok(())
     }
 
-    /// Returns the peers that have stopped answering, as after `naru detach`. A peer that has never
-    /// answered may be behind a filter of MAC addresses.
+    /// Returns the peers that once answered DSR probes but no longer do, as after `naru detach`. Leaves
+    /// out the peers that have never answered, because a MAC address filter may be dropping their
+    /// probes.
     pub(crate) fn list_peers_that_stopped_answering(&self) -> impl Iterator<Item = &String> {
         let peers = self.peers.iter();
         peers.filter_map(|(name, peer)| {

@@ -255,8 +255,8 @@ impl ForwardingPeers {
     }
 }
 
-/// Returns the other nodes that run Naru, however they were found. A node has the addresses of the
-/// configuration, or else its gossip address.
+/// Returns the IP addresses of each other node that runs Naru, by node name. They are the addresses
+/// that the configuration lists for the node, or else its gossip address.
 fn list_peer_addresses<'a>(
     desired: Option<&'a DesiredState>,
     gossip: &'a GossipState,

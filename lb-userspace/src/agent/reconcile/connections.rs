@@ -42,8 +42,9 @@ impl AgentState {
     /// get this node's flow entries. Call it before this node answers ARP and NDP for newly gained
     /// VIPs.
     ///
-    /// `gained` has the VIPs that this node did not serve, or did not serve alone, until now.
-    /// `unsettled` has those whose unknown connections must not be reset for a while.
+    /// `gained` has the VIPs that this node did not serve, or did not serve alone, until now. For the
+    /// VIPs in `unsettled`, packets of unknown connections are dropped for a while instead of being
+    /// answered with a TCP reset.
     pub(crate) fn keep_connections_of_moving_vips(
         &mut self,
         gained: &BTreeSet<IpAddr>,

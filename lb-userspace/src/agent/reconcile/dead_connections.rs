@@ -21,15 +21,17 @@ const RESET_DELAY: Duration = Duration::from_secs(7);
 /// Number of clients per tick that are sent a segment to provoke a challenge ACK while this node hears
 /// no peer. An ACK shows that this node's LAN works.
 const CLIENTS_PROBED_PER_TICK: usize = 8;
-/// Time in which the previous owner's last flow entries arrive after a handover.
+/// Time allowed for the last replicated flow entries to arrive from an address's previous owner after a
+/// handover.
 const REPLICATION_DELAY: Duration = Duration::from_secs(1);
 
 impl AgentState {
-    /// Resets the connections of each node that has been down for [`RESET_DELAY`], once. Call it on every
-    /// tick.
+    /// Resets the connections that depend on a node once it has been down for [`RESET_DELAY`]. Does so
+    /// once per outage. Call it on every tick.
     ///
-    /// A node that hears no peer may be behind a failed switch. It first needs packets from the LAN, and
-    /// asks some of these connections' clients for them.
+    /// If this node hears no peer, its own switch may have failed, so it resets nothing until packets
+    /// from the LAN show that its link works. To get such packets, it provokes ACKs from a few clients
+    /// of these connections.
     pub(super) fn reset_connections_of_dead_owners(&mut self) {
         let down: BTreeMap<&String, Instant> = self.excluded_nodes.list_down_nodes().collect();
         self.nodes_with_reset_connections
@@ -62,8 +64,9 @@ impl AgentState {
         }
     }
 
-    /// Moves the UDP flows off the backends on dead nodes that still count as alive, because they are
-    /// the last of another service. The program moves the flows of all other backends itself.
+    /// Removes a service's UDP flows to a backend on a dead node if another service keeps that backend
+    /// as its last one. Such a backend still counts as alive in the BPF maps, so the BPF program does
+    /// not move its flows to another backend, as it does for all other dead backends.
     fn move_udp_flows_off_dead_shared_backends(&self) {
         let (image, desired) = (&self.applied.bpf_map_contents, &self.applied.desired);
         let list_on_dead_nodes = |service: &Service, is_unhealthy: bool| {
@@ -99,8 +102,9 @@ impl AgentState {
         }
     }
 
-    /// Resets the connections through the previous owner of each `gained` floating address, if that host
-    /// has left the clients' link together with the address. Its replies would have no way back.
+    /// Resets the connections that pass through the previous owner of each `gained` floating address,
+    /// if the floating address was the only address of both nodes on the clients' link. Without it, the
+    /// previous owner cannot send replies to the clients.
     pub(super) fn reset_connections_via_off_link_owners(&self, gained: &BTreeSet<IpAddr>) {
         let previous_owners = self.ownership.list_previous_owners();
         for (ip, name) in previous_owners.filter(|(ip, name)| {

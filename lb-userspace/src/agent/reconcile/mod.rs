@@ -224,8 +224,8 @@ impl AgentState {
     }
 
     /// Returns whether the TC programs must apply DNAT to the packets that pods and the node's
-    /// processes send to services. While another service proxy such as kube-proxy runs, they must only
-    /// if Naru has a frontend for such clients.
+    /// processes send to services. While another service proxy such as kube-proxy runs, this is needed
+    /// only if Naru itself serves a service address for those clients.
     fn needs_dnat_for_internal_clients(&self) -> bool {
         let detector = self.options.kube_proxy_detector.as_ref();
         self.datapath.serves_internal_clients()

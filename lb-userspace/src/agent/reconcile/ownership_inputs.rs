@@ -139,11 +139,13 @@ impl AgentState {
         actions
     }
 
-    /// Returns the VIPs that have endpoints but no usable one, each with this node's tenure of it. `served`
-    /// has all VIPs in the maps. It leaves out the host's addresses, for which Naru does not answer ARP.
+    /// Returns the VIPs that have endpoints but no usable one, each with whether this node owns it,
+    /// once owned it or never did. `served` has all VIPs in the BPF maps. The result leaves out the
+    /// host's own addresses, for which Naru does not answer ARP.
     ///
-    /// It returns none while a member has failed. This node may then be the one that is cut off, from that
-    /// member and from the backends, and must not keep the VIP from it.
+    /// Returns nothing while any gossip member has failed. This node may then be the one that is cut
+    /// off, from that member and from the backends, and must not prevent that member from taking the
+    /// VIP.
     fn list_vips_that_may_linger(
         &self,
         served: &BTreeMap<IpAddr, AddressRoles>,
@@ -164,9 +166,11 @@ impl AgentState {
             .collect()
     }
 
-    /// Returns the VIPs that another member has reported as vacant and still needs, and for which it may
-    /// wrongly elect this node. Either this node's configuration lacks the VIP, or it excludes this node
-    /// while that member has no configuration.
+    /// Returns the VIPs for which another member may wrongly elect this node because their
+    /// configurations differ. Considers the VIPs that the member still needs and has reported as not
+    /// announced by the election's winner. Such a VIP is returned in two cases: this node's
+    /// configuration lacks it, or this node's configuration forbids announcing it here while that
+    /// member has no configuration.
     fn find_vips_to_decline(&self, groups: &BTreeMap<IpAddr, VipGroup<'_>>) -> BTreeSet<IpAddr> {
         let declined = self.gossip.other_members().flat_map(|(_, member)| {
             let state = &member.state.vip_election_state;
@@ -187,8 +191,9 @@ impl AgentState {
         declined.copied().collect()
     }
 
-    /// Returns each VIP that this node owns together with each other node that has no backend for it,
-    /// because of the policy `Local` or because that node's own checks fail.
+    /// Returns pairs of a VIP that this node owns and a peer that has no backend for it. A peer has
+    /// none if the traffic policy is `Local` and no endpoint runs there, or if its self-tests of the
+    /// VIP fail.
     fn find_peers_without_backend(
         &self,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
@@ -213,8 +218,9 @@ impl AgentState {
         pairs
     }
 
-    /// Returns the addresses whose interfaces have a carrier but reach no neighbour, while gossip works on
-    /// another link, and the addresses that move together with them.
+    /// Returns the addresses that clients cannot reach on this node, because their interfaces have a
+    /// carrier but no neighbour answers there, while gossip still works on another link. Also returns
+    /// the addresses that fail over together with them.
     fn find_addresses_cut_off_from_clients(
         &self,
         electable: &BTreeMap<IpAddr, LocalAddress>,
@@ -340,8 +346,9 @@ impl AgentState {
 
     /// Returns the VIPs that the BPF maps mark as eligible for announcement.
     ///
-    /// An address of the host has no such mark. A VIP that has become one while this node announces
-    /// it is eligible too, or a `--notify` program that adds it to an interface would make it flap.
+    /// The maps never mark an address that is on one of the host's interfaces. But a VIP stays eligible
+    /// if it was added to an interface while this node announced it. Otherwise a `--notify` program
+    /// that adds the VIP to an interface would make it flap.
     pub(crate) fn announceable_vips(&self) -> BTreeSet<IpAddr> {
         let mut announceable = announceable_vips(&self.datapath);
         let roles_by_address = &self.applied.bpf_map_contents.addresses;

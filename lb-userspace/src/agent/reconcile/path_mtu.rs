@@ -1,5 +1,5 @@
-//! Selects the nodes to which the BPF program relays "packet too big" errors. [`PacketTooBigRelayTargets`] has the
-//! entry of one VIP.
+//! Selects the nodes to which the BPF program relays ICMP "packet too big" errors. Each VIP's nodes are
+//! stored in one [`PacketTooBigRelayTargets`].
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -9,7 +9,8 @@ use lb_model::TrafficPolicy;
 use crate::{agent::state::AgentState, election::VipGroup};
 
 impl AgentState {
-    /// Writes the relays of the VIPs that have the traffic policy `Local` and are advertised by BGP.
+    /// Writes into the BPF maps the nodes to which ICMP "packet too big" errors are relayed, for each
+    /// VIP that has the traffic policy `Local` and is advertised by BGP.
     pub(super) fn update_path_mtu_relays(&mut self) {
         let desired = self.address_assigner.desired_with_addresses();
         let mut relays = BTreeMap::new();

@@ -12,8 +12,8 @@ use crate::agent::state::AgentState;
 
 impl AgentState {
     /// Returns the VIPs of services in mode `direct` that this host has only on its loopback or on a
-    /// dummy interface. Every server of such a service has them, so they are not this host's own, and
-    /// need an owner that announces them.
+    /// dummy interface. Every backend of such a service has the VIP configured in this way, so the VIP
+    /// does not count as this host's own address, and still needs an elected node to announce it.
     pub(super) fn find_direct_vips_on_loopback(
         &self,
         snapshot: &NetworkSnapshot,

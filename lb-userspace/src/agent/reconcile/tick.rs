@@ -111,8 +111,8 @@ impl AgentState {
         }
     }
 
-    /// Runs the misconfiguration check if changes of endpoints have postponed it and it is due now. It
-    /// runs without a reconcile, which would delay the next change for longer.
+    /// Runs the misconfiguration check if it was deferred after an endpoint change and is now due. Runs
+    /// only the check, because a full reconcile would delay the next configuration change for longer.
     async fn run_deferred_misconfig_check_if_due(&mut self) -> Result<(), lb_node::net::NetError> {
         // A network change empties the cache of routes. Its reconcile then fills it and checks.
         if self.warnings.is_deferred_check_due()

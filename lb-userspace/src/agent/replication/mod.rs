@@ -1,7 +1,7 @@
 //! Replicates flow entries and session affinities, so that connections survive when their VIP moves.
 //!
-//! A node that owns a VIP, or has owned it, sends the VIP's entries to its owner and to the next
-//! node in its election. The recipient keeps them in memory, and writes them into its BPF maps once
+//! A VIP's current and former owners send its entries to the current owner and to the node that would
+//! be elected next. The recipient keeps the entries in memory, and writes them into its BPF maps once
 //! it owns the VIP.
 //!
 //! ```text
@@ -114,7 +114,8 @@ impl FlowReplication {
         });
     }
 
-    /// Returns whether the replication thread has already been told of all `dead_ends`.
+    /// Returns whether the current replication plan already lists all of `dead_ends`: the nodes that
+    /// would drop forwarded datagrams, because they have failed or have no backend for a VIP.
     pub(super) fn knows_dead_ends(&self, dead_ends: &NodesDroppingDatagrams) -> bool {
         dead_ends.is_subset(&self.worker_inputs.borrow().plan.dead_ends)
     }

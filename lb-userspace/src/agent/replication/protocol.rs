@@ -36,7 +36,8 @@ pub struct DatagramId {
     pub sequence: u32,
 }
 
-/// The new content of the sender's entry at an index, or `None` if the entry has ended.
+/// An update of one replicated flow entry or session affinity: its index at the sender, and its new
+/// content, or `None` if it has been removed.
 pub type ReplicaUpdate = (u32, Option<Replica>);
 
 /// The content of a datagram.

@@ -15,8 +15,8 @@ use crate::membership::MAX_PEER_PAYLOAD_LEN;
 
 /// Maximum number of unacknowledged datagrams.
 const WINDOW: usize = 32;
-/// Time after which an unacknowledged datagram counts as lost, unless the round trip takes over half
-/// of it.
+/// The lower bound of the time after which an unacknowledged datagram counts as lost. The timeout is
+/// twice the round-trip time if that is longer.
 const MIN_ACK_TIMEOUT: Duration = Duration::from_millis(150);
 /// Time without any acknowledgement after which the stream counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,8 @@ pub(super) struct OutboundStream {
     /// shows the round-trip time.
     lost_datagrams_sent_at: BTreeMap<u32, Instant>,
     ack_timeout: Duration,
-    /// The time of the first datagram since the last acknowledgement.
+    /// The time at which the first datagram after the peer's last acknowledgement was sent. `None` if
+    /// nothing has been sent since that acknowledgement.
     unanswered_since: Option<Instant>,
     /// Whether the latest datagram was lost. Only one is then in flight at a time.
     is_backing_off: bool,

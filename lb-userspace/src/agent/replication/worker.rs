@@ -22,11 +22,11 @@ use super::{
 };
 use crate::membership::{PeerMessage, PeerSender};
 
-/// Interval between scans of the flow table. It bounds the age of a connection that a failover can
-/// break.
+/// Interval between scans of the flow table. A connection is replicated only once a scan has found it,
+/// so a failover can break the connections that are younger than this.
 const SCAN_INTERVAL: Duration = Duration::from_millis(350);
-/// Minimum pause after a scan, as a multiple of its duration. It bounds the CPU time for a large
-/// table.
+/// Minimum pause after a scan of the flow table, as a multiple of the time that the scan took. This
+/// bounds the share of CPU time spent on scanning a large table.
 const SCAN_PAUSE_FACTOR: u32 = 4;
 /// Maximum time between two rounds of the loop while there are recipients.
 const POLL_INTERVAL: Duration = Duration::from_millis(175);
@@ -36,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(175);
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(550);
 /// Interval of the work that is not urgent: removing what has expired or has been handed over.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
-/// The rate limit for updates, which share a thread with the heartbeats: 1,500 datagrams a second.
+/// The period in which at most `DATAGRAMS_PER_BURST` datagrams of updates are sent, which gives 1,500 a
+/// second. The rate is limited because the same thread sends the gossip heartbeats.
 const BURST_INTERVAL: Duration = Duration::from_millis(20);
 const DATAGRAMS_PER_BURST: u32 = 30;
 /// Maximum time for which the thread holds the lock on the peers' entries while it writes them into the
@@ -66,8 +67,8 @@ pub(super) struct Worker {
     next_scan_at: Instant,
     /// The earliest time at which a changed plan or a flush may trigger a scan of the flow table.
     scan_allowed_at: Instant,
-    /// The number of forwarded packets before the last scan. `None` if the next scan must not be
-    /// skipped.
+    /// The datapath's count of forwarded packets just before the last scan of the flow table. A scan
+    /// may be skipped while that count is unchanged. `None` if the next scan must not be skipped.
     packets_at_last_scan: Option<u64>,
     next_cleanup_at: Instant,
     burst_started_at: Instant,

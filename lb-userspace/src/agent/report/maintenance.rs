@@ -48,8 +48,9 @@ impl AgentState {
         claimed.or(advertised.filter(|_| self.is_last_node_in_service()))
     }
 
-    /// Returns whether no other member could advertise a route. A standalone host cannot tell, because
-    /// other hosts may advertise the same addresses without gossip.
+    /// Returns whether every other gossip member is starting, leaving or in maintenance, so that only
+    /// this node could advertise BGP routes. Returns false on a standalone node, which cannot know
+    /// whether other hosts advertise the same addresses.
     fn is_last_node_in_service(&self) -> bool {
         let mut others = self.gossip.other_members();
         !self.gossip.is_standalone()

@@ -108,9 +108,9 @@ impl BgpAdvertiser {
         self.node_name_hash = bytes_hash(node_name.as_bytes(), 0);
     }
 
-    /// Returns the router ID for a node without IPv4 on its uplink: an address of the loopback, or
-    /// else a hash of the node's name. The addresses of other interfaces, such as `docker0`, are
-    /// often the same on all nodes, and so are `vips`.
+    /// Returns the router ID for a node without IPv4 on its uplink: a loopback interface address that
+    /// is not in `vips`, or else a hash of the node's name. VIPs and the addresses of other interfaces,
+    /// such as `docker0`, are not used, because they are often the same on all nodes.
     fn derive_router_id(&self, vips: &BTreeSet<IpAddr>) -> Ipv4Addr {
         let mut candidates = self.loopback_addresses.iter().copied();
         let own = candidates.find(|ip| !ip.is_link_local() && !vips.contains(&IpAddr::V4(*ip)));
@@ -249,8 +249,8 @@ impl BgpAdvertiser {
         })
     }
 
-    /// Returns each VIP whose clients an aggregated route draws to this node, which does not serve it,
-    /// with a warning message.
+    /// Returns the VIPs that this node does not serve but that lie within an aggregate route that it
+    /// advertises, each with a warning message. Routers send these VIPs' clients to this node.
     pub(crate) fn list_unserved_vips_in_aggregates(
         &self,
     ) -> impl Iterator<Item = (IpAddr, String)> {
@@ -329,8 +329,8 @@ fn routes_for_peer(
     (routes, vips)
 }
 
-/// Returns the VIPs that only BGPAdvertisements cover, and for which none of `nodes` has a matching
-/// advertisement and peer.
+/// Returns the VIPs that are announced only by BGP but that none of `nodes` can advertise, because no
+/// node has both a matching BGPAdvertisement and a matching BGP peer.
 pub(crate) fn find_vips_without_advertiser(
     desired: &DesiredState,
     groups: &BTreeMap<IpAddr, VipGroup<'_>>,

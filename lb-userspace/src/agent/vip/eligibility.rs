@@ -38,13 +38,15 @@ pub(crate) struct VipEligibility {
     pub(crate) dry_run_checks: VipDryRunChecks,
     /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
     pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
-    /// The VIPs that this node declines for the sake of nodes with another configuration.
+    /// The VIPs that this node reports as unable to announce, because other nodes have a different
+    /// configuration and might otherwise elect this node for them.
     pub(crate) declined_vips: BTreeSet<IpAddr>,
     /// Pairs of a VIP that this node owns and another node that has no backend for it.
     pub(crate) peers_without_backend: Vec<(IpAddr, String)>,
 }
 
-/// This node's interfaces, and the labels by which L2Advertisements select them.
+/// This node's interfaces, with the node's name and labels, which determine the L2Advertisements that
+/// apply to them.
 pub(crate) struct AnnouncingInterfaces<'a> {
     links: &'a HostInterfaces,
     node_name: &'a str,

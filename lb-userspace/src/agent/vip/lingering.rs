@@ -1,5 +1,6 @@
-//! Finds the *lingering* VIPs: those that have lost their last usable backend on this node, but still have
-//! open connections. Without an owner, these connections would end with the clients' neighbour entries.
+//! Finds the *lingering* VIPs: those that have lost their last usable backend on this node, but still
+//! have open connections. Such a VIP must still be announced, or its connections would break when the
+//! clients' ARP and NDP entries for it expire.
 
 use std::{
     collections::BTreeSet,
@@ -13,8 +14,9 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::ownership::LocalOwnership;
 
-/// Time for which a VIP can still begin to linger after this node has released it. Nodes notice the loss
-/// of a backend one after the other, so the VIP may first pass to a node that is about to lose it too.
+/// Time after releasing a VIP during which this node may still take it back to keep its open
+/// connections alive. Nodes notice the loss of a backend one after the other, so the VIP may first pass
+/// to a node that is about to lose its last backend too.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(10);
 /// Interval between scans of the flow table while the same VIPs linger.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,8 +34,9 @@ pub(crate) struct LingeringVips {
 }
 
 impl LingeringVips {
-    /// Updates the lingering VIPs. `without_backend` has the VIPs for which this node has no usable
-    /// backend, each with this node's tenure of it.
+    /// Updates the set of VIPs that have open connections but no usable backend. `without_backend`
+    /// lists the VIPs without a usable backend, each with whether this node owns it, once owned it or
+    /// never did.
     pub(crate) fn update(
         &mut self,
         without_backend: &[(IpAddr, LocalOwnership)],

@@ -12,8 +12,9 @@ use std::{
 
 use lb_node::net::{Mac, NetError, NetlinkClient};
 
-/// Interval at which the entries are confirmed. By default the kernel trusts one for at least 15 s.
-/// They are not permanent, so that the next owner's announcement replaces them without this agent.
+/// Interval at which the neighbour entries of this node's VIPs are rewritten as reachable. By default
+/// the kernel trusts an entry for at least 15 s. The entries are not permanent, so that the
+/// announcement of a VIP's next owner can replace them even if this agent is not running.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The neighbour entries that the agent maintains for its own VIPs.
@@ -24,7 +25,8 @@ pub(crate) struct SnatVipNeighbours {
 }
 
 impl SnatVipNeighbours {
-    /// Writes the `desired` entries that are new or due, and invalidates the others.
+    /// Writes each `desired` neighbour entry that is new or due for a refresh, and invalidates the
+    /// entries written earlier that are no longer desired.
     pub(crate) async fn sync(
         &mut self,
         desired: &BTreeMap<(u32, IpAddr), Mac>,

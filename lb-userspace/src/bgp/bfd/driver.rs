@@ -26,8 +26,8 @@ const REOPEN_DELAY: Duration = Duration::from_secs(1);
 /// BFD port. A router has only one session per address, so Naru's packets would break the session of
 /// another BFD daemon on this node.
 const SHARED_PORT_LISTEN_TIME: Duration = Duration::from_secs(3);
-/// The delay before the sockets are reopened after another daemon's BFD session with the router was
-/// found. Each such check takes one packet away from that daemon.
+/// The delay before the sockets are reopened after finding that another daemon on this node has a BFD
+/// session with the router. Each reopening intercepts one packet that was meant for that daemon.
 const OTHER_DAEMON_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of datagrams that are read from a socket before the timers run again.
 const MAX_DATAGRAMS_PER_STEP: usize = 64;

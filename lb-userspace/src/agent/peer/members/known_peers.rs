@@ -203,8 +203,8 @@ impl GossipState {
         features.is_some_and(|features| features.contains(feature))
     }
 
-    /// Returns the first peer by name that has advertised its features, and `feature` is not among
-    /// them.
+    /// Returns the name of the first peer, in name order, whose advertised features do not include
+    /// `feature`. Ignores the peers whose features are unknown.
     pub(crate) fn first_peer_lacking(&self, feature: ForwardingFeature) -> Option<&String> {
         let mut peers = self.peer_features.iter();
         peers.find_map(|(name, features)| (!features.contains(feature)).then_some(name))

@@ -18,7 +18,8 @@ fn describe_silent_member(name: &str) -> String {
 }
 
 impl GossipState {
-    /// Logs the changes of the other nodes since `previous_view`. Returns them as node and summary.
+    /// Logs how the other nodes' gossip membership has changed since `previous_view`. Returns the node
+    /// name and a short description of each change.
     pub(crate) fn log_membership_changes(
         &self,
         previous_view: &MembershipView,
