@@ -2,5 +2,5 @@
 #![forbid(unsafe_code)]
 
 fn main() {
-    ebpf_toolchain::embed_object(ebpf_toolchain::DATAPATH_OBJECT);
+    ebpf_toolchain::build_and_embed_ebpf_object(ebpf_toolchain::DATAPATH_OBJECT);
 }

@@ -70,7 +70,7 @@ fn run_xdp(ctx: XdpContext) -> u32 {
     let raw = ctx.as_ptr();
     let mut outcome = stage::try_fast_path(Hook::Xdp, raw);
     if outcome == Err(SlowPathEntry::Parse) {
-        if vlan::check_tagged_for_attached_vlan_at_xdp(raw.cast()) {
+        if vlan::should_pass_to_vlan_device_at_xdp(raw.cast()) {
             return XdpFrame::PASS as u32;
         }
         if stage::decap(XdpFrame::new(ctx).context()).is_ok() {
@@ -105,8 +105,10 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
         IngressHandling::Handle | IngressHandling::HandleOnPort => {}
     }
     // Flags survive a veth pair, so the packet may still carry those of the sending node.
-    frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
-    if vlan::is_left_to_vlan_device(frame.context(), Hook::TcIngress) {
+    frame
+        .context()
+        .clear_tc_index_flag(TcIndexFlag::SkipHostTracking);
+    if vlan::should_pass_to_vlan_device_at_tc(frame.context(), Hook::TcIngress) {
         return PASS;
     }
     if role == IngressHandling::HandleOnPort {
@@ -178,7 +180,9 @@ extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     let frame = TcFrame::from_program_entry(TcContext::new(ctx.as_ptr().cast()));
-    frame.context().clear_flag(TcIndexFlag::SkipHostTracking);
+    frame
+        .context()
+        .clear_tc_index_flag(TcIndexFlag::SkipHostTracking);
     if fast_path::can_ignore_packet_on_l3_device(&ctx) {
         return TcFrame::<false>::PASS;
     }
@@ -195,7 +199,7 @@ fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
         TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
         action => action,
     };
-    mark_to_skip_host_tracking(frame);
+    mark_to_skip_host_flow_tracking(frame);
     action
 }
 
@@ -214,16 +218,21 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
-    if frame.context().has_flag(TcIndexFlag::FastForwarded) {
+    if frame
+        .context()
+        .has_tc_index_flag(TcIndexFlag::FastForwarded)
+    {
         frame.context().set_flag(TcIndexFlag::SkipHostTracking);
-        frame.context().clear_flag(TcIndexFlag::FastForwarded);
+        frame
+            .context()
+            .clear_tc_index_flag(TcIndexFlag::FastForwarded);
         return TcFrame::<true>::PASS;
     }
-    if vlan::is_left_to_vlan_device(frame.context(), Hook::TcEgress) {
+    if vlan::should_pass_to_vlan_device_at_tc(frame.context(), Hook::TcEgress) {
         return TcFrame::<true>::PASS;
     }
     if is_internal_client_nat_active()
-        && let Some(action) = internal_path::divert_packet_for_cluster_ip(frame.context())
+        && let Some(action) = internal_path::divert_cluster_ip_packet_to_node_veth(frame.context())
     {
         return action;
     }
@@ -237,7 +246,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
             action => action,
         },
     };
-    mark_to_skip_host_tracking(frame);
+    mark_to_skip_host_flow_tracking(frame);
     action
 }
 
@@ -247,7 +256,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
 /// Does nothing in the separate copy of the programs that serves a Kubernetes API server's VIP. The
 /// copy that serves the node's Services may run afterwards, and must still track the packet.
 #[inline(always)]
-fn mark_to_skip_host_tracking(frame: &TcFrame<true>) {
+fn mark_to_skip_host_flow_tracking(frame: &TcFrame<true>) {
     if SERVES_API_SERVER.load() == 0 {
         frame.context().set_flag(TcIndexFlag::SkipHostTracking);
     }
@@ -300,7 +309,8 @@ fn naru_tc_to_pod(ctx: TcContext) -> i32 {
 /// kube-proxy runs too, the agent creates that pair only once a frontend needs translation.
 #[inline(always)]
 fn is_internal_client_nat_active() -> bool {
-    INTERNAL_CLIENTS.load() != 0 && forward::node_veth::read_node_veth().host_stack_end_ifindex != 0
+    INTERNAL_CLIENTS.load() != 0
+        && forward::node_veth::read_node_veth_ifindexes().host_stack_end_ifindex != 0
 }
 
 #[inline(always)]

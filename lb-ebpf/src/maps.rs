@@ -17,7 +17,7 @@ use lb_common::{
     SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry,
     TrafficCounters, Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
-    attempt::{self, SampleRow},
+    attempt::{self, BackendAttemptSamples},
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
@@ -32,7 +32,7 @@ use lb_common::{
     internal::MAX_NODE_ADDRESSES,
     next_hop, offload,
     port_range::PortRanges,
-    stats::{CounterId, PerCpuCounterOwner},
+    stats::{CounterId, PerCpuCounterEntryOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
 };
 
@@ -79,7 +79,7 @@ pub static CLUSTER_IPS: HashMap<Addr, u8, MAX_SOCKET_FRONTENDS, NO_PREALLOC> = H
 #[btf_map]
 pub static ALIASES: HashMap<Addr, Addr, MAX_ALIASES, NO_PREALLOC> = HashMap::new();
 /// The interface indices of the veth pair on which the node's own packets are translated, as a
-/// [`lb_common::internal::NodeVeth`].
+/// [`lb_common::internal::HostTrafficVethPair`].
 #[btf_map]
 pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
@@ -165,7 +165,7 @@ pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
 /// try, so that ports are reused as late as possible.
 #[btf_map]
 pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
-/// The number of open flows of each backend, as an [`lb_common::OpenFlows`]. It is counted only for
+/// The number of open flows of each backend, as an [`lb_common::OpenFlowCounters`]. It is counted only for
 /// services with the algorithm `least-connections`.
 #[btf_map]
 pub static OPEN_FLOWS: Array<u64, MAX_BACKENDS, MMAPABLE> = Array::new();
@@ -283,7 +283,7 @@ pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }>
     PerCpuArray::new();
 /// The service or backend to which each entry of the per-CPU counters `CPU_TRAFFIC` is assigned.
 #[btf_map]
-pub static TRAFFIC_OWNERS: SingleValueArray<PerCpuCounterOwner, { CounterId::PER_CPU_LEN }> =
+pub static TRAFFIC_OWNERS: SingleValueArray<PerCpuCounterEntryOwner, { CounterId::PER_CPU_LEN }> =
     SingleValueArray::new();
 /// The clock, the rate limiters and the eviction counters of each CPU.
 #[btf_map]
@@ -294,7 +294,7 @@ pub static SETTINGS: Array<u64, { Setting::COUNT }, MMAPABLE> = Array::new();
 /// Sampled connection attempts of each backend's clients, with their retransmissions. They show the
 /// agent which clients get no answer.
 #[btf_map]
-pub static ATTEMPTS: Array<SampleRow, { attempt::SAMPLE_ROW_COUNT }> = Array::new();
+pub static ATTEMPTS: Array<BackendAttemptSamples, { attempt::SAMPLE_ROW_COUNT }> = Array::new();
 /// The time at which a connection attempt was last sampled in each entry of [`ATTEMPTS`]. It limits the
 /// sampling rate.
 #[btf_map]

@@ -37,7 +37,7 @@ impl LogWriter {
         let (sender, lines) = mpsc::channel::<Vec<u8>>();
         thread::Builder::new()
             .name("log".to_owned())
-            .spawn(move || write_lines(&lines))?;
+            .spawn(move || write_queued_lines_to_stderr(&lines))?;
         Ok(Self(sender))
     }
 }
@@ -45,7 +45,7 @@ impl LogWriter {
 /// Writes the queued lines to standard error. After lines were lost, it first writes a notice with
 /// their number. The notice is retried even if no new line arrives, so that the warning of
 /// `naru status` ends when the log works again.
-fn write_lines(lines: &Receiver<Vec<u8>>) {
+fn write_queued_lines_to_stderr(lines: &Receiver<Vec<u8>>) {
     loop {
         let line = match LOST_LINES.load(Relaxed) {
             0 => lines.recv().map_err(RecvTimeoutError::from),

@@ -115,7 +115,7 @@ fn controller_metrics_match_the_golden_file() {
         is_leader: true,
         is_latest_config_applied: Some(true),
         pools: serde_json::from_value(pools).unwrap(),
-        services_without_address: 2,
+        services_without_address_count: 2,
     };
     let text = metrics::encode_metrics(page).unwrap();
     assert_golden_text("metrics-controller", &select_stable_lines(&text));

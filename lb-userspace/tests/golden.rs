@@ -18,7 +18,7 @@ use lb_common::config::DEFAULT_SNAT_PORTS;
 use lb_model::{DeviceFacts, NodeFacts, Snat};
 use lb_node::compile::{compile, image::LiveMapState, render::MapImageDisplay};
 use lb_source::ConfigSource;
-use naru::ipam::{self, AddressAllocator, AllocationLedger};
+use naru::ipam::{self, AllocationLedger, AllocatorIdentity};
 
 fn nuc01_facts() -> NodeFacts {
     let uplink = DeviceFacts {
@@ -65,7 +65,7 @@ fn compile_and_dump(dir: &Path) -> String {
             let assigned = ipam::assign_pool_addresses(
                 &loaded.desired,
                 &AllocationLedger::default(),
-                AddressAllocator::Standalone,
+                AllocatorIdentity::Standalone,
             );
             for (name, reason) in &assigned.errors {
                 writeln!(text, "without an address: {name}: {reason}")
@@ -75,7 +75,7 @@ fn compile_and_dump(dir: &Path) -> String {
                 writeln!(text, "displaced: {displaced}").expect("writing to a String cannot fail");
             }
             match compile(
-                &assigned.desired_with_addresses,
+                &assigned.desired_state_with_addresses,
                 &nuc01_facts(),
                 &LiveMapState::default(),
             ) {

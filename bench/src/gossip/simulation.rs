@@ -55,14 +55,14 @@ pub(super) fn simulate_group(
         let members = start_members(node_count, owner_count, state_dir.path())?;
         let members = Rc::new(RefCell::new(members));
         spawn_local(acknowledge_views(Rc::clone(&members)));
-        let is_complete = |view: &MembershipView| {
+        let has_all_map_entries = |view: &MembershipView| {
             let ready = view.members.values();
             ready
                 .filter(|member| !member.state.vip_election_state.starting)
                 .count()
                 == node_count
         };
-        wait_for_all_views(&members, Duration::from_secs(1), is_complete).await?;
+        wait_for_all_views(&members, Duration::from_secs(1), has_all_map_entries).await?;
         sleep(super::SETTLE_TIME).await;
 
         let read_traffic = || {
@@ -122,14 +122,14 @@ fn start_members(
             gossip_address: address_of(index),
             keys: GossipKeys {
                 primary: GossipKey::new(b"the key of the simulation"),
-                second: None,
+                verification_only_key: None,
             },
             heartbeat_interval: Duration::from_millis(50),
             max_members: MAX_MEMBERS,
             rejoin_hold_down: Duration::ZERO,
             state_dir: state_dir.join(name),
         };
-        let (membership, gossip) = Membership::with_gossip_task(options, || {})?;
+        let (membership, gossip) = Membership::new_handle_and_gossip_task(options, || {})?;
         membership.update_setting(|settings| &mut settings.seeds, seeds.clone());
         let watched = index
             .checked_sub(owner_count)

@@ -24,8 +24,8 @@ const SOURCE_PATHS: [&str; 3] = [
 ///
 /// If the eBPF sources do not compile, that file contains a `compile_error!`, so the errors appear
 /// together with the crate's own. Any other failure aborts the build.
-pub fn embed_object(object: &str) {
-    if let Err(error) = try_embed_object(object) {
+pub fn build_and_embed_ebpf_object(object: &str) {
+    if let Err(error) = try_build_and_embed_ebpf_object(object) {
         // Cargo prints only the `cargo::error` lines. If the script exited with an error, it would
         // print all of the script's output.
         for line in format!("{error:#}").lines() {
@@ -34,7 +34,7 @@ pub fn embed_object(object: &str) {
     }
 }
 
-fn try_embed_object(object: &str) -> Result<()> {
+fn try_build_and_embed_ebpf_object(object: &str) -> Result<()> {
     let dir = |variable| {
         let dir = var_os(variable).map(PathBuf::from);
         dir.with_context(|| format!("cargo did not set {variable}"))
@@ -56,7 +56,7 @@ fn try_embed_object(object: &str) -> Result<()> {
     for input in inputs.filter(|input| input.exists()) {
         println!("cargo:rerun-if-changed={}", input.display());
     }
-    let outcome = Toolchain::find()?.build_program(&crate_dir, &shared_target_dir(&out), object)?;
+    let outcome = Toolchain::find()?.build_program(&crate_dir, &ebpf_target_dir(&out), object)?;
     let text = match outcome {
         BuildOutcome::Object(elf) => {
             let bytes = fs::read(&elf).with_context(|| format!("cannot read {}", elf.display()))?;
@@ -81,7 +81,7 @@ fn try_embed_object(object: &str) -> Result<()> {
 /// Returns the target directory for eBPF builds. All profiles and crates share it, so that each
 /// object is built once. Cargo puts a `CACHEDIR.TAG` file into its target directory and into each
 /// per-triple subdirectory.
-fn shared_target_dir(out: &Path) -> PathBuf {
+fn ebpf_target_dir(out: &Path) -> PathBuf {
     let has_cachedir_tag = |dir: &&Path| dir.join("CACHEDIR.TAG").is_file();
     let target = out.ancestors().find(has_cachedir_tag).unwrap_or(out);
     let is_triple = var_os("TARGET").is_some_and(|triple| target.ends_with(triple));
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn a_build_without_bpf_linker_fails_with_install_instructions() {
         if var_os("OUT_DIR").is_some() {
-            return embed_object(crate::DATAPATH_OBJECT);
+            return build_and_embed_ebpf_object(crate::DATAPATH_OBJECT);
         }
         // Run this test again in a subprocess, acting as a build script on a machine with no tools
         // installed.

@@ -20,15 +20,15 @@ const REMOVED_PREFIXES: [&str; 5] = ["CARGO", "RUSTC", "RUSTDOC", "RUSTFLAGS", "
 ///
 /// Otherwise a build started by a build script would use the outer toolchain, flags and target
 /// directory, or would block on a lock that the outer cargo holds.
-pub(crate) fn remove_outer_toolchain_vars(command: &mut Command) {
+pub(crate) fn remove_parent_cargo_env_vars(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
-        if is_outer_toolchain_var(&name) {
+        if is_parent_cargo_env_var(&name) {
             command.env_remove(name);
         }
     }
 }
 
-fn is_outer_toolchain_var(name: &OsStr) -> bool {
+fn is_parent_cargo_env_var(name: &OsStr) -> bool {
     let Some(name) = name.to_str() else {
         return false;
     };
@@ -61,7 +61,7 @@ mod tests {
             "RUSTUP_TOOLCHAIN",
             "LD_LIBRARY_PATH",
         ] {
-            assert!(is_outer_toolchain_var(name.as_ref()), "{name}");
+            assert!(is_parent_cargo_env_var(name.as_ref()), "{name}");
         }
         for name in [
             "CARGO_HOME",
@@ -70,7 +70,7 @@ mod tests {
             "PATH",
             "HOME",
         ] {
-            assert!(!is_outer_toolchain_var(name.as_ref()), "{name}");
+            assert!(!is_parent_cargo_env_var(name.as_ref()), "{name}");
         }
     }
 }

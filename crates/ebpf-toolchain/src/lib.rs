@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-pub use embed::embed_object;
+pub use embed::build_and_embed_ebpf_object;
 pub use probe::{cargo_home, find_executable};
 
 /// The target triple for little-endian eBPF.
@@ -106,7 +106,7 @@ impl Toolchain {
     pub fn find() -> Result<Self> {
         let installed = |kind| {
             let bin = match kind {
-                ToolchainKind::Debian => probe::find_debian_bin_dir(),
+                ToolchainKind::Debian => probe::find_debian_rust_bin_dir(),
                 ToolchainKind::Nightly => probe::find_nightly_bin_dir(),
             };
             bin.map(|bin| Self { kind, bin_dir: bin })
@@ -203,7 +203,7 @@ impl Toolchain {
             _ => "cargo",
         };
         let mut cargo = Command::new(self.bin_dir.join(program));
-        env::remove_outer_toolchain_vars(&mut cargo);
+        env::remove_parent_cargo_env_vars(&mut cargo);
         cargo
             .env("CARGO", self.bin_dir.join("cargo"))
             .env("RUSTC", self.bin_dir.join("rustc"))

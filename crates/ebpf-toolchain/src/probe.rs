@@ -13,7 +13,7 @@ const DEBIAN_RUSTLIB: &str = "/usr/lib/rustlib";
 
 /// Returns the bin directory of Debian's Rust toolchain, if it is installed together with its
 /// `core` for eBPF.
-pub(crate) fn find_debian_bin_dir() -> Option<PathBuf> {
+pub(crate) fn find_debian_rust_bin_dir() -> Option<PathBuf> {
     let bin = PathBuf::from(DEBIAN_BIN);
     let core = Path::new(DEBIAN_RUSTLIB).join(TARGET).join("lib");
     let programs = ["cargo", "rustc"].map(|program| bin.join(program));
@@ -24,7 +24,7 @@ pub(crate) fn find_debian_bin_dir() -> Option<PathBuf> {
 /// component.
 pub(crate) fn find_nightly_bin_dir() -> Option<PathBuf> {
     let mut rustc = Command::new(find_executable("rustup")?);
-    crate::env::remove_outer_toolchain_vars(&mut rustc);
+    crate::env::remove_parent_cargo_env_vars(&mut rustc);
     // Prevent rustup from downloading the toolchain if it is missing.
     rustc.env("RUSTUP_AUTO_INSTALL", "0");
     let output = rustc

@@ -27,17 +27,17 @@ pub const TIME_UNIT_BITS: u32 = 20;
 const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 
 /// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
-pub type SampleRow = [AttemptSample; SAMPLES_PER_ROW as usize];
+pub type BackendAttemptSamples = [ConnectionAttemptSample; SAMPLES_PER_ROW as usize];
 
 /// A sampled attempt of a client to open a TCP connection or UDP flow, with the counts of its
 /// retransmissions.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AttemptSample {
+pub struct ConnectionAttemptSample {
     /// The tuple as the client has sent it.
     pub tuple: Tuple,
     /// The index of the service.
-    pub service: u32,
+    pub service_index: u32,
     /// The backend that the attempt was sent to.
     pub backend: BackendId,
     /// The sequence number of the first byte of data.
@@ -52,7 +52,7 @@ pub struct AttemptSample {
     /// The number of times that the client's first data segment arrived about 0.5 s or more after
     /// `last_sent_at`. These are retransmissions, except perhaps the first: the client may just have
     /// waited before sending its data.
-    pub late_first_data_segments: u8,
+    pub delayed_or_resent_first_data_count: u8,
     /// The outcome of the TCP handshake, as state flags. It is needed for connections that have no flow
     /// entry to read it from.
     pub state: FlowState,
@@ -62,26 +62,26 @@ pub struct AttemptSample {
 }
 
 const _: () = assert!(
-    size_of::<AttemptSample>() == 64,
+    size_of::<ConnectionAttemptSample>() == 64,
     "must fill exactly one cache line"
 );
 
 /// Returns the index of the entry in the `ATTEMPTS` map that holds a backend's sampled connection
 /// attempts.
 #[inline(always)]
-pub const fn sample_row_index(backend: BackendId) -> u32 {
+pub const fn attempts_map_index(backend: BackendId) -> u32 {
     backend.index() % SAMPLE_ROW_COUNT as u32
 }
 
-/// Returns the position of a client's connection attempt within its backend's [`SampleRow`], derived
+/// Returns the position of a client's connection attempt within its backend's [`BackendAttemptSamples`], derived
 /// from the client's port. The port's lowest bit is ignored, because Linux prefers even source ports
 /// for `connect()`.
 #[inline(always)]
-pub const fn sample_index_in_row(client_port: Port) -> usize {
+pub const fn sample_index_for_client_port(client_port: Port) -> usize {
     (client_port.get() as usize >> 1) % SAMPLES_PER_ROW as usize
 }
 
-impl AttemptSample {
+impl ConnectionAttemptSample {
     /// Returns whether the sample is old enough at time `now` to be replaced by that of another
     /// connection attempt.
     #[inline(always)]
@@ -96,8 +96,9 @@ impl AttemptSample {
         if now.wrapping_sub(self.last_sent_at) >= MIN_RETRANSMISSION_INTERVAL {
             self.last_sent_at = now;
             self.syn_retransmissions = self.syn_retransmissions.wrapping_add(is_syn as u8);
-            self.late_first_data_segments =
-                self.late_first_data_segments.wrapping_add(!is_syn as u8);
+            self.delayed_or_resent_first_data_count = self
+                .delayed_or_resent_first_data_count
+                .wrapping_add(!is_syn as u8);
         }
     }
 }
@@ -109,9 +110,9 @@ mod tests {
     #[test]
     fn a_sample_holds_its_slot_for_some_seconds_also_when_its_clock_wraps() {
         for started_at in [7000, u32::MAX] {
-            let sample = AttemptSample {
+            let sample = ConnectionAttemptSample {
                 started_at,
-                ..AttemptSample::default()
+                ..ConnectionAttemptSample::default()
             };
             let has_expired_after = |time| sample.has_expired(started_at.wrapping_add(time));
             assert_eq!(

@@ -136,7 +136,7 @@ pub struct Backend {
     /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
     /// `dsr`, that machine has the VIP configured on an interface. In mode `local`, it uses this node
     /// as its gateway.
-    is_plain_server: u32,
+    is_external_server_without_snat: u32,
     /// 1 while the backend is drained in a service with session affinity; otherwise 0. It then gets new
     /// flows only from the clients that already have an affinity to it.
     pub is_draining_with_affinity: u32,
@@ -176,7 +176,7 @@ impl Backend {
             accepts_new_flows: 0,
             had_stateless_flows: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
-            is_plain_server: 0,
+            is_external_server_without_snat: 0,
             is_draining_with_affinity: 0,
             least_connections_weight: 0,
         }
@@ -185,9 +185,9 @@ impl Backend {
     /// Returns a copy that is marked as a plain server: another machine that runs no Naru and sees the
     /// client's address.
     #[must_use]
-    pub const fn marked_as_plain_server(self) -> Self {
+    pub const fn marked_as_external_server_without_snat(self) -> Self {
         Self {
-            is_plain_server: 1,
+            is_external_server_without_snat: 1,
             ..self
         }
     }
@@ -195,19 +195,19 @@ impl Backend {
     /// Returns whether the backend is another machine that runs no Naru and sees the client's
     /// address.
     #[inline(always)]
-    pub const fn is_plain_server(&self) -> bool {
-        self.is_plain_server != 0
+    pub const fn is_external_server_without_snat(&self) -> bool {
+        self.is_external_server_without_snat != 0
     }
 
     /// Returns whether the backend is on another machine, and packets are routed to the backend's own
     /// address rather than to the address of a Naru node that hosts it.
     pub const fn is_remote_and_routed_by_backend_addr(&self) -> bool {
-        self.is_plain_server() || matches!(self.mode(), ForwardingMode::Nat)
+        self.is_external_server_without_snat() || matches!(self.mode(), ForwardingMode::Nat)
     }
 
     /// Returns the name of the mode as the user knows it: `local`, `nat`, `dsr`, `direct` or `dnat`.
     pub const fn mode_name(&self) -> &'static str {
-        match (self.is_plain_server(), self.mode()) {
+        match (self.is_external_server_without_snat(), self.mode()) {
             (true, ForwardingMode::Dsr) => "direct",
             (true, ForwardingMode::Local) => "dnat",
             (_, mode) => mode.name(),
@@ -247,7 +247,7 @@ impl Backend {
     /// Returns whether a client with a session affinity to this backend may open new flows to it: the
     /// backend accepts new flows, or is only drained.
     #[inline(always)]
-    pub const fn accepts_affinity_clients(&self) -> bool {
+    pub const fn accepts_clients_with_session_affinity(&self) -> bool {
         self.accepts_new_flows | self.is_draining_with_affinity != 0
     }
 

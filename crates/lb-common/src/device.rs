@@ -151,7 +151,7 @@ impl SnatSource {
 
     /// Returns the SNAT address and port range for flows that use their own VIP as the SNAT address.
     #[inline(always)]
-    pub const fn on_vip(vip: Addr) -> Self {
+    pub const fn from_vip(vip: Addr) -> Self {
         Self {
             addr: vip,
             first_port: Self::FIRST_VIP_PORT,
@@ -226,7 +226,7 @@ impl Device {
     /// the VIP before this one. `prior_hops` is how many times the frame has already been forwarded
     /// like this: 0 or 1.
     #[inline(always)]
-    pub const fn source_mac_to_previous_vip_owner(&self, prior_hops: u32) -> [u8; 6] {
+    pub const fn source_mac_for_relay_to_previous_vip_owner(&self, prior_hops: u32) -> [u8; 6] {
         node_to_node_source_mac(self.mac, prior_hops + 1)
     }
 }

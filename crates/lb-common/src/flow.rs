@@ -99,7 +99,7 @@ pub fn is_active_branchless(state: FlowState, ticks_left: u32, opaque: impl Fn(u
     // The window of 32 ticks ends above the timeout, which allows for a CPU whose clock lags.
     let outside_window =
         ticks_left.wrapping_sub(REPLIED_DATAGRAM_TIMEOUT - DATAGRAM_ACTIVE_TICKS + 1) >> 5;
-    let mismatch = u32::from(state.difference_from_established()) | outside_window;
+    let mismatch = u32::from(state.flags_differing_from_established()) | outside_window;
     is_active_tcp | opaque(u64::from(mismatch).wrapping_sub(1)) >> 63
 }
 
@@ -120,7 +120,7 @@ const EVICTION_IDLE_TICKS: u64 = 2;
 /// [`FlowState::CONFIRMED`]. `tcp` and `replied` are 0 or 1, so that the computation needs no
 /// branch.
 #[inline(always)]
-pub const fn eviction_threshold_ticks_left(tcp: u64, replied: u64) -> u64 {
+pub const fn max_ticks_left_to_evict_unassured_flow(tcp: u64, replied: u64) -> u64 {
     30 - EVICTION_IDLE_TICKS + 30 * tcp + 90 * replied * (1 - tcp)
 }
 
@@ -135,7 +135,7 @@ pub const fn eviction_threshold_ticks_left(tcp: u64, replied: u64) -> u64 {
 #[inline(always)]
 pub const fn next_timeout_refresh_tick(now: u32, state: FlowState, tcp: bool) -> u32 {
     match (tcp, state.is_closing()) {
-        (_, true) => tick_forcing_timeout_refresh(now),
+        (_, true) => overdue_timeout_refresh_tick(now),
         (true, false) => now.wrapping_add(MAX_SKIP_REFRESH_TICKS) & TICK_MASK,
         (false, false) => now.wrapping_add(16) & TICK_MASK,
     }
@@ -144,7 +144,7 @@ pub const fn next_timeout_refresh_tick(now: u32, state: FlowState, tcp: bool) ->
 /// Returns a [`next_timeout_refresh_tick`] deadline that has already passed, so that the next reply
 /// restarts its flow's idle timeout, even on a CPU whose clock is one tick behind.
 #[inline(always)]
-pub const fn tick_forcing_timeout_refresh(now: u32) -> u32 {
+pub const fn overdue_timeout_refresh_tick(now: u32) -> u32 {
     now.wrapping_sub(2) & TICK_MASK
 }
 
@@ -246,13 +246,13 @@ impl FlowState {
     /// Returns whether the flow is confirmed in both directions, and neither side has closed or
     /// reset it.
     pub const fn is_established(self) -> bool {
-        self.difference_from_established() == 0
+        self.flags_differing_from_established() == 0
     }
 
     /// Returns the handshake, FIN and RST flags in which this state differs from that of an established
     /// flow. The result is 0 if the flow is established.
     #[inline(always)]
-    const fn difference_from_established(self) -> u8 {
+    const fn flags_differing_from_established(self) -> u8 {
         let assured = Self::REPLIED.0 | Self::CONFIRMED.0;
         let closing =
             Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0 | Self::CLIENT_RST.0 | Self::BACKEND_RST.0;
@@ -422,7 +422,7 @@ impl Flow {
     /// entry stays usable even after its short timeout. Expiry then only allows a new flow to replace
     /// it.
     #[inline(always)]
-    pub const fn can_continue(&self, now: u32) -> bool {
+    pub const fn is_unexpired_or_may_survive_reset(&self, now: u32) -> bool {
         !self.is_expired(now) || self.state.may_continue_after_reset()
     }
 
@@ -536,7 +536,7 @@ mod tests {
                 let left = u64::from(state.idle_timeout_ticks(tcp)) - EVICTION_IDLE_TICKS;
                 let replied = state.contains(FlowState::REPLIED);
                 assert_eq!(
-                    eviction_threshold_ticks_left(tcp.into(), replied.into()),
+                    max_ticks_left_to_evict_unassured_flow(tcp.into(), replied.into()),
                     left,
                     "{}",
                     state.name(tcp)

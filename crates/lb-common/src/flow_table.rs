@@ -127,7 +127,7 @@ impl PackedTableEntry {
 /// Returns a bitmask of the occupied entries among the first 64 in `words`, which is a part of the
 /// memory-mapped `FLOWS` table.
 #[cfg(feature = "user")]
-pub fn occupied_flow_entries(words: &[core::sync::atomic::AtomicU64]) -> u64 {
+pub fn occupied_flow_entry_bitmask(words: &[core::sync::atomic::AtomicU64]) -> u64 {
     let (mut mask, mut entry) = (0, 0);
     while entry < u64::BITS as usize && entry * FlowBucket::WORD0_STRIDE < words.len() {
         let word = &words[entry * FlowBucket::WORD0_STRIDE];
@@ -194,7 +194,7 @@ pub const fn flow_bucket_count(entries: u32) -> u32 {
 
 /// Returns the number of flows that a table with `buckets` buckets is sized for. This is the inverse
 /// of [`flow_bucket_count`].
-pub const fn max_flows_of_buckets(buckets: u32) -> u32 {
+pub const fn flow_capacity_for_bucket_count(buckets: u32) -> u32 {
     buckets.saturating_sub(1) * WAYS * 2 / 3
 }
 
@@ -295,7 +295,7 @@ mod tests {
         for entries in [1, 3, 4, 1_000, 1 << 18, 1_000_000] {
             let capacity = flow_bucket_count(entries) * WAYS;
             assert!(capacity * 2 >= entries * 3 && capacity <= entries * 3 / 2 + 16);
-            let max_flows = max_flows_of_buckets(flow_bucket_count(entries));
+            let max_flows = flow_capacity_for_bucket_count(flow_bucket_count(entries));
             assert!((entries..entries + 6).contains(&max_flows), "{entries}");
         }
         assert_eq!(flow_bucket_count(u32::MAX), MAX_BUCKETS);

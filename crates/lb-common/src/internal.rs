@@ -65,7 +65,7 @@ const ALIAS_HOST_MASK: u32 = (1 << ALIAS_HOST_BITS) - 1;
 /// addresses): 247.78.0.0/16, which is reserved (RFC 1112), or 100::6e61:0/112, which is for discarding
 /// (RFC 6666). Neither appears on a wire.
 #[inline(always)]
-pub const fn alias_prefix(family: Family) -> Addr {
+pub const fn frontend_alias_prefix(family: Family) -> Addr {
     match family {
         Family::V4 => Addr::from_v4_word(u32::from_ne_bytes([247, 78, 0, 0])),
         Family::V6 => Addr::from_words([0x0100_0000_u32.to_be(), 0, 0, 0x6e61_0000_u32.to_be()]),
@@ -73,8 +73,8 @@ pub const fn alias_prefix(family: Family) -> Addr {
 }
 
 #[inline(always)]
-const fn address_in_alias_prefix(family: Family, host: u32) -> Addr {
-    let [a, b, c, d] = alias_prefix(family).words();
+const fn address_in_frontend_alias_prefix(family: Family, host: u32) -> Addr {
+    let [a, b, c, d] = frontend_alias_prefix(family).words();
     Addr::from_words([a, b, c, d | (host & ALIAS_HOST_MASK).to_be()])
 }
 
@@ -84,7 +84,7 @@ const fn address_in_alias_prefix(family: Family, host: u32) -> Addr {
 pub const fn is_frontend_alias_addr(addr: &Addr) -> bool {
     let [a, b, c, d] = addr.words();
     let network = Addr::from_words([a, b, c, d & (!ALIAS_HOST_MASK).to_be()]);
-    network.nonzero_if_different(&alias_prefix(addr.family())) == 0
+    network.nonzero_if_different(&frontend_alias_prefix(addr.family())) == 0
 }
 
 /// Returns candidate number `attempt` for the alias (substitute address) of the frontend address
@@ -92,7 +92,7 @@ pub const fn is_frontend_alias_addr(addr: &Addr) -> bool {
 #[inline(always)]
 pub const fn candidate_frontend_alias_addr(addr: &Addr, attempt: u32) -> Addr {
     let host = (hash::addr_hash(addr) >> 48) as u32 + 2 * attempt;
-    address_in_alias_prefix(addr.family(), host | 1)
+    address_in_frontend_alias_prefix(addr.family(), host | 1)
 }
 
 /// Returns the SNAT address for flows that the node's own processes open, if the replies would
@@ -100,8 +100,8 @@ pub const fn candidate_frontend_alias_addr(addr: &Addr, attempt: u32) -> Addr {
 /// The address is routed to the veth pair on which Naru translates the node's own packets, so the
 /// replies get reverse NAT there.
 #[inline(always)]
-pub const fn node_hairpin_source(family: Family) -> Addr {
-    address_in_alias_prefix(family, 2)
+pub const fn snat_addr_for_host_process_flows(family: Family) -> Addr {
+    address_in_frontend_alias_prefix(family, 2)
 }
 
 /// The index of the loopback interface, in every network namespace.
@@ -116,7 +116,7 @@ pub const NODE_VETH_MAC: [u8; 6] = [0x0a, b'n', b'a', b'r', b'u', 0];
 /// The interface indices of the veth pair on which the packets of the node's own processes are
 /// translated: the value of the `NODE_VETH` map, one word. Both are 0 while there is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NodeVeth {
+pub struct HostTrafficVethPair {
     /// The ifindex of the end that faces the host's stack. The node's packets are diverted into it, and
     /// the replies arrive on it.
     pub host_stack_end_ifindex: u32,
@@ -125,7 +125,7 @@ pub struct NodeVeth {
     pub nat_end_ifindex: u32,
 }
 
-impl NodeVeth {
+impl HostTrafficVethPair {
     /// Decodes the map value.
     #[inline(always)]
     pub const fn from_word(word: u64) -> Self {
@@ -177,7 +177,7 @@ impl PodsWithTcPrograms {
     /// Returns a copy that no longer assumes that new pods get the TC programs on their veth. Only the
     /// pods that existed at the value's timestamp then count as having them.
     #[must_use]
-    pub const fn without_new_pods(self) -> Self {
+    pub const fn excluding_future_pods(self) -> Self {
         Self::new(self.0, false)
     }
 
@@ -202,8 +202,8 @@ mod tests {
 
     #[test]
     fn aliases_stay_in_the_prefix_of_their_family_and_avoid_the_hairpin_source() {
-        assert_eq!(alias_prefix(Family::V4), parse_addr("247.78.0.0"));
-        assert_eq!(alias_prefix(Family::V6), parse_addr("100::6e61:0"));
+        assert_eq!(frontend_alias_prefix(Family::V4), parse_addr("247.78.0.0"));
+        assert_eq!(frontend_alias_prefix(Family::V6), parse_addr("100::6e61:0"));
         for host in 0..=u16::MAX {
             let [high, low] = host.to_be_bytes();
             for text in [format!("10.96.{high}.{low}"), format!("fd00::{host:x}")] {
@@ -214,7 +214,7 @@ mod tests {
                     "{text}"
                 );
                 assert_eq!(alias.family(), addr.family());
-                assert_ne!(alias, node_hairpin_source(addr.family()));
+                assert_ne!(alias, snat_addr_for_host_process_flows(addr.family()));
             }
         }
     }
@@ -226,7 +226,7 @@ mod tests {
         assert!(report.pod_has_tc_programs(9 * SECOND, 100 * SECOND));
         assert!(report.pod_has_tc_programs(11 * SECOND, 11 * SECOND));
         assert!(!report.pod_has_tc_programs(11 * SECOND, 13 * SECOND));
-        let at_exit = report.without_new_pods();
+        let at_exit = report.excluding_future_pods();
         assert!(!at_exit.pod_has_tc_programs(11 * SECOND, 11 * SECOND));
         assert!(!PodsWithTcPrograms::NONE.pod_has_tc_programs(SECOND, SECOND));
     }

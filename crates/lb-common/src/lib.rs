@@ -61,7 +61,7 @@ pub use internal::{FlowOrigin, PodVeth};
 pub use local_backend::LocalBackend;
 pub use next_hop::{CachedNextHop, ClientNextHop};
 pub use offload::StackBypassEntry;
-pub use open_flows::OpenFlows;
+pub use open_flows::OpenFlowCounters;
 pub use path_mtu::PacketTooBigRelayTargets;
 pub use pod_ip::DirectToPodConnection;
 pub use service::{

@@ -35,7 +35,7 @@ impl LocalBackend {
     /// of those connections need them for reverse NAT. `live` is the `BACKENDS` entry of the backend
     /// that `self` refers to; it records whether there were such connections.
     #[must_use]
-    pub fn with_backend_keeping_needed_legacy_nat(
+    pub fn with_backend_id_and_legacy_nat_if_needed(
         self,
         id: BackendId,
         live: Option<&Backend>,

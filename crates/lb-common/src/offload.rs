@@ -117,7 +117,7 @@ impl StackBypassEntry {
     /// the resulting update. Unless `preapproved` is set, the agent must approve the flow before it
     /// is offloaded.
     #[inline(always)]
-    pub const fn learn_egress_path(
+    pub const fn update_for_observed_egress_path(
         self,
         key: u64,
         generation: u32,
@@ -175,7 +175,12 @@ mod tests {
 
     #[test]
     fn cached_egress_path_is_not_used_for_another_flow_a_later_clock_tick_or_a_longer_packet() {
-        let update = StackBypassEntry::default().learn_egress_path(KEY, 9, &OBSERVED_PATH, true);
+        let update = StackBypassEntry::default().update_for_observed_egress_path(
+            KEY,
+            9,
+            &OBSERVED_PATH,
+            true,
+        );
         let entry = update.new_entry.expect("the first packet creates an entry");
         assert!(!update.ask_agent_to_allow_bypass);
         assert_eq!(
@@ -203,10 +208,14 @@ mod tests {
             ..OBSERVED_PATH
         };
         assert_eq!(
-            entry.learn_egress_path(KEY, 9, &short, true).new_entry,
+            entry
+                .update_for_observed_egress_path(KEY, 9, &short, true)
+                .new_entry,
             None
         );
-        let later = entry.learn_egress_path(KEY, 10, &short, true).new_entry;
+        let later = entry
+            .update_for_observed_egress_path(KEY, 10, &short, true)
+            .new_entry;
         assert_eq!(
             later.and_then(|entry| entry.egress_path_if_valid(KEY, 10, 41)),
             None
@@ -219,7 +228,8 @@ mod tests {
         let mut requests = 0;
         for generation in 0..40 {
             for _ in 0..BUSY_FLOW_PACKETS - 1 {
-                let update = entry.learn_egress_path(KEY, generation, &OBSERVED_PATH, false);
+                let update =
+                    entry.update_for_observed_egress_path(KEY, generation, &OBSERVED_PATH, false);
                 entry = update.new_entry.expect("the packet is counted");
                 requests += u32::from(update.ask_agent_to_allow_bypass);
             }
@@ -227,7 +237,7 @@ mod tests {
         assert_eq!(requests, 0);
         assert!(
             entry
-                .learn_egress_path(KEY, 39, &OBSERVED_PATH, false)
+                .update_for_observed_egress_path(KEY, 39, &OBSERVED_PATH, false)
                 .ask_agent_to_allow_bypass
         );
         assert_eq!(entry.egress_path_if_valid(KEY, 39, 40), None);
@@ -237,7 +247,7 @@ mod tests {
             None,
             "no egress path learned yet"
         );
-        let next = approved.learn_egress_path(KEY, 40, &OBSERVED_PATH, false);
+        let next = approved.update_for_observed_egress_path(KEY, 40, &OBSERVED_PATH, false);
         assert!(!next.ask_agent_to_allow_bypass);
         let entry = next.new_entry.expect("the egress path is learned");
         assert_eq!(
@@ -246,7 +256,7 @@ mod tests {
         );
         assert!(
             entry
-                .learn_egress_path(KEY, 41, &OBSERVED_PATH, false)
+                .update_for_observed_egress_path(KEY, 41, &OBSERVED_PATH, false)
                 .new_entry
                 .is_some()
         );
@@ -259,7 +269,8 @@ mod tests {
                 ifindex,
                 ..OBSERVED_PATH
             };
-            let update = StackBypassEntry::default().learn_egress_path(key, 9, &observed, true);
+            let update = StackBypassEntry::default()
+                .update_for_observed_egress_path(key, 9, &observed, true);
             update
                 .new_entry
                 .expect("the first packet creates an entry")

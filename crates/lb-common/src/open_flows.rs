@@ -7,9 +7,9 @@
 /// agent corrects the counters after each scan of the flow table.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OpenFlows(pub u64);
+pub struct OpenFlowCounters(pub u64);
 
-impl OpenFlows {
+impl OpenFlowCounters {
     /// The amount to add to a backend's entry in `OPEN_FLOWS` when a flow opens. It increments the low
     /// half.
     pub const ONE_OPENED: u64 = 1;
@@ -39,7 +39,7 @@ impl OpenFlows {
     /// Flows that opened or closed during the scan may or may not be in `found`, so a range of counts
     /// is possible. The open flow count is clamped to that range.
     #[must_use]
-    pub fn corrected_by_scan(self, before: Self, found: u32) -> Self {
+    pub fn corrected_by_flow_table_scan(self, before: Self, found: u32) -> Self {
         let opened = self.opened().wrapping_sub(before.opened());
         let closed = self.closed().wrapping_sub(before.closed());
         let possible =
@@ -54,14 +54,16 @@ impl OpenFlows {
 mod tests {
     use super::*;
 
-    fn counters(opened: u64, closed: u64) -> OpenFlows {
-        OpenFlows(opened * OpenFlows::ONE_OPENED + closed * OpenFlows::ONE_CLOSED)
+    fn counters(opened: u64, closed: u64) -> OpenFlowCounters {
+        OpenFlowCounters(
+            opened * OpenFlowCounters::ONE_OPENED + closed * OpenFlowCounters::ONE_CLOSED,
+        )
     }
 
     #[test]
     fn a_scan_of_an_idle_backend_sets_the_count() {
         for idle in [counters(9, 2), counters(2, 9)] {
-            assert_eq!(idle.corrected_by_scan(idle, 4).count(), 4);
+            assert_eq!(idle.corrected_by_flow_table_scan(idle, 4).count(), 4);
         }
     }
 
@@ -69,7 +71,10 @@ mod tests {
     fn a_scan_of_a_busy_backend_changes_only_an_impossible_count() {
         let (before, after) = (counters(100, 90), counters(105, 93));
         for (found, count) in [(7, 12), (15, 12), (2, 7), (20, 17)] {
-            assert_eq!(after.corrected_by_scan(before, found).count(), count);
+            assert_eq!(
+                after.corrected_by_flow_table_scan(before, found).count(),
+                count
+            );
         }
     }
 }

@@ -14,8 +14,8 @@ use crate::Addr;
 pub struct PacketTooBigRelayTargets {
     /// The address of the first node, by name, among the other nodes that have endpoints. This node
     /// relays to it the "packet too big" errors that come directly from a router.
-    pub first_node: Addr,
+    pub target_for_errors_from_routers: Addr,
     /// The address of the node that follows this one, by name, among the nodes that have endpoints.
     /// This node relays to it the "packet too big" errors that another node has already relayed.
-    pub next_node: Addr,
+    pub target_for_errors_from_nodes: Addr,
 }

@@ -20,7 +20,7 @@ macro_rules! pod {
 
 pod!(
     crate::affinity_link::ServiceBackend,
-    crate::attempt::AttemptSample,
+    crate::attempt::ConnectionAttemptSample,
     crate::PacketTooBigRelayTargets,
     crate::port_range::PortRanges
 );

@@ -34,7 +34,7 @@ impl Frontend {
 
     /// Makes this the key of the port range that starts at `first`, on the same address and protocol.
     #[inline(always)]
-    pub const fn set_range_start(&mut self, first: u16) {
+    pub const fn set_port_range_start(&mut self, first: u16) {
         (self.port, self.is_range) = (Port::new(first), 1);
     }
 
@@ -90,7 +90,7 @@ impl FrontendMapValue {
     /// connections.
     #[inline(always)]
     #[must_use]
-    pub const fn with_snat_or_host_replies_flag(self, receives_replies: bool) -> Self {
+    pub const fn with_may_receive_replies_flag(self, receives_replies: bool) -> Self {
         self.with_flag(Self::RECEIVES_REPLIES, receives_replies)
     }
 
@@ -391,7 +391,7 @@ impl SlotTable {
     /// another node.
     #[inline(always)]
     #[must_use]
-    pub const fn empty_with_remote_backends(algorithm: Algorithm) -> Self {
+    pub const fn empty_because_all_backends_are_remote(algorithm: Algorithm) -> Self {
         Self::new(1, 0, algorithm)
     }
 
@@ -412,7 +412,7 @@ impl SlotTable {
     /// Returns whether the service picks the backend with the fewest open flows
     /// ([`Algorithm::LeastConnections`]).
     #[inline(always)]
-    pub const fn selects_by_open_flows(self) -> bool {
+    pub const fn uses_least_connections(self) -> bool {
         Self::ALGORITHM.get(self.0) == Algorithm::LeastConnections as u64 >> 1
     }
 
@@ -474,13 +474,13 @@ mod tests {
     #[test]
     fn service_index_and_flags_round_trip_through_the_packed_frontend_map_value() {
         let entry = FrontendMapValue::new(MAX_SERVICES as u32, true);
-        let entry = entry.with_snat_or_host_replies_flag(true);
+        let entry = entry.with_may_receive_replies_flag(true);
         assert_eq!(entry.0, 5 << 29 | MAX_SERVICES as u32);
         assert!(entry.has_source_ranges() && entry.service_index() == MAX_SERVICES as u32);
         let plain = FrontendMapValue::new(1, false);
         assert!(
             !plain
-                .with_snat_or_host_replies_flag(true)
+                .with_may_receive_replies_flag(true)
                 .skips_source_range_and_reply_checks()
         );
         let of_release = FrontendMapValue(plain.0 | 1 << 30);

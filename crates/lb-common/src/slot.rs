@@ -56,7 +56,7 @@ impl Slot {
     #[must_use]
     pub const fn with_track_all_flows_flag(self, always_tracked: bool) -> Self {
         let slot = if always_tracked {
-            self.without_old_backend_flows()
+            self.without_old_backend_flows_flag()
         } else {
             self
         };
@@ -68,7 +68,7 @@ impl Slot {
     /// unchanged.
     #[inline(always)]
     #[must_use]
-    pub const fn with_old_backend_flows(self) -> Self {
+    pub const fn with_old_backend_flows_flag(self) -> Self {
         if self.has_track_all_flows_flag() {
             self
         } else {
@@ -106,7 +106,7 @@ impl Slot {
     /// or because the slot is still draining after a change.
     #[inline(always)]
     pub const fn creates_flow_entries(self) -> bool {
-        self.has_track_all_flows_flag() || self.is_draining_after_change()
+        self.has_track_all_flows_flag() || self.is_draining_after_backend_or_vip_move()
     }
 
     /// Returns whether every flow of this slot has a flow entry, so that a connection without one
@@ -119,7 +119,7 @@ impl Slot {
     /// Returns whether the slot is in its drain window: the period after its backend changed or its
     /// VIP moved to this node, during which existing flows keep their old destination.
     #[inline(always)]
-    pub const fn is_draining_after_change(self) -> bool {
+    pub const fn is_draining_after_backend_or_vip_move(self) -> bool {
         self.current_backend().0 != self.previous_backend().0
             || self.may_have_flows_on_previous_vip_owner()
     }
@@ -150,7 +150,7 @@ impl Slot {
         let (old, new) = (self.current_backend(), desired.current_backend());
         let always_tracked = desired.has_track_all_flows_flag();
         let has_stateless_flows =
-            !self.has_track_all_flows_flag() || self.is_draining_after_change();
+            !self.has_track_all_flows_flag() || self.is_draining_after_backend_or_vip_move();
         let previous = if has_stateless_flows {
             self.previous_backend()
         } else {
@@ -162,15 +162,15 @@ impl Slot {
         if old.0 != new.0 {
             // The slot may have changed back to its previous backend, but flows that started in
             // between still have entries.
-            return if next.is_draining_after_change() {
+            return if next.is_draining_after_backend_or_vip_move() {
                 next
             } else {
-                next.with_old_backend_flows()
+                next.with_old_backend_flows_flag()
             };
         }
         let may_have_entries = self.may_have_old_backend_flows() || self.has_track_all_flows_flag();
-        if may_have_entries && !next.is_draining_after_change() {
-            next.with_old_backend_flows()
+        if may_have_entries && !next.is_draining_after_backend_or_vip_move() {
+            next.with_old_backend_flows_flag()
         } else {
             next
         }
@@ -180,13 +180,13 @@ impl Slot {
     /// previous backend is forgotten, but flow table entries for it may remain.
     #[must_use]
     pub const fn after_drain_timeout(self) -> Self {
-        if !self.is_draining_after_change() {
+        if !self.is_draining_after_backend_or_vip_move() {
             return self;
         }
         let always_tracked = self.has_track_all_flows_flag();
         Self::stateless(self.current_backend())
             .with_track_all_flows_flag(always_tracked)
-            .with_old_backend_flows()
+            .with_old_backend_flows_flag()
     }
 
     /// Returns the slot reduced to its configured state: the current backend and the flag that
@@ -208,7 +208,7 @@ impl Slot {
     /// Returns a copy without the flag which says that flow table entries may still point to the
     /// slot's earlier backends. Use it once no such entry remains.
     #[must_use]
-    pub const fn without_old_backend_flows(self) -> Self {
+    pub const fn without_old_backend_flows_flag(self) -> Self {
         Self(Self::HAS_OLD_BACKEND_FLOWS.with_value(self.0, 0))
     }
 }
@@ -216,7 +216,7 @@ impl Slot {
 impl core::fmt::Debug for Slot {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         write!(f, "{:?}", self.current_backend())?;
-        if self.is_draining_after_change() {
+        if self.is_draining_after_backend_or_vip_move() {
             write!(f, "<{:?}", self.previous_backend())?;
         }
         if self.may_have_old_backend_flows() {
@@ -266,7 +266,7 @@ mod tests {
                 && !drained.creates_flow_entries()
                 && drained.may_have_old_backend_flows()
         );
-        assert_eq!(drained.without_old_backend_flows(), Slot::stateless(C));
+        assert_eq!(drained.without_old_backend_flows_flag(), Slot::stateless(C));
     }
 
     #[test]
@@ -296,7 +296,7 @@ mod tests {
         let slot = always_tracked.transition_to(Slot::stateless(B));
         assert_eq!(
             slot,
-            Slot::stateless(B).with_old_backend_flows(),
+            Slot::stateless(B).with_old_backend_flows_flag(),
             "no stateless flows exist"
         );
         let slot = always_tracked.transition_to(Slot::stateless(B).with_track_all_flows_flag(true));
@@ -311,7 +311,7 @@ mod tests {
         let slot = Slot::stateless(A).with_vip_takeover_flag();
         assert!(
             slot.may_have_flows_on_previous_vip_owner()
-                && slot.is_draining_after_change()
+                && slot.is_draining_after_backend_or_vip_move()
                 && slot.creates_flow_entries()
         );
         assert!(!slot.is_stateless());
@@ -329,7 +329,8 @@ mod tests {
             .with_vip_takeover_flag()
             .after_drain_timeout();
         assert!(
-            drained.may_have_old_backend_flows() && !drained.is_draining_after_change(),
+            drained.may_have_old_backend_flows()
+                && !drained.is_draining_after_backend_or_vip_move(),
             "{drained:?}"
         );
         let always_tracked = Slot::stateless(A).with_track_all_flows_flag(true);

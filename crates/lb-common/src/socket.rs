@@ -108,7 +108,7 @@ fn mask_if_equal(left: (&Addr, Port), right: (&Addr, Port)) -> u32 {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DatagramPeers {
     entries: [DatagramPeer; Self::LEN],
-    insertions: u32,
+    insertion_count: u32,
 }
 
 impl DatagramPeers {
@@ -151,9 +151,9 @@ impl DatagramPeers {
                     | entry.mask_if_backend_matches(addr, port),
             );
         }
-        let entry = &mut self.entries[self.insertions as usize % Self::LEN];
+        let entry = &mut self.entries[self.insertion_count as usize % Self::LEN];
         (entry.frontend, entry.backend_addr, entry.backend_port) = (*frontend, *addr, port);
-        self.insertions = self.insertions.wrapping_add(1);
+        self.insertion_count = self.insertion_count.wrapping_add(1);
     }
 }
 

@@ -4,7 +4,7 @@
 //! kernel allocates it for every possible CPU. Each service and backend has an entry in the shared map
 //! `TRAFFIC` instead, which needs atomic operations. Its [`CounterId`] also selects an entry in the
 //! small per-CPU map `CPU_TRAFFIC`, for which several counters compete. The BPF programs use that entry
-//! only for the counter that `TRAFFIC_OWNERS` names as the entry's [`PerCpuCounterOwner`]. A counter's
+//! only for the counter that `TRAFFIC_OWNERS` names as the entry's [`PerCpuCounterEntryOwner`]. A counter's
 //! value is the sum of its shared entry and, if it owns one, its per-CPU entry.
 //!
 //! Initially, the counters with the lowest IDs own the per-CPU entries. The agent reassigns an entry
@@ -56,7 +56,7 @@ impl TrafficCounters {
     }
 
     /// Returns how often the programs have updated the counters: once per packet and new flow.
-    pub const fn update_count(self) -> u64 {
+    pub const fn packet_and_flow_count(self) -> u64 {
         self.packets_from_clients
             .wrapping_add(self.packets_to_clients)
             .wrapping_add(self.flows_started)
@@ -117,15 +117,15 @@ impl CounterId {
     /// Returns the index of the one entry in the per-CPU map `CPU_TRAFFIC` that this counter may be
     /// assigned. Several counters compete for each entry.
     #[inline(always)]
-    pub const fn per_cpu_index(self) -> u32 {
+    pub const fn per_cpu_map_index(self) -> u32 {
         self.0 % Self::PER_CPU_LEN as u32
     }
 
     /// Returns the value that the `TRAFFIC_OWNERS` map must hold for this service or backend to be
     /// counted in the per-CPU map `CPU_TRAFFIC`, instead of the shared map `TRAFFIC`.
     #[inline(always)]
-    pub const fn to_per_cpu_owner(self) -> PerCpuCounterOwner {
-        PerCpuCounterOwner((self.0 / Self::PER_CPU_LEN as u32) as u64)
+    pub const fn to_per_cpu_entry_owner(self) -> PerCpuCounterEntryOwner {
+        PerCpuCounterEntryOwner((self.0 / Self::PER_CPU_LEN as u32) as u64)
     }
 }
 
@@ -136,33 +136,33 @@ const _: () = assert!(config::MAX_SERVICES <= config::MAX_BACKENDS);
 ///
 /// Bits 0–31 hold the owner's ID divided by [`CounterId::PER_CPU_LEN`]. Bit 63 is set while the
 /// entry is closed for a handover, and bits 32–62 then name the successor in the same way. A closed
-/// entry matches no [`CounterId::to_per_cpu_owner`], so the programs leave it alone.
+/// entry matches no [`CounterId::to_per_cpu_entry_owner`], so the programs leave it alone.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PerCpuCounterOwner(pub u64);
+pub struct PerCpuCounterEntryOwner(pub u64);
 
-impl PerCpuCounterOwner {
+impl PerCpuCounterEntryOwner {
     const CLOSED: u64 = 1 << 63;
 
-    /// Returns the ID of the service or backend whose counts the `CPU_TRAFFIC` entry at `per_cpu_index`
+    /// Returns the ID of the service or backend whose counts the `CPU_TRAFFIC` entry at `per_cpu_map_index`
     /// holds, even while the entry is being handed over to another.
-    pub const fn counter_id(self, per_cpu_index: u32) -> CounterId {
+    pub const fn counter_id(self, per_cpu_map_index: u32) -> CounterId {
         let first_id = (self.0 as u32).wrapping_mul(CounterId::PER_CPU_LEN as u32);
-        CounterId(first_id | per_cpu_index)
+        CounterId(first_id | per_cpu_map_index)
     }
 
     /// Returns the `TRAFFIC_OWNERS` value that begins to reassign an entry of the per-CPU map
     /// `CPU_TRAFFIC` to the service or backend `successor`. The programs count nothing in the entry
     /// while it has this value.
     #[must_use]
-    pub const fn closed_for_handover_to(self, successor: CounterId) -> Self {
-        Self(Self::CLOSED | successor.to_per_cpu_owner().0 << 32 | self.0 as u32 as u64)
+    pub const fn locked_for_reassignment_to(self, successor: CounterId) -> Self {
+        Self(Self::CLOSED | successor.to_per_cpu_entry_owner().0 << 32 | self.0 as u32 as u64)
     }
 
     /// Returns the `TRAFFIC_OWNERS` value that completes the reassignment of a `CPU_TRAFFIC` entry, so
     /// that the programs count the next service or backend in it. Returns `None` if the entry is not
     /// being reassigned.
-    pub const fn successor(self) -> Option<Self> {
+    pub const fn pending_new_owner(self) -> Option<Self> {
         match self.0 & Self::CLOSED {
             0 => None,
             _ => Some(Self((self.0 & !Self::CLOSED) >> 32)),

@@ -30,7 +30,7 @@ impl HalfOpenFlowGrowth {
     /// Returns a counter of half-open flows that is reset to zero growth, for the one-second interval
     /// (tick) `now`.
     #[inline(always)]
-    pub const fn starting_at(now: u32) -> Self {
+    pub const fn zero_at_tick(now: u32) -> Self {
         Self((now as u64) << 32 | Self::BIAS as u64)
     }
 
@@ -51,14 +51,14 @@ impl HalfOpenFlowGrowth {
 /// The bucket index and the fingerprint (short hash) under which the `DROPPED_SYNS` map remembers a
 /// dropped SYN, in order to recognise its retransmission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SynKey {
+pub struct DroppedSynKey {
     /// The index of the SYN's bucket.
     pub bucket: u32,
     /// A 9-bit hash of the SYN. It is never 0, which marks an empty field of the bucket.
     fingerprint: u64,
 }
 
-impl SynKey {
+impl DroppedSynKey {
     /// Hashes the fields that a retransmitted SYN repeats. The hash is keyed with the node's
     /// `secret`, so that a sender cannot choose SYNs that look like retransmissions.
     #[inline(always)]
@@ -92,7 +92,7 @@ impl DroppedSyns {
 
     /// Returns whether the bucket holds the fingerprint of `key`.
     #[inline(always)]
-    pub const fn contains(self, key: SynKey) -> bool {
+    pub const fn contains(self, key: DroppedSynKey) -> bool {
         // Subtracting 1 from all fields at once sets a top bit that was clear only if a field was 0.
         let differences = self.0 ^ key.fingerprint.wrapping_mul(Self::LOW_BITS);
         let top_bits = Self::LOW_BITS << (Self::FIELD_BITS - 1);
@@ -102,7 +102,7 @@ impl DroppedSyns {
     /// Returns the bucket with the fingerprint of `key` added, and the oldest one removed.
     #[inline(always)]
     #[must_use]
-    pub const fn with(self, key: SynKey) -> Self {
+    pub const fn with(self, key: DroppedSynKey) -> Self {
         Self((self.0 << Self::FIELD_BITS | key.fingerprint) & Self::ALL_FIELDS)
     }
 }
@@ -112,10 +112,10 @@ mod tests {
     use super::*;
     use crate::{Addr, Port};
 
-    fn key_of_syn(number: u32) -> SynKey {
+    fn key_of_syn(number: u32) -> DroppedSynKey {
         let (client, vip) = (Addr::from_v4_word(number), Addr::from_v4_word(1));
         let tuple = Tuple::new(client, Port::new(40_000), vip, Port::new(80), 6);
-        SynKey::new(&tuple, number.wrapping_mul(0x9e37_79b1), 7)
+        DroppedSynKey::new(&tuple, number.wrapping_mul(0x9e37_79b1), 7)
     }
 
     #[test]
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_bucket_holds_exactly_the_last_seven_fingerprints() {
-        let key = |fingerprint| SynKey {
+        let key = |fingerprint| DroppedSynKey {
             bucket: 0,
             fingerprint,
         };
@@ -157,7 +157,7 @@ mod tests {
     fn half_open_growth_counts_only_within_its_tick() {
         let grown_by = |flows: i64| {
             HalfOpenFlowGrowth(
-                HalfOpenFlowGrowth::starting_at(100)
+                HalfOpenFlowGrowth::zero_at_tick(100)
                     .0
                     .wrapping_add_signed(flows),
             )

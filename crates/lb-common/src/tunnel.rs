@@ -49,6 +49,6 @@ pub const fn outer_udp_source_port(flow: &Tuple, previous_owner_hops: u32) -> Po
 /// Decodes from the outer UDP source port how many times the packet has been forwarded to a
 /// previous owner of the VIP.
 #[inline(always)]
-pub const fn previous_owner_hops_from_outer_port(source: Port) -> u32 {
+pub const fn previous_vip_owner_hops_from_outer_port(source: Port) -> u32 {
     source.get() as u32 >> 12 & 3
 }

@@ -24,7 +24,7 @@ pub struct DynamicAddresses {
 }
 
 /// Returns the /64 prefix of an IPv6 address, or `None` for an IPv4 address.
-pub fn ipv6_prefix(ip: IpAddr) -> Option<Ipv6Addr> {
+pub fn ipv6_slash64_prefix(ip: IpAddr) -> Option<Ipv6Addr> {
     match ip {
         IpAddr::V4(_) => None,
         IpAddr::V6(ip) => Some((ip.to_bits() >> 64 << 64).into()),
@@ -33,7 +33,7 @@ pub fn ipv6_prefix(ip: IpAddr) -> Option<Ipv6Addr> {
 
 /// Whether `ip` is an IPv6 address whose first 64 bits are zero, such as `::100`.
 pub fn is_ipv6_with_zero_prefix(ip: IpAddr) -> bool {
-    ipv6_prefix(ip) == Some(Ipv6Addr::UNSPECIFIED)
+    ipv6_slash64_prefix(ip) == Some(Ipv6Addr::UNSPECIFIED)
 }
 
 /// Replaces the first 64 bits of an IPv6 address with `prefix`. Returns an IPv4 address unchanged.

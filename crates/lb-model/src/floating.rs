@@ -10,29 +10,29 @@ use super::{DesiredState, HealthCheck};
 /// A group of floating IP addresses. One host at a time has all of them on its interfaces, and they
 /// fail over to another host together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FloatingGroup {
+pub struct FloatingAddressGroup {
     /// The addresses in the configured order. There is at least one, and the first identifies the
     /// group. A link-local address may be there once for each interface.
-    pub addresses: Vec<GroupAddress>,
+    pub addresses: Vec<FloatingAddressConfig>,
     /// The priority of the hosts. The eligible host with the highest one gets the addresses.
     pub priority: FloatingPriority,
     /// The checks that a host must pass to be eligible. Each host checks itself.
     pub health_checks: Vec<HealthCheck>,
     /// Whether a host keeps or takes the addresses although its health checks fail, as long as those of
     /// all other hosts fail too.
-    pub keep_if_all_hosts_fail: bool,
+    pub hold_addresses_if_all_hosts_unhealthy: bool,
 }
 
-/// An address of a [`FloatingGroup`].
+/// An address of a [`FloatingAddressGroup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupAddress {
+pub struct FloatingAddressConfig {
     /// The address, with the prefix length of its subnet.
     pub address: IpNet,
     /// The interface to use if the address is link-local, or in none of the host's subnets.
     pub interface: Option<String>,
 }
 
-/// The priority of the hosts for a [`FloatingGroup`].
+/// The priority of the hosts for a [`FloatingAddressGroup`].
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(
     untagged,
@@ -51,45 +51,49 @@ impl Default for FloatingPriority {
     }
 }
 
-impl GroupAddress {
+impl FloatingAddressConfig {
     /// Returns whether the address is valid on one link only, so that other links may have it too.
     pub fn is_link_local(&self) -> bool {
         matches!(self.address.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())
     }
 }
 
-impl FloatingGroup {
+impl FloatingAddressGroup {
     /// Iterates over the addresses, without their prefix lengths.
     pub fn ips(&self) -> impl Iterator<Item = IpAddr> + Clone {
         self.addresses.iter().map(|entry| entry.address.addr())
     }
 
-    /// Returns the configured priority of `this_node`, the node that has read the configuration. An
+    /// Returns the configured priority of `this_node_if_owner`, the node that has read the configuration. An
     /// exact match of its name takes precedence over a match with the domain added or removed.
-    pub fn priority_of(&self, this_node: &str) -> u32 {
+    pub fn priority_of(&self, this_node_if_owner: &str) -> u32 {
         match &self.priority {
             FloatingPriority::ThisNode(priority) => *priority,
             FloatingPriority::ByNode(priorities) => {
                 let listed = priorities.iter();
-                let matches = listed.filter(|(name, _)| is_same_host_name(name, this_node));
-                let best = matches.min_by_key(|(name, _)| *name != this_node);
+                let matches =
+                    listed.filter(|(name, _)| is_same_host_name(name, this_node_if_owner));
+                let best = matches.min_by_key(|(name, _)| *name != this_node_if_owner);
                 best.map_or(0, |(_, priority)| *priority)
             }
         }
     }
 
-    /// Finds a node name in the priorities that may be a misspelling of `this_node`. Returns one only
-    /// if `this_node` is not listed, and the name matches none of the `other_nodes` either.
+    /// Finds a node name in the priorities that may be a misspelling of `this_node_if_owner`. Returns one only
+    /// if `this_node_if_owner` is not listed, and the name matches none of the `other_nodes` either.
     pub fn find_possible_misspelling_of_this_node(
         &self,
-        this_node: &str,
+        this_node_if_owner: &str,
         other_nodes: &[&str],
     ) -> Option<&String> {
         let FloatingPriority::ByNode(priorities) = &self.priority else {
             return None;
         };
         let mut names = priorities.keys();
-        if names.clone().any(|name| is_same_host_name(name, this_node)) {
+        if names
+            .clone()
+            .any(|name| is_same_host_name(name, this_node_if_owner))
+        {
             return None;
         }
         names.find(|name| !other_nodes.iter().any(|node| is_same_host_name(name, node)))
@@ -110,7 +114,9 @@ fn is_same_host_name(first: &str, second: &str) -> bool {
 impl DesiredState {
     /// Iterates over the floating addresses of all groups.
     pub fn floating_ips(&self) -> impl Iterator<Item = IpAddr> {
-        self.floating_groups.iter().flat_map(FloatingGroup::ips)
+        self.floating_address_groups
+            .iter()
+            .flat_map(FloatingAddressGroup::ips)
     }
 }
 
@@ -126,13 +132,13 @@ mod tests {
             ("web2", 3),
             ("db.lan", 4),
         ];
-        let group = FloatingGroup {
+        let group = FloatingAddressGroup {
             priority: FloatingPriority::ByNode(
                 priorities
                     .map(|(name, priority)| (name.to_owned(), priority))
                     .into(),
             ),
-            ..FloatingGroup::default()
+            ..FloatingAddressGroup::default()
         };
         let nodes = [
             "web1.example.org",

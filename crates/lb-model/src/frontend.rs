@@ -90,7 +90,7 @@ impl Frontend {
     /// Returns the bounds for looking up, in an ordered collection, the single-port frontends within
     /// this frontend's port range. The bounds have this frontend's address with its first and its last
     /// port. Frontends of other protocols also sort between them.
-    pub fn single_port_frontend_range(&self) -> RangeInclusive<Self> {
+    pub fn first_to_last_port_frontends(&self) -> RangeInclusive<Self> {
         let (first, last) = self.ports().numbers().into_inner();
         let at_port = |port| Self::new(SocketAddr::new(self.addr.ip(), port), self.protocol);
         at_port(first)..=at_port(last)

@@ -22,7 +22,7 @@ pub struct HealthCheck {
     /// Whether an endpoint's connections are reset when it becomes unhealthy, provided that another
     /// endpoint is healthy. `None` means that the user has not set this, so that
     /// [`crate::ServiceDefaults`] applies.
-    pub close_connections: Option<bool>,
+    pub close_connections_when_unhealthy: Option<bool>,
 }
 
 impl HealthCheck {
@@ -190,7 +190,7 @@ impl Default for HealthCheck {
             timeout: Duration::from_secs(1),
             rise: 2,
             fall: 3,
-            close_connections: None,
+            close_connections_when_unhealthy: None,
         }
     }
 }
@@ -220,7 +220,7 @@ impl fmt::Display for HealthCheck {
         let (interval, timeout) = (self.interval.as_millis(), self.timeout.as_millis());
         write!(f, " interval={interval}ms timeout={timeout}ms")?;
         write!(f, " rise={} fall={}", self.rise, self.fall)?;
-        match self.close_connections {
+        match self.close_connections_when_unhealthy {
             Some(closes) => write!(f, " close_connections={closes}"),
             None => Ok(()),
         }

@@ -91,7 +91,7 @@ impl Pool {
     /// Returns the CIDR prefixes that cover the pool's IPv4 addresses, each with the name of the
     /// interface on which the addresses are leased by DHCP. Returns nothing if the pool does not use
     /// DHCP.
-    pub fn list_leased_prefixes(&self) -> impl Iterator<Item = (&str, IpNet)> {
+    pub fn list_dhcp_leased_prefixes(&self) -> impl Iterator<Item = (&str, IpNet)> {
         let subnets = self
             .ranges
             .iter()

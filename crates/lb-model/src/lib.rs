@@ -34,14 +34,14 @@ pub use self::{
         PeerAsn, RouteAttributes,
     },
     dynamic_addresses::{
-        DynamicAddresses, InterfacePrefixes, ipv6_prefix, is_ipv6_with_zero_prefix,
+        DynamicAddresses, InterfacePrefixes, ipv6_slash64_prefix, is_ipv6_with_zero_prefix,
         with_ipv6_prefix,
     },
     endpoint::*,
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
     escape::escape_control_characters,
-    floating::{FloatingGroup, FloatingPriority, GroupAddress},
+    floating::{FloatingAddressConfig, FloatingAddressGroup, FloatingPriority},
     frontend::*,
     health_check::*,
     lan::{
@@ -98,7 +98,7 @@ pub struct DesiredState {
     /// peers.
     pub bgp_advertisements: BTreeMap<String, BgpAdvertisementConfig>,
     /// The floating addresses, in groups that move together.
-    pub floating_groups: Vec<FloatingGroup>,
+    pub floating_address_groups: Vec<FloatingAddressGroup>,
 }
 
 impl DesiredState {
@@ -148,7 +148,7 @@ impl DesiredState {
             l2_advertisements,
             bgp_peers,
             bgp_advertisements,
-            floating_groups,
+            floating_address_groups,
         } = self;
         let rest_is_equal = *nodes == other.nodes
             && *refused_services == other.refused_services
@@ -161,7 +161,7 @@ impl DesiredState {
             && *l2_advertisements == other.l2_advertisements
             && *bgp_peers == other.bgp_peers
             && *bgp_advertisements == other.bgp_advertisements
-            && *floating_groups == other.floating_groups;
+            && *floating_address_groups == other.floating_address_groups;
         let changes = services
             .diff_if_same_keys(&other.services)
             .filter(|_| rest_is_equal)?;
@@ -234,7 +234,7 @@ pub struct NodeFacts {
     pub peers_without_dsr_for_bgp_vips: BTreeSet<String>,
     /// The names of the nodes that do not answer the probes that test the DSR path to them. Their
     /// endpoints are reached by NAT.
-    pub peers_without_dsr_path: BTreeSet<String>,
+    pub peers_unreachable_by_dsr: BTreeSet<String>,
     /// The endpoints that changed while no Naru agent was running on their node, so that the node's BPF
     /// maps may not have them. They are reached by NAT instead of DSR.
     pub endpoints_unknown_to_their_node: BTreeSet<SocketAddr>,
@@ -250,7 +250,7 @@ impl NodeFacts {
     /// Returns this node's possible SNAT addresses that it no longer has in the `later` facts. All host
     /// addresses except IPv6 link-local ones are considered, not only the current SNAT addresses,
     /// because a flow keeps its source address when another address becomes the preferred one.
-    pub fn list_snat_addresses_missing_in(&self, later: &Self) -> BTreeSet<IpAddr> {
+    pub fn list_snat_addresses_removed_in(&self, later: &Self) -> BTreeSet<IpAddr> {
         let kept: BTreeSet<IpAddr> = later.list_snat_addresses().collect();
         let is_missing = |ip: &IpAddr| !kept.contains(ip) && !later.host_addresses.contains(ip);
         // Link-local addresses come and go with every pod.
@@ -275,7 +275,7 @@ impl NodeFacts {
 
     /// Whether `other` is equal to `self`, ignoring the set of endpoint addresses that are on this
     /// node.
-    pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
+    pub fn eq_ignoring_local_endpoint_ips(&self, other: &Self) -> bool {
         let Self {
             node_name,
             maglev_seed,
@@ -287,7 +287,7 @@ impl NodeFacts {
             on_link_peer_addresses,
             tunnel_addresses_by_peer,
             peers_without_dsr_for_bgp_vips,
-            peers_without_dsr_path,
+            peers_unreachable_by_dsr: peers_without_dsr_path,
             endpoints_unknown_to_their_node,
             devices,
             socket_lb_enabled,
@@ -302,7 +302,7 @@ impl NodeFacts {
             && *on_link_peer_addresses == other.on_link_peer_addresses
             && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
             && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
-            && *peers_without_dsr_path == other.peers_without_dsr_path
+            && *peers_without_dsr_path == other.peers_unreachable_by_dsr
             && *endpoints_unknown_to_their_node == other.endpoints_unknown_to_their_node
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
@@ -324,7 +324,7 @@ impl Default for NodeFacts {
             on_link_peer_addresses: BTreeMap::new(),
             tunnel_addresses_by_peer: BTreeMap::new(),
             peers_without_dsr_for_bgp_vips: BTreeSet::new(),
-            peers_without_dsr_path: BTreeSet::new(),
+            peers_unreachable_by_dsr: BTreeSet::new(),
             endpoints_unknown_to_their_node: BTreeSet::new(),
             devices: BTreeMap::new(),
             socket_lb_enabled: false,

@@ -19,11 +19,11 @@ pub const MAX_SLOTS_PER_SERVICE: usize = 8 * maglev::DEFAULT_SLOTS as usize;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceSize {
     /// The number of ports times the number of addresses. Node ports are not counted.
-    pub frontends: usize,
+    pub frontend_count: usize,
     /// The number of endpoints, summed over all ports.
-    pub backends: usize,
+    pub backend_count: usize,
     /// The number of source ranges, summed over all ports.
-    pub source_ranges: usize,
+    pub source_range_count: usize,
 }
 
 impl ServiceSize {
@@ -35,17 +35,17 @@ impl ServiceSize {
     pub fn check_limits(&self) -> Result<(), String> {
         let limits = [
             (
-                self.frontends,
+                self.frontend_count,
                 MAX_FRONTENDS_PER_SERVICE,
                 "frontends (ports × addresses)",
             ),
             (
-                self.backends,
+                self.backend_count,
                 MAX_BACKENDS_PER_SERVICE,
                 "backends (ports × endpoints)",
             ),
             (
-                self.source_ranges,
+                self.source_range_count,
                 MAX_SOURCE_RANGES_PER_SERVICE,
                 "source ranges (ports × ranges)",
             ),

@@ -35,7 +35,7 @@ pub struct Service {
     /// Frontends on cluster IPs, which the node's processes and its pods can reach.
     pub cluster_ip_frontends: BTreeSet<Frontend>,
     /// Whether [`Self::cluster_ip_frontends`] also serve packets that a router sends to the node.
-    pub has_routed_cluster_ips: bool,
+    pub serves_cluster_ips_externally: bool,
     /// The node port, which adds a frontend on each of the node's addresses.
     pub node_port: Option<NodePort>,
     /// The algorithm that selects a backend for a new flow.
@@ -56,7 +56,7 @@ pub struct Service {
     /// the client's address. If [`Self::remote_forwarding_mode`] is DSR, they have the VIP configured
     /// and reply directly to the client. Otherwise this node is their gateway, and translates only the
     /// destination.
-    pub has_plain_servers: bool,
+    pub has_external_servers_without_snat: bool,
     /// The source address of `nat` flows to [`Self::frontends`]. `None` if the user has not chosen
     /// one, which means the node's address unless [`ServiceDefaults`] says otherwise.
     pub snat_source: Option<SnatSourceKind>,
@@ -128,8 +128,8 @@ pub struct ServiceDefaults {
     pub forwarding_mode: ForwardingMode,
     /// The default of [`Service::snat_source`].
     pub snat_source: SnatSourceKind,
-    /// The default of [`HealthCheck::close_connections`].
-    pub close_connections: bool,
+    /// The default of [`HealthCheck::close_connections_when_unhealthy`].
+    pub close_connections_when_unhealthy: bool,
 }
 
 impl DesiredState {
@@ -141,12 +141,12 @@ impl DesiredState {
     /// the SNAT source, because routers could send the replies to any node.
     pub fn apply_service_defaults(&mut self, defaults: ServiceDefaults) {
         self.default_bgp_services_to_dsr_and_maglev();
-        if defaults.close_connections {
+        if defaults.close_connections_when_unhealthy {
             self.services.update_where(
                 |_, service| service.health_check.is_some(),
                 |_, service| {
                     if let Some(check) = &mut service.health_check {
-                        check.close_connections.get_or_insert(true);
+                        check.close_connections_when_unhealthy.get_or_insert(true);
                     }
                 },
             );
@@ -176,12 +176,12 @@ impl DesiredState {
     }
 
     /// Makes all cluster IPs serve packets that a router sends to the node.
-    pub fn enable_routed_cluster_ips(&mut self) {
+    pub fn serve_cluster_ips_externally(&mut self) {
         self.services.update_where(
             |_, service| {
-                !service.has_routed_cluster_ips && !service.cluster_ip_frontends.is_empty()
+                !service.serves_cluster_ips_externally && !service.cluster_ip_frontends.is_empty()
             },
-            |_, service| service.has_routed_cluster_ips = true,
+            |_, service| service.serves_cluster_ips_externally = true,
         );
     }
 }
@@ -210,14 +210,14 @@ impl Service {
             ips_of_other_load_balancers: foreign_load_balancer_ips,
             ips_left_to_kube_proxy,
             cluster_ip_frontends,
-            has_routed_cluster_ips,
+            serves_cluster_ips_externally,
             node_port,
             algorithm,
             slow_start,
             maglev_slots,
             max_round_robin_slots,
             remote_forwarding_mode,
-            has_plain_servers,
+            has_external_servers_without_snat,
             snat_source,
             set_by_user,
             external_policy,
@@ -235,14 +235,14 @@ impl Service {
             && *foreign_load_balancer_ips == other.ips_of_other_load_balancers
             && *ips_left_to_kube_proxy == other.ips_left_to_kube_proxy
             && *cluster_ip_frontends == other.cluster_ip_frontends
-            && *has_routed_cluster_ips == other.has_routed_cluster_ips
+            && *serves_cluster_ips_externally == other.serves_cluster_ips_externally
             && *node_port == other.node_port
             && *algorithm == other.algorithm
             && *slow_start == other.slow_start
             && *maglev_slots == other.maglev_slots
             && *max_round_robin_slots == other.max_round_robin_slots
             && *remote_forwarding_mode == other.remote_forwarding_mode
-            && *has_plain_servers == other.has_plain_servers
+            && *has_external_servers_without_snat == other.has_external_servers_without_snat
             && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
             && *external_policy == other.external_policy
@@ -263,17 +263,18 @@ impl Service {
     /// Returns the cluster IP frontends that also serve packets that a router sends to the node. A
     /// cluster IP that is also one of the service's load balancer addresses or external IPs is left
     /// out, because it is served in that role.
-    pub fn routed_cluster_ip_frontends(&self) -> impl Iterator<Item = &Frontend> {
+    pub fn externally_served_cluster_ip_frontends(&self) -> impl Iterator<Item = &Frontend> {
         self.cluster_ip_frontends.iter().filter(|frontend| {
-            self.has_routed_cluster_ips
+            self.serves_cluster_ips_externally
                 && !self.frontends.contains(frontend)
                 && !self.external_ip_frontends.contains(frontend)
         })
     }
 
-    /// Returns whether `frontend` is one of [`Self::routed_cluster_ip_frontends`].
-    pub fn is_routed_cluster_ip(&self, frontend: &Frontend) -> bool {
-        self.routed_cluster_ip_frontends().contains(frontend)
+    /// Returns whether `frontend` is one of [`Self::externally_served_cluster_ip_frontends`].
+    pub fn is_externally_served_cluster_ip(&self, frontend: &Frontend) -> bool {
+        self.externally_served_cluster_ip_frontends()
+            .contains(frontend)
     }
 
     /// Returns each endpoint that differs between the two services, as (address, endpoint in
@@ -301,7 +302,7 @@ impl Service {
     }
 
     /// Whether any endpoint has one of these IP addresses.
-    pub fn has_endpoint_at_any(&self, addresses: &BTreeSet<IpAddr>) -> bool {
+    pub fn has_endpoint_at_any_ip(&self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.len() > self.endpoints.len() {
             let mut endpoints = self.endpoints.keys();
             return endpoints.any(|addr| addresses.contains(&addr.ip()));
@@ -313,20 +314,20 @@ impl Service {
 
     /// Whether `endpoint` is configured as a plain server: a machine that runs no Naru and sees the
     /// client's address. The caller must still exclude endpoints that are on this node.
-    pub fn is_plain_server(&self, endpoint: &Endpoint) -> bool {
-        self.has_plain_servers && endpoint.node.is_none()
+    pub fn is_external_server_without_snat(&self, endpoint: &Endpoint) -> bool {
+        self.has_external_servers_without_snat && endpoint.node.is_none()
     }
 
     /// Whether the service is in mode `direct`: direct server return to servers that run no Naru and
     /// have the VIP themselves.
     pub fn uses_direct_routing(&self) -> bool {
-        self.has_plain_servers && self.remote_forwarding_mode == ForwardingMode::Dsr
+        self.has_external_servers_without_snat && self.remote_forwarding_mode == ForwardingMode::Dsr
     }
 
     /// Whether the connections of an unhealthy endpoint are reset.
     pub fn closes_connections_when_unhealthy(&self) -> bool {
         let check = self.health_check.as_ref();
-        check.is_some_and(|check| check.close_connections == Some(true))
+        check.is_some_and(|check| check.close_connections_when_unhealthy == Some(true))
     }
 
     /// Whether any endpoint can receive new flows.
@@ -339,7 +340,10 @@ impl Service {
     pub fn is_externally_reachable(&self) -> bool {
         !(self.frontends.is_empty() && self.external_ip_frontends.is_empty())
             || self.node_port_unless_left_to_kube_proxy().is_some()
-            || self.routed_cluster_ip_frontends().next().is_some()
+            || self
+                .externally_served_cluster_ip_frontends()
+                .next()
+                .is_some()
     }
 
     /// Returns the service's node port, unless kube-proxy serves it.
@@ -359,14 +363,14 @@ impl Default for Service {
             ips_of_other_load_balancers: BTreeSet::new(),
             ips_left_to_kube_proxy: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
-            has_routed_cluster_ips: false,
+            serves_cluster_ips_externally: false,
             node_port: None,
             algorithm: Algorithm::default(),
             slow_start: None,
             maglev_slots: maglev::DEFAULT_SLOTS,
             max_round_robin_slots: DEFAULT_MAX_ROUND_ROBIN_SLOTS,
             remote_forwarding_mode: ForwardingMode::Nat,
-            has_plain_servers: false,
+            has_external_servers_without_snat: false,
             snat_source: None,
             set_by_user: ExplicitlySetOptions::default(),
             external_policy: TrafficPolicy::default(),

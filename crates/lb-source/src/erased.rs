@@ -208,20 +208,20 @@ impl<'de> MapAccess<'de> for &mut dyn DynMap {
 
 /// Wraps a concrete deserializer, `SeqAccess` or `MapAccess` for use as a trait object. Stores its last
 /// error, whose type cannot pass through the trait object.
-struct ErasedInput<'de, T, E> {
+struct ErrorStoringAdapter<'de, T, E> {
     inner: T,
     error: Option<E>,
-    input: PhantomData<&'de ()>,
+    deserializer_lifetime: PhantomData<&'de ()>,
 }
 
-impl<T, E: de::Error> ErasedInput<'_, T, E> {
-    /// Wraps `inner` in an `ErasedInput` and calls `read` with it. If `read` fails, converts its type-erased
+impl<T, E: de::Error> ErrorStoringAdapter<'_, T, E> {
+    /// Wraps `inner` in an `ErrorStoringAdapter` and calls `read` with it. If `read` fails, converts its type-erased
     /// error back to the deserializer's error type `E`.
     fn wrap_and_read(inner: T, read: impl FnOnce(&mut Self) -> Result<()>) -> Result<(), E> {
         let mut source = Self {
             inner,
             error: None,
-            input: PhantomData,
+            deserializer_lifetime: PhantomData,
         };
         read(&mut source).map_err(|error| error.into_deserializer_error(source.error))
     }
@@ -234,21 +234,21 @@ impl<T, E: de::Error> ErasedInput<'_, T, E> {
     }
 }
 
-impl<'de, D: Deserializer<'de>> DynDeserializer for ErasedInput<'de, Option<D>, D::Error> {
+impl<'de, D: Deserializer<'de>> DynDeserializer for ErrorStoringAdapter<'de, Option<D>, D::Error> {
     fn deserialize(&mut self, hint: DeserializerCall, visitor: &mut dyn DynVisitor) -> Result<()> {
         let deserializer = self.inner.take().ok_or(Error::Protocol)?;
         self.store_error(hint.call_deserializer_method(deserializer, VisitorShim(visitor)))
     }
 }
 
-impl<'de, A: SeqAccess<'de>> DynSeq for ErasedInput<'de, A, A::Error> {
+impl<'de, A: SeqAccess<'de>> DynSeq for ErrorStoringAdapter<'de, A, A::Error> {
     fn next_element(&mut self, seed: DynSeed<'_>) -> Result<()> {
         let result = self.inner.next_element_seed(SeedShim(seed));
         self.store_error(result)
     }
 }
 
-impl<'de, A: MapAccess<'de>> DynMap for ErasedInput<'de, A, A::Error> {
+impl<'de, A: MapAccess<'de>> DynMap for ErrorStoringAdapter<'de, A, A::Error> {
     fn next_key(&mut self, seed: DynSeed<'_>) -> Result<()> {
         let result = self.inner.next_key_seed(SeedShim(seed));
         self.store_error(result)
@@ -268,7 +268,7 @@ impl<'de> DeserializeSeed<'de> for SeedShim<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        ErasedInput::wrap_and_read(Some(deserializer), |source| self.0(source))
+        ErrorStoringAdapter::wrap_and_read(Some(deserializer), |source| self.0(source))
     }
 }
 
@@ -324,23 +324,23 @@ impl<'de> Visitor<'de> for VisitorShim<'_> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<(), D::Error> {
-        ErasedInput::wrap_and_read(Some(inner), |source| {
+        ErrorStoringAdapter::wrap_and_read(Some(inner), |source| {
             self.0.visit(VisitorCall::Some(source))
         })
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<(), D::Error> {
-        ErasedInput::wrap_and_read(Some(inner), |source| {
+        ErrorStoringAdapter::wrap_and_read(Some(inner), |source| {
             self.0.visit(VisitorCall::Newtype(source))
         })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<(), A::Error> {
-        ErasedInput::wrap_and_read(seq, |source| self.0.visit(VisitorCall::Seq(source)))
+        ErrorStoringAdapter::wrap_and_read(seq, |source| self.0.visit(VisitorCall::Seq(source)))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
-        ErasedInput::wrap_and_read(map, |source| self.0.visit(VisitorCall::Map(source)))
+        ErrorStoringAdapter::wrap_and_read(map, |source| self.0.visit(VisitorCall::Map(source)))
     }
 }
 
@@ -351,7 +351,7 @@ impl<'de> Visitor<'de> for VisitorShim<'_> {
 #[derive(Debug, thiserror::Error)]
 #[error("{self:?}")]
 enum Error {
-    /// The wrapped concrete deserializer has failed. Its own error is stored in the [`ErasedInput`]
+    /// The wrapped concrete deserializer has failed. Its own error is stored in the [`ErrorStoringAdapter`]
     /// that wraps it.
     OfSource,
     Protocol,

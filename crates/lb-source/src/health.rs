@@ -153,7 +153,9 @@ pub(crate) fn set_health_check_option(
         "rise" => check.rise = parse_rise_or_fall_count(value)?,
         "fall" => check.fall = parse_rise_or_fall_count(value)?,
         "port" => check.port = Some(parse_port(value)?),
-        "close_connections" => check.close_connections = Some(parse_boolean(key, value)?),
+        "close_connections" => {
+            check.close_connections_when_unhealthy = Some(parse_boolean(key, value)?);
+        }
         "status" => require_http_probe(check, key)?.expected_statuses = parse_statuses(value)?,
         "body" => {
             require_http_probe(check, key)?.expected_body_substring = Some(parse_body(value)?);
@@ -162,11 +164,11 @@ pub(crate) fn set_health_check_option(
             require_http_probe(check, key)?.server_name = Some(parse_server_name(value)?);
         }
         "ca" => {
-            require_tls(check, key)?.trust_anchors =
+            require_tls_settings(check, key)?.trust_anchors =
                 ProbeTrustAnchors::CaPem(parse_inline_ca(value)?);
         }
         "verify" if value == "false" => {
-            require_tls(check, key)?.trust_anchors = ProbeTrustAnchors::Unverified;
+            require_tls_settings(check, key)?.trust_anchors = ProbeTrustAnchors::Unverified;
         }
         "verify" => {
             return Err(ValidationError::new(
@@ -204,7 +206,7 @@ fn require_http_probe<'a>(
 }
 
 /// Returns the TLS settings of `check`, or an error about the option `key` if it has none.
-pub(crate) fn require_tls<'a>(
+pub(crate) fn require_tls_settings<'a>(
     check: &'a mut HealthCheck,
     key: &str,
 ) -> Result<&'a mut ProbeTls, ValidationError> {
@@ -431,7 +433,7 @@ mod tests {
                 timeout: Duration::from_secs(2),
                 rise: 10,
                 fall: 1,
-                close_connections: Some(true),
+                close_connections_when_unhealthy: Some(true),
             })
         );
     }
@@ -501,7 +503,9 @@ mod tests {
     fn an_annotation_carries_its_ca_inline() {
         let text = format!("https:/ ca={}", BASE64_STANDARD.encode(TEST_CERTIFICATE));
         let mut check = parse_health_check(&text).expect("valid");
-        let trust = &require_tls(&mut check, "ca").expect("https").trust_anchors;
+        let trust = &require_tls_settings(&mut check, "ca")
+            .expect("https")
+            .trust_anchors;
         assert_eq!(*trust, ProbeTrustAnchors::CaPem(TEST_CERTIFICATE.into()));
         let error = parse_health_check(&format!("{text} verify=false")).expect_err("both");
         assert!(error.remedy.starts_with("keep only one"), "{error}");

@@ -140,7 +140,7 @@ pub struct LoadedSource {
 impl LoadedSource {
     /// Returns the warnings about manifest objects that were rejected as invalid. The last valid
     /// version of such an object, if any, is used instead.
-    pub fn rejected_file_object_warnings(&self) -> impl Iterator<Item = &ConfigWarning> {
+    pub fn rejected_manifest_object_warnings(&self) -> impl Iterator<Item = &ConfigWarning> {
         self.warnings
             .iter()
             .filter(|warning| warning.concerns_rejected_manifest_object())

@@ -19,12 +19,12 @@ use super::{
 
 /// Reloads a manifest directory or a configuration file, and caches state between loads.
 #[derive(Debug)]
-pub(super) enum ConfigFileReloader {
+pub(super) enum FileSourceReloader {
     Manifests(Box<ManifestDirectory>),
     Config(Box<ConfigFile>),
 }
 
-impl ConfigFileReloader {
+impl FileSourceReloader {
     /// Creates a reader for `path` without reading anything yet.
     pub(super) fn new(path: PathBuf, is_manifest_source: bool, state_dir: Option<&Path>) -> Self {
         match is_manifest_source {
@@ -48,7 +48,7 @@ impl ConfigFileReloader {
 
     /// Returns a closure that saves the last valid versions of manifest objects for use after a restart, or
     /// `None` if there is nothing to save. The closure blocks on file I/O.
-    pub(super) fn prepare_save(&mut self) -> Option<impl FnOnce() + use<>> {
+    pub(super) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() + use<>> {
         match self {
             Self::Manifests(directory) => directory.build_save_objects_task(),
             Self::Config(_) => None,
@@ -66,7 +66,7 @@ impl ConfigFileReloader {
     /// Returns a closure that lists the manifest files with their `stat` data, as input for
     /// [`Self::find_changes`]. For a configuration file, the listing is empty. The closure blocks on file
     /// I/O.
-    pub(super) fn prepare_poll(&self) -> impl FnOnce() -> DirectoryListing + use<> {
+    pub(super) fn build_directory_listing_task(&self) -> impl FnOnce() -> DirectoryListing + use<> {
         let list_files = match self {
             Self::Manifests(directory) => Some(directory.build_directory_listing_task()),
             Self::Config(_) => None,

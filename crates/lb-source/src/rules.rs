@@ -257,7 +257,7 @@ fn parse_port_or_range(text: &str) -> Result<(u16, Option<u16>), ValidationError
 /// Splits the suffix `/tcp`, `/udp` or `/sctp` off `text`, and returns the rest and the selected
 /// protocols. Without a suffix, the port `*` selects all three protocols, and any other port selects
 /// TCP.
-fn split_protocols(text: &str) -> Result<(&str, &'static [Protocol]), ValidationError> {
+fn split_off_protocol_suffix(text: &str) -> Result<(&str, &'static [Protocol]), ValidationError> {
     match text.split_once('/') {
         None if text.ends_with(ALL_PORTS) => {
             Ok((text, &[Protocol::Tcp, Protocol::Udp, Protocol::Sctp]))
@@ -276,7 +276,7 @@ fn split_protocols(text: &str) -> Result<(&str, &'static [Protocol]), Validation
 /// Parses `PORT`, `FIRST-LAST` or `*`, optionally followed by a protocol, into one value for each
 /// protocol.
 pub(crate) fn parse_ports(text: &str) -> Result<Vec<FrontendPorts>, ValidationError> {
-    let (ports, protocols) = split_protocols(text)?;
+    let (ports, protocols) = split_off_protocol_suffix(text)?;
     let (first, last) = parse_port_or_range(ports)?;
     let with_protocol = |&protocol| FrontendPorts {
         first,
@@ -289,7 +289,7 @@ pub(crate) fn parse_ports(text: &str) -> Result<Vec<FrontendPorts>, ValidationEr
 /// Parses `IP:PORT`, `IP:FIRST-LAST` or `IP:*`, optionally followed by a protocol, into one frontend
 /// for each protocol.
 pub(crate) fn parse_frontends(text: &str) -> Result<Vec<Frontend>, ValidationError> {
-    let (addr, protocols) = split_protocols(text)?;
+    let (addr, protocols) = split_off_protocol_suffix(text)?;
     let (ip, (first, last)) = split_ip_and_port(addr, "192.168.56.11:80", parse_port_or_range)?;
     let ip = parse_vip(&ip)?;
     let with_protocol = |&protocol| {
@@ -345,7 +345,10 @@ pub(crate) fn set_forwarding_mode(
     service: &mut Service,
     text: &str,
 ) -> Result<(), ValidationError> {
-    (service.remote_forwarding_mode, service.has_plain_servers) = match text.trim() {
+    (
+        service.remote_forwarding_mode,
+        service.has_external_servers_without_snat,
+    ) = match text.trim() {
         "nat" => (ForwardingMode::Nat, false),
         "dsr" => (ForwardingMode::Dsr, false),
         "direct" => (ForwardingMode::Dsr, true),
@@ -368,7 +371,8 @@ pub(crate) fn reject_port_rewrite_in_direct_mode(
     (addr, endpoint): (&SocketAddr, &Endpoint),
     from: u16,
 ) -> Result<(), ValidationError> {
-    let is_direct = service.uses_direct_routing() && service.is_plain_server(endpoint);
+    let is_direct =
+        service.uses_direct_routing() && service.is_external_server_without_snat(endpoint);
     if !is_direct || [0, from].contains(&addr.port()) {
         return Ok(());
     }
@@ -380,7 +384,7 @@ pub(crate) fn reject_port_rewrite_in_direct_mode(
 
 /// Rejects the health check of a service on a port range unless the check specifies a port. The endpoints
 /// of such a service have no fixed port to probe.
-pub(crate) fn require_port_for_health_check_of_range(
+pub(crate) fn require_health_check_port_for_port_range(
     service: &Service,
 ) -> Result<(), ValidationError> {
     match &service.health_check {
@@ -394,7 +398,9 @@ pub(crate) fn require_port_for_health_check_of_range(
 
 /// Fails if more than `MAX_LINKED_PORTS` ports and port ranges of a service share one session affinity,
 /// which is the datapath's limit. `count` is the number that share it.
-pub(crate) fn validate_affinity_port_count(count: usize) -> Result<(), ValidationError> {
+pub(crate) fn validate_count_of_ports_sharing_affinity(
+    count: usize,
+) -> Result<(), ValidationError> {
     if count <= MAX_LINKED_PORTS {
         return Ok(());
     }

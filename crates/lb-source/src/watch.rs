@@ -34,7 +34,7 @@ use tokio::{
 use super::{
     ConfigSource, LoadResult, MAX_DEBOUNCE, SourceUpdate,
     manifest::{self, ChangedFiles},
-    reader::ConfigFileReloader,
+    reader::FileSourceReloader,
 };
 
 /// Time without file system events after which a burst is considered finished and the source is
@@ -94,7 +94,7 @@ async fn watch_files(
 ) {
     let (events, mut changed) = mpsc::channel(1);
     let mut watches = DirectoryWatches::new(path, is_manifest_source, events);
-    let reader = ConfigFileReloader::new(path.to_owned(), is_manifest_source, state_dir.as_deref());
+    let reader = FileSourceReloader::new(path.to_owned(), is_manifest_source, state_dir.as_deref());
     let mut reader = Some(reader);
     let mut last: Option<LoadResult> = None;
     let (mut detected_at, mut changed_files) = (Instant::now(), ChangedFiles::All);
@@ -108,7 +108,7 @@ async fn watch_files(
             changed_files = ChangedFiles::All;
         }
         changed_files.merge(watches.take_changed_files());
-        let load = move |reader: &mut ConfigFileReloader| {
+        let load = move |reader: &mut FileSourceReloader| {
             (reader.reload(&changed_files), reader.next_reload_at())
         };
         let Some((result, reload_at)) = run_reloader_on_blocking_thread(&mut reader, load).await
@@ -130,7 +130,9 @@ async fn watch_files(
         (detected_at, changed_files) = loop {
             if saves.is_empty()
                 && std::mem::take(&mut needs_save)
-                && let Some(save) = reader.as_mut().and_then(ConfigFileReloader::prepare_save)
+                && let Some(save) = reader
+                    .as_mut()
+                    .and_then(FileSourceReloader::build_save_objects_task)
             {
                 saves.spawn_blocking(save);
             }
@@ -150,7 +152,7 @@ async fn watch_files(
                     return;
                 },
                 () = sleep_until(next_poll), if polls.is_empty() => {
-                    let Some(poll) = reader.as_ref().map(ConfigFileReloader::prepare_poll) else {
+                    let Some(poll) = reader.as_ref().map(FileSourceReloader::build_directory_listing_task) else {
                         return;
                     };
                     let start = Instant::now();
@@ -159,7 +161,7 @@ async fn watch_files(
                 Some(polled) = polls.join_next() => {
                     let Ok((listing, cost)) = polled else { return };
                     next_poll = Instant::now() + POLL_INTERVAL.max(cost * MIN_POLL_INTERVAL_TO_DURATION_RATIO);
-                    let compare = move |reader: &mut ConfigFileReloader| reader.find_changes(&listing);
+                    let compare = move |reader: &mut FileSourceReloader| reader.find_changes(&listing);
                     match run_reloader_on_blocking_thread(&mut reader, compare).await {
                         Some(Some(changes)) => break (Instant::now(), changes),
                         Some(None) => {}
@@ -186,8 +188,8 @@ async fn debounce_events(changed: &mut mpsc::Receiver<()>) {
 /// Runs `work`, which reads configuration files, on a blocking thread. Returns `None` if the
 /// runtime is shutting down.
 async fn run_reloader_on_blocking_thread<T: Send + 'static>(
-    reader: &mut Option<ConfigFileReloader>,
-    work: impl FnOnce(&mut ConfigFileReloader) -> T + Send + 'static,
+    reader: &mut Option<FileSourceReloader>,
+    work: impl FnOnce(&mut FileSourceReloader) -> T + Send + 'static,
 ) -> Option<T> {
     let mut taken = reader.take()?;
     let joined = tokio::task::spawn_blocking(move || (work(&mut taken), taken)).await;

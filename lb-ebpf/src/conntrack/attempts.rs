@@ -5,7 +5,7 @@
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
     Backend, BackendId, FlowState, Port,
-    attempt::{self, AttemptSample, TIME_UNIT_BITS},
+    attempt::{self, ConnectionAttemptSample, TIME_UNIT_BITS},
     path_probe,
 };
 
@@ -25,15 +25,15 @@ use crate::{
 /// Segments after the SYN are checked only if the backend's machine does not run Naru. Otherwise Naru
 /// samples them on that machine.
 #[inline(always)]
-pub fn must_sample_stateless_packet(
+pub fn needs_slow_path_for_attempt_sampling(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     backend: &Backend,
 ) -> bool {
     let is_syn = packet.is_initial_syn();
-    (is_syn || backend.is_plain_server() && packet.is_tcp())
-        && find_sample(backend.id, packet.tuple.src_port).is_some_and(|sample| {
-            let now = read_sample_clock();
+    (is_syn || backend.is_external_server_without_snat() && packet.is_tcp())
+        && find_connection_attempt_sample(backend.id, packet.tuple.src_port).is_some_and(|sample| {
+            let now = read_clock_for_attempt_samples();
             if sample.has_expired(now) {
                 return is_syn && is_sample_due(backend.id, now);
             }
@@ -50,7 +50,7 @@ pub fn may_be_sampled_data_retransmission(
     packet: &FastPathPacket,
     backend: BackendId,
 ) -> bool {
-    find_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
+    find_connection_attempt_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
         sample.first_data_sequence_number == read_sequence_number(ctx, packet.l4_offset)
     })
 }
@@ -72,7 +72,7 @@ pub fn sample_connection_attempt(
     {
         return;
     }
-    let Some(sample) = find_sample(stats.backend, client_port) else {
+    let Some(sample) = find_connection_attempt_sample(stats.backend, client_port) else {
         return;
     };
     let is_syn = headers.is_initial_syn();
@@ -89,17 +89,17 @@ pub fn sample_connection_attempt(
     if !(is_start || is_sampled && has_data) {
         return;
     }
-    let now = read_sample_clock();
+    let now = read_clock_for_attempt_samples();
     if is_start && try_reserve_sample(sample, stats.backend, now) {
-        *sample = AttemptSample {
+        *sample = ConnectionAttemptSample {
             tuple: headers.tuple.copy_by_words(),
-            service: stats.service_index,
+            service_index: stats.service_index,
             backend: stats.backend,
             first_data_sequence_number: sequence_number,
             started_at: now,
             last_sent_at: now,
             syn_retransmissions: 0,
-            late_first_data_segments: 0,
+            delayed_or_resent_first_data_count: 0,
             state: FlowState::NEW,
             is_from_socket_lb: 0,
         };
@@ -111,7 +111,7 @@ pub fn sample_connection_attempt(
 /// Returns the monotonic time in units of 2²⁰ ns (about a millisecond), as the sampled connection
 /// attempts store it.
 #[inline(always)]
-pub fn read_sample_clock() -> u32 {
+pub fn read_clock_for_attempt_samples() -> u32 {
     // SAFETY: the helper takes no arguments.
     (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32
 }
@@ -119,10 +119,10 @@ pub fn read_sample_clock() -> u32 {
 /// Returns whether a new connection attempt may overwrite `sample`: that sample has expired, and the
 /// backend is due for another. If so, records `now` as the time of the backend's latest sample.
 #[inline(always)]
-pub fn try_reserve_sample(sample: &AttemptSample, backend: BackendId, now: u32) -> bool {
+pub fn try_reserve_sample(sample: &ConnectionAttemptSample, backend: BackendId, now: u32) -> bool {
     let is_free = is_sample_due(backend, now) && sample.has_expired(now);
     if is_free
-        && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::sample_row_index(backend))
+        && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::attempts_map_index(backend))
     {
         // SAFETY: the pointer is to one word of a map value. CPUs that race take a sample each.
         unsafe { time.write_volatile(now) };
@@ -132,18 +132,21 @@ pub fn try_reserve_sample(sample: &AttemptSample, backend: BackendId, now: u32) 
 
 #[inline(always)]
 fn is_sample_due(backend: BackendId, now: u32) -> bool {
-    block::read_element(&SAMPLE_TIMES, attempt::sample_row_index(backend))
+    block::read_element(&SAMPLE_TIMES, attempt::attempts_map_index(backend))
         .is_some_and(|latest| now.wrapping_sub(latest) >= attempt::SAMPLE_INTERVAL)
 }
 
 /// Returns the entry in `ATTEMPTS` to which this backend and client port map. It may hold the sample of
 /// another connection attempt.
 #[inline(always)]
-pub fn find_sample(backend: BackendId, client_port: Port) -> Option<&'static mut AttemptSample> {
-    let row = ATTEMPTS.get_ptr_mut(attempt::sample_row_index(backend))?;
+pub fn find_connection_attempt_sample(
+    backend: BackendId,
+    client_port: Port,
+) -> Option<&'static mut ConnectionAttemptSample> {
+    let row = ATTEMPTS.get_ptr_mut(attempt::attempts_map_index(backend))?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
     // leave a sample that matches no flow, which the agent ignores.
-    unsafe { &mut *row }.get_mut(attempt::sample_index_in_row(client_port))
+    unsafe { &mut *row }.get_mut(attempt::sample_index_for_client_port(client_port))
 }
 
 #[inline(always)]

@@ -5,8 +5,8 @@ use lb_common::{
     BackendId, Flow, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData,
     Setting, Tuple, Verdict,
     flow::{
-        MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, eviction_threshold_ticks_left,
-        next_timeout_refresh_tick, tick_forcing_timeout_refresh, ticks_left,
+        MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, max_ticks_left_to_evict_unassured_flow,
+        next_timeout_refresh_tick, overdue_timeout_refresh_tick, ticks_left,
     },
     flow_table::{HashedTuple, WAYS},
 };
@@ -69,14 +69,14 @@ pub fn find_reply_entry_with_prefetch(
     prefetch: Prefetch,
 ) -> Option<ReverseNatMatch> {
     let key = table::reply_key(tuple);
-    prefetch_likely_reply_data(&key, key.first_bucket);
+    prefetch_likely_reverse_nat_data(&key, key.first_bucket);
     if prefetch == Prefetch::BothBuckets {
-        prefetch_likely_reply_data(&key, key.second_bucket);
+        prefetch_likely_reverse_nat_data(&key, key.second_bucket);
     }
     let found = table::find_entry_with_prefetch(&REPLIES, &key, prefetch)?;
     // SAFETY: a map value outlives the program run. Another CPU may overwrite it when the entry is
     // reused, so readers check the entry again afterwards.
-    let reply = unsafe { &*reply_data_ptr(found.index)? };
+    let reply = unsafe { &*reverse_nat_data_ptr(found.index)? };
     let is_match = (reply.hash == key.hash) & (found.entry.0[1] != ReverseNatData::RELEASED);
     is_match.then_some(ReverseNatMatch {
         entry_snapshot: found,
@@ -87,8 +87,8 @@ pub fn find_reply_entry_with_prefetch(
 /// Prefetches into the CPU cache the reverse NAT data of the entry that `key` most likely occupies in
 /// `bucket` of `REPLIES`. That cache miss then overlaps with the one for the bucket's fingerprints.
 #[inline(always)]
-fn prefetch_likely_reply_data(key: &HashedTuple, bucket: u32) {
-    if let Some(reply) = reply_data_ptr(table::preferred_entry_index(key, bucket)) {
+fn prefetch_likely_reverse_nat_data(key: &HashedTuple, bucket: u32) {
+    if let Some(reply) = reverse_nat_data_ptr(table::preferred_entry_index(key, bucket)) {
         // SAFETY: the pointer is to a map value.
         let _ = unsafe { (&raw const (*reply).hash).read_volatile() };
     }
@@ -98,7 +98,7 @@ fn prefetch_likely_reply_data(key: &HashedTuple, bucket: u32) {
 /// before NAT and [`Scratch::translated`] after NAT. The insertion would otherwise wait for three cache
 /// misses, one after the other. The buckets in `FLOWS` are already cached from the preceding lookup.
 #[inline(always)]
-pub fn prefetch_for_insertion(client: &Tuple, scratch: &Scratch) {
+pub fn prefetch_for_flow_insertion(client: &Tuple, scratch: &Scratch) {
     let free_index = table::find_free_entry(&FLOWS, &table::flow_key(client));
     let tuples = FLOW_TUPLES.get_ptr(free_index.unwrap_or_default());
     let key = table::reply_key(&scratch.translated.reversed());
@@ -110,8 +110,8 @@ pub fn prefetch_for_insertion(client: &Tuple, scratch: &Scratch) {
             let _ = (&raw const (*tuples).reply_entry_index).read_volatile();
         }
     }
-    prefetch_likely_reply_data(&key, key.first_bucket);
-    prefetch_likely_reply_data(&key, key.second_bucket);
+    prefetch_likely_reverse_nat_data(&key, key.first_bucket);
+    prefetch_likely_reverse_nat_data(&key, key.second_bucket);
     table::prefetch_bucket(&REPLIES, key.first_bucket);
     table::prefetch_bucket(&REPLIES, key.second_bucket);
 }
@@ -153,7 +153,7 @@ impl ReverseNatMatch {
 }
 
 #[inline(always)]
-fn reply_data_ptr(reply_index: u32) -> Option<*mut ReverseNatData> {
+fn reverse_nat_data_ptr(reply_index: u32) -> Option<*mut ReverseNatData> {
     let bucket: *mut ReverseNatData = REPLIES.get_ptr_mut(reply_index / WAYS)?.cast();
     // SAFETY: the offset is within the bucket, whose leading fingerprints are exactly as large as
     // one reply entry.
@@ -245,7 +245,7 @@ pub fn is_reply_tuple_available(
         (1 - evictable) | (1 - (word >> 63)) & (word >> PackedTableEntry::FINGERPRINT_SHIFT);
     if !is_same_client & (in_use & 1 != 0) {
         let both_fins = FlowState(FlowState::CLIENT_FIN.0 | FlowState::BACKEND_FIN.0);
-        scratch.port_search.ports_held_by_closed_flows +=
+        scratch.port_search.closed_flow_collision_count +=
             u32::from(FlowState(word as u8).contains(both_fins));
         return false;
     }
@@ -274,7 +274,8 @@ fn is_evictable_branchless(
     let closed = state_bit(FlowState::CLIENT_FIN) & state_bit(FlowState::BACKEND_FIN);
     let replied = state_bit(FlowState::REPLIED);
     let assured = replied & state_bit(FlowState::CONFIRMED);
-    let active = eviction_threshold_ticks_left(tcp, replied).wrapping_sub(remaining_ticks) >> 63;
+    let active =
+        max_ticks_left_to_evict_unassured_flow(tcp, replied).wrapping_sub(remaining_ticks) >> 63;
     // Only bit 0 of each of the following values matters.
     let evict_policy = u64::from(evict_policy);
     let (evict_closed, evict_idle) = (evict_policy | evict_policy >> 1, evict_policy >> 1);
@@ -330,7 +331,7 @@ pub fn remove_flow(client: &Tuple, scratch: &mut Scratch) {
 /// `flow_index`.
 #[inline(always)]
 pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
-    table::free_entry_if_owner_matches(&REPLIES, reply_index, flow_index);
+    table::free_entry_if_owned_by_flow(&REPLIES, reply_index, flow_index);
 }
 
 /// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
@@ -407,7 +408,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
 #[inline(always)]
 fn allocate_flow_entry(key: &HashedTuple, now: u32) -> Option<u32> {
     if let Some(index) = table::find_free_entry(&FLOWS, key) {
-        return table::try_lock_free_entry(&FLOWS, index).then_some(index);
+        return table::try_lock_entry_if_free(&FLOWS, index).then_some(index);
     }
     let previous = table::lock_flow_to_evict(key, now)?;
     count_eviction_if_live(previous, now);
@@ -422,7 +423,7 @@ fn count_eviction_if_live(previous: TableEntrySnapshot, now: u32) {
         && !flow.is_expired(now)
         && let Some(tuples) = flow_tuples_at(previous.index)
     {
-        counters::count_eviction(flow.state, tuples.original.protocol == Protocol::Tcp as u8);
+        counters::count_flow_eviction(flow.state, tuples.original.protocol == Protocol::Tcp as u8);
     }
 }
 
@@ -437,17 +438,17 @@ fn insert_reply_entry(
 ) -> Option<u32> {
     let key = table::reply_key(&scratch.reply_tuple);
     let reply_index = table::find_free_entry(&REPLIES, &key)?;
-    if !table::try_lock_free_entry(&REPLIES, reply_index) {
+    if !table::try_lock_entry_if_free(&REPLIES, reply_index) {
         return None;
     }
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
-    let reply = unsafe { &mut *reply_data_ptr(reply_index)? };
+    let reply = unsafe { &mut *reverse_nat_data_ptr(reply_index)? };
     reply.hash = key.hash;
     reply.client_tuple = client_tuple.copy_by_words();
     reply.backend = scratch.new_flow.flow.backend;
     reply.service_index = scratch.new_flow.service_index;
     let first_word = key.fingerprint
-        | u64::from(tick_forcing_timeout_refresh(
+        | u64::from(overdue_timeout_refresh_tick(
             scratch.classification.arrival_time_ticks,
         ));
     let owner = ReverseNatData::pack_flow_index_and_fingerprint(flow_index, client_key);

@@ -70,7 +70,7 @@ pub enum FlowLookup {
 /// of being answered with a reset. That is so while the VIP may be moving, because another node may
 /// still serve the connection.
 #[inline(always)]
-pub fn are_resets_suppressed(vip: &Addr, now: u32) -> bool {
+pub fn are_tcp_resets_suppressed(vip: &Addr, now: u32) -> bool {
     // SAFETY: the value is one word, so it cannot be torn.
     let last_tick = unsafe { RESET_HOLDS.get(vip) };
     last_tick.is_some_and(|last_tick| !flow::has_expired(*last_tick, now))
@@ -125,7 +125,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::NotFound;
     };
     let flow = Flow::from_entry(found.entry);
-    if !flow.can_continue(now) {
+    if !flow.is_unexpired_or_may_survive_reset(now) {
         return FlowLookup::NotFound;
     }
     if headers.is_initial_syn() && flow.state.is_closing() {
@@ -156,7 +156,12 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::BackendGone;
     };
     let is_nat = flow.state.contains(FlowState::NAT);
-    let mode = match is_nat && scratch.classification.is_from_side_interface != 0 {
+    let mode = match is_nat
+        && scratch
+            .classification
+            .is_from_non_announcing_client_interface
+            != 0
+    {
         true => scratch.classification.select_forwarding_mode(backend),
         false => forwarding_mode_of_flow(backend, flow.state),
     };
@@ -195,7 +200,7 @@ pub fn update_flow_state_and_timeout(
     if is_dry_run() || !table::try_update_entry(&FLOWS, found, entry) {
         return false;
     }
-    open_flows::count_state_change(before.backend, before.state, state);
+    open_flows::update_open_flow_count_on_state_change(before.backend, before.state, state);
     true
 }
 
@@ -275,7 +280,7 @@ pub fn try_prepare_dnat_flow(
         .mark_for_flow_table_insertion(TrackedDirections::RequestsAndReplies, service);
     let translated = &mut scratch.translated;
     write_dnat_tuple(translated, &headers.tuple, backend, ForwardingMode::Local);
-    entry::prefetch_for_insertion(&headers.tuple, scratch);
+    entry::prefetch_for_flow_insertion(&headers.tuple, scratch);
     // Do not reuse the tuple of another flow's closed connection. The backend's socket may be in
     // TIME_WAIT and ignore the SYN, which would delay the client by a second.
     entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch)
@@ -355,7 +360,7 @@ pub fn prepare_nat_flow(
     }
     let scratch = scratch.with_compiler_barrier();
     scratch.translated.src_port = Port::new(scratch.port_search.port_to_try_first as u16);
-    entry::prefetch_for_insertion(&headers.tuple, scratch);
+    entry::prefetch_for_flow_insertion(&headers.tuple, scratch);
 }
 
 /// Returns the index of an SNAT address in `SNAT_ADDRS`, or 0 if another address occupies that

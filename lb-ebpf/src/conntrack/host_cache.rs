@@ -38,7 +38,7 @@ const PASS_KIND_BITS: u64 = 31;
 
 /// A connection's slot in the cache of connections whose packets may pass TC unchanged. The slot may
 /// currently hold another connection; it holds this one only if its contents match `key`.
-pub struct HostCacheSlot {
+pub struct PassThroughCacheSlot {
     entry: *mut u64,
     /// A hash of the connection's tuple, the current tick, and a counter that the agent increments to
     /// invalidate the cache. Its lowest bits ([`PASS_KIND_BITS`]) are zero.
@@ -53,7 +53,7 @@ pub const fn is_cacheable_packet(protocol: u8, tcp_flags: u8) -> bool {
         || tcp_flags & tcp_flag::ACK != 0 && !tcp_flag::changes_tcp_state(tcp_flags)
 }
 
-impl HostCacheSlot {
+impl PassThroughCacheSlot {
     /// Locates the cache entry to which a connection hashes, and computes its key for tick `now`.
     /// `inbound` is the tuple of the connection's incoming packets. Returns `None` if the fast path is
     /// disabled.
@@ -130,8 +130,12 @@ impl HostCacheSlot {
 /// that kind pass. `None` removes the connection from the cache, because this packet has changed some
 /// state.
 #[inline(always)]
-pub fn update_after_packet(inbound: &Tuple, now: u32, pass_kind: Option<PassThroughDirection>) {
-    match (HostCacheSlot::locate(inbound, now), pass_kind) {
+pub fn update_pass_through_cache(
+    inbound: &Tuple,
+    now: u32,
+    pass_kind: Option<PassThroughDirection>,
+) {
+    match (PassThroughCacheSlot::locate(inbound, now), pass_kind) {
         (Some(slot), Some(pass_kind)) => slot.cache_pass_through(pass_kind),
         (Some(slot), None) => slot.clear(),
         (None, _) => {}

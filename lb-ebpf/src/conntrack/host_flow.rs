@@ -76,7 +76,7 @@ pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
 #[inline(always)]
 fn remove_host_flow(inbound: &Tuple, now: u32) {
     if !is_dry_run() {
-        host_cache::update_after_packet(inbound, now, None);
+        host_cache::update_pass_through_cache(inbound, now, None);
         // The only failure is that the entry is gone already.
         let _ = HOST_FLOWS.remove(inbound);
     }
@@ -127,7 +127,7 @@ pub fn track_outbound_host_packet(
         None => is_tcp,
     };
     let is_cached = needs_nothing && host_cache::is_cacheable_packet(tuple.protocol, flags);
-    host_cache::update_after_packet(
+    host_cache::update_pass_through_cache(
         &tuple.reversed(),
         now,
         is_cached.then_some(PassThroughDirection::Outbound),
@@ -193,7 +193,7 @@ fn insert_host_flow(headers: &Headers, now: u32, scratch: &Scratch) {
     let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
     let _ = HOST_FLOWS.insert(&scratch.reply_tuple, &flow, 0);
-    host_cache::update_after_packet(&scratch.reply_tuple, now, None);
+    host_cache::update_pass_through_cache(&scratch.reply_tuple, now, None);
 }
 
 /// Starts tracking a connection that the host has opened, with the source port allocated in
@@ -252,7 +252,7 @@ pub fn track_inbound_host_packet(
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let Some(found) = lookup_host_flow(tuple, now) else {
         if pass_kind.is_some() {
-            host_cache::update_after_packet(tuple, now, pass_kind);
+            host_cache::update_pass_through_cache(tuple, now, pass_kind);
         }
         return None;
     };
@@ -274,7 +274,7 @@ pub fn track_inbound_host_packet(
             now,
         ));
         let needs_nothing = !has_changed && found.flow.local_port_before_nat() == tuple.dst_port;
-        host_cache::update_after_packet(tuple, now, pass_kind.filter(|_| needs_nothing));
+        host_cache::update_pass_through_cache(tuple, now, pass_kind.filter(|_| needs_nothing));
     }
     if found.flow.local_port_before_nat() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));

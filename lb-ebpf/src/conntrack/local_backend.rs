@@ -29,7 +29,7 @@ pub fn serves_port_range(backend: &LocalBackend) -> bool {
 /// upgrade, when an earlier release of Naru forwarded connections without flow entries. Its reverse NAT
 /// then uses the frontend address that is stored in `backend`.
 #[inline(always)]
-pub fn is_connection_from_before_upgrade(backend: &LocalBackend, reply: &Tuple) -> bool {
+pub fn may_connection_predate_naru_upgrade(backend: &LocalBackend, reply: &Tuple) -> bool {
     // SAFETY: the value is not read.
     backend.has_legacy_reverse_nat_addr() && unsafe { POD_IP_FLOWS.get(reply) }.is_none()
 }

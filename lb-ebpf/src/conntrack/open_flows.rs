@@ -1,6 +1,6 @@
 //! Counts the open flows of the backends that the algorithm `least-connections` selects.
 
-use lb_common::{BackendId, FlowState, OpenFlows};
+use lb_common::{BackendId, FlowState, OpenFlowCounters};
 
 use crate::{
     maps::{BACKENDS, OPEN_FLOWS},
@@ -12,18 +12,22 @@ use crate::{
 #[inline(always)]
 pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
     if !state.is_closing() {
-        add_to_open_flow_counter(backend, OpenFlows::ONE_OPENED);
+        add_to_open_flow_counter(backend, OpenFlowCounters::ONE_OPENED);
     }
 }
 
 /// Updates the backend's number of open flows when a flow's state changes. The first FIN or RST
 /// decrements it, and a flow that continues after an RST increments it again.
 #[inline(always)]
-pub fn count_state_change(backend: BackendId, before: FlowState, after: FlowState) {
+pub fn update_open_flow_count_on_state_change(
+    backend: BackendId,
+    before: FlowState,
+    after: FlowState,
+) {
     if before.is_closing() != after.is_closing() {
         let amount = match after.is_closing() {
-            true => OpenFlows::ONE_CLOSED,
-            false => OpenFlows::ONE_OPENED,
+            true => OpenFlowCounters::ONE_CLOSED,
+            false => OpenFlowCounters::ONE_OPENED,
         };
         add_to_open_flow_counter(backend, amount);
     }
@@ -45,6 +49,8 @@ fn add_to_open_flow_counter(id: BackendId, amount: u64) {
 pub fn read_weighted_open_flows(id: BackendId) -> Option<u64> {
     const FRACTION_BITS: u32 = 24;
     let weight = BACKENDS.get(id.index())?.least_connections_weight;
-    let open_flows = OpenFlows(*OPEN_FLOWS.get(id.index())?).count().max(0);
+    let open_flows = OpenFlowCounters(*OPEN_FLOWS.get(id.index())?)
+        .count()
+        .max(0);
     (u64::from(open_flows.cast_unsigned()) << FRACTION_BITS).checked_div(weight.into())
 }

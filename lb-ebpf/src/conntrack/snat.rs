@@ -66,7 +66,7 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     let is_sctp = headers.tuple.protocol == Protocol::Sctp as u8;
     // A small range is searched completely first.
     let evicts_closed = attempt == CLOSED_PORTS_TRIED_BEFORE_EVICTING
-        && scratch.port_search.ports_held_by_closed_flows == CLOSED_PORTS_TRIED_BEFORE_EVICTING
+        && scratch.port_search.closed_flow_collision_count == CLOSED_PORTS_TRIED_BEFORE_EVICTING
         && scratch.port_search.port_count >= PORT_ATTEMPTS_BEFORE_EVICTING;
     let overflows = u32::from(attempt == ATTEMPTS_BEFORE_EPHEMERAL_PORTS)
         * scratch.port_search.may_overflow_to_next_port_range;

@@ -3,7 +3,7 @@
 
 use lb_common::{
     FlowState, Tuple,
-    syn_flood::{HALF_OPEN_COUNTERS, HalfOpenFlowGrowth, SynKey},
+    syn_flood::{DroppedSynKey, HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
 };
 
 use crate::{
@@ -19,7 +19,7 @@ use crate::{
 /// Returns whether a SYN for `service` must be dropped until its client retransmits it, and
 /// remembers the SYN if so. Its TCP header is at `l4_offset`.
 #[inline(always)]
-pub fn must_await_retransmission(
+pub fn must_drop_syn_until_retransmitted(
     ctx: Context<'_>,
     l4_offset: usize,
     tuple: &Tuple,
@@ -32,11 +32,11 @@ pub fn must_await_retransmission(
     });
     // The agent does not retransmit its path probes. Their ports do not identify them here, because
     // a flood could use the same ones.
-    if !is_flooded || ctx.has_flag(TcIndexFlag::PathProbe) {
+    if !is_flooded || ctx.has_tc_index_flag(TcIndexFlag::PathProbe) {
         return false;
     }
     let sequence_number = ctx.view.load(l4_offset + TCP_SEQUENCE_NUMBER_OFFSET);
-    let key = SynKey::new(
+    let key = DroppedSynKey::new(
         tuple,
         sequence_number.unwrap_or_default(),
         table::hash_secret(),
@@ -79,7 +79,7 @@ fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
     // a few counts.
     unsafe {
         if counter.read_volatile().is_outdated(now) {
-            counter.write_volatile(HalfOpenFlowGrowth::starting_at(now));
+            counter.write_volatile(HalfOpenFlowGrowth::zero_at_tick(now));
         }
     }
     fetch_add(counter.cast(), flows.cast_unsigned());

@@ -172,7 +172,7 @@ fn rank_bucket_by_fullness<B: BucketLayout>(
 
 /// Locks the entry at `index` if it is still free.
 #[inline(always)]
-pub fn try_lock_free_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) -> bool {
+pub fn try_lock_entry_if_free<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) -> bool {
     let entry = PackedTableEntry([PackedTableEntry::FREE, 0]);
     try_lock_entry(table, TableEntrySnapshot { index, entry })
 }
@@ -279,7 +279,7 @@ pub fn free_locked_entry<B: BucketLayout>(table: &'static BucketTable<B>, index:
 /// expected in the low 32 bits of the entry's second word; in `REPLIES`, that is the index of the
 /// flow.
 #[inline(always)]
-pub fn free_entry_if_owner_matches<B: BucketLayout>(
+pub fn free_entry_if_owned_by_flow<B: BucketLayout>(
     table: &'static BucketTable<B>,
     index: u32,
     owner: u32,

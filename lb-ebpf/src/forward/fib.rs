@@ -102,7 +102,7 @@ pub fn lookup_route(
             // The kernel reports no MTU in this case. The packet must still be sent, to trigger
             // neighbour resolution.
             fib.__bindgen_anon_1.mtu_result = u16::MAX;
-            // An earlier lookup has left its MAC addresses, see `has_link_header`.
+            // An earlier lookup has left its MAC addresses, see `is_ethernet_header_resolved`.
             fib.smac = [0; 6];
             FibResult::NeedsTc
         }
@@ -132,14 +132,14 @@ pub fn read_interface_mac(ifindex: u32) -> Option<u64> {
 /// Returns whether the last FIB lookup has given the whole link header of the packet: the neighbour
 /// is resolved, and the egress interface is known to be Ethernet.
 #[inline(always)]
-pub fn has_link_header(scratch: &Scratch) -> bool {
+pub fn is_ethernet_header_resolved(scratch: &Scratch) -> bool {
     read_interface_mac(scratch.fib.ifindex) == Some(pack_mac(scratch.fib.smac))
 }
 
 /// Sends the packet to the next hop of the last FIB lookup, and returns the action.
 #[inline(always)]
 pub fn send_to_next_hop<F: Frame>(frame: &mut F, scratch: &mut Scratch) -> Result<i32, Verdict> {
-    if F::HOOK != Hook::Xdp && !has_link_header(scratch) {
+    if F::HOOK != Hook::Xdp && !is_ethernet_header_resolved(scratch) {
         // For IPv6, `bpf_fib_lookup` ignores a rule's `suppress_prefixlength`. A second lookup by the
         // kernel could then find a gateway that is not behind this interface.
         if scratch.route_dst.family() == Family::V6
@@ -228,7 +228,7 @@ pub fn resolve_next_hop(
     if fib_result != FibResult::Resolved
         && plan.verdict == Verdict::ForwardDsr
         && (BACKENDS.get(scratch.pending_stats.backend.index()))
-            .is_some_and(|backend| backend.is_plain_server())
+            .is_some_and(|backend| backend.is_external_server_without_snat())
     {
         return Ok(SlowPathStep::ForwardToUnresolvedServer.into_plan_with_verdict(plan.verdict));
     }
@@ -309,7 +309,7 @@ pub fn route_to_previous_vip_owner(
         return Ok(SlowPathStep::SendPacketTooBig.into_plan_with_verdict(Verdict::TooBig));
     }
     if is_via_gateway(scratch) {
-        scratch.times_forwarded_to_previous_owner = 1 + ctx.times_forwarded_to_previous_owner();
+        scratch.times_forwarded_to_previous_owner = 1 + ctx.hop_count_to_previous_vip_owners();
         return plan_encapsulation(ctx, headers, scratch, Verdict::Returned);
     }
     let device = egress_device_to_peer_node(scratch, fib_result)?;
@@ -323,7 +323,8 @@ pub fn route_to_previous_vip_owner(
         headers.payload_kind == PayloadKind::Ports && read_setting(Setting::OwnSourceMac) != 0;
     scratch.fib.smac = match may_omit_mark {
         true => device.mac,
-        false => device.source_mac_to_previous_vip_owner(ctx.times_forwarded_to_previous_owner()),
+        false => device
+            .source_mac_for_relay_to_previous_vip_owner(ctx.hop_count_to_previous_vip_owners()),
     };
     Ok(SlowPathStep::ForwardToPreviousOwner.into_plan_with_verdict(Verdict::Returned))
 }
@@ -346,7 +347,7 @@ fn egress_device_to_peer_node(
 /// here. Stores the route in [`Scratch::fib`] but preserves the MTU there, which the response may
 /// report.
 #[inline(always)]
-pub fn route_response_to_client(
+pub fn lookup_route_for_error_to_client(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -390,7 +391,7 @@ pub fn has_policy_routing_rules() -> bool {
 /// Routes an outgoing reply again, using its addresses after reverse NAT. Returns the TC action, or
 /// `None` if the frame is already on the right route.
 #[inline(always)]
-pub fn reroute_by_source<F: Frame>(frame: &mut F) -> Option<i32> {
+pub fn reroute_reply_by_source_address<F: Frame>(frame: &mut F) -> Option<i32> {
     let (headers, scratch) = (
         Headers::for_hook(F::HOOK).ok()?,
         Scratch::for_hook(F::HOOK).ok()?,
@@ -431,7 +432,7 @@ impl Context<'_> {
     /// Returns how many times (0, 1 or 2) Naru nodes have already passed this frame on to an
     /// earlier owner of its VIP, in search of the node where its connection started.
     #[inline(always)]
-    pub fn times_forwarded_to_previous_owner(&self) -> u32 {
+    pub fn hop_count_to_previous_vip_owners(&self) -> u32 {
         self.view.load(6).map_or(0, hops_to_previous_vip_owner)
     }
 
@@ -439,7 +440,7 @@ impl Context<'_> {
     /// lead back to the client.
     #[inline(always)]
     pub fn is_forwarded_by_peer(&self) -> bool {
-        self.is_dsr_from_peer() || self.times_forwarded_to_previous_owner() != 0
+        self.is_dsr_from_peer() || self.hop_count_to_previous_vip_owners() != 0
     }
 
     /// Returns whether the current hook may rewrite the frame, or `None` if the frame is not
@@ -450,7 +451,7 @@ impl Context<'_> {
     #[inline(always)]
     pub fn can_hook_rewrite_frame(&self) -> Option<bool> {
         if self.hook != Hook::Xdp {
-            return self.addressed_to_host.then_some(true);
+            return self.is_addressed_to_host.then_some(true);
         }
         // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
         let device = unsafe { DEVICES.get(self.ifindex) }?;
@@ -466,14 +467,14 @@ impl Context<'_> {
         // SAFETY: only one word is read.
         let device = || unsafe { DEVICES.get(self.ifindex) };
         self.hook == Hook::Xdp
-            || !self.has_flag(TcIndexFlag::Translated)
+            || !self.has_tc_index_flag(TcIndexFlag::Translated)
                 && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
     }
 
     /// Returns whether the packet arrived on an interface that Naru uses only to serve clients, such as
     /// a VPN interface. Such an interface has Naru's TC programs attached, but no entry in `DEVICES`.
     #[inline(always)]
-    pub fn is_on_side_interface(&self) -> bool {
+    pub fn is_on_client_only_interface(&self) -> bool {
         self.hook != Hook::Xdp
             && read_interface_mac(self.ifindex).is_none()
             && DEVICES.get_ptr(self.ifindex).is_none()

@@ -6,7 +6,7 @@ use lb_common::{
     device::{SECOND_FRAGMENT_MARKER, node_to_node_source_mac},
     flow::tcp_flag,
     tunnel::{
-        PORT, mss_limit_for_family, outer_udp_source_port, previous_owner_hops_from_outer_port,
+        PORT, mss_limit_for_family, outer_udp_source_port, previous_vip_owner_hops_from_outer_port,
     },
 };
 
@@ -163,7 +163,7 @@ pub fn decap<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     }
     let [dst_mac, src_mac]: [[u8; 6]; 2] = ctx.view.load(0).ok_or(Verdict::NotOurs)?;
     let previous_owner_hops =
-        previous_owner_hops_from_outer_port(Port::from_network_order(ports as u16));
+        previous_vip_owner_hops_from_outer_port(Port::from_network_order(ports as u16));
     frame.adjust_room_for_outer_headers(family, false)?;
     frame.write_bytes_at(
         0,

@@ -60,7 +60,7 @@ pub fn resolve_next_hop(
     match plan.next_step {
         // This step has a resolved neighbour, and has replaced the source MAC address.
         SlowPathStep::ForwardDsr => cache_next_hop(ctx, mode, scratch, 0),
-        _ if !fib::has_link_header(scratch) => {}
+        _ if !fib::is_ethernet_header_resolved(scratch) => {}
         SlowPathStep::RewriteAndForward => cache_next_hop(ctx, mode, scratch, 0),
         _ => cache_next_hop(ctx, mode, scratch, next_hop::NEEDS_ENCAP),
     }
@@ -188,7 +188,7 @@ pub fn resolve_client_next_hop(
 /// `resolve` computes the answer: the address, 0 for "unchanged", or `None` for a failure, which is not
 /// cached.
 #[inline(always)]
-pub fn resolve_mac_for_pod<'a>(
+pub fn resolve_dst_mac_for_packet_from_pod<'a>(
     ctx: Context<'a>,
     scratch: &mut Scratch,
     resolve: impl FnOnce(Context<'a>, &mut Scratch) -> Option<u64>,

@@ -3,7 +3,7 @@
 
 use lb_common::{
     Verdict,
-    internal::{NODE_VETH_MAC, NodeVeth},
+    internal::{HostTrafficVethPair, NODE_VETH_MAC},
 };
 
 use crate::{maps::NODE_VETH, packet::frame::Frame, support::scratch::Scratch};
@@ -11,8 +11,8 @@ use crate::{maps::NODE_VETH, packet::frame::Frame, support::scratch::Scratch};
 /// Returns the interface indices of the node veth, the veth pair on which the packets of the node's own
 /// processes are translated.
 #[inline(always)]
-pub fn read_node_veth() -> NodeVeth {
-    NodeVeth::from_word(NODE_VETH.get(0).copied().unwrap_or_default())
+pub fn read_node_veth_ifindexes() -> HostTrafficVethPair {
+    HostTrafficVethPair::from_word(NODE_VETH.get(0).copied().unwrap_or_default())
 }
 
 /// Delivers the packet to the host stack through the veth pair on which the node's own connections are
@@ -20,14 +20,14 @@ pub fn read_node_veth() -> NodeVeth {
 /// the TC action.
 #[inline(always)]
 pub fn deliver_to_stack<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
-    send_from_veth_end(frame, read_node_veth().nat_end_ifindex)
+    send_from_veth_end(frame, read_node_veth_ifindexes().nat_end_ifindex)
 }
 
 /// Redirects a packet of the node into the node veth, at whose other end a TC program applies NAT.
 /// Returns the TC action.
 #[inline(always)]
 pub fn redirect_to_node_veth_for_nat<F: Frame>(frame: &mut F) -> Result<i32, Verdict> {
-    send_from_veth_end(frame, read_node_veth().host_stack_end_ifindex)
+    send_from_veth_end(frame, read_node_veth_ifindexes().host_stack_end_ifindex)
 }
 
 #[inline(always)]

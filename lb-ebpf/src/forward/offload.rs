@@ -49,7 +49,10 @@ fn has_bypass_entry(tuple: &Tuple) -> bool {
 
 /// Returns the cached interface and MAC addresses for a packet that may bypass the host stack.
 #[inline(always)]
-pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &FastPathPacket) -> Option<EgressPath> {
+pub fn lookup_next_hop_for_stack_bypass(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+) -> Option<EgressPath> {
     if !is_host_stack_bypass_enabled() || packet.changes_tcp_state() {
         return None;
     }
@@ -67,7 +70,11 @@ pub fn lookup_bypass_next_hop(ctx: Context<'_>, packet: &FastPathPacket) -> Opti
 /// packets of the flow can skip the stack. Asks the agent to approve that if necessary. `to_pod` is
 /// true for a client's packet and false for a reply.
 #[inline(always)]
-pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) -> Option<()> {
+pub fn learn_next_hop_for_stack_bypass(
+    ctx: Context<'_>,
+    headers: &Headers,
+    to_pod: bool,
+) -> Option<()> {
     if !is_host_stack_bypass_enabled() || tcp_flag::changes_tcp_state(headers.tcp_flags) {
         return None;
     }
@@ -84,7 +91,7 @@ pub fn learn_bypass_next_hop(ctx: Context<'_>, headers: &Headers, to_pod: bool) 
     };
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
     let cached = unsafe { entry_ptr.read_volatile() };
-    let learned = cached.learn_egress_path(
+    let learned = cached.update_for_observed_egress_path(
         key,
         next_hop_cache::next_hop_cache_generation(),
         &observed,

@@ -75,7 +75,7 @@ pub fn plan_delivery_to_client(
 /// otherwise route the packet back into the bridge and send ICMP redirects, and conntrack would miss
 /// the replies, which are bridged.
 #[inline(always)]
-pub fn address_frame_to_bridged_backend<F: Frame>(
+pub fn set_dst_mac_if_backend_on_same_bridge<F: Frame>(
     frame: &mut F,
     headers: &mut Headers,
     scratch: &mut Scratch,
@@ -83,11 +83,11 @@ pub fn address_frame_to_bridged_backend<F: Frame>(
     if scratch.forwarding_mode != ForwardingMode::Local as u32 {
         return Ok(());
     }
-    let Some(mac) =
-        next_hop_cache::resolve_mac_for_pod(frame.context(), scratch, |ctx, scratch| {
-            find_mac_of_bridged_backend(ctx, headers, scratch)
-        })
-    else {
+    let Some(mac) = next_hop_cache::resolve_dst_mac_for_packet_from_pod(
+        frame.context(),
+        scratch,
+        |ctx, scratch| find_mac_of_bridged_backend(ctx, headers, scratch),
+    ) else {
         return Ok(());
     };
     // SAFETY: the helper gets this program's context. It fails only for another packet type.

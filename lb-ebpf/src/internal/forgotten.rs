@@ -25,7 +25,7 @@ pub fn has_untranslated_segment(tuple: &Tuple) -> bool {
 /// Returns whether a TCP segment has the same sequence and acknowledgment numbers as the untranslated
 /// segment that `UNKNOWN_SEGMENTS` has for its connection.
 #[inline(always)]
-pub fn is_retransmission(ctx: Context<'_>, headers: &Headers) -> bool {
+pub fn is_retransmission_of_untranslated_segment(ctx: Context<'_>, headers: &Headers) -> bool {
     let numbers = read_sequence_and_ack_numbers(ctx, headers.l4_offset());
     // SAFETY: the value is replaced as a whole.
     let remembered = unsafe { UNKNOWN_SEGMENTS.get(&headers.tuple) };

@@ -50,7 +50,9 @@ pub fn is_port_range_on_host_address(key: &Frontend) -> bool {
 /// Returns the index of the service that pods and the node's own processes reach at `frontend`, and the
 /// kind of the frontend. If a port range serves it, `frontend` becomes the key of that range.
 #[inline(always)]
-pub fn lookup_internal_service(frontend: &mut Frontend) -> Option<(u32, FrontendKind)> {
+pub fn lookup_service_index_and_frontend_kind(
+    frontend: &mut Frontend,
+) -> Option<(u32, FrontendKind)> {
     let service = lookup_service_index(frontend)?;
     let frontend = &*frontend;
     let loopback = Addr::loopback(frontend.addr.family());

@@ -60,7 +60,7 @@ pub fn may_packet_from_pod_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -
 /// Returns whether a packet to a pod may be a service's reply, because its tuple matches a fingerprint
 /// in `REPLIES`. False means that it certainly is not.
 #[inline(always)]
-pub fn may_be_reply(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
+pub fn may_be_reply_from_service(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
     has_reply_entry(&packet.tuple)
 }
 
@@ -94,7 +94,7 @@ pub fn lookup_flow_of_client_packet(
     let flow = Flow::from_entry(found.entry);
     let (origin, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
     scratch.translated = tuples.translated.copy_by_words();
-    if !flow.can_continue(now)
+    if !flow.is_unexpired_or_may_survive_reset(now)
         || headers.is_initial_syn() && flow.state.is_closing()
         || !table::is_fingerprint_unchanged(&FLOWS, found)
     {
@@ -136,7 +136,7 @@ pub fn lookup_flow_of_client_packet(
             if !headers.is_initial_syn() {
                 return Err(Verdict::TupleClash);
             }
-            scratch.internal_client.needs_other_source_port = 1;
+            scratch.internal_client.needs_source_port_translation = 1;
             return start_again;
         }
     }
@@ -168,7 +168,7 @@ pub fn resolve_requested_frontend(ctx: Context<'_>, headers: &Headers, scratch: 
         } = peer.frontend;
         *key = Frontend::new(addr, port, tuple.protocol);
         if frontend::lookup_service_index(key).is_some_and(|service| {
-            slots::find_backend_if_valid_for_udp_flows(service, backend).is_none()
+            slots::find_backend_if_udp_flows_may_stay(service, backend).is_none()
         }) {
             return;
         }
@@ -185,7 +185,7 @@ pub fn verify_udp_backend(headers: &Headers, scratch: &mut Scratch) -> Result<Pa
     let backend_id = scratch.pending_stats.backend;
     let is_current = frontend::lookup_service_index(&mut scratch.internal_client.frontend)
         .is_some_and(|service| {
-            slots::find_backend_if_valid_for_udp_flows(service, backend_id).is_some()
+            slots::find_backend_if_udp_flows_may_stay(service, backend_id).is_some()
         });
     if is_current {
         return Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch));
@@ -201,7 +201,7 @@ fn reset_scratch_for_packet(scratch: &mut Scratch) -> u32 {
     scratch.classification.arrival_time_ticks = now;
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
     scratch.forwarding_mode = ForwardingMode::Nat as u32;
-    scratch.internal_client.needs_other_source_port = 0;
+    scratch.internal_client.needs_source_port_translation = 0;
     now
 }
 

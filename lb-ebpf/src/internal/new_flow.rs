@@ -46,11 +46,11 @@ pub fn match_frontend(
         let is_forgotten = match is_from_pod {
             true => {
                 forgotten::has_untranslated_segment(tuple)
-                    && forgotten::is_retransmission(ctx, headers)
+                    && forgotten::is_retransmission_of_untranslated_segment(ctx, headers)
             }
             false => {
                 internal::is_frontend_alias_addr(&tuple.dst)
-                    || forgotten::is_retransmission(ctx, headers)
+                    || forgotten::is_retransmission_of_untranslated_segment(ctx, headers)
             }
         };
         if is_forgotten {
@@ -64,7 +64,7 @@ pub fn match_frontend(
         return Err(Verdict::NotOurs);
     }
     let Some((service, kind)) =
-        frontend::lookup_internal_service(&mut scratch.internal_client.frontend)
+        frontend::lookup_service_index_and_frontend_kind(&mut scratch.internal_client.frontend)
     else {
         return Ok(match is_from_pod {
             true => SlowPathStep::HandlePodIp.into_intermediate_plan(),
@@ -89,9 +89,9 @@ pub fn match_frontend(
         return Err(Verdict::NotOurs);
     }
     // The source of a forwarded packet may be the node's, in place of the client's.
-    let is_forwarded = !is_from_pod && ctx.has_flag(TcIndexFlag::Forwarded);
+    let is_forwarded = !is_from_pod && ctx.has_tc_index_flag(TcIndexFlag::Forwarded);
     // The flow would get the node's address, and pass neither the pod's nor the backend's policies.
-    if is_forwarded && ctx.has_flag(TcIndexFlag::MayBeFromPod) {
+    if is_forwarded && ctx.has_tc_index_flag(TcIndexFlag::MayBeFromPod) {
         return Err(Verdict::SourceDenied);
     }
     match kind {
@@ -143,7 +143,7 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
     classification.dst_address_roles = AddressRoles::default();
     classification.node_port = NodePortState::NONE;
     classification.is_dsr_from_peer_node = 0;
-    classification.is_from_side_interface = 0;
+    classification.is_from_non_announcing_client_interface = 0;
 }
 
 /// Handles a pod's SYN or datagram that is not addressed to a frontend. The packet passes unchanged,
@@ -165,7 +165,7 @@ pub fn handle_non_service_packet(
     set_matched_frontend(FrontendMapValue::NONE, scratch);
     scratch.selection.slot_table_index = FrontendMapValue::NONE.service_index();
     scratch.selection.sticky_backend_override = BackendId::POD_IP;
-    set_snat_address_with_port_remap(&headers.tuple.src, scratch);
+    set_snat_address_and_non_ephemeral_ports(&headers.tuple.src, scratch);
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
 }
 
@@ -195,18 +195,18 @@ pub fn prepare_dnat_flow(
     } else if backend.addr.nonzero_if_different(&tuple.src) == 0 {
         // A pod would not send the reply to its own address through its veth.
         let frontend_addr = scratch.internal_client.frontend.addr.copy_by_words();
-        set_snat_address_with_port_remap(&frontend_addr, scratch);
+        set_snat_address_and_non_ephemeral_ports(&frontend_addr, scratch);
     } else if backend.mode() != ForwardingMode::Local
         && let Some(pod) = find_pod_acting_as_gateway(ctx, headers, scratch)
     {
         // The backend's node may have no route to the clients of a VPN pod.
-        set_snat_address_with_port_remap(&pod, scratch);
-    } else if scratch.internal_client.needs_other_source_port == 0
+        set_snat_address_and_non_ephemeral_ports(&pod, scratch);
+    } else if scratch.internal_client.needs_source_port_translation == 0
         && flow::try_prepare_dnat_flow(headers, tagged_service, backend, now, scratch)
     {
         return Ok(delivery::plan_delivery_to_backend(tuple, scratch));
     } else {
-        set_snat_address_with_port_remap(&tuple.src, scratch);
+        set_snat_address_and_non_ephemeral_ports(&tuple.src, scratch);
     }
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
 }
@@ -239,12 +239,12 @@ fn select_snat_source_for_node_flow(
     scratch: &mut Scratch,
 ) -> Result<(), Verdict> {
     let is_local = backend.mode() == ForwardingMode::Local;
-    let hairpin_source = internal::node_hairpin_source(headers.tuple.family());
-    set_snat_address_with_port_remap(&hairpin_source, scratch);
+    let hairpin_source = internal::snat_addr_for_host_process_flows(headers.tuple.family());
+    set_snat_address_and_non_ephemeral_ports(&hairpin_source, scratch);
     if loopback::is_node_address(&backend.addr) {
         // The packets of another machine must not pass the node's firewall as loopback traffic.
-        if !ctx.has_flag(TcIndexFlag::Forwarded) {
-            set_snat_address_with_port_remap(&backend.addr, scratch);
+        if !ctx.has_tc_index_flag(TcIndexFlag::Forwarded) {
+            set_snat_address_and_non_ephemeral_ports(&backend.addr, scratch);
         }
         return Ok(());
     }
@@ -257,7 +257,7 @@ fn select_snat_source_for_node_flow(
         }
         Err(Verdict::NoDevice) if is_local && POD_VETHS.get_ptr(scratch.fib.ifindex).is_some() => {
             if let Some(source) = loopback::replace_loopback_source(&headers.tuple.src) {
-                set_snat_address_with_port_remap(source, scratch);
+                set_snat_address_and_non_ephemeral_ports(source, scratch);
             }
         }
         // The stack reports the error.
@@ -269,7 +269,7 @@ fn select_snat_source_for_node_flow(
 }
 
 #[inline(always)]
-fn set_snat_address_with_port_remap(addr: &Addr, scratch: &mut Scratch) {
+fn set_snat_address_and_non_ephemeral_ports(addr: &Addr, scratch: &mut Scratch) {
     scratch.internal_client.snat_source = SnatSource::remapping_port_only(addr.copy_by_words());
     scratch.internal_client.uses_ports_below_ephemeral_range = 1;
 }

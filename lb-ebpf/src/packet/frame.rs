@@ -36,7 +36,7 @@ pub struct Context<'a> {
     /// Bounds-checked access to the packet's bytes.
     pub view: PacketView<'a>,
     /// Whether the frame is addressed to this host (`PACKET_HOST`). Always false at XDP.
-    pub addressed_to_host: bool,
+    pub is_addressed_to_host: bool,
     /// Length of the link header in bytes, excluding VLAN tags. It is 0 at TC egress of an L3
     /// interface.
     pub link_header_len: usize,
@@ -311,7 +311,7 @@ impl Context<'_> {
 impl Context<'_> {
     /// Returns whether a flag is set in the packet's `tc_index`. Always false at XDP.
     #[inline(always)]
-    pub fn has_flag(&self, flag: TcIndexFlag) -> bool {
+    pub fn has_tc_index_flag(&self, flag: TcIndexFlag) -> bool {
         // SAFETY: the closure is called only at TC, where `raw` is an `__sk_buff`.
         let flags =
             || unsafe { (&raw const (*self.raw.cast::<__sk_buff>()).tc_index).read_volatile() };
@@ -333,7 +333,7 @@ impl Context<'_> {
 
     /// Sets `flag` in the packet's `tc_index`, and keeps the other flags. Does nothing at XDP.
     #[inline(always)]
-    pub fn add_flag(&self, flag: TcIndexFlag) {
+    pub fn add_tc_index_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(0, flag as u32);
     }
 
@@ -348,7 +348,7 @@ impl Context<'_> {
 
     /// Clears a flag in the packet's `tc_index`. Does nothing at XDP.
     #[inline(always)]
-    pub fn clear_flag(&self, flag: TcIndexFlag) {
+    pub fn clear_tc_index_flag(&self, flag: TcIndexFlag) {
         self.update_tc_index(flag as u32, 0);
     }
 

@@ -85,7 +85,7 @@ pub const fn ethertype_for(family: Family) -> u16 {
 
 /// Returns the type and code of ICMP's "fragmentation needed" or of ICMPv6's "packet too big".
 #[inline(always)]
-pub const fn too_big_type_and_code(family: Family) -> [u8; 2] {
+pub const fn icmp_too_big_type_and_code(family: Family) -> [u8; 2] {
     match family {
         Family::V4 => [3, 4],
         Family::V6 => [2, 0],

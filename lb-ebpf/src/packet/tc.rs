@@ -295,7 +295,7 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
             ifindex,
             hook: Self::HOOK,
             view,
-            addressed_to_host: pkt_type == PACKET_HOST,
+            is_addressed_to_host: pkt_type == PACKET_HOST,
             link_header_len: self.link_header_len,
         }
     }

@@ -74,7 +74,7 @@ impl Frame for XdpFrame {
             ifindex: self.ifindex,
             hook: Hook::Xdp,
             view: self.view(),
-            addressed_to_host: false,
+            is_addressed_to_host: false,
             link_header_len: ETH_HEADER_LEN,
         }
     }

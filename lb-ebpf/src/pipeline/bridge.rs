@@ -61,8 +61,8 @@ pub fn select_ingress_handling(frame: &mut TcFrame<false>) -> IngressHandling {
         frame.treat_as_delivered_by_bridge(port.untagged_frames_ifindex);
         return IngressHandling::HandleOnPort;
     }
-    if ctx.has_flag(select_handled_on_port_flag()) {
-        ctx.clear_flag(select_handled_on_port_flag());
+    if ctx.has_tc_index_flag(select_handled_on_bridge_port_flag()) {
+        ctx.clear_tc_index_flag(select_handled_on_bridge_port_flag());
         return IngressHandling::Pass;
     }
     IngressHandling::Handle
@@ -78,7 +78,7 @@ pub extern "C" fn naru_tc_record_sent_request(raw: *mut __sk_buff) -> i32 {
     if let Some(request) = parse_packet(frame.context())
         && is_virtual_ip(&request.tuple.dst)
     {
-        record_egress_port(&request.tuple.reversed(), read_bridge_port_ifindex(raw));
+        record_egress_bridge_port(&request.tuple.reversed(), read_bridge_port_ifindex(raw));
     }
     0
 }
@@ -94,13 +94,13 @@ pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
         && let Some(request) = parse_packet(frame.context())
         && request.is_tcp()
     {
-        record_egress_port(&request.tuple, read_bridge_port_ifindex(raw));
+        record_egress_bridge_port(&request.tuple, read_bridge_port_ifindex(raw));
     }
     0
 }
 
 #[inline(always)]
-fn record_egress_port(tuple: &Tuple, egress_port: u32) {
+fn record_egress_bridge_port(tuple: &Tuple, egress_port: u32) {
     // SAFETY: the value is one word, so it cannot be torn.
     if unsafe { BRIDGE_SHORTCUTS.get(tuple) } != Some(&egress_port) && !is_dry_run() {
         // If the insert fails, the next packet repeats it.
@@ -155,14 +155,16 @@ fn parse_packet(ctx: Context<'_>) -> Option<FastPathPacket> {
 /// bridge device.
 #[inline(always)]
 pub fn mark_as_handled_on_bridge_port(frame: &TcFrame<false>) {
-    frame.context().add_flag(select_handled_on_port_flag());
+    frame
+        .context()
+        .add_tc_index_flag(select_handled_on_bridge_port_flag());
 }
 
 /// Returns the `tc_index` flag with which this program marks a frame as handled on its bridge port. A
 /// control-plane node may run a second agent for the API server's address. Each agent has its own flag,
 /// because a port may have the program of only one of them.
 #[inline(always)]
-fn select_handled_on_port_flag() -> TcIndexFlag {
+fn select_handled_on_bridge_port_flag() -> TcIndexFlag {
     match SERVES_API_SERVER.load() {
         0 => TcIndexFlag::HandledOnBridgePort,
         _ => TcIndexFlag::HandledOnBridgePortForApiServer,

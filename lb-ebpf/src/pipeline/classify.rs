@@ -45,7 +45,7 @@ pub fn classify_ingress(
     if headers.payload_kind == PayloadKind::NeighbourDiscovery {
         return arp_ndp::plan_ndp_response(ctx, headers, scratch);
     }
-    if ctx.has_flag(TcIndexFlag::HostPortRestored) {
+    if ctx.has_tc_index_flag(TcIndexFlag::HostPortRestored) {
         return Err(Verdict::NotOurs);
     }
     // SAFETY: the value is one word, so it cannot be torn.
@@ -78,7 +78,7 @@ pub fn classify_ingress(
         arrival_time_ticks: now,
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
-        is_from_side_interface: 0,
+        is_from_non_announcing_client_interface: 0,
     };
     match headers.payload_kind {
         PayloadKind::Ports => {
@@ -147,7 +147,7 @@ pub fn classify_ingress(
                 // packet to the VIP's owner.
                 if usage.contains(AddressRoles::VIP_SNAT_REPLIES)
                     && !usage.contains(AddressRoles::HOST)
-                    && ctx.is_on_side_interface()
+                    && ctx.is_on_client_only_interface()
                 {
                     return Err(Verdict::NotOurs);
                 }
@@ -157,7 +157,7 @@ pub fn classify_ingress(
                 && let Some(plan) = host_flow::track_inbound_host_packet(
                     ctx,
                     headers,
-                    (false, select_pass_through_direction(headers, usage)),
+                    (false, select_host_flow_cache_direction(headers, usage)),
                     scratch,
                 )
             {
@@ -210,7 +210,7 @@ fn may_be_reply_of_unreplicated_flow(headers: &Headers, scratch: &mut Scratch) -
 /// The cache entry lets later packets of the connection pass to the host stack without lookups. Returns
 /// `None` if nothing may be cached, because the next packet may need different handling.
 #[inline(always)]
-fn select_pass_through_direction(
+fn select_host_flow_cache_direction(
     headers: &Headers,
     usage: AddressRoles,
 ) -> Option<PassThroughDirection> {
@@ -279,7 +279,7 @@ pub fn fill_scratch_for_matched_frontend(
         arrival_time_ticks: flow::flow_clock_now(),
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
-        is_from_side_interface: 0,
+        is_from_non_announcing_client_interface: 0,
     };
     Some(())
 }
@@ -301,7 +301,7 @@ pub fn classify_egress(
 ) -> Result<PacketPlan, Verdict> {
     let now = flow::flow_clock_now();
     if headers.payload_kind == PayloadKind::IcmpError {
-        if !ctx.has_flag(TcIndexFlag::SkipHostTracking)
+        if !ctx.has_tc_index_flag(TcIndexFlag::SkipHostTracking)
             && let Some(plan) = host_flow::plan_outbound_host_icmp_error(headers, now, scratch)
         {
             return Ok(plan);
@@ -326,7 +326,7 @@ pub fn classify_egress(
     } else {
         // An inherited connection is already established.
         if headers.tcp_flags & tcp_flag::SYN != 0
-            || !local_backend::is_connection_from_before_upgrade(source, &headers.tuple)
+            || !local_backend::may_connection_predate_naru_upgrade(source, &headers.tuple)
         {
             // The backend may be the host itself.
             scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later
@@ -340,7 +340,7 @@ pub fn classify_egress(
     }
     // While a VIP moves, a hash may send a connection to the wrong backend for a moment.
     if tcp_flag::is_rst_without_ack(headers.tcp_flags)
-        && flow::are_resets_suppressed(&scratch.translated.src, now)
+        && flow::are_tcp_resets_suppressed(&scratch.translated.src, now)
     {
         return Err(Verdict::RefusalSuppressed);
     }

@@ -18,7 +18,7 @@ use crate::{
         simple,
         tc::TcFrame,
     },
-    support::{addresses::is_ruled_out_by_address_filter, counters},
+    support::{addresses::is_absent_from_address_bloom_filter, counters},
 };
 
 /// Drops a TCP segment from a server in mode `dnat` if its flow's entry may still be on its way from
@@ -43,7 +43,7 @@ pub extern "C" fn naru_tc_hold_early_reply(raw: *mut __sk_buff) -> i32 {
 fn is_reply_awaiting_flow_replication(ctx: Context<'_>) -> Option<bool> {
     let network = simple::parse_ip_header(ctx)?;
     // The filter of TC egress has the addresses of the local backends.
-    if is_ruled_out_by_address_filter(Hook::TcEgress, &network.src) {
+    if is_absent_from_address_bloom_filter(Hook::TcEgress, &network.src) {
         return None;
     }
     // SAFETY: the value is one word, so it cannot be torn.
@@ -56,7 +56,7 @@ fn is_reply_awaiting_flow_replication(ctx: Context<'_>) -> Option<bool> {
     let tuple = &packet.tuple;
     let backend = flow::lookup_backend(local_backend::lookup_by_reply_source(tuple)?.backend)?;
     Some(
-        backend.is_plain_server()
+        backend.is_external_server_without_snat()
             && entry::find_reply_entry(tuple).is_none()
             && !pod_ip::has_live_direct_pod_connection(tuple, now)
             // The node masquerades the connections of its pods.

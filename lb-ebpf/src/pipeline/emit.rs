@@ -34,7 +34,7 @@ pub fn execute_plan<F: Frame>(
     let needs_route_to_client =
         is_error_response && !headers.has_vlan_tag() && frame.context().is_forwarded_by_peer();
     if needs_route_to_client {
-        fib::route_response_to_client(frame.context(), headers, scratch)?;
+        fib::lookup_route_for_error_to_client(frame.context(), headers, scratch)?;
     }
     match plan.next_step {
         SlowPathStep::RewriteAndPass
@@ -59,7 +59,7 @@ pub fn execute_plan<F: Frame>(
             }
             if !decrement_ttl {
                 if F::HOOK == Hook::TcIngress {
-                    frame.context().add_flag(TcIndexFlag::Translated);
+                    frame.context().add_tc_index_flag(TcIndexFlag::Translated);
                 }
                 *action = F::PASS;
                 return Ok(plan.verdict);

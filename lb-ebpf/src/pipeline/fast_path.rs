@@ -21,7 +21,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         attempts, entry, flow,
-        host_cache::{self, HostCacheSlot},
+        host_cache::{self, PassThroughCacheSlot},
         host_flow, syn_flood,
         table::{self, Prefetch},
     },
@@ -35,7 +35,7 @@ use crate::{
     },
     pipeline::classify,
     service::{port_range, slots},
-    support::{addresses::is_ruled_out_by_address_filter, block, counters, scratch::Scratch},
+    support::{addresses::is_absent_from_address_bloom_filter, block, counters, scratch::Scratch},
 };
 
 /// A return value of the fast path in place of an XDP or TC action: the packet is for a service. It is
@@ -60,12 +60,12 @@ struct ForwardingDecision {
     client_port: Port,
 }
 
-/// Runs the fast path. Returns the XDP or TC action, one of the `ACTION_*` values if work remains, or
-/// `None` if the packet needs the slow path.
+/// Runs the fast path. Returns `None` if the packet needs the slow path. Otherwise returns either the
+/// XDP or TC action, or an `ACTION_*` value that asks the caller to rewrite or encapsulate the packet.
 #[inline(always)]
 pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     let network = parse_ip_header(ctx)?;
-    if is_ruled_out_by_address_filter(F::HOOK, &network.dst) {
+    if is_absent_from_address_bloom_filter(F::HOOK, &network.dst) {
         let bytes = network.ip_packet_end_offset as u64;
         counters::count_verdict(F::HOOK, Verdict::NotOurs, bytes);
         return Some(F::PASS as u32);
@@ -81,24 +81,33 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
         Some(value) => value,
         None if tuple.dst_port == tunnel::PORT => return None,
         // Ranges come last, so that they cost the replies of other services nothing.
-        None => match entry::find_reply_entry_with_prefetch(tuple, select_prefetch(F::HOOK)) {
-            Some(reply) => return reverse_nat_remote_backend_reply(ctx, &packet, &reply, own_mac),
-            None if classify::is_dhcp_reply(tuple) => return None,
-            None => match find_verdict_of_host_packet(F::HOOK, &packet) {
-                Some(verdict) => {
-                    counters::count_verdict(F::HOOK, verdict, packet.ip_packet_end_offset as u64);
-                    return Some(F::PASS as u32);
+        None => {
+            match entry::find_reply_entry_with_prefetch(tuple, select_flow_bucket_prefetch(F::HOOK))
+            {
+                Some(reply) => {
+                    return reverse_nat_remote_backend_reply(ctx, &packet, &reply, own_mac);
                 }
-                None => port_range::lookup_range(frontend)?,
-            },
-        },
+                None if classify::is_dhcp_reply(tuple) => return None,
+                None => match find_cached_verdict_for_host_flow(F::HOOK, &packet) {
+                    Some(verdict) => {
+                        counters::count_verdict(
+                            F::HOOK,
+                            verdict,
+                            packet.ip_packet_end_offset as u64,
+                        );
+                        return Some(F::PASS as u32);
+                    }
+                    None => port_range::lookup_range(frontend)?,
+                },
+            }
+        }
     };
     if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
     }
     let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
         Some(decision)
-            if attempts::must_sample_stateless_packet(ctx, &packet, decision.backend) =>
+            if attempts::needs_slow_path_for_attempt_sampling(ctx, &packet, decision.backend) =>
         {
             return hand_over_to_slow_path(ctx, &packet, frontend_value);
         }
@@ -144,7 +153,7 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
 /// At TC, the network stack competes for TLB entries. Prefetching the second bucket's page in every
 /// lookup then costs more than the cache misses of the few lookups that need that bucket.
 #[inline(always)]
-const fn select_prefetch(hook: Hook) -> Prefetch {
+const fn select_flow_bucket_prefetch(hook: Hook) -> Prefetch {
     match hook {
         Hook::Xdp => Prefetch::BothBuckets,
         _ => Prefetch::FirstBucket,
@@ -154,13 +163,13 @@ const fn select_prefetch(hook: Hook) -> Prefetch {
 /// Returns the verdict to count if `HOST_CACHE` says that the packet belongs to one of the host's own
 /// connections and may pass unchanged. Returns `None` otherwise, and always at XDP.
 #[inline(always)]
-fn find_verdict_of_host_packet(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
+fn find_cached_verdict_for_host_flow(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
     if hook == Hook::Xdp
         || !host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
     {
         return None;
     }
-    HostCacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()
+    PassThroughCacheSlot::locate(&packet.tuple, flow::flow_clock_now())?.find_inbound_verdict()
 }
 
 /// Returns whether the fast path may change a frame that is addressed to `dst_mac`.
@@ -171,9 +180,9 @@ fn may_rewrite_frame(ctx: Context<'_>, dst_mac: u64) -> bool {
             fib::read_cached_device(ctx.ifindex).is_native_xdp_with_mac(ctx.ifindex, dst_mac)
         }
         _ => {
-            ctx.addressed_to_host
+            ctx.is_addressed_to_host
                 && !ctx.has_vlan_tag_in_skb()
-                && !ctx.has_flag(TcIndexFlag::HostPortRestored)
+                && !ctx.has_tc_index_flag(TcIndexFlag::HostPortRestored)
         }
     }
 }
@@ -255,7 +264,13 @@ fn drop_flood_syn_or_defer_to_slow_path<F: Frame>(
     frontend: FrontendMapValue,
 ) -> Option<u32> {
     let (service, now) = (frontend.service_index(), flow::flow_clock_now());
-    if syn_flood::must_await_retransmission(ctx, packet.l4_offset, &packet.tuple, service, now) {
+    if syn_flood::must_drop_syn_until_retransmitted(
+        ctx,
+        packet.l4_offset,
+        &packet.tuple,
+        service,
+        now,
+    ) {
         let bytes = packet.ip_packet_end_offset as u64;
         counters::count_verdict(F::HOOK, Verdict::SynFlood, bytes);
         return Some(F::DROP as u32);
@@ -295,7 +310,7 @@ fn choose_backend_by_flow_entry(
     let found = table::find_entry_with_prefetch(
         &FLOWS,
         &table::flow_key(&packet.tuple),
-        select_prefetch(hook),
+        select_flow_bucket_prefetch(hook),
     )?;
     let flow = Flow::from_entry(found.entry);
     if flow.is_expired(now) || flow.state.is_closing() {
@@ -329,7 +344,7 @@ fn choose_backend_by_flow_entry(
     // backend is local, and so may one from a side interface to a plain server.
     if is_nat
         && mode == ForwardingMode::Local
-        && (flow.snat_addr_cache_index != 0 || backend.is_plain_server())
+        && (flow.snat_addr_cache_index != 0 || backend.is_external_server_without_snat())
     {
         return None;
     }
@@ -417,7 +432,7 @@ pub fn can_ignore_packet_on_l3_device(ctx: &TcContext) -> bool {
         6 => view.load(24).map(Addr::from_words),
         _ => None,
     };
-    dst.is_some_and(|dst| is_ruled_out_by_address_filter(Hook::Xdp, &dst))
+    dst.is_some_and(|dst| is_absent_from_address_bloom_filter(Hook::Xdp, &dst))
 }
 
 /// Applies DNAT towards a local backend, which sees the source port `client_port`.
@@ -428,7 +443,7 @@ fn forward_to_local_backend<F: Frame>(
     client_port: Port,
     backend: &Backend,
 ) -> Option<u32> {
-    ctx.add_flag(TcIndexFlag::Translated);
+    ctx.add_tc_index_flag(TcIndexFlag::Translated);
     if ctx.can_rewrite_in_place() {
         let is_rewritten = packet.rewrite_to_local_backend(ctx.view, client_port, backend);
         return is_rewritten.then_some(F::PASS as u32);

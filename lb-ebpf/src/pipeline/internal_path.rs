@@ -105,7 +105,7 @@ veth_stage!(
 veth_stage!(
     bridge_to_backend = naru_veth_bridge_to_backend,
     |frame, headers, scratch| {
-        delivery::address_frame_to_bridged_backend(frame, headers, scratch)
+        delivery::set_dst_mac_if_backend_on_same_bridge(frame, headers, scratch)
             .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
     }
 );
@@ -132,7 +132,7 @@ veth_stage!(
 /// service's flow or starts one. Returns the TC action.
 #[inline(always)]
 pub fn translate_packet_from_pod_or_node(frame: &mut VethFrame) -> i32 {
-    let ends = node_veth::read_node_veth();
+    let ends = node_veth::read_node_veth_ifindexes();
     if frame.context().ifindex == ends.host_stack_end_ifindex {
         return deliver_on_loopback(frame).unwrap_or(VethFrame::PASS);
     }
@@ -252,16 +252,16 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
 #[inline(always)]
 pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
     if frame.context().ifindex == LOOPBACK_IFINDEX {
-        return Some(divert_from_loopback(frame).unwrap_or(VethFrame::PASS));
+        return Some(divert_from_loopback_to_node_veth(frame).unwrap_or(VethFrame::PASS));
     }
     // The alias prefixes are routed, so other machines could reach them through this node.
-    if frame.context().ifindex == node_veth::read_node_veth().host_stack_end_ifindex {
+    if frame.context().ifindex == node_veth::read_node_veth_ifindexes().host_stack_end_ifindex {
         let ingress = frame.context().ingress_ifindex();
         if ingress != 0 {
             frame.context().set_flag(TcIndexFlag::Forwarded);
             // A new pod sends before the agent knows its interface, so the map lists the others.
             if PODLESS_DEVICES.get_ptr(ingress).is_none() {
-                frame.context().add_flag(TcIndexFlag::MayBeFromPod);
+                frame.context().add_tc_index_flag(TcIndexFlag::MayBeFromPod);
             }
         }
         return Some(match offload::is_from_attached_interface(frame.context()) {
@@ -294,7 +294,7 @@ fn apply_reverse_nat(
 /// traffic. This applies to a packet for an alias (a frontend's substitute address), and to a local
 /// server's reply to such a packet. Returns the TC action, or `Err` for any other packet.
 #[inline(always)]
-fn divert_from_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
+fn divert_from_loopback_to_node_veth(frame: &mut VethFrame) -> Result<i32, Verdict> {
     if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
         let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
         parse_if_unparsed(frame, remaining_work)?;
@@ -326,7 +326,7 @@ fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
 /// connection has lost its NAT state. A packet for an alias gets here if its socket names the egress
 /// interface, which overrides the route for aliases.
 #[inline(always)]
-pub fn divert_packet_for_cluster_ip(ctx: Context<'_>) -> Option<i32> {
+pub fn divert_cluster_ip_packet_to_node_veth(ctx: Context<'_>) -> Option<i32> {
     let action = naru_tc_divert_cluster_ip(ctx.raw.cast());
     (action != VethFrame::PASS).then_some(action)
 }
@@ -338,7 +338,7 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     let ctx = frame.context();
     let is_diverted = simple::read_destination(ctx.view)
         .is_some_and(|dst| internal::is_frontend_alias_addr(&dst) || frontend::is_cluster_ip(&dst))
-        && !ctx.has_flag(TcIndexFlag::SkipHostTracking)
+        && !ctx.has_tc_index_flag(TcIndexFlag::SkipHostTracking)
         && !offload::is_from_attached_interface(ctx);
     match is_diverted {
         true => node_veth::redirect_to_node_veth_for_nat(frame).unwrap_or(VethFrame::PASS),

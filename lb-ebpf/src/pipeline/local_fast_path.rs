@@ -7,7 +7,7 @@ use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, HostCacheSlot, PassThroughDirection},
+        host_cache::{self, PassThroughCacheSlot, PassThroughDirection},
         local_backend,
     },
     forward::{fib, gue, offload},
@@ -16,7 +16,7 @@ use crate::{
         headers::Headers,
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
     },
-    support::{addresses::is_ruled_out_by_address_filter, counters, scratch::Scratch},
+    support::{addresses::is_absent_from_address_bloom_filter, counters, scratch::Scratch},
 };
 
 /// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or
@@ -24,16 +24,18 @@ use crate::{
 #[inline(always)]
 pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
     let packet = parse_local_backend_packet(frame.context(), |network| network.dst)?;
-    if packet.ttl <= 1 || !frame.context().addressed_to_host {
+    if packet.ttl <= 1 || !frame.context().is_addressed_to_host {
         return None;
     }
-    let Some(next_hop) = offload::lookup_bypass_next_hop(frame.context(), &packet) else {
+    let Some(next_hop) = offload::lookup_next_hop_for_stack_bypass(frame.context(), &packet) else {
         // The address filter also has the node's address if a backend is in the node's network. Tuples
         // rarely clash with TCP, whose short connections would pay for the lookup.
         if packet.is_tcp()
             || local_backend::lookup_by_reply_source(&packet.tuple.reversed()).is_some()
         {
-            frame.context().add_flag(TcIndexFlag::AddressedToBackend);
+            frame
+                .context()
+                .add_tc_index_flag(TcIndexFlag::AddressedToBackend);
         }
         return None;
     };
@@ -64,18 +66,21 @@ pub enum EgressFastPathOutcome {
 #[inline(always)]
 pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
     let network = parse_ip_header(frame.context())?;
-    let may_be_reply = !is_ruled_out_by_address_filter(Hook::TcEgress, &network.src);
+    let may_be_reply_from_service =
+        !is_absent_from_address_bloom_filter(Hook::TcEgress, &network.src);
     // The XDP address filter contains every address that Naru uses.
-    let may_need_tracking = !frame.context().has_flag(TcIndexFlag::SkipHostTracking)
-        && !is_ruled_out_by_address_filter(Hook::Xdp, &network.src);
-    if !may_be_reply && !may_need_tracking {
+    let may_need_tracking = !frame
+        .context()
+        .has_tc_index_flag(TcIndexFlag::SkipHostTracking)
+        && !is_absent_from_address_bloom_filter(Hook::Xdp, &network.src);
+    if !may_be_reply_from_service && !may_need_tracking {
         return Some(count_non_service_packet(
             network.ip_packet_end_offset,
             EgressFastPathOutcome::Pass,
         ));
     }
     let packet = parse_l4_header(frame.context().view, &network)?;
-    if may_be_reply {
+    if may_be_reply_from_service {
         if packet.changes_tcp_state() {
             offload::clear_bypass_entry_on_syn(&packet);
         }
@@ -89,7 +94,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
         }
     }
     if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
-        && HostCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
+        && PassThroughCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
             .is_some_and(|slot| slot.is_pass_through_cached(PassThroughDirection::Outbound))
     {
         return Some(count_non_service_packet(
@@ -97,7 +102,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
             EgressFastPathOutcome::Pass,
         ));
     }
-    if may_be_reply {
+    if may_be_reply_from_service {
         return None;
     }
     packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
@@ -164,7 +169,7 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
     if packet.ttl <= 1 {
         return None;
     }
-    let next_hop = offload::lookup_bypass_next_hop(frame.context(), &packet)?;
+    let next_hop = offload::lookup_next_hop_for_stack_bypass(frame.context(), &packet)?;
     if !offload::may_pod_bypass_stack(frame.context()) {
         return None;
     }
@@ -187,13 +192,13 @@ pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
     let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
     if packet.changes_tcp_state() {
         offload::clear_bypass_entry_on_syn(&packet);
-    } else if ctx.has_flag(TcIndexFlag::AddressedToBackend)
+    } else if ctx.has_tc_index_flag(TcIndexFlag::AddressedToBackend)
         && offload::is_from_attached_interface(ctx)
         && offload::may_pod_bypass_stack(ctx)
     {
         let headers = Headers::for_hook(Hook::TcEgress).ok()?;
         packet.copy_to_headers(headers);
-        offload::learn_bypass_next_hop(ctx, headers, true)?;
+        offload::learn_next_hop_for_stack_bypass(ctx, headers, true)?;
     }
     Some(())
 }
@@ -205,7 +210,8 @@ fn parse_local_backend_packet(
     ctx: Context<'_>,
     select_addr: impl Fn(&FastPathIpHeader) -> Addr,
 ) -> Option<FastPathPacket> {
-    let network = parse_ip_header(ctx)
-        .filter(|network| !is_ruled_out_by_address_filter(Hook::TcEgress, &select_addr(network)))?;
+    let network = parse_ip_header(ctx).filter(|network| {
+        !is_absent_from_address_bloom_filter(Hook::TcEgress, &select_addr(network))
+    })?;
     parse_l4_header(ctx.view, &network)
 }

@@ -10,7 +10,7 @@ use lb_common::{Hook, Tuple};
 use crate::{
     conntrack::{
         flow,
-        host_cache::{self, HostCacheSlot, PassThroughDirection},
+        host_cache::{self, PassThroughCacheSlot, PassThroughDirection},
     },
     forward::offload,
     internal::lookup,
@@ -22,7 +22,7 @@ use crate::{
     },
     pipeline::stage::mark_as_used,
     support::{
-        addresses::{is_ruled_out_by_address_filter, is_virtual_ip},
+        addresses::{is_absent_from_address_bloom_filter, is_virtual_ip},
         scratch::Scratch,
     },
 };
@@ -43,7 +43,7 @@ pub enum PodFastPathOutcome {
 
 impl PodFastPathOutcome {
     #[inline(always)]
-    const fn from_number(number: u32) -> Self {
+    const fn from_discriminant(number: u32) -> Self {
         match number {
             0 => Self::Pass,
             1 => Self::Untranslated,
@@ -57,7 +57,7 @@ impl PodFastPathOutcome {
 /// work that remains.
 #[inline(always)]
 pub fn classify_packet_from_pod(ctx: Context<'_>) -> PodFastPathOutcome {
-    PodFastPathOutcome::from_number(naru_veth_classify_packet_from_pod(ctx.raw.cast()))
+    PodFastPathOutcome::from_discriminant(naru_veth_classify_packet_from_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
@@ -78,7 +78,7 @@ extern "C" fn naru_veth_classify_packet_from_pod(raw: *mut __sk_buff) -> u32 {
 /// NAT, and parses its headers if so. Returns the work that remains.
 #[inline(always)]
 pub fn classify_packet_to_pod(ctx: Context<'_>) -> PodFastPathOutcome {
-    PodFastPathOutcome::from_number(naru_veth_classify_packet_to_pod(ctx.raw.cast()))
+    PodFastPathOutcome::from_discriminant(naru_veth_classify_packet_to_pod(ctx.raw.cast()))
 }
 
 #[unsafe(no_mangle)]
@@ -86,13 +86,13 @@ pub fn classify_packet_to_pod(ctx: Context<'_>) -> PodFastPathOutcome {
 extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
     let may_teach_bypass = |ctx, packet: &FastPathPacket| {
-        !is_ruled_out_by_address_filter(Hook::TcEgress, &packet.tuple.dst)
+        !is_absent_from_address_bloom_filter(Hook::TcEgress, &packet.tuple.dst)
             && offload::is_from_attached_interface(ctx)
     };
     classify_pod_packet(
         frame.context(),
         PassThroughDirection::ToPod,
-        lookup::may_be_reply,
+        lookup::may_be_reply_from_service,
         may_teach_bypass,
     ) as u32
 }
@@ -113,7 +113,7 @@ fn classify_pod_packet<'a>(
         return PodFastPathOutcome::Unparsed;
     };
     let slot = match host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags) {
-        true => HostCacheSlot::locate(&packet.tuple, flow::flow_clock_now()),
+        true => PassThroughCacheSlot::locate(&packet.tuple, flow::flow_clock_now()),
         false => None,
     };
     if slot
@@ -155,7 +155,7 @@ extern "C" fn naru_veth_invalidate_caches_for_new_flow() -> u32 {
     let now = flow::flow_clock_now();
     let tuples: [&Tuple; 3] = [&headers.tuple, &scratch.translated, &scratch.reply_tuple];
     for tuple in tuples {
-        host_cache::update_after_packet(tuple, now, None);
+        host_cache::update_pass_through_cache(tuple, now, None);
     }
     // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
     offload::clear_bypass_entry(&scratch.reply_tuple);

@@ -319,7 +319,9 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
     const HOOK: Hook = Hook::TcEgress;
     let scratch = Scratch::for_hook(HOOK)?;
     if core::mem::take(&mut scratch.may_be_hosts_own_connection) == 0
-        || frame.context().has_flag(TcIndexFlag::SkipHostTracking)
+        || frame
+            .context()
+            .has_tc_index_flag(TcIndexFlag::SkipHostTracking)
     {
         return Ok(());
     }
@@ -393,7 +395,7 @@ extern "C" fn naru_tc_reroute_by_source(raw: *mut __sk_buff) -> u32 {
     {
         scratch.rev_nat_applied = 0;
         if fib::has_policy_routing_rules() {
-            action = fib::reroute_by_source(frame);
+            action = fib::reroute_reply_by_source_address(frame);
         }
     }
     action.unwrap_or(TcFrame::<true>::PASS) as u32
@@ -416,10 +418,12 @@ extern "C" fn naru_tc_fast_path_egress(raw: *mut __sk_buff) -> u32 {
 extern "C" fn naru_tc_reroute_or_learn_next_hop(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     let action = if fib::has_policy_routing_rules() {
-        fib::reroute_by_source(frame)
+        fib::reroute_reply_by_source_address(frame)
     } else {
         let headers = Headers::for_hook(Hook::TcEgress).ok();
-        headers.and_then(|headers| offload::learn_bypass_next_hop(frame.context(), headers, false));
+        headers.and_then(|headers| {
+            offload::learn_next_hop_for_stack_bypass(frame.context(), headers, false)
+        });
         None
     };
     action.unwrap_or(TcFrame::<true>::PASS) as u32

@@ -30,14 +30,14 @@ use crate::{
 /// counted here, and must be passed on to that device. Also removes the priority tag (VLAN ID 0) from
 /// an ARP or NDP request for a VIP.
 #[inline(always)]
-pub fn check_tagged_for_attached_vlan_at_xdp(raw: *mut xdp_md) -> bool {
+pub fn should_pass_to_vlan_device_at_xdp(raw: *mut xdp_md) -> bool {
     naru_xdp_vlan_tag(raw) != 0
 }
 
 /// Returns whether a packet at TC is tagged for a VLAN device that Naru is attached to, and counts the
 /// packet if so. At TC, the outer VLAN tag is in the skb metadata, not in the frame.
 #[inline(always)]
-pub fn is_left_to_vlan_device(ctx: Context<'_>, hook: Hook) -> bool {
+pub fn should_pass_to_vlan_device_at_tc(ctx: Context<'_>, hook: Hook) -> bool {
     ctx.has_vlan_tag_in_skb()
         && naru_tc_vlan_tag(ctx.raw.cast(), (hook == Hook::TcEgress).into()) != 0
 }
@@ -52,7 +52,7 @@ extern "C" fn naru_xdp_vlan_tag(raw: *mut xdp_md) -> u32 {
     };
     let id = u16::from_be(control) & ID_MASK;
     if id == 0 {
-        let _ = untag_request_for_vip(frame);
+        let _ = untag_arp_ndp_request_for_vip(frame);
         return 0;
     }
     if !is_vlan_attached(ctx.ifindex, id) {
@@ -88,9 +88,9 @@ fn is_vlan_attached(parent: u32, id: u16) -> bool {
 /// this node announces. Such a frame belongs to the untagged network, and the responder reads only
 /// untagged frames. Returns `None` for any other frame, which stays unchanged.
 #[inline(always)]
-fn untag_request_for_vip(frame: &mut XdpFrame) -> Option<()> {
+fn untag_arp_ndp_request_for_vip(frame: &mut XdpFrame) -> Option<()> {
     let (ctx, scratch) = (frame.context(), Scratch::for_hook(Hook::Xdp).ok()?);
-    if !arp_ndp::is_tagged_request_for_vip(ctx, scratch) {
+    if !arp_ndp::is_vlan_tagged_request_for_vip(ctx, scratch) {
         return None;
     }
     let macs: [u32; 3] = ctx.view.load(0)?;

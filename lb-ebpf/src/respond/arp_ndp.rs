@@ -83,7 +83,7 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
 /// Returns whether a frame with one VLAN tag is an ARP request or neighbour solicitation for a VIP
 /// that this node announces on the interface. It does not validate the request.
 #[inline(always)]
-pub fn is_tagged_request_for_vip(ctx: Context<'_>, scratch: &mut Scratch) -> bool {
+pub fn is_vlan_tagged_request_for_vip(ctx: Context<'_>, scratch: &mut Scratch) -> bool {
     let Some(addr) = read_target_of_tagged_request(ctx.view) else {
         return false;
     };

@@ -18,7 +18,7 @@ use crate::{
         protocol::{
             DEFAULT_TTL, IPV4_CHECKSUM_OFFSET, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
             address_offsets, checksum_offset_in_l4_header, icmp_protocol_for,
-            too_big_type_and_code,
+            icmp_too_big_type_and_code,
         },
         view::WireValue,
     },
@@ -56,7 +56,7 @@ pub fn plan_inbound_icmp_error(
         .dst_address_roles
         .contains(AddressRoles::VIP)
         && is_tcp
-        && new_flow::try_set_previous_vip_owner_as_dst(ctx, headers, scratch)
+        && new_flow::try_prepare_forward_to_previous_vip_owner(ctx, headers, scratch)
     {
         return Ok(SlowPathStep::ForwardToPreviousOwner.into_plan_with_verdict(Verdict::Returned));
     }
@@ -75,7 +75,7 @@ fn try_relay_pmtu_error_to_peer_node(
     scratch: &mut Scratch,
 ) -> bool {
     let type_and_code = ctx.view.load::<[u8; 2]>(headers.l4_offset());
-    if type_and_code != Some(too_big_type_and_code(headers.tuple.family())) {
+    if type_and_code != Some(icmp_too_big_type_and_code(headers.tuple.family())) {
         return false;
     }
     // SAFETY: entries are replaced as a whole, and rarely. A torn read would lose this error.
@@ -83,8 +83,8 @@ fn try_relay_pmtu_error_to_peer_node(
         return false;
     };
     scratch.route_dst = match ctx.is_dsr_from_peer() {
-        true => relay.next_node,
-        false => relay.first_node,
+        true => relay.target_for_errors_from_nodes,
+        false => relay.target_for_errors_from_routers,
     };
     scratch.translated = headers.tuple;
     // A forged error would otherwise cost one packet for each node.

@@ -34,7 +34,7 @@ pub fn redirect_test_syn_to_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
         ETHERTYPE_IPV6
     };
     frame.write_and_update_skb_csum(12, ether_type).ok()?;
-    frame.context().add_flag(TcIndexFlag::PathProbe);
+    frame.context().add_tc_index_flag(TcIndexFlag::PathProbe);
     // SAFETY: the helper takes only integers.
     Some(unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) } as i32)
 }
@@ -71,7 +71,7 @@ pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
     let [_, dst_port]: [u16; 2] = ctx.view.load(ip.l4_offset)?;
     if ip.protocol != Protocol::Udp as u8
         || dst_port != tunnel::PORT.network_order()
-        || !ctx.addressed_to_host
+        || !ctx.is_addressed_to_host
     {
         return None;
     }

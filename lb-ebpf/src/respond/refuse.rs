@@ -9,8 +9,8 @@ use crate::{
         frame::Frame,
         headers::{FragmentKind, Headers, PayloadKind},
         protocol::{
-            ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_protocol_for, ip_header_len, is_unicast,
-            pseudo_header_sum, sum_header_words, too_big_type_and_code,
+            ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_protocol_for, icmp_too_big_type_and_code,
+            ip_header_len, is_unicast, pseudo_header_sum, sum_header_words,
         },
     },
     support::{
@@ -58,7 +58,7 @@ pub fn write_packet_too_big<F: Frame>(
     // pattern is valid.
     let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
     // In both ICMP and ICMPv6, the MTU goes into the low half of the word after the checksum.
-    let type_code = too_big_type_and_code(headers.tuple.family());
+    let type_code = icmp_too_big_type_and_code(headers.tuple.family());
     write_icmp_error(frame, headers, type_code, u32::from(mtu).to_be())
 }
 

@@ -47,7 +47,8 @@ pub fn lookup_affinity(
     if affinity.is_expired(now) {
         return None;
     }
-    flow::lookup_backend(affinity.backend()).filter(|backend| backend.accepts_affinity_clients())
+    flow::lookup_backend(affinity.backend())
+        .filter(|backend| backend.accepts_clients_with_session_affinity())
 }
 
 /// Records the backend of a client's new flow, if the service has session affinity. If the affinity is

@@ -49,7 +49,9 @@ pub fn lookup_flow(
         ..
     } = scratch.classification;
     trace::trace_matched_service(frontend.service_index());
-    scratch.classification.is_from_side_interface = ctx.is_on_side_interface().into();
+    scratch
+        .classification
+        .is_from_non_announcing_client_interface = ctx.is_on_client_only_interface().into();
     // Leave an expiring packet to the stack, which sends the ICMP error. Check this before any
     // state changes.
     if headers.ttl <= 1 {
@@ -87,7 +89,7 @@ pub fn lookup_flow(
                 lookup
                     if is_mid_connection
                         && flow_started_on_previous_vip_owner(&lookup, hashed.slot)
-                        && try_set_previous_vip_owner_as_dst(ctx, headers, scratch) =>
+                        && try_prepare_forward_to_previous_vip_owner(ctx, headers, scratch) =>
                 {
                     if hashed.slot.may_have_flows_on_previous_vip_owner()
                         && matches!(lookup, FlowLookup::NotFound)
@@ -112,7 +114,7 @@ pub fn lookup_flow(
 #[inline(always)]
 fn is_syn_dropped_by_flood_defence(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
     headers.is_initial_syn()
-        && syn_flood::must_await_retransmission(
+        && syn_flood::must_drop_syn_until_retransmitted(
             ctx,
             headers.l4_offset(),
             &headers.tuple,
@@ -233,7 +235,7 @@ fn prepare_forward_without_flow_entry(
 /// to the VIP's previous owner, which knows the connections that started there. If so, stores that
 /// node's address in [`Scratch::route_dst`].
 #[inline(always)]
-pub fn try_set_previous_vip_owner_as_dst(
+pub fn try_prepare_forward_to_previous_vip_owner(
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -251,7 +253,7 @@ pub fn try_set_previous_vip_owner_as_dst(
 /// other nodes have already forwarded it as often as allowed.
 #[inline(always)]
 fn try_prepare_forward_to_node(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) -> bool {
-    if ctx.is_dsr_from_peer() || ctx.times_forwarded_to_previous_owner() > 1 {
+    if ctx.is_dsr_from_peer() || ctx.hop_count_to_previous_vip_owners() > 1 {
         return false;
     }
     scratch.translated = headers.tuple;
@@ -334,7 +336,7 @@ pub fn select_slot(
             roles.contains(AddressRoles::HOST) && !roles.contains(AddressRoles::FLOATING);
         if is_mid_connection
             && !stays_on_host
-            && flow::are_resets_suppressed(&headers.tuple.dst, arrival_time_ticks)
+            && flow::are_tcp_resets_suppressed(&headers.tuple.dst, arrival_time_ticks)
         {
             return Err(Verdict::RefusalSuppressed);
         }
@@ -359,7 +361,7 @@ pub fn select_slot(
         }
         None if is_round_robin => {
             let next = slots::next_round_robin_slot(table_index, table);
-            match table.selects_by_open_flows() {
+            match table.uses_least_connections() {
                 true => least_connections::select_least_loaded_slot(table, next),
                 false => next,
             }
@@ -496,7 +498,7 @@ pub fn new_nat_or_dsr_flow(
         // The backend would reset a connection that continues from a new source port.
         if headers.is_tcp()
             && !headers.is_initial_syn()
-            && flow::are_resets_suppressed(&headers.tuple.dst, arrival_time_ticks)
+            && flow::are_tcp_resets_suppressed(&headers.tuple.dst, arrival_time_ticks)
         {
             return Err(Verdict::RefusalSuppressed);
         }
@@ -575,7 +577,7 @@ fn may_use_dsr(
         return Ok(false);
     }
     // The check above has looked up the route.
-    Ok(!(backend.is_plain_server() && fib::is_via_gateway(scratch)))
+    Ok(!(backend.is_external_server_without_snat() && fib::is_via_gateway(scratch)))
 }
 
 /// Returns whether the packet came from the node that hosts the backend. With DSR, the reply would
@@ -631,11 +633,14 @@ pub fn select_snat_source(
     let roles = scratch.classification.dst_address_roles;
     // A path probe's reply must return to this node even while another node owns the VIP.
     if roles.contains(AddressRoles::VIP_SNAT)
-        && scratch.classification.is_from_side_interface == 0
+        && scratch
+            .classification
+            .is_from_non_announcing_client_interface
+            == 0
         && backend.mode() == ForwardingMode::Nat
         && !path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port)
     {
-        return Ok(SnatSource::on_vip(headers.tuple.dst));
+        return Ok(SnatSource::from_vip(headers.tuple.dst));
     }
     Ok(*source)
 }

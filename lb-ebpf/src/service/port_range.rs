@@ -20,7 +20,7 @@ pub fn resolve_range_key(key: &mut Frontend) -> Option<&Frontend> {
     // SAFETY: the agent replaces the value as a whole, and rarely. After a torn read, one packet
     // would match no range or a neighbouring one.
     let ranges = unsafe { PORT_RANGES.get(&*key) }?;
-    key.set_range_start(ranges.find_branchless(port, hide_from_optimiser)?.first);
+    key.set_port_range_start(ranges.find_branchless(port, hide_from_optimiser)?.first);
     Some(key)
 }
 

@@ -88,10 +88,7 @@ pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {
 /// belongs to the service. Membership is checked because a backend that has left the service still
 /// exists if another service has it. A draining backend is in no table, and keeps its flows.
 #[inline(always)]
-pub fn find_backend_if_valid_for_udp_flows(
-    service: u32,
-    id: BackendId,
-) -> Option<&'static Backend> {
+pub fn find_backend_if_udp_flows_may_stay(service: u32, id: BackendId) -> Option<&'static Backend> {
     flow::lookup_healthy_backend(id).filter(|backend| {
         backend.accepts_new_flows == 0 || naru_may_table_hold_backend(service, id.0) != 0
     })
@@ -133,7 +130,7 @@ pub fn find_backend_before_table_change(
             lookup_slot_table(previous_maglev_table_index(service)),
         )
         .slot;
-    } else if !slot.is_draining_after_change() {
+    } else if !slot.is_draining_after_backend_or_vip_move() {
         return None;
     }
     if headers.is_tcp() {

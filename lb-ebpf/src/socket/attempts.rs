@@ -13,7 +13,7 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, Family, FlowState, Frontend, Port, Protocol, SocketTranslation, Tuple,
-    attempt::AttemptSample,
+    attempt::ConnectionAttemptSample,
 };
 
 use crate::{conntrack::attempts, internal::frontend, socket::translate};
@@ -35,7 +35,7 @@ macro_rules! read_field {
 #[sock_ops]
 fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
-        BPF_SOCK_OPS_TCP_CONNECT_CB => start_sample(&ctx),
+        BPF_SOCK_OPS_TCP_CONNECT_CB => start_connection_attempt_sample(&ctx),
         BPF_SOCK_OPS_RTO_CB => count_retransmission(&ctx),
         BPF_SOCK_OPS_STATE_CB => record_end_of_handshake(&ctx),
         _ => None,
@@ -46,10 +46,10 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
 /// Records a connecting socket as a sampled connection attempt, if its backend is due for a sample.
 /// Only then does it enable the socket's callbacks for retransmission timeouts and state changes.
 #[inline(always)]
-fn start_sample(ctx: &SockOpsContext) -> Option<()> {
+fn start_connection_attempt_sample(ctx: &SockOpsContext) -> Option<()> {
     let (peer, client_port) = (lookup_connect_translation(ctx)?, read_client_port(ctx));
-    let sample = attempts::find_sample(peer.backend, client_port)?;
-    let now = attempts::read_sample_clock();
+    let sample = attempts::find_connection_attempt_sample(peer.backend, client_port)?;
+    let now = attempts::read_clock_for_attempt_samples();
     attempts::try_reserve_sample(sample, peer.backend, now).then_some(())?;
     let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
     let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
@@ -64,14 +64,14 @@ fn start_sample(ctx: &SockOpsContext) -> Option<()> {
             read_field!(ctx.local_ip6[3]),
         ]),
     };
-    *sample = AttemptSample {
+    *sample = ConnectionAttemptSample {
         tuple: Tuple::new(client, client_port, peer.addr, peer.port, TCP),
-        service,
+        service_index: service,
         backend: peer.backend,
         started_at: now,
         last_sent_at: now,
         is_from_socket_lb: 1,
-        ..AttemptSample::default()
+        ..ConnectionAttemptSample::default()
     };
     Some(())
 }
@@ -82,7 +82,7 @@ fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
     let sample = find_sample_of_socket(ctx)?;
     // The SYN counts as one byte.
     let acknowledged_bytes = read_field!(ctx.bytes_acked);
-    let now = attempts::read_sample_clock();
+    let now = attempts::read_clock_for_attempt_samples();
     (acknowledged_bytes <= 1)
         .then(|| sample.count_retransmission_if_late(acknowledged_bytes == 0, now))
 }
@@ -102,12 +102,12 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
 /// Returns the sampled connection attempt of this socket, or `None` if it was not sampled or another
 /// attempt has overwritten it.
 #[inline(always)]
-fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut AttemptSample> {
+fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut ConnectionAttemptSample> {
     let (backend, client_port) = (
         lookup_connect_translation(ctx)?.backend,
         read_client_port(ctx),
     );
-    attempts::find_sample(backend, client_port).filter(|sample| {
+    attempts::find_connection_attempt_sample(backend, client_port).filter(|sample| {
         sample.is_from_socket_lb != 0
             && sample.backend == backend
             && sample.tuple.src_port == client_port

@@ -281,7 +281,7 @@ impl SockAddrSyscall {
         }
         let protocol = self.ip_protocol();
         let key = &mut Frontend::new(addr, port, protocol);
-        let Some((service, kind)) = frontend::lookup_internal_service(key) else {
+        let Some((service, kind)) = frontend::lookup_service_index_and_frontend_kind(key) else {
             return ALLOW;
         };
         if frontend::is_port_range_on_host_address(key)
@@ -308,13 +308,13 @@ impl SockAddrSyscall {
         let needs_snat = is_bound && matches!(kind, FrontendKind::Loopback);
         if !has_source_ranges && !is_dropped && !needs_snat {
             if is_connect && protocol == Protocol::Tcp as u8 {
-                return self.connect_to_backend(&addr, port, service);
+                return self.translate_connect_to_backend(&addr, port, service);
             }
             if protocol == Protocol::Udp as u8 && !self.can_use_node_veth(is_connect) {
-                return self.send_datagrams_to_backend(&addr, port, service);
+                return self.translate_udp_destination_to_backend(&addr, port, service);
             }
         }
-        if node_veth::read_node_veth().host_stack_end_ifindex != 0
+        if node_veth::read_node_veth_ifindexes().host_stack_end_ifindex != 0
             && let Some(alias) = frontend::get_or_assign_frontend_alias(&addr)
         {
             self.set_peer_address(&alias, port);
@@ -355,7 +355,7 @@ impl SockAddrSyscall {
     }
 
     #[inline(always)]
-    fn connect_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
+    fn translate_connect_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(backend) = self.select_backend(service) else {
             return fail_syscall(ECONNREFUSED);
         };
@@ -370,12 +370,12 @@ impl SockAddrSyscall {
     /// Rewrites the destination of a UDP socket from a frontend to the backend that it has used for
     /// that frontend before, or else to a newly selected one.
     #[inline(always)]
-    fn send_datagrams_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
+    fn translate_udp_destination_to_backend(&self, addr: &Addr, port: Port, service: u32) -> i32 {
         let Some(peers) = datagram_peers::find_or_create_udp_socket_backends(self.socket()) else {
             return fail_syscall(ENOBUFS);
         };
         let previous = peers.find_backend_of_frontend(addr, port);
-        let backend = match slots::find_backend_if_valid_for_udp_flows(service, previous) {
+        let backend = match slots::find_backend_if_udp_flows_may_stay(service, previous) {
             Some(backend) => backend,
             None => {
                 let Some(backend) = self.select_backend(service) else {

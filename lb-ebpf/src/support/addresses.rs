@@ -10,7 +10,7 @@ use crate::{
 
 /// Returns whether the hook's Bloom filter proves that an address is unrelated to Naru.
 #[inline(always)]
-pub fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
+pub fn is_absent_from_address_bloom_filter(hook: Hook, addr: &Addr) -> bool {
     let (word, bit) = filter::bloom_filter_word_and_mask(hook, addr);
     block::read_element(&ADDRESS_FILTER, word).is_some_and(|word| word & bit == 0)
 }
@@ -18,7 +18,7 @@ pub fn is_ruled_out_by_address_filter(hook: Hook, addr: &Addr) -> bool {
 /// Returns whether `addr` has a frontend for external clients.
 #[inline(always)]
 pub fn is_virtual_ip(addr: &Addr) -> bool {
-    !is_ruled_out_by_address_filter(Hook::TcIngress, addr)
+    !is_absent_from_address_bloom_filter(Hook::TcIngress, addr)
         // SAFETY: the value is one word, so it cannot be torn.
         && unsafe { ADDRESSES.get(addr) }.is_some_and(|roles| roles.contains(AddressRoles::VIP))
 }

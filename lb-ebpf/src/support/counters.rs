@@ -47,7 +47,7 @@ pub fn count_new_flow(service: u32, backend: BackendId) {
 
 /// Counts a flow in `state` that was evicted from the full flow table.
 #[inline(always)]
-pub fn count_eviction(state: FlowState, is_tcp: bool) {
+pub fn count_flow_eviction(state: FlowState, is_tcp: bool) {
     if let Some(cpu_state) = CPU_STATE.get_ptr_mut(0) {
         // SAFETY: the value is per-CPU.
         unsafe { &mut (*cpu_state).evictions }.record_eviction(state, is_tcp);
@@ -105,8 +105,10 @@ fn count_traffic(service: u32, backend: BackendId, traffic: TrafficEvent) {
 /// is assigned to this counter, and otherwise the map that all CPUs share. See [`lb_common::stats`].
 #[inline(always)]
 fn update_counter(id: CounterId, traffic: TrafficEvent) {
-    if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_index()) == Some(id.to_per_cpu_owner()) {
-        if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(id.per_cpu_index()) {
+    if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_map_index())
+        == Some(id.to_per_cpu_entry_owner())
+    {
+        if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(id.per_cpu_map_index()) {
             add_traffic::<false>(counters, traffic);
         }
     } else if let Some(counters) = TRAFFIC.get_ptr_mut(id.0) {

@@ -77,7 +77,7 @@ pub struct InternalClientPacketState {
     pub origin: u32,
     /// 1 if the packet's flow needs a new source port, because another connection already uses its
     /// tuple after DNAT.
-    pub needs_other_source_port: u32,
+    pub needs_source_port_translation: u32,
     /// The frontend that the client has asked for. It is the packet's destination, unless a socket
     /// program has replaced that with an alias or a backend.
     pub frontend: Frontend,
@@ -108,7 +108,7 @@ pub struct IngressClassification {
     /// 1 if the packet has arrived on an interface, such as a VPN, on which Naru serves clients but
     /// announces no VIP. Only this node can reach the client then, so the replies must return here,
     /// whichever node announces the address.
-    pub is_from_side_interface: u32,
+    pub is_from_non_announcing_client_interface: u32,
 }
 
 impl IngressClassification {
@@ -118,8 +118,8 @@ impl IngressClassification {
     #[inline(always)]
     pub fn select_forwarding_mode(&self, backend: &Backend) -> ForwardingMode {
         let mode = backend.mode();
-        match self.is_from_side_interface != 0
-            && (mode == ForwardingMode::Dsr || backend.is_plain_server())
+        match self.is_from_non_announcing_client_interface != 0
+            && (mode == ForwardingMode::Dsr || backend.is_external_server_without_snat())
         {
             true => ForwardingMode::Nat,
             false => mode,
@@ -168,7 +168,7 @@ pub struct SnatPortSearch {
     /// The distance between two consecutive ports that the search tries.
     pub stride: u32,
     /// Number of ports tried so far that a closed TCP connection holds.
-    pub ports_held_by_closed_flows: u32,
+    pub closed_flow_collision_count: u32,
     /// 1 if the search may continue in the range of the same size directly above, when it finds no free
     /// port in its own range.
     pub may_overflow_to_next_port_range: u32,
@@ -253,7 +253,7 @@ impl SnatPortSearch {
         self.first_port = first.into();
         self.port_count = count.into();
         (
-            self.ports_held_by_closed_flows,
+            self.closed_flow_collision_count,
             self.may_overflow_to_next_port_range,
         ) = (0, 0);
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);

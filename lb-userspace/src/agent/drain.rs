@@ -166,7 +166,7 @@ pub(super) fn set_drained_endpoint_weights_to_zero(
 
 /// Returns the addresses of the backends that `target` matches, and the names of their services in
 /// which no endpoint takes new flows now.
-pub(super) fn summarize_drain(
+pub(super) fn list_drained_backends_and_emptied_services(
     applied_desired: &DesiredState,
     target: &DrainTarget,
 ) -> (Vec<SocketAddr>, Vec<String>) {
@@ -354,7 +354,7 @@ mod tests {
         ]);
         let target = parse_target("a/web-0");
         set_drained_endpoint_weights_to_zero(&mut desired, &BTreeSet::from([target.clone()]));
-        let (matched, empty) = summarize_drain(&desired, &target);
+        let (matched, empty) = list_drained_backends_and_emptied_services(&desired, &target);
         assert_eq!(matched, ["10.0.0.1:80".parse().expect("address")]);
         assert_eq!(empty, ["a/web:80"]);
     }

@@ -10,7 +10,7 @@ use lb_model::DesiredState;
 use super::persist::{PersistedHealth, PersistedState};
 use super::{monitor::events::EventLog, state_writer::StateWriter};
 use crate::control::EventKind;
-use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthAge};
+use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness};
 
 /// Time for which `naru status` keeps warning that a health check could not run, counted from when the
 /// check's next result is due. The warning must outlast its cause, because an agent that is out of file
@@ -25,10 +25,10 @@ pub(super) struct BackendHealth {
     checker: HealthChecker,
     pub(super) tracker: HealthTracker,
     /// The age of the results in the state file.
-    saved_results_age: SavedHealthAge,
+    saved_results_age: SavedHealthFreshness,
     /// The warning about the last health check that this host could not run, and the time until which
     /// the warning is shown.
-    last_host_failure: Option<(String, Instant)>,
+    last_unrunnable_check_warning: Option<(String, Instant)>,
 }
 
 impl BackendHealth {
@@ -38,31 +38,31 @@ impl BackendHealth {
         Self {
             checker,
             saved_results_age: match downtime {
-                None => SavedHealthAge::Void,
-                Some(time) if time > MAX_RESULT_AGE => SavedHealthAge::Old,
-                Some(_) => SavedHealthAge::Recent,
+                None => SavedHealthFreshness::Void,
+                Some(time) if time > MAX_RESULT_AGE => SavedHealthFreshness::Old,
+                Some(_) => SavedHealthFreshness::Recent,
             },
             tracker: HealthTracker::default(),
-            last_host_failure: None,
+            last_unrunnable_check_warning: None,
         }
     }
 
     /// Returns a warning if this host has recently been unable to run a check.
-    pub(super) fn host_failure_warning(&self) -> Option<String> {
-        let (warning, ends_at) = self.last_host_failure.as_ref()?;
+    pub(super) fn unrunnable_check_warning(&self) -> Option<String> {
+        let (warning, ends_at) = self.last_unrunnable_check_warning.as_ref()?;
         (Instant::now() < *ends_at).then(|| warning.clone())
     }
 
-    fn record_host_failure(&mut self, cause: &str, next_result_in: Duration) {
+    fn record_failure_to_run_check(&mut self, cause: &str, next_result_in: Duration) {
         let warning = format!(
             "health checks cannot run on this host: {cause}; their backends keep the last known \
              state; check the host's load, open files, addresses and ephemeral ports"
         );
-        if self.host_failure_warning().is_none() {
+        if self.unrunnable_check_warning().is_none() {
             tracing::warn!("{warning}");
         }
         let ends_at = Instant::now() + next_result_in + HOST_FAILURE_WARNING_TIME;
-        self.last_host_failure = Some((warning, ends_at));
+        self.last_unrunnable_check_warning = Some((warning, ends_at));
     }
 
     /// Starts the backend health checks that the configuration defines and stops all others. An
@@ -99,7 +99,7 @@ impl BackendHealth {
             // Skip results of a check that has since been removed.
             let Some(check) = self
                 .checker
-                .health_check_config_of_current_task(&observation)
+                .check_config_unless_result_is_stale(&observation)
             else {
                 continue;
             };
@@ -107,7 +107,7 @@ impl BackendHealth {
                 Ok(()) => Ok(()),
                 Err(CheckError::Backend(error)) => Err(error),
                 Err(CheckError::Host(cause)) => {
-                    self.record_host_failure(&cause, check.interval + check.timeout);
+                    self.record_failure_to_run_check(&cause, check.interval + check.timeout);
                     continue;
                 }
             };

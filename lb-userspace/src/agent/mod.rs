@@ -106,9 +106,10 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         _ = stop_signals.wait() => return Ok(()),
     };
     let loaded = first_outcome.as_ref().ok();
-    let floating_groups = loaded.map_or(&[][..], |loaded| &loaded.desired.floating_groups);
+    let floating_address_groups =
+        loaded.map_or(&[][..], |loaded| &loaded.desired.floating_address_groups);
     // On a slow host, loading the programs outlasts the lifetime of a floating address.
-    let installer = AddressInstaller::start_thread(floating_groups, &options.run_dir)?;
+    let installer = AddressInstaller::start_thread(floating_address_groups, &options.run_dir)?;
     let prepared = loop {
         match preflight::run_preflight_checks(&options, &network, &first_outcome).await {
             Err(error) if is_netlink_timeout(&error) => tracing::warn!("{error:#}; trying again"),
@@ -132,7 +133,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     // A node without an uplink can serve nothing, so it waits before it joins the others. Any other
     // interface that must wait is attached by a later reconcile.
     if let Some((uplink, turn)) = prepared
-        .uplink_attach_turn
+        .uplink_and_xdp_attach_time_slot
         .as_ref()
         .filter(|_| is_first_attach)
     {
@@ -160,7 +161,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let downtime = (!is_first_attach).then_some(lease.time_since_expiry()?);
     let backend_health = BackendHealth::new(checker, downtime);
     let (floating, mut floating_check_results) =
-        FloatingAddresses::start(floating_groups, installer, lease);
+        FloatingAddresses::start(floating_address_groups, installer, lease);
     if let Some(offload_requests) = datapath.create_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
@@ -249,7 +250,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
             }
             () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
             () = state.lan_prober.wait_for_lan_event() => state.on_ownership_event().await,
-            () = wait_for_deadline(state.next_ownership_step) => state.on_ownership_event().await,
+            () = wait_for_deadline(state.next_vip_ownership_decision_at) => state.on_ownership_event().await,
             outcome = state.dhcp_leases.next_exchange_result() => state.on_dhcp_result(outcome).await,
             outcomes = state.path_prober.wait_for_round_results() => state.on_path_probe_results(outcomes),
             () = wait_for_deadline(network_batch_end) => {
@@ -269,7 +270,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 }
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {
-                let cleared = state.datapath.mark_slots_stateless(&flowless_slots);
+                let cleared = state.datapath.disable_flow_lookups_for_drained_slots(&flowless_slots);
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
             }
             () = sleep_until(next_map_check_at) => {
@@ -292,7 +293,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         }
     };
     notify_systemd(NotifyState::Stopping);
-    state.datapath.leave_new_pods_to_socket_programs();
+    state.datapath.enable_socket_lb_for_new_pods();
     state.hand_over_vips_and_leave_cluster(stop_reason).await;
     state.set_arp_responder_deadline_at_exit();
     state.floating_addresses.installer.renew_lifetimes_at_exit();

@@ -154,7 +154,7 @@ mod tests {
     use lb_source::manifest;
 
     use super::*;
-    use crate::ipam::{self, AddressAllocator};
+    use crate::ipam::{self, AllocatorIdentity};
 
     #[test]
     fn state_file_round_trips_and_a_damaged_file_is_reported_and_preserved() {
@@ -241,7 +241,7 @@ mod tests {
         let assignment = ipam::assign_pool_addresses(
             &loaded.desired,
             &persisted.address_allocations,
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
         );
         let address_of = |name: &str| {
             let addresses = assignment

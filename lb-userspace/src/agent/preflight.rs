@@ -28,7 +28,7 @@ pub(super) struct StartupResources {
     pub(super) gossip_options: Option<membership::Options>,
     /// The name of an uplink whose link is reset when native XDP is first attached, and the time slot
     /// in which this node may attach it.
-    pub(super) uplink_attach_turn: Option<(String, XdpAttachTimeSlot)>,
+    pub(super) uplink_and_xdp_attach_time_slot: Option<(String, XdpAttachTimeSlot)>,
     /// Whether the agent will try native XDP on an uplink.
     pub(super) tries_native_xdp: bool,
 }
@@ -52,7 +52,7 @@ pub(super) async fn run_preflight_checks(
             link.name
         );
     }
-    if options.datapath.has_links_of_agent_with_other_role()? {
+    if options.datapath.pins_mismatch_api_server_mode()? {
         anyhow::bail!(
             "{} holds the programs of an agent {} --api-server; give this agent its own --pin-dir, \
              or remove them with `naru detach`",
@@ -106,14 +106,14 @@ pub(super) async fn run_preflight_checks(
         None => None,
     };
     let desired = first_outcome.as_ref().ok().map(|loaded| &loaded.desired);
-    let uplink_attach_turn = uplinks.iter().find_map(|link| {
+    let uplink_and_xdp_attach_time_slot = uplinks.iter().find_map(|link| {
         let turn = XdpAttachTimeSlot::find_for_link(options, desired, link)?;
         Some((link.name.clone(), turn))
     });
     let tries_native_xdp = |link: &&Link| attach_mode::tries_native_xdp(options.attach_mode, link);
     Ok(StartupResources {
         tries_native_xdp: uplinks.iter().any(tries_native_xdp),
-        uplink_attach_turn,
+        uplink_and_xdp_attach_time_slot,
         metrics_listener: metrics,
         healthz_listener: healthz,
         gossip_options: gossip,
@@ -137,8 +137,8 @@ fn build_gossip_options(
     };
     let keys = gossip.load_keys()?;
     let loaded = first_outcome.as_ref().ok();
-    let this_node = loaded.and_then(|loaded| loaded.desired.nodes.get(&options.node_name));
-    let internal_ip = this_node.and_then(|node| node.addresses.first().copied());
+    let this_node_if_owner = loaded.and_then(|loaded| loaded.desired.nodes.get(&options.node_name));
+    let internal_ip = this_node_if_owner.and_then(|node| node.addresses.first().copied());
     let gossip = membership::Options {
         node_name: options.node_name.clone(),
         gossip_address: gossip

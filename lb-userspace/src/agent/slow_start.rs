@@ -43,8 +43,11 @@ impl SlowStarts {
             let Some(duration) = service.slow_start else {
                 continue;
             };
-            let ready_since =
-                find_ready_times(service, previous.ready_since.remove(name).as_ref(), now);
+            let ready_since = find_when_endpoints_became_ready(
+                service,
+                previous.ready_since.remove(name).as_ref(),
+                now,
+            );
             for (&address, &since) in &ready_since {
                 if let Some((step, ends_at)) = since.and_then(|since| {
                     compute_current_step_and_end_time(since, duration / STEPS, now)
@@ -86,7 +89,7 @@ impl SlowStarts {
 /// Returns the time at which each ready endpoint of `service` became ready. `previous` is the result of
 /// the last call: an endpoint that it lacks has become ready `now`. Without `previous`, all times are
 /// `None`.
-fn find_ready_times(
+fn find_when_endpoints_became_ready(
     service: &Service,
     previous: Option<&BTreeMap<SocketAddr, Option<Instant>>>,
     now: Instant,

@@ -66,7 +66,7 @@ impl ConfigSourceState {
     pub(super) fn may_drop_service_with_invalid_manifest(&self, loaded: &LoadedSource) -> bool {
         self.desired_with_network_facts.is_none()
             && !self.has_saved_manifests
-            && loaded.rejected_file_object_warnings().next().is_some()
+            && loaded.rejected_manifest_object_warnings().next().is_some()
     }
 
     /// Returns the cluster nodes that the configuration lists, with their names.

@@ -40,7 +40,8 @@ use super::{
     },
     peer::{
         addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
-        missed_changes::MissedChanges, paths::PathMonitor, reachability::ForwardingPeers,
+        missed_changes::EndpointChangesMissedByPeers, paths::DsrPathMonitor,
+        reachability::ForwardingPeers,
     },
     persist::PersistedState,
     replication::FlowReplication,
@@ -86,11 +87,11 @@ pub(super) struct AgentState {
     /// The nodes that packets can be forwarded to, on-link or by GUE.
     pub(super) forwarding_peers: ForwardingPeers,
     /// The results of probing the path of DSR to each of those nodes.
-    pub(super) path_monitor: PathMonitor,
+    pub(super) dsr_path_monitor: DsrPathMonitor,
     /// The endpoint changes that peers have missed while their agents are not running.
-    pub(super) missed_changes: MissedChanges,
+    pub(super) endpoint_changes_missed_by_peers: EndpointChangesMissedByPeers,
     /// The nodes that are down, and whose connections this node has reset.
-    pub(super) nodes_with_reset_connections: BTreeSet<String>,
+    pub(super) down_nodes_with_connections_already_reset: BTreeSet<String>,
     /// The host-side veths of the local pods.
     pub(super) pod_veths: PodVeths,
     pub(super) conntrack_limits: ConntrackLimits,
@@ -114,14 +115,14 @@ pub(super) struct AgentState {
     /// The state of each address, including whether this node announces it.
     pub(super) ownership: Ownership,
     /// The time at which the ownership of addresses must be decided again, even if nothing changes.
-    pub(super) next_ownership_step: Option<tokio::time::Instant>,
+    pub(super) next_vip_ownership_decision_at: Option<tokio::time::Instant>,
     /// Asks the LAN which hosts answer for an address.
     pub(super) lan_prober: LanProber,
     /// The floating addresses, with their checks.
     pub(super) floating_addresses: FloatingAddresses,
     /// Maps each VIP to the IP address of the node that owned it before, as the previous agent left it
     /// in the BPF maps. Emptied once a configuration allows resolving these addresses to node names.
-    pub(super) inherited_previous_owners: BTreeMap<IpAddr, IpAddr>,
+    pub(super) previous_vip_owners_found_at_startup: BTreeMap<IpAddr, IpAddr>,
     /// Exchanges flow entries with other nodes. `None` without gossip.
     pub(super) flow_replication: Option<FlowReplication>,
     /// The neighbour entries of this node's VIPs that are SNAT sources.
@@ -201,9 +202,10 @@ impl AgentState {
         });
         let port_binder =
             HealthPortBinder::new(options.kube_proxy_detector.as_ref(), &mut datapath);
-        let inherited_previous_owners = datapath.previous_vip_owners();
+        let previous_vip_owners_found_at_startup = datapath.previous_vip_owners();
         let formerly_owned = datapath.arp_ndp_addresses().into_keys();
-        let formerly_owned = formerly_owned.chain(inherited_previous_owners.keys().copied());
+        let formerly_owned =
+            formerly_owned.chain(previous_vip_owners_found_at_startup.keys().copied());
         let mut inherited_claims = datapath.arp_ndp_addresses();
         for held in floating.installer.list_addresses() {
             let interfaces = inherited_claims.entry(held.address.addr()).or_default();
@@ -212,7 +214,7 @@ impl AgentState {
         let settings = ownership::Settings {
             node_name: options.node_name.clone(),
             is_announcing_enabled: options.announce_vips,
-            detects_conflicts: options.detect_address_conflicts,
+            detects_address_conflicts: options.detect_address_conflicts,
             no_preempt: options.preemption_hold_down.is_some(),
             ignore_exclude_from_lb_label: options.ignore_exclude_from_lb_label,
         };
@@ -232,8 +234,8 @@ impl AgentState {
             slow_starts: SlowStarts::default(),
             excluded_nodes: ExcludedNodes::default(),
             forwarding_peers: ForwardingPeers::default(),
-            path_monitor: PathMonitor::new(persisted.peers_without_dsr_path.clone()),
-            nodes_with_reset_connections: BTreeSet::new(),
+            dsr_path_monitor: DsrPathMonitor::new(persisted.peers_without_dsr_path.clone()),
+            down_nodes_with_connections_already_reset: BTreeSet::new(),
             pod_veths: PodVeths::default(),
             conntrack_limits: ConntrackLimits::default(),
             bridge_ports: BridgePorts::default(),
@@ -246,15 +248,15 @@ impl AgentState {
             unusable_addresses: UnusableAddresses::default(),
             vip_eligibility: VipEligibility::default(),
             ownership,
-            next_ownership_step: None,
+            next_vip_ownership_decision_at: None,
             lan_prober: LanProber::default(),
             floating_addresses: floating,
-            inherited_previous_owners,
+            previous_vip_owners_found_at_startup,
             flow_replication: None,
             snat_vip_neighbours: SnatVipNeighbours::default(),
             affinity_renewal: AffinityRenewal::default(),
             lingering_vips: LingeringVips::default(),
-            missed_changes: MissedChanges::new(
+            endpoint_changes_missed_by_peers: EndpointChangesMissedByPeers::new(
                 options
                     .gossip
                     .as_ref()

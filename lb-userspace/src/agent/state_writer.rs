@@ -75,11 +75,11 @@ impl StateWriter {
                 .progress_changed
                 .wait_timeout_while(progress, timeout, is_writing),
         );
-        self.find_warning()
+        self.warning_if_write_fails_or_hangs()
     }
 
     /// Returns a warning if the disk fails or hangs.
-    pub(super) fn find_warning(&self) -> Option<String> {
+    pub(super) fn warning_if_write_fails_or_hangs(&self) -> Option<String> {
         let progress = self.lock_progress();
         let is_hanging = progress.outdated_since?.elapsed() >= WRITE_TIMEOUT;
         let describe_hang =
@@ -110,19 +110,19 @@ impl StateWriter {
             if let Some(cause) = error.as_ref().filter(|_| error != progress.error) {
                 tracing::warn!("{}", describe_failure(cause));
             }
-            let has_failed = error.is_some();
+            let has_member_failed = error.is_some();
             progress.error = error;
-            if has_failed {
+            if has_member_failed {
                 progress.pending.get_or_insert(state);
             }
-            progress.outdated_since = match (&progress.pending, has_failed) {
+            progress.outdated_since = match (&progress.pending, has_member_failed) {
                 (None, _) => None,
                 (Some(_), false) => Some(Instant::now()),
                 (Some(_), true) => progress.outdated_since,
             };
             drop(progress);
             self.0.progress_changed.notify_all();
-            if has_failed {
+            if has_member_failed {
                 thread::sleep(RETRY_INTERVAL);
             }
         }
@@ -168,7 +168,7 @@ mod tests {
         writer.save(&state_in_maintenance());
         assert!(writer.wait_until_saved().unwrap().contains("state.json"));
         fs::remove_file(&dir).unwrap();
-        while writer.find_warning().is_some() {
+        while writer.warning_if_write_fails_or_hangs().is_some() {
             thread::sleep(Duration::from_millis(20));
         }
         assert_eq!(PersistedState::load(&dir).0, state_in_maintenance());

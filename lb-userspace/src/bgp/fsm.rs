@@ -231,8 +231,8 @@ mod tests {
             asn,
             hold_time_secs,
             router_id,
-            four_octet_asn: true,
-            unicast_families: [true, false],
+            supports_four_octet_asn: true,
+            accepts_unicast_by_family: [true, false],
             accepts_ipv6_next_hop_for_ipv4: false,
         })
     }

@@ -52,7 +52,7 @@ pub(super) struct SessionParams {
     pub(super) is_ibgp: bool,
     pub(super) local_asn: u32,
     /// Whether the peer supports 4-octet AS numbers (RFC 6793).
-    pub(super) four_octet_asn: bool,
+    pub(super) supports_four_octet_asn: bool,
     /// The next hops for IPv4 and IPv6 routes, in that order. `None` means that no routes of that
     /// family are advertised.
     pub(super) next_hop_by_family: [Option<IpAddr>; 2],
@@ -234,7 +234,7 @@ fn common_path_attributes(
         false => vec![params.local_asn; 1 + usize::from(attributes.as_path_prepends)],
     };
     let sequence = AsPathSegmentType::AsSequence;
-    let path = match (&asns[..], params.four_octet_asn) {
+    let path = match (&asns[..], params.supports_four_octet_asn) {
         ([], true) => AsPath::as4_path_segments([]),
         ([], false) => AsPath::as2_path_segments([]),
         (path, true) => AsPath::as4_path_segments([As4PathSegment::new(sequence, path)]),
@@ -250,7 +250,7 @@ fn common_path_attributes(
         PathAttributeValue::Origin(Origin::IGP),
         PathAttributeValue::AsPath(path),
     ];
-    if !params.is_ibgp && !params.four_octet_asn && params.local_asn > u16::MAX.into() {
+    if !params.is_ibgp && !params.supports_four_octet_asn && params.local_asn > u16::MAX.into() {
         let full_path = As4PathSegment::new(sequence, asns);
         values.push(PathAttributeValue::As4Path(As4Path::new([full_path])));
     }
@@ -344,7 +344,7 @@ mod tests {
         let params = SessionParams {
             is_ibgp: false,
             local_asn: 4_200_000_001,
-            four_octet_asn: false,
+            supports_four_octet_asn: false,
             next_hop_by_family: [None, Some(Ipv6Addr::LOCALHOST.into())],
         };
         for large_communities in [0, 150, 323] {

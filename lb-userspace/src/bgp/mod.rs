@@ -115,7 +115,7 @@ struct SessionTask {
 #[derive(Debug)]
 struct SessionState {
     established: bool,
-    changed_at: Instant,
+    last_up_or_down_at: Instant,
     advertised_routes: usize,
     /// The families whose routes the session cannot carry, because the peer has not negotiated them or this
     /// node has no next hop for them.
@@ -200,7 +200,7 @@ impl Speaker {
                 peer_address: session.peer.display_address(),
                 vrf: session.peer.vrf.clone(),
                 established: state.established,
-                state_age_secs: state.changed_at.elapsed().as_secs(),
+                state_age_secs: state.last_up_or_down_at.elapsed().as_secs(),
                 advertised_routes: state.advertised_routes,
                 last_error: state.last_error.clone(),
                 message_counts: state.message_counts,
@@ -244,7 +244,7 @@ impl SessionTask {
         let (sender, receiver) = watch::channel(routes_to_advertise);
         let state = Arc::new(Mutex::new(SessionState {
             established: false,
-            changed_at: Instant::now(),
+            last_up_or_down_at: Instant::now(),
             advertised_routes: 0,
             omitted_families: BTreeSet::new(),
             last_error: None,

@@ -55,10 +55,10 @@ pub struct PeerOpen {
     /// The peer's BGP identifier, which is not zero.
     pub router_id: Ipv4Addr,
     /// Whether the peer supports 4-octet AS numbers (RFC 6793).
-    pub four_octet_asn: bool,
+    pub supports_four_octet_asn: bool,
     /// Two flags: whether the peer accepts IPv4 unicast routes, and whether it accepts IPv6 unicast
     /// routes.
-    pub unicast_families: [bool; 2],
+    pub accepts_unicast_by_family: [bool; 2],
     /// Whether the peer accepts IPv4 routes with IPv6 next hops (RFC 8950).
     pub accepts_ipv6_next_hop_for_ipv4: bool,
 }
@@ -142,8 +142,8 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
         asn: u16::from_be_bytes([asn_high, asn_low]).into(),
         hold_time_secs: u16::from_be_bytes([hold_high, hold_low]),
         router_id: router_id.into(),
-        four_octet_asn: false,
-        unicast_families: [false; 2],
+        supports_four_octet_asn: false,
+        accepts_unicast_by_family: [false; 2],
         accepts_ipv6_next_hop_for_ipv4: false,
     };
     if matches!(open.hold_time_secs, 1 | 2) {
@@ -172,13 +172,13 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
                 (MULTIPROTOCOL_CAPABILITY, &[afi_high, afi_low, _reserved, safi]) => {
                     let [ipv4, ipv6] =
                         parse_afi_safi_as_unicast_flags(&[afi_high, afi_low, 0, safi]);
-                    open.unicast_families[0] |= ipv4;
-                    open.unicast_families[1] |= ipv6;
+                    open.accepts_unicast_by_family[0] |= ipv4;
+                    open.accepts_unicast_by_family[1] |= ipv6;
                     is_multiprotocol = true;
                 }
                 (FOUR_OCTET_AS_CAPABILITY, _) => {
                     open.asn = u32::from_be_bytes(value.try_into().map_err(|_| malformed())?);
-                    open.four_octet_asn = true;
+                    open.supports_four_octet_asn = true;
                 }
                 (EXTENDED_NEXT_HOP_CAPABILITY, _) => {
                     let (entries, _) = value.as_chunks();
@@ -189,7 +189,7 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
         }
     }
     // A peer without the multiprotocol capability supports only IPv4 unicast.
-    open.unicast_families[0] |= !is_multiprotocol;
+    open.accepts_unicast_by_family[0] |= !is_multiprotocol;
     Ok(open)
 }
 
@@ -252,7 +252,10 @@ mod tests {
     #[test]
     fn unknown_families_and_capabilities_and_extended_parameters_change_nothing() {
         let plain = parse_valid_open(&open_with_capabilities(&IPV4_AND_AS_70000));
-        assert_eq!((plain.asn, plain.unicast_families), (70_000, [true, false]));
+        assert_eq!(
+            (plain.asn, plain.accepts_unicast_by_family),
+            (70_000, [true, false])
+        );
         for unknown in [
             &[1, 4, 0, 1, 0, 5][..],
             &[1, 4, 0, 2, 0, 73],
@@ -277,11 +280,14 @@ mod tests {
     #[test]
     fn ipv4_unicast_is_implied_only_without_the_multiprotocol_capability() {
         assert_eq!(
-            parse_valid_open(&encode_open(&[0])).unicast_families,
+            parse_valid_open(&encode_open(&[0])).accepts_unicast_by_family,
             [true, false]
         );
         let only_mvpn = open_with_capabilities(&[1, 4, 0, 1, 0, 5]);
-        assert_eq!(parse_valid_open(&only_mvpn).unicast_families, [false; 2]);
+        assert_eq!(
+            parse_valid_open(&only_mvpn).accepts_unicast_by_family,
+            [false; 2]
+        );
     }
 
     #[test]

@@ -66,12 +66,13 @@ struct AdjRibOut {
     params: Option<SessionParams>,
     /// Whether a ROUTE-REFRESH (RFC 2918) from the peer is pending, for IPv4 and for IPv6 in that
     /// order.
-    refresh_requests: [bool; 2],
+    route_refresh_pending_by_family: [bool; 2],
 }
 
 impl AdjRibOut {
     fn record_refresh_request(&mut self, families: [bool; 2]) {
-        self.refresh_requests = [0, 1].map(|index| self.refresh_requests[index] || families[index]);
+        self.route_refresh_pending_by_family =
+            [0, 1].map(|index| self.route_refresh_pending_by_family[index] || families[index]);
     }
 
     /// Removes from the Adj-RIB-Out those `desired` routes that must be advertised again, because the
@@ -82,10 +83,11 @@ impl AdjRibOut {
         desired: &BTreeMap<IpNet, RouteAttributes>,
         params: &SessionParams,
     ) {
-        let refresh_requests = std::mem::take(&mut self.refresh_requests);
+        let route_refresh_pending_by_family =
+            std::mem::take(&mut self.route_refresh_pending_by_family);
         let previous_params = self.params.unwrap_or(*params);
         self.routes.retain(|net, _| {
-            let needs_resend = refresh_requests[usize::from(net.addr().is_ipv6())]
+            let needs_resend = route_refresh_pending_by_family[usize::from(net.addr().is_ipv6())]
                 || params.next_hop(net) != previous_params.next_hop(net);
             !(needs_resend && desired.contains_key(net))
         });
@@ -394,7 +396,11 @@ impl PeerTask<'_> {
             bfd_session.ignore_past_failures();
         }
         let mut state = lock_state(self.state);
-        (state.established, state.changed_at, state.last_error) = (true, Instant::now(), None);
+        (
+            state.established,
+            state.last_up_or_down_at,
+            state.last_error,
+        ) = (true, Instant::now(), None);
         tracing::info!("BGP with {} is established", self.peer.display_address());
     }
 
@@ -404,7 +410,7 @@ impl PeerTask<'_> {
             tracing::warn!("BGP with {}: {reason}", self.peer.display_address());
         }
         if state.established {
-            state.changed_at = Instant::now();
+            state.last_up_or_down_at = Instant::now();
         }
         (state.established, state.advertised_routes, state.last_error) = (false, 0, Some(reason));
     }
@@ -473,7 +479,7 @@ fn negotiate_session_params(
     let interface = local_addresses().find(|(_, ip)| *ip == local_ip);
     let interface = interface.map(|(index, _)| *index);
     let next_hop = |ipv6: bool| {
-        if !open.unicast_families[usize::from(ipv6)] {
+        if !open.accepts_unicast_by_family[usize::from(ipv6)] {
             None
         } else if local_ip.is_ipv6() == ipv6 {
             Some(local_ip)
@@ -492,7 +498,7 @@ fn negotiate_session_params(
     SessionParams {
         is_ibgp: open.asn == peer.local_asn,
         local_asn: peer.local_asn,
-        four_octet_asn: open.four_octet_asn,
+        supports_four_octet_asn: open.supports_four_octet_asn,
         next_hop_by_family: [next_hop(false), next_hop(true)],
     }
 }
@@ -513,7 +519,7 @@ mod tests {
         let params = SessionParams {
             is_ibgp: false,
             local_asn: 64_512,
-            four_octet_asn: true,
+            supports_four_octet_asn: true,
             next_hop_by_family: [Some(NODE.into()), "fd00::101".parse().ok()],
         };
         let mut adj_rib_out = AdjRibOut {
@@ -525,7 +531,7 @@ mod tests {
         adj_rib_out.record_refresh_request([true, false]);
         adj_rib_out.invalidate_routes_needing_resend(&desired, &params);
         assert_eq!(adj_rib_out.routes, build_routes(&[ended, ipv6]));
-        assert_eq!(adj_rib_out.refresh_requests, [false; 2]);
+        assert_eq!(adj_rib_out.route_refresh_pending_by_family, [false; 2]);
     }
 
     #[test]

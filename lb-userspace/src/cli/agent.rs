@@ -314,7 +314,7 @@ pub(super) const EXIT_PERMANENT_ERROR: u8 = 78;
 #[error(
     "nothing to serve: give --kubernetes, --manifests DIR, --config FILE, or --vip and --backend"
 )]
-struct NoSourceError;
+struct NoConfigSourceError;
 
 /// Checks whether the agent runs under systemd and a restart cannot fix `error`, because the flags,
 /// privileges or kernel must change first. Without systemd, all failures exit with status 1.
@@ -324,7 +324,8 @@ pub(super) fn is_permanent_error(error: &anyhow::Error) -> bool {
         cause,
         Some(DatapathError::Privileges { .. } | DatapathError::Kernel { .. })
     );
-    env::var_os("NOTIFY_SOCKET").is_some() && (host_unsupported || error.is::<NoSourceError>())
+    env::var_os("NOTIFY_SOCKET").is_some()
+        && (host_unsupported || error.is::<NoConfigSourceError>())
 }
 
 pub(super) fn run(
@@ -369,7 +370,7 @@ impl Args {
                 backends: self.backend,
                 algorithm: self.algorithm,
             }),
-            (None, None) => return Err(NoSourceError.into()),
+            (None, None) => return Err(NoConfigSourceError.into()),
         };
         let node = match self.node_name {
             Some(name) => name,
@@ -421,7 +422,7 @@ impl Args {
                 forwarding_mode: self.default_mode,
                 snat_source: self.default_snat_source,
                 // The manifests of earlier releases rely on this, and do not have the field.
-                close_connections: self.api_server,
+                close_connections_when_unhealthy: self.api_server,
             },
             snat: SnatConfig {
                 dedicated_addresses: self.snat_address,
@@ -435,7 +436,7 @@ impl Args {
                     (false, false) => [datapath::MapGroup::Flows].into(),
                     (false, true) => [].into(),
                 },
-                half_open_limit: self.half_open_limit,
+                max_half_open_flow_growth_per_tick: self.half_open_limit,
                 flow_hash_seed: self.seed,
                 removed_backend_policy: self.gone_flows,
                 connection_drain_period: self.drain_window,

@@ -11,7 +11,7 @@ use super::check_details::{
     describe_bgp_peer, describe_floating_group, describe_service, format_community,
     join_with_commas,
 };
-use crate::ipam::{self, AddressAllocator, AddressAssignment, AllocationLedger};
+use crate::ipam::{self, AddressAssignment, AllocationLedger, AllocatorIdentity};
 
 /// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct CheckReport {
     /// the source is invalid.
     pub address_assignment: Option<AddressAssignment>,
     /// The Services that would be served. Empty if the source is invalid.
-    pub admission: Admission,
+    pub service_admission: Admission,
 }
 
 /// Loads `source`, assigns pool addresses, and determines which Services fit into the BPF maps. Does
@@ -34,22 +34,22 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
         let mut assignment = ipam::assign_pool_addresses(
             &loaded.desired,
             &AllocationLedger::default(),
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
         );
         assignment
-            .desired_with_addresses
+            .desired_state_with_addresses
             .default_bgp_services_to_dsr_and_maglev();
         assignment
     });
     let admission = assignment
         .as_ref()
         .map_or_else(Admission::default, |assignment| {
-            Admission::new(&assignment.desired_with_addresses, &[])
+            Admission::new(&assignment.desired_state_with_addresses, &[])
         });
     CheckReport {
         load_result,
         address_assignment: assignment,
-        admission,
+        service_admission: admission,
     }
 }
 
@@ -61,7 +61,7 @@ impl CheckReport {
         let (services, notes, mut problems) = match &self.load_result {
             Ok(loaded) => (
                 loaded.desired.services.len(),
-                self.notes(loaded).collect(),
+                self.list_non_fatal_diagnostics(loaded).collect(),
                 Vec::new(),
             ),
             Err(rejected) => (
@@ -86,11 +86,14 @@ impl CheckReport {
     fn list_invalid_entries_and_limit_errors(&self) -> impl Iterator<Item = String> {
         let warnings = self.load_result.iter().flat_map(|loaded| &loaded.warnings);
         let mistakes = warnings.filter(|warning| warning.fails_config_check);
-        let refusals = self.admission.list_refusals().map(|(_, message)| message);
+        let refusals = self
+            .service_admission
+            .list_refusals()
+            .map(|(_, message)| message);
         mistakes.map(ToString::to_string).chain(refusals)
     }
 
-    fn notes(&self, loaded: &LoadedSource) -> impl Iterator<Item = String> {
+    fn list_non_fatal_diagnostics(&self, loaded: &LoadedSource) -> impl Iterator<Item = String> {
         let notes = loaded
             .warnings
             .iter()
@@ -99,7 +102,7 @@ impl CheckReport {
         let assignment = self.address_assignment.iter();
         let displaced = assignment.flat_map(|assignment| &assignment.conflicting_frontends);
         let notes = notes.chain(displaced.map(ToString::to_string));
-        notes.chain(self.admission.warnings.iter().cloned())
+        notes.chain(self.service_admission.warnings.iter().cloned())
     }
 
     /// Returns the Services that would get no address, each with the reason.
@@ -115,7 +118,7 @@ impl CheckReport {
     /// would get no address.
     pub(crate) fn has_non_fatal_diagnostics(&self) -> bool {
         let loaded = self.load_result.as_ref();
-        loaded.is_ok_and(|loaded| self.notes(loaded).next().is_some())
+        loaded.is_ok_and(|loaded| self.list_non_fatal_diagnostics(loaded).next().is_some())
             || self.services_without_address().next().is_some()
     }
 
@@ -133,7 +136,7 @@ impl fmt::Display for CheckReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.load_result {
             Ok(loaded) => {
-                for note in self.notes(loaded) {
+                for note in self.list_non_fatal_diagnostics(loaded) {
                     write_escaped_line(f, &format!("note: {note}"))?;
                 }
                 let problems: Vec<String> = self.list_invalid_entries_and_limit_errors().collect();
@@ -147,7 +150,7 @@ impl fmt::Display for CheckReport {
                 for (name, reason) in self.services_without_address() {
                     write_escaped_line(f, &format!("note: {name} has no address: {reason}"))?;
                 }
-                write_service_summary(f, &self.admission.admitted)
+                write_service_summary(f, &self.service_admission.admitted)
             }
             Err(rejected) => {
                 for problem in &rejected.problems {
@@ -181,7 +184,7 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
         write_escaped_line(f, &line)?;
         write_details(f, &describe_service(service))?;
     }
-    for group in &desired.floating_groups {
+    for group in &desired.floating_address_groups {
         let addresses: Vec<String> = group.ips().map(|ip| ip.to_string()).collect();
         let (addresses, n) = (addresses.join(", "), group.health_checks.len());
         writeln!(

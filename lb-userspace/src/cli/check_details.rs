@@ -4,8 +4,9 @@ use std::{fmt::Display, net::SocketAddr};
 
 use lb_common::ForwardingMode;
 use lb_model::{
-    BgpCommunity, BgpPeerConfig, Endpoint, EndpointCondition, FloatingGroup, FloatingPriority,
-    GroupAddress, HealthCheck, HealthProbe, PeerAsn, Service, SnatSourceKind, TrafficPolicy,
+    BgpCommunity, BgpPeerConfig, Endpoint, EndpointCondition, FloatingAddressConfig,
+    FloatingAddressGroup, FloatingPriority, HealthCheck, HealthProbe, PeerAsn, Service,
+    SnatSourceKind, TrafficPolicy,
 };
 
 /// Returns the lines that `naru check` prints for a service: its forwarding mode, session affinity, any
@@ -51,7 +52,10 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
 }
 
 fn describe_mode(service: &Service) -> &'static str {
-    match (service.remote_forwarding_mode, service.has_plain_servers) {
+    match (
+        service.remote_forwarding_mode,
+        service.has_external_servers_without_snat,
+    ) {
         (ForwardingMode::Dsr, true) => "direct",
         (ForwardingMode::Dsr, false) => "dsr",
         (_, true) => "dnat",
@@ -92,7 +96,7 @@ fn describe_health_check(check: &HealthCheck) -> String {
 }
 
 /// Describes the addresses, the interface, the priorities and the checks of floating addresses.
-pub(super) fn describe_floating_group(group: &FloatingGroup) -> Vec<String> {
+pub(super) fn describe_floating_group(group: &FloatingAddressGroup) -> Vec<String> {
     let priority = match &group.priority {
         FloatingPriority::ThisNode(priority) => format!("{priority} on this host"),
         FloatingPriority::ByNode(priorities) => {
@@ -105,13 +109,13 @@ pub(super) fn describe_floating_group(group: &FloatingGroup) -> Vec<String> {
     let mut lines: Vec<String> = group.addresses.iter().map(describe_address).collect();
     lines.push(format!("priority: {priority}"));
     lines.extend(group.health_checks.iter().map(describe_health_check));
-    if group.keep_if_all_hosts_fail {
+    if group.hold_addresses_if_all_hosts_unhealthy {
         lines.push("kept if the checks fail on all hosts".to_owned());
     }
     lines
 }
 
-fn describe_address(entry: &GroupAddress) -> String {
+fn describe_address(entry: &FloatingAddressConfig) -> String {
     let interface = match &entry.interface {
         Some(name) if entry.is_link_local() => name.clone(),
         Some(name) => format!("the interface in its subnet, or else on {name}"),

@@ -10,7 +10,7 @@ use super::{OutputArgs, query_agent_and_print_reply, show};
 use crate::{
     control::{ElectionReport, Reply, Request},
     election::{self, ElectionContext, MemberElectionState, VipGroup},
-    ipam::{self, AddressAllocator, AllocationLedger},
+    ipam::{self, AllocationLedger, AllocatorIdentity},
 };
 
 const EXAMPLES: &str = "\
@@ -68,9 +68,9 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
             ipam::assign_pool_addresses(
                 &unassigned,
                 &AllocationLedger::default(),
-                AddressAllocator::Standalone,
+                AllocatorIdentity::Standalone,
             )
-            .desired_with_addresses
+            .desired_state_with_addresses
         }
         None if offline => DesiredState::default(),
         None => {

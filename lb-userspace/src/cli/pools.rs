@@ -12,7 +12,7 @@ use lb_source::{ConfigSource, metallb::convert as metallb, text};
 use super::{OutputFormat, show};
 use crate::{
     control::{AddressPoolReport, Reply},
-    ipam::{self, AddressAllocator, AllocationLedger},
+    ipam::{self, AllocationLedger, AllocatorIdentity},
 };
 
 /// Converts a legacy MetalLB ConfigMap into custom resources and prints them. Reads standard input
@@ -57,7 +57,7 @@ pub(super) fn print_pools_from_manifests(
     let assignment = ipam::assign_pool_addresses(
         &loaded.desired,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     );
     show::print_reply(&Reply::Pools(AddressPoolReport::from(&assignment)), format)?;
     Ok(ExitCode::SUCCESS)

@@ -20,7 +20,7 @@ pub(super) fn run(namespace: &Path, pin_dir: &Path) -> anyhow::Result<ExitCode> 
     }
     // The agent works without a tether, for example on a node whose /var/lib is read-only.
     if let Err(error) =
-        datapath::create_cluster_membership_netns(pin_dir, Path::new(TETHER_MOUNT_DIR))
+        datapath::create_netns_for_node_reset_detection(pin_dir, Path::new(TETHER_MOUNT_DIR))
     {
         eprintln!("warning: {error}; run `naru detach` when this node has left the cluster");
     }

@@ -169,7 +169,7 @@ fn print_status(status: &Status) {
         ]);
     }
     print_table(&interfaces);
-    print_pod_interfaces(&status.pod_interface_bypass_errors);
+    print_pod_stack_bypass_status(&status.pod_interface_bypass_errors);
     if let Some(gossip) = &status.gossip {
         print_gossip_members(gossip);
     }
@@ -381,7 +381,7 @@ fn print_backends(backends: &[Backend]) {
 
 /// Prints whether packets to local pods bypass the network stack, and the reason for each interface
 /// where they do not.
-fn print_pod_interfaces(pods: &BTreeMap<String, Option<String>>) {
+fn print_pod_stack_bypass_status(pods: &BTreeMap<String, Option<String>>) {
     let bypassed = pods.values().filter(|reason| reason.is_none()).count();
     if bypassed > 0 {
         println!("\npackets go past the network stack to pods on {bypassed} interfaces");

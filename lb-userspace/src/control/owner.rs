@@ -237,7 +237,7 @@ impl ElectionReport {
 
     /// Appends the configured nodes that are not live gossip members to the report, as ineligible
     /// candidates. They are ordered by the hash of their name and the address `election_key`.
-    pub fn add_offline_nodes<'a>(
+    pub fn add_offline_nodes_as_ineligible<'a>(
         &mut self,
         nodes: impl Iterator<Item = &'a String>,
         election_key: IpAddr,

@@ -6,12 +6,12 @@ use lb_source::cluster::ClusterSnapshot;
 use crate::ipam::AddressAssignment;
 
 /// An address assignment and the cluster snapshot from which it was computed.
-pub(super) struct CachedAssignment {
+pub(super) struct CachedAddressAssignment {
     snapshot: ClusterSnapshot,
     assignment: AddressAssignment,
 }
 
-impl CachedAssignment {
+impl CachedAddressAssignment {
     /// Caches the address assignment that was computed from `snapshot`. Call this only after all status
     /// patches for that assignment have succeeded.
     pub(super) fn new(snapshot: ClusterSnapshot, assignment: AddressAssignment) -> Self {
@@ -24,7 +24,7 @@ impl CachedAssignment {
     /// Tries to reuse the cached address assignment for a newer snapshot. Returns `true` if the
     /// snapshots differ only in endpoints, which change constantly, and the difference cannot affect
     /// any assigned address.
-    pub(super) fn try_update_to_snapshot(&mut self, snapshot: &ClusterSnapshot) -> bool {
+    pub(super) fn try_reuse_for_snapshot(&mut self, snapshot: &ClusterSnapshot) -> bool {
         if !self.snapshot.has_same_objects(snapshot) {
             return false;
         }
@@ -53,7 +53,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::ipam::{self, AddressAllocator, AllocationLedger};
+    use crate::ipam::{self, AllocationLedger, AllocatorIdentity};
 
     fn example_snapshot() -> ClusterSnapshot {
         fn cluster_objects<T: serde::de::DeserializeOwned>(
@@ -117,15 +117,15 @@ mod tests {
         snapshot
     }
 
-    fn cache_assignment(snapshot: &ClusterSnapshot) -> CachedAssignment {
+    fn cache_assignment(snapshot: &ClusterSnapshot) -> CachedAddressAssignment {
         let desired = &snapshot.load_result.as_ref().unwrap().desired;
         let assignment = ipam::assign_pool_addresses(
             desired,
             &AllocationLedger::default(),
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
         );
         assert_eq!(assignment.addresses.len(), 1);
-        CachedAssignment::new(snapshot.clone(), assignment)
+        CachedAddressAssignment::new(snapshot.clone(), assignment)
     }
 
     #[test]
@@ -134,23 +134,23 @@ mod tests {
         let mut cached = cache_assignment(&snapshot);
         let one_endpoint = with_endpoint(&snapshot, "10.244.1.2:8080");
         assert!(
-            cached.try_update_to_snapshot(&snapshot)
-                && cached.try_update_to_snapshot(&one_endpoint)
+            cached.try_reuse_for_snapshot(&snapshot)
+                && cached.try_reuse_for_snapshot(&one_endpoint)
         );
         let two_endpoints = with_endpoint(&one_endpoint, "10.244.1.3:8080");
         assert!(
-            cached.try_update_to_snapshot(&two_endpoints)
-                && cached.try_update_to_snapshot(&one_endpoint),
+            cached.try_reuse_for_snapshot(&two_endpoints)
+                && cached.try_reuse_for_snapshot(&one_endpoint),
             "each snapshot is compared with the previous one"
         );
-        assert!(!cached.try_update_to_snapshot(&with_endpoint(&one_endpoint, "192.168.56.10:80")));
+        assert!(!cached.try_reuse_for_snapshot(&with_endpoint(&one_endpoint, "192.168.56.10:80")));
     }
 
     #[test]
     fn reloaded_objects_or_new_validation_warnings_invalidate_the_cached_assignment() {
         let snapshot = example_snapshot();
         assert!(
-            !cache_assignment(&snapshot).try_update_to_snapshot(&example_snapshot()),
+            !cache_assignment(&snapshot).try_reuse_for_snapshot(&example_snapshot()),
             "a reloaded object may have changed"
         );
         let mut with_diagnostic = snapshot.clone();
@@ -166,6 +166,6 @@ mod tests {
                 object_rejected: true,
                 fails_config_check: false,
             });
-        assert!(!cache_assignment(&snapshot).try_update_to_snapshot(&with_diagnostic));
+        assert!(!cache_assignment(&snapshot).try_reuse_for_snapshot(&with_diagnostic));
     }
 }

@@ -30,7 +30,7 @@ pub(super) async fn write_gateway_api_statuses(
         &Time(Timestamp::now()),
     );
     stream::iter(patches)
-        .map(|patch| try_patch_status(client.clone(), patch))
+        .map(|patch| patch_status_and_return_error(client.clone(), patch))
         .buffer_unordered(MAX_CONCURRENT_WRITES)
         .filter_map(|failure| async { failure })
         .collect()
@@ -47,7 +47,7 @@ fn gateway_addresses_and_error(
         .get(name)
         .or(assignment.dual_stack_errors.get(name))
     {
-        _ if assignment.desired_with_addresses.pools.is_empty() => {
+        _ if assignment.desired_state_with_addresses.pools.is_empty() => {
             Some("there is no pool; define an IPAddressPool".to_owned())
         }
         error => error.map(ToString::to_string),
@@ -58,7 +58,7 @@ fn gateway_addresses_and_error(
     }
 }
 
-async fn try_patch_status(client: Client, write: StatusPatch) -> Option<String> {
+async fn patch_status_and_return_error(client: Client, write: StatusPatch) -> Option<String> {
     let StatusPatch {
         resource,
         namespace,

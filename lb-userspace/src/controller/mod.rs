@@ -36,14 +36,14 @@ use tokio::{
 
 use self::{
     agent_reports::{AgentReportPoller, AgentReports, POLL_INTERVAL},
-    cache::CachedAssignment,
+    cache::CachedAddressAssignment,
     coexistence::{OtherControllerWriteTracker, PoolStatusWriteRateLimiter},
     lease::{LeaderElector, LeaseLock},
     plan::PlannedEvent,
     write::ApiWriter,
 };
 use crate::{
-    ipam::{self, AddressAllocator, AllocationError, AllocationLedger},
+    ipam::{self, AllocationError, AllocationLedger, AllocatorIdentity},
     observe::metrics::{self, ControllerMetrics},
 };
 
@@ -173,7 +173,7 @@ struct LeaderState {
     write_failures: Vec<String>,
     /// The address assignment of the last reconcile. `None` if some of that reconcile's writes to the API
     /// server failed or were postponed.
-    cached_assignment: Option<CachedAssignment>,
+    cached_assignment: Option<CachedAddressAssignment>,
     metrics: ControllerMetrics,
 }
 
@@ -191,7 +191,7 @@ impl LeaderState {
             && self
                 .cached_assignment
                 .as_mut()
-                .is_some_and(|cached| cached.try_update_to_snapshot(snapshot))
+                .is_some_and(|cached| cached.try_reuse_for_snapshot(snapshot))
         {
             return false;
         }
@@ -229,7 +229,7 @@ impl LeaderState {
         let assignment = ipam::assign_pool_addresses(
             &desired,
             &self.allocation_ledger,
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
         );
         for change in &assignment.changes {
             tracing::info!("{change}");
@@ -237,7 +237,7 @@ impl LeaderState {
         self.allocation_ledger = assignment.ledger.clone();
         let errors = plan::allocation_errors(&assignment);
         self.metrics.pools = ipam::pool_usage(&assignment);
-        self.metrics.services_without_address = errors.len();
+        self.metrics.services_without_address_count = errors.len();
         let mut events =
             plan::allocation_failure_events(services(), &errors, &self.allocation_errors);
         for event in &events {
@@ -299,7 +299,7 @@ impl LeaderState {
         self.write_failures = failures;
         if self.write_failures.is_empty() && !postponed {
             let snapshot = snapshot.clone();
-            self.cached_assignment = Some(CachedAssignment::new(snapshot, assignment));
+            self.cached_assignment = Some(CachedAddressAssignment::new(snapshot, assignment));
         }
         !self.write_failures.is_empty()
     }

@@ -99,7 +99,7 @@ pub(super) fn plan_service_status_writes<'a>(
     let writes = services.filter_map(|service| {
         let name = namespaced_name(&service.metadata);
         if assignment
-            .desired_with_addresses
+            .desired_state_with_addresses
             .address_requests
             .contains_key(&name)
         {
@@ -268,7 +268,10 @@ pub(super) fn invalid_object_events(
 pub(super) fn allocation_errors(
     assignment: &AddressAssignment,
 ) -> BTreeMap<LoadBalancerName, AllocationError> {
-    let names = assignment.desired_with_addresses.address_requests.keys();
+    let names = assignment
+        .desired_state_with_addresses
+        .address_requests
+        .keys();
     let unallocated = names.filter(|name| !assignment.addresses.contains_key(*name));
     let errors = unallocated.map(|name| {
         let error = assignment.errors.get(name).cloned();

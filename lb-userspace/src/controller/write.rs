@@ -45,12 +45,12 @@ impl ApiWriter {
         &self,
         writes: Vec<StatusWrite>,
     ) -> (Vec<StatusWrite>, Vec<String>) {
-        self.patch_all::<Service>(writes).await
+        self.patch_statuses::<Service>(writes).await
     }
 
     /// Patches the status of IPAddressPools. Returns an error message for each failed write.
     pub(super) async fn patch_pools(&self, writes: Vec<StatusWrite>) -> Vec<String> {
-        self.patch_all::<IpAddressPool>(writes).await.1
+        self.patch_statuses::<IpAddressPool>(writes).await.1
     }
 
     /// Publishes Events. Returns those that must be retried, each with its error message.
@@ -69,7 +69,7 @@ impl ApiWriter {
             .await
     }
 
-    async fn patch_all<K>(&self, writes: Vec<StatusWrite>) -> (Vec<StatusWrite>, Vec<String>)
+    async fn patch_statuses<K>(&self, writes: Vec<StatusWrite>) -> (Vec<StatusWrite>, Vec<String>)
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
             + Clone

@@ -23,42 +23,46 @@ pub(super) fn apply_floating_group_rules(
     let Some(ip) = group.floating_ip else {
         return;
     };
-    let Some(&first_ip) = member.floating_group_by_address.get(&ip) else {
+    let Some(&first_ip_of_group) = member.floating_group_by_address.get(&ip) else {
         // An older release publishes the self-tests of the services on the address.
         candidate.fails_vip_self_test = false;
         return;
     };
     let entries = member.floating_group_by_address.iter();
     let entry: BTreeSet<IpAddr> = entries
-        .filter_map(|(&sibling, &first)| (first == first_ip).then_some(sibling))
+        .filter_map(|(&sibling, &first)| (first == first_ip_of_group).then_some(sibling))
         .collect();
     let others = members.iter().filter(|(name, _)| **name != candidate.node);
     let mut others = others.map(|(_, other)| other);
     // An address that no host can have, as after a typing error, is no reason to move the others.
     let unservable = entry.intersection(&member.unservable_vips);
-    let unservable =
-        unservable.filter(|ip| others.clone().any(|other| can_take_address(other, **ip)));
+    let unservable = unservable.filter(|ip| {
+        others
+            .clone()
+            .any(|other| can_own_floating_address(other, **ip))
+    });
     candidate.unservable_vip_count = unservable.count();
     let would_split_entry = !member.announced_vips.contains(&ip)
-        && others
-            .any(|other| !other.announced_vips.is_disjoint(&entry) && !can_take_address(other, ip));
+        && others.any(|other| {
+            !other.announced_vips.is_disjoint(&entry) && !can_own_floating_address(other, ip)
+        });
     if would_split_entry {
         candidate
             .ineligible_reason
             .get_or_insert(IneligibleReason::EntryOwnedElsewhere);
     }
-    candidate.tie_break_hash = tie_break_hash(&candidate.node, first_ip);
+    candidate.tie_break_hash = tie_break_hash(&candidate.node, first_ip_of_group);
     candidate.is_announcing = !member.announced_vips.is_disjoint(&entry);
     candidate.fails_vip_self_test = member.vips_failing_self_test.contains(&ip);
 }
 
-fn can_take_address(member: &MemberElectionState, ip: IpAddr) -> bool {
-    member.floating_priorities.contains_key(&ip) && !member.unservable_vips.contains(&ip)
+fn can_own_floating_address(member: &MemberElectionState, ip: IpAddr) -> bool {
+    member.priority_by_floating_address.contains_key(&ip) && !member.unservable_vips.contains(&ip)
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_model::{DesiredState, FloatingGroup, GroupAddress};
+    use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup};
 
     use super::*;
     use crate::election::{ElectionContext, elect_vip_owner, vip_groups};
@@ -73,7 +77,7 @@ mod tests {
     fn build_member(entry: &str, priority: u32, announced: &str) -> MemberElectionState {
         let first = list_ips(entry).next().unwrap();
         MemberElectionState {
-            floating_priorities: list_ips(entry).map(|ip| (ip, priority)).collect(),
+            priority_by_floating_address: list_ips(entry).map(|ip| (ip, priority)).collect(),
             floating_group_by_address: list_ips(entry).map(|ip| (ip, first)).collect(),
             announced_vips: list_ips(announced).collect(),
             ..MemberElectionState::default()
@@ -96,14 +100,17 @@ mod tests {
                 .floating_group_by_address
                 .keys()
                 .filter(|ip| *ip != first);
-            let addresses = [first].into_iter().chain(ips).map(|&ip| GroupAddress {
-                address: ip.into(),
-                interface: None,
-            });
+            let addresses = [first]
+                .into_iter()
+                .chain(ips)
+                .map(|&ip| FloatingAddressConfig {
+                    address: ip.into(),
+                    interface: None,
+                });
             let desired = DesiredState {
-                floating_groups: vec![FloatingGroup {
+                floating_address_groups: vec![FloatingAddressGroup {
                     addresses: addresses.collect(),
-                    ..FloatingGroup::default()
+                    ..FloatingAddressGroup::default()
                 }],
                 ..DesiredState::default()
             };

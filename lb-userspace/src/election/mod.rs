@@ -52,13 +52,13 @@ pub struct MemberElectionState {
     /// clients would get no reply through this member.
     pub vips_failing_self_test: BTreeSet<IpAddr>,
     /// The VIPs for which the member has open connections, but no backend for new ones.
-    pub vips_with_only_open_connections: BTreeSet<IpAddr>,
+    pub vips_with_connections_but_no_backend: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
     pub announced_vips: BTreeSet<IpAddr>,
     /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
     pub subnets: Option<InterfaceSubnets>,
     /// The floating addresses in the member's configuration, each with the member's priority.
-    pub floating_priorities: BTreeMap<IpAddr, u32>,
+    pub priority_by_floating_address: BTreeMap<IpAddr, u32>,
     /// Maps each floating address to the first address of its group in the member's configuration.
     /// Addresses with the same value move between nodes together. Older releases publish none.
     pub floating_group_by_address: BTreeMap<IpAddr, IpAddr>,
@@ -187,8 +187,8 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
             candidate
         })
         .collect();
-    clear_on_link_counts_if_inapplicable(&mut candidates, group, context);
-    exclude_last_resort_candidates(&mut candidates, context);
+    clear_on_link_vip_counts_if_subnets_ignored(&mut candidates, group, context);
+    exclude_degraded_and_held_down_candidates(&mut candidates, context);
     candidates.sort_by_key(|candidate| candidate_sort_key(candidate, group, context.no_preempt));
     let is_lingering = elect_node_with_open_connections(&mut candidates, group, context);
     let first = candidates
@@ -209,7 +209,7 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
 impl MemberElectionState {
     /// Returns the addresses whose election result may change if the member's state changes from `self`
     /// to `other`. Returns `None` if the change may affect every address.
-    pub fn list_changed_addresses(&self, other: &Self) -> Option<BTreeSet<IpAddr>> {
+    pub fn list_vips_with_changed_election_inputs(&self, other: &Self) -> Option<BTreeSet<IpAddr>> {
         let Self {
             starting,
             leaving,
@@ -217,10 +217,10 @@ impl MemberElectionState {
             in_maintenance,
             unservable_vips,
             vips_failing_self_test,
-            vips_with_only_open_connections: lingering_vips,
+            vips_with_connections_but_no_backend: lingering_vips,
             announced_vips,
             subnets,
-            floating_priorities,
+            priority_by_floating_address,
             floating_group_by_address: floating_entries,
         } = self;
         if (*starting, *leaving) != (other.starting, other.leaving)
@@ -230,17 +230,17 @@ impl MemberElectionState {
         {
             return None;
         }
-        let floating = floating_priorities
+        let floating = priority_by_floating_address
             .keys()
-            .chain(other.floating_priorities.keys());
+            .chain(other.priority_by_floating_address.keys());
         let changed = floating
             .filter(|ip| {
-                floating_priorities.get(ip) != other.floating_priorities.get(ip)
+                priority_by_floating_address.get(ip) != other.priority_by_floating_address.get(ip)
                     || floating_entries.get(ip) != other.floating_group_by_address.get(ip)
             })
             .chain(unservable_vips.symmetric_difference(&other.unservable_vips))
             .chain(vips_failing_self_test.symmetric_difference(&other.vips_failing_self_test))
-            .chain(lingering_vips.symmetric_difference(&other.vips_with_only_open_connections))
+            .chain(lingering_vips.symmetric_difference(&other.vips_with_connections_but_no_backend))
             .chain(announced_vips.symmetric_difference(&other.announced_vips));
         Some(changed.copied().collect())
     }
@@ -373,7 +373,7 @@ fn evaluate_candidate(
     let default_node = Node::default();
     let node = context.nodes.get(name).unwrap_or(&default_node);
     let preference = match &group.floating_ip {
-        Some(ip) => member.floating_priorities.get(ip).copied(),
+        Some(ip) => member.priority_by_floating_address.get(ip).copied(),
         None => group
             .announce_scope
             .preference_weight_for_node(&node.labels),
@@ -470,7 +470,7 @@ fn elect_node_with_open_connections(
         lacks_only_backends
             && member.is_some_and(|member| {
                 !member
-                    .vips_with_only_open_connections
+                    .vips_with_connections_but_no_backend
                     .is_disjoint(&group.addresses)
             })
     });
@@ -491,7 +491,7 @@ fn elect_node_with_open_connections(
 /// For a floating address, subnets are normally ignored, because its configured interface may be
 /// outside its subnet. They count only while an eligible node runs an older release that does not
 /// publish `floating_group_by_address`.
-fn clear_on_link_counts_if_inapplicable(
+fn clear_on_link_vip_counts_if_subnets_ignored(
     candidates: &mut [VipOwnerCandidate],
     group: &VipGroup<'_>,
     context: &ElectionContext<'_>,
@@ -516,7 +516,7 @@ fn clear_on_link_counts_if_inapplicable(
 ///
 /// Does nothing unless an eligible candidate with the highest `on_link_vip_count` would remain, so that
 /// a node outside the VIP's subnet never replaces one inside it.
-fn exclude_last_resort_candidates(
+fn exclude_degraded_and_held_down_candidates(
     candidates: &mut [VipOwnerCandidate],
     context: &ElectionContext<'_>,
 ) {

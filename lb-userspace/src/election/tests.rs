@@ -201,7 +201,7 @@ fn a_node_with_open_connections_is_elected_only_while_no_node_has_a_backend() {
         let member = members.get_mut(name).unwrap();
         (
             member.unservable_vips,
-            member.vips_with_only_open_connections,
+            member.vips_with_connections_but_no_backend,
         ) = (vips.clone(), vips.clone());
     }
     assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
@@ -216,7 +216,7 @@ fn a_node_with_open_connections_is_elected_only_while_no_node_has_a_backend() {
     members
         .get_mut("beta")
         .unwrap()
-        .vips_with_only_open_connections
+        .vips_with_connections_but_no_backend
         .clear();
     assert_eq!(
         elect_winner(&desired, &members),
@@ -525,9 +525,9 @@ fn error_suggests_the_ignore_exclude_lb_flag_when_all_nodes_have_the_exclude_lab
 fn floating_address_goes_to_the_highest_priority_among_members_that_have_it_and_can_serve_it() {
     let addresses = [ip(VIP), ip("fd00::11")];
     let desired = DesiredState {
-        floating_groups: vec![lb_model::FloatingGroup {
+        floating_address_groups: vec![lb_model::FloatingAddressGroup {
             addresses: addresses
-                .map(|ip| lb_model::GroupAddress {
+                .map(|ip| lb_model::FloatingAddressConfig {
                     address: ip.into(),
                     interface: None,
                 })
@@ -537,7 +537,7 @@ fn floating_address_goes_to_the_highest_priority_among_members_that_have_it_and_
         ..DesiredState::default()
     };
     let member = |priority: Option<u32>, unservable_vips: &[IpAddr]| MemberElectionState {
-        floating_priorities: addresses
+        priority_by_floating_address: addresses
             .iter()
             .filter_map(|ip| Some((*ip, priority?)))
             .collect(),

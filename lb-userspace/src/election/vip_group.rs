@@ -110,7 +110,7 @@ pub fn group_vips_of_services<'a>(
     let mut groups_by_ip = BTreeMap::new();
     for mut group in groups.into_iter().flatten() {
         group.announce_scope = announce_scope(&group, desired, &balancers);
-        if has_local_service_and_same_pods(&group, &balancers) {
+        if has_local_policy_and_same_pod_selector(&group, &balancers) {
             group.external_traffic_policy = TrafficPolicy::Local;
         }
         // Ignore the IPv6 prefix, so that a prefix change does not move the VIP to another node.
@@ -130,15 +130,15 @@ pub fn group_vips_of_services<'a>(
         groups_by_ip.extend(addresses.into_iter().map(|ip| (ip, group.clone())));
         groups_by_ip.extend(last.map(|ip| (ip, group)));
     }
-    for floating in &desired.floating_groups {
-        let Some(first_ip) = floating.ips().next() else {
+    for floating in &desired.floating_address_groups {
+        let Some(first_ip_of_group) = floating.ips().next() else {
             continue;
         };
         let replaced = floating.ips().filter_map(|ip| groups_by_ip.remove(&ip));
         let group = VipGroup {
             addresses: floating.ips().collect(),
             service_names: replaced.flat_map(|group| group.service_names).collect(),
-            ..VipGroup::from_address(first_ip)
+            ..VipGroup::from_address(first_ip_of_group)
         };
         for ip in floating.ips() {
             let floating_ip = Some(ip);
@@ -207,7 +207,7 @@ fn merge_groups<'a>(mut group: VipGroup<'a>, other: VipGroup<'a>) -> VipGroup<'a
     group
 }
 
-fn has_local_service_and_same_pods(
+fn has_local_policy_and_same_pod_selector(
     group: &VipGroup<'_>,
     balancers: &BTreeMap<&ServiceName, &AddressRequest>,
 ) -> bool {
@@ -404,17 +404,17 @@ impl<'a> VipGroup<'a> {
 
     /// Checks whether the traffic policy lets `node` advertise the group by BGP. With `Local`, the node
     /// needs a ready endpoint, or a terminating one if no node has a ready one.
-    pub fn may_be_advertised_by(&self, node: &str) -> bool {
+    pub fn may_node_advertise_over_bgp(&self, node: &str) -> bool {
         let is_terminating =
             |_, endpoint: &Endpoint| endpoint.condition == EndpointCondition::Draining;
         self.external_traffic_policy == TrafficPolicy::Cluster
             || self.has_ready_endpoint_on(node)
             || self.has_serving_endpoint_on(node)
-                && self.has_only_serving_endpoints_where(is_terminating)
+                && self.serving_endpoints_exist_and_all_match(is_terminating)
     }
 
     /// Checks whether the group has serving endpoints, and `predicate` holds for all of them.
-    pub fn has_only_serving_endpoints_where(
+    pub fn serving_endpoints_exist_and_all_match(
         &self,
         predicate: impl Fn(SocketAddr, &Endpoint) -> bool,
     ) -> bool {

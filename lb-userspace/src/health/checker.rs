@@ -118,7 +118,7 @@ impl HealthChecker {
 
     /// Returns the health check that produced `result`, or `None` if its task has since been
     /// stopped or replaced.
-    pub fn health_check_config_of_current_task(
+    pub fn check_config_unless_result_is_stale(
         &self,
         result: &CheckResult,
     ) -> Option<&HealthCheck> {
@@ -266,7 +266,7 @@ mod tests {
             assert!(first.outcome.is_err());
             assert!(
                 checker
-                    .health_check_config_of_current_task(&first)
+                    .check_config_unless_result_is_stale(&first)
                     .is_some()
             );
 
@@ -283,7 +283,7 @@ mod tests {
             };
             assert!(
                 checker
-                    .health_check_config_of_current_task(&stale_result)
+                    .check_config_unless_result_is_stale(&stale_result)
                     .is_none()
             );
 

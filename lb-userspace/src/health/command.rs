@@ -121,7 +121,8 @@ async fn run_until_exit(
     }
 }
 
-/// Reads the pipe to its end and keeps the first bytes. Fails at [`MAX_OUTPUT_BYTES`].
+/// Reads the pipe to its end, and stores the first [`KEPT_OUTPUT_BYTES`] in `output`. Fails if the
+/// command writes [`MAX_OUTPUT_BYTES`] or more.
 async fn read_output(reader: &mut pipe::Receiver, output: &mut Vec<u8>) -> io::Result<()> {
     let mut limited = reader.take(MAX_OUTPUT_BYTES);
     let mut buffer = vec![0; 16 << 10];

@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use lb_model::HttpProbe;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::http_stream::EarlyResponseStream;
+use super::http_stream::ResponseBeforeRequestStream;
 
 const USER_AGENT: &str = concat!("naru/", env!("CARGO_PKG_VERSION"));
 
@@ -53,7 +53,7 @@ pub(super) async fn check_response(
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
-        .handshake(TokioIo::new(EarlyResponseStream::new(stream)))
+        .handshake(TokioIo::new(ResponseBeforeRequestStream::new(stream)))
         .await
         .map_err(http_error)?;
     let pending_response = sender.send_request(request);

@@ -14,14 +14,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// hyper rejects bytes that arrive before it has sent a request, so reads wait for the first write.
 /// A server that closes with the request unread resets the connection. The response that has arrived
 /// by then decides the check, so the reset counts as the end of the stream.
-pub(super) struct EarlyResponseStream<S> {
+pub(super) struct ResponseBeforeRequestStream<S> {
     stream: S,
     has_started_request: bool,
     has_received_response_bytes: bool,
     waiting_reader: Option<Waker>,
 }
 
-impl<S> EarlyResponseStream<S> {
+impl<S> ResponseBeforeRequestStream<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
@@ -54,7 +54,7 @@ fn ignore_close_by_server<T>(result: io::Result<T>, success: T) -> io::Result<T>
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for ResponseBeforeRequestStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -74,7 +74,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for EarlyResponseStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for EarlyResponseStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for ResponseBeforeRequestStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

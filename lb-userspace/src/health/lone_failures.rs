@@ -19,21 +19,21 @@ use super::EndpointKey;
 /// passing its checks. Only services whose health check has `close_connections` are tracked.
 #[derive(Default)]
 pub(crate) struct IsolatedBackendFailureTracker {
-    by_service: BTreeMap<ServiceName, ServiceResults>,
+    check_results_by_service: BTreeMap<ServiceName, ServiceCheckResults>,
 }
 
 /// The recent health check results of one service's backends. Each result gets a sequence number, in the
 /// order of arrival.
 #[derive(Default)]
-struct ServiceResults {
+struct ServiceCheckResults {
     last_result_sequence_number: u64,
     /// The backends whose latest check has passed.
-    passing: BTreeMap<SocketAddr, ConsecutivePasses>,
+    pass_streak_by_backend: BTreeMap<SocketAddr, ConsecutivePasses>,
     /// The backends whose latest health check has failed. Each has the sequence numbers of its last
     /// `fall + 1` results, where `fall` is the number of failures that make a backend unhealthy. The first number
     /// marks when the last `fall` checks began, because a check starts only after the previous one has
     /// ended.
-    failing: BTreeMap<SocketAddr, VecDeque<u64>>,
+    sequence_numbers_by_failing_backend: BTreeMap<SocketAddr, VecDeque<u64>>,
     unhealthy_while_others_pass: BTreeSet<SocketAddr>,
 }
 
@@ -60,7 +60,10 @@ impl IsolatedBackendFailureTracker {
             return false;
         };
         let fall = service.health_check.as_ref().map_or(0, |check| check.fall) as usize;
-        let results = self.by_service.entry(name.clone()).or_default();
+        let results = self
+            .check_results_by_service
+            .entry(name.clone())
+            .or_default();
         results.last_result_sequence_number += 1;
         if !passed {
             results.record_failure(*address, fall);
@@ -71,14 +74,18 @@ impl IsolatedBackendFailureTracker {
 
     /// Forgets the backends that are no longer in `applied`, and the services that no longer close the
     /// connections of unhealthy backends.
-    pub(crate) fn retain_backends_of(&mut self, applied: &DesiredState) {
-        self.by_service.retain(|name, results| {
+    pub(crate) fn forget_removed_backends(&mut self, applied: &DesiredState) {
+        self.check_results_by_service.retain(|name, results| {
             let Some(service) = applied.services.get(name) else {
                 return false;
             };
             let exists = |address: &SocketAddr| service.endpoints.contains_key(address);
-            results.passing.retain(|address, _| exists(address));
-            results.failing.retain(|address, _| exists(address));
+            results
+                .pass_streak_by_backend
+                .retain(|address, _| exists(address));
+            results
+                .sequence_numbers_by_failing_backend
+                .retain(|address, _| exists(address));
             results
                 .unhealthy_while_others_pass
                 .retain(|address| is_unhealthy(service, address));
@@ -88,23 +95,31 @@ impl IsolatedBackendFailureTracker {
 
     /// Returns the backends of the service `name` that became unhealthy while another one kept passing
     /// its checks, or `None` if there are none.
-    pub(crate) fn find_unhealthy_while_others_pass(
+    pub(crate) fn backends_unhealthy_while_others_pass(
         &self,
         name: &ServiceName,
     ) -> Option<&BTreeSet<SocketAddr>> {
-        Some(&self.by_service.get(name)?.unhealthy_while_others_pass)
-            .filter(|backends| !backends.is_empty())
+        Some(
+            &self
+                .check_results_by_service
+                .get(name)?
+                .unhealthy_while_others_pass,
+        )
+        .filter(|backends| !backends.is_empty())
     }
 }
 
-impl ServiceResults {
+impl ServiceCheckResults {
     fn record_failure(&mut self, address: SocketAddr, fall: usize) {
         if self.unhealthy_while_others_pass.contains(&address) {
             return;
         }
-        let numbers = self.failing.entry(address).or_default();
+        let numbers = self
+            .sequence_numbers_by_failing_backend
+            .entry(address)
+            .or_default();
         numbers.extend(
-            self.passing
+            self.pass_streak_by_backend
                 .remove(&address)
                 .map(|run| run.last_sequence_number),
         );
@@ -116,16 +131,19 @@ impl ServiceResults {
     /// newly found to fail alone, because this one kept passing during that backend's last `fall`
     /// failed checks.
     fn record_pass(&mut self, address: SocketAddr, service: &Service, fall: usize) -> bool {
-        self.failing.remove(&address);
+        self.sequence_numbers_by_failing_backend.remove(&address);
         self.unhealthy_while_others_pass.remove(&address);
         let (first, last) = (
             self.last_result_sequence_number,
             self.last_result_sequence_number,
         );
-        let run = self.passing.entry(address).or_insert(ConsecutivePasses {
-            first_sequence_number: first,
-            last_sequence_number: last,
-        });
+        let run = self
+            .pass_streak_by_backend
+            .entry(address)
+            .or_insert(ConsecutivePasses {
+                first_sequence_number: first,
+                last_sequence_number: last,
+            });
         run.last_sequence_number = last;
         // Clients gain nothing from a reset unless this backend can take their new connections.
         if !service
@@ -136,14 +154,16 @@ impl ServiceResults {
             return false;
         }
         let known = self.unhealthy_while_others_pass.len();
-        let found = self.failing.extract_if(.., |other, numbers| {
-            numbers.len() > fall
-                && numbers
-                    .front()
-                    .is_some_and(|before| run.first_sequence_number < *before)
-                && other.is_ipv4() == address.is_ipv4()
-                && is_unhealthy(service, other)
-        });
+        let found = self
+            .sequence_numbers_by_failing_backend
+            .extract_if(.., |other, numbers| {
+                numbers.len() > fall
+                    && numbers
+                        .front()
+                        .is_some_and(|before| run.first_sequence_number < *before)
+                    && other.is_ipv4() == address.is_ipv4()
+                    && is_unhealthy(service, other)
+            });
         self.unhealthy_while_others_pass
             .extend(found.map(|(other, _)| other));
         self.unhealthy_while_others_pass.len() > known
@@ -171,7 +191,7 @@ mod tests {
         let name = ServiceName("-/db:5432".to_owned());
         let address = |letter: char| SocketAddr::from(([10, 0, 0, letter as u8], 5432));
         let check = HealthCheck {
-            close_connections: Some(true),
+            close_connections_when_unhealthy: Some(true),
             ..HealthCheck::default()
         };
         let mut service = Service {
@@ -205,7 +225,9 @@ mod tests {
             let mut applied = desired.clone();
             mark_unhealthy_endpoints(&mut applied, &tracker);
             if failures.record_result(&applied, &key, passed) {
-                let alone = failures.find_unhealthy_while_others_pass(&name).unwrap();
+                let alone = failures
+                    .backends_unhealthy_while_others_pass(&name)
+                    .unwrap();
                 let letters = "abc"
                     .chars()
                     .filter(|letter| alone.contains(&address(*letter)));

@@ -30,7 +30,7 @@ pub(crate) use self::lone_failures::IsolatedBackendFailureTracker;
 pub use self::{
     checker::{CheckResult, HealthChecker},
     error::CheckError,
-    tracker::{EndpointHealth, HealthTracker, SavedHealthAge},
+    tracker::{EndpointHealth, HealthTracker, SavedHealthFreshness},
 };
 
 /// Identifies a health-checked endpoint by its service name and its address.

@@ -20,7 +20,7 @@ type Ticket = u64;
 /// Limits the number of concurrent health checks. A check runs only while it holds one of a fixed
 /// number of slots.
 pub(super) struct Scheduler {
-    queues: Mutex<Queues>,
+    queues: Mutex<HealthCheckQueues>,
 }
 
 /// The namespace and Service whose share of the concurrency limit a health check counts against. The
@@ -33,15 +33,15 @@ pub(super) struct CheckedService {
 
 /// A health check's request for a slot, which is the permission to run. It may be waiting or granted.
 /// Dropping it frees the slot.
-pub(super) struct SlotRequest<'a> {
+pub(super) struct ConcurrencySlotRequest<'a> {
     scheduler: &'a Scheduler,
     owner: &'a CheckedService,
     ticket: Ticket,
     has_slot: watch::Sender<bool>,
 }
 
-struct Queues {
-    capacity: usize,
+struct HealthCheckQueues {
+    max_concurrent_checks: usize,
     last_ticket: Ticket,
     namespaces: FairShareGroup<FairShareGroup<ServiceQueue>>,
 }
@@ -60,11 +60,11 @@ trait FairShareUser: Default {
 #[derive(Default)]
 struct FairShareGroup<U> {
     users: BTreeMap<Arc<str>, U>,
-    running: usize,
+    running_check_count: usize,
     users_by_running_checks: BTreeSet<(usize, Arc<str>)>,
     /// The namespaces or Services that have a waiting check, in the order in which they may start one:
     /// fewest running checks first, then the lowest ticket.
-    waiting: BTreeSet<(usize, Ticket, Arc<str>)>,
+    users_with_waiting_checks: BTreeSet<(usize, Ticket, Arc<str>)>,
 }
 
 /// The running and the waiting health checks of one Service, each with the channel that tells it
@@ -80,8 +80,8 @@ struct ServiceQueue {
 impl Scheduler {
     pub(super) fn new(capacity: usize) -> Self {
         Self {
-            queues: Mutex::new(Queues {
-                capacity,
+            queues: Mutex::new(HealthCheckQueues {
+                max_concurrent_checks: capacity,
                 last_ticket: 0,
                 namespaces: FairShareGroup::default(),
             }),
@@ -90,15 +90,18 @@ impl Scheduler {
 
     /// Queues a request to run one health check. It is granted at once if a slot is free, or if the
     /// Service can preempt a check because it is below its fair share.
-    pub(super) fn request_slot<'a>(&'a self, owner: &'a CheckedService) -> SlotRequest<'a> {
+    pub(super) fn request_slot<'a>(
+        &'a self,
+        owner: &'a CheckedService,
+    ) -> ConcurrencySlotRequest<'a> {
         let has_slot = watch::Sender::new(false);
         let mut queues = self.lock_queues();
         queues.last_ticket += 1;
         let ticket = queues.last_ticket;
-        queues.update_service(owner, |queue| {
+        queues.update_service_queue_and_rebalance(owner, |queue| {
             queue.waiting.insert(ticket, has_slot.clone());
         });
-        SlotRequest {
+        ConcurrencySlotRequest {
             scheduler: self,
             owner,
             ticket,
@@ -106,7 +109,7 @@ impl Scheduler {
         }
     }
 
-    fn lock_queues(&self) -> MutexGuard<'_, Queues> {
+    fn lock_queues(&self) -> MutexGuard<'_, HealthCheckQueues> {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -124,9 +127,9 @@ impl CheckedService {
     }
 }
 
-// === impl SlotRequest ===
+// === impl ConcurrencySlotRequest ===
 
-impl SlotRequest<'_> {
+impl ConcurrencySlotRequest<'_> {
     /// Waits until the scheduler grants this request, and then runs `check`. If the scheduler preempts
     /// the check, drops its future, and starts it again at the next grant.
     pub(super) async fn run_when_granted<F: Future>(&self, check: impl Fn() -> F) -> F::Output {
@@ -146,10 +149,10 @@ impl SlotRequest<'_> {
     }
 }
 
-impl Drop for SlotRequest<'_> {
+impl Drop for ConcurrencySlotRequest<'_> {
     fn drop(&mut self) {
         let mut queues = self.scheduler.lock_queues();
-        queues.update_service(self.owner, |queue| {
+        queues.update_service_queue_and_rebalance(self.owner, |queue| {
             queue.running.remove(&self.ticket);
             queue.waiting.remove(&self.ticket);
         });
@@ -158,31 +161,35 @@ impl Drop for SlotRequest<'_> {
 
 // === impl Queues ===
 
-impl Queues {
+impl HealthCheckQueues {
     /// Applies `change` to the queue of one Service. Then starts and preempts checks until the
     /// namespaces, and the Services in that Service's namespace, have fair shares again.
-    fn update_service(&mut self, owner: &CheckedService, change: impl FnOnce(&mut ServiceQueue)) {
+    fn update_service_queue_and_rebalance(
+        &mut self,
+        owner: &CheckedService,
+        change: impl FnOnce(&mut ServiceQueue),
+    ) {
         let namespaces = &mut self.namespaces;
         namespaces.update(&owner.namespace, |services| {
             services.update(&owner.service, change);
         });
-        while !namespaces.waiting.is_empty() {
-            if namespaces.running >= self.capacity {
+        while !namespaces.users_with_waiting_checks.is_empty() {
+            if namespaces.running_check_count >= self.max_concurrent_checks {
                 if !namespaces.is_unbalanced() {
                     break;
                 }
                 namespaces.update_busiest_user(|services| {
-                    services.update_busiest_user(ServiceQueue::preempt_newest);
+                    services.update_busiest_user(ServiceQueue::preempt_newest_running_check);
                 });
             }
             namespaces.update_next_waiting_user(|services| {
-                services.update_next_waiting_user(ServiceQueue::grant_oldest);
+                services.update_next_waiting_user(ServiceQueue::start_oldest_waiting_check);
             });
         }
         namespaces.update(&owner.namespace, |services| {
             while services.is_unbalanced() {
-                services.update_busiest_user(ServiceQueue::preempt_newest);
-                services.update_next_waiting_user(ServiceQueue::grant_oldest);
+                services.update_busiest_user(ServiceQueue::preempt_newest_running_check);
+                services.update_next_waiting_user(ServiceQueue::start_oldest_waiting_check);
             }
         });
     }
@@ -195,7 +202,7 @@ impl<U: FairShareUser> FairShareGroup<U> {
     /// than the busiest one. If so, it should preempt a check of the busiest one.
     fn is_unbalanced(&self) -> bool {
         let extremes = self
-            .waiting
+            .users_with_waiting_checks
             .first()
             .zip(self.users_by_running_checks.last());
         extremes.is_some_and(|((fewest, ..), (most, _))| fewest + 1 < *most)
@@ -210,7 +217,7 @@ impl<U: FairShareUser> FairShareGroup<U> {
 
     /// Applies `change` to the namespace or Service whose waiting check should start next.
     fn update_next_waiting_user(&mut self, change: impl FnOnce(&mut U)) {
-        if let Some((.., name)) = self.waiting.first().cloned() {
+        if let Some((.., name)) = self.users_with_waiting_checks.first().cloned() {
             self.update(&name, change);
         }
     }
@@ -219,19 +226,21 @@ impl<U: FairShareUser> FairShareGroup<U> {
     /// has no running or waiting check left.
     fn update(&mut self, name: &Arc<str>, change: impl FnOnce(&mut U)) {
         let mut user = self.users.remove(name).unwrap_or_default();
-        self.running -= user.running();
+        self.running_check_count -= user.running();
         self.users_by_running_checks
             .remove(&(user.running(), name.clone()));
         if let Some(ticket) = user.next_ticket() {
-            self.waiting.remove(&(user.running(), ticket, name.clone()));
+            self.users_with_waiting_checks
+                .remove(&(user.running(), ticket, name.clone()));
         }
         change(&mut user);
         if let Some(ticket) = user.next_ticket() {
-            self.waiting.insert((user.running(), ticket, name.clone()));
+            self.users_with_waiting_checks
+                .insert((user.running(), ticket, name.clone()));
         } else if user.running() == 0 {
             return;
         }
-        self.running += user.running();
+        self.running_check_count += user.running();
         self.users_by_running_checks
             .insert((user.running(), name.clone()));
         self.users.insert(name.clone(), user);
@@ -240,25 +249,27 @@ impl<U: FairShareUser> FairShareGroup<U> {
 
 impl<U: FairShareUser> FairShareUser for FairShareGroup<U> {
     fn running(&self) -> usize {
-        self.running
+        self.running_check_count
     }
 
     fn next_ticket(&self) -> Option<Ticket> {
-        self.waiting.first().map(|(_, ticket, _)| *ticket)
+        self.users_with_waiting_checks
+            .first()
+            .map(|(_, ticket, _)| *ticket)
     }
 }
 
 // === impl ServiceQueue ===
 
 impl ServiceQueue {
-    fn grant_oldest(&mut self) {
+    fn start_oldest_waiting_check(&mut self) {
         if let Some((ticket, has_slot)) = self.waiting.pop_first() {
             has_slot.send_replace(true);
             self.running.insert(ticket, has_slot);
         }
     }
 
-    fn preempt_newest(&mut self) {
+    fn preempt_newest_running_check(&mut self) {
         if let Some((ticket, has_slot)) = self.running.pop_last() {
             has_slot.send_replace(false);
             self.waiting.insert(ticket, has_slot);
@@ -289,7 +300,7 @@ mod tests {
         CheckedService::from_service_port(&ServiceName(name.to_owned()))
     }
 
-    fn has_slot(request: &SlotRequest<'_>) -> bool {
+    fn has_slot(request: &ConcurrencySlotRequest<'_>) -> bool {
         *request.has_slot.borrow()
     }
 

@@ -19,7 +19,7 @@ pub struct HealthTracker {
 /// The age of the health check results that the previous agent has saved, which decides how far they
 /// are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SavedHealthAge {
+pub enum SavedHealthFreshness {
     /// The agent has just restarted, so the saved health states count as current.
     Recent,
     /// The saved results may be outdated, because no agent has run for a while. Each applies only until
@@ -44,7 +44,7 @@ pub struct EndpointHealth {
     /// The error of the last check. `None` if the check passed.
     pub last_error: Option<String>,
     /// Number of consecutive check results that contradict the current state.
-    pub consecutive_opposite_results: u32,
+    pub consecutive_results_contradicting_state: u32,
 }
 
 // === impl HealthTracker ===
@@ -57,7 +57,7 @@ impl HealthTracker {
     pub fn sync_endpoints(
         &mut self,
         desired: &DesiredState,
-        saved_health: impl Fn(&EndpointKey) -> Option<(bool, SavedHealthAge)>,
+        saved_health: impl Fn(&EndpointKey) -> Option<(bool, SavedHealthFreshness)>,
         now: Instant,
     ) {
         let old = std::mem::take(self);
@@ -78,7 +78,7 @@ impl HealthTracker {
                 Some(health) if had_probe(&key.0) => health.clone(),
                 // An edit changes no state, but only results of the new probe count towards a change.
                 Some(health) => EndpointHealth {
-                    consecutive_opposite_results: 0,
+                    consecutive_results_contradicting_state: 0,
                     ..health.clone()
                 },
                 None => {
@@ -136,11 +136,11 @@ impl HealthTracker {
 // === impl EndpointHealth ===
 
 impl EndpointHealth {
-    fn new(saved_health: Option<(bool, SavedHealthAge)>, now: Instant) -> Self {
-        let (healthy, age) = saved_health.unwrap_or((true, SavedHealthAge::Old));
+    fn new(saved_health: Option<(bool, SavedHealthFreshness)>, now: Instant) -> Self {
+        let (healthy, age) = saved_health.unwrap_or((true, SavedHealthFreshness::Old));
         Self {
-            has_been_checked: age == SavedHealthAge::Recent,
-            ..Self::from_known_health(healthy && age != SavedHealthAge::Void, now)
+            has_been_checked: age == SavedHealthFreshness::Recent,
+            ..Self::from_known_health(healthy && age != SavedHealthFreshness::Void, now)
         }
     }
 
@@ -152,7 +152,7 @@ impl EndpointHealth {
             has_been_checked: true,
             changed_at: now,
             last_error: None,
-            consecutive_opposite_results: 0,
+            consecutive_results_contradicting_state: 0,
         }
     }
 
@@ -167,22 +167,24 @@ impl EndpointHealth {
         self.last_error = outcome.err();
         let is_first_check = !std::mem::replace(&mut self.has_been_checked, true);
         if passed == self.healthy {
-            self.consecutive_opposite_results = 0;
+            self.consecutive_results_contradicting_state = 0;
             return is_first_check;
         }
-        self.consecutive_opposite_results = self.consecutive_opposite_results.saturating_add(1);
+        self.consecutive_results_contradicting_state = self
+            .consecutive_results_contradicting_state
+            .saturating_add(1);
         let threshold = match self.healthy {
             _ if is_first_check => 1,
             true => check.fall,
             false => check.rise,
         };
-        if self.consecutive_opposite_results < threshold {
+        if self.consecutive_results_contradicting_state < threshold {
             return is_first_check;
         }
         *self = Self {
             healthy: passed,
             changed_at: now,
-            consecutive_opposite_results: 0,
+            consecutive_results_contradicting_state: 0,
             ..self.clone()
         };
         true
@@ -210,7 +212,7 @@ mod tests {
     /// Returns the health state after each check result. In both strings, `+` means passed or
     /// healthy, and `-` failed or unhealthy.
     fn states_after(saved_health: Option<bool>, check: &HealthCheck, outcomes: &str) -> String {
-        let saved_health = saved_health.map(|healthy| (healthy, SavedHealthAge::Recent));
+        let saved_health = saved_health.map(|healthy| (healthy, SavedHealthFreshness::Recent));
         let mut health = EndpointHealth::new(saved_health, Instant::now());
         let mut states = String::new();
         for letter in outcomes.chars() {
@@ -234,12 +236,12 @@ mod tests {
     #[test]
     fn an_outdated_saved_result_yields_to_the_first_new_one() {
         let check = check_with_thresholds(2, 3);
-        for (age, saved, passed) in [SavedHealthAge::Old, SavedHealthAge::Void]
+        for (age, saved, passed) in [SavedHealthFreshness::Old, SavedHealthFreshness::Void]
             .map(|age| [(age, true, false), (age, false, true), (age, true, true)])
             .concat()
         {
             let mut health = EndpointHealth::new(Some((saved, age)), Instant::now());
-            assert_eq!(health.healthy, saved && age == SavedHealthAge::Old);
+            assert_eq!(health.healthy, saved && age == SavedHealthFreshness::Old);
             health.record_result(&check, check_outcome(passed), Instant::now());
             assert_eq!(health.healthy, passed, "{age:?} {saved}");
         }

@@ -56,7 +56,7 @@ impl Distribution {
 
     /// Returns the TLS settings of the API server's health check, as pairs of configuration key and the
     /// name of a certificate or key file in the cluster's certificate directory.
-    fn health_check_files(self) -> &'static [(&'static str, &'static str)] {
+    fn health_check_tls_files(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Kubeadm => &[("ca_file", "ca.crt")],
             // k3s turns anonymous requests off. Every authenticated user may read /readyz.
@@ -112,7 +112,7 @@ metadata:
     /// failed server until that connection is closed.
     fn render_config(&self) -> String {
         let vip = self.vip;
-        let files = self.distribution.health_check_files().iter();
+        let files = self.distribution.health_check_tls_files().iter();
         let files =
             join_lines(files.map(|(field, file)| format!("      {field}: {CERT_MOUNT}/{file}")));
         let backends = join_lines(

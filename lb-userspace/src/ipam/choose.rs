@@ -24,14 +24,14 @@ pub(super) struct AddressSelector<'a> {
     desired: &'a DesiredState,
     /// For each range, the address up to which all addresses are in use. The search for a free
     /// address resumes after it.
-    in_use_up_to_by_range: BTreeMap<AddressRange, IpAddr>,
+    end_of_used_addresses_by_range: BTreeMap<AddressRange, IpAddr>,
 }
 
 impl<'a> AddressSelector<'a> {
     pub(super) fn new(desired: &'a DesiredState) -> Self {
         Self {
             desired,
-            in_use_up_to_by_range: BTreeMap::new(),
+            end_of_used_addresses_by_range: BTreeMap::new(),
         }
     }
 
@@ -71,7 +71,7 @@ impl<'a> AddressSelector<'a> {
     ) -> Result<SelectedAddresses, AllocationError> {
         let is_free = |ip: &&IpAddr| {
             in_use
-                .conflict_with_externally_assigned_ip(request, **ip)
+                .find_cluster_ip_or_unmanaged_service_conflict(request, **ip)
                 .is_none()
         };
         let free = addresses.iter().filter(is_free).copied().collect();
@@ -154,7 +154,7 @@ impl<'a> AddressSelector<'a> {
         let mut common_pool: Option<&String> = None;
         for &ip in &addresses {
             let pool = self.validate_address(name, request, ip, in_use)?;
-            if let Some(error) = in_use.conflict_with_externally_assigned_ip(request, ip) {
+            if let Some(error) = in_use.find_cluster_ip_or_unmanaged_service_conflict(request, ip) {
                 return Err(error);
             }
             if let Some(other_pool) = common_pool.filter(|other_pool| *other_pool != pool) {
@@ -254,7 +254,7 @@ impl<'a> AddressSelector<'a> {
         let ip = dhcp::leased_address(self.desired, pool, name, request)?;
         self.validate_address(name, request, ip, in_use)?;
         in_use
-            .conflict_with_externally_assigned_ip(request, ip)
+            .find_cluster_ip_or_unmanaged_service_conflict(request, ip)
             .map_or(Ok(ip), Err)
     }
 
@@ -315,7 +315,7 @@ impl<'a> AddressSelector<'a> {
             .is_ok();
         (usable
             && in_use
-                .conflict_with_externally_assigned_ip(request, requested_ip)
+                .find_cluster_ip_or_unmanaged_service_conflict(request, requested_ip)
                 .is_none())
         .then_some(requested_ip)
     }
@@ -393,7 +393,7 @@ impl<'a> AddressSelector<'a> {
             return Some(ip);
         }
         for &range in &ranges {
-            let begin = match self.in_use_up_to_by_range.get(range) {
+            let begin = match self.end_of_used_addresses_by_range.get(range) {
                 Some(last) => match next_address(*last, range.last) {
                     Some(ip) => ip,
                     None => continue,
@@ -411,7 +411,7 @@ impl<'a> AddressSelector<'a> {
                 }
                 if in_use.is_allocated(ip) {
                     if contiguous {
-                        self.in_use_up_to_by_range.insert(*range, ip);
+                        self.end_of_used_addresses_by_range.insert(*range, ip);
                     }
                     continue;
                 }

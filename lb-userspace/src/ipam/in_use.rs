@@ -156,7 +156,7 @@ impl<'a> AddressesInUse<'a> {
         let mut holders = holders.filter(|holder| **holder != name);
         holders.find_map(|holder| {
             let reason = match self.desired.address_requests.get(*holder) {
-                Some(holder_request) => reason_cannot_share(request, holder_request)?,
+                Some(holder_request) => reason_services_cannot_share_ip(request, holder_request)?,
                 None => "this node does not know that Service yet".to_owned(),
             };
             Some(AllocationError::AddressInUse {
@@ -170,7 +170,7 @@ impl<'a> AddressesInUse<'a> {
     /// Returns an error if the Service of `request` cannot have `ip` because a Service that Naru does
     /// not manage has it, or because another Service uses it as a cluster IP on one of the requested
     /// ports. An address that is already in the requesting Service's status never conflicts.
-    pub(super) fn conflict_with_externally_assigned_ip(
+    pub(super) fn find_cluster_ip_or_unmanaged_service_conflict(
         &self,
         request: &AddressRequest,
         ip: IpAddr,
@@ -225,13 +225,13 @@ pub(super) fn serialize_ip_sharing_settings(request: &AddressRequest) -> String 
     let ports: BTreeSet<_> = ports.values().collect();
     let ports: Vec<_> = ports.iter().map(ToString::to_string).collect();
     let key = ip_sharing_key.as_deref().unwrap_or_default();
-    let selector = find_selector_of_local_pods(request);
+    let selector = pod_selector_if_traffic_policy_local(request);
     format!("{key} {selector} {}", ports.join(","))
 }
 
 /// Returns the Service's pod selector if its `externalTrafficPolicy` is `Local`, under which the node
 /// that announces its address must run one of those pods. Returns an empty string for `Cluster`.
-fn find_selector_of_local_pods(request: &AddressRequest) -> &str {
+fn pod_selector_if_traffic_policy_local(request: &AddressRequest) -> &str {
     match request.external_policy {
         TrafficPolicy::Local => &request.pod_selector,
         TrafficPolicy::Cluster => "",
@@ -239,14 +239,14 @@ fn find_selector_of_local_pods(request: &AddressRequest) -> &str {
 }
 
 /// Returns whether a result of [`serialize_ip_sharing_settings`] has a sharing key.
-pub(super) fn has_sharing_key(settings: &str) -> bool {
+pub(super) fn has_ip_sharing_key(settings: &str) -> bool {
     settings
         .split_once(' ')
         .is_some_and(|(key, _)| !key.is_empty())
 }
 
 /// Returns the reason why two Services may not share an address, or `None` if they may.
-pub(super) fn reason_cannot_share(
+pub(super) fn reason_services_cannot_share_ip(
     first: &AddressRequest,
     second: &AddressRequest,
 ) -> Option<String> {
@@ -259,7 +259,7 @@ pub(super) fn reason_cannot_share(
         return Some(reason.to_owned());
     }
     // The policies may differ, as they do while a pair of Services is edited.
-    if find_selector_of_local_pods(first) != find_selector_of_local_pods(second)
+    if pod_selector_if_traffic_policy_local(first) != pod_selector_if_traffic_policy_local(second)
         && !first.selects_same_pods_as(second)
     {
         let reason = "with externalTrafficPolicy Local, only Services with the same pods can share an \

@@ -2,7 +2,7 @@
 //!
 //! This module does no I/O and reads no clock. An [`AllocationLedger`] records the allocations.
 //! [`assign_pool_addresses()`] takes the ledger and the desired state, and returns the Services
-//! with their addresses and the updated ledger. One node, the [`AddressAllocator`], allocates and
+//! with their addresses and the updated ledger. One node, the [`AllocatorIdentity`], allocates and
 //! releases addresses; the other nodes use its ledger. In Kubernetes the controller is the
 //! allocator, and all nodes use the addresses that it writes to the Services' status.
 //!
@@ -39,7 +39,7 @@ pub use self::{
 
 /// The party that is responsible for allocating and releasing addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressAllocator<'a> {
+pub enum AllocatorIdentity<'a> {
     /// This process allocates the Services' addresses itself, and has no peers to coordinate with.
     Standalone,
     /// This node allocates the Services' addresses on behalf of all members of its gossip group.
@@ -58,7 +58,7 @@ pub enum AddressAllocator<'a> {
     ServiceStatus,
 }
 
-impl AddressAllocator<'_> {
+impl AllocatorIdentity<'_> {
     /// Returns whether this process is the one that allocates addresses.
     pub fn is_this_process(self) -> bool {
         matches!(self, Self::Standalone | Self::GossipLeader { .. })
@@ -83,7 +83,7 @@ impl AddressAllocator<'_> {
 pub struct AddressAssignment {
     /// The desired state, with a frontend added for each allocated address. Services that are left
     /// without any frontend are omitted.
-    pub desired_with_addresses: DesiredState,
+    pub desired_state_with_addresses: DesiredState,
     /// The addresses of each LoadBalancer Service. Every such Service is either here or in
     /// `errors`, except for Services that request no address while no pool exists.
     pub addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
@@ -146,14 +146,14 @@ impl fmt::Display for AllocationChange {
 pub fn assign_pool_addresses(
     desired: &DesiredState,
     ledger: &AllocationLedger,
-    allocator: AddressAllocator<'_>,
+    allocator: AllocatorIdentity<'_>,
 ) -> AddressAssignment {
     run::run_allocation(desired, ledger, allocator)
 }
 
 /// Returns the DHCP clients that are needed to lease the Services' addresses, by client name.
 pub fn required_dhcp_clients(assignment: &AddressAssignment) -> BTreeMap<String, DhcpClientConfig> {
-    let desired = &assignment.desired_with_addresses;
+    let desired = &assignment.desired_state_with_addresses;
     if desired
         .pools
         .values()
@@ -211,7 +211,7 @@ impl AddressAssignment {
             return false;
         }
         for (name, service, old_service) in changes {
-            let services = &mut self.desired_with_addresses.services;
+            let services = &mut self.desired_state_with_addresses.services;
             if services.get(name) == Some(old_service) {
                 // Allocation added no frontend to this service, so the desired service can be
                 // shared unchanged.

@@ -10,8 +10,8 @@ use std::{
 };
 
 use lb_model::{
-    AddressRange, AddressRequest, DesiredState, Pool, ipv6_prefix, is_ipv6_with_zero_prefix,
-    with_ipv6_prefix,
+    AddressRange, AddressRequest, DesiredState, Pool, ipv6_slash64_prefix,
+    is_ipv6_with_zero_prefix, with_ipv6_prefix,
 };
 
 use super::{AllocationError, in_use::AddressesInUse};
@@ -29,7 +29,7 @@ pub(super) fn strip_dynamic_ipv6_prefixes(desired: &DesiredState) -> Cow<'_, Des
     let mut relative = desired.clone();
     for ip in AddressesInUse::reserved_addresses(desired) {
         if let Some((suffix, pool)) = find_ipv6_suffix_and_pool(desired, ip)
-            && usable_ipv6_prefixes(desired, pool).next() == ipv6_prefix(ip)
+            && usable_ipv6_prefixes(desired, pool).next() == ipv6_slash64_prefix(ip)
         {
             relative.host_addresses.insert(suffix);
             let reason = desired.unallocatable_addresses.get(&ip).cloned();
@@ -119,7 +119,7 @@ pub(super) fn pool_with_current_ipv6_prefix(
 /// only the pools that take their IPv6 prefix from an interface. Returns `None` if a range with a fixed
 /// prefix contains `ip` itself.
 fn find_ipv6_suffix_and_pool(desired: &DesiredState, ip: IpAddr) -> Option<(IpAddr, &Pool)> {
-    let suffix = ipv6_prefix(ip).map(|_| with_ipv6_prefix(ip, Ipv6Addr::UNSPECIFIED))?;
+    let suffix = ipv6_slash64_prefix(ip).map(|_| with_ipv6_prefix(ip, Ipv6Addr::UNSPECIFIED))?;
     let pools = || desired.pools.values();
     let pool =
         pools().find(|pool| pool.ipv6_prefix_interface.is_some() && pool.contains(suffix))?;

@@ -14,8 +14,8 @@ use lb_model::{
 use proptest::prelude::*;
 
 use super::{
-    AddressAllocator, AddressAssignment, AllocationLedger, assign_pool_addresses,
-    in_use::reason_cannot_share,
+    AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses,
+    in_use::reason_services_cannot_share_ip,
 };
 
 const V4: Family = Family::V4;
@@ -113,7 +113,7 @@ pub(super) fn arb_desired() -> impl Strategy<Value = DesiredState> {
 }
 
 fn assign_standalone(desired: &DesiredState, ledger: &AllocationLedger) -> AddressAssignment {
-    assign_pool_addresses(desired, ledger, AddressAllocator::Standalone)
+    assign_pool_addresses(desired, ledger, AllocatorIdentity::Standalone)
 }
 
 /// Generates a ledger by allocating for a random sequence of desired states.
@@ -148,11 +148,11 @@ pub(super) fn check_no_address_conflicts(
                     &desired.address_requests[first],
                     &desired.address_requests[second],
                 );
-                prop_assert_eq!(reason_cannot_share(first, second), None);
+                prop_assert_eq!(reason_services_cannot_share_ip(first, second), None);
             }
         }
     }
-    let services = assignment.desired_with_addresses.services.values();
+    let services = assignment.desired_state_with_addresses.services.values();
     let frontends: Vec<_> = services.flat_map(|service| &service.frontends).collect();
     let distinct: BTreeSet<_> = frontends.iter().collect();
     prop_assert_eq!(frontends.len(), distinct.len());
@@ -255,7 +255,7 @@ proptest! {
     fn incremental_endpoint_update_gives_the_same_result_as_full_address_assignment(
         before in arb_desired(),
         ledger in arb_ledger(),
-        allocator in prop::sample::select(vec![AddressAllocator::Standalone, AddressAllocator::ServiceStatus]),
+        allocator in prop::sample::select(vec![AllocatorIdentity::Standalone, AllocatorIdentity::ServiceStatus]),
         // Each endpoint: service index, third and last octet (inside or outside the pools), and
         // readiness.
         endpoints in prop::collection::vec((0..8_usize, 0..3_u8, 1..5_u8, any::<bool>()), 0..4),
@@ -318,7 +318,7 @@ proptest! {
         ordered.reverse();
         let reordered = merge_all(&ordered);
         prop_assert_eq!(&straight, &reordered);
-        let follower = AddressAllocator::OtherNode("a");
+        let follower = AllocatorIdentity::OtherNode("a");
         let assignment = assign_pool_addresses(&desired, &straight, follower);
         check_no_address_conflicts(&desired, &assignment)?;
         prop_assert_eq!(&assignment, &assign_pool_addresses(&desired, &reordered, follower));
@@ -328,7 +328,7 @@ proptest! {
         follower_ledger.merge(&leader.ledger);
         let follower_assignment = assign_pool_addresses(&desired, &follower_ledger, follower);
         prop_assert_eq!(&follower_assignment.addresses, &leader.addresses);
-        prop_assert_eq!(&follower_assignment.desired_with_addresses, &leader.desired_with_addresses);
+        prop_assert_eq!(&follower_assignment.desired_state_with_addresses, &leader.desired_state_with_addresses);
     }
 
     #[test]
@@ -346,7 +346,7 @@ proptest! {
         }
         let mut spread = merge_all(&[&b.ledger, &a.ledger]);
         spread.merge(&healed.ledger);
-        let follower = assign_pool_addresses(&right, &spread, AddressAllocator::OtherNode("a"));
+        let follower = assign_pool_addresses(&right, &spread, AllocatorIdentity::OtherNode("a"));
         prop_assert_eq!(&follower.addresses, &healed.addresses);
     }
 

@@ -9,11 +9,11 @@ use std::{
 use lb_model::{AddressRequest, DesiredState, Frontend, LoadBalancerName, Service, ServiceName};
 
 use super::{
-    AddressAllocator, AddressAssignment, AllocationChange, AllocationEntry, AllocationError,
-    AllocationLedger, ConflictingFrontend,
+    AddressAssignment, AllocationChange, AllocationEntry, AllocationError, AllocationLedger,
+    AllocatorIdentity, ConflictingFrontend,
     choose::{self, AddressSelector},
     dhcp,
-    in_use::{AddressesInUse, has_sharing_key, serialize_ip_sharing_settings},
+    in_use::{AddressesInUse, has_ip_sharing_key, serialize_ip_sharing_settings},
     prefix,
 };
 
@@ -22,7 +22,7 @@ use super::{
 pub(super) fn run_allocation(
     desired_with_prefixes: &DesiredState,
     ledger: &AllocationLedger,
-    allocator: AddressAllocator<'_>,
+    allocator: AllocatorIdentity<'_>,
 ) -> AddressAssignment {
     let desired = &*prefix::strip_dynamic_ipv6_prefixes(desired_with_prefixes);
     let mut run = AllocationRun {
@@ -36,7 +36,7 @@ pub(super) fn run_allocation(
         changes: Vec::new(),
     };
     let allocates = allocator.is_this_process();
-    if allocator == AddressAllocator::ServiceStatus {
+    if allocator == AllocatorIdentity::ServiceStatus {
         run.use_addresses_from_service_status();
     } else if desired.pools.is_empty() {
         if allocates {
@@ -49,7 +49,7 @@ pub(super) fn run_allocation(
             run.allocate_missing_dual_stack_addresses();
             run.allocate_new_addresses();
         } else {
-            run.mark_unallocated_as_waiting();
+            run.mark_services_waiting_for_allocator();
         }
     }
     run.ledger.prune_released_entries();
@@ -72,7 +72,7 @@ enum AllocationPhase {
 /// The working state of one allocation run.
 struct AllocationRun<'a> {
     desired: &'a DesiredState,
-    allocator: AddressAllocator<'a>,
+    allocator: AllocatorIdentity<'a>,
     addresses_in_use: AddressesInUse<'a>,
     address_selector: AddressSelector<'a>,
     addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
@@ -106,11 +106,11 @@ impl<'a> AllocationRun<'a> {
         for (name, entry) in active {
             let Some((name, request)) = self.desired.address_requests.get_key_value(&name) else {
                 match self.allocator {
-                    AddressAllocator::GossipLeader {
+                    AllocatorIdentity::GossipLeader {
                         configured_on_peers,
                         ..
                     } if let Some(name) = configured_on_peers.get(&name) => {
-                        match has_sharing_key(&entry.ip_sharing_settings) {
+                        match has_ip_sharing_key(&entry.ip_sharing_settings) {
                             false => self.addresses_in_use.mark_allocated(name, &entry.addresses),
                             true => unknown_sharers.push((name, entry.addresses)),
                         }
@@ -124,10 +124,10 @@ impl<'a> AllocationRun<'a> {
                 continue;
             };
             let retained = match self.allocator {
-                AddressAllocator::Standalone | AddressAllocator::GossipLeader { .. } => {
+                AllocatorIdentity::Standalone | AllocatorIdentity::GossipLeader { .. } => {
                     self.revalidate_allocation(name, request, &entry)
                 }
-                AddressAllocator::OtherNode(_) | AddressAllocator::ServiceStatus => {
+                AllocatorIdentity::OtherNode(_) | AllocatorIdentity::ServiceStatus => {
                     let mut ips = entry.addresses.iter();
                     let conflict = ips.find_map(|ip| {
                         self.addresses_in_use
@@ -243,13 +243,13 @@ impl<'a> AllocationRun<'a> {
             }
             for (name, request) in self.desired.address_requests.iter() {
                 if !self.addresses.contains_key(name) {
-                    self.allocate_in_phase(phase, name, request);
+                    self.allocate_service_addresses_in_phase(phase, name, request);
                 }
             }
         }
     }
 
-    fn allocate_in_phase(
+    fn allocate_service_addresses_in_phase(
         &mut self,
         phase: AllocationPhase,
         name: &'a LoadBalancerName,
@@ -331,8 +331,8 @@ impl<'a> AllocationRun<'a> {
 
     /// Gives each Service without an address the error `WaitingForAllocator`, if another node is
     /// responsible for allocating addresses.
-    fn mark_unallocated_as_waiting(&mut self) {
-        let AddressAllocator::OtherNode(node) = self.allocator else {
+    fn mark_services_waiting_for_allocator(&mut self) {
+        let AllocatorIdentity::OtherNode(node) = self.allocator else {
             return;
         };
         for name in self.desired.address_requests.keys() {
@@ -475,7 +475,7 @@ impl<'a> AllocationRun<'a> {
             *pool = prefix::pool_with_current_ipv6_prefix(desired_with_prefixes, pool, &served_ips);
         }
         let mut displaced = BTreeSet::new();
-        if self.allocator == AddressAllocator::ServiceStatus || !desired.pools.is_empty() {
+        if self.allocator == AllocatorIdentity::ServiceStatus || !desired.pools.is_empty() {
             let mut allocated = BTreeSet::new();
             for (name, addresses) in &served {
                 let request = self.desired.address_requests.get(name);
@@ -487,7 +487,9 @@ impl<'a> AllocationRun<'a> {
                     }
                 }
             }
-            allocated.extend(find_external_ips_in_ranges(&desired, &allocated));
+            allocated.extend(find_external_ips_in_allocated_port_ranges(
+                &desired, &allocated,
+            ));
             desired.services.update_where(
                 |_, service| {
                     let mut static_frontends = service
@@ -505,7 +507,7 @@ impl<'a> AllocationRun<'a> {
         }
         AddressAssignment {
             dual_stack_errors: second_family_errors,
-            desired_with_addresses: desired,
+            desired_state_with_addresses: desired,
             addresses: self.addresses,
             ledger: self.ledger,
             errors: self.errors,
@@ -518,7 +520,7 @@ impl<'a> AllocationRun<'a> {
 /// Returns the `externalIPs` frontends whose address and port fall into a port range among the
 /// `allocated` frontends. They must not be served: any user can set `externalIPs`, and could otherwise
 /// take a port away from the Service that has the range.
-fn find_external_ips_in_ranges(
+fn find_external_ips_in_allocated_port_ranges(
     desired: &DesiredState,
     allocated: &BTreeSet<Frontend>,
 ) -> Vec<Frontend> {
@@ -535,7 +537,7 @@ fn find_external_ips_in_ranges(
         .copied()
         .collect();
     let inside = ranges.flat_map(|range| {
-        let candidates = external.range(range.single_port_frontend_range());
+        let candidates = external.range(range.first_to_last_port_frontends());
         candidates.filter(|frontend| frontend.overlaps(range))
     });
     inside.copied().collect()

@@ -12,7 +12,7 @@ use lb_model::{DesiredState, LoadBalancerName};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{
-    AddressAllocator, AllocationLedger, GossipedAllocations, PeerAllocations,
+    AllocationLedger, AllocatorIdentity, GossipedAllocations, PeerAllocations,
     assign_pool_addresses,
     properties::{arb_desired, check_no_address_conflicts},
 };
@@ -91,8 +91,8 @@ impl Node {
         merged.merge(from_peers.ledger());
         let first = self.live_peers.keys().next().filter(|peer| **peer < name);
         let allocator = match first {
-            Some(first) => AddressAllocator::OtherNode(first),
-            None => AddressAllocator::GossipLeader {
+            Some(first) => AllocatorIdentity::OtherNode(first),
+            None => AllocatorIdentity::GossipLeader {
                 configured_on_peers: from_peers.services_configured_on_peers(),
                 has_quorum: 2 * (self.live_peers.len() + 1) > NODES.len(),
             },
@@ -194,8 +194,11 @@ impl Cluster {
             prop_assert_eq!(&peer.ledger, &first.ledger);
             prop_assert_eq!(&peer.addresses, &first.addresses);
         }
-        let expected =
-            assign_pool_addresses(&self.manifests, &first.ledger, AddressAllocator::Standalone);
+        let expected = assign_pool_addresses(
+            &self.manifests,
+            &first.ledger,
+            AllocatorIdentity::Standalone,
+        );
         prop_assert_eq!(&expected.addresses, &first.addresses);
         check_no_address_conflicts(&self.manifests, &expected)
     }

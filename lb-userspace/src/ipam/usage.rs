@@ -80,7 +80,7 @@ pub struct PoolUsage {
 
 /// Computes the usage of each pool in an assignment, ordered by pool name.
 pub fn pool_usage(assignment: &AddressAssignment) -> Vec<PoolUsage> {
-    let desired = &assignment.desired_with_addresses;
+    let desired = &assignment.desired_state_with_addresses;
     let mut holders: BTreeMap<IpAddr, Vec<LoadBalancerName>> = BTreeMap::new();
     for (name, addresses) in &assignment.addresses {
         for ip in addresses {

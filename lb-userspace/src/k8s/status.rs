@@ -112,7 +112,7 @@ pub fn parse_unallocatable_addresses_annotation(
 #[derive(Debug)]
 pub struct StatusWriter {
     status: watch::Sender<Option<NodeStatusReport>>,
-    moves: mpsc::Sender<AddressMoveEvent>,
+    address_move_events: mpsc::Sender<AddressMoveEvent>,
 }
 
 impl StatusWriter {
@@ -126,13 +126,16 @@ impl StatusWriter {
             queued_moves,
         ));
         tokio::spawn(run_status_writer(cluster, node, status_updates));
-        Self { status, moves }
+        Self {
+            status,
+            address_move_events: moves,
+        }
     }
 
     /// Queues an Event that says that this node has started or stopped announcing an address. The Event
     /// is dropped if the queue is full.
     pub fn publish_address_move_event(&self, event: AddressMoveEvent) {
-        if let Err(error) = self.moves.try_send(event) {
+        if let Err(error) = self.address_move_events.try_send(event) {
             tracing::debug!("the Event of a move is not published: {error}");
         }
     }

@@ -99,7 +99,7 @@ impl ServiceProxyHandle {
     /// Returns a warning if Naru has replaced kube-proxy on this node, but kube-proxy's netfilter rules
     /// are still installed. These rules are no longer updated, yet they still apply to packets that
     /// Naru has not already translated, and may send them to pods that are gone.
-    pub(crate) fn find_leftover_rules_warning(&self) -> Option<String> {
+    pub(crate) fn leftover_kube_proxy_rules_warning(&self) -> Option<String> {
         if !self.status.borrow().is_served_by_naru() {
             return None;
         }

@@ -72,7 +72,7 @@ pub(super) struct ServiceProxySelection {
     pub(super) active_proxy: ServiceProxy,
     /// The time since which every check for another service proxy has suggested switching the active proxy.
     /// `None` if the latest check has not.
-    change_pending_since: Option<Instant>,
+    proxy_switch_pending_since: Option<Instant>,
 }
 
 impl ServiceProxySelection {
@@ -94,7 +94,7 @@ impl ServiceProxySelection {
         };
         Self {
             active_proxy,
-            change_pending_since: None,
+            proxy_switch_pending_since: None,
         }
     }
 
@@ -105,7 +105,7 @@ impl ServiceProxySelection {
         observation: &OtherProxyState,
         now: Instant,
     ) -> String {
-        let pending_since = self.change_pending_since.take().unwrap_or(now);
+        let pending_since = self.proxy_switch_pending_since.take().unwrap_or(now);
         let pending_for = now.duration_since(pending_since);
         match (self.active_proxy, observation) {
             (
@@ -115,7 +115,7 @@ impl ServiceProxySelection {
                     has_programmed_rules,
                 }),
             ) if !has_programmed_rules.unwrap_or(pending_for >= PROXY_WARM_UP_TIME) => {
-                self.change_pending_since = Some(pending_since);
+                self.proxy_switch_pending_since = Some(pending_since);
                 format!(
                     "{} is starting, and gets them once it is ready",
                     proxy.name()
@@ -145,7 +145,7 @@ impl ServiceProxySelection {
             (active_proxy, OtherProxyState::Absent)
                 if pending_for < active_proxy.takeover_grace_period() =>
             {
-                self.change_pending_since = Some(pending_since);
+                self.proxy_switch_pending_since = Some(pending_since);
                 let left = (active_proxy.takeover_grace_period() - pending_for).as_secs();
                 format!("it does not run; Naru takes over in {left} s unless it returns")
             }

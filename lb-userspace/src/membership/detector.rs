@@ -89,7 +89,7 @@ pub(super) struct FailureDetector {
     heartbeat_interval: Duration,
     /// Whether a member runs an older release that does not answer pings. The longer [`AGENT_TIMEOUT`]
     /// then applies before any peer counts as down.
-    pub(super) uses_timing_of_older_release: bool,
+    pub(super) has_peer_without_ping_support: bool,
     peers: BTreeMap<SocketAddr, Peer>,
     last_datagram_at: Instant,
     has_status_changed: bool,
@@ -101,7 +101,7 @@ struct Peer {
     agent_probes: UnansweredProbes,
     kernel_probes: UnansweredProbes,
     has_kernel_ever_answered: bool,
-    suspect_reports_left: u8,
+    failure_reports_left_to_send: u8,
 }
 
 /// The schedule and the count of unanswered probes for one target: either a peer's agent or its kernel. It
@@ -110,9 +110,9 @@ struct Peer {
 struct UnansweredProbes {
     next_probe_at: Option<Instant>,
     /// The send time and the timeout of the probe that awaits an answer.
-    outstanding: Option<(Instant, Duration)>,
+    pending_probe_send_time_and_timeout: Option<(Instant, Duration)>,
     time_without_answer: Duration,
-    misses: u32,
+    missed_probe_count: u32,
 }
 
 // === impl FailureDetector ===
@@ -121,7 +121,7 @@ impl FailureDetector {
     pub(super) fn new(heartbeat_interval: Duration, now: Instant) -> Self {
         Self {
             heartbeat_interval,
-            uses_timing_of_older_release: false,
+            has_peer_without_ping_support: false,
             peers: BTreeMap::new(),
             last_datagram_at: now,
             has_status_changed: false,
@@ -141,13 +141,13 @@ impl FailureDetector {
                 },
                 kernel_probes: UnansweredProbes::default(),
                 has_kernel_ever_answered: false,
-                suspect_reports_left: 0,
+                failure_reports_left_to_send: 0,
             });
         }
     }
 
     /// Replaces the set of peers that are pinged regularly.
-    pub(super) fn set_watched_peers(
+    pub(super) fn set_regularly_pinged_peers(
         &mut self,
         watches: &BTreeMap<SocketAddr, PingReason>,
         now: Instant,
@@ -191,7 +191,7 @@ impl FailureDetector {
         self.last_datagram_at = now;
         if let Some(peer) = self.peers.get_mut(&sender)
             && peer.status != PeerStatus::Live
-            && let Some((sent_at, _)) = peer.agent_probes.outstanding
+            && let Some((sent_at, _)) = peer.agent_probes.pending_probe_send_time_and_timeout
         {
             let earliest = now.max(sent_at + RETRY_INTERVAL);
             peer.agent_probes.next_probe_at = peer.agent_probes.next_probe_at.min(Some(earliest));
@@ -199,17 +199,20 @@ impl FailureDetector {
     }
 
     /// Notes that the peer's agent has answered a recent ping.
-    pub(super) fn record_agent_answer(&mut self, address: SocketAddr, now: Instant) {
+    pub(super) fn record_ping_answer(&mut self, address: SocketAddr, now: Instant) {
         let Some(peer) = self.peers.get_mut(&address) else {
             return;
         };
         self.has_status_changed |= peer.status != PeerStatus::Live;
-        (peer.status, peer.suspect_reports_left) = (PeerStatus::Live, 0);
+        (peer.status, peer.failure_reports_left_to_send) = (PeerStatus::Live, 0);
         let pinged_at = peer
             .agent_probes
-            .outstanding
+            .pending_probe_send_time_and_timeout
             .map_or(now, |(sent_at, _)| sent_at);
-        let next_probe_at = match (peer.ping_reason, peer.agent_probes.outstanding) {
+        let next_probe_at = match (
+            peer.ping_reason,
+            peer.agent_probes.pending_probe_send_time_and_timeout,
+        ) {
             (None, _) => None,
             (Some(_), None) => peer.agent_probes.next_probe_at,
             (Some(PingReason::Owner), _) => Some(pinged_at + self.heartbeat_interval),
@@ -223,14 +226,21 @@ impl FailureDetector {
     }
 
     /// Records that the kernels of `hosts` have answered an ARP, NDP or ICMP echo probe.
-    pub(super) fn record_kernel_answers(&mut self, hosts: &BTreeSet<IpAddr>, now: Instant) {
+    pub(super) fn record_kernel_probe_answers(&mut self, hosts: &BTreeSet<IpAddr>, now: Instant) {
         let recheck_at = now + self.unresponsive_peer_probe_interval();
         for (address, peer) in &mut self.peers {
-            if !hosts.contains(&address.ip()) || peer.kernel_probes.outstanding.is_none() {
+            if !hosts.contains(&address.ip())
+                || peer
+                    .kernel_probes
+                    .pending_probe_send_time_and_timeout
+                    .is_none()
+            {
                 continue;
             }
             // After an outage of the network, give the agent time to answer as well.
-            if matches!(peer.status, PeerStatus::Down(_)) && peer.kernel_probes.misses > 0 {
+            if matches!(peer.status, PeerStatus::Down(_))
+                && peer.kernel_probes.missed_probe_count > 0
+            {
                 peer.agent_probes.time_without_answer = Duration::ZERO;
             }
             peer.has_kernel_ever_answered = true;
@@ -259,7 +269,11 @@ impl FailureDetector {
     pub(super) fn is_probe_timeout_due(&self, now: Instant) -> bool {
         self.peers.values().any(|peer| {
             peer.kernel_probes.is_due(now)
-                || peer.agent_probes.is_due(now) && peer.agent_probes.outstanding.is_some()
+                || peer.agent_probes.is_due(now)
+                    && peer
+                        .agent_probes
+                        .pending_probe_send_time_and_timeout
+                        .is_some()
         })
     }
 
@@ -272,7 +286,7 @@ impl FailureDetector {
         for (&address, peer) in &mut self.peers {
             let heartbeat_timeout = MISSED_HEARTBEATS * self.heartbeat_interval;
             let (retry_interval, node_timeout) = match peer.ping_reason {
-                _ if self.uses_timing_of_older_release => (RETRY_INTERVAL, AGENT_TIMEOUT),
+                _ if self.has_peer_without_ping_support => (RETRY_INTERVAL, AGENT_TIMEOUT),
                 Some(PingReason::Owner) => (self.heartbeat_interval, heartbeat_timeout),
                 _ => {
                     // A longer timeout must not cost more probes.
@@ -285,7 +299,7 @@ impl FailureDetector {
             };
             let was_live = peer.status == PeerStatus::Live;
             let is_ping_due = peer.agent_probes.count_miss_if_due(now);
-            if peer.agent_probes.misses > 0 {
+            if peer.agent_probes.missed_probe_count > 0 {
                 peer.kernel_probes.next_probe_at.get_or_insert(now);
             }
             let is_kernel_probe_due = peer.kernel_probes.count_miss_if_due(now);
@@ -294,7 +308,7 @@ impl FailureDetector {
             has_live_peer_gone_down |= was_live && matches!(status, PeerStatus::Down(_));
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
             if is_ping_due {
-                let misses = peer.agent_probes.misses;
+                let misses = peer.agent_probes.missed_probe_count;
                 let wait = if is_absent {
                     absent_interval
                 } else {
@@ -306,10 +320,10 @@ impl FailureDetector {
                     probes.push(ProbeOrFailureReport::Indirect(address));
                 }
                 if was_live && peer.ping_reason.is_some() && misses == MISSED_HEARTBEATS {
-                    peer.suspect_reports_left = SUSPECT_REPORT_COUNT;
+                    peer.failure_reports_left_to_send = SUSPECT_REPORT_COUNT;
                 }
-                if peer.suspect_reports_left > 0 {
-                    peer.suspect_reports_left -= 1;
+                if peer.failure_reports_left_to_send > 0 {
+                    peer.failure_reports_left_to_send -= 1;
                     probes.push(ProbeOrFailureReport::Report(address));
                 }
             }
@@ -335,7 +349,7 @@ impl FailureDetector {
     /// has arrived from any member for [`NODE_TIMEOUT`]. An isolated node gets no failure reports from
     /// others, so it must ping all peers itself.
     fn is_isolated_from_all_peers(&self, now: Instant) -> bool {
-        let is_failing = |peer: &Peer| peer.agent_probes.misses >= MISSED_HEARTBEATS;
+        let is_failing = |peer: &Peer| peer.agent_probes.missed_probe_count >= MISSED_HEARTBEATS;
         now - self.last_datagram_at >= NODE_TIMEOUT && self.peers.values().any(is_failing)
     }
 
@@ -366,7 +380,7 @@ impl Peer {
         let is_kernel_silent =
             self.kernel_probes.time_without_answer + retry_interval >= node_timeout;
         match self.status {
-            PeerStatus::Down(_) if self.kernel_probes.misses > 0 => self.status,
+            PeerStatus::Down(_) if self.kernel_probes.missed_probe_count > 0 => self.status,
             PeerStatus::Live | PeerStatus::Unknown | PeerStatus::Silent
                 if is_kernel_silent && self.agent_probes.time_without_answer >= node_timeout =>
             {
@@ -385,7 +399,7 @@ impl Peer {
 impl UnansweredProbes {
     /// Schedules a probe for now, unless one awaits its answer.
     fn start_probing(&mut self, now: Instant) {
-        if self.outstanding.is_none() {
+        if self.pending_probe_send_time_and_timeout.is_none() {
             self.next_probe_at = Some(now);
         }
     }
@@ -398,16 +412,16 @@ impl UnansweredProbes {
     /// counts that probe as missed.
     fn count_miss_if_due(&mut self, now: Instant) -> bool {
         if self.is_due(now)
-            && let Some((sent_at, wait)) = self.outstanding.take()
+            && let Some((sent_at, wait)) = self.pending_probe_send_time_and_timeout.take()
         {
             self.time_without_answer += wait.min(now - sent_at);
-            self.misses = self.misses.saturating_add(1);
+            self.missed_probe_count = self.missed_probe_count.saturating_add(1);
         }
         self.is_due(now)
     }
 
     fn record_probe(&mut self, now: Instant, wait: Duration) {
-        self.outstanding = Some((now, wait));
+        self.pending_probe_send_time_and_timeout = Some((now, wait));
         self.next_probe_at = Some(now + wait);
     }
 }

@@ -62,7 +62,7 @@ impl ForwardingFeatures {
 
     /// Returns the forwarding features of a peer that gossips only the legacy key `tunnels`, as an
     /// older release (commit dfde454) does.
-    pub fn implied_by_legacy_tunnels_key() -> Self {
+    pub fn implied_by_legacy_gue_gossip_key() -> Self {
         [ForwardingFeature::Gue, ForwardingFeature::BgpDsr]
             .into_iter()
             .collect()

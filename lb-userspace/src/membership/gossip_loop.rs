@@ -14,7 +14,7 @@ use super::{
     options::{LiveSettings, MembershipError, Options},
     pace::FAST_INTERVAL,
     protocol::{BoundSocketAndMemberId, PeerMessage, Protocol},
-    readiness::{AgentHeartbeatAndRequests, ElectionOverrides, Readiness},
+    readiness::{AgentHeartbeatAndRequests, AnnounceReadiness, ElectionOverrides},
     socket::GossipCounters,
     view::MembershipView,
 };
@@ -42,10 +42,10 @@ impl GossipLoop {
         mut self,
         identity: BoundSocketAndMemberId,
     ) -> Result<(), MembershipError> {
-        let mut readiness = Readiness::new(self.options.rejoin_hold_down, Instant::now());
+        let mut readiness = AnnounceReadiness::new(self.options.rejoin_hold_down, Instant::now());
         let mut protocol = self.start_protocol(identity).await?;
         // `None` if the local state must be published again.
-        let mut published_overrides = None;
+        let mut published_election_overrides = None;
         let mut stop_at = None;
         let mut next_rebind_at = Instant::now();
         loop {
@@ -56,7 +56,7 @@ impl GossipLoop {
             }
             let overrides = readiness.compute_election_overrides(now);
             let has_new_state = self.local_state.has_changed().unwrap_or(false);
-            if published_overrides.replace(overrides) != Some(overrides) || has_new_state {
+            if published_election_overrides.replace(overrides) != Some(overrides) || has_new_state {
                 protocol
                     .publish_local_state(&self.read_local_state(overrides))
                     .await;
@@ -80,7 +80,7 @@ impl GossipLoop {
                 result = protocol.wait_for_activity() => result?,
                 () = sleep_until(deadline) => {}
                 Ok(()) = self.agent_heartbeat_and_requests.changed() => {}
-                Ok(()) = self.local_state.changed() => published_overrides = None,
+                Ok(()) = self.local_state.changed() => published_election_overrides = None,
                 Some(message) = self.messages_to_peers.recv() => protocol.send_peer_message(message),
                 Ok(()) = self.settings.changed() => {
                     protocol.apply_settings(self.settings.borrow().clone(), Instant::now());
@@ -93,7 +93,7 @@ impl GossipLoop {
                     Ok(restarted) => {
                         protocol = restarted;
                         readiness.restart_peer_discovery(Instant::now());
-                        published_overrides = None;
+                        published_election_overrides = None;
                     }
                     Err(error) => {
                         tracing::error!("{error}; trying again");
@@ -132,7 +132,7 @@ impl GossipLoop {
     fn publish_view_if_changed(
         &self,
         protocol: &mut Protocol,
-        readiness: &mut Readiness,
+        readiness: &mut AnnounceReadiness,
         now: Instant,
     ) {
         let has_listened = readiness
@@ -151,7 +151,7 @@ impl GossipLoop {
         self.view.send_if_modified(|view| {
             let next = MembershipView {
                 sequence: view.sequence,
-                rediscovery_requests_handled: readiness.rediscovery_requests(),
+                handled_peer_rediscovery_request_count: readiness.peer_rediscovery_request_count(),
                 ..protocol.build_view(view)
             };
             let is_modified = has_listened || next != *view;

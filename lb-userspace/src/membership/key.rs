@@ -31,7 +31,7 @@ pub struct GossipKeys {
     /// The key that signs outgoing datagrams and verifies received ones.
     pub primary: GossipKey,
     /// An additional key that verifies received datagrams during a key rotation, and never signs any.
-    pub second: Option<GossipKey>,
+    pub verification_only_key: Option<GossipKey>,
 }
 
 /// An error from loading the gossip key file.
@@ -81,7 +81,10 @@ impl GossipKeys {
             loaded => Some(loaded?),
         };
         let primary = GossipKey::load_file(primary)?;
-        Ok(Self { primary, second })
+        Ok(Self {
+            primary,
+            verification_only_key: second,
+        })
     }
 
     /// Computes the HMAC tag of a message.
@@ -91,7 +94,9 @@ impl GossipKeys {
 
     /// Returns the message that follows the tag of a datagram, if either key has made that tag.
     pub(super) fn verify_datagram<'a>(&self, datagram: &'a [u8]) -> Option<&'a [u8]> {
-        let mut keys = [&self.primary].into_iter().chain(&self.second);
+        let mut keys = [&self.primary]
+            .into_iter()
+            .chain(&self.verification_only_key);
         keys.find_map(|key| key.verify_datagram(datagram))
     }
 }

@@ -82,11 +82,11 @@ pub struct MemberState {
     pub conflicting_host_mac_by_vip: BTreeMap<IpAddr, String>,
     /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
     /// that fails that test on some node.
-    pub self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
+    pub forwarding_self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
     /// The VIPs that no node announces although this member's election has a winner for them. A node
     /// whose own configuration rules out such a VIP reacts by gossiping that it declines the VIP, so
     /// that another node is elected.
-    pub vips_unannounced_by_winner: BTreeSet<IpAddr>,
+    pub vips_unannounced_by_elected_node: BTreeSet<IpAddr>,
     /// The forwarding features that peers may use towards the member.
     pub forwarding_features: ForwardingFeatures,
     /// The MAC addresses of the member's attached interfaces.
@@ -163,18 +163,21 @@ impl MemberState {
         );
         let lingering = self
             .vip_election_state
-            .vips_with_only_open_connections
+            .vips_with_connections_but_no_backend
             .iter();
         pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
-        let vacant = self.vips_unannounced_by_winner.iter();
+        let vacant = self.vips_unannounced_by_elected_node.iter();
         pairs.extend(vacant.map(|ip| (format!("{VACANT_VIP_PREFIX}{ip}"), String::new())));
         let claims = self.vip_election_state.announced_vips.iter();
         pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
-        for (ip, priority) in &self.vip_election_state.floating_priorities {
+        for (ip, priority) in &self.vip_election_state.priority_by_floating_address {
             pairs.insert(format!("{FLOATING_PREFIX}{ip}"), priority.to_string());
         }
-        for (ip, first_ip) in &self.vip_election_state.floating_group_by_address {
-            pairs.insert(format!("{FLOATING_ENTRY_PREFIX}{ip}"), first_ip.to_string());
+        for (ip, first_ip_of_group) in &self.vip_election_state.floating_group_by_address {
+            pairs.insert(
+                format!("{FLOATING_ENTRY_PREFIX}{ip}"),
+                first_ip_of_group.to_string(),
+            );
         }
         for (ip, rank) in &self.conflict_rank_by_floating_address {
             pairs.insert(
@@ -182,7 +185,7 @@ impl MemberState {
                 rank.to_string(),
             );
         }
-        for (ip, &passed) in &self.self_test_passed_by_vip {
+        for (ip, &passed) in &self.forwarding_self_test_passed_by_vip {
             let result = if passed { PASSED } else { FAILED };
             pairs.insert(format!("{SELF_TEST_PREFIX}{ip}"), result.to_owned());
         }
@@ -269,15 +272,15 @@ impl MemberState {
                             .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
                         election
-                            .vips_with_only_open_connections
+                            .vips_with_connections_but_no_backend
                             .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(VACANT_VIP_PREFIX) {
                         state
-                            .vips_unannounced_by_winner
+                            .vips_unannounced_by_elected_node
                             .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
-                        election.floating_priorities.extend(entry);
+                        election.priority_by_floating_address.extend(entry);
                     } else if let Some(ip) = key.strip_prefix(FLOATING_ENTRY_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<IpAddr>().ok());
                         election.floating_group_by_address.extend(entry);
@@ -290,7 +293,7 @@ impl MemberState {
                     } else if let Some(ip) = key.strip_prefix(SELF_TEST_PREFIX) {
                         let ip = ip.parse::<IpAddr>().ok();
                         state
-                            .self_test_passed_by_vip
+                            .forwarding_self_test_passed_by_vip
                             .extend(ip.map(|ip| (ip, value == PASSED)));
                     } else if let Some(ip) = key.strip_prefix(FOREIGN_HOST_PREFIX) {
                         let ip = ip.parse::<IpAddr>().ok();
@@ -331,7 +334,7 @@ impl MemberState {
             }
         }
         if tunnels && state.forwarding_features.is_empty() {
-            state.forwarding_features = ForwardingFeatures::implied_by_legacy_tunnels_key();
+            state.forwarding_features = ForwardingFeatures::implied_by_legacy_gue_gossip_key();
         }
         state
     }
@@ -400,16 +403,16 @@ mod tests {
             subnets in prop::option::of(prop::collection::btree_set(("[a-z.]{1,5}", any::<IpAddr>().prop_map(ipnet::IpNet::from)), 0..3)),
             [unavailable_vips, degraded_vips] in [arb_addresses(), arb_addresses()],
             [wanted, unwanted] in [arb_allocations(), arb_allocations()],
-            (self_tests, floating_priorities) in (prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3), prop::collection::btree_map(any::<IpAddr>(), any::<u32>(), 0..3)),
+            (self_tests, priority_by_floating_address) in (prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3), prop::collection::btree_map(any::<IpAddr>(), any::<u32>(), 0..3)),
             foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
             prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
         ) {
-            let floating_entries = floating_priorities.keys().copied().zip(claims.clone()).collect();
+            let floating_entries = priority_by_floating_address.keys().copied().zip(claims.clone()).collect();
             let floating_standings = claims.iter().copied().zip(0..).collect();
-            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, vips_with_only_open_connections: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, floating_priorities, floating_group_by_address: floating_entries };
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, vips_with_connections_but_no_backend: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_winner: election.vips_with_only_open_connections.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.vips_with_connections_but_no_backend.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -89,7 +89,7 @@ impl Membership {
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<Self, MembershipError> {
-        let (mut membership, gossip_task) = Self::with_gossip_task(options, renew_lease)?;
+        let (mut membership, gossip_task) = Self::new_handle_and_gossip_task(options, renew_lease)?;
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -107,7 +107,7 @@ impl Membership {
     /// # Errors
     ///
     /// Fails if the address is not local or is in use.
-    pub fn with_gossip_task(
+    pub fn new_handle_and_gossip_task(
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<(Self, impl Future<Output = Result<(), MembershipError>>), MembershipError> {
@@ -165,11 +165,11 @@ impl Membership {
     /// Returns the current membership view.
     pub fn current_view(&self) -> MembershipView {
         let mut view = self.view.borrow().clone();
-        view.converged &= view.rediscovery_requests_handled
+        view.converged &= view.handled_peer_rediscovery_request_count
             == self
                 .agent_heartbeat_and_requests
                 .borrow()
-                .rediscovery_requests;
+                .peer_rediscovery_request_count;
         view
     }
 
@@ -182,7 +182,7 @@ impl Membership {
     /// The membership view counts as not converged until that period ends.
     pub fn request_peer_rediscovery(&self) {
         self.agent_heartbeat_and_requests
-            .send_modify(|signals| signals.rediscovery_requests += 1);
+            .send_modify(|signals| signals.peer_rediscovery_request_count += 1);
     }
 
     /// Waits until a member joins, leaves or changes its state. Cancel safe. Never returns once the

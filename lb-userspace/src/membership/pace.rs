@@ -50,7 +50,7 @@ impl GossipRoundSchedule {
 
     pub(super) fn next_round_time(&self) -> Instant {
         self.last_round_at
-            + if self.is_fast() {
+            + if self.uses_fast_interval() {
                 FAST_INTERVAL
             } else {
                 self.slow_interval()
@@ -62,7 +62,11 @@ impl GossipRoundSchedule {
         if now < self.next_round_time() {
             return None;
         }
-        let fanout = if self.is_fast() { FAST_FANOUT } else { 1 };
+        let fanout = if self.uses_fast_interval() {
+            FAST_FANOUT
+        } else {
+            1
+        };
         self.last_round_at = now;
         self.fast_rounds_left = self.fast_rounds_left.saturating_sub(1);
         Some(fanout)
@@ -80,7 +84,7 @@ impl GossipRoundSchedule {
         MIN_SLOW_INTERVAL.max(SLOW_INTERVAL_PER_MEMBER * self.member_count as u32)
     }
 
-    fn is_fast(&self) -> bool {
+    fn uses_fast_interval(&self) -> bool {
         self.always_uses_fast_interval || self.fast_rounds_left > 0
     }
 }

@@ -63,7 +63,7 @@ pub(super) struct BoundSocketAndMemberId {
 /// detector.
 pub(super) struct Protocol {
     socket: GossipSocket,
-    replica: ChitchatInstance,
+    chitchat_instance: ChitchatInstance,
     roster: Roster,
     detector: FailureDetector,
     host_prober: HostProber,
@@ -79,7 +79,7 @@ pub(super) struct Protocol {
     /// newer one. A sample is taken every half [`MAX_ANSWER_AGE`]. Older releases have no replay
     /// protection, so their gossip replies count as recent only if they echo a heartbeat that is at least
     /// the older sample.
-    recent_heartbeats: ([u64; 2], Instant),
+    own_heartbeat_samples_and_time: ([u64; 2], Instant),
     /// Whether the last read of the socket stopped at [`MAX_DATAGRAMS_PER_BATCH`], so that more
     /// datagrams may be queued.
     has_queued_datagrams: bool,
@@ -118,7 +118,7 @@ impl Protocol {
             .map_err(io::Error::other)?;
         let mut protocol = Self {
             socket: GossipSocket::new(socket, id.clone(), settings.keys.clone(), counters)?,
-            replica,
+            chitchat_instance: replica,
             roster: Roster::new(id),
             detector: FailureDetector::new(options.heartbeat_interval, now),
             host_prober: HostProber::default(),
@@ -128,7 +128,7 @@ impl Protocol {
             members: BTreeMap::new(),
             messages_from_peers,
             seeds_contacted_at: None,
-            recent_heartbeats: ([0; 2], now),
+            own_heartbeat_samples_and_time: ([0; 2], now),
             has_queued_datagrams: false,
             has_unread_chitchat_changes: true,
             has_view_changed: true,
@@ -156,7 +156,7 @@ impl Protocol {
     /// gossip. Cancel safe.
     pub(super) async fn wait_for_activity(&mut self) -> Result<(), MembershipError> {
         tokio::select! {
-            outgoing = self.replica.outgoing.recv() => {
+            outgoing = self.chitchat_instance.outgoing.recv() => {
                 let (peer, gossip) = outgoing.ok_or(MembershipError::Ended)?;
                 self.socket.send_message(peer, &Message::Gossip(gossip));
                 self.send_queued_gossip();
@@ -167,7 +167,7 @@ impl Protocol {
     }
 
     fn send_queued_gossip(&mut self) {
-        while let Ok((peer, gossip)) = self.replica.outgoing.try_recv() {
+        while let Ok((peer, gossip)) = self.chitchat_instance.outgoing.try_recv() {
             self.socket.send_message(peer, &Message::Gossip(gossip));
         }
     }
@@ -193,7 +193,7 @@ impl Protocol {
         self.import_chitchat_state(now).await;
         if self.detector.is_probe_timeout_due(now) {
             let responders = self.host_prober.drain_hosts_that_replied();
-            self.detector.record_kernel_answers(&responders, now);
+            self.detector.record_kernel_probe_answers(&responders, now);
         }
         for probe in self.detector.poll_probes(now) {
             self.send_probe(probe);
@@ -245,27 +245,27 @@ impl Protocol {
     ) -> Result<(), MembershipError> {
         self.detector.record_datagram(sender, now);
         match message {
-            Message::Gossip(_) if self.is_group_full_for(sender) => {
+            Message::Gossip(_) if self.is_unknown_sender_and_group_full(sender) => {
                 if matches!(freshness, Freshness::EchoAge(_)) {
                     self.socket
-                        .send_control(sender, FailureDetectorMessage::GroupFull);
+                        .send_failure_detector_message(sender, FailureDetectorMessage::GroupFull);
                 }
             }
             Message::Gossip(gossip) => {
-                self.replica.process_message(sender, gossip).await;
+                self.chitchat_instance.process_message(sender, gossip).await;
                 self.send_queued_gossip();
                 self.has_unread_chitchat_changes = true;
                 if let Freshness::OlderRelease {
                     echoed_heartbeat: Some(heartbeat),
                 } = freshness
                 {
-                    self.record_reply_of_older_release(sender, heartbeat, now)
+                    self.record_gossip_reply_as_ping_answer(sender, heartbeat, now)
                         .await;
                 }
             }
             Message::Challenge => {
-                if !self.socket.resend_last_control(sender) {
-                    self.replica.start_exchange(sender);
+                if !self.socket.resend_last_failure_detector_message(sender) {
+                    self.chitchat_instance.start_exchange(sender);
                 }
             }
             Message::Control(control) => {
@@ -303,7 +303,7 @@ impl Protocol {
         match control {
             FailureDetectorMessage::Ping { requester } => {
                 if let Some(responder) = self.roster.local_identity_for_ping_answer() {
-                    self.socket.send_control(
+                    self.socket.send_failure_detector_message(
                         sender,
                         FailureDetectorMessage::Ack {
                             responder,
@@ -318,7 +318,7 @@ impl Protocol {
             } => {
                 if let Some(requester) = requester {
                     let target = sender;
-                    self.socket.send_control(
+                    self.socket.send_failure_detector_message(
                         requester,
                         FailureDetectorMessage::RelayedAck { responder, target },
                     );
@@ -326,7 +326,7 @@ impl Protocol {
                 self.record_ping_answer(sender, responder, sender, now);
             }
             FailureDetectorMessage::PingRequest { target } => {
-                self.socket.send_control(
+                self.socket.send_failure_detector_message(
                     target,
                     FailureDetectorMessage::Ping {
                         requester: Some(sender),
@@ -360,9 +360,9 @@ impl Protocol {
         if self.detector.peer_status(peer) != PeerStatus::Live {
             self.host_prober.forget_mac_address(peer.ip());
         }
-        self.detector.record_agent_answer(peer, now);
+        self.detector.record_ping_answer(peer, now);
         if !self.roster.record_ping_answer(peer, responder, now) {
-            self.replica.start_exchange(delivered_by);
+            self.chitchat_instance.start_exchange(delivered_by);
             self.round_schedule.schedule_fast_rounds();
         }
     }
@@ -370,16 +370,18 @@ impl Protocol {
     /// Treats a gossip reply as the answer to a ping, for a peer of an older release that has no pings.
     /// This requires that the reply echoes a recent `heartbeat` of this node, which shows that it is
     /// not a replay.
-    async fn record_reply_of_older_release(
+    async fn record_gossip_reply_as_ping_answer(
         &mut self,
         peer: SocketAddr,
         heartbeat: u64,
         now: Instant,
     ) {
         self.import_chitchat_state(now).await;
-        let ([oldest_recent_heartbeat, _], _) = self.recent_heartbeats;
+        let ([oldest_recent_heartbeat, _], _) = self.own_heartbeat_samples_and_time;
         if heartbeat >= oldest_recent_heartbeat
-            && let Some(responder) = self.roster.find_identity_of_agent_without_pings(peer)
+            && let Some(responder) = self
+                .roster
+                .find_identity_of_agent_lacking_ping_support(peer)
         {
             self.record_ping_answer(peer, responder, peer, now);
         }
@@ -388,7 +390,7 @@ impl Protocol {
     /// Returns whether the gossip group has reached its maximum size and `sender` is not a known peer.
     /// The caller then ignores the sender's gossip, which would otherwise add the sender to every
     /// member's gossip digest.
-    fn is_group_full_for(&self, sender: SocketAddr) -> bool {
+    fn is_unknown_sender_and_group_full(&self, sender: SocketAddr) -> bool {
         self.members.len() >= self.max_members
             && !self
                 .roster
@@ -400,16 +402,16 @@ impl Protocol {
         if !std::mem::take(&mut self.has_unread_chitchat_changes) {
             return;
         }
-        let ([_, latest_heartbeat], sampled_at) = self.recent_heartbeats;
+        let ([_, latest_heartbeat], sampled_at) = self.own_heartbeat_samples_and_time;
         let heartbeat = self.roster.local_heartbeat();
         if now - sampled_at >= MAX_ANSWER_AGE {
-            self.recent_heartbeats = ([heartbeat; 2], now);
+            self.own_heartbeat_samples_and_time = ([heartbeat; 2], now);
         } else if now - sampled_at >= MAX_ANSWER_AGE / 2 {
-            self.recent_heartbeats = ([latest_heartbeat, heartbeat], now);
+            self.own_heartbeat_samples_and_time = ([latest_heartbeat, heartbeat], now);
         }
         let roster = &mut self.roster;
         let change = self
-            .replica
+            .chitchat_instance
             .with_state(|chitchat| roster.import_chitchat_state(chitchat, now))
             .await;
         if change == RosterChange::Runs {
@@ -431,7 +433,7 @@ impl Protocol {
         addresses.remove(&self.local_address());
         self.detector.set_peers(&addresses, now);
         for address in addresses {
-            if let Err(error) = self.host_prober.open_socket_for(address.ip()) {
+            if let Err(error) = self.host_prober.open_probe_socket_if_on_link(address.ip()) {
                 tracing::debug!(%address, %error, "cannot open a socket to probe the peer's kernel");
             }
         }
@@ -445,13 +447,13 @@ impl Protocol {
         let local_name = &*self.roster.local_id.node_id;
         let peers = || self.members.iter().filter(|(name, _)| *name != local_name);
         let has_older_release = peers().any(|(_, member)| !member.state.answers_pings);
-        self.detector.uses_timing_of_older_release = has_older_release;
+        self.detector.has_peer_without_ping_support = has_older_release;
         self.round_schedule.always_uses_fast_interval = has_older_release;
         self.round_schedule.member_count = self.members.len();
         let watches = self
             .roster
-            .select_watched_peers(&self.members, &self.settings.vip_owners_to_ping);
-        self.detector.set_watched_peers(&watches, now);
+            .select_peers_to_ping_regularly(&self.members, &self.settings.vip_owners_to_ping);
+        self.detector.set_regularly_pinged_peers(&watches, now);
     }
 
     fn send_probe(&mut self, probe: ProbeOrFailureReport) {
@@ -464,18 +466,21 @@ impl Protocol {
         let others = |target| members.filter(move |peer| ![target, local_address].contains(peer));
         match probe {
             ProbeOrFailureReport::Agent(peer) => match self.roster.does_peer_answer_pings(peer) {
-                Some(true) => self
-                    .socket
-                    .send_control(peer, FailureDetectorMessage::Ping { requester: None }),
-                Some(false) => self.replica.start_exchange(peer),
+                Some(true) => self.socket.send_failure_detector_message(
+                    peer,
+                    FailureDetectorMessage::Ping { requester: None },
+                ),
+                Some(false) => self.chitchat_instance.start_exchange(peer),
                 // The peer is contacted as a seed.
                 None => {}
             },
             ProbeOrFailureReport::Indirect(target) => {
                 if self.roster.does_peer_answer_pings(target) == Some(true) {
                     for relay in others(target).sample(&mut rand::rng(), INDIRECT_PINGS) {
-                        self.socket
-                            .send_control(relay, FailureDetectorMessage::PingRequest { target });
+                        self.socket.send_failure_detector_message(
+                            relay,
+                            FailureDetectorMessage::PingRequest { target },
+                        );
                     }
                 }
             }
@@ -487,8 +492,10 @@ impl Protocol {
             }
             ProbeOrFailureReport::Report(target) => {
                 for peer in others(target) {
-                    self.socket
-                        .send_control(peer, FailureDetectorMessage::Suspect { target });
+                    self.socket.send_failure_detector_message(
+                        peer,
+                        FailureDetectorMessage::Suspect { target },
+                    );
                 }
             }
         }
@@ -497,7 +504,7 @@ impl Protocol {
     fn gossip_with_random_peers(&self, count: usize) {
         let peers = self.roster.live_peer_addresses().into_iter();
         for peer in peers.sample(&mut rand::rng(), count) {
-            self.replica.start_exchange(peer);
+            self.chitchat_instance.start_exchange(peer);
         }
     }
 
@@ -527,7 +534,7 @@ impl Protocol {
             .difference(&pinged)
             .sample(&mut rand::rng(), count)
         {
-            self.replica.start_exchange(seed);
+            self.chitchat_instance.start_exchange(seed);
         }
     }
 
@@ -536,7 +543,7 @@ impl Protocol {
         let write = |chitchat: &mut chitchat::Chitchat| {
             state.write_to_gossip_state(chitchat.self_node_state())
         };
-        if self.replica.with_state(write).await {
+        if self.chitchat_instance.with_state(write).await {
             self.has_unread_chitchat_changes = true;
             self.import_chitchat_state(Instant::now()).await;
             self.gossip_with_random_peers(LOCAL_CHANGE_FANOUT);

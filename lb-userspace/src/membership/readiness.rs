@@ -49,7 +49,7 @@ pub(super) struct AgentHeartbeatAndRequests {
     /// A counter that increases with every iteration of the agent's main loop.
     pub(super) main_loop_heartbeat: u64,
     /// The number of times that the agent has asked the gossip thread to rediscover the peers.
-    pub(super) rediscovery_requests: u64,
+    pub(super) peer_rediscovery_request_count: u64,
     /// Whether the gossip thread should shut down.
     pub(super) stop: bool,
 }
@@ -79,7 +79,7 @@ impl ElectionOverrides {
 
 /// Tracks whether this node may answer ARP and NDP for VIPs: it must have listened to gossip long
 /// enough to know its peers, and the agent's main loop must be responsive.
-pub(super) struct Readiness {
+pub(super) struct AnnounceReadiness {
     /// The start and the length of the current listening period, in which this node discovers its peers
     /// before it announces VIPs. The agent gets no new membership view during it.
     peer_discovery_period: Option<(Instant, Duration)>,
@@ -92,20 +92,20 @@ pub(super) struct Readiness {
     /// The sequence number of the first membership view since peer discovery last ended. `None` until
     /// that view is published. Until the agent acknowledges the view, the BPF maps still list the VIPs
     /// that this node announced before the discovery.
-    first_view_after_peer_discovery: Option<u64>,
+    first_view_sequence_after_peer_discovery: Option<u64>,
     /// The time since which the gossip thread has waited for the agent to acknowledge a membership view.
     /// Each acknowledgement resets it.
-    acknowledgement_awaited_since: Instant,
+    view_ack_awaited_since: Instant,
     /// The sequence number and the time of the first view that contained peers after this node was
     /// alone.
-    first_view_after_rejoin: (u64, Instant),
+    rejoin_view_sequence_and_time: (u64, Instant),
     is_only_member: bool,
     rejoin_hold_down: Duration,
     rejoin_hold_down_until: Instant,
     arp_ndp_lease_renewed_at: Option<Instant>,
 }
 
-impl Readiness {
+impl AnnounceReadiness {
     pub(super) fn new(rejoin_hold_down: Duration, now: Instant) -> Self {
         Self {
             peer_discovery_period: Some((now, STARTUP_PEER_DISCOVERY_PERIOD)),
@@ -113,9 +113,9 @@ impl Readiness {
             agent_heartbeat_at: now,
             last_loop_time_and_suspend_time: (now, read_total_suspend_time()),
             last_view_sequence: 0,
-            first_view_after_peer_discovery: None,
-            acknowledgement_awaited_since: now,
-            first_view_after_rejoin: (0, now),
+            first_view_sequence_after_peer_discovery: None,
+            view_ack_awaited_since: now,
+            rejoin_view_sequence_and_time: (0, now),
             is_only_member: true,
             rejoin_hold_down,
             rejoin_hold_down_until: now,
@@ -136,7 +136,7 @@ impl Readiness {
             self.agent_heartbeat_at = now;
         }
         if signals.acked_view_sequence != previous.acked_view_sequence {
-            self.acknowledgement_awaited_since = now;
+            self.view_ack_awaited_since = now;
         }
         let suspended = read_total_suspend_time();
         let (updated_at, suspended_before) =
@@ -148,7 +148,8 @@ impl Readiness {
                 "this process was suspended for {gap} ms; listening before answering for addresses"
             );
             self.restart_peer_discovery(now);
-        } else if signals.rediscovery_requests != previous.rediscovery_requests {
+        } else if signals.peer_rediscovery_request_count != previous.peer_rediscovery_request_count
+        {
             self.start_peer_discovery(REJOIN_PEER_DISCOVERY_PERIOD, now);
         } else {
             return false;
@@ -163,7 +164,7 @@ impl Readiness {
 
     fn start_peer_discovery(&mut self, period: Duration, now: Instant) {
         self.peer_discovery_period = Some((now, period));
-        self.first_view_after_peer_discovery = None;
+        self.first_view_sequence_after_peer_discovery = None;
         self.is_only_member = true;
     }
 
@@ -187,8 +188,9 @@ impl Readiness {
         finished.is_some()
     }
 
-    pub(super) const fn rediscovery_requests(&self) -> u64 {
-        self.agent_heartbeat_and_requests.rediscovery_requests
+    pub(super) const fn peer_rediscovery_request_count(&self) -> u64 {
+        self.agent_heartbeat_and_requests
+            .peer_rediscovery_request_count
     }
 
     /// Records the sequence number of the current membership view, which the agent must acknowledge.
@@ -198,11 +200,12 @@ impl Readiness {
         if std::mem::replace(&mut self.last_view_sequence, sequence)
             == self.agent_heartbeat_and_requests.acked_view_sequence
         {
-            self.acknowledgement_awaited_since = now;
+            self.view_ack_awaited_since = now;
         }
-        self.first_view_after_peer_discovery.get_or_insert(sequence);
+        self.first_view_sequence_after_peer_discovery
+            .get_or_insert(sequence);
         if std::mem::replace(&mut self.is_only_member, is_only_member) && !is_only_member {
-            self.first_view_after_rejoin = (sequence, now);
+            self.rejoin_view_sequence_and_time = (sequence, now);
             self.rejoin_hold_down_until = now + self.rejoin_hold_down;
         }
     }
@@ -224,7 +227,7 @@ impl Readiness {
     /// Checks whether this node has just found peers after being alone, and the agent has not
     /// acknowledged that view yet. The agent may then still request a rediscovery of the peers.
     fn has_just_rejoined(&self, now: Instant) -> bool {
-        let (sequence, since) = self.first_view_after_rejoin;
+        let (sequence, since) = self.rejoin_view_sequence_and_time;
         self.agent_heartbeat_and_requests.acked_view_sequence < sequence
             && now - since < REJOIN_ACK_TIMEOUT
     }
@@ -239,9 +242,9 @@ impl Readiness {
     ) {
         let is_acknowledged = self.agent_heartbeat_and_requests.acked_view_sequence
             == self.last_view_sequence
-            || now - self.acknowledgement_awaited_since < VIEW_ACK_TIMEOUT;
+            || now - self.view_ack_awaited_since < VIEW_ACK_TIMEOUT;
         if self
-            .first_view_after_peer_discovery
+            .first_view_sequence_after_peer_discovery
             .is_some_and(|first| first <= self.agent_heartbeat_and_requests.acked_view_sequence)
             && is_acknowledged
             && now - self.agent_heartbeat_at < AGENT_HEARTBEAT_TIMEOUT

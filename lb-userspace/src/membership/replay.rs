@@ -15,7 +15,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::wire::Trailer;
+use super::wire::AntiReplayTrailer;
 
 /// Maximum age of the timestamp of this agent that a received datagram echoes. A datagram with an older
 /// echo is rejected, so the anti-replay window of a peer that has been quiet for this long can be
@@ -39,7 +39,7 @@ struct AntiReplayWindow(BTreeSet<(u64, u64)>);
 pub(super) struct AcceptedDatagram {
     /// The age of this agent's own timestamp that the received datagram echoes. The received datagram
     /// cannot be older than that.
-    pub(super) echo_age: Duration,
+    pub(super) echoed_timestamp_age: Duration,
     /// Whether a later datagram of the sender has arrived before this one.
     pub(super) is_out_of_order: bool,
 }
@@ -75,29 +75,29 @@ pub(super) struct ReplayGuard {
     local_address: SocketAddr,
     started_at: Instant,
     /// The value of the private clock at `started_at`. The clock counts microseconds.
-    clock_origin: u64,
+    initial_clock_micros: u64,
     last_sent_at: u64,
     windows: BTreeMap<SocketAddr, AntiReplayWindow>,
 }
 
 impl ReplayGuard {
     pub(super) fn new(local_address: SocketAddr) -> Self {
-        let clock_origin = rand::random_range(1..1 << 62);
+        let initial_clock_micros = rand::random_range(1..1 << 62);
         Self {
             local_address,
             started_at: Instant::now(),
-            clock_origin,
-            last_sent_at: clock_origin,
+            initial_clock_micros,
+            last_sent_at: initial_clock_micros,
             windows: BTreeMap::new(),
         }
     }
 
     /// Returns the anti-replay trailer for the next datagram to `peer`: this node's address, a new
     /// timestamp, and an echo of the peer's latest timestamp.
-    pub(super) fn make_trailer(&mut self, peer: SocketAddr) -> Trailer {
+    pub(super) fn make_trailer(&mut self, peer: SocketAddr) -> AntiReplayTrailer {
         self.last_sent_at = self.read_clock() + 1;
         let window = self.windows.get(&peer);
-        Trailer {
+        AntiReplayTrailer {
             sender: self.local_address,
             sent_at: self.last_sent_at,
             echoed_timestamp: window.map_or(0, |window| window.latest_echo_and_send_time().1),
@@ -106,11 +106,16 @@ impl ReplayGuard {
 
     /// Runs the replay check on a datagram's trailer, and remembers the datagram if it passes. Returns
     /// `None` for a replay, and if the trailer echoes no recent timestamp of this agent.
-    pub(super) fn accept_trailer(&mut self, trailer: Trailer) -> Option<AcceptedDatagram> {
+    pub(super) fn accept_trailer(
+        &mut self,
+        trailer: AntiReplayTrailer,
+    ) -> Option<AcceptedDatagram> {
         let now = self.read_clock();
         let age_of = |echo: u64| Some(Duration::from_micros(now.checked_sub(echo)?));
         let is_recent = |echo: u64| age_of(echo).is_some_and(|age| age < MAX_ECHO_AGE);
-        if trailer.echoed_timestamp <= self.clock_origin || !is_recent(trailer.echoed_timestamp) {
+        if trailer.echoed_timestamp <= self.initial_clock_micros
+            || !is_recent(trailer.echoed_timestamp)
+        {
             return None;
         }
         if !self.windows.contains_key(&trailer.sender) {
@@ -123,13 +128,13 @@ impl ReplayGuard {
             .or_insert(AntiReplayWindow(BTreeSet::new()));
         Some(AcceptedDatagram {
             is_out_of_order: window.insert_if_new((trailer.echoed_timestamp, trailer.sent_at))?,
-            echo_age: age_of(trailer.echoed_timestamp)?,
+            echoed_timestamp_age: age_of(trailer.echoed_timestamp)?,
         })
     }
 
     fn read_clock(&self) -> u64 {
         let elapsed = self.started_at.elapsed().as_micros() as u64;
-        self.last_sent_at.max(self.clock_origin + elapsed)
+        self.last_sent_at.max(self.initial_clock_micros + elapsed)
     }
 }
 
@@ -145,7 +150,7 @@ mod tests {
     fn shake_hands(sender: &mut ReplayGuard, receiver: &mut ReplayGuard) {
         let refused = sender.make_trailer(receiver.local_address);
         assert_eq!(receiver.accept_trailer(refused), None);
-        let challenge = Trailer {
+        let challenge = AntiReplayTrailer {
             echoed_timestamp: refused.sent_at,
             ..receiver.make_trailer(sender.local_address)
         };

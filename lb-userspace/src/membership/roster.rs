@@ -169,7 +169,7 @@ impl Roster {
 
     /// Returns the identity and state version of the agent at `address`, if it runs an older release
     /// without pings. The replies of such a release do not name their sender.
-    pub(super) fn find_identity_of_agent_without_pings(
+    pub(super) fn find_identity_of_agent_lacking_ping_support(
         &self,
         address: SocketAddr,
     ) -> Option<PingResponder> {
@@ -294,7 +294,7 @@ impl Roster {
 
     /// Selects the `members` to ping regularly: the one that follows this node in name order, and the
     /// `watched_owners`, which own VIPs that this node would take over.
-    pub(super) fn select_watched_peers(
+    pub(super) fn select_peers_to_ping_regularly(
         &self,
         members: &BTreeMap<String, Member>,
         watched_owners: &BTreeSet<String>,
@@ -349,19 +349,21 @@ impl Roster {
         for (name, (address, state)) in absent {
             let status = detector.peer_status(address);
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
-            let has_failed = match state {
+            let has_member_failed = match state {
                 Some(state) if is_absent => !state.vip_election_state.leaving,
                 _ => previous.failed_members.contains(name),
             };
             let down_since = match status {
-                PeerStatus::Down(since) if has_failed || is_kernel_probe_reliable(address) => {
+                PeerStatus::Down(since)
+                    if has_member_failed || is_kernel_probe_reliable(address) =>
+                {
                     Some(since.into_std())
                 }
                 _ => None,
             };
             let state = state.or_else(|| previous.absent_member_states.get(name));
             view.failed_members
-                .extend(has_failed.then(|| name.to_owned()));
+                .extend(has_member_failed.then(|| name.to_owned()));
             view.down_since_by_node
                 .extend(down_since.map(|since| (name.to_owned(), since)));
             view.absent_member_states

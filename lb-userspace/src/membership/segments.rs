@@ -23,7 +23,7 @@ pub(super) struct Reassembly(VecDeque<IncompleteMessage>);
 
 struct IncompleteMessage {
     /// The sender's gossip address, and the ID that the sender has given to the message.
-    key: (SocketAddr, u64),
+    sender_and_message_id: (SocketAddr, u64),
     parts: BTreeMap<u8, Vec<u8>>,
 }
 
@@ -49,7 +49,10 @@ impl Reassembly {
             return None;
         }
         let key = (sender, segment.message_id);
-        let position = self.0.iter().position(|message| message.key == key);
+        let position = self
+            .0
+            .iter()
+            .position(|message| message.sender_and_message_id == key);
         let known = position.and_then(|position| self.0.remove(position));
         let mut parts = known.map(|message| message.parts).unwrap_or_default();
         parts.insert(segment.index, segment.bytes);
@@ -59,7 +62,10 @@ impl Reassembly {
         if self.0.len() == MAX_INCOMPLETE_MESSAGES {
             self.0.pop_front();
         }
-        self.0.push_back(IncompleteMessage { key, parts });
+        self.0.push_back(IncompleteMessage {
+            sender_and_message_id: key,
+            parts,
+        });
         None
     }
 }

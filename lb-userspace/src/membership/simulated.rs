@@ -15,7 +15,7 @@ use super::{
     ANNOUNCE_LEASE, MemberState, MembershipView,
     detector::{FailureDetector, PingReason, ProbeOrFailureReport},
     pace::GossipRoundSchedule,
-    readiness::{AgentHeartbeatAndRequests, ElectionOverrides, Readiness},
+    readiness::{AgentHeartbeatAndRequests, AnnounceReadiness, ElectionOverrides},
     roster::{Roster, RosterChange},
     wire::{FailureDetectorMessage, PingResponder},
 };
@@ -31,27 +31,27 @@ pub(crate) enum Datagram {
     /// reply with its own copy.
     Gossip(Arc<StatesByIncarnation>, bool),
     /// A probe of the receiver's kernel. The simulation answers it by adding the receiver's address to
-    /// the sender's [`SimulatedMember::kernel_answers`].
+    /// the sender's [`SimulatedMember::hosts_that_answered_kernel_probe`].
     KernelProbe,
 }
 
 pub(crate) struct SimulatedMember {
     roster: Roster,
     detector: FailureDetector,
-    readiness: Readiness,
+    readiness: AnnounceReadiness,
     round_schedule: GossipRoundSchedule,
-    replica: Arc<StatesByIncarnation>,
+    replicated_member_states: Arc<StatesByIncarnation>,
     seeds: Vec<SocketAddr>,
-    rounds: usize,
+    gossip_round_count: usize,
     agent_heartbeat_and_requests: AgentHeartbeatAndRequests,
     has_view_changed: bool,
     vip_owners_to_ping: BTreeSet<String>,
     local_state: MemberState,
     /// The election overrides that were applied when `local_state` was last gossiped. `None` if
     /// `local_state` may have changed since.
-    published_overrides: Option<ElectionOverrides>,
+    published_election_overrides: Option<ElectionOverrides>,
     pub(crate) view: MembershipView,
-    pub(crate) kernel_answers: BTreeSet<IpAddr>,
+    pub(crate) hosts_that_answered_kernel_probe: BTreeSet<IpAddr>,
     pub(crate) outbox: Vec<(SocketAddr, Datagram)>,
     pub(crate) arp_ndp_lease_ends_at: Instant,
 }
@@ -61,18 +61,18 @@ impl SimulatedMember {
         Self {
             roster: Roster::new(id),
             detector: FailureDetector::new(HEARTBEAT_INTERVAL, now),
-            readiness: Readiness::new(Duration::ZERO, now),
+            readiness: AnnounceReadiness::new(Duration::ZERO, now),
             round_schedule: GossipRoundSchedule::new(now),
-            replica: Arc::default(),
+            replicated_member_states: Arc::default(),
             seeds,
-            rounds: 0,
+            gossip_round_count: 0,
             agent_heartbeat_and_requests: AgentHeartbeatAndRequests::default(),
             has_view_changed: true,
             vip_owners_to_ping: BTreeSet::new(),
             local_state: MemberState::default(),
-            published_overrides: None,
+            published_election_overrides: None,
             view: MembershipView::default(),
-            kernel_answers: BTreeSet::new(),
+            hosts_that_answered_kernel_probe: BTreeSet::new(),
             outbox: Vec::new(),
             arp_ndp_lease_ends_at: now,
         }
@@ -80,7 +80,7 @@ impl SimulatedMember {
 
     /// Returns this member's own state for modification. The next gossip round publishes it.
     pub(crate) const fn edit_local_state(&mut self) -> &mut MemberState {
-        self.published_overrides = None;
+        self.published_election_overrides = None;
         &mut self.local_state
     }
 
@@ -93,7 +93,8 @@ impl SimulatedMember {
     }
 
     pub(crate) const fn request_peer_rediscovery(&mut self) {
-        self.agent_heartbeat_and_requests.rediscovery_requests += 1;
+        self.agent_heartbeat_and_requests
+            .peer_rediscovery_request_count += 1;
         self.view.converged = false;
     }
 
@@ -108,7 +109,7 @@ impl SimulatedMember {
             Datagram::Gossip(replica, wants_reply) => {
                 for (id, (version, state)) in replica.iter() {
                     if self
-                        .replica
+                        .replicated_member_states
                         .get(id)
                         .is_none_or(|(known, _)| known < version)
                     {
@@ -121,7 +122,7 @@ impl SimulatedMember {
             }
             Datagram::Control(FailureDetectorMessage::Ping { requester }) => {
                 if let Some(responder) = self.roster.local_identity_for_ping_answer() {
-                    self.send_control(
+                    self.send_failure_detector_message(
                         sender,
                         FailureDetectorMessage::Ack {
                             responder,
@@ -135,7 +136,7 @@ impl SimulatedMember {
                 requester,
             }) => {
                 if let Some(requester) = requester {
-                    self.send_control(
+                    self.send_failure_detector_message(
                         requester,
                         FailureDetectorMessage::RelayedAck {
                             responder,
@@ -146,7 +147,7 @@ impl SimulatedMember {
                 self.record_ping_answer((sender, responder), sender, now);
             }
             Datagram::Control(FailureDetectorMessage::PingRequest { target }) => {
-                self.send_control(
+                self.send_failure_detector_message(
                     target,
                     FailureDetectorMessage::Ping {
                         requester: Some(sender),
@@ -175,9 +176,11 @@ impl SimulatedMember {
             }
         }
         self.publish_local_state(now);
-        if !self.kernel_answers.is_empty() {
-            self.detector
-                .record_kernel_answers(&std::mem::take(&mut self.kernel_answers), now);
+        if !self.hosts_that_answered_kernel_probe.is_empty() {
+            self.detector.record_kernel_probe_answers(
+                &std::mem::take(&mut self.hosts_that_answered_kernel_probe),
+                now,
+            );
         }
         if self
             .detector
@@ -194,8 +197,8 @@ impl SimulatedMember {
         }
         self.round_schedule.always_uses_fast_interval = self.readiness.is_discovering_peers();
         if self.round_schedule.start_round_if_due(now).is_some() {
-            self.rounds += 1;
-            self.send_gossip(self.seeds[self.rounds % self.seeds.len()], true);
+            self.gossip_round_count += 1;
+            self.send_gossip(self.seeds[self.gossip_round_count % self.seeds.len()], true);
         }
         self.update_view(now);
         self.readiness.renew_arp_ndp_lease_if_ready(
@@ -216,12 +219,12 @@ impl SimulatedMember {
             self.readiness.compute_election_overrides(now),
             &self.roster.local_id,
         );
-        if self.published_overrides.replace(overrides) == Some(overrides) {
+        if self.published_election_overrides.replace(overrides) == Some(overrides) {
             return;
         }
         let mut state = self.local_state.clone();
         overrides.apply_to(&mut state.vip_election_state);
-        let published = self.replica.get(id);
+        let published = self.replicated_member_states.get(id);
         if published.is_none_or(|(_, published)| **published != state) {
             let version = published.map_or(1, |(version, _)| version + 1);
             self.store_incarnation_state(&id.clone(), version, Arc::new(state), now);
@@ -238,7 +241,8 @@ impl SimulatedMember {
         state: Arc<MemberState>,
         now: Instant,
     ) {
-        Arc::make_mut(&mut self.replica).insert(id.clone(), (version, Arc::clone(&state)));
+        Arc::make_mut(&mut self.replicated_member_states)
+            .insert(id.clone(), (version, Arc::clone(&state)));
         if self
             .roster
             .record_agent_heartbeat_and_state(id, (version, version), || state, now)
@@ -259,7 +263,7 @@ impl SimulatedMember {
         delivered_by: SocketAddr,
         now: Instant,
     ) {
-        self.detector.record_agent_answer(peer, now);
+        self.detector.record_ping_answer(peer, now);
         if !self.roster.record_ping_answer(peer, responder, now) {
             self.send_gossip(delivered_by, true);
         }
@@ -286,8 +290,8 @@ impl SimulatedMember {
             .record_view(next.sequence, next.members.len() <= 1, now);
         let watches: BTreeMap<SocketAddr, PingReason> = self
             .roster
-            .select_watched_peers(&next.members, &self.vip_owners_to_ping);
-        self.detector.set_watched_peers(&watches, now);
+            .select_peers_to_ping_regularly(&next.members, &self.vip_owners_to_ping);
+        self.detector.set_regularly_pinged_peers(&watches, now);
         self.view = next;
     }
 
@@ -300,30 +304,39 @@ impl SimulatedMember {
         };
         match probe {
             ProbeOrFailureReport::Agent(peer) => {
-                self.send_control(peer, FailureDetectorMessage::Ping { requester: None });
+                self.send_failure_detector_message(
+                    peer,
+                    FailureDetectorMessage::Ping { requester: None },
+                );
             }
             ProbeOrFailureReport::Kernel(peer) => self.outbox.push((peer, Datagram::KernelProbe)),
             ProbeOrFailureReport::Indirect(target) => {
                 for relay in others(target).take(2) {
-                    self.send_control(relay, FailureDetectorMessage::PingRequest { target });
+                    self.send_failure_detector_message(
+                        relay,
+                        FailureDetectorMessage::PingRequest { target },
+                    );
                 }
             }
             ProbeOrFailureReport::Report(target) => {
                 for peer in others(target) {
-                    self.send_control(peer, FailureDetectorMessage::Suspect { target });
+                    self.send_failure_detector_message(
+                        peer,
+                        FailureDetectorMessage::Suspect { target },
+                    );
                 }
             }
         }
     }
 
-    fn send_control(&mut self, peer: SocketAddr, control: FailureDetectorMessage) {
+    fn send_failure_detector_message(&mut self, peer: SocketAddr, control: FailureDetectorMessage) {
         self.outbox.push((peer, Datagram::Control(control)));
     }
 
     fn send_gossip(&mut self, peer: SocketAddr, wants_reply: bool) {
         self.outbox.push((
             peer,
-            Datagram::Gossip(Arc::clone(&self.replica), wants_reply),
+            Datagram::Gossip(Arc::clone(&self.replicated_member_states), wants_reply),
         ));
     }
 }

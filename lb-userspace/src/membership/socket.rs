@@ -23,7 +23,7 @@ use super::{
     key::{GossipKeys, TAG_LEN},
     replay::ReplayGuard,
     segments::{self, MAX_BODY_LEN, Reassembly},
-    wire::{self, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message, Trailer},
+    wire::{self, AntiReplayTrailer, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message},
 };
 
 /// Size of the socket's send buffer. Datagrams for a powered-off node stay in the buffer until ARP
@@ -79,7 +79,7 @@ pub(super) struct GossipSocket {
     /// The last failure detector message that was sent to each peer. It is sent again if the peer
     /// rejects it as a possible replay and replies with a timestamp to echo (a challenge). Sending
     /// gossip to a peer removes its entry.
-    last_control_by_peer: BTreeMap<SocketAddr, FailureDetectorMessage>,
+    last_failure_detector_message_by_peer: BTreeMap<SocketAddr, FailureDetectorMessage>,
     buffer: Box<[u8]>,
 }
 
@@ -150,21 +150,28 @@ impl GossipSocket {
             peers_reading_compressed_gossip: BTreeSet::new(),
             peers_reassembling_segments: BTreeSet::new(),
             reassembly: Reassembly::default(),
-            last_control_by_peer: BTreeMap::new(),
+            last_failure_detector_message_by_peer: BTreeMap::new(),
             buffer: vec![0; MAX_DATAGRAM_LEN].into(),
         })
     }
 
     /// Sends a message of the failure detector.
-    pub(super) fn send_control(&mut self, peer: SocketAddr, control: FailureDetectorMessage) {
+    pub(super) fn send_failure_detector_message(
+        &mut self,
+        peer: SocketAddr,
+        control: FailureDetectorMessage,
+    ) {
         self.send_message(peer, &Message::Control(control));
     }
 
     /// Sends a message without waiting. The message may be lost.
     pub(super) fn send_message(&mut self, peer: SocketAddr, message: &Message) {
         match message {
-            Message::Control(control) => drop(self.last_control_by_peer.insert(peer, *control)),
-            Message::Gossip(_) => drop(self.last_control_by_peer.remove(&peer)),
+            Message::Control(control) => drop(
+                self.last_failure_detector_message_by_peer
+                    .insert(peer, *control),
+            ),
+            Message::Gossip(_) => drop(self.last_failure_detector_message_by_peer.remove(&peer)),
             Message::Challenge | Message::Payload(_) | Message::Segment(_) => {}
         }
         let trailer = self.replay_guard.make_trailer(peer);
@@ -173,14 +180,22 @@ impl GossipSocket {
 
     /// Sends the last failure detector message to `peer` again. Returns false, and sends nothing, if
     /// there is none or if gossip has been sent to `peer` since.
-    pub(super) fn resend_last_control(&mut self, peer: SocketAddr) -> bool {
-        let control = self.last_control_by_peer.get(&peer).copied();
+    pub(super) fn resend_last_failure_detector_message(&mut self, peer: SocketAddr) -> bool {
+        let control = self
+            .last_failure_detector_message_by_peer
+            .get(&peer)
+            .copied();
         control
-            .inspect(|control| self.send_control(peer, *control))
+            .inspect(|control| self.send_failure_detector_message(peer, *control))
             .is_some()
     }
 
-    fn send_with_trailer(&mut self, peer: SocketAddr, message: &Message, trailer: Trailer) {
+    fn send_with_trailer(
+        &mut self,
+        peer: SocketAddr,
+        message: &Message,
+        trailer: AntiReplayTrailer,
+    ) {
         let mut datagram = vec![0; TAG_LEN];
         let may_compress = self.peers_reading_compressed_gossip.contains(&peer);
         let kind = wire::encode_body(message, may_compress, &mut datagram);
@@ -243,8 +258,8 @@ impl GossipSocket {
         let (sender, acceptance) = match envelope.trailer {
             Some(trailer) => {
                 let Some(acceptance) = self.replay_guard.accept_trailer(trailer) else {
-                    if !envelope.is_challenge() {
-                        self.send_challenge(trailer);
+                    if !envelope.is_anti_replay_challenge() {
+                        self.send_anti_replay_challenge(trailer);
                     }
                     return Ok(None);
                 };
@@ -256,7 +271,7 @@ impl GossipSocket {
                 (source, None)
             }
         };
-        match envelope.reassembles_segments {
+        match envelope.can_sender_reassemble_segments {
             Some(true) => drop(self.peers_reassembling_segments.insert(sender)),
             Some(false) => drop(self.peers_reassembling_segments.remove(&sender)),
             None => {}
@@ -283,7 +298,7 @@ impl GossipSocket {
         GossipCounters::increment_counter(&self.counters.received);
         let is_reply = matches!(message, Message::Gossip(ChitchatMessage::SynAck { .. }));
         let freshness = match acceptance {
-            Some(accepted) => Freshness::EchoAge(accepted.echo_age),
+            Some(accepted) => Freshness::EchoAge(accepted.echoed_timestamp_age),
             None => Freshness::OlderRelease {
                 echoed_heartbeat: is_reply
                     .then(|| envelope.find_heartbeat_in_digest(&self.local_id))
@@ -300,8 +315,8 @@ impl GossipSocket {
     /// Replies to a datagram that has failed the replay check. The reply (a challenge) carries this
     /// agent's current timestamp, which the sender can echo in a retry. If the datagram really was a
     /// replay, its original sender drops the challenge as stale.
-    fn send_challenge(&mut self, refused: Trailer) {
-        let trailer = Trailer {
+    fn send_anti_replay_challenge(&mut self, refused: AntiReplayTrailer) {
+        let trailer = AntiReplayTrailer {
             echoed_timestamp: refused.sent_at,
             ..self.replay_guard.make_trailer(refused.sender)
         };

@@ -109,7 +109,7 @@ fn state_of_this_release() -> MemberState {
 fn keys_of(primary: &[u8], second: Option<&[u8]>) -> GossipKeys {
     GossipKeys {
         primary: GossipKey::new(primary),
-        second: second.map(GossipKey::new),
+        verification_only_key: second.map(GossipKey::new),
     }
 }
 

@@ -32,7 +32,7 @@ pub struct MembershipView {
     pub host_with_same_node_name: Option<HostWithSameNodeName>,
     /// The number of peer rediscovery requests from the agent that the gossip thread had handled when
     /// it built this view.
-    pub(super) rediscovery_requests_handled: u64,
+    pub(super) handled_peer_rediscovery_request_count: u64,
 }
 
 /// A live member of the gossip group.

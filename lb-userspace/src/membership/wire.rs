@@ -108,7 +108,7 @@ pub(super) struct IncarnationHash(u64);
 
 /// The fields that name a datagram's sender and prove that the datagram is fresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Trailer {
+pub struct AntiReplayTrailer {
     /// The sender's gossip address. It is repeated here because the HMAC tag does not cover the source
     /// address in the IP header.
     pub(super) sender: SocketAddr,
@@ -123,10 +123,10 @@ pub struct Trailer {
 pub struct Envelope<'a> {
     /// The sender's address and anti-replay timestamps. `None` if the datagram is from an older release,
     /// which sends no trailer.
-    pub trailer: Option<Trailer>,
+    pub trailer: Option<AntiReplayTrailer>,
     /// Whether the sender can reassemble a message from several datagrams. `None` if this kind of
     /// datagram has no flags.
-    pub(super) reassembles_segments: Option<bool>,
+    pub(super) can_sender_reassemble_segments: Option<bool>,
     kind: u8,
     body: &'a [u8],
 }
@@ -143,7 +143,7 @@ impl IncarnationHash {
 /// (commits 4b4955e and dfde454), which cannot read compressed gossip.
 pub fn encode_message(
     message: &Message,
-    trailer: Trailer,
+    trailer: AntiReplayTrailer,
     may_compress: bool,
     datagram: &mut Vec<u8>,
 ) {
@@ -169,7 +169,7 @@ pub(super) fn encode_body(message: &Message, may_compress: bool, datagram: &mut 
             kind
         }
         Message::Challenge => kind::CHALLENGE,
-        Message::Control(control) => encode_control(*control, datagram),
+        Message::Control(control) => encode_failure_detector_message(*control, datagram),
         Message::Payload(payload) => {
             datagram.extend(payload);
             kind::PAYLOAD
@@ -183,7 +183,7 @@ pub(super) fn encode_body(message: &Message, may_compress: bool, datagram: &mut 
     }
 }
 
-pub(super) fn encode_trailer(kind: u8, trailer: Trailer, datagram: &mut Vec<u8>) {
+pub(super) fn encode_trailer(kind: u8, trailer: AntiReplayTrailer, datagram: &mut Vec<u8>) {
     let trailer_start = datagram.len();
     datagram.push(kind);
     trailer.sender.serialize(datagram);
@@ -203,7 +203,7 @@ const fn has_trailer_flags(kind: u8) -> bool {
 
 /// Appends the fields of a failure detector message to `datagram`, and returns the code of its message
 /// kind.
-fn encode_control(control: FailureDetectorMessage, datagram: &mut Vec<u8>) -> u8 {
+fn encode_failure_detector_message(control: FailureDetectorMessage, datagram: &mut Vec<u8>) -> u8 {
     let (kind, responder, address) = match control {
         FailureDetectorMessage::Ping { requester } => (kind::PING, None, requester),
         FailureDetectorMessage::Ack {
@@ -234,7 +234,7 @@ impl<'a> Envelope<'a> {
         let Some(rest) = bytes.strip_suffix(&MAGIC) else {
             return Ok(Self {
                 trailer: None,
-                reassembles_segments: Some(false),
+                can_sender_reassemble_segments: Some(false),
                 kind: kind::GOSSIP,
                 body: bytes,
             });
@@ -243,14 +243,14 @@ impl<'a> Envelope<'a> {
         let body_len = rest.len().checked_sub(trailer_len.into());
         let (body, trailer) = rest.split_at(body_len.context("truncated trailer")?);
         let (&kind, mut fields) = trailer.split_first().context("empty trailer")?;
-        let trailer = Trailer {
+        let trailer = AntiReplayTrailer {
             sender: SocketAddr::deserialize(&mut fields)?,
             sent_at: u64::deserialize(&mut fields)?,
             echoed_timestamp: u64::deserialize(&mut fields)?,
         };
         Ok(Self {
             trailer: Some(trailer),
-            reassembles_segments: has_trailer_flags(kind).then(|| {
+            can_sender_reassemble_segments: has_trailer_flags(kind).then(|| {
                 fields
                     .first()
                     .is_some_and(|flags| flags & REASSEMBLES_SEGMENTS != 0)
@@ -265,13 +265,13 @@ impl<'a> Envelope<'a> {
     pub(super) const fn with_body<'b>(&self, kind: u8, body: &'b [u8]) -> Envelope<'b> {
         Envelope {
             trailer: self.trailer,
-            reassembles_segments: self.reassembles_segments,
+            can_sender_reassemble_segments: self.can_sender_reassemble_segments,
             kind,
             body,
         }
     }
 
-    pub(super) const fn is_challenge(&self) -> bool {
+    pub(super) const fn is_anti_replay_challenge(&self) -> bool {
         self.kind == kind::CHALLENGE
     }
 
@@ -354,8 +354,8 @@ mod tests {
 
     use super::*;
 
-    fn encode_with_test_trailer(message: &Message) -> (Vec<u8>, Trailer) {
-        let trailer = Trailer {
+    fn encode_with_test_trailer(message: &Message) -> (Vec<u8>, AntiReplayTrailer) {
+        let trailer = AntiReplayTrailer {
             sender: "192.0.2.1:7947".parse().unwrap(),
             sent_at: 0x0102,
             echoed_timestamp: 0x0304,
@@ -448,7 +448,7 @@ mod tests {
         ) {
             let header = gossip_type.into_iter().flat_map(|code| [0x53, 0xb0, 0, code]);
             let body: Vec<u8> = header.chain(bytes).collect();
-            let _ = Envelope { trailer: None, reassembles_segments: None, kind, body: &body }.decode_message();
+            let _ = Envelope { trailer: None, can_sender_reassemble_segments: None, kind, body: &body }.decode_message();
             let _ = Envelope::split_datagram(&[&body[..], &MAGIC].concat());
         }
     }

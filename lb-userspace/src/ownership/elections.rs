@@ -14,11 +14,11 @@ use crate::election::{
 /// The result of an election.
 #[derive(Clone, Debug)]
 pub(super) struct Election {
-    group_inputs: GroupElectionInputs,
+    vip_group_inputs: GroupElectionInputs,
     /// The elected node, or the reason why there is none.
     pub(super) winner: Result<String, String>,
     /// The eligible node that ranks second, and would take over from the winner.
-    pub(super) successor: Option<String>,
+    pub(super) runner_up: Option<String>,
     /// The reason why this node is not eligible.
     pub(super) local_ineligible_reason: Option<IneligibleReason>,
 }
@@ -47,12 +47,13 @@ impl CachedElectionInputs {
             self.nodes.clone_from(context.nodes);
         } else if self.members.keys().eq(context.members.keys()) {
             let pairs = self.members.values().zip(context.members.values());
-            let changes = pairs.map(|(old, new)| old.list_changed_addresses(new));
+            let changes = pairs.map(|(old, new)| old.list_vips_with_changed_election_inputs(new));
             if let Some(changes) = changes.collect::<Option<Vec<_>>>() {
                 let mut changed: BTreeSet<IpAddr> = changes.into_iter().flatten().collect();
                 // The entries of any member may tie one floating address to another.
                 let members = self.members.values().chain(context.members.values());
-                let floating = members.flat_map(|member| member.floating_priorities.keys());
+                let floating =
+                    members.flat_map(|member| member.priority_by_floating_address.keys());
                 if floating.clone().any(|ip| changed.contains(ip)) {
                     changed.extend(floating);
                 }
@@ -74,11 +75,11 @@ impl Election {
         group: &VipGroup<'_>,
         affected: &AffectedElections,
         context: &ElectionContext<'_>,
-        this_node: &str,
+        this_node_if_owner: &str,
     ) -> Option<Self> {
         let terms = group.copy_election_inputs();
         if let (Some(previous), AffectedElections::Addresses(addresses)) = (previous, affected)
-            && previous.group_inputs == terms
+            && previous.vip_group_inputs == terms
             && addresses.is_disjoint(&group.addresses)
         {
             return None;
@@ -88,12 +89,12 @@ impl Election {
         let successor =
             second.filter(|second| outcome.winner.is_ok() && second.ineligible_reason.is_none());
         let mut candidates = outcome.candidates.iter();
-        let local = candidates.find(|candidate| candidate.node == this_node);
+        let local = candidates.find(|candidate| candidate.node == this_node_if_owner);
         let explain = |_| outcome.explain_no_owner().unwrap_or_default();
         Some(Self {
-            group_inputs: terms,
+            vip_group_inputs: terms,
             winner: outcome.winner.clone().map_err(explain),
-            successor: successor.map(|candidate| candidate.node.clone()),
+            runner_up: successor.map(|candidate| candidate.node.clone()),
             local_ineligible_reason: local.and_then(|candidate| candidate.ineligible_reason),
         })
     }

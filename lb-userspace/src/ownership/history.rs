@@ -31,7 +31,7 @@ pub(crate) struct OwnerHistory {
     pub(crate) local_ownership: LocalOwnership,
     /// The nodes to which the address's flow entries are replicated. Those that no longer need them
     /// have an expiry time.
-    replication_targets: BTreeMap<String, Option<Instant>>,
+    flow_replication_expiry_by_node: BTreeMap<String, Option<Instant>>,
 }
 
 /// Whether this node owns an address, has owned it, or never has. A former owner may have flow entries
@@ -45,12 +45,12 @@ pub(crate) enum LocalOwnership {
 }
 
 /// The nodes that announce an address now, and the node that is next in its election.
-pub(super) struct Owners<'a> {
+pub(super) struct OwnersAndRunnerUp<'a> {
     /// This node's name, if it announces the address.
-    pub(super) this_node: Option<&'a String>,
+    pub(super) this_node_if_owner: Option<&'a String>,
     /// The other members that announce the address.
-    pub(super) remote: &'a [&'a String],
-    pub(super) successor: Option<&'a String>,
+    pub(super) remote_owners: &'a [&'a String],
+    pub(super) runner_up: Option<&'a String>,
 }
 
 impl OwnerHistory {
@@ -59,25 +59,25 @@ impl OwnerHistory {
     /// the address, or has just become the only node that does. Returns whether the address has moved.
     pub(super) fn record_owners(
         &mut self,
-        owners: &Owners<'_>,
+        owners: &OwnersAndRunnerUp<'_>,
         is_gained: bool,
         now: Instant,
     ) -> bool {
         let all = owners
-            .this_node
+            .this_node_if_owner
             .into_iter()
-            .chain(owners.remote.iter().copied());
+            .chain(owners.remote_owners.iter().copied());
         let is_owned = all.clone().next().is_some();
         let mut has_moved = false;
         if is_owned && !self.latest_owners.iter().eq(all.clone()) {
             has_moved = !self.latest_owners.is_empty();
             self.latest_owners = all.clone().cloned().collect();
         }
-        self.remote_owner = owners.remote.first().copied().cloned();
+        self.remote_owner = owners.remote_owners.first().copied().cloned();
         if self.remote_owner.is_some() {
             self.last_remote_owner.clone_from(&self.remote_owner);
         }
-        self.local_ownership = match (owners.this_node, self.local_ownership) {
+        self.local_ownership = match (owners.this_node_if_owner, self.local_ownership) {
             (Some(_), _) => LocalOwnership::Current,
             (None, LocalOwnership::Current) => LocalOwnership::EndedAt(now),
             (None, unchanged) => unchanged,
@@ -90,10 +90,10 @@ impl OwnerHistory {
         if (is_gained || self.previous_owner.is_none()) && self.last_remote_owner.is_some() {
             self.previous_owner.clone_from(&self.last_remote_owner);
         }
-        self.replication_targets
+        self.flow_replication_expiry_by_node
             .retain(|_, expiry| now < *expiry.get_or_insert(now + RECIPIENT_RETENTION_TIME));
-        let needed = all.chain(owners.successor.filter(|_| is_owned));
-        self.replication_targets
+        let needed = all.chain(owners.runner_up.filter(|_| is_owned));
+        self.flow_replication_expiry_by_node
             .extend(needed.map(|name| (name.clone(), None)));
         has_moved
     }
@@ -107,8 +107,11 @@ impl OwnerHistory {
     }
 
     /// Returns the nodes that should get the address's flow entries. This node may be among them.
-    pub(crate) fn list_replication_targets(&self, now: Instant) -> impl Iterator<Item = &String> {
-        let recipients = self.replication_targets.iter();
+    pub(crate) fn list_flow_replication_targets(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = &String> {
+        let recipients = self.flow_replication_expiry_by_node.iter();
         let current =
             recipients.filter(move |(_, expiry)| expiry.is_none_or(|expiry| now < expiry));
         current.map(|(name, _)| name)

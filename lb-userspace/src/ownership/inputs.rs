@@ -24,7 +24,7 @@ pub(crate) struct Settings {
     pub(crate) is_announcing_enabled: bool,
     /// Whether this node probes for an address by ARP or NDP before announcing it, and gives it up to
     /// another node that answers.
-    pub(crate) detects_conflicts: bool,
+    pub(crate) detects_address_conflicts: bool,
     pub(crate) no_preempt: bool,
     pub(crate) ignore_exclude_from_lb_label: bool,
 }
@@ -42,14 +42,14 @@ pub(crate) struct Inputs<'a> {
     /// Whether some node that should take part in gossip has never sent a message to this node.
     pub(crate) is_expected_node_missing: bool,
     /// This node's election state, without the addresses that it announces.
-    pub(crate) local_state: MemberElectionState,
+    pub(crate) local_election_state: MemberElectionState,
     /// The desired state after Services have been assigned their addresses.
     pub(crate) desired: Option<&'a DesiredState>,
     /// For each address that needs an owner, the group of addresses whose owner is chosen in the same
     /// election.
-    pub(crate) groups: &'a BTreeMap<IpAddr, VipGroup<'a>>,
+    pub(crate) election_group_by_address: &'a BTreeMap<IpAddr, VipGroup<'a>>,
     /// The addresses that this node could announce.
-    pub(crate) announceable_addresses: &'a BTreeMap<IpAddr, LocalAddress>,
+    pub(crate) announceable_addresses: &'a BTreeMap<IpAddr, AnnounceableAddress>,
     /// The VIPs that are in this node's BPF maps, whether or not this node announces them.
     pub(crate) vips_in_bpf_maps: &'a BTreeSet<IpAddr>,
     pub(crate) host: &'a Host,
@@ -70,12 +70,12 @@ pub(crate) struct Host {
 
 /// The interfaces on which this node would announce an address, and whether it can serve it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LocalAddress {
+pub(crate) struct AnnounceableAddress {
     pub(crate) interfaces: BTreeSet<u32>,
     /// The reason why this node cannot serve the address.
     pub(crate) unservable_reason: Option<String>,
     /// Whether this node has open connections to the address, but no backend for new ones.
-    pub(crate) has_only_open_connections: bool,
+    pub(crate) has_connections_but_no_backend: bool,
     /// Whether this is one of the node's own SNAT addresses, which need no election.
     pub(crate) is_snat_source: bool,
     /// Whether this is a floating address that the host has on an interface.
@@ -104,7 +104,7 @@ pub(crate) struct ProbeReplies {
     pub(crate) node_name_and_address_by_mac: BTreeMap<Mac, (String, IpAddr)>,
     /// Whether the agents of other nodes may still be starting, so that a host with an unknown MAC
     /// address may turn out to be a node.
-    pub(crate) expects_more_agents: bool,
+    pub(crate) may_have_agents_still_starting: bool,
 }
 
 /// The settings and inputs of one run of the ownership state machine, with lookup tables that all
@@ -155,7 +155,7 @@ impl<'a> OwnershipContext<'a> {
 
     /// Returns whether announcing is enabled, and this node has finished discovering its peers.
     pub(super) const fn may_announce(&self) -> bool {
-        self.settings.is_announcing_enabled && !self.inputs.local_state.starting
+        self.settings.is_announcing_enabled && !self.inputs.local_election_state.starting
     }
 
     pub(super) fn is_this_node(&self, name: &str) -> bool {
@@ -183,11 +183,11 @@ impl<'a> OwnershipContext<'a> {
         self.is_live_member(node) || self.inputs.view.absent_member_states.contains_key(node)
     }
 
-    pub(super) fn has_failed(&self, node: &str) -> bool {
+    pub(super) fn has_member_failed(&self, node: &str) -> bool {
         self.inputs.view.failed_members.contains(node)
     }
 
-    pub(super) fn is_down(&self, node: &str) -> bool {
+    pub(super) fn is_node_down(&self, node: &str) -> bool {
         self.inputs.view.down_since_by_node.contains_key(node)
     }
 
@@ -197,15 +197,15 @@ impl<'a> OwnershipContext<'a> {
     }
 
     /// Finds the other live member that has an interface with this MAC address.
-    pub(super) fn find_live_member(&self, mac: Mac) -> Option<&'a String> {
+    pub(super) fn find_live_member_by_mac(&self, mac: Mac) -> Option<&'a String> {
         let mut members = self.other_members();
         let found = members.find(|(_, member)| member.state.interface_macs.contains(&mac));
         found.map(|(name, _)| name)
     }
 
     /// Finds the present or former member that has an interface with this MAC address.
-    pub(super) fn find_member(&self, mac: Mac) -> Option<&'a String> {
-        self.find_live_member(mac).or_else(|| {
+    pub(super) fn find_member_by_mac(&self, mac: Mac) -> Option<&'a String> {
+        self.find_live_member_by_mac(mac).or_else(|| {
             let mut absent = self.inputs.view.absent_member_states.iter();
             let found = absent.find(|(_, state)| state.interface_macs.contains(&mac));
             found.map(|(name, _)| name)
@@ -214,7 +214,7 @@ impl<'a> OwnershipContext<'a> {
 
     /// Returns whether the host with this MAC address is a member that announces `ip` by gossip.
     pub(super) fn is_announcing_member(&self, mac: Mac, ip: IpAddr) -> bool {
-        let member = self.find_live_member(mac);
+        let member = self.find_live_member_by_mac(mac);
         member.is_some_and(|name| self.list_announcing_members(ip).contains(&name))
     }
 
@@ -229,7 +229,7 @@ impl<'a> OwnershipContext<'a> {
 
     /// Returns whether a node that gossip does not reach may have taken over this node's addresses
     /// unnoticed.
-    pub(super) fn may_have_unseen_owners(&self) -> bool {
+    pub(super) fn may_unreachable_node_announce_addresses(&self) -> bool {
         let view = self.inputs.view;
         self.inputs.is_expected_node_missing
             || view.failed_members_with_live_kernel().next().is_some()
@@ -242,7 +242,7 @@ impl<'a> OwnershipContext<'a> {
     /// agent may merely be cut off from gossip. If all other members have failed, this node assumes for
     /// every address that it is cut off itself. The exception is when no failed member's kernel has
     /// answered probes on the gossip interface, and `interfaces` contains no other interface.
-    pub(super) fn may_unreachable_node_answer_for(
+    pub(super) fn may_unreachable_node_answer_for_ip(
         &self,
         ip: IpAddr,
         interfaces: &BTreeSet<u32>,
@@ -269,27 +269,30 @@ impl<'a> OwnershipContext<'a> {
     fn may_other_host_have_floating_address(&self, ip: IpAddr) -> bool {
         let mut absent = self.inputs.view.absent_member_states.iter();
         let mut members = self.other_members();
-        self.is_floating(ip)
+        self.is_floating_address(ip)
             && (members.any(|(_, member)| member.state.vip_election_state.starting)
                 || absent.any(|(name, state)| {
                     let state = &state.vip_election_state;
-                    (state.starting || state.floating_priorities.contains_key(&ip))
-                        && !self.is_down(name)
+                    (state.starting || state.priority_by_floating_address.contains_key(&ip))
+                        && !self.is_node_down(name)
                 }))
     }
 
-    fn is_floating(&self, ip: IpAddr) -> bool {
-        let priorities = &self.inputs.local_state.floating_priorities;
+    fn is_floating_address(&self, ip: IpAddr) -> bool {
+        let priorities = &self
+            .inputs
+            .local_election_state
+            .priority_by_floating_address;
         priorities.contains_key(&ip)
     }
 
     /// Returns whether `ip` is a floating address and the agent on `node` may be restarting. That node
     /// then keeps the address on its interface, so its ARP and NDP replies are no conflict.
-    pub(super) fn may_keep_address_for_restart(&self, node: &str, ip: IpAddr) -> bool {
+    pub(super) fn may_node_hold_address_during_restart(&self, node: &str, ip: IpAddr) -> bool {
         let member = self.inputs.view.members.get(node);
-        self.is_floating(ip)
+        self.is_floating_address(ip)
             && self.is_known_member(node)
-            && !self.has_failed(node)
+            && !self.has_member_failed(node)
             && member.is_none_or(|member| member.state.vip_election_state.starting)
     }
 }

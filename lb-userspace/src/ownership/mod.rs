@@ -26,13 +26,13 @@ use lb_node::{announce::InterfacesByVip, net::Mac};
 
 use self::{
     elections::{CachedElectionInputs, Election},
-    history::{OwnerHistory, Owners},
+    history::{OwnerHistory, OwnersAndRunnerUp},
     inputs::OwnershipContext,
-    record::{AddressRecord, Phase},
+    record::{AddressRecord, AnnouncementPhase},
 };
 pub(crate) use self::{
     history::LocalOwnership,
-    inputs::{Host, Inputs, LocalAddress, NetworkEvent, ProbeReplies, Settings},
+    inputs::{AnnounceableAddress, Host, Inputs, NetworkEvent, ProbeReplies, Settings},
     report::AddressMove,
 };
 use crate::{
@@ -57,12 +57,12 @@ const FLAP_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(crate) struct Ownership {
     pub(crate) settings: Settings,
-    records: BTreeMap<IpAddr, AddressRecord>,
+    address_records: BTreeMap<IpAddr, AddressRecord>,
     cached_election_inputs: CachedElectionInputs,
-    /// The addresses that this node announces, each with its interfaces. It is derived from `records`.
+    /// The addresses that this node announces, each with its interfaces. It is derived from `address_records`.
     announced_addresses: InterfacesByVip,
     /// This node's election state as of the last step, without the addresses that it announces.
-    local_state: MemberElectionState,
+    local_election_state: MemberElectionState,
     pending_probe: Option<ConflictProbe>,
     /// The time of the last conflict probe for addresses that this node already announces, and the last
     /// address in that probe. The next probe continues after it.
@@ -77,7 +77,7 @@ pub(crate) struct Ownership {
     down_nodes: BTreeSet<String>,
     /// The time at which each node that was down has come back up. Entries older than [`FLAP_PERIOD`]
     /// are removed.
-    returned_at_by_node: BTreeMap<String, Instant>,
+    recovery_time_by_node: BTreeMap<String, Instant>,
     has_begun_announcing: bool,
 }
 
@@ -97,10 +97,10 @@ pub(crate) struct Actions {
     /// announcing alongside this one.
     pub(crate) gained_addresses: BTreeSet<IpAddr>,
     /// The addresses that need gratuitous ARP or NDP although this node already had them.
-    pub(crate) announce_again: BTreeSet<IpAddr>,
+    pub(crate) addresses_to_announce_again: BTreeSet<IpAddr>,
     /// The addresses that may have moved, so that packets of unknown connections must not be reset for
     /// a while.
-    pub(crate) addresses_with_resets_suppressed: BTreeSet<IpAddr>,
+    pub(crate) addresses_to_suppress_tcp_resets_for: BTreeSet<IpAddr>,
     pub(crate) probe: Option<ConflictProbe>,
     /// The hosts to poll until they stop answering for an address.
     pub(crate) host_to_poll_by_address: BTreeMap<IpAddr, Mac>,
@@ -111,7 +111,7 @@ pub(crate) struct Actions {
     pub(crate) address_moves: Vec<AddressMove>,
     /// A message for each newly found address conflict, in which another host keeps this node from
     /// announcing an address.
-    pub(crate) new_conflicts: Vec<String>,
+    pub(crate) new_conflict_messages: Vec<String>,
     /// The time at which the next step is due, even if nothing changes.
     pub(crate) next_deadline: Option<Instant>,
     pub(crate) election_count: usize,
@@ -136,16 +136,16 @@ impl Ownership {
         }
         Self {
             settings,
-            records,
+            address_records: records,
             cached_election_inputs: CachedElectionInputs::default(),
             announced_addresses: InterfacesByVip::new(),
-            local_state: MemberElectionState::default(),
+            local_election_state: MemberElectionState::default(),
             pending_probe: None,
             last_reprobe_time_and_address: None,
             addresses_needing_conflict_probe: BTreeSet::new(),
             live_members: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
-            returned_at_by_node: BTreeMap::new(),
+            recovery_time_by_node: BTreeMap::new(),
             has_begun_announcing: false,
         }
     }
@@ -161,8 +161,9 @@ impl Ownership {
         let settings = self.settings.clone();
         let situation = OwnershipContext::new(&settings, inputs);
         let mut actions = Actions::default();
-        self.local_state.clone_from(&inputs.local_state);
-        self.add_records(&situation);
+        self.local_election_state
+            .clone_from(&inputs.local_election_state);
+        self.add_records_for_new_addresses(&situation);
         self.handle_failed_and_returned_nodes(&situation, now, &mut actions);
         for evidence in evidence {
             self.record_network_event(evidence, &situation, now);
@@ -171,11 +172,14 @@ impl Ownership {
             actions.election_count = self.run_elections(&situation);
         }
         let (mut to_probe, mut deadlines) = (InterfacesByVip::new(), Vec::new());
-        for (&ip, record) in &mut self.records {
+        for (&ip, record) in &mut self.address_records {
             let was_claimed = record.announcing_interfaces().is_some();
-            let was_checked = matches!(record.phase, Phase::Probing | Phase::Announcing(_));
+            let was_checked = matches!(
+                record.phase,
+                AnnouncementPhase::Probing | AnnouncementPhase::Announcing(_)
+            );
             let requests = record.update_phase(ip, &situation, now);
-            if !matches!(record.phase, Phase::Announcing(_)) {
+            if !matches!(record.phase, AnnouncementPhase::Announcing(_)) {
                 self.addresses_needing_conflict_probe.remove(&ip);
             } else if !was_checked {
                 self.addresses_needing_conflict_probe.insert(ip);
@@ -185,7 +189,7 @@ impl Ownership {
                 to_probe.insert(ip, requests.interfaces_to_probe);
             }
             actions
-                .announce_again
+                .addresses_to_announce_again
                 .extend(requests.should_announce_again.then_some(ip));
             let is_gained = record.announcing_interfaces().is_some() && !was_claimed
                 || requests.has_become_sole_owner;
@@ -194,7 +198,7 @@ impl Ownership {
                 .address_moves
                 .extend(report::detect_address_move(ip, record, &situation));
             actions
-                .new_conflicts
+                .new_conflict_messages
                 .extend(report::detect_conflict(ip, record));
             record_owners((ip, record), &situation, now, &mut actions);
             let vacancy = record
@@ -203,9 +207,9 @@ impl Ownership {
                 .filter(|vacancy| vacancy.has_winner);
             deadlines.extend(vacancy.map(|vacancy| vacancy.report_at));
         }
-        self.remove_unused_records(inputs);
+        self.remove_records_of_unused_addresses(inputs);
         self.rebuild_announced_addresses();
-        actions.probe = self.start_probe(to_probe, &situation, now, &mut deadlines);
+        actions.probe = self.start_conflict_probe(to_probe, &situation, now, &mut deadlines);
         actions.next_deadline = deadlines.into_iter().filter(|time| *time > now).min();
         actions
     }
@@ -213,22 +217,26 @@ impl Ownership {
     /// Adds a record for each new address. Resumes announcing the floating addresses that have stayed
     /// on their interfaces while this node discovered its peers, so that they still count for
     /// `--no-preempt`.
-    fn add_records(&mut self, situation: &OwnershipContext<'_>) {
+    fn add_records_for_new_addresses(&mut self, situation: &OwnershipContext<'_>) {
         let inputs = situation.inputs;
-        for &ip in inputs.groups.keys().chain(inputs.vips_in_bpf_maps) {
-            self.records.entry(ip).or_default();
+        for &ip in inputs
+            .election_group_by_address
+            .keys()
+            .chain(inputs.vips_in_bpf_maps)
+        {
+            self.address_records.entry(ip).or_default();
         }
         let is_first = situation.may_announce() && !self.has_begun_announcing;
         self.has_begun_announcing |= is_first;
         for (&ip, local) in inputs.announceable_addresses {
-            let record = self.records.entry(ip).or_default();
+            let record = self.address_records.entry(ip).or_default();
             record.existed_at_startup |= is_first;
             if local.is_assigned_to_interface
                 && situation.may_announce()
                 && record.announcing_interfaces().is_none()
                 && situation.list_announcing_members(ip).is_empty()
             {
-                record.phase = Phase::Announcing(local.interfaces.clone());
+                record.phase = AnnouncementPhase::Announcing(local.interfaces.clone());
                 self.announced_addresses
                     .insert(ip, local.interfaces.clone());
             }
@@ -250,27 +258,27 @@ impl Ownership {
         let live_members: BTreeSet<String> = view.members.keys().cloned().collect();
         let down_nodes: BTreeSet<String> = view.down_since_by_node.keys().cloned().collect();
         if !live_members.is_subset(&self.live_members) || !self.down_nodes.is_subset(&down_nodes) {
-            for record in self.records.values_mut() {
+            for record in self.address_records.values_mut() {
                 record.needs_gratuitous_arp_ndp |= record.announcing_interfaces().is_some();
             }
         }
         let was_alone = self.live_members.len() <= 1 || live_members.len() <= 1;
-        self.returned_at_by_node
+        self.recovery_time_by_node
             .retain(|_, time| now < *time + FLAP_PERIOD);
         for node in down_nodes.symmetric_difference(&self.down_nodes) {
-            let is_flapping = self.returned_at_by_node.contains_key(node) && !was_alone;
+            let is_flapping = self.recovery_time_by_node.contains_key(node) && !was_alone;
             let served = situation.inputs.vips_in_bpf_maps.iter();
             actions
-                .addresses_with_resets_suppressed
+                .addresses_to_suppress_tcp_resets_for
                 .extend(served.filter(|ip| {
                     !is_flapping
                         || self
-                            .records
+                            .address_records
                             .get(ip)
                             .is_some_and(|record| record.history.is_recent_owner(node))
                 }));
             if !down_nodes.contains(node) {
-                self.returned_at_by_node.insert(node.clone(), now);
+                self.recovery_time_by_node.insert(node.clone(), now);
             }
         }
         (self.live_members, self.down_nodes) = (live_members, down_nodes);
@@ -289,11 +297,16 @@ impl Ownership {
                 };
                 for (ip, interfaces) in probe.addresses {
                     match (
-                        self.records.get_mut(&ip),
+                        self.address_records.get_mut(&ip),
                         replies.responder_mac_by_address.get(&ip),
                     ) {
                         (Some(record), _) if probe.also_probes_node_addresses => {
-                            record.record_probe((ip, interfaces), &replies, situation, now);
+                            record.record_conflict_probe_result(
+                                (ip, interfaces),
+                                &replies,
+                                situation,
+                                now,
+                            );
                         }
                         (Some(record), Some(&mac)) => {
                             record.record_use_by_other_host(ip, mac, situation, now);
@@ -303,18 +316,18 @@ impl Ownership {
                 }
             }
             NetworkEvent::AddressUsed(ip, mac) => {
-                if let Some(record) = self.records.get_mut(&ip) {
+                if let Some(record) = self.address_records.get_mut(&ip) {
                     record.record_use_by_other_host(ip, mac, situation, now);
                 }
             }
             NetworkEvent::HostStopped(ip, change) => {
-                if let Some(record) = self.records.get_mut(&ip) {
+                if let Some(record) = self.address_records.get_mut(&ip) {
                     record.record_conflicting_host_stopped(change, situation);
                 }
             }
             NetworkEvent::LinksChanged(changed) => {
                 let free = self
-                    .records
+                    .address_records
                     .values_mut()
                     .map(|record| &mut record.conflict_free_interfaces);
                 let probed = self.pending_probe.iter_mut();
@@ -337,14 +350,15 @@ impl Ownership {
             .cached_election_inputs
             .update_and_find_affected_elections(&context);
         let mut count = 0;
-        for (ip, record) in &mut self.records {
-            let Some(group) = inputs.groups.get(ip) else {
+        for (ip, record) in &mut self.address_records {
+            let Some(group) = inputs.election_group_by_address.get(ip) else {
                 record.election = None;
                 continue;
             };
-            let (previous, this_node) = (record.election.as_ref(), &self.settings.node_name);
+            let (previous, this_node_if_owner) =
+                (record.election.as_ref(), &self.settings.node_name);
             if let Some(new) =
-                Election::run_if_outdated(previous, group, &affected, &context, this_node)
+                Election::run_if_outdated(previous, group, &affected, &context, this_node_if_owner)
             {
                 record.election = Some(new);
                 count += 1;
@@ -353,13 +367,13 @@ impl Ownership {
         count
     }
 
-    fn remove_unused_records(&mut self, inputs: &Inputs<'_>) {
+    fn remove_records_of_unused_addresses(&mut self, inputs: &Inputs<'_>) {
         // Until this node announces, it may still lack the configuration of what it has inherited.
         let is_inherited = |record: &AddressRecord| {
             !self.has_begun_announcing && !record.conflict_free_interfaces.is_empty()
         };
-        self.records.retain(|ip, record| {
-            inputs.groups.contains_key(ip)
+        self.address_records.retain(|ip, record| {
+            inputs.election_group_by_address.contains_key(ip)
                 || inputs.announceable_addresses.contains_key(ip)
                 || inputs.vips_in_bpf_maps.contains(ip)
                 || record.find_foreign_host_mac().is_some()
@@ -368,7 +382,7 @@ impl Ownership {
     }
 
     fn rebuild_announced_addresses(&mut self) {
-        let records = self.records.iter();
+        let records = self.address_records.iter();
         let claims =
             records.filter_map(|(&ip, record)| Some((ip, record.announcing_interfaces()?.clone())));
         self.announced_addresses = claims.collect();
@@ -377,7 +391,7 @@ impl Ownership {
     /// Returns the next ARP and NDP probe to send, and records it as pending. It covers the `requested`
     /// addresses, or else some that this node announces. Returns `None` if a probe is under way or none
     /// is needed.
-    fn start_probe(
+    fn start_conflict_probe(
         &mut self,
         requested: InterfacesByVip,
         situation: &OwnershipContext<'_>,
@@ -415,11 +429,12 @@ impl Ownership {
         now: Instant,
         deadlines: &mut Vec<Instant>,
     ) -> InterfacesByVip {
-        let misses_node = situation.may_have_unseen_owners();
+        let misses_node = situation.may_unreachable_node_announce_addresses();
         let is_suspect =
             |ip: &IpAddr| misses_node || self.addresses_needing_conflict_probe.contains(ip);
         let first_claim = self.announced_addresses.keys().find(|ip| is_suspect(ip));
-        let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_conflicts) else {
+        let Some(&first_claim) = first_claim.filter(|_| self.settings.detects_address_conflicts)
+        else {
             self.last_reprobe_time_and_address = None;
             return InterfacesByVip::new();
         };
@@ -431,7 +446,7 @@ impl Ownership {
             return InterfacesByVip::new();
         }
         let mut responders = self
-            .records
+            .address_records
             .values()
             .filter_map(|record| record.conflicting_host.as_ref());
         let count = match responders.any(|responder| responder.node_name().is_some()) {
@@ -469,9 +484,9 @@ impl Ownership {
         for (ip, reason) in failures {
             if let (Some(_), Some(record)) = (
                 self.announced_addresses.remove(ip),
-                self.records.get_mut(ip),
+                self.address_records.get_mut(ip),
             ) {
-                record.phase = Phase::Ineligible(reason.clone());
+                record.phase = AnnouncementPhase::Ineligible(reason.clone());
             }
         }
     }
@@ -488,9 +503,10 @@ impl Ownership {
             .collect();
         let local = states.entry(self.settings.node_name.clone()).or_default();
         *local = MemberElectionState {
-            in_rejoin_hold_down: local.in_rejoin_hold_down || self.local_state.in_rejoin_hold_down,
+            in_rejoin_hold_down: local.in_rejoin_hold_down
+                || self.local_election_state.in_rejoin_hold_down,
             announced_vips: self.announced_addresses.keys().copied().collect(),
-            ..self.local_state.clone()
+            ..self.local_election_state.clone()
         };
         states
     }
@@ -498,12 +514,16 @@ impl Ownership {
     /// Records `node` as the previous owner of `ip`. Packets to `ip` that have no flow entry on this
     /// node are forwarded there.
     pub(crate) fn set_previous_owner(&mut self, ip: IpAddr, node: String) {
-        self.records.entry(ip).or_default().history.previous_owner = Some(node);
+        self.address_records
+            .entry(ip)
+            .or_default()
+            .history
+            .previous_owner = Some(node);
     }
 
     /// Returns each address's previous owner, unless that node is down.
     pub(crate) fn list_previous_owners(&self) -> impl Iterator<Item = (IpAddr, &String)> {
-        let histories = self.list_histories();
+        let histories = self.list_owner_histories();
         let owners =
             histories.filter_map(|(ip, history)| Some((ip, history.previous_owner.as_ref()?)));
         owners.filter(|(_, node)| !self.down_nodes.contains(*node))
@@ -513,19 +533,19 @@ impl Ownership {
         &self.down_nodes
     }
 
-    pub(crate) fn list_histories(&self) -> impl Iterator<Item = (IpAddr, &OwnerHistory)> {
-        self.records
+    pub(crate) fn list_owner_histories(&self) -> impl Iterator<Item = (IpAddr, &OwnerHistory)> {
+        self.address_records
             .iter()
             .map(|(ip, record)| (*ip, &record.history))
     }
 
-    pub(crate) fn has_record(&self, ip: IpAddr) -> bool {
-        self.records.contains_key(&ip)
+    pub(crate) fn is_address_tracked(&self, ip: IpAddr) -> bool {
+        self.address_records.contains_key(&ip)
     }
 
     /// Returns the node that is elected for `ip`.
-    pub(crate) fn find_winner(&self, ip: IpAddr) -> Option<&String> {
-        self.records
+    pub(crate) fn find_election_winner(&self, ip: IpAddr) -> Option<&String> {
+        self.address_records
             .get(&ip)?
             .election
             .as_ref()?
@@ -538,7 +558,7 @@ impl Ownership {
     pub(crate) fn is_excluded_by_configuration(&self, ip: IpAddr) -> bool {
         use IneligibleReason::{ExcludedByLabel, NetworkUnavailable, NoLocalEndpoint, NotSelected};
         let election = self
-            .records
+            .address_records
             .get(&ip)
             .and_then(|record| record.election.as_ref());
         matches!(
@@ -548,8 +568,13 @@ impl Ownership {
     }
 
     /// Returns the eligible node that comes next in the election for `ip`.
-    pub(crate) fn find_successor(&self, ip: IpAddr) -> Option<&String> {
-        self.records.get(&ip)?.election.as_ref()?.successor.as_ref()
+    pub(crate) fn find_election_runner_up(&self, ip: IpAddr) -> Option<&String> {
+        self.address_records
+            .get(&ip)?
+            .election
+            .as_ref()?
+            .runner_up
+            .as_ref()
     }
 }
 
@@ -562,15 +587,15 @@ fn record_owners(
     actions: &mut Actions,
 ) {
     let election = record.election.as_ref();
-    let owners = Owners {
-        this_node: record
+    let owners = OwnersAndRunnerUp {
+        this_node_if_owner: record
             .announcing_interfaces()
             .map(|_| &situation.settings.node_name),
-        remote: situation.list_announcing_members(ip),
-        successor: election.and_then(|election| election.successor.as_ref()),
+        remote_owners: situation.list_announcing_members(ip),
+        runner_up: election.and_then(|election| election.runner_up.as_ref()),
     };
     if owners
-        .successor
+        .runner_up
         .is_some_and(|name| situation.is_this_node(name))
     {
         let winner = election.and_then(|election| election.winner.clone().ok());
@@ -580,13 +605,13 @@ fn record_owners(
     if record.history.record_owners(&owners, is_gained, now)
         && situation.inputs.vips_in_bpf_maps.contains(&ip)
     {
-        actions.addresses_with_resets_suppressed.insert(ip);
+        actions.addresses_to_suppress_tcp_resets_for.insert(ip);
     }
-    let is_owned = owners.this_node.is_some() || !owners.remote.is_empty();
+    let is_owned = owners.this_node_if_owner.is_some() || !owners.remote_owners.is_empty();
     // The datapath of the releasing node has the entries of the connections that started there. The
     // claim may follow the release only in a later step.
     let released_by = record.released_by.take_if(|_| is_owned);
-    if let (Some(Some(node)), true) = (released_by, owners.this_node.is_some()) {
+    if let (Some(Some(node)), true) = (released_by, owners.this_node_if_owner.is_some()) {
         record.history.previous_owner = Some(node);
     }
     record.track_time_without_owner(ip, is_owned, situation, now);

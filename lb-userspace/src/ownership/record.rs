@@ -12,7 +12,7 @@ use super::{
     elections::Election,
     history::OwnerHistory,
     inputs::{OwnershipContext, ProbeReplies},
-    rival::{ConflictingHost, HostIdentity, OtherAnnouncer, find_time_to_yield},
+    rival::{ConflictingHost, HostIdentity, OtherAnnouncer, delay_before_yielding_address},
 };
 
 /// Time after which a conflict probe is repeated, if the host that answered for the address is not a
@@ -34,7 +34,7 @@ const FLOATING_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of this node in announcing one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum AnnouncementPhase {
     /// This node is still discovering its peers, or its membership view is outdated, so it announces
     /// nothing.
     #[default]
@@ -56,7 +56,7 @@ pub(super) enum Phase {
 /// Everything that this node knows about one address.
 #[derive(Debug, Default)]
 pub(super) struct AddressRecord {
-    pub(super) phase: Phase,
+    pub(super) phase: AnnouncementPhase,
     pub(super) election: Option<Election>,
     /// The interfaces on which this node may announce the address without a conflict probe. Either an
     /// earlier probe there got no reply, or another member has held the address, so no foreign host has
@@ -78,7 +78,7 @@ pub(super) struct AddressRecord {
     pub(super) needs_gratuitous_arp_ndp: bool,
     /// Whether this node must defend the address by gratuitous ARP or NDP (RFC 5227, section 2.4),
     /// because a host that is not a known node has used it.
-    needs_defence: bool,
+    needs_arp_ndp_defence: bool,
     defended_at: Option<Instant>,
     /// Set once another host has stopped answering ARP or NDP for the address, and cleared when the
     /// address has an owner again. The inner value is that host's node name, or `None` if it is not a
@@ -87,7 +87,7 @@ pub(super) struct AddressRecord {
     pub(super) period_without_owner: Option<PeriodWithoutOwner>,
     /// Whether this node's latest log message and Event about the address said that it has gained the
     /// address, rather than lost it.
-    pub(super) is_reported_as_held: bool,
+    pub(super) is_reported_as_owned_by_this_node: bool,
     /// The host whose answer was last reported as a conflict.
     pub(super) reported_conflict_mac: Option<Mac>,
     pub(super) history: OwnerHistory,
@@ -120,7 +120,8 @@ impl AddressRecord {
     /// Returns the interfaces on which this node announces the address, if it does.
     pub(super) const fn announcing_interfaces(&self) -> Option<&BTreeSet<u32>> {
         match &self.phase {
-            Phase::Announcing(interfaces) | Phase::Contested(interfaces) => Some(interfaces),
+            AnnouncementPhase::Announcing(interfaces)
+            | AnnouncementPhase::Contested(interfaces) => Some(interfaces),
             _ => None,
         }
     }
@@ -134,7 +135,7 @@ impl AddressRecord {
     }
 
     /// Records the result of a probe for the address on `interfaces`.
-    pub(super) fn record_probe(
+    pub(super) fn record_conflict_probe_result(
         &mut self,
         (ip, interfaces): (IpAddr, BTreeSet<u32>),
         replies: &ProbeReplies,
@@ -143,7 +144,7 @@ impl AddressRecord {
     ) {
         let Some(&mac) = replies.responder_mac_by_address.get(&ip) else {
             if let Some(gone) = self.conflicting_host.take() {
-                self.needs_defence |= gone.is_announced_by_both;
+                self.needs_arp_ndp_defence |= gone.is_announced_by_both;
                 if let Some(name) = gone.node_name() {
                     self.released_by = Some(Some(name.clone()));
                 }
@@ -160,7 +161,7 @@ impl AddressRecord {
             .announcing_interfaces()
             .is_some_and(|claim| !claim.is_disjoint(&interfaces));
         let identity = match (
-            situation.find_member(mac),
+            situation.find_member_by_mac(mac),
             replies.node_name_and_address_by_mac.get(&mac),
         ) {
             (Some(name), _) => HostIdentity::Member(name.clone()),
@@ -171,7 +172,7 @@ impl AddressRecord {
             (None, Some((name, address))) => HostIdentity::UnheardNode(name.clone(), *address),
             // A node may not answer for its own address on this link, or may answer with another MAC
             // address, so wait until its agent gossips its MAC addresses.
-            (None, None) if replies.expects_more_agents && self.existed_at_startup => {
+            (None, None) if replies.may_have_agents_still_starting && self.existed_at_startup => {
                 HostIdentity::Unidentified
             }
             (None, None) => HostIdentity::Foreign,
@@ -209,10 +210,11 @@ impl AddressRecord {
         {
             return;
         }
-        let member = situation.find_member(mac);
+        let member = situation.find_member_by_mac(mac);
         // A member that is cut off from gossip learns of the conflict only from an announcement.
-        self.needs_gratuitous_arp_ndp |= member.is_some_and(|name| situation.has_failed(name));
-        self.needs_defence |= member.is_none();
+        self.needs_gratuitous_arp_ndp |=
+            member.is_some_and(|name| situation.has_member_failed(name));
+        self.needs_arp_ndp_defence |= member.is_none();
         self.conflicting_host = Some(ConflictingHost {
             mac,
             identity: member
@@ -239,7 +241,7 @@ impl AddressRecord {
             .extend(&situation.inputs.host.client_interfaces);
         // Neighbour caches still point to the host that has stopped answering.
         match gone.node_name().is_none() && gone.is_announced_by_both {
-            true => self.needs_defence = true,
+            true => self.needs_arp_ndp_defence = true,
             false => {
                 self.needs_gratuitous_arp_ndp = true;
                 self.released_by = Some(gone.node_name().cloned());
@@ -260,7 +262,7 @@ impl AddressRecord {
         self.identify_conflicting_host(situation);
         let previous_claimant = self.other_announcing_member.take();
         let mut wanted = self
-            .select_interfaces(ip, situation)
+            .select_interfaces_to_announce_on(ip, situation)
             .and_then(|interfaces| {
                 self.resolve_conflict_with_members(
                     ip,
@@ -270,14 +272,14 @@ impl AddressRecord {
                 )?;
                 Ok(interfaces)
             });
-        if situation.may_announce() && situation.settings.detects_conflicts {
+        if situation.may_announce() && situation.settings.detects_address_conflicts {
             self.update_conflict_free_interfaces(ip, wanted.as_ref().ok(), situation);
             wanted =
                 self.restrict_to_conflict_free_interfaces(wanted, situation, (now, &mut requests));
         }
         let wanted = wanted.and_then(|interfaces| {
             if situation.inputs.is_view_outdated && !was_claimed {
-                return Err(Phase::Listening);
+                return Err(AnnouncementPhase::Listening);
             }
             self.resolve_conflict_with_other_host(ip, situation, (now, &mut requests))?;
             Ok(interfaces)
@@ -286,7 +288,7 @@ impl AddressRecord {
         self.phase = match wanted {
             Err(phase) => {
                 self.conflicting_host.take_if(is_competing);
-                (self.needs_gratuitous_arp_ndp, self.needs_defence) = (false, false);
+                (self.needs_gratuitous_arp_ndp, self.needs_arp_ndp_defence) = (false, false);
                 phase
             }
             Ok(interfaces) => {
@@ -299,13 +301,14 @@ impl AddressRecord {
                 match self.other_announcing_member.is_some()
                     || self.conflicting_host.as_mut().is_some_and(is_competing)
                 {
-                    true => Phase::Contested(interfaces),
-                    false => Phase::Announcing(interfaces),
+                    true => AnnouncementPhase::Contested(interfaces),
+                    false => AnnouncementPhase::Announcing(interfaces),
                 }
             }
         };
         let restart_deadline = self.conflicting_host.as_ref().and_then(|responder| {
-            let is_restarting = situation.may_keep_address_for_restart(responder.node_name()?, ip);
+            let is_restarting =
+                situation.may_node_hold_address_during_restart(responder.node_name()?, ip);
             is_restarting.then_some(responder.identified_at + RESTART_REPORT_DELAY)
         });
         self.is_held_by_restarting_node = restart_deadline.is_some_and(|deadline| now < deadline);
@@ -318,7 +321,7 @@ impl AddressRecord {
     /// stopped, the last owner's BPF program can answer before its agent has rejoined the group.
     fn identify_conflicting_host(&mut self, situation: &OwnershipContext<'_>) {
         if let Some(responder) = &mut self.conflicting_host
-            && let Some(name) = situation.find_live_member(responder.mac)
+            && let Some(name) = situation.find_live_member_by_mac(responder.mac)
         {
             responder.identity = HostIdentity::Member(name.clone());
             responder.reprobe_at = None;
@@ -326,33 +329,33 @@ impl AddressRecord {
     }
 
     /// Returns the interfaces on which the election lets this node announce the address.
-    fn select_interfaces(
+    fn select_interfaces_to_announce_on(
         &self,
         ip: IpAddr,
         situation: &OwnershipContext<'_>,
-    ) -> Result<BTreeSet<u32>, Phase> {
-        let ineligible = |reason: &str| Err(Phase::Ineligible(reason.to_owned()));
+    ) -> Result<BTreeSet<u32>, AnnouncementPhase> {
+        let ineligible = |reason: &str| Err(AnnouncementPhase::Ineligible(reason.to_owned()));
         if !situation.settings.is_announcing_enabled {
             return ineligible("the agent runs with --no-announce");
         }
         if !situation.may_announce() {
-            return Err(Phase::Listening);
+            return Err(AnnouncementPhase::Listening);
         }
         let winner = self.election.as_ref().map(|election| &election.winner);
         let is_elected = matches!(winner, Some(Ok(name)) if situation.is_this_node(name));
         let local = situation.inputs.announceable_addresses.get(&ip);
-        let awaits_next_agent = situation.inputs.local_state.leaving
+        let awaits_next_agent = situation.inputs.local_election_state.leaving
             && self.announcing_interfaces().is_some()
             && matches!(winner, Some(Err(_)));
-        let Some(local) = local
-            .filter(|local| !local.has_only_open_connections || is_elected || awaits_next_agent)
-        else {
+        let Some(local) = local.filter(|local| {
+            !local.has_connections_but_no_backend || is_elected || awaits_next_agent
+        }) else {
             return ineligible("no service on it has a backend that this node can use");
         };
         if situation.is_node_address(ip) {
             return ineligible("it is the address of a node");
         }
-        if local.is_snat_source || local.has_only_open_connections {
+        if local.is_snat_source || local.has_connections_but_no_backend {
             return Ok(local.interfaces.clone());
         }
         let Some(election) = &self.election else {
@@ -365,7 +368,9 @@ impl AddressRecord {
             election.local_ineligible_reason,
         ) {
             // No other node can take the address, so keep the claim for this node's next agent.
-            (Err(_), Some(claim), ..) if situation.inputs.local_state.leaving => Ok(claim.clone()),
+            (Err(_), Some(claim), ..) if situation.inputs.local_election_state.leaving => {
+                Ok(claim.clone())
+            }
             (_, _, Some(fault), _) => ineligible(fault),
             (_, Some(claim), ..)
                 if situation.inputs.is_restarting && local.is_assigned_to_interface =>
@@ -375,7 +380,7 @@ impl AddressRecord {
             (.., Some(obstacle)) => ineligible(&obstacle.to_string()),
             (Err(reason), ..) => ineligible(reason),
             (Ok(winner), ..) if situation.is_this_node(winner) => Ok(local.interfaces.clone()),
-            (Ok(winner), ..) => Err(Phase::Standby(winner.clone())),
+            (Ok(winner), ..) => Err(AnnouncementPhase::Standby(winner.clone())),
         }
     }
 
@@ -388,7 +393,7 @@ impl AddressRecord {
         previous: Option<(String, Instant)>,
         situation: &OwnershipContext<'_>,
         (now, requests): (Instant, &mut AddressActions),
-    ) -> Result<(), Phase> {
+    ) -> Result<(), AnnouncementPhase> {
         let claimants = situation.list_announcing_members(ip);
         let is_elected = self
             .election
@@ -400,11 +405,12 @@ impl AddressRecord {
         let since = previous.map_or(now, |(_, since)| since);
         self.other_announcing_member = Some((first.clone(), since));
         self.needs_gratuitous_arp_ndp = true;
-        let yield_at = find_time_to_yield(ip, OtherAnnouncer::Claimants(claimants), situation);
+        let yield_at =
+            delay_before_yielding_address(ip, OtherAnnouncer::Claimants(claimants), situation);
         let yield_at = yield_at.map(|delay| since + delay);
         requests.deadlines.extend(yield_at);
         match self.announcing_interfaces().is_none() || yield_at.is_some_and(|time| time <= now) {
-            true => Err(Phase::WaitingForRelease(first.clone())),
+            true => Err(AnnouncementPhase::WaitingForRelease(first.clone())),
             false => Ok(()),
         }
     }
@@ -416,7 +422,7 @@ impl AddressRecord {
         ip: IpAddr,
         situation: &OwnershipContext<'_>,
         (now, requests): (Instant, &mut AddressActions),
-    ) -> Result<(), Phase> {
+    ) -> Result<(), AnnouncementPhase> {
         let Some(responder) = self
             .conflicting_host
             .as_mut()
@@ -424,7 +430,7 @@ impl AddressRecord {
         else {
             return Ok(());
         };
-        let yield_at = find_time_to_yield(
+        let yield_at = delay_before_yielding_address(
             ip,
             OtherAnnouncer::ConflictingHost(&responder.identity),
             situation,
@@ -436,7 +442,9 @@ impl AddressRecord {
         }
         responder.is_announced_by_both = false;
         self.conflict_free_interfaces.clear();
-        Err(Phase::WaitingForRelease(responder.describe_host()))
+        Err(AnnouncementPhase::WaitingForRelease(
+            responder.describe_host(),
+        ))
     }
 
     /// Updates the set of interfaces on which this node may announce the address without first sending
@@ -454,7 +462,7 @@ impl AddressRecord {
         let needs_fresh_probe = self.announcing_interfaces().is_none()
             && wanted.is_some_and(|interfaces| {
                 responding_node.is_some_and(|name| !situation.is_live_member(name))
-                    || situation.may_unreachable_node_answer_for(ip, interfaces)
+                    || situation.may_unreachable_node_answer_for_ip(ip, interfaces)
             });
         let local = situation.inputs.announceable_addresses.get(&ip);
         if local.is_none() || needs_fresh_probe && !self.needs_fresh_probe {
@@ -463,7 +471,7 @@ impl AddressRecord {
         self.needs_fresh_probe = needs_fresh_probe;
         let last_owner = self.history.last_remote_owner.as_ref();
         let was_held_by_member = !situation.list_announcing_members(ip).is_empty()
-            || local.is_some() && last_owner.is_some_and(|name| !situation.has_failed(name));
+            || local.is_some() && last_owner.is_some_and(|name| !situation.has_member_failed(name));
         let is_known_free = was_held_by_member || local.is_some_and(|local| local.is_snat_source);
         let host = situation.inputs.host;
         if is_known_free && !needs_fresh_probe || host.addresses.contains(&ip) {
@@ -484,10 +492,10 @@ impl AddressRecord {
     /// conflict probe on the others.
     fn restrict_to_conflict_free_interfaces(
         &self,
-        wanted: Result<BTreeSet<u32>, Phase>,
+        wanted: Result<BTreeSet<u32>, AnnouncementPhase>,
         situation: &OwnershipContext<'_>,
         (now, requests): (Instant, &mut AddressActions),
-    ) -> Result<BTreeSet<u32>, Phase> {
+    ) -> Result<BTreeSet<u32>, AnnouncementPhase> {
         let host = situation.inputs.host;
         let to_probe = match (&self.conflicting_host, &wanted) {
             (Some(responder), _) => {
@@ -508,8 +516,10 @@ impl AddressRecord {
         let free = &wanted? & &self.conflict_free_interfaces;
         match &self.conflicting_host {
             _ if !free.is_empty() => Ok(free),
-            Some(responder) => Err(Phase::WaitingForRelease(responder.describe_host())),
-            None => Err(Phase::Probing),
+            Some(responder) => Err(AnnouncementPhase::WaitingForRelease(
+                responder.describe_host(),
+            )),
+            None => Err(AnnouncementPhase::Probing),
         }
     }
 
@@ -518,11 +528,11 @@ impl AddressRecord {
     /// adds the earliest permitted time to `deadlines`.
     fn start_address_defence_if_due(&mut self, now: Instant, deadlines: &mut Vec<Instant>) -> bool {
         let defence_at = self.defended_at.map_or(now, |time| time + DEFEND_INTERVAL);
-        let defends = self.needs_defence && defence_at <= now;
+        let defends = self.needs_arp_ndp_defence && defence_at <= now;
         if defends {
-            (self.needs_defence, self.defended_at) = (false, Some(now));
+            (self.needs_arp_ndp_defence, self.defended_at) = (false, Some(now));
         }
-        deadlines.extend(self.needs_defence.then_some(defence_at));
+        deadlines.extend(self.needs_arp_ndp_defence.then_some(defence_at));
         defends
     }
 
@@ -551,7 +561,7 @@ impl AddressRecord {
                 .is_some_and(|desired| desired.bgp_advertisements_for(ip).next().is_some())
         };
         let is_inherited = inputs.desired.is_none();
-        let Some(group) = inputs.groups.get(&ip).filter(|group| {
+        let Some(group) = inputs.election_group_by_address.get(&ip).filter(|group| {
             is_vacant
                 && (group.is_floating() || !group.service_names.is_empty() || is_inherited)
                 && !(group.announce_scope.is_empty() && is_routed())

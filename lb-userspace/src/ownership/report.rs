@@ -12,7 +12,7 @@ use lb_node::net::Mac;
 use super::{
     Ownership,
     inputs::OwnershipContext,
-    record::{AddressRecord, Phase},
+    record::{AddressRecord, AnnouncementPhase},
     rival::RELEASE_TIMEOUT,
 };
 
@@ -20,7 +20,7 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressMove {
     pub(crate) address: IpAddr,
-    pub(crate) is_gain: bool,
+    pub(crate) is_gained_by_this_node: bool,
     pub(crate) reason: String,
 }
 
@@ -36,18 +36,24 @@ pub(super) fn detect_address_move(
     situation: &OwnershipContext<'_>,
 ) -> Option<AddressMove> {
     let local = situation.inputs.announceable_addresses.get(&ip);
-    let stays_installed = situation.inputs.local_state.starting
+    let stays_installed = situation.inputs.local_election_state.starting
         && local.is_some_and(|local| {
             local.is_assigned_to_interface && local.unservable_reason.is_none()
         });
-    let is_held =
-        record.announcing_interfaces().is_some() || record.is_reported_as_held && stays_installed;
-    if std::mem::replace(&mut record.is_reported_as_held, is_held) == is_held {
+    let is_held_by_this_host = record.announcing_interfaces().is_some()
+        || record.is_reported_as_owned_by_this_node && stays_installed;
+    if std::mem::replace(
+        &mut record.is_reported_as_owned_by_this_node,
+        is_held_by_this_host,
+    ) == is_held_by_this_host
+    {
         return None;
     }
     let reason = match &record.phase {
-        Phase::Announcing(_) | Phase::Contested(_) => explain_gain(ip, record, situation),
-        Phase::Listening => local
+        AnnouncementPhase::Announcing(_) | AnnouncementPhase::Contested(_) => {
+            explain_why_address_was_gained(ip, record, situation)
+        }
+        AnnouncementPhase::Listening => local
             .and_then(|local| {
                 local
                     .unservable_reason
@@ -55,14 +61,16 @@ pub(super) fn detect_address_move(
                     .filter(|_| local.is_assigned_to_interface)
             })
             .unwrap_or_else(|| "this node listens for other nodes first".to_owned()),
-        Phase::Ineligible(reason) => reason.clone(),
-        Phase::Standby(winner) => format!("the election prefers {winner}"),
-        Phase::Probing => "its link has changed, so this node asks the LAN first".to_owned(),
-        Phase::WaitingForRelease(host) => format!("{host} answers for it too"),
+        AnnouncementPhase::Ineligible(reason) => reason.clone(),
+        AnnouncementPhase::Standby(winner) => format!("the election prefers {winner}"),
+        AnnouncementPhase::Probing => {
+            "its link has changed, so this node asks the LAN first".to_owned()
+        }
+        AnnouncementPhase::WaitingForRelease(host) => format!("{host} answers for it too"),
     };
     Some(AddressMove {
         address: ip,
-        is_gain: is_held,
+        is_gained_by_this_node: is_held_by_this_host,
         reason,
     })
 }
@@ -75,15 +83,19 @@ pub(super) fn detect_conflict(ip: IpAddr, record: &mut AddressRecord) -> Option<
         .as_ref()
         .filter(|responder| !responder.is_announced_by_both && !record.is_held_by_restarting_node);
     let mac = responder.map(|responder| responder.mac);
-    let is_new = std::mem::replace(&mut record.reported_conflict_mac, mac) != mac;
+    let is_new_claimant = std::mem::replace(&mut record.reported_conflict_mac, mac) != mac;
     Some(
         responder
-            .filter(|_| is_new)?
+            .filter(|_| is_new_claimant)?
             .describe_conflict(ip, record.announcing_interfaces().is_some()),
     )
 }
 
-fn explain_gain(ip: IpAddr, record: &AddressRecord, situation: &OwnershipContext<'_>) -> String {
+fn explain_why_address_was_gained(
+    ip: IpAddr,
+    record: &AddressRecord,
+    situation: &OwnershipContext<'_>,
+) -> String {
     if let Some(host) = &record.released_by {
         let host = host.as_deref().unwrap_or("another host");
         return format!("{host} no longer answers for it");
@@ -94,8 +106,8 @@ fn explain_gain(ip: IpAddr, record: &AddressRecord, situation: &OwnershipContext
     };
     let member = situation.inputs.view.members.get(node);
     match member.map(|member| &member.state.vip_election_state) {
-        None if situation.is_down(node) => format!("{node} is down"),
-        None if situation.has_failed(node) => format!("the agent of {node} does not answer"),
+        None if situation.is_node_down(node) => format!("{node} is down"),
+        None if situation.has_member_failed(node) => format!("the agent of {node} does not answer"),
         None => format!("the agent of {node} has stopped"),
         Some(state) if state.leaving => format!("the agent of {node} is stopping"),
         Some(state) if state.starting => format!("the agent of {node} is starting or hangs"),
@@ -112,7 +124,7 @@ impl Ownership {
     /// Returns the addresses that hosts outside the cluster use, each with that host's MAC address.
     /// They must not be allocated to a Service.
     pub(crate) fn list_addresses_of_foreign_hosts(&self) -> BTreeMap<IpAddr, Mac> {
-        let records = self.records.iter();
+        let records = self.address_records.iter();
         let users = records.filter_map(|(&ip, record)| Some((ip, record.find_foreign_host_mac()?)));
         users.collect()
     }
@@ -123,44 +135,48 @@ impl Ownership {
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
-        self.records.iter().filter_map(move |(&ip, record)| {
-            let responder = record.conflicting_host.as_ref().filter(|responder| {
-                !record.is_held_by_restarting_node
-                    && (!responder.is_announced_by_both
-                        || now >= responder.identified_at + COMPETITOR_REPORT_DELAY)
-            })?;
-            let message =
-                responder.describe_conflict(ip, !record.conflict_free_interfaces.is_empty());
-            Some((ip, message, responder.node_name()))
-        })
+        self.address_records
+            .iter()
+            .filter_map(move |(&ip, record)| {
+                let responder = record.conflicting_host.as_ref().filter(|responder| {
+                    !record.is_held_by_restarting_node
+                        && (!responder.is_announced_by_both
+                            || now >= responder.identified_at + COMPETITOR_REPORT_DELAY)
+                })?;
+                let message =
+                    responder.describe_conflict(ip, !record.conflict_free_interfaces.is_empty());
+                Some((ip, message, responder.node_name()))
+            })
     }
 
     /// Returns the addresses for which no node has been elected for too long, each with a message.
-    pub(crate) fn list_addresses_without_winner(
+    pub(crate) fn list_addresses_without_elected_node(
         &self,
         now: Instant,
     ) -> impl Iterator<Item = (IpAddr, String)> {
-        self.records.iter().filter_map(move |(&ip, record)| {
-            let vacancy = record
-                .period_without_owner
-                .as_ref()
-                .filter(|vacancy| now >= vacancy.report_at)?;
-            let reason = record.election.as_ref()?.winner.as_ref().err()?;
-            Some((
-                ip,
-                format!(
-                    "no node announces {}: {reason}",
-                    vacancy.address_description
-                ),
-            ))
-        })
+        self.address_records
+            .iter()
+            .filter_map(move |(&ip, record)| {
+                let vacancy = record
+                    .period_without_owner
+                    .as_ref()
+                    .filter(|vacancy| now >= vacancy.report_at)?;
+                let reason = record.election.as_ref()?.winner.as_ref().err()?;
+                Some((
+                    ip,
+                    format!(
+                        "no node announces {}: {reason}",
+                        vacancy.address_description
+                    ),
+                ))
+            })
     }
 
     /// Returns a warning for each address for which another node seems to have a different election
     /// result. Either this node has elected itself but the other node keeps announcing the address, or
     /// this node has elected the other node, which does not announce it.
     pub(crate) fn list_election_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
-        self.records.iter().filter_map(move |(ip, record)| {
+        self.address_records.iter().filter_map(move |(ip, record)| {
             if let Some((node, since)) = &record.other_announcing_member {
                 return (now >= *since + RELEASE_TIMEOUT).then(|| {
                     format!(
@@ -182,13 +198,15 @@ impl Ownership {
     }
 
     /// Returns the addresses for which a node is elected, but that no member has announced for too long.
-    pub(crate) fn list_addresses_unannounced_by_winner(
+    pub(crate) fn list_addresses_unannounced_by_elected_node(
         &self,
         now: Instant,
     ) -> impl Iterator<Item = IpAddr> {
-        self.records.iter().filter_map(move |(&ip, record)| {
-            let vacancy = record.period_without_owner.as_ref()?;
-            (vacancy.has_winner && now >= vacancy.report_at).then_some(ip)
-        })
+        self.address_records
+            .iter()
+            .filter_map(move |(&ip, record)| {
+                let vacancy = record.period_without_owner.as_ref()?;
+                (vacancy.has_winner && now >= vacancy.report_at).then_some(ip)
+            })
     }
 }

@@ -63,7 +63,7 @@ pub(super) enum OtherAnnouncer<'a> {
 
 /// Returns the time for which this node keeps announcing `ip` while another host does too, or `None` if
 /// it never gives the address up. Two nodes in conflict never yield at the same time.
-pub(super) fn find_time_to_yield(
+pub(super) fn delay_before_yielding_address(
     ip: IpAddr,
     rival: OtherAnnouncer<'_>,
     situation: &OwnershipContext<'_>,
@@ -73,11 +73,12 @@ pub(super) fn find_time_to_yield(
         OtherAnnouncer::Claimants(names) => {
             (!situation.this_node_ranks_before(names, ip)).then_some(RELEASE_TIMEOUT)
         }
-        OtherAnnouncer::ConflictingHost(_) if !situation.settings.detects_conflicts => None,
+        OtherAnnouncer::ConflictingHost(_) if !situation.settings.detects_address_conflicts => None,
         // On a live member, the responder is other software, such as MetalLB.
-        OtherAnnouncer::ConflictingHost(HostIdentity::Member(name)) => (situation.has_failed(name)
-            && !situation.this_node_ranks_before(&[name], ip))
-        .then_some(CONFIRMATION_DELAY),
+        OtherAnnouncer::ConflictingHost(HostIdentity::Member(name)) => {
+            (situation.has_member_failed(name) && !situation.this_node_ranks_before(&[name], ip))
+                .then_some(CONFIRMATION_DELAY)
+        }
         OtherAnnouncer::ConflictingHost(HostIdentity::UnheardNode(_, address)) => {
             let local_address = situation.inputs.host.gossip_address?;
             Some(UNHEARD_NODE_YIELD_DELAYS[usize::from(local_address < *address)])

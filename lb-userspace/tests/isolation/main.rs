@@ -19,7 +19,7 @@ use lb_node::{
     },
 };
 use lb_source::{ConfigSource, LoadResult, SourceUpdate};
-use naru::ipam::{self, AddressAllocator, AllocationLedger};
+use naru::ipam::{self, AllocationLedger, AllocatorIdentity};
 use proptest::{
     prelude::*,
     strategy::ValueTree,
@@ -67,8 +67,8 @@ impl Agent {
             .expect("the source runs");
         let desired = update.new_config.expect("the valid objects load").desired;
         let assignment =
-            ipam::assign_pool_addresses(&desired, &self.ledger, AddressAllocator::Standalone);
-        let mut desired = assignment.desired_with_addresses;
+            ipam::assign_pool_addresses(&desired, &self.ledger, AllocatorIdentity::Standalone);
+        let mut desired = assignment.desired_state_with_addresses;
         desired.default_bgp_services_to_dsr_and_maglev();
         self.ledger = assignment.ledger;
         self.admission.update_desired_state(&desired);

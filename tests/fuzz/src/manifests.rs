@@ -10,7 +10,7 @@ use lb_node::compile::{
     render::MapImageDisplay,
 };
 use lb_source::manifest;
-use naru::ipam::{self, AddressAllocator, AllocationLedger};
+use naru::ipam::{self, AllocationLedger, AllocatorIdentity};
 
 /// Parses `bytes` as a manifest, allocates addresses and compiles the result. Ignores input that is
 /// not UTF-8.
@@ -30,12 +30,12 @@ fn allocate_and_check_stable(desired: &DesiredState) -> DesiredState {
     let first = ipam::assign_pool_addresses(
         desired,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     );
-    let second = ipam::assign_pool_addresses(desired, &first.ledger, AddressAllocator::Standalone);
+    let second = ipam::assign_pool_addresses(desired, &first.ledger, AllocatorIdentity::Standalone);
     assert_eq!(first.addresses, second.addresses);
     assert_eq!(first.ledger, second.ledger);
-    first.desired_with_addresses
+    first.desired_state_with_addresses
 }
 
 /// Asserts that `compile` is deterministic, and that recompiling keeps all indices that are in use.

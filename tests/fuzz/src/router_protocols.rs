@@ -33,7 +33,7 @@ pub fn check_bgp_stream(mut stream: &[u8]) {
         match message {
             PeerMessage::Open(open) => {
                 assert!(!matches!(open.hold_time_secs, 1 | 2) && !open.router_id.is_unspecified());
-                assert!(open.four_octet_asn || open.asn <= u16::MAX.into());
+                assert!(open.supports_four_octet_asn || open.asn <= u16::MAX.into());
             }
             // The router's text is printed on terminals and in logs.
             PeerMessage::Notification(notification) => {

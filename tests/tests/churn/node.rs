@@ -100,7 +100,7 @@ impl Node {
             .create_flow_garbage_collector()
             .sweep()
             .expect("tables");
-        datapath.mark_slots_stateless(&swept.drained_slots);
+        datapath.disable_flow_lookups_for_drained_slots(&swept.drained_slots);
     }
 
     pub(crate) fn run_program(&mut self, hook: Hook, frame: &[u8]) -> ProgTestRunOutput {

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use lb_node::{datapath::has_third_party_connect_programs, net::reset_own_connections};
+use lb_node::{datapath::has_third_party_connect_programs, net::reset_host_tcp_connections};
 use naru_lab::{Agent, AgentOptions, Cgroup, IpFamilies, Lab, Topology};
 
 use crate::{
@@ -339,7 +339,7 @@ fn without_sock_destroy_forged_resets_end_the_sockets_to_a_server_that_is_unplug
 
         let addresses = streams.iter().map(|stream| stream.local_addr().unwrap());
         let connections: Vec<_> = addresses.map(|client| (client, server)).collect();
-        let count = node.run_inside(|| reset_own_connections(&connections).unwrap());
+        let count = node.run_inside(|| reset_host_tcp_connections(&connections).unwrap());
         assert_eq!(count.unwrap(), streams.len());
         for stream in streams {
             assert_ends_while_idle(stream, ErrorKind::ConnectionReset);

@@ -77,7 +77,7 @@ impl AgentMaps {
     /// Clears the stale-entries flag of every slot, so that the slot no longer forces a flow table
     /// lookup.
     pub(crate) fn clear_stale_entry_flags(&self) {
-        self.update_slots(Slot::without_old_backend_flows);
+        self.update_slots(Slot::without_old_backend_flows_flag);
     }
 
     fn update_slots(&self, update: impl Fn(Slot) -> Slot) {

@@ -89,7 +89,7 @@ impl LoadedProgram {
                 serves_internal_clients: true,
                 preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
                 // The model has no SYN flood defence.
-                half_open_limit: 0,
+                max_half_open_flow_growth_per_tick: 0,
                 flow_hash_seed: FLOW_HASH_SEED,
                 // With a zero window, the drain window ends exactly when a scenario step ends it.
                 connection_drain_period: Duration::ZERO,

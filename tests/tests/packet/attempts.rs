@@ -15,7 +15,10 @@ fn read_repeats(node: &TestNode, client: u16) -> Option<(u8, u8)> {
     let attempts = node.datapath.read_sampled_connection_attempts().unwrap();
     let mut samples = attempts.iter().map(|attempt| attempt.sample);
     let sample = samples.find(|sample| sample.tuple.src_port.get() == port)?;
-    Some((sample.syn_retransmissions, sample.late_first_data_segments))
+    Some((
+        sample.syn_retransmissions,
+        sample.delayed_or_resent_first_data_count,
+    ))
 }
 
 pub(crate) fn register_tests() {

@@ -39,7 +39,7 @@ impl CountedFlow {
             .iter()
             .find_map(|frontend| {
                 let syn = tcp(CLIENT, frontend, SYN).to_bytes();
-                let explained = node.datapath.explain_frame(&syn, node.ingress_ifindex);
+                let explained = node.datapath.dry_run_frame(&syn, node.ingress_ifindex);
                 let explained = explained.unwrap();
                 (explained.service_index == Some(service)).then_some((frontend, explained.backend))
             })
@@ -96,7 +96,7 @@ fn run_rounds(
         }
         *clock = (*clock).max(Instant::now()) + Duration::from_secs(2);
         node.datapath
-            .give_per_cpu_counters_to_busiest(*clock)
+            .reassign_per_cpu_traffic_counters(*clock)
             .unwrap();
     }
 }

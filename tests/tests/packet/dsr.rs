@@ -23,13 +23,15 @@ fn check_path_mtu_relay() {
     let peer = Addr::from(parse_addr(REMOTE).ip());
     for family in FAMILIES {
         let mut node = dsr_node(&family, &family.local_pods[..1]);
-        let set_relay = |node: &mut TestNode, next_node| {
+        let set_relay = |node: &mut TestNode, target_for_errors_from_nodes| {
             let relay = PacketTooBigRelayTargets {
-                first_node: peer,
-                next_node,
+                target_for_errors_from_routers: peer,
+                target_for_errors_from_nodes,
             };
             let relays = [(parse_addr(family.vip).ip(), relay)].into();
-            node.datapath.set_path_mtu_relays(&relays).unwrap();
+            node.datapath
+                .set_packet_too_big_relay_targets(&relays)
+                .unwrap();
         };
         let error = icmp_error_about_reply(&family, 0, family.vip);
         let relayed = from_dsr_peer(error.clone());
@@ -45,7 +47,9 @@ fn check_path_mtu_relay() {
         node.assert_verdict(first_hook(), &unreachable, VipError);
         node.assert_verdict(first_hook(), &family.tcp_to_vip(0, SYN), ForwardLocal);
         node.assert_verdict(first_hook(), &relayed, ErrorLocal);
-        node.datapath.set_path_mtu_relays(&[].into()).unwrap();
+        node.datapath
+            .set_packet_too_big_relay_targets(&[].into())
+            .unwrap();
     }
 }
 

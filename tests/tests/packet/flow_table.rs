@@ -183,7 +183,7 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
 
 /// Returns the eviction counters that are not zero, by state.
 fn evictions(node: &TestNode) -> BTreeMap<&'static str, u64> {
-    let mut counts = node.datapath.eviction_counts().unwrap();
+    let mut counts = node.datapath.flow_eviction_counts_by_state().unwrap();
     counts.retain(|_, count| *count > 0);
     counts
 }
@@ -232,8 +232,14 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     let flows = fill_with_established_flows(&mut node, is_tcp);
     let usage = FlowTableUsage::measure(&node.datapath.flow_tables()).unwrap();
     let capacity = TABLE_CAPACITY as u32;
-    assert_eq!((usage.entries, usage.established), (capacity, capacity));
-    assert_eq!(Vec::from_iter(usage.snat_ports.into_values()), [capacity]);
+    assert_eq!(
+        (usage.unexpired_flow_count, usage.established_flow_count),
+        (capacity, capacity)
+    );
+    assert_eq!(
+        Vec::from_iter(usage.used_snat_port_count_by_pool.into_values()),
+        [capacity]
+    );
     let assert_forwarded = |node: &mut TestNode, flows: &[(Packet, String)]| {
         for (packet, source) in flows {
             assert_eq!(src_and_dst(&node.send_unchecked(packet)).0, *source);
@@ -246,7 +252,7 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
 
     assert_forwarded(&mut node, &flows);
     age_flows(&node, active_ticks / 2);
-    let drops = |node: &TestNode| node.datapath.packets_with_verdict(TableFull).unwrap();
+    let drops = |node: &TestNode| node.datapath.count_packets_with_verdict(TableFull).unwrap();
     let drops_before = drops(&node);
     assert!((0..50).all(|n| is_syn_dropped(&mut node, n)));
     assert_eq!(drops(&node), drops_before + 50);

@@ -11,7 +11,7 @@ use crate::{
 
 fn dnat_service(vip: &str, server: &str) -> Service {
     Service {
-        has_plain_servers: true,
+        has_external_servers_without_snat: true,
         ..rr_service(&[vip], &[server])
     }
 }

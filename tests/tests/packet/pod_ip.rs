@@ -199,7 +199,7 @@ pub(crate) fn register_tests() {
             }
             assert_eq!(node.pod_ip_flow_count(), 0);
             let (ingress, packet) = (node.ingress_ifindex, tcp(CLIENT, POD, SYN).to_bytes());
-            let explained = node.datapath.explain_frame(&packet, ingress).unwrap();
+            let explained = node.datapath.dry_run_frame(&packet, ingress).unwrap();
             assert_eq!((explained.verdict, node.pod_ip_flow_count()), (NotOurs, 0));
             // A dry run does not remove a pod IP flow either.
             assert_inbound_passes(&mut node, first_hook(), &V4, 0, SYN);

@@ -45,7 +45,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
     let mut options = Options {
         max_flows: DEFAULT_MAX_FLOWS,
         // Tests send SYNs without completing their handshakes.
-        half_open_limit: 0,
+        max_half_open_flow_growth_per_tick: 0,
         // Tests end the drain window explicitly.
         connection_drain_period: Duration::ZERO,
         preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
@@ -56,7 +56,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
         (
             options.removed_backend_policy,
             options.max_flows,
-            options.half_open_limit,
+            options.max_half_open_flow_growth_per_tick,
             options.has_fast_path,
             options.serves_internal_clients,
             options.preallocated_map_groups.clone(),
@@ -111,7 +111,7 @@ impl LoadedDatapath {
     /// Resets the datapath to its freshly loaded state by clearing all maps.
     fn reset(&mut self) {
         for map in self.all_maps() {
-            clear_maps::clear_map(&map, self.options.half_open_limit != 0);
+            clear_maps::clear_map(&map, self.options.max_half_open_flow_growth_per_tick != 0);
         }
         self.datapath.reset_cached_state().unwrap();
         assert_eq!(

@@ -63,7 +63,12 @@ pub(crate) fn register_tests() {
         settings.set(Setting::InsertsPaused as u32, 1, 0).unwrap();
         assert_eq!(send_segment(&mut node, 0, ACK), translated);
         send_segment(&mut node, 1, SYN);
-        assert_eq!(node.datapath.packets_with_verdict(TupleClash).unwrap(), 1);
+        assert_eq!(
+            node.datapath
+                .count_packets_with_verdict(TupleClash)
+                .unwrap(),
+            1
+        );
         assert_eq!(node.flow_and_reply_counts(), (1, 1));
     });
     case("resize: flows that start, restart or end during the copy arrive as they are")

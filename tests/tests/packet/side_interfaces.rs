@@ -18,7 +18,7 @@ fn check_modes() {
             ..nat.clone()
         };
         let dnat = Service {
-            has_plain_servers: true,
+            has_external_servers_without_snat: true,
             ..nat
         };
         let direct = Service {

@@ -48,7 +48,7 @@ fn run_within_one_tick(services: &[lb_model::Service], limit: u16, test: impl Fn
 /// Sends a frame through `hook`, and returns whether the flood defence dropped it. The dry run is
 /// left out, because the defence does not apply to it.
 fn is_held_back(node: &mut TestNode, hook: Hook, packet: &Packet) -> bool {
-    let drops = |node: &TestNode| node.datapath.packets_with_verdict(SynFlood).unwrap();
+    let drops = |node: &TestNode| node.datapath.count_packets_with_verdict(SynFlood).unwrap();
     let before = drops(node);
     let output = (node.datapath).test_run(hook, &packet.to_bytes(), node.ingress_ifindex);
     let action = HookAction::from_return_code(hook, output.unwrap().return_code);

@@ -132,17 +132,23 @@ pub(crate) fn register_tests() {
             assert_eq!(node.flow_and_reply_counts(), (1, 0));
             // The result of a sweep is invalid after a later change.
             node.set_services(&V4.maglev_services(&[draining, b, c]));
-            assert_eq!(node.datapath.mark_slots_stateless(&stale.drained_slots), 0);
+            assert_eq!(
+                node.datapath
+                    .disable_flow_lookups_for_drained_slots(&stale.drained_slots),
+                0
+            );
             node.end_drain_window();
             let swept = node.sweep_flows();
-            node.datapath.mark_slots_stateless(&swept.drained_slots);
+            node.datapath
+                .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
             assert_eq!(node.datapath.count_stateless_slots(), (1020, 1021));
             node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
             assert_eq!(node.flow_and_reply_counts(), (1, 0));
             // The last slot becomes stateless when the remaining flow's pod is removed.
             node.set_services(&V4.maglev_services(&[b, c]));
             let swept = node.sweep_flows();
-            node.datapath.mark_slots_stateless(&swept.drained_slots);
+            node.datapath
+                .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
             assert_eq!(node.datapath.count_stateless_slots(), (1021, 1021));
             assert_eq!(node.flow_and_reply_counts(), (0, 0));
         },

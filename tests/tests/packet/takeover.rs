@@ -123,7 +123,8 @@ pub(crate) fn register_tests() {
                     (0, 1)
                 );
                 assert_eq!(
-                    node.datapath.mark_slots_stateless(&swept.drained_slots),
+                    node.datapath
+                        .disable_flow_lookups_for_drained_slots(&swept.drained_slots),
                     1020
                 );
                 assert_sent_to_previous_owner(&mut node, &family, 0);
@@ -165,7 +166,8 @@ pub(crate) fn register_tests() {
                 .set_previous_vip_owners(&no_owners, &no_vips)
                 .unwrap();
             assert_eq!(
-                node.datapath.mark_slots_stateless(&swept.drained_slots),
+                node.datapath
+                    .disable_flow_lookups_for_drained_slots(&swept.drained_slots),
                 1021
             );
             assert_eq!(send_on_all_flows(&mut node, &V4, ACK), initial_backends);
@@ -198,7 +200,9 @@ pub(crate) fn register_tests() {
         for _ in 0..2 {
             assert_eq!(send_on_all_flows(&mut node, &V4, ACK), pods);
             let swept = node.sweep_flows();
-            let stateless_slots = node.datapath.mark_slots_stateless(&swept.drained_slots);
+            let stateless_slots = node
+                .datapath
+                .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
             assert!(
                 node.flow_and_reply_counts().0 > 0 && stateless_slots < 1021,
                 "{stateless_slots} slots"

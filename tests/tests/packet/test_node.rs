@@ -165,7 +165,9 @@ impl TestNode {
 
     /// Creates a node with this `--half-open-limit`. All other nodes have no SYN flood defence.
     pub(crate) fn with_half_open_limit(services: &[Service], limit: u32) -> Self {
-        Self::with_options(services, |options| options.half_open_limit = limit)
+        Self::with_options(services, |options| {
+            options.max_half_open_flow_growth_per_tick = limit;
+        })
     }
 
     /// Creates a node that uses `source` for IPv4 SNAT on the uplink.
@@ -198,12 +200,12 @@ impl TestNode {
     pub(crate) fn with_floating_address(services: &[Service], ip: std::net::IpAddr) -> Self {
         let mut node = Self::new(&[]);
         node.node_facts.host_addresses.insert(ip);
-        node.desired.floating_groups = vec![lb_model::FloatingGroup {
-            addresses: vec![lb_model::GroupAddress {
+        node.desired.floating_address_groups = vec![lb_model::FloatingAddressGroup {
+            addresses: vec![lb_model::FloatingAddressConfig {
                 address: ip.into(),
                 interface: None,
             }],
-            ..lb_model::FloatingGroup::default()
+            ..lb_model::FloatingAddressGroup::default()
         }];
         node.set_services(services);
         node
@@ -505,7 +507,7 @@ impl TestNode {
             .unwrap()
             .0
             .len();
-        let explained = self.datapath.explain_frame(frame, self.ingress_ifindex);
+        let explained = self.datapath.dry_run_frame(frame, self.ingress_ifindex);
         assert_eq!(counters.find_changes(), [], "the dry run changed counters");
         let after = self
             .datapath
@@ -572,7 +574,7 @@ impl TestNode {
     pub(crate) fn dry_run_backend(&mut self, packet: &Packet) -> String {
         let explained = self
             .datapath
-            .explain_frame(&packet.to_bytes(), self.ingress_ifindex);
+            .dry_run_frame(&packet.to_bytes(), self.ingress_ifindex);
         let backend = explained.unwrap().backend.unwrap();
         SocketAddr::new(backend.addr.to_ip(), backend.port.get()).to_string()
     }

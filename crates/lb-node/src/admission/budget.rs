@@ -5,7 +5,7 @@ use std::{collections::HashSet, net::SocketAddr};
 use lb_common::{Family, ForwardingMode, Protocol, config};
 use lb_model::{MAX_SLOTS_PER_SERVICE, Service, ServiceName};
 
-use super::tables::{LookupTableSizePlan, count_tables};
+use super::tables::{LookupTableSizePlan, count_service_indices_and_tables};
 
 /// The number of node addresses per family that is assumed when counting a node port's frontends. The
 /// real number differs between nodes, but all nodes must admit the same Services.
@@ -84,7 +84,7 @@ impl MapEntryKind {
 
     /// Returns how many entries of this kind all Services together may use if a Service that needs
     /// `count` of them is to be admitted. The limit is lower for a large Service.
-    const fn total_limit_for_service_needing(self, count: usize) -> usize {
+    const fn usage_limit_for_service_size(self, count: usize) -> usize {
         match count <= self.max_entries().div_ceil(256) {
             true => self.max_entries(),
             false => self.limit_for_large_services(),
@@ -109,7 +109,7 @@ impl MapEntryDemand {
                 .map_or(0, |node_port| node_port.families.len());
             let external = port.frontends.len()
                 + port.external_ip_frontends.len()
-                + port.routed_cluster_ip_frontends().count()
+                + port.externally_served_cluster_ip_frontends().count()
                 + node_ports * ADDRESSES_PER_NODE_PORT;
             add(MapEntryKind::ExternalFrontends, external);
             add(
@@ -119,7 +119,7 @@ impl MapEntryDemand {
             for family in [Family::V4, Family::V6] {
                 add(
                     MapEntryKind::ServiceIndices,
-                    count_tables(port, family).service_indices,
+                    count_service_indices_and_tables(port, family).service_index_count,
                 );
             }
             add(MapEntryKind::Backends, port.endpoints.len());
@@ -144,7 +144,7 @@ impl MapEntryDemand {
         }))
     }
 
-    pub(super) fn exceeds_slots_per_service(&self) -> bool {
+    pub(super) fn exceeds_max_slots_per_service(&self) -> bool {
         self.get(MapEntryKind::Slots) > MAX_SLOTS_PER_SERVICE
     }
 
@@ -165,11 +165,11 @@ pub(super) struct MapEntryBudget {
     /// The total number of Maglev slots of the admitted Services. It excludes the extra slots that a
     /// table gets for having many endpoints, so that scaling one Service does not resize the tables of
     /// others.
-    maglev_slots: usize,
+    used_maglev_slot_count: usize,
     /// The distinct backends of the admitted Services, kept so that a backend of several Services is
     /// counted only once. `None` if all backends fit without this deduplication, because plain counting
     /// is much faster than keeping the set.
-    backends: Option<HashSet<BackendKey>>,
+    admitted_backends: Option<HashSet<BackendKey>>,
     /// Whether lack of map entries has forced any Service to take smaller tables, or to be refused.
     ran_out_of_map_entries: bool,
 }
@@ -181,8 +181,8 @@ impl MapEntryBudget {
         let backends: usize = all_ports.map(|port| port.endpoints.len()).sum();
         Self {
             used: MapEntryDemand::default(),
-            maglev_slots: 0,
-            backends: (backends > MapEntryKind::Backends.limit_for_large_services())
+            used_maglev_slot_count: 0,
+            admitted_backends: (backends > MapEntryKind::Backends.limit_for_large_services())
                 .then(HashSet::new),
             ran_out_of_map_entries: false,
         }
@@ -196,13 +196,13 @@ impl MapEntryBudget {
     ) -> Result<LookupTableSizePlan, &'static str> {
         let new_backends = self.find_new_backends(ports);
         for (maglev_slots, maglev_total) in self.list_maglev_sizes(ports) {
-            for is_minimal in [false, true] {
+            for uses_smallest_tables in [false, true] {
                 let plan = LookupTableSizePlan {
                     maglev_slots,
-                    is_minimal,
+                    uses_smallest_tables,
                 };
                 let mut demand = MapEntryDemand::new(ports, plan);
-                if demand.exceeds_slots_per_service() {
+                if demand.exceeds_max_slots_per_service() {
                     continue;
                 }
                 if let Some(new_backends) = &new_backends {
@@ -212,8 +212,8 @@ impl MapEntryBudget {
                     self.used = self
                         .used
                         .replace_service_demand(MapEntryDemand::default(), demand);
-                    self.maglev_slots += maglev_total;
-                    if let Some(backends) = &mut self.backends {
+                    self.used_maglev_slot_count += maglev_total;
+                    if let Some(backends) = &mut self.admitted_backends {
                         backends.extend(new_backends.into_iter().flatten());
                     }
                     return Ok(plan);
@@ -241,18 +241,18 @@ impl MapEntryBudget {
         let sizes = steps.filter_map(|(size, ceiling)| {
             let plan = LookupTableSizePlan {
                 maglev_slots: Some(size),
-                is_minimal: true,
+                uses_smallest_tables: true,
             };
             let slots =
                 maglev_ports().map(|(_, port)| plan.select_settings(port).count_slots(port));
             let total: usize = slots.sum();
-            (self.maglev_slots + total <= ceiling).then_some((Some(size), total))
+            (self.used_maglev_slot_count + total <= ceiling).then_some((Some(size), total))
         });
         sizes.chain([(None, 0)]).collect()
     }
 
     fn find_new_backends(&self, ports: &[(&ServiceName, &Service)]) -> Option<HashSet<BackendKey>> {
-        let known = self.backends.as_ref()?;
+        let known = self.admitted_backends.as_ref()?;
         let backends = ports.iter().flat_map(|(_, port)| {
             let (protocol, mode) = (port.protocol(), port.remote_forwarding_mode);
             port.endpoints
@@ -270,14 +270,14 @@ impl MapEntryBudget {
     fn find_exhausted_resource(&self, demand: &MapEntryDemand) -> Option<MapEntryKind> {
         MapEntryKind::ALL.into_iter().find(|&resource| {
             let count = demand.get(resource);
-            self.used.get(resource) + count > resource.total_limit_for_service_needing(count)
+            self.used.get(resource) + count > resource.usage_limit_for_service_size(count)
         })
     }
 
     /// Returns the map entries that the admitted Services need in total. With this total, a change of
     /// endpoints can be checked without admitting all Services again. Returns `None` if a lack of
     /// entries affected any Service, or if the backends fit only because shared ones were counted once.
-    pub(super) fn into_total_demand_if_no_shortage(self) -> Option<MapEntryDemand> {
-        (!self.ran_out_of_map_entries && self.backends.is_none()).then_some(self.used)
+    pub(super) fn into_used_entries_if_all_services_fit(self) -> Option<MapEntryDemand> {
+        (!self.ran_out_of_map_entries && self.admitted_backends.is_none()).then_some(self.used)
     }
 }

@@ -38,7 +38,7 @@ pub struct Admission {
     allowed_external_ips: Vec<IpNet>,
     /// The map entries that the admitted Services need in total. `None` if a shortage of entries affected
     /// any decision, so that every change needs a full admission.
-    total_demand_if_no_shortage: Option<MapEntryDemand>,
+    used_map_entries_if_all_services_fit: Option<MapEntryDemand>,
 }
 
 impl Admission {
@@ -57,11 +57,12 @@ impl Admission {
         let mut frontends = HashSet::new();
         for (owner, ports) in group_ports_by_service_oldest_first(candidates.iter()) {
             match admit_service(&ports, &mut budget, &mut frontends) {
-                Ok(plan) => admission.apply_table_plan(owner, &ports, plan),
+                Ok(plan) => admission.apply_lookup_table_size_plan(owner, &ports, plan),
                 Err(reason) => admission.refuse_service(owner, &ports, reason),
             }
         }
-        admission.total_demand_if_no_shortage = budget.into_total_demand_if_no_shortage();
+        admission.used_map_entries_if_all_services_fit =
+            budget.into_used_entries_if_all_services_fit();
         admission
     }
 
@@ -75,7 +76,7 @@ impl Admission {
     /// Applies the changed endpoints in `requested` without visiting the other Services. Returns `None`
     /// if more than endpoints has changed, or if the change could affect any admission decision.
     fn try_update_endpoints_incrementally(&mut self, requested: &DesiredState) -> Option<()> {
-        let mut total = self.total_demand_if_no_shortage?;
+        let mut total = self.used_map_entries_if_all_services_fit?;
         let changes = requested.diff_if_only_endpoints_changed(&self.requested)?;
         let owners: BTreeSet<&str> = changes
             .iter()
@@ -93,7 +94,7 @@ impl Admission {
                 || count_service_map_entries(&new_ports)
                     .check_limits()
                     .is_err()
-                || new_demand.exceeds_slots_per_service()
+                || new_demand.exceeds_max_slots_per_service()
             {
                 return None;
             }
@@ -111,7 +112,7 @@ impl Admission {
                 .copy_entry_from(name, &requested.services);
         }
         self.requested = requested.clone();
-        self.total_demand_if_no_shortage = Some(total);
+        self.used_map_entries_if_all_services_fit = Some(total);
         Some(())
     }
 
@@ -151,7 +152,12 @@ impl Admission {
         }
     }
 
-    fn apply_table_plan(&mut self, owner: &str, ports: &Ports<'_>, plan: LookupTableSizePlan) {
+    fn apply_lookup_table_size_plan(
+        &mut self,
+        owner: &str,
+        ports: &Ports<'_>,
+        plan: LookupTableSizePlan,
+    ) {
         for &(name, port) in ports {
             let settings = plan.select_settings(port);
             if settings.differ_from(port)
@@ -199,7 +205,11 @@ fn group_ports_by_service_oldest_first<'a>(
     let mut services: Vec<_> = by_owner.into_iter().collect();
     services.sort_by_cached_key(|(_, ports)| {
         let age = ports.first().map(|(_, port)| port.creation_time_sort_key());
-        (age, ports.len(), count_service_map_entries(ports).frontends)
+        (
+            age,
+            ports.len(),
+            count_service_map_entries(ports).frontend_count,
+        )
     });
     services
 }
@@ -207,9 +217,9 @@ fn group_ports_by_service_oldest_first<'a>(
 fn count_service_map_entries(ports: &Ports<'_>) -> ServiceSize {
     let mut size = ServiceSize::default();
     for (_, port) in ports {
-        size.frontends += port.frontends_except_node_port().count();
-        size.backends += port.endpoints.len();
-        size.source_ranges += port.source_ranges.len();
+        size.frontend_count += port.frontends_except_node_port().count();
+        size.backend_count += port.endpoints.len();
+        size.source_range_count += port.source_ranges.len();
     }
     size
 }

@@ -19,7 +19,7 @@ pub(super) struct LookupTableSizePlan {
     pub(super) maglev_slots: Option<u32>,
     /// Whether the tables are as small as possible: round-robin weights are rounded, and a reduced
     /// Maglev table gets no extra slots for having many endpoints.
-    pub(super) is_minimal: bool,
+    pub(super) uses_smallest_tables: bool,
 }
 
 /// The settings of a port that determine the size of its tables.
@@ -31,23 +31,23 @@ pub(super) struct LookupTableSettings {
 }
 
 /// The numbers of service indices and slot tables that a port needs for one address family.
-pub(super) struct TableCounts {
+pub(super) struct ServiceIndexAndTableCounts {
     /// The number of service indices: one for each traffic policy that the port's frontends use.
-    pub(super) service_indices: usize,
-    pub(super) tables: usize,
+    pub(super) service_index_count: usize,
+    pub(super) lookup_table_count: usize,
 }
 
 impl LookupTableSizePlan {
     pub(super) const AS_REQUESTED: Self = Self {
         maglev_slots: Some(maglev::DEFAULT_SLOTS),
-        is_minimal: false,
+        uses_smallest_tables: false,
     };
 
     pub(super) fn select_settings(self, port: &Service) -> LookupTableSettings {
         let mut settings = LookupTableSettings::from_port(port);
         match self.maglev_slots.filter(|_| port.algorithm.is_hash_based()) {
             Some(slots) => {
-                let wanted = match self.is_minimal {
+                let wanted = match self.uses_smallest_tables {
                     true => 0,
                     false => port.endpoints.len() * MIN_SLOTS_PER_ENDPOINT,
                 };
@@ -59,7 +59,7 @@ impl LookupTableSizePlan {
                 if port.algorithm.is_hash_based() {
                     settings.algorithm = Algorithm::RoundRobin;
                 }
-                if self.is_minimal {
+                if self.uses_smallest_tables {
                     settings.max_round_robin_slots = 0;
                 }
             }
@@ -90,7 +90,7 @@ impl LookupTableSettings {
     /// Returns an upper bound for the slots in all tables of `port`, on any node.
     pub(super) fn count_slots(self, port: &Service) -> usize {
         let slots_by_family = [Family::V4, Family::V6].map(|family| {
-            let tables = count_tables(port, family).tables;
+            let tables = count_service_indices_and_tables(port, family).lookup_table_count;
             if tables == 0 || self.algorithm.is_hash_based() {
                 return tables * self.maglev_slots as usize;
             }
@@ -120,7 +120,10 @@ impl LookupTableSettings {
 
 /// Counts the service indices and slot tables that `port` needs for one address family in the worst
 /// case: on a node with socket-level load balancing and a local endpoint.
-pub(super) fn count_tables(port: &Service, family: Family) -> TableCounts {
+pub(super) fn count_service_indices_and_tables(
+    port: &Service,
+    family: Family,
+) -> ServiceIndexAndTableCounts {
     let has_family = |frontends: &BTreeSet<lb_model::Frontend>| {
         // IPv4 sorts before IPv6.
         let ends = frontends.first().into_iter().chain(frontends.last());
@@ -141,8 +144,8 @@ pub(super) fn count_tables(port: &Service, family: Family) -> TableCounts {
         .filter(|policy| policies.contains(&Some(*policy)))
         .count();
     let has_dsr_table = is_external && port.remote_forwarding_mode == ForwardingMode::Dsr;
-    TableCounts {
-        service_indices: variants,
-        tables: variants + usize::from(has_dsr_table),
+    ServiceIndexAndTableCounts {
+        service_index_count: variants,
+        lookup_table_count: variants + usize::from(has_dsr_table),
     }
 }

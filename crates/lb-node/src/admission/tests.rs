@@ -224,7 +224,7 @@ fn routed_cluster_ips_count_as_frontends_for_packets() {
         },
     );
     assert!(list_refused_names(&Admission::new(&state, &[])).is_empty());
-    state.enable_routed_cluster_ips();
+    state.serve_cluster_ips_externally();
     assert_eq!(
         list_refused_names(&Admission::new(&state, &[])),
         [format_owner(7)]
@@ -271,8 +271,8 @@ fn an_update_of_endpoints_gives_the_same_result_as_a_fresh_admission() {
         let fresh = Admission::new(&state, &[]);
         assert!(admission.admitted == fresh.admitted, "{pods}");
         assert_eq!(
-            admission.total_demand_if_no_shortage,
-            fresh.total_demand_if_no_shortage
+            admission.used_map_entries_if_all_services_fit,
+            fresh.used_map_entries_if_all_services_fit
         );
         assert_eq!(list_refused_names(&admission).len(), refusals);
     }

@@ -91,7 +91,7 @@ impl HostProber {
     /// # Errors
     ///
     /// Fails if the socket cannot be opened.
-    pub fn open_socket_for(&mut self, host: IpAddr) -> io::Result<()> {
+    pub fn open_probe_socket_if_on_link(&mut self, host: IpAddr) -> io::Result<()> {
         if let Some(subnet) = find_subnet(&self.subnets, host) {
             let protocol = NeighbourProtocol::for_address(host);
             if let Entry::Vacant(entry) = self.link_sockets.entry((subnet.ifindex, protocol)) {
@@ -122,7 +122,7 @@ impl HostProber {
         host: IpAddr,
         host_macs: Option<&BTreeSet<Mac>>,
     ) -> io::Result<()> {
-        self.open_socket_for(host)?;
+        self.open_probe_socket_if_on_link(host)?;
         let known_mac = *self.mac_by_probed_host.entry(host).or_default();
         let is_proxied = known_mac
             .zip(host_macs)

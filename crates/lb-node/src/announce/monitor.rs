@@ -47,7 +47,7 @@ pub struct AddressOwnerMonitor {
 struct MonitoredAddress {
     owner_mac: Mac,
     /// The number of probes sent since the owner's last reply.
-    unanswered_probes: u8,
+    unanswered_probe_count: u8,
     /// Whether another host has replied since the owner's last reply.
     other_host_replied: bool,
     is_owner_restarting: bool,
@@ -57,7 +57,7 @@ impl MonitoredAddress {
     const fn new(owner_mac: Mac) -> Self {
         Self {
             owner_mac,
-            unanswered_probes: 0,
+            unanswered_probe_count: 0,
             other_host_replied: false,
             is_owner_restarting: false,
         }
@@ -146,7 +146,7 @@ impl AddressOwnerMonitor {
     fn record_reply(&mut self, sender: Mac, ip: IpAddr) {
         match self.monitored_addresses.get_mut(&ip) {
             Some(target) if target.owner_mac == sender => {
-                (target.unanswered_probes, target.other_host_replied) = (0, false);
+                (target.unanswered_probe_count, target.other_host_replied) = (0, false);
             }
             Some(target) => target.other_host_replied |= !self.own_macs.contains(&sender),
             None => {}
@@ -159,7 +159,7 @@ impl AddressOwnerMonitor {
                 true => MAX_UNANSWERED_PROBES_IN_RESTART,
                 false => MAX_UNANSWERED_PROBES,
             };
-            target.unanswered_probes >= limit
+            target.unanswered_probe_count >= limit
         };
         let timed_out = self.monitored_addresses.extract_if(.., has_timed_out);
         timed_out
@@ -174,8 +174,8 @@ impl AddressOwnerMonitor {
         // Counted from now: a stall of this process must not use up several rounds at once.
         self.next_probe_at = Some(Instant::now() + PROBE_INTERVAL);
         for (&ip, target) in &mut self.monitored_addresses {
-            let unicast = (target.unanswered_probes == 0).then_some(target.owner_mac);
-            target.unanswered_probes += 1;
+            let unicast = (target.unanswered_probe_count == 0).then_some(target.owner_mac);
+            target.unanswered_probe_count += 1;
             let probers = self.probers.iter();
             for (_, prober) in
                 probers.filter(|((_, protocol), _)| *protocol == NeighbourProtocol::for_address(ip))

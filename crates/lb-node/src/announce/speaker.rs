@@ -96,7 +96,7 @@ impl InterfaceAnnouncer {
                 // Handle claim changes first, so that frames and timers see the latest claims.
                 biased;
                 Ok(()) = changes.changed() => self.sync_announced_vips()?,
-                length = self.socket.receive(&mut buffer) => self.on_frame(&buffer[..length?]),
+                length = self.socket.receive(&mut buffer) => self.check_frame_for_address_conflict(&buffer[..length?]),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
@@ -191,7 +191,7 @@ impl InterfaceAnnouncer {
         Ok(())
     }
 
-    fn on_frame(&mut self, frame: &[u8]) {
+    fn check_frame_for_address_conflict(&mut self, frame: &[u8]) {
         // Ignore frames from this host's other interfaces.
         if let Some((sender, vip)) = self.protocol.parse_sender(self.mac, frame)
             && !self

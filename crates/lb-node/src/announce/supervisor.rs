@@ -100,7 +100,7 @@ struct RunningAnnouncer {
 struct LinkFingerprint {
     name: String,
     mac: Mac,
-    carrier_changes: u32,
+    carrier_change_count: u32,
 }
 
 impl InterfaceAnnouncers {
@@ -233,7 +233,7 @@ fn check_link_supports_protocol(
     Ok(LinkFingerprint {
         name: link.name.clone(),
         mac,
-        carrier_changes: link.carrier_changes,
+        carrier_change_count: link.carrier_changes,
     })
 }
 

@@ -65,14 +65,14 @@ pub(super) fn link_backends_with_shared_affinity(
         <[Vec<_>; 2]>::from(ports.into_iter().partition(is_in_first))
     });
     for ports in groups {
-        let links = build_affinity_links_by_backend_ip(&ports);
-        if image.affinity_links.len() + links.len() > MAX_AFFINITY_LINKS {
+        let links = build_circular_lists_of_same_ip_backends(&ports);
+        if image.next_backend_sharing_affinity.len() + links.len() > MAX_AFFINITY_LINKS {
             let names = ports.iter().map(|(_, variant)| variant.name.clone());
             (image.map_entry_shortages)
                 .extend(names.map(|name| (MapEntryShortage::AffinityLinks, name)));
             continue;
         }
-        image.affinity_links.extend(links);
+        image.next_backend_sharing_affinity.extend(links);
         for (index, _) in ports {
             if let Some(setting) = image.affinity_timeout_by_service.get_mut(&index) {
                 *setting |= SHARES_AFFINITY_FLAG;
@@ -84,7 +84,7 @@ pub(super) fn link_backends_with_shared_affinity(
 /// Returns the `AFFINITY_LINKS` entries for `ports`, which share a session affinity. The backends with
 /// the same IP address form a circular list, and each entry pairs a backend with the next one in its
 /// list.
-fn build_affinity_links_by_backend_ip(
+fn build_circular_lists_of_same_ip_backends(
     ports: &[(u32, &ServiceVariant<'_>)],
 ) -> Vec<(ServiceBackend, ServiceBackend)> {
     let mut rings: BTreeMap<IpAddr, Vec<ServiceBackend>> = BTreeMap::new();

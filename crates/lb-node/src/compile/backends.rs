@@ -9,7 +9,7 @@ use lb_common::{Backend, BackendId, Family, ForwardingMode, Frontend, Port};
 use lb_model::{EndpointCondition, Node};
 
 use super::{
-    image::{BackendTable, LiveMapState, MapEntryShortage, Shortages},
+    image::{BackendTable, LiveMapState, MapEntryShortage, MapEntryShortages},
     port_changes,
     variants::{ForwardingPath, ResolvedEndpoint, ServiceFamilyPolicyKey, ServiceVariant},
 };
@@ -43,7 +43,7 @@ pub(super) fn assign_backend_ids(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     nodes: &BTreeMap<String, Node>,
     live_state: &LiveMapState,
-    shortages: &mut Shortages,
+    shortages: &mut MapEntryShortages,
 ) -> BackendsKeptForOldFlows {
     let mut new_backends = BTreeMap::new();
     let mut with_other_path = Vec::new();
@@ -69,7 +69,7 @@ pub(super) fn assign_backend_ids(
         .take(new_backends.len())
         .collect();
     if free_indices.len() < new_backends.len() {
-        let kept = remove_excess_new_endpoints(variants, free_indices.len(), shortages);
+        let kept = remove_new_endpoints_over_backend_limit(variants, free_indices.len(), shortages);
         new_backends.retain(|identity, _| kept.contains(identity));
     }
     for (id, index) in new_backends.values_mut().zip(free_indices) {
@@ -88,8 +88,11 @@ pub(super) fn assign_backend_ids(
             }
         }
     }
-    let with_other_port =
-        port_changes::find_backends_replaced_by_range_change(variants, &live_table, live_state);
+    let with_other_port = port_changes::find_backends_replaced_by_port_range_change(
+        variants,
+        &live_table,
+        live_state,
+    );
     let mut kept = BackendsKeptForOldFlows::default();
     if !with_other_path.is_empty() || !with_other_port.is_empty() {
         let referenced = variants.values().flat_map(|variant| {
@@ -123,10 +126,10 @@ pub(super) fn assign_backend_ids(
 /// Removes endpoints that have no backend ID yet, until the remaining ones need at most `free` new
 /// backends. Returns those new backends. Services with few endpoints get their backends first, so that
 /// a large service whose endpoints change all the time cannot starve them.
-fn remove_excess_new_endpoints(
+fn remove_new_endpoints_over_backend_limit(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     free: usize,
-    shortages: &mut Shortages,
+    shortages: &mut MapEntryShortages,
 ) -> HashSet<BackendIdentity> {
     let mut variants: Vec<_> = variants.values_mut().collect();
     variants.sort_by_key(|variant| {
@@ -164,7 +167,7 @@ fn update_changed_dsr_node_addresses(
     let has_stale_node_address = |backend: &Backend| {
         backend.liveness != 0
             && backend.mode() == ForwardingMode::Dsr
-            && !backend.is_plain_server()
+            && !backend.is_external_server_without_snat()
             && !node_addresses.contains(&backend.dsr_node_addr.to_ip())
     };
     // Search from the endpoints, because an incremental compile has few of them.
@@ -298,8 +301,12 @@ impl BackendIdentity {
             addr: SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
             protocol: backend.protocol,
             forwarding_path: match backend.mode() {
-                ForwardingMode::Local if backend.is_plain_server() => ForwardingPath::Dnat,
-                ForwardingMode::Dsr if backend.is_plain_server() => ForwardingPath::Direct,
+                ForwardingMode::Local if backend.is_external_server_without_snat() => {
+                    ForwardingPath::Dnat
+                }
+                ForwardingMode::Dsr if backend.is_external_server_without_snat() => {
+                    ForwardingPath::Direct
+                }
                 ForwardingMode::Local => ForwardingPath::Local,
                 ForwardingMode::Nat => ForwardingPath::Nat,
                 ForwardingMode::Dsr => ForwardingPath::Dsr(backend.dsr_node_addr.to_ip()),
@@ -318,8 +325,10 @@ impl BackendIdentity {
             }
             ForwardingPath::Direct => with_mode(ForwardingMode::Dsr)
                 .with_dsr_node_addr(addr)
-                .marked_as_plain_server(),
-            ForwardingPath::Dnat => with_mode(ForwardingMode::Local).marked_as_plain_server(),
+                .marked_as_external_server_without_snat(),
+            ForwardingPath::Dnat => {
+                with_mode(ForwardingMode::Local).marked_as_external_server_without_snat()
+            }
         };
         backend.liveness = Backend::ALIVE;
         backend
@@ -375,7 +384,7 @@ impl BackendsKeptForOldFlows {
     }
 
     /// Returns the `BACKENDS` indices of the backends that are kept only for existing flows.
-    pub(super) fn indices(&self) -> BTreeSet<u32> {
+    pub(super) fn backend_indices(&self) -> BTreeSet<u32> {
         self.0.values().map(|kept| kept.id.index()).collect()
     }
 }

@@ -33,7 +33,7 @@ pub struct MapImage {
     pub port_ranges: OrdMap<Frontend, PortRanges>,
     /// The `AFFINITY_LINKS` map, for session affinities that span several ports. It maps a backend on one
     /// of those ports to the backend with the same IP address on the next port.
-    pub affinity_links: OrdMap<ServiceBackend, ServiceBackend>,
+    pub next_backend_sharing_affinity: OrdMap<ServiceBackend, ServiceBackend>,
     /// The backends with weight 0 of the services with session affinity. They are in no slot table, but
     /// still get the new flows of clients that already have an affinity to them.
     pub backends_kept_for_affinities: OrdSet<ServiceBackend>,
@@ -72,12 +72,12 @@ pub struct MapImage {
     pub service_names: OrdMap<u32, ServiceName>,
     /// The services that are not fully served because a BPF map had no room for their entries. A later
     /// compile may find room for them.
-    pub map_entry_shortages: Shortages,
+    pub map_entry_shortages: MapEntryShortages,
 }
 
 /// The services that are not fully served because a BPF map is full, each with the kind of entry that it
 /// lacks.
-pub type Shortages = BTreeSet<(MapEntryShortage, ServiceName)>;
+pub type MapEntryShortages = BTreeSet<(MapEntryShortage, ServiceName)>;
 
 /// The kind of BPF map entry that a service lacks on this node, because the map has no room for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -158,7 +158,7 @@ impl MapImage {
 
     /// Returns the backends that may get new flows of `service`: those in its slot table, and those
     /// that are kept for its session affinities.
-    pub fn list_backends_of(&self, service: u32) -> BTreeSet<BackendId> {
+    pub fn list_backends_of_service(&self, service: u32) -> BTreeSet<BackendId> {
         // The offset of an empty table may belong to another table.
         let table = self.lookup_table_by_service.get(&service);
         let slots = table.filter(|table| !table.is_empty()).and_then(|table| {
@@ -194,7 +194,7 @@ pub(crate) fn lookup_frontend<V: Copy>(
 ) -> Option<V> {
     let in_range = || {
         let mut key = destination.port_ranges_key();
-        key.set_range_start(port_ranges.get(&key)?.find(destination.port)?.first);
+        key.set_port_range_start(port_ranges.get(&key)?.find(destination.port)?.first);
         frontends.get(&key)
     };
     frontends.get(destination).or_else(in_range).copied()
@@ -276,14 +276,17 @@ impl MapImage {
     /// balancing. These are the cluster IPs, and the frontends at which packets from outside the node
     /// use another service index because they follow another traffic policy.
     pub fn socket_lb_only_frontends(&self) -> BTreeMap<u32, Vec<&Frontend>> {
-        let mut by_service: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        let mut check_results_by_service: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for (frontend, &service) in &self.socket_lb_frontends {
             let entry = self.frontends.get(frontend);
             if entry.is_none_or(|entry| entry.service_index() != service) {
-                by_service.entry(service).or_default().push(frontend);
+                check_results_by_service
+                    .entry(service)
+                    .or_default()
+                    .push(frontend);
             }
         }
-        by_service
+        check_results_by_service
     }
 }
 

@@ -45,11 +45,12 @@ pub fn compile_incremental(
             EndpointChange::between_states(previous, (effective, node_facts), live_state)
     {
         let current = (effective, node_facts);
-        let mut result = change.compile_and_merge(image, current, live_state, cache);
+        let mut result =
+            change.recompile_changed_services_into_image(image, current, live_state, cache);
         if let Err(WiderRecompileNeeded::NeedsAllEndpoints) = result {
             result = change
                 .widen_to_all_service_endpoints()
-                .compile_and_merge(image, current, live_state, cache);
+                .recompile_changed_services_into_image(image, current, live_state, cache);
         }
         if let Ok(image) = result {
             return Ok(image);
@@ -92,7 +93,7 @@ impl<'a> EndpointChange<'a> {
         if live_state.keeps_removed_backend_flows || previous.0.nodes != current.0.nodes {
             return None;
         }
-        if !previous.1.eq_ignoring_endpoints(current.1) {
+        if !previous.1.eq_ignoring_local_endpoint_ips(current.1) {
             return None;
         }
         let mut change = Self::default();
@@ -170,7 +171,7 @@ impl<'a> EndpointChange<'a> {
 
     /// Computes the map entries of the services whose endpoints have changed, and returns the map
     /// contents `image` with those entries replaced.
-    fn compile_and_merge(
+    fn recompile_changed_services_into_image(
         &self,
         image: &MapImage,
         (effective, node_facts): (&DesiredState, &NodeFacts),
@@ -179,12 +180,12 @@ impl<'a> EndpointChange<'a> {
     ) -> Result<MapImage, WiderRecompileNeeded> {
         let CompileCache {
             maglev_tables,
-            endpoint_counts,
+            endpoint_count_by_ip: endpoint_counts,
         } = cache;
         let mut endpoints = self.endpoints.iter();
-        if endpoints.any(|endpoint| {
-            port_changes::endpoint_or_its_server_has_port_range(endpoint, live_state)
-        }) {
+        if endpoints
+            .any(|endpoint| port_changes::is_endpoint_ip_used_for_port_range(endpoint, live_state))
+        {
             return Err(WiderRecompileNeeded::NeedsFullCompile);
         }
         maglev_tables.begin_incremental_compile();
@@ -235,19 +236,20 @@ impl<'a> EndpointChange<'a> {
                 .map(move |[_, service]| service.endpoints_at(ip).count())
         };
         let mut addresses = self.addresses.iter();
-        let services =
-            if addresses.any(|&ip| endpoint_counts.count_at_ip(ip) > count_in_changed(ip).sum()) {
-                let is_affected = |name: &ServiceName, service: &Service| {
-                    self.services.contains_key(name) || service.has_endpoint_at_any(&self.addresses)
-                };
-                effective.services.filtered(is_affected)
-            } else {
-                let mut selected = PersistentMap::<ServiceName, _>::default();
-                for name in self.services.keys() {
-                    selected.copy_entry_from(name, &effective.services);
-                }
-                selected
+        let services = if addresses
+            .any(|&ip| endpoint_counts.count_at_ip(ip) > count_in_changed(ip).sum())
+        {
+            let is_affected = |name: &ServiceName, service: &Service| {
+                self.services.contains_key(name) || service.has_endpoint_at_any_ip(&self.addresses)
             };
+            effective.services.filtered(is_affected)
+        } else {
+            let mut selected = PersistentMap::<ServiceName, _>::default();
+            for name in self.services.keys() {
+                selected.copy_entry_from(name, &effective.services);
+            }
+            selected
+        };
         DesiredState {
             services,
             nodes: effective.nodes.clone(),

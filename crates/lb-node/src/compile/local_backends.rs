@@ -48,7 +48,7 @@ pub(super) fn compile_local_backends(
         let live_backend = live_state.backends.get(live.backend.index());
         entries.insert(
             key,
-            live.with_backend_keeping_needed_legacy_nat(id, live_backend),
+            live.with_backend_id_and_legacy_nat_if_needed(id, live_backend),
         );
     }
     if live_state.keeps_removed_backend_flows {

@@ -65,14 +65,14 @@ pub use self::{incremental::compile_incremental, variants::is_on_this_node};
 pub struct CompileCache {
     maglev_tables: MaglevCache,
     /// The number of endpoints at each IP address, over all services.
-    endpoint_counts: EndpointCounts,
+    endpoint_count_by_ip: EndpointCounts,
 }
 
 impl Default for CompileCache {
     fn default() -> Self {
         Self {
             maglev_tables: MaglevCache::default(),
-            endpoint_counts: EndpointCounts::with_filter(|_| true),
+            endpoint_count_by_ip: EndpointCounts::with_filter(|_| true),
         }
     }
 }
@@ -132,7 +132,7 @@ pub fn compile_with_cache(
 ) -> Result<MapImage> {
     cache.maglev_tables.begin_full_compile();
     // Count here, so that the next incremental compile visits only the services that it changes.
-    cache.endpoint_counts.update(&effective.services);
+    cache.endpoint_count_by_ip.update(&effective.services);
     compile_full(effective, node_facts, live_state, &mut cache.maglev_tables)
         .map(|(image, _)| image)
 }
@@ -154,7 +154,7 @@ fn compile_full<'a>(
         variant_by_external_frontend: mut service_variant_by_frontend,
         mut variant_by_socket_frontend,
         port_ranges,
-        mut shortages,
+        map_entry_shortages: mut shortages,
     } = variants::split_services_by_family_and_policy(effective, node_facts, live_state)?;
     let service_indices = services::assign_service_indices(&variants, live_state);
     if service_indices.len() < variants.len() {
@@ -166,12 +166,12 @@ fn compile_full<'a>(
         service_variant_by_frontend.retain(|_, variant_key| has_index(variant_key));
         variant_by_socket_frontend.retain(|_, variant_key| has_index(variant_key));
     }
-    shortage::remove_excess_local_endpoints(&mut variants, live_state, &mut shortages);
+    shortage::remove_local_endpoints_over_map_capacity(&mut variants, live_state, &mut shortages);
     let superseded =
         backends::assign_backend_ids(&mut variants, &effective.nodes, live_state, &mut shortages);
 
     let mut image = MapImage {
-        backends_kept_for_old_flows: superseded.indices(),
+        backends_kept_for_old_flows: superseded.backend_indices(),
         port_ranges: port_ranges.into_map_entries(),
         map_entry_shortages: shortages,
         ..MapImage::default()
@@ -220,11 +220,11 @@ fn compile_full<'a>(
             && source_ranges(service, variant_key.family).next().is_some();
         // Only the slow path keeps a cluster IP from using DSR. The flag for replies selects it.
         let needs_slow_path = service.remote_forwarding_mode == ForwardingMode::Dsr
-            && service.is_routed_cluster_ip(&frontend);
+            && service.is_externally_served_cluster_ip(&frontend);
         image.frontends.insert(
             frontend_key(&frontend),
             FrontendMapValue::new(index, has_source_ranges)
-                .with_snat_or_host_replies_flag(needs_slow_path),
+                .with_may_receive_replies_flag(needs_slow_path),
         );
     }
     for (frontend, variant_key) in variant_by_socket_frontend {
@@ -266,7 +266,7 @@ fn compile_full<'a>(
     }
     for (variant_key, variant) in &variants {
         let has_backend = !image.lookup_table_by_service[&service_indices[variant_key]].is_empty();
-        flag_load_balancer_addresses(&mut addresses, variant, has_backend);
+        flag_load_balancer_addresses_as_vips(&mut addresses, variant, has_backend);
         flag_vips_as_snat_sources(&mut addresses, variant, live_state);
         flag_routed_cluster_ips(&mut addresses, variant.service);
     }
@@ -280,7 +280,7 @@ fn compile_full<'a>(
                     && frontend.port.get() >= SnatSource::FIRST_VIP_PORT
         });
         match is_source_address {
-            true => (*frontend, entry.with_snat_or_host_replies_flag(true)),
+            true => (*frontend, entry.with_may_receive_replies_flag(true)),
             false => (*frontend, *entry),
         }
     });
@@ -405,7 +405,7 @@ fn build_backend_lookup_tables(
         let built = builder.build_table((variant, index), &active, &mut image.map_entry_shortages);
         let Some((offset, lookup_table)) = built else {
             let empty_table = match variant.is_blocked_by_local_policy() {
-                true => SlotTable::empty_with_remote_backends(algorithm),
+                true => SlotTable::empty_because_all_backends_are_remote(algorithm),
                 false => SlotTable::new(0, 0, algorithm),
             };
             let has_bound_clients = !slots::endpoints_kept_for_affinities(variant).is_empty();
@@ -466,7 +466,7 @@ fn compute_address_flags(
         *entry = entry.with(flags);
     };
     for frontend in image.frontends.keys() {
-        // `flag_load_balancer_addresses` clears `EXTERNAL_IP` on the addresses that Naru owns.
+        // `flag_load_balancer_addresses_as_vips` clears `EXTERNAL_IP` on the addresses that Naru owns.
         let shared_with = match node_facts.host_addresses.contains(&frontend.addr.to_ip()) {
             true => AddressRoles::HOST,
             false => AddressRoles::EXTERNAL_IP,
@@ -510,7 +510,7 @@ fn compute_address_flags(
 /// Flags a service's load balancer addresses as VIPs that Naru announces and answers pings for. The
 /// host's own addresses are skipped, because the kernel answers for them. Without a usable backend, the
 /// announcement is left to another node.
-fn flag_load_balancer_addresses(
+fn flag_load_balancer_addresses_as_vips(
     addresses: &mut BTreeMap<Addr, AddressRoles>,
     variant: &ServiceVariant<'_>,
     has_backend: bool,
@@ -561,7 +561,7 @@ fn flag_vips_as_snat_sources(
 
 /// Marks the cluster IPs of a service that serve packets from outside the node.
 fn flag_routed_cluster_ips(addresses: &mut BTreeMap<Addr, AddressRoles>, service: &Service) {
-    for frontend in service.routed_cluster_ip_frontends() {
+    for frontend in service.externally_served_cluster_ip_frontends() {
         if let Some(roles) = addresses.get_mut(&frontend.addr.ip().into()) {
             *roles = roles.with(AddressRoles::CLUSTER_IP);
         }
@@ -605,7 +605,7 @@ fn frontend_key(frontend: &lb_model::Frontend) -> Frontend {
     let (addr, port) = (frontend.addr.ip().into(), frontend.addr.port());
     let mut key = Frontend::new(addr, Port::new(port), frontend.protocol as u8);
     if frontend.is_range() {
-        key.set_range_start(port);
+        key.set_port_range_start(port);
     }
     key
 }

@@ -23,7 +23,7 @@ use super::{
 /// A backend that still accepts new flows counts as replaced only if this compile changes the service's
 /// frontends. If they stay the same, the backend's server has left the service, and its connections
 /// end.
-pub(super) fn find_backends_replaced_by_range_change<'a>(
+pub(super) fn find_backends_replaced_by_port_range_change<'a>(
     variants: &'a BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'a>>,
     live_backends: &'a BackendTable,
     live_state: &LiveMapState,
@@ -73,7 +73,7 @@ pub(super) fn find_backends_replaced_by_range_change<'a>(
 /// Returns whether `endpoint` serves a port range (its port is 0), or a backend for a port range exists
 /// at its IP address. If so, changing the endpoint needs a full compile, because it can affect whether
 /// backends on other ports of that address are kept for existing flows.
-pub(super) fn endpoint_or_its_server_has_port_range(
+pub(super) fn is_endpoint_ip_used_for_port_range(
     endpoint: &lb_common::Frontend,
     live_state: &LiveMapState,
 ) -> bool {

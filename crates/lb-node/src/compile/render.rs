@@ -60,7 +60,7 @@ impl fmt::Display for MapImageDisplay<'_> {
             if let Some(ticks) = image.affinity_timeout_by_service.get(index) {
                 writeln!(f, "    affinity {} ticks", ticks & !SHARES_AFFINITY_FLAG)?;
             }
-            for (member, next) in &image.affinity_links {
+            for (member, next) in &image.next_backend_sharing_affinity {
                 if member.service_index == *index {
                     let (backend, service) = (member.backend, next.service_index);
                     writeln!(f, "    link {backend} to {} of {service}", next.backend)?;

@@ -9,7 +9,7 @@ use lb_model::Frontend;
 
 use super::{
     frontend_key,
-    image::{LiveMapState, MapEntryShortage, Shortages},
+    image::{LiveMapState, MapEntryShortage, MapEntryShortages},
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -20,10 +20,10 @@ pub(super) const MAX_LOCAL_BACKENDS: usize =
 
 /// Removes local endpoints until the rest fit into `LOCAL_BACKENDS`. The newest services lose theirs
 /// first.
-pub(super) fn remove_excess_local_endpoints(
+pub(super) fn remove_local_endpoints_over_map_capacity(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     live_state: &LiveMapState,
-    shortages: &mut Shortages,
+    shortages: &mut MapEntryShortages,
 ) {
     let variants = variants.values_mut();
     let mut variants: Vec<_> = variants
@@ -51,11 +51,11 @@ pub(super) fn remove_excess_local_endpoints(
             if endpoint.forwarding_mode() != ForwardingMode::Local || kept.contains(&key) {
                 return true;
             }
-            let is_new = !live_state.local_backends.contains_key(&key);
-            if kept.len() == MAX_LOCAL_BACKENDS || is_new && free == 0 {
+            let is_new_claimant = !live_state.local_backends.contains_key(&key);
+            if kept.len() == MAX_LOCAL_BACKENDS || is_new_claimant && free == 0 {
                 return false;
             }
-            free -= usize::from(is_new);
+            free -= usize::from(is_new_claimant);
             kept.insert(key)
         });
         if variant.endpoints.len() < count_before {

@@ -7,7 +7,7 @@ use lb_common::{Algorithm, BackendId, ForwardingMode, Protocol, config::MAX_SLOT
 use lb_model::{EndpointCondition, NodeFacts};
 
 use super::{
-    image::{LiveMapState, MapEntryShortage, Shortages},
+    image::{LiveMapState, MapEntryShortage, MapEntryShortages},
     maglev::{LookupTable, MaglevCache},
     variants::{ResolvedEndpoint, ServiceVariant},
 };
@@ -44,7 +44,7 @@ impl<'a> LookupTableBuilder<'a> {
         &mut self,
         (variant, index): (&ServiceVariant<'_>, u32),
         active: &[&ResolvedEndpoint<'_>],
-        shortages: &mut Shortages,
+        shortages: &mut MapEntryShortages,
     ) -> Option<(u32, LookupTable)> {
         if active.is_empty() {
             return None;
@@ -104,7 +104,8 @@ impl<'a> LookupTableBuilder<'a> {
         let is_maglev = service.algorithm.is_hash_based();
         if let Some((_, live_len)) = live
             && (live_len == wanted
-                || is_maglev && self.allocator.free_slots < wanted + SLOTS_RESERVED_FOR_NEW_TABLES)
+                || is_maglev
+                    && self.allocator.free_slot_count < wanted + SLOTS_RESERVED_FOR_NEW_TABLES)
         {
             return live;
         }
@@ -217,7 +218,7 @@ fn round_robin_schedule(weights: &[u32], max_slots: u32) -> Vec<usize> {
         /// next.
         credit: i64,
     }
-    let weights = scale_weights(weights, max_slots);
+    let weights = scale_weights_to_fit_table(weights, max_slots);
     let sum: i64 = weights.iter().sum();
     if sum == weights.len() as i64 {
         return (0..weights.len()).collect();
@@ -283,7 +284,7 @@ fn round_robin_slot_limit(endpoints: u64, max_slots: u32) -> u64 {
 
 /// Reduces the weights to lowest terms, and scales them down if their sum exceeds the maximum table
 /// length.
-fn scale_weights(weights: &[u32], max_slots: u32) -> Vec<i64> {
+fn scale_weights_to_fit_table(weights: &[u32], max_slots: u32) -> Vec<i64> {
     let n = weights.len() as u64;
     let reduced = divide_by_gcd(weights.iter().copied().map(u64::from).collect());
     let sum: u64 = reduced.iter().sum();
@@ -320,7 +321,7 @@ fn gcd(a: u64, b: u64) -> u64 {
 struct SlotAllocator {
     /// The free ranges, as offset → length.
     free_range_len_by_offset: BTreeMap<u32, u32>,
-    free_slots: u32,
+    free_slot_count: u32,
 }
 
 impl SlotAllocator {
@@ -352,10 +353,10 @@ impl SlotAllocator {
         if end < capacity {
             gaps.insert(end, capacity - end);
         }
-        let free_slots = gaps.values().sum();
+        let free_slot_count = gaps.values().sum();
         Self {
             free_range_len_by_offset: gaps,
-            free_slots,
+            free_slot_count,
         }
     }
 
@@ -370,7 +371,7 @@ impl SlotAllocator {
             self.free_range_len_by_offset
                 .insert(first + len, gap_len - len);
         }
-        self.free_slots -= len;
+        self.free_slot_count -= len;
         Some(first)
     }
 }

@@ -520,8 +520,8 @@ fn a_session_affinity_spans_both_traffic_policies_for_the_local_endpoints() {
     };
     let desired = desired_from_list(&[service]);
     let image = compile(&desired, &test_node_facts(), &LiveMapState::default()).expect("fits");
-    assert_eq!(image.affinity_links.len(), 2);
-    for (member, next) in &image.affinity_links {
+    assert_eq!(image.next_backend_sharing_affinity.len(), 2);
+    for (member, next) in &image.next_backend_sharing_affinity {
         assert_ne!(member.service_index, next.service_index);
         assert_eq!(
             image.backends[&next.backend.index()].addr.to_ip(),

@@ -20,7 +20,7 @@ use lb_model::{
 
 use super::{
     CompileError, Result, frontend_key,
-    image::{LiveMapState, MapEntryShortage, Shortages},
+    image::{LiveMapState, MapEntryShortage, MapEntryShortages},
     port_ranges::PortRangeTable,
     topology::{ClientLocality, ZONE_LABEL},
 };
@@ -90,7 +90,7 @@ pub(super) struct ServiceVariants<'a> {
     /// The port ranges of all served frontends.
     pub(super) port_ranges: PortRangeTable,
     /// The services whose node ports or port ranges have no room.
-    pub(super) shortages: Shortages,
+    pub(super) map_entry_shortages: MapEntryShortages,
 }
 
 type VariantByFrontend = BTreeMap<Frontend, ServiceFamilyPolicyKey>;
@@ -108,13 +108,13 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     let zone = effective.nodes.get(&node_facts.node_name);
     let zone = zone.and_then(|node| node.labels.get(ZONE_LABEL));
     let zone = zone.map(String::as_str);
-    let mut shortages = Shortages::new();
+    let mut shortages = MapEntryShortages::new();
     let mut packet_owners =
         map_external_frontends_to_services(&services, node_facts, live_state, &mut shortages)?;
     let mut socket_owners =
         map_socket_lb_frontends_to_services(&services, node_facts, &packet_owners)?;
     let owners = [&mut packet_owners, &mut socket_owners];
-    let port_ranges = select_port_ranges(&services, owners, &mut shortages);
+    let port_ranges = build_port_range_table_dropping_conflicts(&services, owners, &mut shortages);
     let mut variants = BTreeMap::new();
     let local_node = (node_facts, zone);
     for (&frontend, &variant_key) in &packet_owners {
@@ -145,16 +145,16 @@ pub(super) fn split_services_by_family_and_policy<'a>(
         variant_by_external_frontend: packet_owners,
         variant_by_socket_frontend: socket_owners,
         port_ranges,
-        shortages,
+        map_entry_shortages: shortages,
     })
 }
 
 /// Builds the table of port ranges from the frontends in the maps `owners`, oldest Service first. A
 /// range that overlaps another or has no room is removed from those maps, and recorded in `shortages`.
-fn select_port_ranges(
+fn build_port_range_table_dropping_conflicts(
     services: &ServiceList<'_>,
     mut owners: [&mut VariantByFrontend; 2],
-    shortages: &mut Shortages,
+    shortages: &mut MapEntryShortages,
 ) -> PortRangeTable {
     let frontends = owners.iter().flat_map(|owners| owners.iter());
     let ranges = frontends.filter(|(frontend, _)| frontend.is_range());
@@ -180,7 +180,7 @@ fn map_external_frontends_to_services(
     services: &ServiceList<'_>,
     node_facts: &NodeFacts,
     live_state: &LiveMapState,
-    shortages: &mut Shortages,
+    shortages: &mut MapEntryShortages,
 ) -> Result<VariantByFrontend> {
     let mut owners = BTreeMap::new();
     let assign = |owners: &mut VariantByFrontend, frontend, position, service: &Service| {
@@ -191,7 +191,7 @@ fn map_external_frontends_to_services(
         for &frontend in service.frontends.union(&service.external_ip_frontends) {
             assign(&mut owners, frontend, position, service)?;
         }
-        for &frontend in service.routed_cluster_ip_frontends() {
+        for &frontend in service.externally_served_cluster_ip_frontends() {
             let policy = service.internal_policy;
             assign_frontend_to_service(&mut owners, frontend, (services, position), policy)?;
         }
@@ -345,7 +345,7 @@ fn build_service_variant<'a>(
 pub(super) fn node_port_state_of_frontend(service: &Service, frontend: &Frontend) -> NodePortState {
     if service.frontends.contains(frontend)
         || service.external_ip_frontends.contains(frontend)
-        || service.is_routed_cluster_ip(frontend)
+        || service.is_externally_served_cluster_ip(frontend)
     {
         NodePortState::NONE
     } else if service.node_port_unless_left_to_kube_proxy().is_some() {
@@ -373,7 +373,7 @@ impl ServiceVariant<'_> {
     /// all except routed cluster IPs.
     pub(super) fn frontends_with_external_policy(&self) -> impl Iterator<Item = &Frontend> {
         let frontends = self.external_frontends.iter();
-        frontends.filter(|frontend| !self.service.is_routed_cluster_ip(frontend))
+        frontends.filter(|frontend| !self.service.is_externally_served_cluster_ip(frontend))
     }
 
     /// Returns the endpoints that the traffic policy and topology hints allow to receive new flows.
@@ -460,7 +460,7 @@ fn select_forwarding_path(
         return ForwardingPath::Local;
     }
     let uses_dsr = service.remote_forwarding_mode == ForwardingMode::Dsr;
-    if service.is_plain_server(endpoint) {
+    if service.is_external_server_without_snat(endpoint) {
         return match uses_dsr {
             true => ForwardingPath::Direct,
             false => ForwardingPath::Dnat,
@@ -475,7 +475,7 @@ fn select_forwarding_path(
         .as_ref()
         .filter(|_| uses_dsr && !node_facts.endpoints_unknown_to_their_node.contains(&addr))
         .filter(accepts_dsr)
-        .filter(|node| !node_facts.peers_without_dsr_path.contains(*node));
+        .filter(|node| !node_facts.peers_unreachable_by_dsr.contains(*node));
     let peer = node.and_then(|node| {
         let on_link_address = node_facts.on_link_peer_addresses.get(node);
         let tunnel_address = || {

@@ -61,7 +61,7 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
         return Ok(removed);
     }
     let _lock = lock_pin_dir(pin_dir)?;
-    pod_veths::delete_own_node_veth(pin_dir)?;
+    pod_veths::delete_node_veth_if_owned_by_pin_dir(pin_dir)?;
     // The links go before the maps, because an attached program keeps using the maps.
     let links = pin_dir.join(LINKS_DIR);
     for pin in fs::read_dir(&links).into_iter().flatten().flatten() {

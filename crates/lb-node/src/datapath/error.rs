@@ -92,7 +92,7 @@ pub enum DatapathError {
          to reach Services over UDP, so load the kernel module veth, and allow IPv6 on new \
          interfaces if the node has IPv6"
     )]
-    NodeVeth(io::Error),
+    HostTrafficVethPair(io::Error),
     #[error(
         "{interface}: turning rx-vlan-offload {state} failed: {source}; set it with `ethtool -K \
          NAME rxvlan {state}`"

@@ -133,7 +133,7 @@ pub(super) fn load_live_and_dry_run_objects(
     let internal_clients = u8::from(options.serves_internal_clients);
     let api_server = u8::from(options.serves_api_server);
     let log_level = if options.log_packets { u8::MAX } else { 0 };
-    let buckets = capacities.flow_buckets();
+    let buckets = capacities.flow_table_bucket_count();
     let node_netns = netns_cookie();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
     // One loader serves both copies, because each new one parses the kernel's BTF. The programs
@@ -150,7 +150,11 @@ pub(super) fn load_live_and_dry_run_objects(
         .override_global(config::SERVES_API_SERVER, &api_server, true)
         .override_global(config::BUCKETS, &buckets, true)
         .override_global(config::SLOT_COUNT, &slot_count, true)
-        .override_global(config::HALF_OPEN_LIMIT, &options.half_open_limit, true)
+        .override_global(
+            config::HALF_OPEN_LIMIT,
+            &options.max_half_open_flow_growth_per_tick,
+            true,
+        )
         .override_global(config::SEED, &options.flow_hash_seed, true)
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
@@ -161,7 +165,7 @@ pub(super) fn load_live_and_dry_run_objects(
     {
         loader.map_max_entries(name, capacity);
     }
-    if options.half_open_limit == 0 {
+    if options.max_half_open_flow_growth_per_tick == 0 {
         loader.map_max_entries(table::DROPPED_SYNS.name, 1);
     }
     let (without_dry_run, with_dry_run): (Vec<&MapSpec>, Vec<_>) =

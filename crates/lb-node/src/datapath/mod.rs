@@ -74,5 +74,5 @@ pub use self::{
         attempts::ConnectionAttempt,
         explain::{DryRunResult, ProgTestRunOutput, TestPacket, VethProgram},
     },
-    tether::{TETHER_MOUNT_DIR, create_cluster_membership_netns},
+    tether::{TETHER_MOUNT_DIR, create_netns_for_node_reset_detection},
 };

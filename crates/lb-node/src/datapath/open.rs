@@ -27,7 +27,7 @@ use super::{
     services::apply::CachedMapState,
     stats::traffic::TrafficSamples,
     tether,
-    upgrade::{abi::move_full_size_maps_to_older_abi, conversions::PendingConversions},
+    upgrade::{abi::move_max_capacity_maps_to_older_abi_dir, conversions::PendingConversions},
 };
 
 /// The loaded BPF programs and their maps.
@@ -45,8 +45,8 @@ pub struct Datapath {
     /// The handles to the BPF maps that other threads use, behind a lock so that a resize can replace
     /// them.
     pub(super) current_maps: CurrentMaps,
-    pub(super) mirrors: Mirrors,
-    pub(super) pending_conversions: PendingConversions,
+    pub(super) mirrored_maps: Mirrors,
+    pub(super) pending_map_conversions: PendingConversions,
     pub(super) traffic_samples: TrafficSamples,
     pub(super) cached_map_state: CachedMapState,
     /// The TC hooks to which this agent has attached its own programs.
@@ -56,7 +56,7 @@ pub struct Datapath {
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
     pub(super) capacities: MapCapacities,
-    pub(super) resize: ResizeState,
+    pub(super) map_resize_state: ResizeState,
     _lock: PinDirLock,
 }
 
@@ -75,7 +75,8 @@ impl Datapath {
         create_private_dir(&maps_dir(pin_dir))?;
         create_private_dir(&pin_dir.join(LINKS_DIR))?;
         check_pinned_maps(object, pin_dir)?;
-        let pending_conversions = PendingConversions::find_and_unpin_stale_targets(pin_dir)?;
+        let pending_map_conversions =
+            PendingConversions::find_and_unpin_stale_new_layout_maps(pin_dir)?;
         let maps_are_new = !find_pin(&table::BACKENDS).exists();
         let flow_tables_are_new = !find_pin(&table::FLOWS).exists();
         let unpin_flow_tables =
@@ -95,7 +96,7 @@ impl Datapath {
             unpin_flow_tables()?;
         }
         let (mut ebpf, mut dry_run_ebpf) = loaded?;
-        move_full_size_maps_to_older_abi(pin_dir, &capacities)?;
+        move_max_capacity_maps_to_older_abi_dir(pin_dir, &capacities)?;
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];
@@ -124,15 +125,15 @@ impl Datapath {
             dry_run_ebpf,
             current_maps: CurrentMaps::new(maps.clone()),
             maps,
-            mirrors,
-            pending_conversions,
+            mirrored_maps: mirrors,
+            pending_map_conversions,
             traffic_samples: TrafficSamples::new(),
             cached_map_state,
             own_tc_hooks: BTreeSet::new(),
             interfaces_inherited_without_native_xdp: BTreeSet::new(),
             sk_lookup_link: None,
             capacities,
-            resize: ResizeState::default(),
+            map_resize_state: ResizeState::default(),
             _lock: lock,
         };
         datapath.interfaces_inherited_without_native_xdp =

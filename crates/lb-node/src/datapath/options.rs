@@ -30,7 +30,7 @@ pub struct Options {
     /// The threshold of the SYN flood defence. If the half-open flows of a service grow by this many
     /// within a tick (about a second), a SYN is accepted only when it is retransmitted. 0 disables the
     /// defence.
-    pub half_open_limit: u32,
+    pub max_half_open_flow_growth_per_tick: u32,
     /// Seed of the flow hash and of the Maglev tables. It must be the same on all nodes of the
     /// cluster.
     pub flow_hash_seed: u64,
@@ -98,7 +98,7 @@ impl Default for Options {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
             preallocated_map_groups: [MapGroup::Flows].into(),
-            half_open_limit: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
+            max_half_open_flow_growth_per_tick: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
             flow_hash_seed: lb_common::config::DEFAULT_SEED,
             removed_backend_policy: RemovedBackendPolicy::Reset,
             connection_drain_period: DEFAULT_DRAIN_WINDOW,

@@ -44,7 +44,7 @@ const LOOPBACK_IFINDEX: u32 = 1;
 /// Creates the tether for the agent that uses `pin_dir`, unless it has one. The tether is an empty
 /// network namespace that is mounted in `mount_dir`, and the BPF programs stop serving when it is
 /// unmounted. The calling thread ends up in that namespace.
-pub fn create_cluster_membership_netns(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
+pub fn create_netns_for_node_reset_detection(pin_dir: &Path, mount_dir: &Path) -> Result<()> {
     detach_if_node_left_cluster(pin_dir)?;
     let pin = device_map_pin(pin_dir);
     if pin.exists() {
@@ -52,7 +52,8 @@ pub fn create_cluster_membership_netns(pin_dir: &Path, mount_dir: &Path) -> Resu
     }
     create_private_dir(mount_dir)?;
     let mount_point = mount_dir.join(pin_dir.file_name().unwrap_or_default());
-    enter_mounted_namespace(&mount_point).map_err(DatapathError::from_io_error(&mount_point))?;
+    enter_new_netns_and_bind_mount_it(&mount_point)
+        .map_err(DatapathError::from_io_error(&mount_point))?;
     let devices = create_device_map().map_err(|error| DatapathError::Map {
         map: DEVICE_MAP,
         reason: format_error_chain(&error),
@@ -112,7 +113,7 @@ fn create_device_map() -> Result<DevMap<MapData>, XdpMapError> {
 
 /// Moves this thread into a new network namespace, and bind-mounts the namespace at `mount_point`,
 /// replacing any earlier mount there.
-fn enter_mounted_namespace(mount_point: &Path) -> io::Result<()> {
+fn enter_new_netns_and_bind_mount_it(mount_point: &Path) -> io::Result<()> {
     match umount2(mount_point, MntFlags::MNT_DETACH) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
         Err(errno) => return Err(errno.into()),

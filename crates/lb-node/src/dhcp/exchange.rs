@@ -80,7 +80,7 @@ enum State {
 /// One attempt to acquire or extend a lease.
 pub(super) struct Exchange<'a, F> {
     /// The client's identity and the current transaction ID, which all messages share.
-    template: Request<'a>,
+    request_template: Request<'a>,
     goal: LeaseGoal,
     is_address_acceptable: F,
     state: State,
@@ -91,7 +91,7 @@ pub(super) struct Exchange<'a, F> {
     timeout_at: Instant,
     /// The `Requesting` state for an offer of an address other than the preferred one. It is entered at
     /// the next timeout, unless the preferred address is offered first.
-    fallback_offer_state: Option<State>,
+    requesting_state_for_fallback_offer: Option<State>,
     ignored_offer: Option<Ipv4Addr>,
     /// The error to report if no more replies arrive.
     error_on_timeout: DhcpError,
@@ -118,14 +118,14 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             LeaseGoal::Extend { lease, .. } => State::Rebinding(lease),
         };
         Self {
-            template,
+            request_template: template,
             goal,
             is_address_acceptable: is_acceptable,
             state,
             state_entered_at: now,
             transmission_count: 0,
             timeout_at: now,
-            fallback_offer_state: None,
+            requesting_state_for_fallback_offer: None,
             ignored_offer: None,
             error_on_timeout: DhcpError::Timeout,
             outcome: None,
@@ -151,7 +151,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
             );
         }
         match (
-            self.fallback_offer_state.take(),
+            self.requesting_state_for_fallback_offer.take(),
             self.state,
             self.transmission_count,
         ) {
@@ -171,7 +171,8 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
 
     /// Handles a UDP payload that arrived from `sender`.
     pub(super) fn handle_reply(&mut self, payload: &[u8], sender: Ipv4Addr, now: Instant) {
-        let reply = Reply::parse(payload).filter(|reply| reply.is_answer_to(&self.template));
+        let reply =
+            Reply::parse(payload).filter(|reply| reply.is_answer_to(&self.request_template));
         let Some(reply) = reply else { return };
         let server = reply.server.unwrap_or(sender);
         let (address, own_server) = match self.state {
@@ -235,7 +236,9 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
                 match preferred.is_none_or(|preferred| preferred == offered) {
                     true => self.enter_state(requesting, now),
                     false => {
-                        self.fallback_offer_state = self.fallback_offer_state.or(Some(requesting));
+                        self.requesting_state_for_fallback_offer = self
+                            .requesting_state_for_fallback_offer
+                            .or(Some(requesting));
                     }
                 }
             }
@@ -245,12 +248,13 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
     fn enter_state(&mut self, state: State, now: Instant) {
         if state == State::Selecting {
             // Late replies to the previous transaction must not match the new one.
-            self.template.transaction_id = self.template.transaction_id.wrapping_add(1);
+            self.request_template.transaction_id =
+                self.request_template.transaction_id.wrapping_add(1);
         }
         (
             self.state,
             self.transmission_count,
-            self.fallback_offer_state,
+            self.requesting_state_for_fallback_offer,
         ) = (state, 0, None);
         (self.state_entered_at, self.timeout_at) = (now, now);
     }
@@ -266,7 +270,7 @@ impl<'a, F: Fn(Ipv4Addr) -> bool> Exchange<'a, F> {
     fn build_send_action(&self) -> Action<'a> {
         let mut request = Request {
             message_type: REQUEST,
-            ..self.template
+            ..self.request_template
         };
         let mut unicast_server = None;
         match self.state {

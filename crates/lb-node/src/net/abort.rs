@@ -22,7 +22,7 @@ use rtnetlink::{
     sys::protocols::NETLINK_SOCK_DIAG,
 };
 
-use super::{blocking_request::send_blocking_request, forged_segments::reset_own_connections};
+use super::{blocking_request::send_blocking_request, forged_segments::reset_host_tcp_connections};
 
 /// The netlink message type from linux/sock_diag.h.
 const SOCK_DESTROY: u16 = 21;
@@ -63,14 +63,16 @@ pub fn abort_sockets(
         };
         let dump = SockDiagMessageWithAttributes {
             message: build_request(any_socket),
-            attributes: storage.map(encode_storage_request).unwrap_or_default(),
+            attributes: storage
+                .map(encode_bpf_sk_storage_request)
+                .unwrap_or_default(),
         };
         for response in send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_DUMP, dump)?
         {
             let SockDiagMessage::InetResponse(response) = response.message else {
                 continue;
             };
-            let value = find_storage_value(&response);
+            let value = find_bpf_sk_storage_value(&response);
             let id = response.header.socket_id;
             let peer = SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
             if !should_abort(peer, value.as_deref()) {
@@ -86,11 +88,11 @@ pub fn abort_sockets(
             }
         }
     }
-    Ok(count + reset_own_connections(&indestructible)?)
+    Ok(count + reset_host_tcp_connections(&indestructible)?)
 }
 
 /// Encodes the attribute that asks a dump for each socket's value in the map `storage`.
-fn encode_storage_request(storage: BorrowedFd<'_>) -> Vec<u8> {
+fn encode_bpf_sk_storage_request(storage: BorrowedFd<'_>) -> Vec<u8> {
     let encode = |kind, value| {
         let attribute = DefaultNla::new(kind, value);
         let mut bytes = vec![0; attribute.buffer_len()];
@@ -102,7 +104,7 @@ fn encode_storage_request(storage: BorrowedFd<'_>) -> Vec<u8> {
     encode(INET_DIAG_REQ_SK_BPF_STORAGES | NLA_F_NESTED, map)
 }
 
-fn find_storage_value(response: &InetResponse) -> Option<Vec<u8>> {
+fn find_bpf_sk_storage_value(response: &InetResponse) -> Option<Vec<u8>> {
     let mut attributes = response.nlas.iter();
     let storages =
         attributes.find(|nla| nla.kind() & NLA_TYPE_MASK == INET_DIAG_SK_BPF_STORAGES)?;

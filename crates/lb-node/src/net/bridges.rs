@@ -23,7 +23,7 @@ impl NetlinkClient {
     /// # Errors
     ///
     /// Fails if the kernel does not answer.
-    pub async fn find_bridge_ports(
+    pub async fn find_bridge_ports_of_attached_interfaces(
         &self,
         snapshot: &NetworkSnapshot,
         attached: &BTreeSet<u32>,
@@ -32,7 +32,9 @@ impl NetlinkClient {
             true => self.dump_bridge_vlans().await?,
             false => BridgeVlans::new(),
         };
-        Ok(select_bridge_ports(snapshot, attached, &vlans))
+        Ok(select_bridge_ports_of_attached_interfaces(
+            snapshot, attached, &vlans,
+        ))
     }
 
     async fn dump_bridge_vlans(&self) -> Result<BridgeVlans> {
@@ -60,13 +62,13 @@ impl NetlinkClient {
     }
 }
 
-fn select_bridge_ports(
+fn select_bridge_ports_of_attached_interfaces(
     snapshot: &NetworkSnapshot,
     attached: &BTreeSet<u32>,
     vlans: &BridgeVlans,
 ) -> BTreeMap<u32, BridgePort> {
     let ports = snapshot.links.values().filter_map(|port| {
-        let interface = find_receiving_interface(snapshot, port, vlans)?;
+        let interface = find_interface_receiving_untagged_frames(snapshot, port, vlans)?;
         let entry = BridgePort::new(interface.index, interface.mac?.0);
         (attached.contains(&interface.index) && !attached.contains(&port.index))
             .then_some((port.index, entry))
@@ -76,7 +78,7 @@ fn select_bridge_ports(
 
 /// Returns the interface on which the host receives the untagged frames of a bridge port: the bridge,
 /// or the VLAN device for the port's PVID if the bridge tags that VLAN.
-fn find_receiving_interface<'a>(
+fn find_interface_receiving_untagged_frames<'a>(
     snapshot: &'a NetworkSnapshot,
     port: &Link,
     vlans: &BridgeVlans,
@@ -151,7 +153,11 @@ mod tests {
         let vlans = port_vlans
             .chain([(BRIDGE, vec![native(1), tagged])])
             .collect();
-        let ports = select_bridge_ports(&snapshot, &attached.iter().copied().collect(), &vlans);
+        let ports = select_bridge_ports_of_attached_interfaces(
+            &snapshot,
+            &attached.iter().copied().collect(),
+            &vlans,
+        );
         ports
             .into_iter()
             .map(|(index, port)| (index, port.untagged_frames_ifindex))

@@ -23,7 +23,7 @@ use super::{
     conntrack::{
         CTA_IP_DST, CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_TIMEOUT,
         CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
-        prepare_conntrack_for_bypass, remove_conntrack_entry,
+        relax_conntrack_window_checks_and_timeout, remove_conntrack_entry,
     },
     conntrack_limits::is_conntrack_in_use,
 };
@@ -97,7 +97,7 @@ pub fn for_each_conntrack_entry(mut visit: impl FnMut(Connection)) -> io::Result
 /// # Errors
 ///
 /// Fails if the kernel refuses the dump, or rejects a change.
-pub fn prepare_conntrack_for_bridge_bypass(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
+pub fn relax_conntrack_for_bridged_connections(vips: &BTreeSet<IpAddr>) -> io::Result<()> {
     let mut requests = Vec::new();
     for_each_conntrack_entry(
         |Connection {
@@ -110,7 +110,9 @@ pub fn prepare_conntrack_for_bridge_bypass(vips: &BTreeSet<IpAddr>) -> io::Resul
             }
         },
     )?;
-    requests.iter().try_for_each(prepare_conntrack_for_bypass)
+    requests
+        .iter()
+        .try_for_each(relax_conntrack_window_checks_and_timeout)
 }
 
 /// Removes the conntrack entries of the UDP flows that this host has masqueraded on their way to

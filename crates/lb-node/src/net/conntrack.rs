@@ -51,7 +51,7 @@ const BE_LIBERAL_FLAGS: [u8; 2] = [8, 8];
 /// # Errors
 ///
 /// Fails if the kernel rejects a change.
-pub fn prepare_conntrack_for_bypass(request: &Tuple) -> io::Result<()> {
+pub fn relax_conntrack_window_checks_and_timeout(request: &Tuple) -> io::Result<()> {
     if !is_conntrack_in_use()? {
         return Ok(());
     }

@@ -70,7 +70,7 @@ pub struct NetworkChanges {
 pub struct NetlinkEvents {
     socket: TokioSocket,
     /// A duplicate of `socket`, through which `route_watch` replaces the socket filter.
-    _filter_handle: Arc<socket2::Socket>,
+    _socket_for_filter_updates: Arc<socket2::Socket>,
     route_watch: RouteWatch,
     buffer: Vec<u8>,
     /// The changes received but not yet returned, and the time at which to return them.
@@ -123,7 +123,7 @@ impl NetworkChanges {
             let change = Self::from_message_type(message.message_type());
             let is_unwatched_route = matches!(message.message_type(), RTM_NEWROUTE | RTM_DELROUTE)
                 && parse_route_prefix(message.payload())
-                    .is_some_and(|prefix| !route_watch.has_destination_in(prefix));
+                    .is_some_and(|prefix| !route_watch.has_watched_destination_in_prefix(prefix));
             // A floating address is renewed periodically, and is in no snapshot.
             let is_renewal = message.message_type() == RTM_NEWADDR
                 && is_floating_address_payload(message.payload());
@@ -194,7 +194,7 @@ impl NetlinkEvents {
             .map_err(NetError::Socket)?;
         Ok(Self {
             socket,
-            _filter_handle: filter_handle,
+            _socket_for_filter_updates: filter_handle,
             route_watch,
             buffer: Vec::with_capacity(MAX_DATAGRAM_LEN),
             pending_batch: None,

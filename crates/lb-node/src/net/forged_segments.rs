@@ -48,7 +48,7 @@ pub fn provoke_challenge_acks(flows: &[Tuple]) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails without `CAP_NET_RAW`.
-pub fn reset_own_connections(connections: &[(SocketAddr, SocketAddr)]) -> io::Result<usize> {
+pub fn reset_host_tcp_connections(connections: &[(SocketAddr, SocketAddr)]) -> io::Result<usize> {
     let mut clients_by_server: BTreeMap<SocketAddr, Vec<SocketAddr>> = BTreeMap::new();
     for &(client, server) in connections {
         clients_by_server.entry(server).or_default().push(client);

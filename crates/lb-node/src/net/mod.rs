@@ -54,20 +54,20 @@ pub use self::{
     abort::abort_sockets,
     connections::{
         Connection, for_each_conntrack_entry, for_each_socket_connection,
-        prepare_conntrack_for_bridge_bypass, remove_masqueraded_udp_entries,
+        relax_conntrack_for_bridged_connections, remove_masqueraded_udp_entries,
     },
-    conntrack::{insert_conntrack_entry, prepare_conntrack_for_bypass},
+    conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
     error::NetError,
     events::{NetlinkEvents, NetworkChanges},
     floating::FloatingAddress,
-    forged_segments::{provoke_challenge_acks, reset_own_connections},
+    forged_segments::{provoke_challenge_acks, reset_host_tcp_connections},
     mac::Mac,
     neighbour::NeighbourResolution,
     nftables::has_nftables_rules,
     node_veth::{
-        AliasRoute, configure_node_veth, delete_alias_routes, delete_node_veth, find_node_veth,
-        install_alias_and_hairpin_routes,
+        FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
+        find_node_veth, install_frontend_alias_and_hairpin_routes,
     },
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
@@ -119,13 +119,13 @@ fn query_link_message(ifindex: u32) -> std::io::Result<Option<LinkMessage>> {
 #[derive(Clone)]
 pub struct NetlinkClient {
     connection: Arc<RetryingConnection>,
-    route_lookups: Arc<Mutex<RouteLookupSocket>>,
+    route_lookup_socket: Arc<Mutex<RouteLookupSocket>>,
     route_watch: RouteWatch,
 }
 
 /// A qdisc that holds TC filters. An interface has at most one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FilterQdisc {
+pub enum TcFilterQdisc {
     /// Holds filters for both directions.
     Clsact,
     /// Holds filters for incoming packets only.
@@ -144,7 +144,7 @@ impl NetlinkClient {
     pub fn open() -> Result<Self> {
         Ok(Self {
             connection: Arc::new(RetryingConnection::open()?),
-            route_lookups: Arc::new(Mutex::new(RouteLookupSocket::open()?)),
+            route_lookup_socket: Arc::new(Mutex::new(RouteLookupSocket::open()?)),
             route_watch: RouteWatch::default(),
         })
     }
@@ -226,21 +226,21 @@ impl NetlinkClient {
     /// # Errors
     ///
     /// Fails if the kernel does not answer.
-    pub async fn filter_qdiscs(&self) -> Result<BTreeMap<u32, FilterQdisc>> {
+    pub async fn tc_filter_qdisc_by_ifindex(&self) -> Result<BTreeMap<u32, TcFilterQdisc>> {
         let qdiscs = self
             .connection
             .dump("queues", |handle| handle.qdisc().get().execute())
             .await?;
         let parse_kind = |attribute: &TcAttribute| match attribute {
-            TcAttribute::Kind(kind) if kind == "clsact" => Some(FilterQdisc::Clsact),
-            TcAttribute::Kind(kind) if kind == "ingress" => Some(FilterQdisc::Ingress),
+            TcAttribute::Kind(kind) if kind == "clsact" => Some(TcFilterQdisc::Clsact),
+            TcAttribute::Kind(kind) if kind == "ingress" => Some(TcFilterQdisc::Ingress),
             _ => None,
         };
-        let by_interface = qdiscs.into_iter().filter_map(|qdisc| {
+        let activity_by_interface = qdiscs.into_iter().filter_map(|qdisc| {
             let kind = qdisc.attributes.iter().find_map(parse_kind)?;
             Some((qdisc.header.index as u32, kind))
         });
-        Ok(by_interface.collect())
+        Ok(activity_by_interface.collect())
     }
 
     /// Returns the source prefixes that policy routing rules match on.
@@ -304,7 +304,7 @@ impl NetlinkClient {
         // The lookups never wait, so a long series must let other tasks run.
         tokio::task::coop::consume_budget().await;
         self.watch_routes_to(destinations)?;
-        let socket = self.route_lookups.lock();
+        let socket = self.route_lookup_socket.lock();
         let mut socket = socket.unwrap_or_else(PoisonError::into_inner);
         socket.look_up(destinations, flags)
     }

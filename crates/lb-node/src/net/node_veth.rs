@@ -9,8 +9,8 @@ use std::{
 use lb_common::{
     Family,
     internal::{
-        ALIAS_HOST_BITS, LOOPBACK_IFINDEX, NODE_VETH_MAC, NodeVeth, alias_prefix,
-        node_hairpin_source,
+        ALIAS_HOST_BITS, HostTrafficVethPair, LOOPBACK_IFINDEX, NODE_VETH_MAC,
+        frontend_alias_prefix, snat_addr_for_host_process_flows,
     },
 };
 use nix::{
@@ -49,7 +49,7 @@ const LOOSE_REVERSE_PATH_FILTER: i32 = 2;
 /// The settings of the route to one family's aliases: the addresses that the node's own sockets use in
 /// place of frontend addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AliasRoute {
+pub struct FrontendAliasRoute {
     /// The source address of the node's packets.
     pub source: IpAddr,
     /// The route's MTU: the size of the largest packet that can reach every backend.
@@ -63,8 +63,8 @@ pub(super) fn is_node_veth_name(name: &str) -> bool {
 
 /// Returns the interface indices of Naru's veth pair for the node's own processes, if it exists in this
 /// network namespace.
-pub fn find_node_veth() -> Option<NodeVeth> {
-    Some(NodeVeth {
+pub fn find_node_veth() -> Option<HostTrafficVethPair> {
+    Some(HostTrafficVethPair {
         host_stack_end_ifindex: if_nametoindex(STACK_END).ok()?,
         nat_end_ifindex: if_nametoindex(TRANSLATING_END).ok()?,
     })
@@ -76,7 +76,7 @@ pub fn find_node_veth() -> Option<NodeVeth> {
 /// # Errors
 ///
 /// Fails if the kernel rejects a request, for example because it has no veth driver.
-pub fn configure_node_veth() -> io::Result<NodeVeth> {
+pub fn configure_node_veth() -> io::Result<HostTrafficVethPair> {
     if find_node_veth().is_none() {
         create_veth_pair()?;
     }
@@ -110,7 +110,7 @@ pub fn configure_node_veth() -> io::Result<NodeVeth> {
 /// # Errors
 ///
 /// Fails if the kernel rejects the request.
-pub fn delete_node_veth(veth: NodeVeth) -> io::Result<()> {
+pub fn delete_node_veth(veth: HostTrafficVethPair) -> io::Result<()> {
     let link = LinkUnspec::new_with_index(veth.host_stack_end_ifindex).build();
     send_route_request(0, RouteNetlinkMessage::DelLink(link))
 }
@@ -138,14 +138,17 @@ fn create_veth_pair() -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the kernel rejects a request.
-pub fn install_alias_and_hairpin_routes(route: &AliasRoute, veth: NodeVeth) -> io::Result<()> {
+pub fn install_frontend_alias_and_hairpin_routes(
+    route: &FrontendAliasRoute,
+    veth: HostTrafficVethPair,
+) -> io::Result<()> {
     let family = Family::of(route.source);
     let to_hairpin_source = build_route(
-        node_hairpin_source(family).to_ip(),
+        snat_addr_for_host_process_flows(family).to_ip(),
         0,
         veth.host_stack_end_ifindex,
     )?;
-    for builder in [to_hairpin_source, build_route_to_aliases(family)?] {
+    for builder in [to_hairpin_source, build_route_to_frontend_aliases(family)?] {
         let builder = builder.pref_source(route.source);
         let mut message = builder.map_err(io::Error::other)?.build();
         let metrics = RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]);
@@ -164,9 +167,10 @@ pub fn install_alias_and_hairpin_routes(route: &AliasRoute, veth: NodeVeth) -> i
 /// # Errors
 ///
 /// Fails if the kernel rejects a request.
-pub fn delete_alias_routes() -> io::Result<()> {
+pub fn delete_frontend_alias_routes() -> io::Result<()> {
     for family in [Family::V4, Family::V6] {
-        let message = RouteNetlinkMessage::DelRoute(build_route_to_aliases(family)?.build());
+        let message =
+            RouteNetlinkMessage::DelRoute(build_route_to_frontend_aliases(family)?.build());
         if let Err(error) = send_route_request(0, message)
             && !matches!(
                 error.raw_os_error(),
@@ -179,9 +183,9 @@ pub fn delete_alias_routes() -> io::Result<()> {
     Ok(())
 }
 
-fn build_route_to_aliases(family: Family) -> io::Result<RouteMessageBuilder<IpAddr>> {
+fn build_route_to_frontend_aliases(family: Family) -> io::Result<RouteMessageBuilder<IpAddr>> {
     let route = build_route(
-        alias_prefix(family).to_ip(),
+        frontend_alias_prefix(family).to_ip(),
         ALIAS_HOST_BITS,
         LOOPBACK_IFINDEX,
     )?;

@@ -83,7 +83,7 @@ impl RouteWatch {
     }
 
     /// Whether a route for `prefix` can change the route to a watched destination.
-    pub(super) fn has_destination_in(&self, prefix: IpNet) -> bool {
+    pub(super) fn has_watched_destination_in_prefix(&self, prefix: IpNet) -> bool {
         let addresses = prefix.network()..=prefix.broadcast();
         self.lock().destinations.range(addresses).next().is_some()
     }
@@ -196,7 +196,7 @@ mod tests {
             for &ip in batches.iter().flatten() {
                 let word = first_32_bits(ip);
                 prop_assert!(ranges.iter().any(|range| (range.0..=range.1).contains(&word)));
-                prop_assert!(watch.has_destination_in(IpNet::new(ip, 20).unwrap()));
+                prop_assert!(watch.has_watched_destination_in_prefix(IpNet::new(ip, 20).unwrap()));
             }
         }
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{DeviceFacts, InterfacePrefixes, NodeFacts, Snat, ipv6_prefix};
+use lb_model::{DeviceFacts, InterfacePrefixes, NodeFacts, Snat, ipv6_slash64_prefix};
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
@@ -72,7 +72,7 @@ pub struct Link {
     pub is_pod_interface_type: bool,
     /// Whether the interface has a qdisc other than `noqueue`, whose ordering or rate limit someone
     /// may rely on.
-    pub has_qdisc: bool,
+    pub has_qdisc_other_than_noqueue: bool,
     /// Whether this is a VXLAN device without learning or a default remote, so that its peers are
     /// configured one by one.
     pub is_vxlan_with_static_peers: bool,
@@ -218,13 +218,14 @@ impl NetworkSnapshot {
             .links
             .values()
             .map(|link| (link.name.clone(), Vec::new()));
-        let mut by_interface: InterfacePrefixes = names.collect();
+        let mut activity_by_interface: InterfacePrefixes = names.collect();
         let mut addresses: Vec<_> = self
             .addresses
             .iter()
             .filter(|address| address.global)
             .collect();
-        let is_unique_local = |ip| ipv6_prefix(ip).is_some_and(|prefix| prefix.is_unique_local());
+        let is_unique_local =
+            |ip| ipv6_slash64_prefix(ip).is_some_and(|prefix| prefix.is_unique_local());
         addresses.sort_by_key(|address| {
             (
                 is_unique_local(address.addr),
@@ -234,16 +235,16 @@ impl NetworkSnapshot {
             )
         });
         for address in addresses {
-            if let Some(prefix) = ipv6_prefix(address.addr)
+            if let Some(prefix) = ipv6_slash64_prefix(address.addr)
                 && let Some(link) = self.links.get(&address.interface)
-                && let Some(prefixes) = by_interface
+                && let Some(prefixes) = activity_by_interface
                     .get_mut(&link.name)
                     .filter(|prefixes| !prefixes.contains(&prefix))
             {
                 prefixes.push(prefix);
             }
         }
-        by_interface
+        activity_by_interface
     }
 
     /// Returns the addresses of each VRF, by name, as (interface index, address). Each interface
@@ -257,14 +258,17 @@ impl NetworkSnapshot {
             let is_member =
                 |link: &&Link| link.index == vrf.index || link.master == Some(vrf.index);
             let members = self.links.values().filter(is_member).map(|link| link.index);
-            (vrf.name.clone(), self.preferred_addresses(members))
+            (vrf.name.clone(), self.preferred_source_addresses(members))
         });
         vrfs.collect()
     }
 
     /// Returns the preferred IPv4 and IPv6 address of each of `interfaces`, as (interface index,
     /// address).
-    pub fn preferred_addresses(&self, interfaces: impl Iterator<Item = u32>) -> Vec<(u32, IpAddr)> {
+    pub fn preferred_source_addresses(
+        &self,
+        interfaces: impl Iterator<Item = u32>,
+    ) -> Vec<(u32, IpAddr)> {
         let addresses = interfaces.flat_map(|index| {
             let for_family = move |ipv6| Some((index, self.preferred_source_address(index, ipv6)?));
             [for_family(false), for_family(true)]
@@ -382,7 +386,7 @@ impl From<LinkMessage> for Link {
         for attribute in message.attributes {
             match attribute {
                 LinkAttribute::LinkNetNsId(_) => peer_in_other_netns = true,
-                LinkAttribute::Qdisc(name) => link.has_qdisc = name != "noqueue",
+                LinkAttribute::Qdisc(name) => link.has_qdisc_other_than_noqueue = name != "noqueue",
                 LinkAttribute::IfName(name) => link.name = name,
                 LinkAttribute::Mtu(mtu) => link.mtu = mtu,
                 LinkAttribute::Controller(index) if index != 0 => link.master = Some(index),

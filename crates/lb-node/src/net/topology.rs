@@ -88,7 +88,7 @@ impl NetworkSnapshot {
     /// Returns the indices of the interfaces that have a global address and lead to no pod, such as a
     /// VPN, a network card, or a bridge of virtual machines. A bridge without ports is left out,
     /// because it may be waiting for its first pod.
-    pub fn list_addressed_interfaces_without_pods(&self) -> impl Iterator<Item = u32> {
+    pub fn list_non_pod_interfaces_with_address(&self) -> impl Iterator<Item = u32> {
         let addresses = self.addresses.iter().filter(|address| address.global);
         let addressed: BTreeSet<u32> = addresses.map(|address| address.interface).collect();
         let has_only_podless_ports = |bridge: &Link| {
@@ -206,7 +206,7 @@ mod tests {
             });
             let links: Vec<Link> = ports.chain([link(kind)]).collect();
             snapshot(&links, &["10.0.0.1/24"])
-                .list_addressed_interfaces_without_pods()
+                .list_non_pod_interfaces_with_address()
                 .eq([INDEX])
         };
         assert!(is_podless(Other, &[]) && is_podless(TapOrNetkit, &[]));

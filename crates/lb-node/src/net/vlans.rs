@@ -8,7 +8,7 @@ impl NetworkSnapshot {
     /// Returns the VLANs whose frames reach one of `interfaces`, each as the parent's index and the
     /// VLAN ID. A VLAN counts if its device is one of `interfaces`, or is a lower device of one, such
     /// as a port of a bridge or bond.
-    pub fn find_vlans_leading_to(
+    pub fn find_vlans_at_or_below_interfaces(
         &self,
         interfaces: impl Iterator<Item = u32>,
     ) -> BTreeSet<(u32, u16)> {
@@ -86,7 +86,9 @@ mod tests {
 
     #[test]
     fn vlans_are_found_below_bridges_and_other_vlans() {
-        let find = |index| Vec::from_iter(snapshot().find_vlans_leading_to([index].into_iter()));
+        let find = |index| {
+            Vec::from_iter(snapshot().find_vlans_at_or_below_interfaces([index].into_iter()))
+        };
         assert_eq!(find(CARD), []);
         assert_eq!(find(VLAN_10), [(CARD, 10)]);
         assert_eq!(find(BRIDGE_ON_VLAN_20), [(CARD, 20)]);

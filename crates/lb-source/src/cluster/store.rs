@@ -38,7 +38,7 @@ pub(crate) struct ObjectStore {
     pub(super) services: ObjectTable<Service>,
     /// Endpoints objects, read only from manifests. A cluster mirrors them into EndpointSlices.
     endpoints: ObjectTable<Endpoints>,
-    pub(super) slices: ObjectTable<CompactEndpointSlice>,
+    pub(super) endpoint_slices: ObjectTable<CompactEndpointSlice>,
     pub(super) nodes: ObjectTable<Node>,
     pub(super) namespaces: ObjectTable<Namespace>,
     pub(super) pools: ObjectTable<IpAddressPool>,
@@ -87,7 +87,7 @@ macro_rules! for_each_table {
     ($store:expr, $table:ident => $work:expr) => {
         for_each_table!(
             $store, $table => $work,
-            services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
+            services endpoints endpoint_slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements
             communities bfd_profiles bgp_password_secrets legacy_metallb_configs gateway_classes gateways tcp_routes udp_routes reference_grants
         )
     };
@@ -142,7 +142,8 @@ impl ObjectStore {
         self.services.replace_all(&objects.services, &mut warnings);
         self.endpoints
             .replace_all(&objects.endpoints, &mut warnings);
-        self.slices.replace_all(&objects.slices, &mut warnings);
+        self.endpoint_slices
+            .replace_all(&objects.slices, &mut warnings);
         self.nodes.replace_all(&objects.nodes, &mut warnings);
         self.namespaces
             .replace_all(&objects.namespaces, &mut warnings);
@@ -246,11 +247,15 @@ impl ObjectStore {
         let mut changed_kinds = 0;
         for_each_table!(&*self, table => changed_kinds += usize::from(table.has_changed));
         // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
-        let is_slice = |label: &String| label.starts_with(&*self.slices.kind_name());
-        if changed_kinds > usize::from(self.slices.has_changed) || fallbacks.keys().any(is_slice) {
+        let is_slice = |label: &String| label.starts_with(&*self.endpoint_slices.kind_name());
+        if changed_kinds > usize::from(self.endpoint_slices.has_changed)
+            || fallbacks.keys().any(is_slice)
+        {
             return None;
         }
-        let (previous, changed) = self.slices.list_last_valid_and_current_versions()?;
+        let (previous, changed) = self
+            .endpoint_slices
+            .list_last_valid_and_current_versions()?;
         for slice in previous.iter().chain(&changed) {
             let service = slice.object.service.as_ref()?;
             if fallbacks.contains_key(&format_kind_and_name::<Service>(service)) {
@@ -391,7 +396,10 @@ impl ObjectStore {
         if rival.is_empty() || object == rival {
             return object;
         }
-        let age_order = match (self.last_modified(&object), self.last_modified(&rival)) {
+        let age_order = match (
+            self.last_spec_change_time(&object),
+            self.last_spec_change_time(&rival),
+        ) {
             (Some(object), Some(rival)) => rival.cmp(object),
             _ => Ordering::Equal,
         };
@@ -483,7 +491,7 @@ impl ObjectStore {
         KubernetesObjects {
             services: self.services.valid_objects_and_fallbacks(fallbacks),
             endpoints: self.endpoints.valid_objects_and_fallbacks(fallbacks),
-            slices: self.slices.valid_objects_and_fallbacks(fallbacks),
+            slices: self.endpoint_slices.valid_objects_and_fallbacks(fallbacks),
             nodes: self.nodes.valid_objects_and_fallbacks(fallbacks),
             namespaces: self.namespaces.valid_objects_and_fallbacks(fallbacks),
             pools: self.pools.valid_objects_and_fallbacks(fallbacks),
@@ -528,9 +536,9 @@ impl ObjectStore {
         result
     }
 
-    fn last_modified(&self, label: &str) -> Option<&Time> {
+    fn last_spec_change_time(&self, label: &str) -> Option<&Time> {
         let mut time = None;
-        for_each_table!(self, table => time = time.or(table.last_modified(label)));
+        for_each_table!(self, table => time = time.or(table.last_spec_change_time(label)));
         time
     }
 }

@@ -42,12 +42,12 @@ pub(super) struct ObjectTable<T> {
     /// that the object has no valid version.
     last_valid_versions: BTreeMap<ObjectKey, Option<Arc<WithOrigin<T>>>>,
     /// The objects received so far from a list request that is still in progress.
-    objects_of_unfinished_list: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
+    objects_of_list_request_in_progress: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
     /// The error message for each object whose current version cannot be decoded. `objects` keeps the
     /// previous version of such an object, if there is one.
     decode_errors: BTreeMap<ObjectKey, String>,
     /// The errors of the undecodable objects received so far from a list request that is still in progress.
-    decode_errors_of_unfinished_list: BTreeMap<ObjectKey, String>,
+    decode_errors_of_list_request_in_progress: BTreeMap<ObjectKey, String>,
     /// Whether the initial list has completed.
     pub(super) synced: bool,
     /// The current error of the watch, if it is failing.
@@ -57,7 +57,7 @@ pub(super) struct ObjectTable<T> {
 /// An event or an error from the watch of one kind.
 pub(super) type WatchResult<T> = Result<Event<KeyedObject<T>>, watcher::Error>;
 
-type Objects<T> = Vec<Arc<WithOrigin<T>>>;
+type ObjectsWithOrigin<T> = Vec<Arc<WithOrigin<T>>>;
 
 /// An object paired with its namespace and name.
 pub(super) type KeyedObject<T> = (ObjectKey, Arc<WithOrigin<T>>);
@@ -88,9 +88,9 @@ impl<T> Default for ObjectTable<T> {
             objects: BTreeMap::new(),
             copies_without_invalid_fields: BTreeMap::new(),
             last_valid_versions: BTreeMap::new(),
-            objects_of_unfinished_list: BTreeMap::new(),
+            objects_of_list_request_in_progress: BTreeMap::new(),
             decode_errors: BTreeMap::new(),
-            decode_errors_of_unfinished_list: BTreeMap::new(),
+            decode_errors_of_list_request_in_progress: BTreeMap::new(),
             synced: false,
             watch_error: None,
         }
@@ -112,8 +112,8 @@ impl<T: KubeObject> ObjectTable<T> {
         let _ = self.apply_event(Ok(Event::Init));
         for object in objects {
             let key = object.object.key();
-            let Some(first) = self.objects_of_unfinished_list.get_mut(&key) else {
-                self.objects_of_unfinished_list
+            let Some(first) = self.objects_of_list_request_in_progress.get_mut(&key) else {
+                self.objects_of_list_request_in_progress
                     .insert(key, Arc::clone(object));
                 continue;
             };
@@ -148,17 +148,19 @@ impl<T: KubeObject> ObjectTable<T> {
         let event = match event {
             Err(error) => return self.apply_event(Err(error)),
             Ok(Event::Init) => {
-                self.decode_errors_of_unfinished_list.clear();
+                self.decode_errors_of_list_request_in_progress.clear();
                 Some(Event::Init)
             }
             Ok(Event::InitApply(Ok(object))) => Some(Event::InitApply(object)),
             Ok(Event::InitApply(Err((key, error)))) => {
                 let previous = stored(&key);
-                self.decode_errors_of_unfinished_list.insert(key, error);
+                self.decode_errors_of_list_request_in_progress
+                    .insert(key, error);
                 previous.map(Event::InitApply)
             }
             Ok(Event::InitDone) => {
-                self.decode_errors = std::mem::take(&mut self.decode_errors_of_unfinished_list);
+                self.decode_errors =
+                    std::mem::take(&mut self.decode_errors_of_list_request_in_progress);
                 Some(Event::InitDone)
             }
             Ok(Event::Apply(Ok(object))) => {
@@ -200,13 +202,14 @@ impl<T: KubeObject> ObjectTable<T> {
     /// changed.
     pub(super) fn apply_event(&mut self, event: WatchResult<T>) -> bool {
         match event {
-            Ok(Event::Init) => self.objects_of_unfinished_list.clear(),
+            Ok(Event::Init) => self.objects_of_list_request_in_progress.clear(),
             Ok(Event::InitApply((name, object))) => {
-                self.objects_of_unfinished_list.insert(name, object);
+                self.objects_of_list_request_in_progress
+                    .insert(name, object);
             }
             Ok(Event::InitDone) => {
                 let before = std::mem::take(&mut self.objects);
-                self.objects = std::mem::take(&mut self.objects_of_unfinished_list);
+                self.objects = std::mem::take(&mut self.objects_of_list_request_in_progress);
                 for name in self.objects.keys().filter(|key| !before.contains_key(key)) {
                     self.last_valid_versions.entry(name.clone()).or_insert(None);
                 }
@@ -279,7 +282,9 @@ impl<T: KubeObject> ObjectTable<T> {
     /// Returns two lists for the objects that have changed since they last passed validation: their last
     /// valid versions, and their current versions. Returns `None` if such an object has no valid version or
     /// was deleted.
-    pub(super) fn list_last_valid_and_current_versions(&self) -> Option<(Objects<T>, Objects<T>)> {
+    pub(super) fn list_last_valid_and_current_versions(
+        &self,
+    ) -> Option<(ObjectsWithOrigin<T>, ObjectsWithOrigin<T>)> {
         let versions = self.last_valid_versions.iter();
         versions
             .map(|(key, last_valid)| {
@@ -308,7 +313,7 @@ impl<T: KubeObject> ObjectTable<T> {
     pub(super) fn valid_objects_and_fallbacks(
         &self,
         fallbacks: &FallbacksByObjectName,
-    ) -> Objects<T> {
+    ) -> ObjectsWithOrigin<T> {
         let objects = self.objects.iter();
         let effective = objects
             .filter_map(|(name, object)| self.current_or_fallback_version(name, object, fallbacks));
@@ -387,7 +392,7 @@ impl<T: KubeObject> ObjectTable<T> {
 
     /// Returns the time of the last spec change of the object named by `label`
     /// (`Kind namespace/name`).
-    pub(super) fn last_modified(&self, label: &str) -> Option<&Time> {
+    pub(super) fn last_spec_change_time(&self, label: &str) -> Option<&Time> {
         self.find_by_display_name(label)?.1.object.last_modified()
     }
 

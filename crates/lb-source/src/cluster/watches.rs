@@ -79,7 +79,7 @@ pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange
         watch_cluster_wide(
             context,
             &slices,
-            |store| &mut store.slices,
+            |store| &mut store.endpoint_slices,
             EndpointSlice::into,
         ),
         watch_cluster_wide(
@@ -138,11 +138,11 @@ pub(super) fn watch_all_kinds(client: &Client) -> impl Stream<Item = StoreChange
             |store| &mut store.legacy_metallb_configs,
             ConfigMap::into,
         ),
-        watch_gateway_kind(context, &unfiltered, |store| &mut store.gateway_classes),
-        watch_gateway_kind(context, &unfiltered, |store| &mut store.gateways),
-        watch_gateway_kind(context, &unfiltered, |store| &mut store.tcp_routes),
-        watch_gateway_kind(context, &unfiltered, |store| &mut store.udp_routes),
-        watch_gateway_kind(context, &unfiltered, |store| &mut store.reference_grants),
+        watch_gateway_api_kind(context, &unfiltered, |store| &mut store.gateway_classes),
+        watch_gateway_api_kind(context, &unfiltered, |store| &mut store.gateways),
+        watch_gateway_api_kind(context, &unfiltered, |store| &mut store.tcp_routes),
+        watch_gateway_api_kind(context, &unfiltered, |store| &mut store.udp_routes),
+        watch_gateway_api_kind(context, &unfiltered, |store| &mut store.reference_grants),
     ])
 }
 
@@ -256,7 +256,7 @@ where
 }
 
 /// Watches one Gateway API kind, in version `v1` or in the older version that the CRD serves.
-fn watch_gateway_kind<S>(
+fn watch_gateway_api_kind<S>(
     context: &WatchContext,
     config: &Config,
     table: fn(&mut ObjectStore) -> &mut ObjectTable<types::GatewayApiObject<S>>,

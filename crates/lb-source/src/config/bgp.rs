@@ -109,7 +109,7 @@ fn parse_router_address(text: &str) -> Result<SocketAddr, ValidationError> {
         let what = format!("`{text}` is not an address of a router");
         ValidationError::new(what, "write it as 192.168.56.1, or 192.168.56.1:179")
     })?;
-    bgp_config::validate_router_ip(address.ip())?;
+    bgp_config::validate_bgp_peer_ip(address.ip())?;
     rules::validate_port(address.port().into())?;
     Ok(address)
 }

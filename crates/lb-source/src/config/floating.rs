@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
-use lb_model::{FloatingGroup, FloatingPriority, GroupAddress, HealthCheck, HealthProbe, Node};
+use lb_model::{
+    FloatingAddressConfig, FloatingAddressGroup, FloatingPriority, HealthCheck, HealthProbe, Node,
+};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 
@@ -33,7 +35,7 @@ pub(super) fn parse_floating_groups(
     entries: Vec<FloatingEntry>,
     nodes: &BTreeMap<String, Node>,
     diagnostics: &mut Diagnostics,
-) -> Vec<FloatingGroup> {
+) -> Vec<FloatingAddressGroup> {
     let mut line_by_ip = BTreeMap::new();
     let reporter = &mut ConfigEntryDiagnostics {
         file,
@@ -53,7 +55,7 @@ pub(super) fn parse_floating_groups(
             let address = parse_address(&text.value, entry.interface.is_some());
             let address = address.and_then(|address| {
                 let interface = entry.interface.clone();
-                let address = GroupAddress { address, interface };
+                let address = FloatingAddressConfig { address, interface };
                 let ip = address.address.addr();
                 let scope = address
                     .interface
@@ -66,18 +68,21 @@ pub(super) fn parse_floating_groups(
         });
         let addresses: Vec<_> = addresses.collect();
         let health_checks = entry.health_checks.iter().filter_map(|field| {
-            let check = reject_close_connections(field.value.translate("", reporter))
-                .and_then(require_port)
-                .and_then(|check| reject_check_of_floating_address(check, &addresses));
+            let check = reject_close_connections_option(field.value.translate("", reporter))
+                .and_then(require_health_check_port)
+                .and_then(|check| reject_check_targeting_floating_address(check, &addresses));
             reporter.ok_or_report(field, check)
         });
-        let group = FloatingGroup {
+        let group = FloatingAddressGroup {
             health_checks: health_checks.collect(),
             addresses,
             priority: entry.priority,
-            keep_if_all_hosts_fail: entry.keep_if_all_hosts_fail,
+            hold_addresses_if_all_hosts_unhealthy: entry.keep_if_all_hosts_fail,
         };
-        reporter.ok_or_report(&entry.addresses, add_group(&mut groups, group));
+        reporter.ok_or_report(
+            &entry.addresses,
+            add_or_merge_floating_group(&mut groups, group),
+        );
     }
     groups
 }
@@ -85,9 +90,9 @@ pub(super) fn parse_floating_groups(
 /// Adds a group of floating addresses to `groups`. If an earlier group has the same link-local address
 /// on another interface, the two are merged: only one node holds an address at a time, so they can only
 /// fail over together. Fails if the settings of two such groups differ.
-fn add_group(
-    groups: &mut Vec<FloatingGroup>,
-    mut group: FloatingGroup,
+fn add_or_merge_floating_group(
+    groups: &mut Vec<FloatingAddressGroup>,
+    mut group: FloatingAddressGroup,
 ) -> Result<(), ValidationError> {
     let link_local = group.addresses.iter().filter(|entry| entry.is_link_local());
     let link_local: Vec<IpAddr> = link_local.map(|entry| entry.address.addr()).collect();
@@ -100,7 +105,8 @@ fn add_group(
         };
         let mut earlier = groups.remove(index);
         if earlier.priority != group.priority
-            || earlier.keep_if_all_hosts_fail != group.keep_if_all_hosts_fail
+            || earlier.hold_addresses_if_all_hosts_unhealthy
+                != group.hold_addresses_if_all_hosts_unhealthy
         {
             return Err(ValidationError::new(
                 format!(
@@ -174,7 +180,7 @@ fn reject_duplicate_or_node_address(
 
 /// Rejects a floating address's health check that has no port, unless it runs a command. There is no
 /// backend whose port the check could use.
-fn require_port(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
+fn require_health_check_port(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
     match check.port.is_some() || matches!(check.probe, HealthProbe::Command(_)) {
         true => Ok(check),
         false => Err(ValidationError::new(
@@ -186,9 +192,9 @@ fn require_port(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
 
 /// Rejects a health check whose target is one of the floating `addresses` that it guards. It would test
 /// whichever node holds that address, and not this host.
-fn reject_check_of_floating_address(
+fn reject_check_targeting_floating_address(
     check: HealthCheck,
-    addresses: &[GroupAddress],
+    addresses: &[FloatingAddressConfig],
 ) -> Result<HealthCheck, ValidationError> {
     let mut ips = addresses.iter().map(|entry| entry.address.addr());
     match ips.find(|ip| check.address == Some(*ip)) {
@@ -204,8 +210,8 @@ fn reject_check_of_floating_address(
 
 /// Rejects `close_connections: true` in a floating address's health check. That option closes the
 /// connections to an unhealthy backend, and a floating address has no backends.
-fn reject_close_connections(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
-    match check.close_connections {
+fn reject_close_connections_option(check: HealthCheck) -> Result<HealthCheck, ValidationError> {
+    match check.close_connections_when_unhealthy {
         Some(true) => Err(ValidationError::new(
             "`close_connections` applies only to the backends of a service",
             "remove it from `health_checks`",

@@ -187,7 +187,7 @@ impl HealthCheckFields {
         set_option(check, "verify", unverified, reporter);
         set_option(check, "ca", self.ca.as_ref(), reporter);
         if let Some(file) = &self.ca_file {
-            let result = health::require_tls(check, "ca_file").and_then(|tls| {
+            let result = health::require_tls_settings(check, "ca_file").and_then(|tls| {
                 tls.trust_anchors =
                     ProbeTrustAnchors::CaFile(validate_certificate_file("ca_file", &file.value)?);
                 Ok(())
@@ -224,7 +224,7 @@ impl HealthCheckFields {
                 "give both; they may name the same file",
             ));
         };
-        let tls = health::require_tls(check, "client_cert_file")?;
+        let tls = health::require_tls_settings(check, "client_cert_file")?;
         let is_key = |pem: &[u8]| PrivateKeyDer::from_pem_slice(pem).is_ok();
         let key = "unencrypted private key";
         tls.client_certificate = Some(ProbeClientCertificate {

@@ -13,14 +13,14 @@ use serde::{
 use serde_saphyr::Spanned;
 
 /// The elements of a YAML list, each with its line and column in the file.
-pub(super) type Elements<T> = Vec<Spanned<T>>;
+pub(super) type SpannedElements<T> = Vec<Spanned<T>>;
 
 /// A YAML list with its line and column in the file. `T` must not be a [`Spanned`] itself.
-pub(super) struct List<T>(pub(super) Spanned<Elements<T>>);
+pub(super) struct List<T>(pub(super) Spanned<SpannedElements<T>>);
 
 enum OneOrMany<T> {
     One(T),
-    Many(Elements<T>),
+    Many(SpannedElements<T>),
 }
 
 struct OneOrManyVisitor<T>(PhantomData<T>);
@@ -29,7 +29,7 @@ struct OneOrManyVisitor<T>(PhantomData<T>);
 /// file, for error messages.
 pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
-) -> Result<Elements<T>, D::Error> {
+) -> Result<SpannedElements<T>, D::Error> {
     Ok(deserialize_spanned(deserializer)?.value)
 }
 
@@ -37,7 +37,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 /// element and of the list itself. An error about an empty list needs the latter.
 pub(super) fn deserialize_spanned<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
-) -> Result<Spanned<Elements<T>>, D::Error> {
+) -> Result<Spanned<SpannedElements<T>>, D::Error> {
     let Spanned {
         value,
         referenced,

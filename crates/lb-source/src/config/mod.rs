@@ -180,7 +180,8 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     let floating_entries = parsed
         .floating_addresses
         .map_or_else(Vec::new, List::into_values);
-    let floating_groups = parse_floating_groups(&file, floating_entries, &nodes, &mut diagnostics);
+    let floating_address_groups =
+        parse_floating_groups(&file, floating_entries, &nodes, &mut diagnostics);
     let (routers, routes) = match &parsed.bgp {
         Some(bgp) => bgp.translate(&mut ConfigEntryDiagnostics {
             file: &file,
@@ -191,7 +192,7 @@ fn parse_config(file: &str, text: &str) -> LoadResult {
     };
     let mut loaded = standalone::build_desired_state(entries, nodes, diagnostics)?;
     (loaded.desired.bgp_peers, loaded.desired.bgp_advertisements) = (routers, routes);
-    loaded.desired.floating_groups = floating_groups;
+    loaded.desired.floating_address_groups = floating_address_groups;
     standalone::warn_of_unusable_snat_sources(&file, &mut loaded);
     Ok(loaded)
 }
@@ -391,7 +392,7 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
 - {addresses: [192.168.56.11/24, 'fd00::11'], priority: {db1: 2}}
 - {addresses: ['fe80::1/64'], interface: eth1, priority: 7}";
         let desired = parse_config("naru.yaml", text).expect("valid").desired;
-        let groups = desired.floating_groups.iter().map(|group| {
+        let groups = desired.floating_address_groups.iter().map(|group| {
             let priorities = ["db1", "db2"].map(|node| group.priority_of(node));
             let addresses = group.addresses.iter().map(|entry| entry.address);
             format!("{:?} {priorities:?}", addresses.collect::<Vec<_>>())
@@ -415,8 +416,8 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
             )
         };
         let loaded = parse("{addresses: ['fe80::1'], interface: eth1}").expect("valid");
-        let [group] = &loaded.desired.floating_groups[..] else {
-            panic!("{:?}", loaded.desired.floating_groups);
+        let [group] = &loaded.desired.floating_address_groups[..] else {
+            panic!("{:?}", loaded.desired.floating_address_groups);
         };
         let interfaces = group
             .addresses
@@ -444,7 +445,7 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
         let desired = parse_config("naru.yaml", &floating("fd00::2"))
             .expect("valid")
             .desired;
-        let check = &desired.floating_groups[0].health_checks[0];
+        let check = &desired.floating_address_groups[0].health_checks[0];
         assert_eq!(check.address, "fd00::2".parse().ok());
         let service = "services: [{frontend: '10.0.0.1:80', backends: ['10.0.0.2:80'], \
                        health_check: {check: tcp, address: 10.0.0.3}}]";

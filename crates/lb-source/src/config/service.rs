@@ -143,7 +143,10 @@ pub(super) fn parse_service(
     if let Some(field) = &service.session_affinity {
         parsed.affinity_timeout =
             reporter.ok_or_report(field, rules::parse_affinity_timeout(&field.value));
-        reporter.ok_or_report(field, rules::validate_affinity_port_count(frontends.len()));
+        reporter.ok_or_report(
+            field,
+            rules::validate_count_of_ports_sharing_affinity(frontends.len()),
+        );
     }
     let ranges = service.source_ranges.iter();
     let ranges =
@@ -155,7 +158,7 @@ pub(super) fn parse_service(
     let checked = checked.map(ToString::to_string).unwrap_or_default();
     parsed.health_check = check.map(|check| check.translate(&checked, reporter));
     if has_range {
-        let result = rules::require_port_for_health_check_of_range(&parsed);
+        let result = rules::require_health_check_port_for_port_range(&parsed);
         reporter.ok_or_report(first_frontend, result);
     }
     // With a single frontend port, a backend without a port is more likely a mistake.

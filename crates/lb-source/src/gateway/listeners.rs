@@ -52,7 +52,7 @@ pub(super) fn validate_gateway(
         annotation_validation_result: Ok(()),
         annotations: merged(&metadata.annotations, &spec.infrastructure.annotations),
         labels: merged(&metadata.labels, &spec.infrastructure.labels),
-        addresses: addresses.unwrap_or_default(),
+        requested_addresses: addresses.unwrap_or_default(),
         listeners,
     }
 }

@@ -78,7 +78,7 @@ pub(crate) struct Gateway {
     pub(crate) labels: Labels,
     /// The addresses requested in `spec.addresses`. For an entry that is `None`, Naru chooses the
     /// address.
-    pub(crate) addresses: Vec<Option<IpAddr>>,
+    pub(crate) requested_addresses: Vec<Option<IpAddr>>,
     pub(crate) listeners: Vec<Listener>,
 }
 
@@ -174,7 +174,7 @@ impl ObjectIdentityAndStatus {
         }
     }
 
-    fn failure_warning<T>(&self, check: &ConditionResult<T>) -> Option<ConfigWarning> {
+    fn failed_condition_warning<T>(&self, check: &ConditionResult<T>) -> Option<ConfigWarning> {
         check
             .as_ref()
             .err()
@@ -182,7 +182,10 @@ impl ObjectIdentityAndStatus {
     }
 
     /// Returns the warning about a failed condition that takes a Gateway or a listener out of service.
-    fn outage_warning<T>(&self, accepted: &ConditionResult<T>) -> Option<ConfigWarning> {
+    fn gateway_or_listener_rejection_warning<T>(
+        &self,
+        accepted: &ConditionResult<T>,
+    ) -> Option<ConfigWarning> {
         let failure = accepted.as_ref().err()?;
         Some(ConfigWarning {
             // A Gateway that exceeds a limit is reported with the Services that do.
@@ -198,23 +201,24 @@ impl GatewayEvaluation {
     pub(crate) fn report_failures(&self, diagnostics: &mut Diagnostics) {
         let warnings = &mut diagnostics.warnings;
         for (object, accepted) in &self.classes {
-            warnings.extend(object.failure_warning(accepted));
+            warnings.extend(object.failed_condition_warning(accepted));
         }
         for gateway @ Gateway { object, .. } in &self.gateways {
-            warnings.extend(object.outage_warning(&gateway.accepted));
+            warnings.extend(object.gateway_or_listener_rejection_warning(&gateway.accepted));
             // An annotation for which the Gateway is not accepted fails both conditions.
             if gateway.accepted.is_ok() {
-                warnings.extend(object.failure_warning(&gateway.annotation_validation_result));
+                warnings
+                    .extend(object.failed_condition_warning(&gateway.annotation_validation_result));
             }
             for listener in &gateway.listeners {
-                warnings.extend(object.outage_warning(&listener.accepted));
-                warnings.extend(object.failure_warning(&listener.resolved_refs));
+                warnings.extend(object.gateway_or_listener_rejection_warning(&listener.accepted));
+                warnings.extend(object.failed_condition_warning(&listener.resolved_refs));
             }
         }
         for route @ Route { object, .. } in &self.routes {
             for (_, accepted) in &route.parent_refs_with_acceptance {
-                warnings.extend(object.failure_warning(accepted));
-                warnings.extend(object.failure_warning(&route.resolved_refs));
+                warnings.extend(object.failed_condition_warning(accepted));
+                warnings.extend(object.failed_condition_warning(&route.resolved_refs));
                 warnings.extend(
                     accepted
                         .iter()

@@ -88,7 +88,7 @@ impl GatewayEvaluation {
         let orphans = self
             .gateways_without_class
             .iter()
-            .map(|gateway| builder(gateway).clear_status_of_classless_gateway());
+            .map(|gateway| builder(gateway).status_patch_for_gateway_without_class());
         let routes = self
             .routes
             .iter()
@@ -126,12 +126,12 @@ impl StatusBuilder<'_> {
         gateway: &Gateway,
         allocation: GatewayAddressAllocation,
     ) -> Option<StatusPatch> {
-        let requests_address = gateway.addresses.iter().any(Option::is_some);
+        let requests_address = gateway.requested_addresses.iter().any(Option::is_some);
         let programmed = match (&gateway.accepted, allocation.error) {
             (Err(error), _) => fail_condition("Invalid", &error.message),
             (_, Some(error)) if requests_address => fail_condition("AddressNotUsable", error),
             (_, Some(error)) => fail_condition("AddressNotAssigned", error),
-            _ if allocation.addresses.len() < gateway.addresses.len() => fail_condition(
+            _ if allocation.addresses.len() < gateway.requested_addresses.len() => fail_condition(
                 "AddressNotAssigned",
                 "a Gateway gets one address of each family; remove the others from spec.addresses",
             ),
@@ -191,7 +191,7 @@ impl StatusBuilder<'_> {
 
     /// Returns a patch that clears the status that Naru wrote to a Gateway whose GatewayClass has been
     /// deleted. The address in that status may now be allocated to another object.
-    fn clear_status_of_classless_gateway(&self) -> Option<StatusPatch> {
+    fn status_patch_for_gateway_without_class(&self) -> Option<StatusPatch> {
         let before = &self.object.status;
         json_array_items(&before["conditions"])
             .find(|condition| condition["type"] == VALID_ANNOTATIONS)?;

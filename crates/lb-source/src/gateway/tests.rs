@@ -119,7 +119,11 @@ fn gateway_and_route_specs_determine_the_status_conditions_and_endpoint_weights(
             "{to}: {conditions:#}"
         );
         assert_eq!(tcp_listener_weights(&loaded), expected, "{to}");
-        assert_eq!(loaded.rejected_file_object_warnings().count(), 0, "{to}");
+        assert_eq!(
+            loaded.rejected_manifest_object_warnings().count(),
+            0,
+            "{to}"
+        );
         let mut warnings = loaded.warnings.iter();
         let is_reported = warnings.any(crate::ConfigWarning::concerns_unserved_gateway);
         assert_eq!(is_reported, expected == "not served", "{to}");

@@ -21,7 +21,7 @@ use crate::{
 /// unchanged Services are not translated again.
 #[derive(Debug, Default)]
 pub struct TranslationCache {
-    pub(super) entries: BTreeMap<ObjectKey, CachedServiceTranslation>,
+    pub(super) translations_by_service: BTreeMap<ObjectKey, CachedServiceTranslation>,
     /// The output of the last translation, if it was successful.
     pub(super) last_output: Option<LoadedSource>,
     /// The Kubernetes objects from which the last successful translation was made. `None` if the caller
@@ -35,7 +35,7 @@ pub struct TranslationCache {
     pub(super) gateway_listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,
     /// For each accepted Gateway, the backends of all its listeners, and whether the Gateway was refused
     /// for exceeding a size limit, such as the number of endpoints.
-    pub(super) gateway_backends_and_is_over_limit: Vec<(Vec<Backend>, bool)>,
+    pub(super) backends_and_over_limit_flag_per_gateway: Vec<(Vec<Backend>, bool)>,
     /// For each frontend (IP, port and protocol) on an external IP, the Service that got its traffic in
     /// the last successful translation. That Service keeps the frontend if another one lists the same
     /// external IP.
@@ -57,7 +57,7 @@ impl TranslationCache {
         ) -> TranslatedService,
     ) -> &mut CachedServiceTranslation {
         let entry = old_cache
-            .entries
+            .translations_by_service
             .remove(&key)
             .filter(|old| old.input == input);
         let entry = entry.unwrap_or_else(|| {
@@ -69,6 +69,9 @@ impl TranslationCache {
                 diagnostics,
             }
         });
-        self.entries.entry(key).insert_entry(entry).into_mut()
+        self.translations_by_service
+            .entry(key)
+            .insert_entry(entry)
+            .into_mut()
     }
 }

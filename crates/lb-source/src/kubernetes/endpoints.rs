@@ -34,7 +34,7 @@ impl<'a> EndpointIndex<'a> {
         services: &BTreeMap<ObjectKey, &Arc<WithOrigin<Service>>>,
         diagnostics: &mut Diagnostics,
     ) -> Self {
-        let mut by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
+        let mut check_results_by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
         for (key, slice) in slices {
             let mut warn = |message| {
                 let object = format!("EndpointSlice {key}");
@@ -47,10 +47,13 @@ impl<'a> EndpointIndex<'a> {
             if !services.contains_key(service) {
                 warn(format!("ignored: there is no Service {service}"));
             }
-            by_service.entry(service).or_default().push(slice);
+            check_results_by_service
+                .entry(service)
+                .or_default()
+                .push(slice);
         }
         for (key, endpoints) in &legacy {
-            let message = if by_service.contains_key(key) {
+            let message = if check_results_by_service.contains_key(key) {
                 "ignored: the same Service also has EndpointSlices"
             } else if services.contains_key(key) {
                 continue;
@@ -60,7 +63,7 @@ impl<'a> EndpointIndex<'a> {
             diagnostics.warn(&endpoints.origin, &format!("Endpoints {key}"), message);
         }
         Self {
-            slices: by_service,
+            slices: check_results_by_service,
             legacy_endpoints: legacy,
         }
     }
@@ -139,7 +142,7 @@ impl ServiceTranslationInputs {
             port,
             weights,
             endpoints: BTreeMap::new(),
-            terminating: BTreeSet::new(),
+            terminating_endpoint_addresses: BTreeSet::new(),
             has_matching_port: false,
         };
         let has_port = |slice: &CompactEndpointSlice| !slice.ports_named(&port.name).is_empty();
@@ -175,7 +178,7 @@ struct EndpointCollector<'a> {
     weights: &'a EndpointWeights,
     endpoints: BTreeMap<SocketAddr, Endpoint>,
     /// The keys of `endpoints` whose pods are terminating.
-    terminating: BTreeSet<SocketAddr>,
+    terminating_endpoint_addresses: BTreeSet<SocketAddr>,
     /// Whether any slice has a port that matches the Service port.
     has_matching_port: bool,
 }
@@ -202,7 +205,7 @@ impl EndpointCollector<'_> {
         };
         for port in slice.ports_named(&self.port.name) {
             let Some(number) = reporter
-                .ok_or_report(self.port_number_if_matching(port))
+                .ok_or_report(self.endpoint_port_if_protocol_matches(port))
                 .flatten()
             else {
                 continue;
@@ -237,7 +240,7 @@ impl EndpointCollector<'_> {
 
     /// Returns the port number that the endpoints listen on, if `port` has the Service port's
     /// protocol.
-    fn port_number_if_matching(
+    fn endpoint_port_if_protocol_matches(
         &self,
         port: &slice::SlicePort,
     ) -> Result<Option<u16>, ValidationError> {
@@ -256,11 +259,16 @@ impl EndpointCollector<'_> {
         // A terminating pod may still be listed when its address belongs to a new one. Among other
         // duplicates, the entry that allows new flows wins.
         let before = self.endpoints.get(&addr);
-        let rank_before = before.map(|before| (self.terminating.contains(&addr), before.condition));
+        let rank_before = before.map(|before| {
+            (
+                self.terminating_endpoint_addresses.contains(&addr),
+                before.condition,
+            )
+        });
         if rank_before.is_none_or(|rank| (listed.is_terminating, condition) < rank) {
             match listed.is_terminating {
-                true => self.terminating.insert(addr),
-                false => self.terminating.remove(&addr),
+                true => self.terminating_endpoint_addresses.insert(addr),
+                false => self.terminating_endpoint_addresses.remove(&addr),
             };
             let node = listed.node.as_deref().filter(|node| !node.is_empty());
             let endpoint = Endpoint {

@@ -35,7 +35,7 @@ struct FrontendClaim<'a> {
     kind: FrontendUsage,
     /// Whether the claiming Service did not own the frontend in the last translation. `false` sorts
     /// first, so the previous owner wins against other claims of the same `kind`.
-    is_new: bool,
+    is_new_claimant: bool,
     /// Whether the time of the Service's last change is unknown, and that time. The flag comes first so
     /// that an unknown time sorts last, and loses a conflict.
     modification_time_sort_key: (bool, Option<&'a Time>),
@@ -61,7 +61,7 @@ impl ExternalIpOwners {
             let modified = entry.input.service.object.last_modified();
             Some(FrontendClaim {
                 kind,
-                is_new: self
+                is_new_claimant: self
                     .0
                     .get(frontend)
                     .is_none_or(|(owner, _)| owner != service),
@@ -95,7 +95,8 @@ impl ExternalIpOwners {
         let node_ips: Vec<IpAddr> = node_ips.filter(|ip| external_ips.contains(ip)).collect();
         for (key, entry) in services {
             for (assigned, kind) in list_assigned_frontends(entry, &external_ips, &node_ips) {
-                for (frontend, winner) in winners.range_mut(assigned.single_port_frontend_range()) {
+                for (frontend, winner) in winners.range_mut(assigned.first_to_last_port_frontends())
+                {
                     if frontend.protocol == assigned.protocol
                         && let Some(claim) = build_claim(key, frontend, kind)
                     {

@@ -59,12 +59,12 @@ impl TranslationCache {
             let backends = listeners.iter().flat_map(|listener| &listener.backends);
             let backends: Vec<Backend> = backends.cloned().collect();
             let size = ServiceSize {
-                frontends: listeners.len() * balancer.families.len().max(1),
-                backends: self.count_backend_endpoints(&backends),
-                source_ranges: listeners.len() * template.source_ranges.len(),
+                frontend_count: listeners.len() * balancer.families.len().max(1),
+                backend_count: self.count_backend_endpoints(&backends),
+                source_range_count: listeners.len() * template.source_ranges.len(),
             };
             let checked = size.check_limits();
-            self.gateway_backends_and_is_over_limit
+            self.backends_and_over_limit_flag_per_gateway
                 .push((backends, checked.is_err()));
             if let Err(refusal) = checked {
                 gateway.accepted = fail_condition(OVER_LIMIT, &refusal);
@@ -101,7 +101,7 @@ impl TranslationCache {
                 }
                 service.endpoints = listener_endpoints(
                     &listener.backends,
-                    &self.entries,
+                    &self.translations_by_service,
                     &mut endpoint_diagnostics,
                 );
                 diagnostics.extend_from(&endpoint_diagnostics);
@@ -128,7 +128,7 @@ impl TranslationCache {
     /// so that an oversized Gateway is cheap to refuse.
     fn count_backend_endpoints(&self, backends: &[Backend]) -> usize {
         let counts = backends.iter().filter_map(|backend| {
-            let input = &self.entries.get(&backend.service)?.input;
+            let input = &self.translations_by_service.get(&backend.service)?.input;
             let ports = input.service.object.spec.as_ref()?.ports.as_ref()?;
             Some(input.count_endpoints(ports.get(backend.service_port_index)?))
         });
@@ -142,7 +142,7 @@ impl TranslationCache {
         changed: impl Fn(&ObjectKey) -> bool,
         desired: &mut DesiredState,
     ) -> Option<()> {
-        for (backends, is_refused) in &self.gateway_backends_and_is_over_limit {
+        for (backends, is_refused) in &self.backends_and_over_limit_flag_per_gateway {
             if backends.iter().any(|backend| changed(&backend.service))
                 && (*is_refused
                     || self.count_backend_endpoints(backends) > MAX_BACKENDS_PER_SERVICE)
@@ -154,7 +154,7 @@ impl TranslationCache {
             if backends.iter().any(|backend| changed(&backend.service)) {
                 let mut diagnostics = Diagnostics::default();
                 desired.services.get_mut(name)?.endpoints =
-                    listener_endpoints(backends, &self.entries, &mut diagnostics);
+                    listener_endpoints(backends, &self.translations_by_service, &mut diagnostics);
                 if diagnostics != *before {
                     return None;
                 }
@@ -202,15 +202,22 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
     policies::apply_service_traffic_settings(&as_service, &spec, &mut template, reporter);
     let mut request =
         address_request::parse_load_balancer_ip_request(&as_service, &spec, true, reporter);
-    if !gateway.addresses.is_empty() {
+    if !gateway.requested_addresses.is_empty() {
         if !request.requested_addresses.is_empty() {
             let message =
                 "both spec.addresses and the annotation loadBalancerIPs request an address";
             reporter.add_problem(message, "keep one of them");
         }
-        request.requested_addresses = gateway.addresses.iter().flatten().copied().collect();
+        request.requested_addresses = gateway
+            .requested_addresses
+            .iter()
+            .flatten()
+            .copied()
+            .collect();
     }
-    let declared = match gateway.addresses.len() > 1 && gateway.addresses.contains(&None) {
+    let declared = match gateway.requested_addresses.len() > 1
+        && gateway.requested_addresses.contains(&None)
+    {
         true => [Family::V4, Family::V6].into(),
         false => [].into(),
     };

@@ -49,7 +49,7 @@ impl TranslationCache {
             affected.entry(service?).or_default().push(slice);
         }
         for (&key, changed) in &affected {
-            let entry = self.entries.get_mut(key)?;
+            let entry = self.translations_by_service.get_mut(key)?;
             let before = entry.input.slices.iter();
             let unchanged = before.filter(|slice| !replaced.contains(&Arc::as_ptr(slice)));
             let mut slices: Vec<_> = unchanged

@@ -174,7 +174,7 @@ impl KubernetesObjects {
     /// Copies back the objects of `previous` that are missing from `self`, if `filter` accepts
     /// their source location and name (`Kind namespace/name`). Returns whether any object was
     /// restored.
-    pub(crate) fn restore_objects_missing_since(
+    pub(crate) fn restore_missing_objects_from(
         &mut self,
         previous: &Self,
         filter: &dyn Fn(&SourceLocation, &str) -> bool,
@@ -243,9 +243,9 @@ impl KubernetesObjects {
     }
 
     /// Returns whether any object of `previous` is missing from `self`.
-    pub(crate) fn is_missing_any_of(&self, previous: &Self) -> bool {
+    pub(crate) fn is_missing_any_object_of(&self, previous: &Self) -> bool {
         self.clone()
-            .restore_objects_missing_since(previous, &|_, _| true)
+            .restore_missing_objects_from(previous, &|_, _| true)
     }
 }
 
@@ -378,7 +378,9 @@ fn translate_all(
                 .health_check_node_port
                 .map(ExclusiveFrontendOrNodePort::HealthCheckPort);
             for frontend in frontends.chain(node_port).chain(health_port) {
-                if let Some((other, (owner, origin))) = find_overlapping_range(&owners, &frontend) {
+                if let Some((other, (owner, origin))) =
+                    find_overlapping_port_range(&owners, &frontend)
+                {
                     diagnostics.add_conflict(
                         &service.origin,
                         &format!("Service {key}"),
@@ -448,8 +450,8 @@ fn add_service_ports(
 ) -> external_ips::ExternalIpOwners {
     let owners = cache
         .external_ip_owners
-        .select_new_owners(&cache.entries, &desired.nodes);
-    for (key, entry) in &cache.entries {
+        .select_new_owners(&cache.translations_by_service, &desired.nodes);
+    for (key, entry) in &cache.translations_by_service {
         let translated = &entry.translated;
         let service_name = || LoadBalancerName(key.to_string());
         if let Some(refusal) = &translated.size_limit_error {
@@ -515,7 +517,7 @@ impl fmt::Display for ExclusiveFrontendOrNodePort {
 
 /// Finds a port range in `owners` that overlaps the port range `claim` on the same IP address. Returns
 /// `None` if there is none, or if `claim` is not a port range.
-fn find_overlapping_range<'a, V>(
+fn find_overlapping_port_range<'a, V>(
     owners: &'a BTreeMap<ExclusiveFrontendOrNodePort, V>,
     claim: &ExclusiveFrontendOrNodePort,
 ) -> Option<(&'a ExclusiveFrontendOrNodePort, &'a V)> {

@@ -90,7 +90,8 @@ pub(super) fn affinity_spans_ports(
         )),
     };
     let checked = spans.and_then(|spans| match spans {
-        true => rules::validate_affinity_port_count(port_count + ranges.len()).map(|()| true),
+        true => rules::validate_count_of_ports_sharing_affinity(port_count + ranges.len())
+            .map(|()| true),
         false => Ok(false),
     });
     let field = format!("annotation {AFFINITY_SCOPE}");

@@ -74,7 +74,12 @@ pub(super) fn translate_service(
         ips_left_to_kube_proxy = address_request::ingress_ips_with_vip_mode(object);
         ips_left_to_kube_proxy.extend(&addresses.external_ips);
     }
-    let size = compute_service_size((spec, ranges.len()), &addresses, &template, input);
+    let size = count_frontends_backends_and_source_ranges(
+        (spec, ranges.len()),
+        &addresses,
+        &template,
+        input,
+    );
     if let Err(refusal) = size.check_limits() {
         return TranslatedService {
             size_limit_error: Some(refusal),
@@ -131,7 +136,11 @@ pub(super) fn translate_service(
             frontends: frontends_for(&addresses.load_balancer_ips),
             external_ip_frontends,
             ips_left_to_kube_proxy: ips_left_to_kube_proxy.clone(),
-            cluster_ip_frontends: match can_forward_to_all_targets(port.number, &port, &endpoints) {
+            cluster_ip_frontends: match can_forward_to_all_target_ports(
+                port.number,
+                &port,
+                &endpoints,
+            ) {
                 true => frontends_for(&addresses.cluster_ips),
                 false => BTreeSet::new(),
             },
@@ -187,7 +196,7 @@ pub(super) fn translate_service(
     }
     let port_count = services.len();
     if !ranges.is_empty() {
-        let result = rules::require_port_for_health_check_of_range(&template);
+        let result = rules::require_health_check_port_for_port_range(&template);
         reporter.ok_or_report_field("annotation naru.dev/health-check", result);
     }
     for range in ranges {
@@ -243,7 +252,7 @@ fn needs_features_beyond_kube_proxy(
 
 /// Counts the frontends, backends and source ranges that a Service needs, for comparison with the size
 /// limits. Cluster IPs count even if kube-proxy serves them, so that all nodes get the same result.
-fn compute_service_size(
+fn count_frontends_backends_and_source_ranges(
     (spec, range_count): (&ServiceSpec, usize),
     addresses: &ServiceAddresses,
     template: &lb_model::Service,
@@ -261,9 +270,9 @@ fn compute_service_size(
     let endpoint_counts = ports.iter().map(|port| input.count_endpoints(port));
     let endpoints_of_range = endpoint_counts.clone().max().unwrap_or_default();
     ServiceSize {
-        frontends: (ports.len() + range_count) * ips.max(1),
-        backends: endpoint_counts.sum::<usize>() + range_count * endpoints_of_range,
-        source_ranges: (ports.len() + range_count) * template.source_ranges.len(),
+        frontend_count: (ports.len() + range_count) * ips.max(1),
+        backend_count: endpoint_counts.sum::<usize>() + range_count * endpoints_of_range,
+        source_range_count: (ports.len() + range_count) * template.source_ranges.len(),
     }
 }
 
@@ -277,7 +286,7 @@ fn build_node_port(
     let number = port
         .node_port
         .filter(|_| addresses.serves_node_ports || addresses.node_ports_left_to_kube_proxy)?;
-    if !can_forward_to_all_targets(number, port, endpoints) {
+    if !can_forward_to_all_target_ports(number, port, endpoints) {
         return None;
     }
     let mut families = addresses.families.clone();
@@ -297,7 +306,7 @@ fn build_node_port(
 
 /// Returns whether packets for the port `from` can be sent to the target port of every endpoint. That is
 /// false only for SCTP with a different target port, because SCTP ports cannot be rewritten.
-fn can_forward_to_all_targets(
+fn can_forward_to_all_target_ports(
     from: u16,
     port: &ParsedPort,
     endpoints: &BTreeMap<SocketAddr, lb_model::Endpoint>,

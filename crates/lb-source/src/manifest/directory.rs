@@ -17,7 +17,7 @@ use super::{
     display_name, is_manifest_name, kubernetes,
     last_valid::LastValidObjects,
     parse_objects, report_unreadable_directory, report_unreadable_file,
-    saved::{FileContents, SaveQueue},
+    saved::{FileContents, ManifestSaveQueue},
     translate_objects, warn_no_manifests,
 };
 use crate::{
@@ -51,10 +51,10 @@ pub(crate) struct ManifestDirectory {
     last_valid_objects: LastValidObjects,
     /// Saves the last valid version of each object in the state directory, for use after a restart. `None`
     /// if there is no state directory.
-    save_queue: Option<SaveQueue>,
+    save_queue: Option<ManifestSaveQueue>,
     /// Whether the last valid object versions that were saved before the agent restarted have been read
     /// from the state directory. That happens after the first successful scan of the manifests.
-    has_read_saved_objects: bool,
+    has_loaded_objects_from_state_dir: bool,
 }
 
 /// The files in a directory that may have changed.
@@ -108,14 +108,14 @@ impl ManifestDirectory {
             cache: kubernetes::TranslationCache::default(),
             last_valid_objects: LastValidObjects::default(),
             save_queue: None,
-            has_read_saved_objects: false,
+            has_loaded_objects_from_state_dir: false,
         }
     }
 
     /// Creates a loader that starts with the last valid objects that are saved in `state_dir`.
     pub(crate) fn with_state_dir(path: PathBuf, state_dir: Option<&Path>) -> Self {
         Self {
-            save_queue: state_dir.map(|state_dir| SaveQueue::new(&path, state_dir)),
+            save_queue: state_dir.map(|state_dir| ManifestSaveQueue::new(&path, state_dir)),
             ..Self::new(path)
         }
     }
@@ -125,8 +125,8 @@ impl ManifestDirectory {
     /// read yet. The closure blocks on file I/O, and may run concurrently with reloads.
     pub(crate) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() + use<>> {
         let queue = self.save_queue.as_mut();
-        let queue = queue.filter(|_| self.has_read_saved_objects)?;
-        Some(queue.prepare_save(Arc::clone(&self.last_valid_objects.objects)))
+        let queue = queue.filter(|_| self.has_loaded_objects_from_state_dir)?;
+        Some(queue.build_save_objects_task(Arc::clone(&self.last_valid_objects.objects)))
     }
 
     /// Returns a closure that lists the manifest files and calls `stat` on each, as input for
@@ -187,7 +187,7 @@ impl ManifestDirectory {
             Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
         if let Some(queue) = &mut self.save_queue
-            && !std::mem::replace(&mut self.has_read_saved_objects, true)
+            && !std::mem::replace(&mut self.has_loaded_objects_from_state_dir, true)
         {
             self.last_valid_objects.objects = Arc::new(queue.restore_objects());
         }
@@ -265,7 +265,7 @@ impl ManifestDirectory {
                     .zip(result.as_ref().ok())
                     .is_some_and(|((stamp, objects), (file, _))| {
                         stamp.is_same_inode(&file.stat)
-                            && file.parsed.objects.is_missing_any_of(&objects)
+                            && file.parsed.objects.is_missing_any_object_of(&objects)
                     });
             (name, path, lost_objects, result)
         });

@@ -32,7 +32,7 @@ pub(crate) fn parse_document(
     let raw = match yaml::parse_value(document.text, document.start_line, aliases) {
         Ok(raw) => raw,
         Err(_) if suggest::has_unrendered_template_syntax(document.text) => {
-            return warn_ignored(file, TEMPLATE_WARNING, diagnostics);
+            return warn_of_ignored_file_content(file, TEMPLATE_WARNING, diagnostics);
         }
         Err(error) => {
             let origin =
@@ -64,7 +64,7 @@ const NOT_AN_OBJECT_WARNING: &str = "ignored: it is not a Kubernetes object";
 
 /// Warns that a file has content that Naru ignores. The warning has no line number, so it appears
 /// once per file.
-fn warn_ignored(file: &Arc<str>, message: &str, diagnostics: &mut Diagnostics) {
+fn warn_of_ignored_file_content(file: &Arc<str>, message: &str, diagnostics: &mut Diagnostics) {
     diagnostics.warn(&SourceLocation::at_line(file, 0), "", message);
 }
 
@@ -99,7 +99,7 @@ impl UntypedObject<'_> {
         let version = text("apiVersion", self.default_version_and_kind.0).unwrap_or_default();
         let kind = text("kind", self.default_version_and_kind.1).unwrap_or_default();
         if version.is_empty() && kind.is_empty() {
-            return warn_ignored(self.file, NOT_AN_OBJECT_WARNING, diagnostics);
+            return warn_of_ignored_file_content(self.file, NOT_AN_OBJECT_WARNING, diagnostics);
         }
         if version.is_empty() || kind.is_empty() {
             let message = "this is not a Kubernetes object: it lacks apiVersion or kind";
@@ -108,7 +108,7 @@ impl UntypedObject<'_> {
         }
         let name = format!("{kind} {}", self.namespaced_name());
         if suggest::has_unrendered_template_syntax(&name) {
-            return warn_ignored(self.file, TEMPLATE_WARNING, diagnostics);
+            return warn_of_ignored_file_content(self.file, TEMPLATE_WARNING, diagnostics);
         }
         let reporter = &mut diagnostics.reporter_for(&origin, &name);
         let group = version.split_once('/').map(|(group, _)| group);

@@ -16,7 +16,7 @@ pub(super) struct LastValidObjects {
     pub(super) objects: Arc<KubernetesObjects>,
     /// The object store that decides how to replace each invalid manifest object, for example with
     /// its last valid version. `None` while all objects are valid.
-    store_for_invalid_objects: Option<Box<ObjectStore>>,
+    fallback_object_store: Option<Box<ObjectStore>>,
 }
 
 impl LastValidObjects {
@@ -50,9 +50,10 @@ impl LastValidObjects {
                     || is_in(&unreadable)
                     || problems.iter().any(|problem| problem.object_name == label)
             };
-            objects.restore_objects_missing_since(&self.objects, &should_restore);
+            objects.restore_missing_objects_from(&self.objects, &should_restore);
         }
-        if !problems.is_empty() && !KubernetesObjects::default().is_missing_any_of(&objects) {
+        if !problems.is_empty() && !KubernetesObjects::default().is_missing_any_object_of(&objects)
+        {
             return Err(RejectedSource { problems });
         }
         diagnostics
@@ -66,11 +67,11 @@ impl LastValidObjects {
         ) {
             Ok(loaded) => {
                 self.objects = objects;
-                self.store_for_invalid_objects = None;
+                self.fallback_object_store = None;
                 loaded
             }
             Err(_) => {
-                let store = self.store_for_invalid_objects.get_or_insert_with(|| {
+                let store = self.fallback_object_store.get_or_insert_with(|| {
                     let mut store = ObjectStore::new(TranslateOptions::default());
                     store.replace_all(&self.objects);
                     store.mark_all_valid();

@@ -28,8 +28,8 @@ const INDEX_FILE: &str = "index.json";
 /// Queues changed manifest files until they are copied to the state directory, so that a reload need not
 /// wait for a save in progress.
 #[derive(Debug)]
-pub(super) struct SaveQueue {
-    saved_versions: Arc<Mutex<SavedVersions>>,
+pub(super) struct ManifestSaveQueue {
+    saved_versions: Arc<Mutex<SavedManifestVersions>>,
     /// The names of the changed manifest files in the order of the changes, each with its new contents, or
     /// with `None` if it is now missing or unreadable.
     changes: Vec<(String, Option<FileContents>)>,
@@ -45,21 +45,21 @@ pub(super) struct FileContents {
 
 /// The saved versions of the files of one manifest source.
 #[derive(Debug)]
-struct SavedVersions {
+struct SavedManifestVersions {
     directory: PathBuf,
     /// The absolute path of the manifest source.
     manifest_source_path: String,
     /// The current version of each manifest file, and the earlier versions that are still needed because
     /// they hold the last valid version of an object.
-    versions: BTreeMap<VersionId, ManifestFileVersion>,
+    versions: BTreeMap<ManifestVersionId, ManifestFileVersion>,
     /// The contents of `index.json` as last written. `None` before the first write, and after a failed one.
-    written_index: Option<Vec<u8>>,
+    last_written_index_json: Option<Vec<u8>>,
     last_save_failed: bool,
 }
 
 /// Identifies one version of a manifest file by the file's name and the SHA-256 hash of its text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct VersionId {
+struct ManifestVersionId {
     file: String,
     sha256: String,
 }
@@ -77,15 +77,15 @@ struct ManifestFileVersion {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Index<'a> {
+struct SavedManifestIndex<'a> {
     source: String,
-    files: Vec<IndexEntry<'a>>,
+    files: Vec<SavedManifestIndexEntry<'a>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct IndexEntry<'a> {
+struct SavedManifestIndexEntry<'a> {
     #[serde(flatten)]
-    version: Cow<'a, VersionId>,
+    version: Cow<'a, ManifestVersionId>,
     /// The objects in this version of the file that the applied configuration uses, as `Kind
     /// namespace/name`. `None` means all of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -94,10 +94,12 @@ struct IndexEntry<'a> {
 
 /// Returns whether an earlier agent has saved the last valid versions of the manifests at `source`.
 pub fn has_saved_versions(source: &Path, state_dir: &Path) -> bool {
-    SavedVersions::new(source, state_dir).read_index().is_some()
+    SavedManifestVersions::new(source, state_dir)
+        .read_index()
+        .is_some()
 }
 
-impl VersionId {
+impl ManifestVersionId {
     fn new(file: &str, content_hash: &[u8]) -> Self {
         let digits = content_hash.iter().flat_map(|byte| [byte >> 4, byte & 15]);
         Self {
@@ -109,10 +111,10 @@ impl VersionId {
     }
 }
 
-impl SaveQueue {
+impl ManifestSaveQueue {
     pub(super) fn new(source: &Path, state_dir: &Path) -> Self {
         Self {
-            saved_versions: Arc::new(Mutex::new(SavedVersions::new(source, state_dir))),
+            saved_versions: Arc::new(Mutex::new(SavedManifestVersions::new(source, state_dir))),
             changes: Vec::new(),
         }
     }
@@ -134,7 +136,10 @@ impl SaveQueue {
     /// Returns a closure that copies the queued manifest files to the state directory, and records there
     /// that `in_use` are the applied objects. It blocks on file I/O. The closures must run in the order of
     /// their creation.
-    pub(super) fn prepare_save(&mut self, in_use: Arc<KubernetesObjects>) -> impl FnOnce() + use<> {
+    pub(super) fn build_save_objects_task(
+        &mut self,
+        in_use: Arc<KubernetesObjects>,
+    ) -> impl FnOnce() + use<> {
         let saved_versions = Arc::clone(&self.saved_versions);
         let changes = std::mem::take(&mut self.changes);
         move || lock_and_apply_file_changes(&saved_versions, changes).save(&in_use)
@@ -142,14 +147,16 @@ impl SaveQueue {
 }
 
 fn lock_and_apply_file_changes(
-    saved_versions: &Mutex<SavedVersions>,
+    saved_versions: &Mutex<SavedManifestVersions>,
     changes: Vec<(String, Option<FileContents>)>,
-) -> MutexGuard<'_, SavedVersions> {
+) -> MutexGuard<'_, SavedManifestVersions> {
     let mut saved = saved_versions
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     for (file, contents) in changes {
-        let versions = saved.versions.range_mut(VersionId::new(&file, &[])..);
+        let versions = saved
+            .versions
+            .range_mut(ManifestVersionId::new(&file, &[])..);
         for (_, version) in versions.take_while(|(id, _)| id.file == file) {
             version.is_current = false;
         }
@@ -160,7 +167,7 @@ fn lock_and_apply_file_changes(
     saved
 }
 
-impl SavedVersions {
+impl SavedManifestVersions {
     fn new(source: &Path, state_dir: &Path) -> Self {
         let source = path::absolute(source).unwrap_or_else(|_| source.to_owned());
         let source: PathBuf = source.components().collect();
@@ -168,14 +175,14 @@ impl SavedVersions {
             directory: state_dir.join(DIRECTORY),
             manifest_source_path: source.display().to_string(),
             versions: BTreeMap::new(),
-            written_index: None,
+            last_written_index_json: None,
             last_save_failed: false,
         }
     }
 
     fn add_version(&mut self, file: &str, contents: FileContents, is_current: bool) {
         if contents.objects.iter().next().is_some() {
-            let id = VersionId::new(file, &contents.hash);
+            let id = ManifestVersionId::new(file, &contents.hash);
             let version = self
                 .versions
                 .entry(id)
@@ -192,7 +199,7 @@ impl SavedVersions {
     fn restore_objects(&mut self) -> KubernetesObjects {
         let entries = self.read_index().map_or_else(Vec::new, |index| index.files);
         let mut restored = Vec::new();
-        for IndexEntry { version, objects } in entries {
+        for SavedManifestIndexEntry { version, objects } in entries {
             if !self.versions.contains_key(&*version)
                 && let Err(error) = self.load_saved_file_version(&version)
             {
@@ -209,7 +216,7 @@ impl SavedVersions {
                 continue;
             };
             let mut in_use = KubernetesObjects::default();
-            in_use.restore_objects_missing_since(saved, &|_, name| {
+            in_use.restore_missing_objects_from(saved, &|_, name| {
                 objects.as_ref().is_none_or(|names| names.contains(name))
             });
             restored.push(in_use);
@@ -243,9 +250,9 @@ impl SavedVersions {
                 entry => files.extend(entry),
             }
         }
-        let previous_index = self.written_index.take();
+        let previous_index = self.last_written_index_json.take();
         let source = self.manifest_source_path.clone();
-        let index = serde_json::to_vec(&Index { source, files })?;
+        let index = serde_json::to_vec(&SavedManifestIndex { source, files })?;
         let mut obsolete = BTreeSet::new();
         for id in unneeded {
             self.versions.remove(&id);
@@ -274,7 +281,7 @@ impl SavedVersions {
             }
         }
         self.remove_untracked_manifest_copies(obsolete)?;
-        self.written_index = Some(index);
+        self.last_written_index_json = Some(index);
         Ok(())
     }
 
@@ -293,17 +300,17 @@ impl SavedVersions {
             })
     }
 
-    fn read_index(&self) -> Option<Index<'static>> {
-        let index: Index<'_> = state_file::load(&self.directory.join(INDEX_FILE))?;
+    fn read_index(&self) -> Option<SavedManifestIndex<'static>> {
+        let index: SavedManifestIndex<'_> = state_file::load(&self.directory.join(INDEX_FILE))?;
         (index.source == self.manifest_source_path).then_some(index)
     }
 
     /// Reads the saved copy of an earlier version of a manifest file, verifies its hash, parses it, and
     /// adds it to `self.versions`.
-    fn load_saved_file_version(&mut self, id: &VersionId) -> io::Result<()> {
+    fn load_saved_file_version(&mut self, id: &ManifestVersionId) -> io::Result<()> {
         let text = fs::read_to_string(self.directory.join(&id.sha256))?;
         let hash: [u8; 32] = Sha256::digest(&text).into();
-        if VersionId::new(&id.file, &hash) != *id {
+        if ManifestVersionId::new(&id.file, &hash) != *id {
             return Err(io::Error::other("its copy is damaged"));
         }
         let mut objects = KubernetesObjects::default();
@@ -328,9 +335,9 @@ impl ManifestFileVersion {
     /// results of earlier parses that contain no applied object.
     fn build_index_entry<'a>(
         &mut self,
-        id: &'a VersionId,
+        id: &'a ManifestVersionId,
         in_use: &HashSet<usize>,
-    ) -> Option<IndexEntry<'a>> {
+    ) -> Option<SavedManifestIndexEntry<'a>> {
         let latest = self.objects_per_parse.pop()?;
         let is_used = |object: &&dyn StoredObject| in_use.contains(&object.address());
         let is_fully_used = latest.iter().all(|object| is_used(&object));
@@ -348,7 +355,7 @@ impl ManifestFileVersion {
                 .collect::<BTreeSet<_>>()
         });
         let has_object_in_use = objects.as_ref().is_none_or(|names| !names.is_empty());
-        has_object_in_use.then_some(IndexEntry {
+        has_object_in_use.then_some(SavedManifestIndexEntry {
             version: Cow::Borrowed(id),
             objects,
         })

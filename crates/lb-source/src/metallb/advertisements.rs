@@ -8,14 +8,14 @@ use kube_core::{Selector, SelectorExt};
 use lb_model::{L2AdvertisementConfig, Pool};
 
 use super::{
-    NamedObject, parse_selector, parse_selectors,
+    ObjectWithNameAndOrigin, parse_selector, parse_selectors,
     types::{L2Advertisement, L2AdvertisementSpec},
 };
 use crate::{Diagnostics, ObjectDiagnostics, rules::ValidationError};
 
 /// Validates and translates the L2Advertisements.
 pub(super) fn translate_l2_advertisements(
-    objects: &BTreeMap<String, NamedObject<'_, L2Advertisement>>,
+    objects: &BTreeMap<String, ObjectWithNameAndOrigin<'_, L2Advertisement>>,
     pools: &BTreeMap<String, Pool>,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, L2AdvertisementConfig> {

@@ -13,7 +13,7 @@ use lb_model::{
 };
 
 use super::{
-    NAMESPACE, NamedObject,
+    NAMESPACE, ObjectWithNameAndOrigin,
     advertisements::pools_selected_by_advertisement,
     bgp::{BfdProfile, BfdProfileSpec, BgpAdvertisement, BgpPeer, BgpPeerSpec, Community},
     parse_selectors,
@@ -40,8 +40,8 @@ const DEFAULT_CONNECT_RETRY: Duration = Duration::from_secs(10);
 /// Validates and translates the BGPPeers, and resolves the BFDProfiles and Secrets that they refer
 /// to.
 pub(super) fn translate_peers(
-    objects: &BTreeMap<String, NamedObject<'_, BgpPeer>>,
-    profiles: &BTreeMap<String, NamedObject<'_, BfdProfile>>,
+    objects: &BTreeMap<String, ObjectWithNameAndOrigin<'_, BgpPeer>>,
+    profiles: &BTreeMap<String, ObjectWithNameAndOrigin<'_, BfdProfile>>,
     password_secrets: &[&WithOrigin<PasswordSecret>],
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, BgpPeerConfig> {
@@ -122,7 +122,7 @@ pub(crate) fn peer_with_defaults(address: SocketAddr, asn: u32, local_asn: u32) 
 }
 
 /// Rejects an unspecified, multicast or broadcast address as the address of a BGP peer.
-pub(crate) fn validate_router_ip(ip: IpAddr) -> Result<IpAddr, ValidationError> {
+pub(crate) fn validate_bgp_peer_ip(ip: IpAddr) -> Result<IpAddr, ValidationError> {
     let canonical = ip.to_canonical();
     if canonical.is_unspecified() || canonical.is_multicast() || canonical == Ipv4Addr::BROADCAST {
         let message = format!("{ip} is not the address of a single host");
@@ -185,8 +185,9 @@ fn translate_peer(
     let is_set = |text: &&String| !text.is_empty();
     let interface = spec.interface.as_ref().filter(is_set);
     let address = match (spec.peer_address.as_ref().filter(is_set), interface) {
-        (Some(_), None) => parse_ip("peerAddress", &spec.peer_address, reporter)
-            .and_then(|ip| reporter.ok_or_report_field("spec.peerAddress", validate_router_ip(ip))),
+        (Some(_), None) => parse_ip("peerAddress", &spec.peer_address, reporter).and_then(|ip| {
+            reporter.ok_or_report_field("spec.peerAddress", validate_bgp_peer_ip(ip))
+        }),
         (None, Some(_)) => Some(Ipv6Addr::UNSPECIFIED.into()),
         (Some(_), Some(_)) => {
             let message = "it has both spec.peerAddress and spec.interface";
@@ -300,9 +301,9 @@ fn translate_peer(
 
 /// Validates and translates the BGPAdvertisements, and resolves their pools and community names.
 pub(super) fn translate_bgp_advertisements(
-    objects: &BTreeMap<String, NamedObject<'_, BgpAdvertisement>>,
+    objects: &BTreeMap<String, ObjectWithNameAndOrigin<'_, BgpAdvertisement>>,
     pools: &BTreeMap<String, Pool>,
-    communities: &BTreeMap<String, NamedObject<'_, Community>>,
+    communities: &BTreeMap<String, ObjectWithNameAndOrigin<'_, Community>>,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, BgpAdvertisementConfig> {
     let aliases = communities.values();

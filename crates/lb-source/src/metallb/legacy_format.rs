@@ -190,7 +190,7 @@ impl LegacyConfigText {
     }
 
     /// Maps a line number within the configuration text to a position in the source file.
-    pub(super) fn origin_of_line(&self, line: Option<u64>) -> SourceLocation {
+    pub(super) fn source_location_of_line(&self, line: Option<u64>) -> SourceLocation {
         let offset = line.filter(|_| self.line_numbers_map_to_file);
         let offset = offset.map_or(0, |line| line.saturating_sub(1));
         SourceLocation::at_line(&self.file, self.first_line + offset)
@@ -201,7 +201,7 @@ impl LegacyConfigText {
         match yaml::parse(&self.text, 1) {
             Ok(config) => Some(config),
             Err(error) => {
-                let origin = self.origin_of_line(error.line);
+                let origin = self.source_location_of_line(error.line);
                 let remedy = "write it in the format of MetalLB 0.12";
                 diagnostics.add_problem(&origin, &self.name_in_messages, error.message, remedy);
                 None

@@ -152,13 +152,13 @@ pub(super) fn translate(
 }
 
 /// An object with its source location and its name in messages (`Kind namespace/name`).
-struct NamedObject<'a, T> {
+struct ObjectWithNameAndOrigin<'a, T> {
     origin: &'a SourceLocation,
     kind_and_name: String,
     object: &'a T,
 }
 
-impl<T> NamedObject<'_, T> {
+impl<T> ObjectWithNameAndOrigin<'_, T> {
     fn reporter<'a>(&'a self, diagnostics: &'a mut Diagnostics) -> ObjectDiagnostics<'a> {
         diagnostics.reporter_for(self.origin, &self.kind_and_name)
     }
@@ -171,8 +171,8 @@ fn index_by_name<'a, T: 'a>(
     objects: impl IntoIterator<Item = &'a WithOrigin<T>>,
     metadata: impl Fn(&T) -> &ObjectMeta,
     diagnostics: &mut Diagnostics,
-) -> BTreeMap<String, NamedObject<'a, T>> {
-    let mut index: BTreeMap<String, NamedObject<'a, T>> = BTreeMap::new();
+) -> BTreeMap<String, ObjectWithNameAndOrigin<'a, T>> {
+    let mut index: BTreeMap<String, ObjectWithNameAndOrigin<'a, T>> = BTreeMap::new();
     for WithOrigin { origin, object } in objects {
         let metadata = metadata(object);
         let namespace = metadata.namespace.as_deref().unwrap_or("default");
@@ -189,7 +189,7 @@ fn index_by_name<'a, T: 'a>(
         }
         match index.entry(name) {
             Entry::Vacant(entry) => {
-                entry.insert(NamedObject {
+                entry.insert(ObjectWithNameAndOrigin {
                     origin,
                     kind_and_name: label,
                     object,
@@ -252,7 +252,7 @@ pub(super) fn parse_selector(label_selector: &LabelSelector) -> Result<Selector,
 
 /// Warns about each pool that no L2Advertisement or BGPAdvertisement selects.
 fn warn_about_unadvertised_pools(
-    pools: &BTreeMap<String, NamedObject<'_, IpAddressPool>>,
+    pools: &BTreeMap<String, ObjectWithNameAndOrigin<'_, IpAddressPool>>,
     valid_pools: &BTreeMap<String, Pool>,
     advertised: &BTreeSet<&String>,
     diagnostics: &mut Diagnostics,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lb_model::{AddressRange, Pool, PoolServiceRestrictions, is_ipv6_with_zero_prefix};
 
 use super::{
-    NamedObject, parse_selectors, range,
+    ObjectWithNameAndOrigin, parse_selectors, range,
     types::{IpAddressPool, ServiceAllocationSpec},
 };
 use crate::{Diagnostics, ObjectDiagnostics};
@@ -18,7 +18,7 @@ const DHCP_ANNOTATION: &str = "naru.dev/dhcp";
 /// Validates and translates the IPAddressPools. The result includes invalid pools, so that
 /// references to them still resolve.
 pub(super) fn translate_pools(
-    objects: &BTreeMap<String, NamedObject<'_, IpAddressPool>>,
+    objects: &BTreeMap<String, ObjectWithNameAndOrigin<'_, IpAddressPool>>,
     namespaces_known: bool,
     diagnostics: &mut Diagnostics,
 ) -> BTreeMap<String, Pool> {
@@ -167,7 +167,7 @@ fn parse_service_allocation(
 /// Reports each address range that overlaps an earlier range, whether in the same pool or in
 /// another.
 fn report_overlapping_ranges(
-    objects: &BTreeMap<String, NamedObject<'_, IpAddressPool>>,
+    objects: &BTreeMap<String, ObjectWithNameAndOrigin<'_, IpAddressPool>>,
     pools: &BTreeMap<String, Pool>,
     diagnostics: &mut Diagnostics,
 ) {
@@ -186,7 +186,7 @@ fn report_overlapping_ranges(
         {
             let other_pool = objects.get(earlier_pool).filter(|_| earlier_pool != name);
             let (owner, conflicting_object) = match other_pool {
-                Some(NamedObject {
+                Some(ObjectWithNameAndOrigin {
                     kind_and_name,
                     origin,
                     ..

@@ -25,7 +25,7 @@ pub(super) struct AliasLimitExceeded {
 /// The size of a YAML node with all aliases expanded.
 #[derive(Clone, Copy, Default)]
 struct ExpandedSize {
-    values: usize,
+    value_count: usize,
     bytes: usize,
 }
 
@@ -50,17 +50,17 @@ impl AliasBudget {
                     continue;
                 }
                 Event::SequenceStart(_, anchor, _) => {
-                    open_collections.push((anchor, ExpandedSize::of_value("")));
+                    open_collections.push((anchor, ExpandedSize::of_single_value("")));
                     continue;
                 }
                 Event::SequenceEnd | Event::MappingEnd => {
                     open_collections.pop().unwrap_or_default()
                 }
-                Event::Scalar(text, _, anchor, _) => (anchor, ExpandedSize::of_value(&text)),
+                Event::Scalar(text, _, anchor, _) => (anchor, ExpandedSize::of_single_value(&text)),
                 Event::Alias(anchor) => {
                     let size = size_by_anchor.get(&anchor).copied().unwrap_or_default();
                     added += size;
-                    if added.values > MAX_ADDED_VALUES || added.bytes > MAX_ADDED_BYTES {
+                    if added.value_count > MAX_ADDED_VALUES || added.bytes > MAX_ADDED_BYTES {
                         let line = span.start.line() as u64;
                         return Err(AliasLimitExceeded { line });
                     }
@@ -85,19 +85,22 @@ impl ExpandedSize {
     /// The size counted for an empty YAML mapping. It is several values, because even a small mapping
     /// allocates a whole B-tree node.
     const EMPTY_MAPPING: Self = Self {
-        values: 5,
+        value_count: 5,
         bytes: 0,
     };
 
-    fn of_value(text: &str) -> Self {
+    fn of_single_value(text: &str) -> Self {
         let bytes = text.len();
-        Self { values: 1, bytes }
+        Self {
+            value_count: 1,
+            bytes,
+        }
     }
 }
 
 impl AddAssign for ExpandedSize {
     fn add_assign(&mut self, other: Self) {
-        self.values += other.values;
+        self.value_count += other.value_count;
         self.bytes += other.bytes;
     }
 }

@@ -81,7 +81,7 @@ fn describe_parser_error(error: &serde_saphyr::Error, text: &str, first_line: u6
     let location = error.location().filter(|location| location.line() > 0);
     let line = location.map(|location| location.line() + first_line - 1);
     let column = location.map(|location| location.column());
-    let address = find_unquoted_ipv6_address(line_of_document(text, first_line, line));
+    let address = find_unquoted_ipv6_address(text_of_file_line(text, first_line, line));
     let (message, remedy) = match address {
         Some(address) => (
             "YAML reads an IPv6 address in brackets as a list".to_owned(),
@@ -105,7 +105,7 @@ fn describe_parser_error(error: &serde_saphyr::Error, text: &str, first_line: u6
 }
 
 /// Returns the text of line `line` of the file, given a document that starts on `first_line`.
-fn line_of_document(text: &str, first_line: u64, line: Option<u64>) -> &str {
+fn text_of_file_line(text: &str, first_line: u64, line: Option<u64>) -> &str {
     let index = line.and_then(|line| usize::try_from(line - first_line).ok());
     index
         .and_then(|index| text.lines().nth(index))
@@ -286,7 +286,7 @@ pub(crate) fn parse_quoting_input_in_errors<T: DeserializeOwned>(
     first_line: u64,
 ) -> Result<T, YamlError> {
     parse(text, first_line).map_err(|mut error| {
-        let line = line_of_document(text, first_line, error.line).trim();
+        let line = text_of_file_line(text, first_line, error.line).trim();
         if redact::may_hold_password(text) {
             error.message = error.message_with_column();
         } else if (1..=60).contains(&line.chars().count()) {

@@ -20,7 +20,7 @@ use crate::{
     },
     control::{AddressPoolReport, Service},
     election::{self, VipGroup},
-    ipam::{self, AddressAllocator, AddressAssignment, AllocationError, DhcpClientConfig},
+    ipam::{self, AddressAssignment, AllocationError, AllocatorIdentity, DhcpClientConfig},
     membership::ForwardingFeature,
 };
 
@@ -42,7 +42,7 @@ pub(crate) struct AddressAssigner {
     /// provides the addresses.
     last_assignment_input: Option<(DesiredState, ServiceDefaults)>,
     /// A node that keeps `--default-mode dsr` from taking effect, because it lacks that flag.
-    peer_without_default_dsr: Option<String>,
+    peer_without_dsr_as_default_mode: Option<String>,
     /// Whether this node leaves the allocation of new Service addresses to another node, as decided
     /// in the last non-incremental assignment.
     pub(crate) is_waiting_for_allocating_node: bool,
@@ -56,7 +56,7 @@ impl AddressAssigner {
             services_with_vips: ServiceSubset::with_predicate(election::has_vips),
             dhcp_clients: BTreeMap::new(),
             last_assignment_input: None,
-            peer_without_default_dsr: None,
+            peer_without_dsr_as_default_mode: None,
             is_waiting_for_allocating_node: false,
         }
     }
@@ -91,7 +91,7 @@ impl AddressAssigner {
             .clone();
         let warnings_before = self.map_capacity_admission.warnings.clone();
         self.map_capacity_admission
-            .update_desired_state(&assignment.desired_with_addresses);
+            .update_desired_state(&assignment.desired_state_with_addresses);
         self.services_with_vips
             .update(&self.map_capacity_admission.admitted.services);
         for (name, message) in self.map_capacity_admission.list_refusals() {
@@ -125,7 +125,7 @@ impl AddressAssigner {
         let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
         let has_sole_allocator = matches!(
             allocator,
-            AddressAllocator::Standalone | AddressAllocator::ServiceStatus
+            AllocatorIdentity::Standalone | AllocatorIdentity::ServiceStatus
         );
         if let Some(assignment) = &mut self.latest_assignment
             && let Some((previous_input, previous_defaults)) = &mut self.last_assignment_input
@@ -139,7 +139,7 @@ impl AddressAssigner {
             self.admit_services();
             return;
         }
-        self.is_waiting_for_allocating_node = matches!(allocator, AddressAllocator::OtherNode(_));
+        self.is_waiting_for_allocating_node = matches!(allocator, AllocatorIdentity::OtherNode(_));
         let mut assignment =
             ipam::assign_pool_addresses(desired_with_network_facts, &merged_ledger, allocator);
         self.last_assignment_input =
@@ -148,17 +148,17 @@ impl AddressAssigner {
             tracing::info!("{change}");
         }
         assignment
-            .desired_with_addresses
+            .desired_state_with_addresses
             .apply_service_defaults(defaults);
         if options.serve_routed_cluster_ips {
             assignment
-                .desired_with_addresses
-                .enable_routed_cluster_ips();
+                .desired_state_with_addresses
+                .serve_cluster_ips_externally();
         }
         let previous = self.latest_assignment.take().unwrap_or_default();
         for (interface, prefixes) in &desired_with_network_facts.dynamic_addresses.ipv6_prefixes {
             if previous
-                .desired_with_addresses
+                .desired_state_with_addresses
                 .dynamic_addresses
                 .ipv6_prefixes
                 .get(interface)
@@ -223,11 +223,11 @@ impl AddressAssigner {
         mut defaults: ServiceDefaults,
         gossip: &GossipState,
     ) -> ServiceDefaults {
-        self.peer_without_default_dsr = gossip
-            .first_peer_lacking(ForwardingFeature::DefaultDsr)
+        self.peer_without_dsr_as_default_mode = gossip
+            .first_peer_lacking_feature(ForwardingFeature::DefaultDsr)
             .filter(|_| defaults.forwarding_mode == ForwardingMode::Dsr)
             .cloned();
-        if self.peer_without_default_dsr.is_some() {
+        if self.peer_without_dsr_as_default_mode.is_some() {
             defaults.forwarding_mode = ForwardingMode::Nat;
         }
         defaults
@@ -251,7 +251,7 @@ impl AddressAssigner {
                 .map(ToString::to_string);
             refused.chain(incomplete).chain(displaced)
         });
-        let default_mode = self.peer_without_default_dsr.iter().map(|node| {
+        let default_mode = self.peer_without_dsr_as_default_mode.iter().map(|node| {
             format!(
                 "node {node} runs without --default-mode dsr, so the default mode stays nat; give \
                  all nodes that flag"

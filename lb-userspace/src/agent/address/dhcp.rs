@@ -206,8 +206,12 @@ impl DhcpLeases {
         }
         let now = Instant::now();
         self.end_expired_leases(now);
-        let free_slots = MAX_CONCURRENT_EXCHANGES.saturating_sub(self.running_exchanges.len());
-        for client in self.list_due_clients(now).into_iter().take(free_slots) {
+        let free_slot_count = MAX_CONCURRENT_EXCHANGES.saturating_sub(self.running_exchanges.len());
+        for client in self
+            .list_clients_due_for_exchange(now)
+            .into_iter()
+            .take(free_slot_count)
+        {
             let lease = self.leases_renewed_by_this_node.get_mut(&client);
             let Some((lease, request)) = lease.zip(needed_clients.get(&client)) else {
                 continue;
@@ -265,7 +269,7 @@ impl DhcpLeases {
     /// Lists the DHCP clients that are due to contact their server. Clients that hold a lease come
     /// first, because those that get no answer could otherwise occupy all concurrent exchanges. Among
     /// equals, the client that has waited longest comes first.
-    fn list_due_clients(&self, now: Instant) -> Vec<String> {
+    fn list_clients_due_for_exchange(&self, now: Instant) -> Vec<String> {
         let leases = self.leases_renewed_by_this_node.iter();
         let due_clients = leases.filter_map(|(client, lease)| {
             let due = lease.next_exchange_at.filter(|due| *due <= now)?;
@@ -374,7 +378,7 @@ impl DhcpLeases {
     }
 
     /// Returns the address of each of the `needed_clients` that has lost its lease, with a message.
-    pub(crate) fn list_lost_addresses<'a>(
+    pub(crate) fn list_addresses_of_lost_leases<'a>(
         &'a self,
         needed_clients: &'a BTreeMap<String, DhcpClientConfig>,
     ) -> impl Iterator<Item = (IpAddr, String)> {

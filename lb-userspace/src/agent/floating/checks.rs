@@ -10,17 +10,17 @@ use std::{
     time::Instant,
 };
 
-use lb_model::{DesiredState, Endpoint, FloatingGroup, HealthCheck, Service, ServiceName};
+use lb_model::{DesiredState, Endpoint, FloatingAddressGroup, HealthCheck, Service, ServiceName};
 
 use crate::health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 
 /// The running checks of all floating groups, and their results.
-pub(crate) struct FloatingChecks {
+pub(crate) struct FloatingAddressHealthChecks {
     checker: HealthChecker,
     /// The running health checks, by the synthetic service name under which the health checker runs
     /// each. A check keeps that name when the configuration file is edited.
     checks: BTreeMap<ServiceName, RunningCheck>,
-    started_count: u64,
+    started_check_count: u64,
 }
 
 #[derive(Clone)]
@@ -28,7 +28,7 @@ struct RunningCheck {
     /// The check's name in messages, which gives its position in the file.
     label: String,
     /// The floating addresses that depend on this health check, in the order of the configuration.
-    ips: Vec<IpAddr>,
+    dependent_floating_ips: Vec<IpAddr>,
     settings: HealthCheck,
     health: EndpointHealth,
     /// Whether the check has passed every time, and at least once. `None` before its first result.
@@ -51,41 +51,41 @@ pub(super) enum GroupHealth {
     Unknown(String),
 }
 
-impl FloatingChecks {
+impl FloatingAddressHealthChecks {
     pub(crate) fn new(checker: HealthChecker) -> Self {
         Self {
             checker,
             checks: BTreeMap::new(),
-            started_count: 0,
+            started_check_count: 0,
         }
     }
 
     /// Starts the health checks of the floating addresses in `groups`, and stops all others. A check
     /// keeps its results if it still runs the same test for at least one of the same addresses.
-    pub(super) fn sync_checks(&mut self, groups: &[FloatingGroup]) {
+    pub(super) fn sync_checks(&mut self, groups: &[FloatingAddressGroup]) {
         let previous = std::mem::take(&mut self.checks);
         for group in groups {
             let ips: Vec<IpAddr> = group.ips().collect();
-            let Some(first_ip) = ips.first() else {
+            let Some(first_ip_of_group) = ips.first() else {
                 continue;
             };
             for (number, settings) in (1_u32..).zip(&group.health_checks) {
                 let same = previous.iter().filter(|(_, old)| {
                     old.settings.has_same_probe(settings)
-                        && old.ips.iter().any(|ip| ips.contains(ip))
+                        && old.dependent_floating_ips.iter().any(|ip| ips.contains(ip))
                 });
                 let same = same.min_by_key(|(name, old)| {
                     (old.settings != *settings, self.checks.contains_key(*name))
                 });
-                self.started_count += 1;
+                self.started_check_count += 1;
                 let name = match same {
                     Some((name, _)) if !self.checks.contains_key(name) => name.clone(),
-                    _ => ServiceName(format!("floating/{}", self.started_count)),
+                    _ => ServiceName(format!("floating/{}", self.started_check_count)),
                 };
                 let old = same.map(|(_, old)| old);
                 let check = RunningCheck {
-                    label: format!("health check {number} of {first_ip}"),
-                    ips: ips.clone(),
+                    label: format!("health check {number} of {first_ip_of_group}"),
+                    dependent_floating_ips: ips.clone(),
                     settings: settings.clone(),
                     health: old.map_or_else(
                         || EndpointHealth::from_known_health(false, Instant::now()),
@@ -120,7 +120,10 @@ impl FloatingChecks {
         for check in self.checks.values_mut() {
             if !check.health.healthy
                 && check.has_always_passed != Some(false)
-                && check.ips.iter().any(|ip| held.contains(ip))
+                && check
+                    .dependent_floating_ips
+                    .iter()
+                    .any(|ip| held.contains(ip))
             {
                 check.health = EndpointHealth::from_known_health(true, Instant::now());
             }
@@ -132,7 +135,7 @@ impl FloatingChecks {
     pub(crate) fn record_result(&mut self, result: CheckResult) -> bool {
         let is_current = self
             .checker
-            .health_check_config_of_current_task(&result)
+            .check_config_unless_result_is_stale(&result)
             .is_some();
         let Some(check) = self
             .checks
@@ -145,17 +148,17 @@ impl FloatingChecks {
             Ok(()) => check.record_outcome(Ok(())),
             Err(CheckError::Backend(error)) => check.record_outcome(Err(error)),
             Err(CheckError::Host(cause)) => {
-                let is_new = check.failure_to_run_check.replace(cause.clone()).is_none();
-                if is_new {
+                let is_new_claimant = check.failure_to_run_check.replace(cause.clone()).is_none();
+                if is_new_claimant {
                     tracing::warn!("{} cannot run on this host: {cause}", check.label);
                 }
-                is_new
+                is_new_claimant
             }
         }
     }
 
     /// Returns a warning for each check that this host could not run the last time.
-    pub(crate) fn host_error_warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn unrunnable_check_warnings(&self) -> impl Iterator<Item = String> {
         self.checks.values().filter_map(|check| {
             let (label, cause) = (&check.label, check.failure_to_run_check.as_ref()?);
             Some(format!("{label} cannot run, and keeps its state: {cause}"))
@@ -163,10 +166,13 @@ impl FloatingChecks {
     }
 
     /// Describes a check of `group` that keeps failing although this host has the group's addresses.
-    pub(super) fn describe_failing_check_on_owner(&self, group: &FloatingGroup) -> Option<String> {
+    pub(super) fn describe_failing_check_on_owner(
+        &self,
+        group: &FloatingAddressGroup,
+    ) -> Option<String> {
         self.list_checks(group).find_map(|check| {
             let (label, health) = (&check.label, &check.health);
-            let (failures, error) = (health.consecutive_opposite_results, health.last_error.as_ref()?);
+            let (failures, error) = (health.consecutive_results_contradicting_state, health.last_error.as_ref()?);
             let state = match health.healthy {
                 true if failures <= 1 => return None,
                 true => format!(
@@ -188,7 +194,7 @@ impl FloatingChecks {
     /// that clients do not wait after a boot.
     pub(super) fn evaluate_group_health(
         &self,
-        group: &FloatingGroup,
+        group: &FloatingAddressGroup,
         is_vacant: bool,
     ) -> GroupHealth {
         let results = self
@@ -197,9 +203,9 @@ impl FloatingChecks {
         results.max().unwrap_or(GroupHealth::Passing)
     }
 
-    fn list_checks(&self, group: &FloatingGroup) -> impl Iterator<Item = &RunningCheck> {
+    fn list_checks(&self, group: &FloatingAddressGroup) -> impl Iterator<Item = &RunningCheck> {
         let checks = self.checks.values();
-        checks.filter(|check| check.ips.first().copied() == group.ips().next())
+        checks.filter(|check| check.dependent_floating_ips.first().copied() == group.ips().next())
     }
 }
 
@@ -255,13 +261,13 @@ impl RunningCheck {
 
 #[cfg(test)]
 mod tests {
-    use lb_model::GroupAddress;
+    use lb_model::FloatingAddressConfig;
 
     use super::*;
 
     /// Builds a group with a TCP check of each port, and the addresses with these last octets.
-    fn build_group(octets: &[u8], ports: &[u16]) -> FloatingGroup {
-        let addresses = octets.iter().map(|&octet| GroupAddress {
+    fn build_group(octets: &[u8], ports: &[u16]) -> FloatingAddressGroup {
+        let addresses = octets.iter().map(|&octet| FloatingAddressConfig {
             address: IpAddr::from([192, 0, 2, octet]).into(),
             interface: None,
         });
@@ -271,21 +277,21 @@ mod tests {
             fall: 2,
             ..HealthCheck::default()
         });
-        FloatingGroup {
+        FloatingAddressGroup {
             addresses: addresses.collect(),
             health_checks: checks.collect(),
-            ..FloatingGroup::default()
+            ..FloatingAddressGroup::default()
         }
     }
 
-    fn start_checks(group: &FloatingGroup) -> FloatingChecks {
-        let mut checks = FloatingChecks::new(HealthChecker::new().0);
+    fn start_checks(group: &FloatingAddressGroup) -> FloatingAddressHealthChecks {
+        let mut checks = FloatingAddressHealthChecks::new(HealthChecker::new().0);
         checks.sync_checks(std::slice::from_ref(group));
         checks
     }
 
     /// Records results of the check of `port`: `+` for a pass, and `-` for a failure.
-    fn record_outcomes(checks: &mut FloatingChecks, port: u16, outcomes: &str) {
+    fn record_outcomes(checks: &mut FloatingAddressHealthChecks, port: u16, outcomes: &str) {
         let mut all = checks.checks.values_mut();
         let check = all.find(|check| check.settings.port == Some(port)).unwrap();
         for outcome in outcomes.chars() {
@@ -293,7 +299,11 @@ mod tests {
         }
     }
 
-    fn judge(checks: &FloatingChecks, group: &FloatingGroup, is_vacant: bool) -> String {
+    fn judge(
+        checks: &FloatingAddressHealthChecks,
+        group: &FloatingAddressGroup,
+        is_vacant: bool,
+    ) -> String {
         let text = format!("{:?}", checks.evaluate_group_health(group, is_vacant));
         text.split('(').next().unwrap().to_owned()
     }
@@ -322,7 +332,7 @@ mod tests {
     #[tokio::test]
     async fn rise_and_fall_hold_for_a_new_check_unless_the_address_has_no_owner() {
         let group = build_group(&[1], &[1]);
-        for (is_held, outcomes, is_vacant, expected) in [
+        for (is_held_by_this_host, outcomes, is_vacant, expected) in [
             (true, "", false, "Passing"),
             (true, "-", false, "Faltering"),
             (true, "--", false, "Failing"),
@@ -333,12 +343,14 @@ mod tests {
             (false, "-+", true, "Recovering"),
         ] {
             let mut checks = start_checks(&group);
-            checks.assume_healthy_for_held_addresses(&group.ips().filter(|_| is_held).collect());
+            checks.assume_healthy_for_held_addresses(
+                &group.ips().filter(|_| is_held_by_this_host).collect(),
+            );
             record_outcomes(&mut checks, 1, outcomes);
             assert_eq!(
                 judge(&checks, &group, is_vacant),
                 expected,
-                "{is_held} {outcomes}"
+                "{is_held_by_this_host} {outcomes}"
             );
         }
     }

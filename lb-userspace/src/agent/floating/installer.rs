@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::Context;
-use lb_model::FloatingGroup;
+use lb_model::FloatingAddressGroup;
 use lb_node::{datapath::ArpResponderDeadline, net::FloatingAddress};
 
 /// Time between two renewals of the floating addresses' lifetimes. It must exceed 3 s: each renewal
@@ -51,11 +51,11 @@ struct InstalledFloatingAddresses {
     announcement_deadline: Option<ArpResponderDeadline>,
     /// The time until which a starting agent renews the lifetimes of the previous agent's floating
     /// addresses, although it may not announce addresses yet.
-    startup_deadline: Option<Instant>,
+    startup_lifetime_renewal_deadline: Option<Instant>,
     /// The path of the file that marks this agent's start as unfinished. `None` once the start has
     /// finished.
-    startup_marker: Option<PathBuf>,
-    renewed_at: Option<Instant>,
+    unfinished_startup_marker_path: Option<PathBuf>,
+    lifetimes_renewed_at: Option<Instant>,
     /// Whether a floating address has disappeared from its interface, or could not be renewed, since
     /// the last call of `take_address_lost_flag`.
     has_lost_address: bool,
@@ -65,8 +65,12 @@ impl AddressInstaller {
     /// Takes over the floating addresses of `groups` that the previous agent has left on the
     /// interfaces, and starts the thread that renews their lifetimes. Leftover addresses that are no
     /// longer configured expire.
-    pub(crate) fn start_thread(groups: &[FloatingGroup], run_dir: &Path) -> anyhow::Result<Self> {
-        let configured: BTreeSet<IpAddr> = groups.iter().flat_map(FloatingGroup::ips).collect();
+    pub(crate) fn start_thread(
+        groups: &[FloatingAddressGroup],
+        run_dir: &Path,
+    ) -> anyhow::Result<Self> {
+        let configured: BTreeSet<IpAddr> =
+            groups.iter().flat_map(FloatingAddressGroup::ips).collect();
         let mut inherited = Vec::new();
         if !configured.is_empty() {
             inherited = FloatingAddress::list_installed().context("listing floating addresses")?;
@@ -76,8 +80,8 @@ impl AddressInstaller {
         let may_renew = !inherited.is_empty() && create_startup_marker(&marker);
         let mut held = InstalledFloatingAddresses {
             addresses: inherited.into_iter().collect(),
-            startup_deadline: may_renew.then(|| Instant::now() + MAX_STARTUP_TIME),
-            startup_marker: Some(marker),
+            startup_lifetime_renewal_deadline: may_renew.then(|| Instant::now() + MAX_STARTUP_TIME),
+            unfinished_startup_marker_path: Some(marker),
             ..InstalledFloatingAddresses::default()
         };
         held.renew_lifetimes_if_due();
@@ -100,8 +104,8 @@ impl AddressInstaller {
     /// may not announce addresses yet. Removes the file that marks the start as unfinished.
     pub(super) fn end_startup(&self) {
         let mut held = lock_addresses(&self.0);
-        held.startup_deadline = None;
-        if let Some(marker) = held.startup_marker.take()
+        held.startup_lifetime_renewal_deadline = None;
+        if let Some(marker) = held.unfinished_startup_marker_path.take()
             && marker.exists()
             && let Err(error) = fs::remove_file(&marker)
         {
@@ -181,7 +185,7 @@ impl AddressInstaller {
                 Ok(()) => {
                     tracing::info!("added the floating address {ip}");
                     if held.addresses.is_empty() {
-                        held.renewed_at = Some(Instant::now());
+                        held.lifetimes_renewed_at = Some(Instant::now());
                     }
                     held.addresses.insert(gained);
                     *held.install_count_by_address.entry(ip).or_default() += 1;
@@ -209,10 +213,10 @@ impl InstalledFloatingAddresses {
 
     fn renew_lifetimes_if_due(&mut self) {
         let is_due = self
-            .renewed_at
+            .lifetimes_renewed_at
             .is_none_or(|time| time.elapsed() >= RENEWAL_INTERVAL);
         let is_starting = self
-            .startup_deadline
+            .startup_lifetime_renewal_deadline
             .is_some_and(|time| Instant::now() < time);
         if is_due && (is_starting || !self.read_time_until_announcement_deadline().is_zero()) {
             self.renew_lifetimes();
@@ -227,7 +231,7 @@ impl InstalledFloatingAddresses {
         let lifetime = self
             .read_time_until_announcement_deadline()
             .max(MIN_LIFETIME);
-        self.renewed_at = Some(Instant::now());
+        self.lifetimes_renewed_at = Some(Instant::now());
         self.addresses.retain(|held| {
             let Err(error) = held.install(lifetime) else {
                 return true;

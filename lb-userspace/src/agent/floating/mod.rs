@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use lb_model::{DesiredState, FloatingGroup, GroupAddress};
+use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup};
 use lb_node::{
     announce::InterfacesByVip,
     datapath::ArpResponderDeadline,
@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 pub(super) use self::installer::AddressInstaller;
 use self::{
-    checks::{FloatingChecks, GroupHealth},
+    checks::{FloatingAddressHealthChecks, GroupHealth},
     placement::InterfaceSelectionError,
     standing::{OwnershipHistory, OwnershipObservation},
 };
@@ -37,7 +37,7 @@ pub(crate) struct Candidacy {
     pub(crate) priority: u32,
     /// The first of the floating addresses that are configured to move together with this one. It
     /// identifies their group.
-    pub(crate) first_ip: IpAddr,
+    pub(crate) first_ip_of_group: IpAddr,
     /// The address as this node would install it on each of its interfaces, or the reason why the node
     /// is ineligible.
     pub(crate) addresses_or_ineligibility_reason: Result<Vec<FloatingAddress>, String>,
@@ -53,8 +53,8 @@ pub(crate) type Candidacies = BTreeMap<IpAddr, Candidacy>;
 
 /// The configured floating addresses, their checks, and those of them that this host has.
 pub(crate) struct FloatingAddresses {
-    groups: Vec<FloatingGroup>,
-    pub(super) checks: FloatingChecks,
+    groups: Vec<FloatingAddressGroup>,
+    pub(super) checks: FloatingAddressHealthChecks,
     pub(super) installer: AddressInstaller,
     /// The host's links and own addresses as of the last reconcile.
     network_snapshot: Arc<NetworkSnapshot>,
@@ -63,14 +63,14 @@ pub(crate) struct FloatingAddresses {
     kernel_rejection_reasons: BTreeMap<IpAddr, String>,
     /// The floating addresses with a health-checked service that has had no healthy backend since this
     /// node started or last lost all its peers. This node leaves them to their current owner.
-    awaiting_backends: BTreeSet<IpAddr>,
+    ips_awaiting_healthy_backend: BTreeSet<IpAddr>,
     history_by_floating_ip: BTreeMap<IpAddr, OwnershipHistory>,
 }
 
 impl FloatingAddresses {
     /// Starts the checks of `groups`. Also returns the receiver of their results.
     pub(super) fn start(
-        groups: &[FloatingGroup],
+        groups: &[FloatingAddressGroup],
         installer: AddressInstaller,
         lease: ArpResponderDeadline,
     ) -> (Self, mpsc::Receiver<CheckResult>) {
@@ -78,11 +78,14 @@ impl FloatingAddresses {
         installer.set_announcement_deadline(lease);
         let mut floating = Self {
             groups: Vec::new(),
-            checks: FloatingChecks::new(checker),
+            checks: FloatingAddressHealthChecks::new(checker),
             installer,
             network_snapshot: Arc::default(),
             kernel_rejection_reasons: BTreeMap::new(),
-            awaiting_backends: groups.iter().flat_map(FloatingGroup::ips).collect(),
+            ips_awaiting_healthy_backend: groups
+                .iter()
+                .flat_map(FloatingAddressGroup::ips)
+                .collect(),
             history_by_floating_ip: BTreeMap::new(),
         };
         floating.set_groups(groups);
@@ -90,7 +93,7 @@ impl FloatingAddresses {
     }
 
     /// Replaces the configured groups, and starts and stops checks to match.
-    pub(super) fn set_groups(&mut self, groups: &[FloatingGroup]) {
+    pub(super) fn set_groups(&mut self, groups: &[FloatingAddressGroup]) {
         if self.groups != groups {
             self.groups = groups.to_vec();
             self.checks.sync_checks(groups);
@@ -116,7 +119,7 @@ impl FloatingAddresses {
 
     /// Iterates over the configured addresses.
     pub(super) fn configured_ips(&self) -> impl Iterator<Item = IpAddr> {
-        self.groups.iter().flat_map(FloatingGroup::ips)
+        self.groups.iter().flat_map(FloatingAddressGroup::ips)
     }
 
     fn list_held_ips(&self) -> BTreeSet<IpAddr> {
@@ -128,7 +131,7 @@ impl FloatingAddresses {
 
     /// Returns a rank for each floating address that this host has. If two hosts have the same address
     /// after a network partition, the one with the higher rank keeps it.
-    pub(super) fn list_ranks_by_address(&self) -> BTreeMap<IpAddr, u8> {
+    pub(super) fn ownership_conflict_ranks_by_address(&self) -> BTreeMap<IpAddr, u8> {
         let history_by_floating_ip = self.history_by_floating_ip.iter();
         history_by_floating_ip
             .filter_map(|(ip, possession)| Some((*ip, possession.rank_in_ownership_conflict()?)))
@@ -148,7 +151,9 @@ impl FloatingAddresses {
 
     /// Returns the addresses that this host still has although a check keeps failing, each with a
     /// message.
-    pub(super) fn list_failing_addresses(&self) -> impl Iterator<Item = (IpAddr, String)> {
+    pub(super) fn list_held_addresses_with_failing_check(
+        &self,
+    ) -> impl Iterator<Item = (IpAddr, String)> {
         self.groups.iter().filter_map(|group| {
             let held = group
                 .ips()
@@ -165,10 +170,10 @@ impl FloatingAddresses {
         is_isolated: bool,
     ) {
         if is_isolated {
-            let configured = self.groups.iter().flat_map(FloatingGroup::ips);
-            self.awaiting_backends.extend(configured);
+            let configured = self.groups.iter().flat_map(FloatingAddressGroup::ips);
+            self.ips_awaiting_healthy_backend.extend(configured);
         }
-        self.awaiting_backends.retain(|ip| {
+        self.ips_awaiting_healthy_backend.retain(|ip| {
             applied.services.values().any(|service| {
                 let mut frontends = service.frontends.iter();
                 service.health_check.is_some()
@@ -180,7 +185,7 @@ impl FloatingAddresses {
 
     /// Returns the reason why this node must leave `ip` to its current or previous owner, or `None` if
     /// it may take part in the election.
-    fn find_reason_to_yield(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
+    fn find_reason_to_yield_address(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
         let possession = self.history_by_floating_ip.get(&ip)?;
         if possession.awaits_previous_owner() {
             return Some(format!(
@@ -207,7 +212,7 @@ impl FloatingAddresses {
 
     /// Returns whether the floating address `configured` is on an interface without Naru having added
     /// it. A link-local address counts only on its configured interface.
-    fn is_added_by_other_program(&self, configured: &GroupAddress) -> bool {
+    fn is_added_by_other_program(&self, configured: &FloatingAddressConfig) -> bool {
         let mut copies = self.network_snapshot.addresses.iter();
         copies.any(|copy| {
             let link = self.network_snapshot.links.get(&copy.interface);
@@ -252,12 +257,12 @@ impl FloatingAddresses {
                     .entry(ip)
                     .or_default()
                     .record_observation(OwnershipObservation {
-                        is_held: held.contains(&ip),
+                        is_held_by_this_host: held.contains(&ip),
                         is_link_down: link_fault.is_some(),
                         is_claimed_elsewhere: is_claimed_elsewhere(ip, gossip),
-                        is_isolated: gossip.membership_view.is_isolated(),
+                        is_isolated_from_peers: gossip.membership_view.is_isolated(),
                         is_discovering_peers: !gossip.is_converged(),
-                        awaits_backends: self.awaiting_backends.contains(&ip),
+                        awaits_healthy_backend: self.ips_awaiting_healthy_backend.contains(&ip),
                     });
             }
             let fitness = link_fault
@@ -267,7 +272,7 @@ impl FloatingAddresses {
             for (ip, placement) in group.ips().zip(placements) {
                 let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
                     priority,
-                    first_ip: group.ips().next().unwrap_or(ip),
+                    first_ip_of_group: group.ips().next().unwrap_or(ip),
                     addresses_or_ineligibility_reason: fitness.clone().map(|_| Vec::new()),
                     health_check_failure: fitness.clone().unwrap_or_default(),
                     link_fault: link_fault.clone(),
@@ -292,7 +297,7 @@ impl FloatingAddresses {
     /// Returns the reason why this host cannot have any of the addresses.
     fn check_host_eligibility(
         &self,
-        group: &FloatingGroup,
+        group: &FloatingAddressGroup,
         held: &BTreeSet<IpAddr>,
         gossip: &GossipState,
     ) -> Result<Option<String>, String> {
@@ -305,20 +310,24 @@ impl FloatingAddresses {
         if let Some(foreign) = foreign {
             return Err(describe_address_added_by_other_program(foreign));
         }
-        let is_held = group.ips().any(|ip| held.contains(&ip));
+        let is_held_by_this_host = group.ips().any(|ip| held.contains(&ip));
         let is_vacant = !group.ips().any(|ip| is_claimed_elsewhere(ip, gossip));
         // A fault that all hosts share reaches their checks at different times. So a standby counts as
         // failing from its first failure, and the owner as passing from its first pass.
         let failure = match (
             self.checks.evaluate_group_health(group, is_vacant),
-            group.keep_if_all_hosts_fail,
+            group.hold_addresses_if_all_hosts_unhealthy,
         ) {
             (GroupHealth::Passing, _) | (GroupHealth::Faltering(_), false) => None,
             (GroupHealth::Unknown(reason), _)
             | (GroupHealth::Recovering(reason) | GroupHealth::Failing(reason), false) => {
                 return Err(reason);
             }
-            (GroupHealth::Faltering(_) | GroupHealth::Recovering(_), true) if is_held => None,
+            (GroupHealth::Faltering(_) | GroupHealth::Recovering(_), true)
+                if is_held_by_this_host =>
+            {
+                None
+            }
             (
                 GroupHealth::Faltering(reason)
                 | GroupHealth::Recovering(reason)
@@ -328,7 +337,7 @@ impl FloatingAddresses {
         };
         let reason = group
             .ips()
-            .find_map(|ip| self.find_reason_to_yield(ip, gossip));
+            .find_map(|ip| self.find_reason_to_yield_address(ip, gossip));
         reason.map_or(Ok(failure), Err)
     }
 
@@ -363,7 +372,7 @@ impl FloatingAddresses {
         let failures = self.installer.set_addresses(&desired);
         let held = self.list_held_ips();
         for (ip, possession) in &mut self.history_by_floating_ip {
-            possession.record_is_address_installed(held.contains(ip));
+            possession.record_whether_address_is_held(held.contains(ip));
         }
         let mut rejections = BTreeMap::new();
         for (ip, error) in failures {
@@ -396,17 +405,21 @@ impl FloatingAddresses {
 
     /// Returns a warning for each floating address that another program has put on an interface. Also
     /// warns if a `priority` list names an unknown node but not this one, as after a typing error.
-    pub(super) fn list_warnings(&self, this_node: &str, gossip: &GossipState) -> Vec<String> {
+    pub(super) fn list_warnings(
+        &self,
+        this_node_if_owner: &str,
+        gossip: &GossipState,
+    ) -> Vec<String> {
         let addresses = self.groups.iter().flat_map(|group| &group.addresses);
         let foreign = addresses.filter(|configured| self.is_added_by_other_program(configured));
         let view = &gossip.membership_view;
         let nodes = view.members.keys().chain(view.absent_member_states.keys());
         let nodes: Vec<&str> = nodes.map(String::as_str).collect();
         let unmatched = self.groups.iter().filter_map(|group| {
-            let name = group.find_possible_misspelling_of_this_node(this_node, &nodes)?;
+            let name = group.find_possible_misspelling_of_this_node(this_node_if_owner, &nodes)?;
             Some(format!(
                 "the `priority` of {} names {name}, which is no known node, and not this node, which \
-                 therefore has priority 0; add {this_node} there, or set --node-name",
+                 therefore has priority 0; add {this_node_if_owner} there, or set --node-name",
                 group.ips().next()?
             ))
         });
@@ -422,7 +435,7 @@ fn is_claimed_elsewhere(ip: IpAddr, gossip: &GossipState) -> bool {
     members.any(|(_, member)| member.state.vip_election_state.announced_vips.contains(&ip))
 }
 
-fn describe_address_added_by_other_program(configured: &GroupAddress) -> String {
+fn describe_address_added_by_other_program(configured: &FloatingAddressConfig) -> String {
     let ip = configured.address.addr();
     format!(
         "another program has put the floating address {ip} on an interface, so Naru cannot move it; \

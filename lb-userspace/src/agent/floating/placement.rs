@@ -1,6 +1,6 @@
 //! Selects the interface and the prefix length of a floating address. Performs no I/O.
 
-use lb_model::GroupAddress;
+use lb_model::FloatingAddressConfig;
 use lb_node::net::{FloatingAddress, Link, NetworkSnapshot};
 
 use crate::agent::{
@@ -26,7 +26,7 @@ pub(super) enum InterfaceSelectionError {
 ///
 /// Returns the reason why no interface of this host can have the address now.
 pub(super) fn select_interface_for_address(
-    configured: &GroupAddress,
+    configured: &FloatingAddressConfig,
     snapshot: &NetworkSnapshot,
     links: &HostInterfaces,
     options: &Options,

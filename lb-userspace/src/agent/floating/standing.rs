@@ -12,14 +12,14 @@ const TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING: u8 = 3;
 /// previous owner. The ports of a restarting switch do not come up at once.
 const TICKS_TO_AWAIT_OWNER: u8 = 6;
 /// The bonus for healthy backends in the rank that decides which of two hosts keeps a floating address.
-/// It exceeds every [`Standing`], so it counts first. Both go into one rank, because with two separate
+/// It exceeds every [`OwnershipClaimStrength`], so it counts first. Both go into one rank, because with two separate
 /// rules each of two hosts could yield to the other.
-const HEALTHY_BACKENDS_RANK_BONUS: u8 = Standing::Serving as u8 + 1;
+const HEALTHY_BACKENDS_RANK_BONUS: u8 = OwnershipClaimStrength::Serving as u8 + 1;
 
 /// The strength of a host's right to keep a floating address that another host has too. The values are
 /// gossiped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum OwnershipClaimStrength {
     /// The host has taken the address from an owner that it could not hear.
     Unproven = 0,
     /// The host has got the address in an election, or had it before it lost its peers.
@@ -32,20 +32,20 @@ enum Standing {
 /// the state of the link, of gossip and of the backends.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OwnershipObservation {
-    pub(super) is_held: bool,
+    pub(super) is_held_by_this_host: bool,
     pub(super) is_link_down: bool,
     pub(super) is_claimed_elsewhere: bool,
-    pub(super) is_isolated: bool,
+    pub(super) is_isolated_from_peers: bool,
     pub(super) is_discovering_peers: bool,
-    pub(super) awaits_backends: bool,
+    pub(super) awaits_healthy_backend: bool,
 }
 
 /// Tracks how this host got one floating address and whether it has received packets since. That
 /// decides who keeps the address if two hosts have it after an outage of the LAN.
 #[derive(Debug, Default)]
 pub(super) struct OwnershipHistory {
-    standing: Option<Standing>,
-    ticks_with_packets: u8,
+    claim_strength: Option<OwnershipClaimStrength>,
+    ticks_with_received_packets: u8,
     /// Whether the last known owner is another host.
     was_held_elsewhere: bool,
     /// Whether this host has had the address while it heard no peer, and has not served clients since.
@@ -58,24 +58,31 @@ impl OwnershipHistory {
     /// Stores the latest facts about the floating address. Updates the strength of this host's right to
     /// keep it, and the time for which this host still leaves it to its previous owner.
     pub(super) fn record_observation(&mut self, current: OwnershipObservation) {
-        let is_cut_off =
-            |state: OwnershipObservation| state.is_isolated || state.is_discovering_peers;
+        let is_cut_off = |state: OwnershipObservation| {
+            state.is_isolated_from_peers || state.is_discovering_peers
+        };
         let previous = std::mem::replace(&mut self.last_observation, current);
         let was_just_cut_off = is_cut_off(current) && !is_cut_off(previous);
-        if !current.is_held || was_just_cut_off {
-            self.ticks_with_packets = 0;
+        if !current.is_held_by_this_host || was_just_cut_off {
+            self.ticks_with_received_packets = 0;
         }
-        self.standing = current.is_held.then_some(match self.standing {
-            None if current.is_isolated && self.was_held_elsewhere => Standing::Unproven,
-            None => Standing::Established,
-            Some(Standing::Serving) if was_just_cut_off => Standing::Established,
-            Some(standing) => standing,
-        });
-        self.was_held_in_isolation =
-            current.is_held && (self.was_held_in_isolation || current.is_isolated);
-        match self.standing {
+        self.claim_strength = current
+            .is_held_by_this_host
+            .then_some(match self.claim_strength {
+                None if current.is_isolated_from_peers && self.was_held_elsewhere => {
+                    OwnershipClaimStrength::Unproven
+                }
+                None => OwnershipClaimStrength::Established,
+                Some(OwnershipClaimStrength::Serving) if was_just_cut_off => {
+                    OwnershipClaimStrength::Established
+                }
+                Some(standing) => standing,
+            });
+        self.was_held_in_isolation = current.is_held_by_this_host
+            && (self.was_held_in_isolation || current.is_isolated_from_peers);
+        match self.claim_strength {
             None => self.was_held_elsewhere |= current.is_claimed_elsewhere,
-            Some(Standing::Unproven) => {}
+            Some(OwnershipClaimStrength::Unproven) => {}
             Some(_) => self.was_held_elsewhere = false,
         }
         if current.is_link_down && self.was_held_elsewhere {
@@ -87,9 +94,9 @@ impl OwnershipHistory {
 
     /// Records whether the address is on an interface of this host, after addresses were added or
     /// removed.
-    pub(super) fn record_is_address_installed(&mut self, is_held: bool) {
+    pub(super) fn record_whether_address_is_held(&mut self, is_held_by_this_host: bool) {
         self.record_observation(OwnershipObservation {
-            is_held,
+            is_held_by_this_host,
             ..self.last_observation
         });
     }
@@ -98,33 +105,34 @@ impl OwnershipHistory {
     /// `has_received_packets` says whether a packet has arrived from the LAN since the last call. Returns
     /// whether this host's right to keep the address has become stronger, or the wait has ended.
     pub(super) fn record_tick(&mut self, has_received_packets: bool) -> bool {
-        let before = (self.standing, self.awaits_previous_owner());
+        let before = (self.claim_strength, self.awaits_previous_owner());
         if !self.last_observation.is_link_down {
             self.ticks_to_await_previous_owner =
                 self.ticks_to_await_previous_owner.saturating_sub(1);
         }
-        if self.standing.is_some()
+        if self.claim_strength.is_some()
             && has_received_packets
             && !self.last_observation.is_discovering_peers
         {
-            self.ticks_with_packets = self.ticks_with_packets.saturating_add(1);
-            if self.ticks_with_packets >= TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING {
-                (self.standing, self.was_held_elsewhere) = (Some(Standing::Serving), false);
+            self.ticks_with_received_packets = self.ticks_with_received_packets.saturating_add(1);
+            if self.ticks_with_received_packets >= TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING {
+                (self.claim_strength, self.was_held_elsewhere) =
+                    (Some(OwnershipClaimStrength::Serving), false);
                 self.was_held_in_isolation = false;
             }
         }
-        before != (self.standing, self.awaits_previous_owner())
+        before != (self.claim_strength, self.awaits_previous_owner())
     }
 
     /// Returns this host's rank for the address, or `None` if it does not have the address. Two hosts
     /// that both have it after an outage compare their ranks. Healthy backends count first, then the
-    /// [`Standing`].
+    /// [`OwnershipClaimStrength`].
     pub(super) fn rank_in_ownership_conflict(&self) -> Option<u8> {
-        let base = match self.last_observation.awaits_backends {
+        let base = match self.last_observation.awaits_healthy_backend {
             true => 0,
             false => HEALTHY_BACKENDS_RANK_BONUS,
         };
-        self.standing.map(|standing| base + standing as u8)
+        self.claim_strength.map(|standing| base + standing as u8)
     }
 
     /// Returns whether this host must leave the floating address to another host that has it, because
@@ -132,7 +140,8 @@ impl OwnershipHistory {
     /// and both lack a healthy backend: their ranks then decide.
     pub(super) fn must_yield_for_lack_of_backends(&self, other_rank: Option<u8>) -> bool {
         let does_other_await = other_rank.is_some_and(|rank| rank < HEALTHY_BACKENDS_RANK_BONUS);
-        self.last_observation.awaits_backends && !(self.standing.is_some() && does_other_await)
+        self.last_observation.awaits_healthy_backend
+            && !(self.claim_strength.is_some() && does_other_await)
     }
 
     /// Returns whether this host leaves the address to a previous owner whose link may be about to
@@ -159,7 +168,8 @@ impl OwnershipHistory {
                 true => other_rank > rank || other_rank == rank && does_other_claim,
                 false => {
                     other_rank > rank
-                        && (self.was_held_in_isolation || self.standing == Some(Standing::Unproven))
+                        && (self.was_held_in_isolation
+                            || self.claim_strength == Some(OwnershipClaimStrength::Unproven))
                 }
             }
         })
@@ -178,12 +188,12 @@ mod tests {
             match step {
                 "." | "+" => _ = possession.record_tick(step == "+"),
                 _ => possession.record_observation(OwnershipObservation {
-                    is_held: step.contains('h'),
+                    is_held_by_this_host: step.contains('h'),
                     is_link_down: step.contains('d'),
                     is_claimed_elsewhere: step.contains('c'),
-                    is_isolated: step.contains('i'),
+                    is_isolated_from_peers: step.contains('i'),
                     is_discovering_peers: step.contains('l'),
-                    awaits_backends: step.contains('b'),
+                    awaits_healthy_backend: step.contains('b'),
                 }),
             }
         }

@@ -39,7 +39,7 @@ pub enum StaggerAttach {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct XdpAttachTimeSlot {
     index: u32,
-    count: u32,
+    slots_per_cycle: u32,
 }
 
 impl XdpAttachTimeSlot {
@@ -55,7 +55,9 @@ impl XdpAttachTimeSlot {
         // would interrupt its traffic.
         if !attach_mode::tries_native_xdp(options.attach_mode, link)
             || !link.carrier
-            || options.datapath.has_links_on_interface(link.index)
+            || options
+                .datapath
+                .has_pinned_tc_ingress_on_interface(link.index)
         {
             return None;
         }
@@ -74,8 +76,8 @@ impl XdpAttachTimeSlot {
         Self::assign_to_node(&options.node_name, &nodes, options.gossip.is_some())
     }
 
-    /// Returns the time slot of the node `name`, by its position among the sorted `nodes`. Returns
-    /// `None` if there are no other nodes.
+    /// Returns the time slot in which the node `name` may attach its XDP program, by its position among
+    /// the sorted `nodes`. Returns `None` if there are no other nodes.
     fn assign_to_node(name: &str, nodes: &[&str], has_gossip: bool) -> Option<Self> {
         let (position, count) = match nodes.contains(&name) {
             true if nodes.len() == 1 => return None,
@@ -89,23 +91,23 @@ impl XdpAttachTimeSlot {
         };
         Some(Self {
             index: (position % count) as u32,
-            count: count as u32,
+            slots_per_cycle: count as u32,
         })
     }
 
     /// Returns whether the node's time slot for attaching native XDP has just begun, so that it may
     /// attach now.
     pub(crate) fn may_attach_now(self) -> bool {
-        self.measure_time_since_turn_start(SystemTime::now()) < ATTACH_WINDOW
+        self.measure_time_since_slot_start(SystemTime::now()) < ATTACH_WINDOW
     }
 
     /// Returns how long a starting agent must wait from `now` for its time slot to attach native XDP.
     /// The delay is zero only in the first half of [`ATTACH_WINDOW`], because the agent needs the
     /// second half to fill the BPF maps.
     pub(crate) fn compute_startup_delay(self, now: SystemTime) -> Duration {
-        match self.measure_time_since_turn_start(now) {
+        match self.measure_time_since_slot_start(now) {
             elapsed if elapsed < ATTACH_WINDOW / 2 => Duration::ZERO,
-            elapsed => (TURN_LENGTH * self.count).saturating_sub(elapsed),
+            elapsed => (TURN_LENGTH * self.slots_per_cycle).saturating_sub(elapsed),
         }
     }
 
@@ -114,14 +116,15 @@ impl XdpAttachTimeSlot {
         format!(
             "{interface}: attaching native XDP resets the link, so this node waits for its turn, \
              which comes every {} s (--stagger-attach never attaches at once)",
-            (TURN_LENGTH * self.count).as_secs()
+            (TURN_LENGTH * self.slots_per_cycle).as_secs()
         )
     }
 
-    fn measure_time_since_turn_start(self, now: SystemTime) -> Duration {
+    fn measure_time_since_slot_start(self, now: SystemTime) -> Duration {
         let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH);
-        let shifted = since_epoch.unwrap_or_default() + TURN_LENGTH * (self.count - self.index);
-        let cycle = TURN_LENGTH * self.count;
+        let shifted =
+            since_epoch.unwrap_or_default() + TURN_LENGTH * (self.slots_per_cycle - self.index);
+        let cycle = TURN_LENGTH * self.slots_per_cycle;
         Duration::from_millis((shifted.as_millis() % cycle.as_millis()) as u64)
     }
 }
@@ -142,7 +145,7 @@ mod tests {
                     let now = SystemTime::UNIX_EPOCH + start;
                     let delay = turn.compute_startup_delay(now);
                     assert!(delay <= Duration::from_secs(38), "{delay:?}");
-                    assert!(turn.measure_time_since_turn_start(now + delay) < ATTACH_WINDOW);
+                    assert!(turn.measure_time_since_slot_start(now + delay) < ATTACH_WINDOW);
                     attach_times.push((name, start + delay));
                 }
             }

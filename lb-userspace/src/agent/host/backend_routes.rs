@@ -39,7 +39,7 @@ pub(crate) struct BackendRoutes {
     pub(crate) frontend_ips: BTreeSet<IpAddr>,
     /// Whether policy routing rules may send forwarded packets along other routes than the cached
     /// ones.
-    pub(crate) has_policy_rules_for_forwarding: bool,
+    pub(crate) has_policy_routing_for_forwarded_packets: bool,
     endpoint_changes_since_rebuild: usize,
 }
 
@@ -98,7 +98,7 @@ impl BackendRoutes {
                     on_other_nodes.len() + without_node.len() + on_this_node.len();
             }
             None => {
-                self.has_policy_rules_for_forwarding =
+                self.has_policy_routing_for_forwarded_packets =
                     network.has_policy_routing_for_forwarding().await?;
             }
         }
@@ -169,7 +169,7 @@ impl BackendRoutes {
         let unreachable_groups: Vec<&BackendsWithSameRoute> = groups
             .filter(|group| group.is_unreachable(attached))
             .collect();
-        if unreachable_groups.is_empty() || self.has_policy_rules_for_forwarding {
+        if unreachable_groups.is_empty() || self.has_policy_routing_for_forwarded_packets {
             return;
         }
         let is_unreachable = |service: &Service, ip: IpAddr, endpoint: &Endpoint| {

@@ -18,7 +18,7 @@ use super::pods::CLSACT_MIN_VETH_AGE;
 pub(crate) struct BridgePorts {
     /// The time from which each port may get the program, by interface index. `None` before the
     /// first scan.
-    attach_times: Option<BTreeMap<u32, Instant>>,
+    earliest_attach_time_by_ifindex: Option<BTreeMap<u32, Instant>>,
     /// Whether the last scan has postponed attaching to a new port, whose creator may still add a
     /// qdisc.
     pub(crate) is_any_port_awaiting_attach: bool,
@@ -33,14 +33,19 @@ impl BridgePorts {
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) -> anyhow::Result<Vec<String>> {
-        let mut ports = network.find_bridge_ports(snapshot, attached).await?;
+        let mut ports = network
+            .find_bridge_ports_of_attached_interfaces(snapshot, attached)
+            .await?;
         let now = Instant::now();
         // Whoever creates a guest's port may still add an ingress qdisc to it.
-        let new_port_time = match (&self.attach_times, datapath.tc_mechanism()) {
+        let new_port_time = match (
+            &self.earliest_attach_time_by_ifindex,
+            datapath.tc_mechanism(),
+        ) {
             (Some(_), TcMechanism::Clsact) => now + CLSACT_MIN_VETH_AGE,
             _ => now,
         };
-        let times = self.attach_times.get_or_insert_default();
+        let times = self.earliest_attach_time_by_ifindex.get_or_insert_default();
         times.retain(|index, _| ports.contains_key(index));
         ports.retain(|index, _| *times.entry(*index).or_insert(new_port_time) <= now);
         self.is_any_port_awaiting_attach = ports.len() < times.len();
@@ -55,13 +60,18 @@ impl BridgePorts {
     /// Updates netfilter conntrack, in the background, for the connections of a bridge's guests to the
     /// VIPs that this node has `gained`. Those connections could otherwise hang when a VIP leaves this
     /// node.
-    pub(crate) fn prepare_conntrack_for_vips(&self, gained: &BTreeSet<IpAddr>) {
-        if gained.is_empty() || self.attach_times.as_ref().is_none_or(BTreeMap::is_empty) {
+    pub(crate) fn prepare_conntrack_for_bridge_guests(&self, gained: &BTreeSet<IpAddr>) {
+        if gained.is_empty()
+            || self
+                .earliest_attach_time_by_ifindex
+                .as_ref()
+                .is_none_or(BTreeMap::is_empty)
+        {
             return;
         }
         let vips = gained.clone();
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = net::prepare_conntrack_for_bridge_bypass(&vips) {
+            if let Err(error) = net::relax_conntrack_for_bridged_connections(&vips) {
                 tracing::warn!(
                     "updating conntrack: {error}; the connections of the bridge's guests may hang \
                      when an address leaves this node (the kernel needs the module nf_conntrack_netlink)"

@@ -10,7 +10,7 @@ use nix::sched::{CpuSet, sched_getaffinity};
 #[derive(Default)]
 pub(crate) struct ConntrackLimits {
     /// A warning for each limit that could not be raised.
-    pub(crate) problems: Vec<String>,
+    pub(crate) raise_failure_warnings: Vec<String>,
 }
 
 impl ConntrackLimits {
@@ -38,11 +38,11 @@ impl ConntrackLimits {
         }
         for problem in problems
             .iter()
-            .filter(|problem| !self.problems.contains(problem))
+            .filter(|problem| !self.raise_failure_warnings.contains(problem))
         {
             tracing::warn!("{problem}");
         }
-        self.problems = problems;
+        self.raise_failure_warnings = problems;
     }
 }
 

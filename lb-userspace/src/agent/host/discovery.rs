@@ -48,7 +48,7 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) interfaces_of_floating_addresses: BTreeSet<&'a str>,
     /// The prefixes that pools lease by DHCP, each with the name of its interface. They are on that link
     /// even if the host has no address in them.
-    pub(crate) leased_prefixes: Vec<(&'a str, IpNet)>,
+    pub(crate) dhcp_leased_prefixes: Vec<(&'a str, IpNet)>,
     /// Whether Naru load-balances the connections of this node's own processes. The programs must then
     /// be attached to the tunnels that lead to backends, even if `--interface` does not name them.
     pub(crate) serves_internal_clients: bool,
@@ -190,7 +190,7 @@ impl InterfaceDiscovery {
                     "a floating address names it",
                 );
             } else if inputs
-                .leased_prefixes
+                .dhcp_leased_prefixes
                 .iter()
                 .any(|(name, _)| *name == link.name)
             {

@@ -19,7 +19,7 @@ use super::{
     attach_turns::XdpAttachTimeSlot,
     discovery::{InterfaceDiscovery, InterfaceDiscoveryInputs, InterfaceRole},
     interfaces::{InterfaceSelector, is_discovery_enabled},
-    side_interfaces::select_side_interfaces,
+    side_interfaces::select_non_announcing_client_interfaces,
 };
 use crate::{agent::Options, election::InterfaceSubnets};
 
@@ -40,10 +40,10 @@ pub(crate) struct HostInterfaces {
     roles_by_ifindex: BTreeMap<u32, InterfaceRole>,
     /// The indices of the interfaces that get the TC programs only because clients may be behind them,
     /// such as a VPN. See [`super::side_interfaces`].
-    side_interfaces: BTreeSet<u32>,
+    non_announcing_client_interfaces: BTreeSet<u32>,
     /// The attachments of the TC programs to side interfaces, by index. A side interface, such as a
     /// VPN, is needed neither for announcing VIPs nor for backends, but clients may be behind it.
-    pub(crate) side_attachments: BTreeMap<u32, InterfaceAttachment>,
+    pub(crate) non_announcing_client_attachments: BTreeMap<u32, InterfaceAttachment>,
     /// The subnets of the selected interfaces, and the prefixes that pools lease there, each with its
     /// interface index. Pod overlays are excluded.
     subnets: Vec<(u32, IpNet)>,
@@ -53,7 +53,7 @@ pub(crate) struct HostInterfaces {
     /// The attached interfaces whose packets do not reach the TC programs, each with the reason.
     pub(crate) hook_faults: BTreeMap<u32, String>,
     /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
-    warned_vlan_stripping_ifindexes: BTreeSet<u32>,
+    ifindexes_warned_about_vlan_stripping: BTreeSet<u32>,
 }
 
 /// A failure to attach the BPF programs to an interface, or to detach them.
@@ -109,7 +109,7 @@ impl HostInterfaces {
     /// only because clients may be behind them, such as a VPN.
     pub(crate) fn list_interfaces_with_programs(&self) -> BTreeSet<u32> {
         let mut interfaces = self.attached_interfaces();
-        interfaces.extend(self.side_attachments.keys());
+        interfaces.extend(self.non_announcing_client_attachments.keys());
         interfaces
     }
 
@@ -128,7 +128,10 @@ impl HostInterfaces {
 
     /// Returns the client-facing subset of `interfaces`, with uplinks first. BGP takes its router
     /// ID from the first entry, which must not change when another interface is discovered.
-    pub(crate) fn client_facing_with_uplinks_first(&self, interfaces: &BTreeSet<u32>) -> Vec<u32> {
+    pub(crate) fn list_client_facing_interfaces_uplinks_first(
+        &self,
+        interfaces: &BTreeSet<u32>,
+    ) -> Vec<u32> {
         let mut ordered: Vec<u32> = interfaces.iter().copied().collect();
         ordered.retain(|index| self.is_client_facing(*index));
         ordered
@@ -275,11 +278,15 @@ impl HostInterfaces {
         self.roles_by_ifindex = self
             .discovery
             .select_interfaces(selectors, snapshot, inputs);
-        self.side_interfaces.clear();
+        self.non_announcing_client_interfaces.clear();
         if is_discovery_enabled(selectors) && !inputs.serves_only_api_server_vip {
             let selected = &self.interfaces_selected_for_attachment().collect();
-            self.side_interfaces =
-                select_side_interfaces(snapshot, selected, inputs.backend_routes, !inputs.has_pods);
+            self.non_announcing_client_interfaces = select_non_announcing_client_interfaces(
+                snapshot,
+                selected,
+                inputs.backend_routes,
+                !inputs.has_pods,
+            );
         }
         let is_overlay = |index: &u32| {
             snapshot
@@ -292,14 +299,17 @@ impl HostInterfaces {
             .filter(|index| self.is_client_facing(*index) || !is_overlay(index))
             .flat_map(|index| snapshot.subnets(index).map(move |subnet| (index, subnet)))
             .collect();
-        let leased = inputs.leased_prefixes.iter().filter_map(|&(name, prefix)| {
-            let mut links = snapshot.links.values();
-            let index = links.find(|link| link.name == name)?.index;
-            let is_known = snapshot
-                .subnets(index)
-                .any(|subnet| subnet.contains(&prefix));
-            (!is_known && self.roles_by_ifindex.contains_key(&index)).then_some((index, prefix))
-        });
+        let leased = inputs
+            .dhcp_leased_prefixes
+            .iter()
+            .filter_map(|&(name, prefix)| {
+                let mut links = snapshot.links.values();
+                let index = links.find(|link| link.name == name)?.index;
+                let is_known = snapshot
+                    .subnets(index)
+                    .any(|subnet| subnet.contains(&prefix));
+                (!is_known && self.roles_by_ifindex.contains_key(&index)).then_some((index, prefix))
+            });
         self.subnets.extend(leased);
         self.fallback_snat_addresses.retain(|(index, _), source| {
             self.roles_by_ifindex.contains_key(index) && snapshot.has_address(*source)
@@ -404,9 +414,9 @@ impl HostInterfaces {
             }
             exists && self.roles_by_ifindex.contains_key(&attachment.ifindex)
         });
-        self.side_attachments
-            .retain(|index, _| self.side_interfaces.contains(index));
-        let mut wanted = self.side_interfaces.clone();
+        self.non_announcing_client_attachments
+            .retain(|index, _| self.non_announcing_client_interfaces.contains(index));
+        let mut wanted = self.non_announcing_client_interfaces.clone();
         wanted.extend(self.interfaces_selected_for_attachment());
         match datapath.detach_interfaces_except(&wanted) {
             Ok(detached) => {
@@ -425,7 +435,7 @@ impl HostInterfaces {
                 is_fatal: true,
             }),
         }
-        let vlans = snapshot.find_vlans_leading_to(wanted.into_iter());
+        let vlans = snapshot.find_vlans_at_or_below_interfaces(wanted.into_iter());
         failures.extend(
             datapath
                 .set_attached_vlans(&vlans)
@@ -455,7 +465,7 @@ impl HostInterfaces {
             if matches!(outcome, Err(DatapathError::XdpAlreadyAttached { .. }))
                 && !link.has_xdp_program
             {
-                outcome = self.attach_below_attached_upper_device(
+                outcome = self.attach_lower_device_of_attached_interface(
                     options.attach_mode,
                     datapath,
                     link,
@@ -469,25 +479,26 @@ impl HostInterfaces {
         }
         let errors = self.sync_vlan_stripping(options.attach_mode, datapath, snapshot);
         failures.extend(errors.into_iter().map(AttachFailure::non_fatal));
-        failures.extend(self.attach_side_interfaces(datapath, snapshot));
+        failures.extend(self.attach_non_announcing_client_interfaces(datapath, snapshot));
         failures
     }
 
     /// Attaches the TC programs to the interfaces that are selected only because clients may be behind
     /// them, such as a VPN, unless they have the programs already. Native XDP is not used there,
     /// because attaching it could reset a link that Naru does not otherwise need.
-    fn attach_side_interfaces(
+    fn attach_non_announcing_client_interfaces(
         &mut self,
         datapath: &mut Datapath,
         snapshot: &NetworkSnapshot,
     ) -> Vec<AttachFailure> {
         let mut failures = Vec::new();
         for link in self
-            .side_interfaces
+            .non_announcing_client_interfaces
             .iter()
             .filter_map(|index| snapshot.links.get(index))
         {
-            let Entry::Vacant(entry) = self.side_attachments.entry(link.index) else {
+            let Entry::Vacant(entry) = self.non_announcing_client_attachments.entry(link.index)
+            else {
                 continue;
             };
             match datapath.attach(&link.name, link.index, link.mac.map(|_| AttachMode::Tc)) {
@@ -549,7 +560,10 @@ impl HostInterfaces {
     ) -> Result<(), DatapathError> {
         let problem = "carries VLANs, and its driver hides their tags from native XDP";
         if requested == AttachMode::Native {
-            if self.warned_vlan_stripping_ifindexes.insert(link.index) {
+            if self
+                .ifindexes_warned_about_vlan_stripping
+                .insert(link.index)
+            {
                 tracing::warn!(
                     "{} {problem}, so clients in a VLAN may get no answer; use --attach auto",
                     link.name
@@ -583,7 +597,7 @@ impl HostInterfaces {
     /// The kernel refuses XDP while an upper device has a program, so that program is detached
     /// briefly. No packet is lost, because generic XDP leaves all rewriting to the TC programs,
     /// which stay attached.
-    fn attach_below_attached_upper_device(
+    fn attach_lower_device_of_attached_interface(
         &mut self,
         requested: AttachMode,
         datapath: &mut Datapath,

@@ -15,7 +15,9 @@ use lb_common::{
 use lb_model::Node;
 use lb_node::{
     datapath::{Datapath, TcMechanism},
-    net::{self, AliasRoute, FilterQdisc, Link, LinkKind, NetlinkClient, NetworkSnapshot},
+    net::{
+        self, FrontendAliasRoute, Link, LinkKind, NetlinkClient, NetworkSnapshot, TcFilterQdisc,
+    },
 };
 
 use super::links::HostInterfaces;
@@ -47,13 +49,13 @@ pub(crate) struct PodVeths {
     /// the last scan of the veths.
     pub(crate) is_service_dnat_enabled: bool,
     /// The time at which each veth may get the programs, by interface index.
-    attach_times: BTreeMap<u32, Instant>,
+    earliest_attach_time_by_ifindex: BTreeMap<u32, Instant>,
     /// Whether every pod veth has the TC programs that translate its packets, except those that are too
     /// new to attach to.
     are_all_attached: bool,
     /// The routes that lead the node's own sockets to the veth pair on which their packets are
     /// translated. `None` while that pair is not set up.
-    routes_to_service_aliases: Option<Vec<AliasRoute>>,
+    routes_to_service_aliases: Option<Vec<FrontendAliasRoute>>,
     last_scan_at: Option<Instant>,
 }
 
@@ -79,7 +81,7 @@ impl PodVeths {
     }
 
     fn is_any_veth_awaiting_attach(&self) -> bool {
-        let mut attach_times = self.attach_times.values();
+        let mut attach_times = self.earliest_attach_time_by_ifindex.values();
         attach_times.any(|time| Some(*time) > self.last_scan_at)
     }
 
@@ -130,10 +132,9 @@ impl PodVeths {
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         if !inputs.needs_service_dnat {
-            return Ok(datapath.remove_node_veth()?);
+            return Ok(datapath.remove_node_veth_for_host_processes()?);
         }
-        datapath
-            .set_non_pod_interfaces(inputs.snapshot.list_addressed_interfaces_without_pods())?;
+        datapath.set_non_pod_interfaces(inputs.snapshot.list_non_pod_interfaces_with_address())?;
         let routes = select_alias_routes(inputs);
         datapath.set_node_addresses(&routes, inputs.snapshot.host_addresses().into_iter())?;
         let stack_end = net::find_node_veth().map(|veth| veth.host_stack_end_ifindex);
@@ -143,8 +144,14 @@ impl PodVeths {
         for route in &routes {
             let family = Family::of(route.source);
             for (addr, egress) in [
-                (internal::node_hairpin_source(family), stack_end),
-                (internal::alias_prefix(family), Some(LOOPBACK_IFINDEX)),
+                (
+                    internal::snat_addr_for_host_process_flows(family),
+                    stack_end,
+                ),
+                (
+                    internal::frontend_alias_prefix(family),
+                    Some(LOOPBACK_IFINDEX),
+                ),
             ] {
                 // The lookup also subscribes to changes of the route.
                 is_intact &= network.route_to(addr.to_ip()).await?.egress_ifindex == egress;
@@ -152,7 +159,7 @@ impl PodVeths {
         }
         if !is_intact || self.routes_to_service_aliases.as_ref() != Some(&routes) {
             self.routes_to_service_aliases = None;
-            datapath.set_up_node_veth(&routes)?;
+            datapath.set_up_node_veth_for_host_processes(&routes)?;
             self.routes_to_service_aliases = Some(routes);
         }
         Ok(())
@@ -175,8 +182,8 @@ impl PodVeths {
             true => now + CLSACT_MIN_VETH_AGE,
             false => now,
         };
-        let known_times = std::mem::take(&mut self.attach_times);
-        self.attach_times = pods
+        let known_times = std::mem::take(&mut self.earliest_attach_time_by_ifindex);
+        self.earliest_attach_time_by_ifindex = pods
             .iter()
             .map(|link| {
                 (
@@ -187,7 +194,7 @@ impl PodVeths {
             .collect();
         let qdiscs = match pods.is_empty() {
             true => BTreeMap::new(),
-            false => network.filter_qdiscs().await?,
+            false => network.tc_filter_qdisc_by_ifindex().await?,
         };
         self.are_all_attached = translates;
         self.host_stack_bypass_blockers.clear();
@@ -199,7 +206,7 @@ impl PodVeths {
             self.host_stack_bypass_blockers
                 .insert(link.name.clone(), blocker);
             let may_bypass_stack = blocker.is_none() && datapath.is_stack_bypass_enabled();
-            if translates && uses_clsact && qdisc == Some(&FilterQdisc::Ingress) {
+            if translates && uses_clsact && qdisc == Some(&TcFilterQdisc::Ingress) {
                 self.are_all_attached = false;
                 self.problems.push(format!(
                     "the veth {} has an ingress qdisc, which leaves no room for Naru's clsact \
@@ -207,7 +214,9 @@ impl PodVeths {
                      newer, or remove the pod's bandwidth limit",
                     link.name
                 ));
-            } else if (translates || may_bypass_stack) && self.attach_times[&link.index] <= now {
+            } else if (translates || may_bypass_stack)
+                && self.earliest_attach_time_by_ifindex[&link.index] <= now
+            {
                 let master = link
                     .master
                     .and_then(|index| inputs.snapshot.links.get(&index));
@@ -254,7 +263,7 @@ fn find_host_stack_bypass_blocker(
 ) -> Option<&'static str> {
     if datapath.bypasses_stack_despite_third_party_tc() {
         None
-    } else if link.has_qdisc {
+    } else if link.has_qdisc_other_than_noqueue {
         Some("a queue limits its rate")
     } else if has_foreign_filters {
         Some("other TC filters are attached")
@@ -272,12 +281,12 @@ fn find_host_stack_bypass_blocker(
 ///
 /// The route's source is the address of the first uplink. For IPv6, the address in the Kubernetes Node
 /// object is preferred, because a newer address of the uplink may expire while sockets are bound to it.
-fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
+fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<FrontendAliasRoute> {
     let PodVethInputs {
         snapshot, links, ..
     } = inputs;
     let selected = links.interfaces_selected_for_attachment().collect();
-    let uplinks = links.client_facing_with_uplinks_first(&selected);
+    let uplinks = links.list_client_facing_interfaces_uplinks_first(&selected);
     let towards_backends = selected
         .iter()
         .filter_map(|index| snapshot.links.get(index));
@@ -299,5 +308,7 @@ fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<AliasRoute> {
             })
     };
     let sources = [false, true].into_iter().filter_map(find_source);
-    sources.map(|source| AliasRoute { source, mtu }).collect()
+    sources
+        .map(|source| FrontendAliasRoute { source, mtu })
+        .collect()
 }

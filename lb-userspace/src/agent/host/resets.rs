@@ -36,7 +36,7 @@ const RESCAN_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(crate) struct ConnectionResetter {
     backends_failing_alone: IsolatedBackendFailureTracker,
-    rescan_until: Option<Instant>,
+    rescan_flows_until: Option<Instant>,
     /// The frontends whose stale sockets have already been aborted. A socket of this node is stale if
     /// it connected to the frontend before Naru began to serve it.
     frontends_with_aborted_sockets: BTreeSet<SocketAddr>,
@@ -76,15 +76,19 @@ impl ConnectionResetter {
     /// Resets the forwarded connections to the failed backends, now and during [`RESCAN_PERIOD`]. Call
     /// it when this node has gained a VIP.
     pub(crate) fn start_resets_for_failed_backends(&mut self, maps: AppliedMaps<'_>) {
-        self.rescan_until = Some(Instant::now() + RESCAN_PERIOD);
+        self.rescan_flows_until = Some(Instant::now() + RESCAN_PERIOD);
         self.rescan_flows_and_reset_if_due(maps);
     }
 
     /// Scans the flow table again and resets the connections to failed backends, if a backend has
     /// failed or this node has gained a VIP within [`RESCAN_PERIOD`]. Call it on every tick.
     pub(crate) fn rescan_flows_and_reset_if_due(&mut self, maps: AppliedMaps<'_>) {
-        self.backends_failing_alone.retain_backends_of(maps.desired);
-        if self.rescan_until.is_none_or(|end| end < Instant::now()) {
+        self.backends_failing_alone
+            .forget_removed_backends(maps.desired);
+        if self
+            .rescan_flows_until
+            .is_none_or(|end| end < Instant::now())
+        {
             return;
         }
         let failed = self.list_failed_backends(maps);
@@ -99,7 +103,7 @@ impl ConnectionResetter {
         let failed = services.filter_map(|(index, name)| {
             let addresses = self
                 .backends_failing_alone
-                .find_unhealthy_while_others_pass(name)?;
+                .backends_unhealthy_while_others_pass(name)?;
             let service = maps.desired.services.get(name)?;
             Some((*index, build_failed_backends(service, addresses)))
         });
@@ -134,25 +138,27 @@ fn build_failed_backends(service: &Service, addresses: &BTreeSet<SocketAddr>) ->
     });
     FailedBackends {
         addresses: addresses.clone(),
-        nodes: nodes.collect(),
+        hosting_node_addresses: nodes.collect(),
     }
 }
 
 async fn reset_forwarded_connections(flows: FlowReader, failed: FailedBackendsByService) {
-    let aborted = spawn_blocking(move || anyhow::Ok(flows.abort_connections_to(&failed)?)).await;
+    let aborted =
+        spawn_blocking(move || anyhow::Ok(flows.abort_connections_to_failed_backends(&failed)?))
+            .await;
     match aborted.map_err(anyhow::Error::from).flatten() {
         Ok(clients) if clients.is_empty() => {}
         Ok(clients) => {
             let count = clients.len();
             tracing::info!("resetting {count} connections of clients to unhealthy backends");
-            provoke_segments_from_clients(clients).await;
+            provoke_tcp_segments_from_idle_clients(clients).await;
         }
         Err(error) => tracing::warn!("{error}; connections to unhealthy backends stay open"),
     }
 }
 
 /// Makes idle clients send a segment, which the datapath answers with a reset.
-pub(crate) async fn provoke_segments_from_clients(flows: Vec<Tuple>) {
+pub(crate) async fn provoke_tcp_segments_from_idle_clients(flows: Vec<Tuple>) {
     for delay in ATTEMPT_DELAYS {
         sleep(delay).await;
         if let Err(error) = net::provoke_challenge_acks(&flows) {
@@ -168,7 +174,10 @@ fn abort_sockets_to_failed_backends(failed: FailedBackendsByService, datapath: &
     match datapath.open_socket_abort_handle() {
         Ok(None) => {}
         Ok(Some(sockets)) => drop(spawn_blocking(move || {
-            log_aborted_sockets(sockets.abort_sockets_to(&failed), "unhealthy backends");
+            log_aborted_sockets(
+                sockets.abort_sockets_to_failed_backends(&failed),
+                "unhealthy backends",
+            );
         })),
         Err(error) => {
             tracing::warn!("{error}; this node's sockets to unhealthy backends stay open");

@@ -15,13 +15,13 @@ use super::backend_routes::BackendRoutes;
 /// already `selected` for other reasons. With `may_have_containers`, this includes the bridges of
 /// containers. It then also includes a veth with a subnet, which serves as the NIC if this host is
 /// itself a container.
-pub(super) fn select_side_interfaces(
+pub(super) fn select_non_announcing_client_interfaces(
     snapshot: &NetworkSnapshot,
     selected: &BTreeSet<u32>,
     backends: &BackendRoutes,
     may_have_containers: bool,
 ) -> BTreeSet<u32> {
-    let mut candidates: BTreeSet<u32> = snapshot.list_addressed_interfaces_without_pods().collect();
+    let mut candidates: BTreeSet<u32> = snapshot.list_non_pod_interfaces_with_address().collect();
     if may_have_containers {
         let links = snapshot.links.values();
         let bridges = links.filter(|link| link.kind == LinkKind::Bridge);
@@ -116,7 +116,7 @@ mod tests {
 
     fn select(backends: &BackendRoutes, may_have_containers: bool) -> Vec<u32> {
         let selected = &BTreeSet::from([UPLINK]);
-        Vec::from_iter(select_side_interfaces(
+        Vec::from_iter(select_non_announcing_client_interfaces(
             &build_snapshot(),
             selected,
             backends,

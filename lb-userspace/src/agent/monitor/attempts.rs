@@ -13,7 +13,7 @@ use lb_node::{
     datapath::{ConnectionAttempt, Datapath, DatapathError},
 };
 
-use super::refusals::RefusalProber;
+use super::refusals::ConnectionRefusalProber;
 use crate::control::{Problem, ProblemKind};
 
 /// The age at which a sampled connection attempt is judged although neither a retransmission nor a
@@ -39,7 +39,7 @@ const UDP_PORTS_WITH_REPLIES: [u16; 2] = [53, 123];
 pub(crate) struct ConnectionAttemptMonitor {
     /// The current problems, by the index of the service and the backend.
     problems: BTreeMap<(u32, BackendId), Problem>,
-    refusal_prober: RefusalProber,
+    refusal_prober: ConnectionRefusalProber,
 }
 
 /// The way in which an attempt has failed.
@@ -75,7 +75,7 @@ impl ConnectionAttemptMonitor {
     ) -> Result<(), DatapathError> {
         let mut by_backend: BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>> = BTreeMap::new();
         for attempt in datapath.read_sampled_connection_attempts()? {
-            let key = (attempt.sample.service, attempt.sample.backend);
+            let key = (attempt.sample.service_index, attempt.sample.backend);
             by_backend.entry(key).or_default().push(attempt);
         }
         let find_usable_backend = |id: BackendId| {
@@ -86,7 +86,7 @@ impl ConnectionAttemptMonitor {
         by_backend.retain(|(_, id), _| find_usable_backend(*id).is_some());
         self.refusal_prober.remove_old_probes();
         let mut problems = BTreeMap::new();
-        let failing_services = find_services_without_answers(&by_backend);
+        let failing_services = find_services_with_only_failed_attempts(&by_backend);
         for (key @ (service, id), attempts) in by_backend {
             let backend = find_usable_backend(id);
             let (Some(name), Some(backend)) = (image.service_names.get(&service), backend) else {
@@ -136,19 +136,24 @@ impl ConnectionAttemptMonitor {
 /// Returns a failure summary for each service whose sampled TCP connection attempts have all failed.
 /// This complements the check per backend: the few attempts of a single client may be spread over so
 /// many backends that none has enough failures to be reported.
-fn find_services_without_answers(
+fn find_services_with_only_failed_attempts(
     by_backend: &BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>>,
 ) -> BTreeMap<u32, BackendFailure> {
-    let mut by_service: BTreeMap<u32, Vec<ConnectionAttempt>> = BTreeMap::new();
+    let mut check_results_by_service: BTreeMap<u32, Vec<ConnectionAttempt>> = BTreeMap::new();
     for ((service, _), attempts) in by_backend {
         let tcp_attempts = attempts.iter().filter(|attempt| is_tcp(attempt));
-        by_service.entry(*service).or_default().extend(tcp_attempts);
+        check_results_by_service
+            .entry(*service)
+            .or_default()
+            .extend(tcp_attempts);
     }
-    let failures = by_service.into_iter().filter_map(|(service, attempts)| {
-        let failure = detect_backend_failure(&attempts, false)?;
-        (failure.failed_attempt_count == failure.evaluated_attempt_count)
-            .then_some((service, failure))
-    });
+    let failures = check_results_by_service
+        .into_iter()
+        .filter_map(|(service, attempts)| {
+            let failure = detect_backend_failure(&attempts, false)?;
+            (failure.failed_attempt_count == failure.evaluated_attempt_count)
+                .then_some((service, failure))
+        });
     failures.collect()
 }
 
@@ -175,7 +180,7 @@ fn detect_backend_failure(
             attempt
                 .sample
                 .syn_retransmissions
-                .max(attempt.sample.late_first_data_segments),
+                .max(attempt.sample.delayed_or_resent_first_data_count),
         )
     };
     let failed_count = failed.clone().count();
@@ -213,7 +218,7 @@ fn classify_attempt_outcome(
             }
         };
     }
-    if attempt.sample.late_first_data_segments >= 2 {
+    if attempt.sample.delayed_or_resent_first_data_count >= 2 {
         return Some(Err(AttemptFailureKind::Stalled));
     } else if has(FlowState::CONFIRMED) {
         return is_overdue.then_some(Ok(()));
@@ -272,7 +277,7 @@ impl BackendFailure {
                  that the switch admits frames from a source MAC address that starts with 6e:61:72 \
                  and from {vip}, or use mode nat",
                 backend.mode_name(),
-                match backend.is_plain_server() {
+                match backend.is_external_server_without_snat() {
                     true => "the server runs and has the virtual IP on its loopback",
                     false => "Naru and the server run on its node",
                 },
@@ -298,7 +303,7 @@ impl BackendFailure {
 
 #[cfg(test)]
 mod tests {
-    use lb_common::{Addr, Port, Tuple, attempt::AttemptSample};
+    use lb_common::{Addr, Port, Tuple, attempt::ConnectionAttemptSample};
 
     use super::*;
 
@@ -308,10 +313,10 @@ mod tests {
     fn attempt(age_ms: u64, syn_repeats: u8, state: Option<FlowState>) -> ConnectionAttempt {
         let (any, port) = (Addr::UNSPECIFIED, Port::new(80));
         ConnectionAttempt {
-            sample: AttemptSample {
+            sample: ConnectionAttemptSample {
                 tuple: Tuple::new(any, port, any, port, Protocol::Tcp as u8),
                 syn_retransmissions: syn_repeats,
-                ..AttemptSample::default()
+                ..ConnectionAttemptSample::default()
             },
             age: Duration::from_millis(age_ms),
             time_since_last_transmission: Duration::from_millis(
@@ -346,7 +351,7 @@ mod tests {
         assert_eq!(failure_in(Some(ESTABLISHED)), None);
         let mut stalled = attempt(2500, 0, Some(ESTABLISHED));
         (
-            stalled.sample.late_first_data_segments,
+            stalled.sample.delayed_or_resent_first_data_count,
             stalled.time_since_last_transmission,
         ) = (2, Duration::ZERO);
         assert_eq!(failure_of(&[stalled]), Some(AttemptFailureKind::Stalled));

@@ -44,7 +44,7 @@ impl EventLog {
         &mut self,
         AddressMove {
             address,
-            is_gain,
+            is_gained_by_this_node: is_gain,
             reason,
         }: &AddressMove,
     ) {

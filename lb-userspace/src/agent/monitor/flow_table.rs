@@ -67,7 +67,7 @@ struct RecentLosses {
     /// sets the baseline, because the pinned BPF counter includes losses from before this agent
     /// started.
     last_counter_value: Option<u64>,
-    recent: u64,
+    recent_loss_count: u64,
     last_loss_at: Option<Instant>,
 }
 
@@ -114,21 +114,22 @@ impl FlowTableMonitor {
         image: &MapImage,
     ) -> Result<BTreeMap<WarningKind, String>, DatapathError> {
         let now = Instant::now();
-        let evictions = datapath.eviction_counts()?;
+        let evictions = datapath.flow_eviction_counts_by_state()?;
         let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
         let evicted = self.evicted_connections.update(evicted, now);
-        let table_full_drops = datapath.packets_with_verdict(Verdict::TableFull)?;
+        let table_full_drops = datapath.count_packets_with_verdict(Verdict::TableFull)?;
         let table_full_drops = self.table_full_drops.update(table_full_drops, now);
-        let snat_port_exhaustion_drops = datapath.packets_with_verdict(Verdict::PortsExhausted)?;
+        let snat_port_exhaustion_drops =
+            datapath.count_packets_with_verdict(Verdict::PortsExhausted)?;
         let snat_port_exhaustion_drops = self
             .snat_port_exhaustion_drops
             .update(snat_port_exhaustion_drops, now);
-        let syn_flood_drops = datapath.packets_with_verdict(Verdict::SynFlood)?;
+        let syn_flood_drops = datapath.count_packets_with_verdict(Verdict::SynFlood)?;
         let syn_flood_drops = self.syn_flood_drops.update(syn_flood_drops, now);
         let status = self.status.insert(FlowTableStatus {
             max_flows: usage.max_flows.max(datapath.max_flows()),
-            entries: usage.entries,
-            established: usage.established,
+            entries: usage.unexpired_flow_count,
+            established: usage.established_flow_count,
             evicted_by_state: evictions
                 .into_iter()
                 .map(|(state, count)| (state.to_owned(), count))
@@ -197,15 +198,15 @@ impl RecentLosses {
     fn update(&mut self, total: u64, now: Instant) -> u64 {
         let added = total.saturating_sub(self.last_counter_value.replace(total).unwrap_or(total));
         if added > 0 {
-            self.recent += added;
+            self.recent_loss_count += added;
             self.last_loss_at = Some(now);
         } else if self
             .last_loss_at
             .is_some_and(|last_loss_at| now - last_loss_at >= LOSS_WARNING_PERIOD)
         {
-            self.recent = 0;
+            self.recent_loss_count = 0;
         }
-        self.recent
+        self.recent_loss_count
     }
 }
 
@@ -221,7 +222,7 @@ fn find_fullest_snat_port_pool(usage: &FlowTableUsage, image: &MapImage) -> Opti
     let port_counts: BTreeMap<_, u32> = sources
         .map(|source| (source.addr.to_ip(), source.port_count.into()))
         .collect();
-    let pools = usage.snat_ports.iter();
+    let pools = usage.used_snat_port_count_by_pool.iter();
     let pools =
         pools.filter_map(|(pool, &used)| Some((pool, used, *port_counts.get(&pool.source)?)));
     let (pool, used, max) = pools

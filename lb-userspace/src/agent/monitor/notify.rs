@@ -43,20 +43,20 @@ enum EventSubject {
 /// Maps each address to the number of times that the agent has added it to an interface. When that
 /// number changes, the notify program is told that the address was lost and gained, because the kernel
 /// removed the address's routes while it was off the interface.
-type InstallCountByAddress = BTreeMap<IpAddr, u64>;
+type TimesAddedToInterfaceByAddress = BTreeMap<IpAddr, u64>;
 
 /// The currently announced VIPs and applied services. The service map shares its storage with the
 /// agent's, so cloning is cheap.
 #[derive(Clone, Default, PartialEq)]
 struct CurrentVipsAndServices {
-    announced_vips: InstallCountByAddress,
+    announced_vips: TimesAddedToInterfaceByAddress,
     services: PersistentMap<ServiceName, Service>,
 }
 
 /// The state that was last reported to the notify program.
 #[derive(Default)]
 struct LastNotifiedState {
-    announced_vips: InstallCountByAddress,
+    announced_vips: TimesAddedToInterfaceByAddress,
     services_without_backend: BTreeSet<ServiceName>,
 }
 
@@ -76,7 +76,7 @@ impl NotifyHook {
             let program = program.display();
             tracing::error!("--notify {program} cannot be run: {}", error.desc());
         }
-        let announced_vips: InstallCountByAddress =
+        let announced_vips: TimesAddedToInterfaceByAddress =
             announced_vips.into_iter().map(|ip| (ip, 0)).collect();
         let notified = LastNotifiedState {
             announced_vips: announced_vips.clone(),
@@ -94,7 +94,7 @@ impl NotifyHook {
     /// waiting for the program.
     pub(crate) fn update_state(
         &self,
-        announced_vips: InstallCountByAddress,
+        announced_vips: TimesAddedToInterfaceByAddress,
         services: &PersistentMap<ServiceName, Service>,
     ) {
         let current = CurrentVipsAndServices {

@@ -19,7 +19,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Tests whether backends refuse TCP connections, and keeps the latest test of each.
 #[derive(Default)]
-pub(super) struct RefusalProber(BTreeMap<SocketAddr, Probe>);
+pub(super) struct ConnectionRefusalProber(BTreeMap<SocketAddr, Probe>);
 
 struct Probe {
     started_at: Instant,
@@ -28,7 +28,7 @@ struct Probe {
     is_refused: bool,
 }
 
-impl RefusalProber {
+impl ConnectionRefusalProber {
     /// Returns whether `server` has refused its latest probe, and starts the next one if it is due.
     pub(super) fn poll_whether_server_refuses(&mut self, server: SocketAddr) -> bool {
         let probe = self

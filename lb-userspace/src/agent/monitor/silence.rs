@@ -36,7 +36,7 @@ const PROBES_PER_TICK: usize = 8;
 /// Detects attached interfaces that have a carrier but receive nothing, from their packet counters.
 #[derive(Default)]
 pub(crate) struct SilentInterfaceMonitor {
-    by_interface: BTreeMap<u32, InterfaceActivity>,
+    activity_by_interface: BTreeMap<u32, InterfaceActivity>,
     /// The interfaces whose probes were recently not answered while this node heard other nodes.
     outage_by_interface: BTreeMap<u32, Outage>,
     prober: HostProber,
@@ -46,7 +46,7 @@ pub(crate) struct SilentInterfaceMonitor {
 #[derive(Clone, Copy, Default)]
 struct Outage {
     /// The number of consecutive ticks with unanswered probes, or 0 if the interface receives again.
-    unanswered_ticks: usize,
+    ticks_with_unanswered_probes: usize,
     /// The remaining number of ticks during which this node counts as cut off from the clients on this
     /// interface, for the addresses that it does not own.
     standby_hold_down_ticks_left: usize,
@@ -62,7 +62,7 @@ struct InterfaceActivity {
     /// are saved for probing, because the kernel soon drops their entries.
     neighbours: Vec<IpAddr>,
     /// The number of ticks in which probes were sent.
-    probed_ticks: usize,
+    ticks_with_probes_sent: usize,
     /// The name of a physical port of the bridge that has no carrier. The bridge itself keeps its
     /// carrier while guests are connected to it.
     port_without_carrier: Option<String>,
@@ -83,7 +83,7 @@ impl SilentInterfaceMonitor {
         nodes: impl Fn() -> BTreeSet<IpAddr>,
         live_peers: &BTreeSet<IpAddr>,
     ) -> anyhow::Result<()> {
-        let mut previous = std::mem::take(&mut self.by_interface);
+        let mut previous = std::mem::take(&mut self.activity_by_interface);
         let responders = self.prober.drain_hosts_that_replied();
         let links = interfaces
             .iter()
@@ -95,7 +95,7 @@ impl SilentInterfaceMonitor {
                 .filter(|reception| reception.is_still_quiet(packets, &responders));
             let Some(mut reception) = quiet else {
                 let (name, reception) = (link.name.clone(), InterfaceActivity::default());
-                self.by_interface.insert(
+                self.activity_by_interface.insert(
                     link.index,
                     InterfaceActivity {
                         name,
@@ -115,8 +115,9 @@ impl SilentInterfaceMonitor {
                 .neighbours
                 .retain(|neighbour| !responders.contains(neighbour));
             if reception.neighbours.is_empty() && !is_cut_off {
-                reception.probed_ticks = 0;
-                reception.neighbours = list_neighbours(link.index, netlink, &nodes()).await?;
+                reception.ticks_with_probes_sent = 0;
+                reception.neighbours =
+                    list_neighbours_other_than_nodes(link.index, netlink, &nodes()).await?;
                 self.prober
                     .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
                 reception
@@ -131,7 +132,7 @@ impl SilentInterfaceMonitor {
                 }
             }
             reception.probe_neighbours(&mut self.prober, is_cut_off);
-            self.by_interface.insert(link.index, reception);
+            self.activity_by_interface.insert(link.index, reception);
         }
         for neighbour in responders {
             self.prober.forget_mac_address(neighbour);
@@ -145,51 +146,54 @@ impl SilentInterfaceMonitor {
     /// outage once they hear this node again.
     fn update_outages(&mut self, has_live_peers: bool) {
         let previous = std::mem::take(&mut self.outage_by_interface);
-        let outages = self.by_interface.iter().filter_map(|(index, activity)| {
-            let outage = previous.get(index).copied().unwrap_or_default();
-            let outage = match activity.probed_ticks > 1 {
-                true => Outage {
-                    unanswered_ticks: outage.unanswered_ticks + 1,
-                    standby_hold_down_ticks_left: TICKS_OF_DOUBT,
-                },
-                false => Outage {
-                    unanswered_ticks: 0,
-                    standby_hold_down_ticks_left: outage
-                        .standby_hold_down_ticks_left
-                        .checked_sub(1)?,
-                },
-            };
-            has_live_peers.then_some((*index, outage))
-        });
+        let outages = self
+            .activity_by_interface
+            .iter()
+            .filter_map(|(index, activity)| {
+                let outage = previous.get(index).copied().unwrap_or_default();
+                let outage = match activity.ticks_with_probes_sent > 1 {
+                    true => Outage {
+                        ticks_with_unanswered_probes: outage.ticks_with_unanswered_probes + 1,
+                        standby_hold_down_ticks_left: TICKS_OF_DOUBT,
+                    },
+                    false => Outage {
+                        ticks_with_unanswered_probes: 0,
+                        standby_hold_down_ticks_left: outage
+                            .standby_hold_down_ticks_left
+                            .checked_sub(1)?,
+                    },
+                };
+                has_live_peers.then_some((*index, outage))
+            });
         self.outage_by_interface = outages.collect();
     }
 
     /// Returns the indices of the interfaces on which this node counts as cut off from the clients.
     /// `is_owner` selects the threshold: an address's owner needs more unanswered probes than a
     /// standby.
-    pub(crate) fn list_cut_off_interfaces(&self, is_owner: bool) -> BTreeSet<u32> {
+    pub(crate) fn list_interfaces_cut_off_from_clients(&self, is_owner: bool) -> BTreeSet<u32> {
         let outages = self.outage_by_interface.iter().filter(|(_, outage)| {
-            !is_owner || outage.unanswered_ticks >= UNANSWERED_TICKS_BEFORE_OWNER_YIELDS
+            !is_owner || outage.ticks_with_unanswered_probes >= UNANSWERED_TICKS_BEFORE_OWNER_YIELDS
         });
         outages.map(|(index, _)| *index).collect()
     }
 
     /// Returns whether an interface has received a packet between the last two polls.
     pub(crate) fn has_received_packets(&self) -> bool {
-        self.by_interface
+        self.activity_by_interface
             .values()
             .any(|reception| !reception.is_quiet)
     }
 
     /// Returns a problem for each silent interface.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
-        let receptions = self.by_interface.values();
-        let silent =
-            receptions.filter(|reception| reception.probed_ticks > UNANSWERED_TICKS_BEFORE_SILENT);
+        let receptions = self.activity_by_interface.values();
+        let silent = receptions
+            .filter(|reception| reception.ticks_with_probes_sent > UNANSWERED_TICKS_BEFORE_SILENT);
         silent.map(|reception| Problem {
             kind: ProblemKind::LinkSilent,
             affected_object: reception.name.clone(),
-            message: reception.describe(),
+            message: reception.format_silence_warning(),
         })
     }
 }
@@ -220,7 +224,7 @@ fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result
 
 /// Returns the IP addresses of the resolved neighbours on `interface`, except those that have the same
 /// MAC address as one of the IP addresses in `nodes`.
-async fn list_neighbours(
+async fn list_neighbours_other_than_nodes(
     interface: u32,
     netlink: &NetlinkClient,
     nodes: &BTreeSet<IpAddr>,
@@ -257,13 +261,13 @@ impl InterfaceActivity {
             }
         }
         self.neighbours.rotate_left(count);
-        self.probed_ticks += usize::from(count > 0 || is_cut_off);
-        if self.probed_ticks == UNANSWERED_TICKS_BEFORE_SILENT + 1 {
-            tracing::warn!("{}", self.describe());
+        self.ticks_with_probes_sent += usize::from(count > 0 || is_cut_off);
+        if self.ticks_with_probes_sent == UNANSWERED_TICKS_BEFORE_SILENT + 1 {
+            tracing::warn!("{}", self.format_silence_warning());
         }
     }
 
-    fn describe(&self) -> String {
+    fn format_silence_warning(&self) -> String {
         let remedy = match &self.port_without_carrier {
             Some(card) => format!("its port {card} has no carrier: check the cable"),
             None => "check the switch and its port".to_owned(),

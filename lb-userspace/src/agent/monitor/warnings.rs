@@ -68,7 +68,7 @@ impl Warnings {
 
     /// Returns whether a sysctl has changed since the last check, and the minimum interval has
     /// elapsed.
-    pub(crate) fn is_check_of_changed_sysctl_due(&self) -> bool {
+    pub(crate) fn is_recheck_due_after_sysctl_change(&self) -> bool {
         self.has_min_time_between_checks_elapsed() && self.sysctls_at_last_check.has_any_changed()
     }
 
@@ -342,7 +342,7 @@ fn check_dsr_fallback_to_nat(
                     "endpoints on node {node} have changed while its agent was away, so they are \
                      reached by nat instead of dsr; start naru there"
                 ),
-                Some(node) if node_facts.is_some_and(|facts| facts.peers_without_dsr_path.contains(node)) => format!(
+                Some(node) if node_facts.is_some_and(|facts| facts.peers_unreachable_by_dsr.contains(node)) => format!(
                     "node {node} does not answer the probes of mode dsr, so its endpoints are reached \
                      by nat; check that naru runs there, that the switch admits other source MAC \
                      addresses, that routers pass UDP port 6080, and that no second card there answers \
@@ -431,7 +431,7 @@ fn routed_backend_addresses(image: &MapImage) -> BTreeSet<IpAddr> {
 }
 
 /// Returns a warning for each service in mode `direct` that has a backend behind a router.
-fn warn_of_direct_backends_behind_routers<'a>(
+fn warn_of_direct_mode_backends_behind_routers<'a>(
     applied_desired: &'a DesiredState,
     backend_routes: &'a BackendRoutes,
 ) -> impl Iterator<Item = String> + 'a {
@@ -462,7 +462,7 @@ fn check_backend_routes(
     (links, backend_routes): (&HostInterfaces, &BackendRoutes),
     warnings: &mut BTreeSet<String>,
 ) {
-    warnings.extend(warn_of_direct_backends_behind_routers(
+    warnings.extend(warn_of_direct_mode_backends_behind_routers(
         applied_desired,
         backend_routes,
     ));
@@ -519,7 +519,7 @@ fn check_backend_routes(
                      replies would be lost; add {}",
                     interfaces::suggest_flags_to_add_interface(&options.interfaces, name)
                 )),
-                (None, _) if backend_routes.has_policy_rules_for_forwarding => None,
+                (None, _) if backend_routes.has_policy_routing_for_forwarded_packets => None,
                 (None, _) => Some(format!(
                     "backend {subject_and_verb} unreachable, because this host has no route there; add a route, or \
                      start the pod network on this node"

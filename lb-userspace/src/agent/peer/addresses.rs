@@ -132,7 +132,7 @@ impl NodeNamesByEndpointIp {
         let mut to_clear = BTreeMap::new();
         let nodes = &desired.nodes;
         desired.services.update_where(
-            |_, service| service.has_endpoint_at_any(&addresses),
+            |_, service| service.has_endpoint_at_any_ip(&addresses),
             |name, service| {
                 let asks_for_dsr = asks_for_dsr(service);
                 for (address, endpoint) in &mut service.endpoints {

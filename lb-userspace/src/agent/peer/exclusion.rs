@@ -37,7 +37,7 @@ pub(crate) struct ExcludedNodes {
 #[derive(Clone, Copy, Debug)]
 struct SuspectedIsolation {
     since: Instant,
-    ticks_with_packets: u8,
+    ticks_with_received_packets: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -85,13 +85,13 @@ impl ExcludedNodes {
                 has_changed = true;
                 self.suspected_isolation = Some(SuspectedIsolation {
                     since: now,
-                    ticks_with_packets: 0,
+                    ticks_with_received_packets: 0,
                 });
             }
         }
         let is_resolved = |suspected_isolation: &mut SuspectedIsolation| {
             !view.is_isolated()
-                || suspected_isolation.ticks_with_packets
+                || suspected_isolation.ticks_with_received_packets
                     >= TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION
                 || now - suspected_isolation.since >= MAX_SUSPECTED_ISOLATION_TIME
         };
@@ -100,17 +100,17 @@ impl ExcludedNodes {
     }
 
     /// Notes whether a packet has arrived from the LAN since the last tick.
-    pub(crate) fn record_tick(&mut self, has_received_packets: bool) {
+    pub(crate) fn record_whether_tick_received_packets(&mut self, has_received_packets: bool) {
         if let Some(suspected_isolation) = &mut self.suspected_isolation {
-            suspected_isolation.ticks_with_packets = suspected_isolation
-                .ticks_with_packets
+            suspected_isolation.ticks_with_received_packets = suspected_isolation
+                .ticks_with_received_packets
                 .saturating_add(has_received_packets.into());
         }
     }
 
     /// Returns whether this node hears no peer and cannot tell yet whether they have failed or it is
     /// cut off itself.
-    pub(crate) const fn may_be_cut_off(&self) -> bool {
+    pub(crate) const fn may_this_node_be_isolated(&self) -> bool {
         self.suspected_isolation.is_some()
     }
 

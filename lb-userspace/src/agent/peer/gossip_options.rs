@@ -36,7 +36,7 @@ pub struct GossipOptions {
 
 /// The inode, the length and the time of the last change of each key file that exists.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct KeyFileStamps([Option<(u64, u64, i64, i64)>; 2]);
+pub(crate) struct KeyFileMetadata([Option<(u64, u64, i64, i64)>; 2]);
 
 impl GossipOptions {
     /// Reads the key, and the second key if its file exists.
@@ -45,7 +45,7 @@ impl GossipOptions {
     }
 
     /// Returns a value that changes whenever one of the key files does.
-    pub(crate) fn stat_key_files(&self) -> KeyFileStamps {
+    pub(crate) fn stat_key_files(&self) -> KeyFileMetadata {
         let stat = |path: &PathBuf| {
             let metadata = fs::metadata(path).ok()?;
             Some((
@@ -55,7 +55,7 @@ impl GossipOptions {
                 metadata.ctime_nsec(),
             ))
         };
-        KeyFileStamps([&self.key_file, &self.second_key_file()].map(stat))
+        KeyFileMetadata([&self.key_file, &self.second_key_file()].map(stat))
     }
 
     fn second_key_file(&self) -> PathBuf {

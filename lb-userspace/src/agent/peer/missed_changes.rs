@@ -20,11 +20,11 @@ const DETECTION_HEARTBEATS: u32 = 4;
 
 /// The endpoint changes that each peer has missed because its agent is not running.
 #[derive(Debug)]
-pub(crate) struct MissedChanges {
+pub(crate) struct EndpointChangesMissedByPeers {
     absence_detection_time: Duration,
     /// Timestamped snapshots of all services, oldest first. The oldest is the snapshot that was current
     /// `absence_detection_time` ago.
-    recent_versions: VecDeque<(Instant, Services)>,
+    recent_service_snapshots: VecDeque<(Instant, Services)>,
     absent_peers: BTreeMap<String, AbsentPeer>,
 }
 
@@ -39,12 +39,12 @@ struct AbsentPeer {
     udp_vips_with_removed_endpoints: BTreeMap<ServiceName, Vec<IpAddr>>,
 }
 
-impl MissedChanges {
+impl EndpointChangesMissedByPeers {
     pub(crate) fn new(heartbeat_interval: Duration) -> Self {
         Self {
             absence_detection_time: MIN_DETECTION_TIME
                 .max(DETECTION_HEARTBEATS * heartbeat_interval),
-            recent_versions: VecDeque::new(),
+            recent_service_snapshots: VecDeque::new(),
             absent_peers: BTreeMap::new(),
         }
     }
@@ -59,12 +59,12 @@ impl MissedChanges {
         is_converged: bool,
     ) {
         self.absent_peers.retain(|name, _| absent.contains(name));
-        if let Some((_, previous)) = self.recent_versions.back() {
+        if let Some((_, previous)) = self.recent_service_snapshots.back() {
             for (name, peer) in &mut self.absent_peers {
-                peer.compare_changed_services(name, services, previous);
+                peer.record_missed_endpoint_changes(name, services, previous);
             }
         }
-        let (now, versions) = (Instant::now(), &mut self.recent_versions);
+        let (now, versions) = (Instant::now(), &mut self.recent_service_snapshots);
         versions.push_back((now, services.clone()));
         let is_old = |(time, _): &(Instant, _)| now - *time >= self.absence_detection_time;
         while versions.get(1).is_some_and(is_old) {
@@ -77,7 +77,7 @@ impl MissedChanges {
                     last_applied_services: seen_by_all.clone(),
                     ..AbsentPeer::default()
                 };
-                peer.compare_changed_services(name, services, seen_by_all);
+                peer.record_missed_endpoint_changes(name, services, seen_by_all);
                 peer
             });
         }
@@ -92,7 +92,9 @@ impl MissedChanges {
 
     /// Returns pairs of a UDP service's VIP and the name of a peer whose agent is not running. That
     /// peer's outdated BPF maps may send the VIP's datagrams to an endpoint that has been removed.
-    pub(crate) fn list_stale_udp_vips_with_peer(&self) -> impl Iterator<Item = (IpAddr, &String)> {
+    pub(crate) fn list_udp_vips_outdated_on_absent_peers(
+        &self,
+    ) -> impl Iterator<Item = (IpAddr, &String)> {
         self.absent_peers.iter().flat_map(|(name, peer)| {
             let vips = peer.udp_vips_with_removed_endpoints.values().flatten();
             vips.map(move |vip| (*vip, name))
@@ -104,7 +106,12 @@ impl AbsentPeer {
     /// Updates the record of the endpoint changes that the peer `node` has missed. Examines only the
     /// services that differ between `services` and `previous`, and compares each with the version in
     /// the peer's BPF maps.
-    fn compare_changed_services(&mut self, node: &str, services: &Services, previous: &Services) {
+    fn record_missed_endpoint_changes(
+        &mut self,
+        node: &str,
+        services: &Services,
+        previous: &Services,
+    ) {
         for name in services.diff_keys(previous) {
             self.changed_dsr_endpoints.remove(name);
             self.udp_vips_with_removed_endpoints.remove(name);

@@ -27,7 +27,7 @@ const MISSES_BEFORE_NAT_FALLBACK: u8 = 4;
 
 /// The addresses and the interface with which the DSR path to a peer is probed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PeerPath {
+pub(crate) struct DsrPathToPeer {
     /// This node's address and the peer's.
     pub(crate) local_and_peer_address: (IpAddr, IpAddr),
     /// The interface on which the peer is a neighbour. `None` if it is behind a router.
@@ -36,7 +36,7 @@ pub(crate) struct PeerPath {
 
 /// Probes whether packets forwarded by DSR reach each peer, and keeps the results by node name.
 #[derive(Default)]
-pub(crate) struct PathMonitor {
+pub(crate) struct DsrPathMonitor {
     peers: BTreeMap<String, ProbedPeer>,
     /// The names of the peers that packets forwarded by DSR do not reach. A peer stays in this set
     /// across outages and restarts, until it answers a probe.
@@ -52,11 +52,11 @@ struct ProbedPeer {
     mac: Option<Mac>,
     pending_probe: Option<HookProbeToken>,
     probed_at_tick: u64,
-    lost_probes: u8,
+    consecutive_lost_probe_count: u8,
     has_answered: bool,
 }
 
-impl PathMonitor {
+impl DsrPathMonitor {
     /// Creates a monitor that begins with the `failing` peers of the previous agent.
     pub(crate) fn new(failing: BTreeSet<String>) -> Self {
         Self {
@@ -67,7 +67,10 @@ impl PathMonitor {
 
     /// Forgets the failures of the peers for which `answers_probes` is false, such as one that was
     /// downgraded to a release without probes. No reply could ever clear them.
-    pub(crate) fn retain_failing_peers(&mut self, answers_probes: impl Fn(&str) -> bool) {
+    pub(crate) fn forget_failures_of_unprobeable_peers(
+        &mut self,
+        answers_probes: impl Fn(&str) -> bool,
+    ) {
         self.peers_unreachable_by_dsr
             .retain(|name| answers_probes(name));
     }
@@ -75,7 +78,7 @@ impl PathMonitor {
     /// Collects the replies to the last probes, and sends the next. Call it on every tick.
     pub(crate) async fn probe_paths(
         &mut self,
-        paths: BTreeMap<String, PeerPath>,
+        paths: BTreeMap<String, DsrPathToPeer>,
         datapath: &mut Datapath,
         netlink: &NetlinkClient,
     ) -> anyhow::Result<()> {
@@ -87,13 +90,14 @@ impl PathMonitor {
                 .map(|token| datapath.finish_peer_probe_and_check_reply(token))
                 .transpose()?
             {
-                Some(true) => (peer.lost_probes, peer.has_answered) = (0, true),
+                Some(true) => (peer.consecutive_lost_probe_count, peer.has_answered) = (0, true),
                 Some(false) => {
-                    (peer.lost_probes, peer.mac) = (peer.lost_probes.saturating_add(1), None);
+                    (peer.consecutive_lost_probe_count, peer.mac) =
+                        (peer.consecutive_lost_probe_count.saturating_add(1), None);
                 }
                 None => {}
             }
-            match peer.lost_probes >= MISSES_BEFORE_NAT_FALLBACK {
+            match peer.consecutive_lost_probe_count >= MISSES_BEFORE_NAT_FALLBACK {
                 true => self.peers_unreachable_by_dsr.insert(name.clone()),
                 false => self.peers_unreachable_by_dsr.remove(name),
             };
@@ -104,7 +108,7 @@ impl PathMonitor {
             let peer = self.peers.entry(name.clone()).or_default();
             peer.is_on_link = path.link.is_some();
             if self.peers_unreachable_by_dsr.contains(name) {
-                peer.lost_probes = MISSES_BEFORE_NAT_FALLBACK;
+                peer.consecutive_lost_probe_count = MISSES_BEFORE_NAT_FALLBACK;
             }
         }
         let mut on_link = self
@@ -113,13 +117,11 @@ impl PathMonitor {
             .filter(|peer| peer.is_on_link)
             .peekable();
         let is_filtered = on_link.peek().is_some()
-            && on_link.all(|peer| peer.lost_probes >= MISSES_BEFORE_USING_OWN_MAC);
+            && on_link.all(|peer| peer.consecutive_lost_probe_count >= MISSES_BEFORE_USING_OWN_MAC);
         // A previous owner that is down for a moment must not end what the filter has made necessary.
-        if self
-            .peers
-            .values()
-            .any(|peer| peer.is_on_link && peer.lost_probes == 0 && peer.mac.is_some())
-            || is_filtered
+        if self.peers.values().any(|peer| {
+            peer.is_on_link && peer.consecutive_lost_probe_count == 0 && peer.mac.is_some()
+        }) || is_filtered
         {
             datapath.set_own_source_mac_for_forwarding(is_filtered);
         }
@@ -128,7 +130,7 @@ impl PathMonitor {
 
     async fn send_probes(
         &mut self,
-        paths: &BTreeMap<String, PeerPath>,
+        paths: &BTreeMap<String, DsrPathToPeer>,
         datapath: &mut Datapath,
         netlink: &NetlinkClient,
     ) -> anyhow::Result<()> {
@@ -136,7 +138,7 @@ impl PathMonitor {
         let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
         due.sort_by_key(|(peer, _)| {
             (
-                !(1..MISSES_BEFORE_NAT_FALLBACK).contains(&peer.lost_probes),
+                !(1..MISSES_BEFORE_NAT_FALLBACK).contains(&peer.consecutive_lost_probe_count),
                 peer.probed_at_tick,
             )
         });
@@ -151,7 +153,7 @@ impl PathMonitor {
         };
         for (
             peer,
-            PeerPath {
+            DsrPathToPeer {
                 local_and_peer_address: addresses,
                 link,
             },
@@ -160,7 +162,7 @@ impl PathMonitor {
             let neighbour = neighbours.iter().find(|(_, ip, _)| *ip == addresses.1);
             (peer.mac, peer.probed_at_tick) =
                 (peer.mac.or(neighbour.map(|(.., mac)| *mac)), self.tick);
-            let token = datapath.start_hook_probe()?;
+            let token = datapath.register_probe_packet_token()?;
             let sent = match (link, peer.mac) {
                 (Some(link), Some(mac)) => self.sender.send_on_link(link, *addresses, mac, token),
                 (Some(_), None) => Err(io::ErrorKind::HostUnreachable.into()),
@@ -183,7 +185,8 @@ impl PathMonitor {
     pub(crate) fn list_peers_that_stopped_answering(&self) -> impl Iterator<Item = &String> {
         let peers = self.peers.iter();
         peers.filter_map(|(name, peer)| {
-            (peer.has_answered && peer.lost_probes >= MISSES_BEFORE_USING_OWN_MAC).then_some(name)
+            (peer.has_answered && peer.consecutive_lost_probe_count >= MISSES_BEFORE_USING_OWN_MAC)
+                .then_some(name)
         })
     }
 

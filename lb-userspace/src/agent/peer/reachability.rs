@@ -14,7 +14,7 @@ use lb_node::{
     net::{NetError, NetlinkClient, RouteKind},
 };
 
-use super::{members::GossipState, paths::PeerPath};
+use super::{members::GossipState, paths::DsrPathToPeer};
 use crate::{
     agent::host::{links::HostInterfaces, netlink_cache::NetlinkCache},
     membership::ForwardingFeature,
@@ -94,7 +94,7 @@ impl ForwardingPeers {
         &self,
         gossip: &GossipState,
         links: &HostInterfaces,
-    ) -> BTreeMap<String, PeerPath> {
+    ) -> BTreeMap<String, DsrPathToPeer> {
         let peers = self.gue_tunnels.iter().filter(|(name, _)| {
             gossip.peer_supports(name, ForwardingFeature::PeerProbes) && !gossip.is_node_down(name)
         });
@@ -120,7 +120,7 @@ impl ForwardingPeers {
             let addresses = (*local_by_peer_address.get(&peer)?, peer);
             Some((
                 name.clone(),
-                PeerPath {
+                DsrPathToPeer {
                     local_and_peer_address: addresses,
                     link,
                 },
@@ -161,11 +161,12 @@ impl ForwardingPeers {
         let mut tunnels = BTreeMap::new();
         let mut without_bgp_dsr = BTreeSet::new();
         let nodes = desired_with_network_facts.map(|desired| &desired.nodes);
-        let this_node = nodes
+        let this_node_if_owner = nodes
             .into_iter()
             .flatten()
             .filter(|(name, _)| gossip.is_this_node(name));
-        let node_addresses = this_node.flat_map(|(_, node)| node.addresses.iter().copied());
+        let node_addresses =
+            this_node_if_owner.flat_map(|(_, node)| node.addresses.iter().copied());
         let local_addresses: Vec<IpAddr> = node_addresses
             .filter(|address| host_addresses.contains(address))
             .chain(gossip.find_local_address().map(|(address, _)| address))

@@ -43,26 +43,26 @@ impl AgentState {
         let mut actions = self.run_ownership_state_machine(&announceable);
         let bgp_vips = self.vips_to_advertise_by_bgp(&announceable);
         self.set_previous_owners_of_new_bgp_vips(&bgp_vips, &mut actions.gained_addresses);
-        self.keep_connections_of_moving_vips(
+        self.prepare_connections_for_vip_failover(
             &actions.gained_addresses,
-            &actions.addresses_with_resets_suppressed,
+            &actions.addresses_to_suppress_tcp_resets_for,
         );
         // A floating address must be usable before it is announced, and gone before gossip releases it.
         let failures = self.floating_addresses.install_owned_addresses(
             self.ownership.announced_addresses(),
-            &self.vip_eligibility.floating_candidacies,
+            &self.vip_eligibility.candidacy_by_floating_address,
             !self.gossip.is_converged(),
         );
         self.ownership.stop_announcing_failed_addresses(&failures);
-        self.announce_owned_addresses(&actions.announce_again);
+        self.announce_owned_addresses(&actions.addresses_to_announce_again);
         let gained = actions.gained_addresses.iter().copied();
         let installed =
             gained.filter(|ip| self.floating_addresses.installer.is_address_installed(*ip));
         let installed = installed.collect();
-        self.reset_connections_via_off_link_owners(&installed);
+        self.reset_connections_via_off_link_former_owners(&installed);
         conntrack::end_stale_udp_flows(installed, &self.datapath);
         // A rejected address is an input of the next step, which hands it to another node.
-        self.next_ownership_step = match failures.is_empty() {
+        self.next_vip_ownership_decision_at = match failures.is_empty() {
             true => actions.next_deadline.map(Instant::from_std),
             false => Some(Instant::now()),
         };
@@ -84,7 +84,7 @@ impl AgentState {
         self.advertise_bgp_routes(&bgp_vips);
         self.publish_gossip_state();
         self.renew_arp_responder_deadline();
-        for conflict in actions.new_conflicts {
+        for conflict in actions.new_conflict_messages {
             tracing::warn!("{conflict}");
         }
         self.report_ownership_changes(&actions.address_moves);
@@ -141,15 +141,20 @@ impl AgentState {
     }
 
     /// Makes the BPF program answer ARP and NDP for the VIPs that this node owns, and passes them to
-    /// the sender of gratuitous ARP. The VIPs in `announce_again` are announced although this node
+    /// the sender of gratuitous ARP. The VIPs in `addresses_to_announce_again` are announced although this node
     /// already had them.
-    fn announce_owned_addresses(&mut self, announce_again: &BTreeSet<IpAddr>) {
+    fn announce_owned_addresses(&mut self, addresses_to_announce_again: &BTreeSet<IpAddr>) {
         let mut answerable = announce::filter_arp_ndp_capable_interfaces(
             self.ownership.announced_addresses(),
             &self.links.by_index,
         );
         // The stack answers for floating addresses.
-        answerable.retain(|ip, _| !self.vip_eligibility.floating_candidacies.contains_key(ip));
+        answerable.retain(|ip, _| {
+            !self
+                .vip_eligibility
+                .candidacy_by_floating_address
+                .contains_key(ip)
+        });
         if let Err(error) = self.datapath.set_arp_ndp_addresses(&answerable) {
             let (failure, answered) = (
                 format!("claiming addresses: {error}"),
@@ -170,7 +175,7 @@ impl AgentState {
                 .collect(),
         );
         announcer.set_announced_vips(self.ownership.announced_addresses().clone());
-        announcer.reannounce(announce_again);
+        announcer.reannounce(addresses_to_announce_again);
     }
 
     /// Advertises `vips` to the BGP peers. Does nothing until a valid configuration has been
@@ -218,7 +223,7 @@ impl AgentState {
             may_announce
                 && may_advertise_now
                 && self.vip_eligibility.can_serve_vip(ip)
-                && group.is_some_and(|group| group.may_be_advertised_by(&options.node_name))
+                && group.is_some_and(|group| group.may_node_advertise_over_bgp(&options.node_name))
                 && desired_with_addresses
                     .bgp_advertisements_for(ip)
                     .next()
@@ -316,7 +321,7 @@ impl AgentState {
         self.gossip.is_shutting_down = true;
         self.reconcile_announcements();
         let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
-        while !owned.iter().all(|ip| self.is_handed_over(*ip)) {
+        while !owned.iter().all(|ip| self.is_address_handed_over(*ip)) {
             let Some(membership) = &mut self.gossip.membership else {
                 break;
             };
@@ -339,11 +344,15 @@ impl AgentState {
 
     /// Returns whether the handover of `ip` is complete: the elected node gossips that it announces the
     /// address, or there is no elected member to wait for.
-    pub(crate) fn is_handed_over(&self, ip: IpAddr) -> bool {
-        self.ownership.find_winner(ip).is_none_or(|winner| {
-            let member = self.gossip.membership_view.members.get(winner);
-            member.is_none_or(|member| member.state.vip_election_state.announced_vips.contains(&ip))
-        })
+    pub(crate) fn is_address_handed_over(&self, ip: IpAddr) -> bool {
+        self.ownership
+            .find_election_winner(ip)
+            .is_none_or(|winner| {
+                let member = self.gossip.membership_view.members.get(winner);
+                member.is_none_or(|member| {
+                    member.state.vip_election_state.announced_vips.contains(&ip)
+                })
+            })
     }
 
     /// Sets the final ARP and NDP deadline at exit. If this node still has VIPs that no other node

@@ -143,7 +143,7 @@ impl AgentState {
             .flat_map(|advertisement| advertisement.interfaces.iter().map(String::as_str));
         let floating = desired_with_addresses
             .iter()
-            .flat_map(|desired| &desired.floating_groups);
+            .flat_map(|desired| &desired.floating_address_groups);
         let floating = floating.flat_map(|group| &group.addresses);
 
         let pools = desired_with_addresses
@@ -171,7 +171,7 @@ impl AgentState {
             interfaces_of_floating_addresses: floating
                 .filter_map(|address| address.interface.as_deref())
                 .collect(),
-            leased_prefixes: pools.flat_map(Pool::list_leased_prefixes).collect(),
+            dhcp_leased_prefixes: pools.flat_map(Pool::list_dhcp_leased_prefixes).collect(),
             serves_internal_clients: self.datapath.serves_internal_clients(),
             has_pods: self.datapath.serves_internal_clients()
                 || matches!(self.options.config_source, ConfigSource::Cluster(_)),

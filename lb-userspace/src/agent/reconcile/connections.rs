@@ -45,18 +45,19 @@ impl AgentState {
     /// `gained` has the VIPs that this node did not serve, or did not serve alone, until now. For the
     /// VIPs in `unsettled`, packets of unknown connections are dropped for a while instead of being
     /// answered with a TCP reset.
-    pub(crate) fn keep_connections_of_moving_vips(
+    pub(crate) fn prepare_connections_for_vip_failover(
         &mut self,
         gained: &BTreeSet<IpAddr>,
         unsettled: &BTreeSet<IpAddr>,
     ) {
         let services = self.datapath.snapshot_services();
         if self.address_assigner.desired_with_addresses().is_some() {
-            self.adopt_inherited_previous_owners();
+            self.resolve_previous_vip_owners_to_node_names();
         }
-        self.bridge_ports.prepare_conntrack_for_vips(gained);
+        self.bridge_ports
+            .prepare_conntrack_for_bridge_guests(gained);
         let is_served = |vip: IpAddr| services.has_role(vip.into(), AddressRoles::VIP);
-        let mut previous_owners = self.inherited_previous_owners.clone();
+        let mut previous_owners = self.previous_vip_owners_found_at_startup.clone();
         let nodes = self.ownership.list_previous_owners();
         previous_owners.extend(nodes.filter_map(|(vip, node)| {
             let address = self
@@ -78,8 +79,9 @@ impl AgentState {
                 );
             }
             let plan = self.plan_replication(is_served);
-            let new_dead_ends =
-                (!replication.knows_dead_ends(&plan.dead_ends)).then(|| plan.dead_ends.clone());
+            let new_dead_ends = (!replication
+                .already_knows_nodes_dropping_datagrams(&plan.nodes_dropping_datagrams))
+            .then(|| plan.nodes_dropping_datagrams.clone());
             replication.set_plan(plan, services);
             if let Some(dead_ends) = new_dead_ends {
                 let flows = self.datapath.open_flow_reader();
@@ -105,10 +107,10 @@ impl AgentState {
             .filter(|(_, member)| member.state.answers_pings)
             .map(|(name, _)| name)
             .collect();
-        let histories = self.ownership.list_histories();
+        let histories = self.ownership.list_owner_histories();
         for (vip, history) in histories.filter(|(vip, _)| is_served(*vip)) {
             for name in history
-                .list_replication_targets(now)
+                .list_flow_replication_targets(now)
                 .filter(|name| peers.contains(name))
             {
                 let vips = plan.vips_by_recipient.entry(name.clone()).or_default();
@@ -128,11 +130,11 @@ impl AgentState {
         plan.peer_addresses = addresses
             .map(|(name, ip)| (name.clone(), ip.into()))
             .collect();
-        let detached = self.path_monitor.list_peers_that_stopped_answering();
+        let detached = self.dsr_path_monitor.list_peers_that_stopped_answering();
         let failed: BTreeSet<&String> =
             self.ownership.down_nodes().iter().chain(detached).collect();
         if !failed.is_empty() {
-            plan.dead_ends.failed_nodes = self
+            plan.nodes_dropping_datagrams.failed_nodes = self
                 .node_addresses
                 .list_addresses_with_node_names(&self.gossip, &self.config_source)
                 .filter(|(_, name)| failed.contains(name))
@@ -140,9 +142,12 @@ impl AgentState {
                 .collect();
         }
         let without_backend = self.vip_eligibility.peers_without_backend.iter();
-        plan.dead_ends.nodes_without_backend = without_backend
+        plan.nodes_dropping_datagrams.nodes_without_backend = without_backend
             .map(|(vip, node)| (*vip, node))
-            .chain(self.missed_changes.list_stale_udp_vips_with_peer())
+            .chain(
+                self.endpoint_changes_missed_by_peers
+                    .list_udp_vips_outdated_on_absent_peers(),
+            )
             .filter_map(|(vip, node)| Some((Addr::from(vip), *plan.peer_addresses.get(node)?)))
             .collect();
         plan
@@ -151,8 +156,8 @@ impl AgentState {
     /// Resolves the IP addresses of the VIPs' previous owners, which the previous agent left in the
     /// maps, to node names. This needs a configuration; until then the addresses stay in effect as they
     /// are.
-    fn adopt_inherited_previous_owners(&mut self) {
-        for (vip, address) in std::mem::take(&mut self.inherited_previous_owners) {
+    fn resolve_previous_vip_owners_to_node_names(&mut self) {
+        for (vip, address) in std::mem::take(&mut self.previous_vip_owners_found_at_startup) {
             let peers = &self.forwarding_peers;
             let mut names = self.gossip.known_peers.keys();
             if let Some(name) =
@@ -169,7 +174,7 @@ impl AgentState {
         if self.flow_replication.is_none() {
             return;
         }
-        self.keep_connections_of_moving_vips(&BTreeSet::new(), &BTreeSet::new());
+        self.prepare_connections_for_vip_failover(&BTreeSet::new(), &BTreeSet::new());
         let claims = self.ownership.announced_addresses();
         let services = self.datapath.snapshot_services();
         let snat_vips = claims

@@ -14,7 +14,7 @@ use lb_node::{
 };
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::agent::{host::resets::provoke_segments_from_clients, state::AgentState};
+use crate::agent::{host::resets::provoke_tcp_segments_from_idle_clients, state::AgentState};
 
 /// Time for which a VIP's previous owner must be down before the connections through it are reset.
 const RESET_DELAY: Duration = Duration::from_secs(7);
@@ -32,30 +32,34 @@ impl AgentState {
     /// If this node hears no peer, its own switch may have failed, so it resets nothing until packets
     /// from the LAN show that its link works. To get such packets, it provokes ACKs from a few clients
     /// of these connections.
-    pub(super) fn reset_connections_of_dead_owners(&mut self) {
+    pub(super) fn reset_connections_via_dead_vip_owners(&mut self) {
         let down: BTreeMap<&String, Instant> = self.excluded_nodes.list_down_nodes().collect();
-        self.nodes_with_reset_connections
+        self.down_nodes_with_connections_already_reset
             .retain(|name| down.contains_key(name));
-        let may_be_cut_off = self.excluded_nodes.may_be_cut_off();
-        if !may_be_cut_off && down.len() > self.nodes_with_reset_connections.len() {
-            self.move_udp_flows_off_dead_shared_backends();
+        let may_this_node_be_isolated = self.excluded_nodes.may_this_node_be_isolated();
+        if !may_this_node_be_isolated
+            && down.len() > self.down_nodes_with_connections_already_reset.len()
+        {
+            self.move_udp_flows_off_backends_on_dead_nodes();
         }
         for (name, since) in down {
-            if self.nodes_with_reset_connections.contains(name)
-                || !may_be_cut_off && since.elapsed() < RESET_DELAY
+            if self
+                .down_nodes_with_connections_already_reset
+                .contains(name)
+                || !may_this_node_be_isolated && since.elapsed() < RESET_DELAY
             {
                 continue;
             }
             let (node, flows) = (
-                self.describe_dead_node(name),
+                self.collect_dead_node_addresses_and_vips(name),
                 self.datapath.open_flow_reader(),
             );
-            self.nodes_with_reset_connections
-                .extend((!may_be_cut_off).then(|| name.clone()));
+            self.down_nodes_with_connections_already_reset
+                .extend((!may_this_node_be_isolated).then(|| name.clone()));
             if node.vips.is_empty() {
                 continue;
             }
-            match may_be_cut_off {
+            match may_this_node_be_isolated {
                 true => drop(spawn_blocking(move || {
                     provoke_client_acks_to_test_lan(&flows, &node);
                 })),
@@ -67,7 +71,7 @@ impl AgentState {
     /// Removes a service's UDP flows to a backend on a dead node if another service keeps that backend
     /// as its last one. Such a backend still counts as alive in the BPF maps, so the BPF program does
     /// not move its flows to another backend, as it does for all other dead backends.
-    fn move_udp_flows_off_dead_shared_backends(&self) {
+    fn move_udp_flows_off_backends_on_dead_nodes(&self) {
         let (image, desired) = (&self.applied.bpf_map_contents, &self.applied.desired);
         let list_on_dead_nodes = |service: &Service, is_unhealthy: bool| {
             let endpoints = service.endpoints.iter().filter(|(_, endpoint)| {
@@ -98,22 +102,22 @@ impl AgentState {
         let failed: FailedBackendsByService = failed.collect();
         if !failed.is_empty() {
             let flows = self.datapath.open_flow_reader();
-            spawn_blocking(move || flows.remove_udp_flows_to(&failed));
+            spawn_blocking(move || flows.remove_udp_flows_to_failed_backends(&failed));
         }
     }
 
     /// Resets the connections that pass through the previous owner of each `gained` floating address,
     /// if the floating address was the only address of both nodes on the clients' link. Without it, the
     /// previous owner cannot send replies to the clients.
-    pub(super) fn reset_connections_via_off_link_owners(&self, gained: &BTreeSet<IpAddr>) {
+    pub(super) fn reset_connections_via_off_link_former_owners(&self, gained: &BTreeSet<IpAddr>) {
         let previous_owners = self.ownership.list_previous_owners();
         for (ip, name) in previous_owners.filter(|(ip, name)| {
-            gained.contains(ip) && self.are_both_nodes_unnumbered_on_link_of(name, *ip)
+            gained.contains(ip) && self.do_node_and_peer_lack_own_ip_on_vip_link(name, *ip)
         }) {
             let node = DeadNode {
                 vips: [ip.into()].into(),
                 are_backends_reachable: true,
-                ..self.describe_dead_node(name)
+                ..self.collect_dead_node_addresses_and_vips(name)
             };
             let (flows, name) = (self.datapath.open_flow_reader(), name.clone());
             tokio::spawn(async move {
@@ -125,8 +129,8 @@ impl AgentState {
 
     /// Returns whether neither this host nor the member `node` has an address of its own on the link of
     /// the floating address `ip`.
-    fn are_both_nodes_unnumbered_on_link_of(&self, node: &str, ip: IpAddr) -> bool {
-        let candidacies = &self.vip_eligibility.floating_candidacies;
+    fn do_node_and_peer_lack_own_ip_on_vip_link(&self, node: &str, ip: IpAddr) -> bool {
+        let candidacies = &self.vip_eligibility.candidacy_by_floating_address;
         let placements = candidacies
             .get(&ip)
             .map(|candidacy| &candidacy.addresses_or_ineligibility_reason);
@@ -147,8 +151,8 @@ impl AgentState {
         })
     }
 
-    fn describe_dead_node(&self, name: &String) -> DeadNode {
-        let histories = self.ownership.list_histories();
+    fn collect_dead_node_addresses_and_vips(&self, name: &String) -> DeadNode {
+        let histories = self.ownership.list_owner_histories();
         let taken_over = histories.filter(|(ip, history)| {
             history.previous_owner.as_ref() == Some(name)
                 && self.ownership.announced_addresses().contains_key(ip)
@@ -181,7 +185,7 @@ impl AgentState {
 /// arrival shows that this node's LAN works.
 fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
     let asked = flows
-        .list_connections_through(node)
+        .list_connections_through_dead_node(node)
         .map_err(anyhow::Error::from)
         .and_then(|mut clients| {
             clients.truncate(CLIENTS_PROBED_PER_TICK);
@@ -193,7 +197,8 @@ fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
 }
 
 async fn reset_connections(flows: FlowReader, node: DeadNode, name: String) {
-    let aborted = spawn_blocking(move || anyhow::Ok(flows.abort_connections_through(&node)?)).await;
+    let aborted =
+        spawn_blocking(move || anyhow::Ok(flows.abort_connections_through_dead_node(&node)?)).await;
     match aborted.map_err(anyhow::Error::from).flatten() {
         Ok(clients) if clients.is_empty() => {}
         Ok(clients) => {
@@ -201,7 +206,7 @@ async fn reset_connections(flows: FlowReader, node: DeadNode, name: String) {
                 "resetting {} connections that depended on node {name}",
                 clients.len()
             );
-            provoke_segments_from_clients(clients).await;
+            provoke_tcp_segments_from_idle_clients(clients).await;
         }
         Err(error) => {
             tracing::warn!("{error}; the connections that depended on node {name} may hang");

@@ -32,7 +32,7 @@ impl AgentState {
                     .may_drop_service_with_invalid_manifest(&loaded) =>
             {
                 self.config_source.reject_update(
-                    loaded.rejected_file_object_warnings(),
+                    loaded.rejected_manifest_object_warnings(),
                     INHERITED_CONFIG_DESCRIPTION,
                 );
             }
@@ -53,7 +53,7 @@ impl AgentState {
     /// Stores a newly loaded desired state, adds the data learned from the network (such as DHCP
     /// leases), and updates the health checks, gossip seeds and address assignments.
     pub(super) fn store_loaded_configuration(&mut self, mut desired_from_source: DesiredState) {
-        self.add_network_facts(&mut desired_from_source);
+        self.add_prefixes_leases_and_unusable_addresses(&mut desired_from_source);
         let previous = self.config_source.desired_with_network_facts.as_ref();
         let changes = previous
             .and_then(|previous| desired_from_source.diff_if_only_endpoints_changed(previous));
@@ -68,7 +68,7 @@ impl AgentState {
             );
         }
         self.floating_addresses
-            .set_groups(&desired_from_source.floating_groups);
+            .set_groups(&desired_from_source.floating_address_groups);
         self.config_source.desired_with_network_facts = Some(desired_from_source);
         self.gossip.update_seeds(&self.config_source);
         self.assign_addresses();
@@ -90,7 +90,7 @@ impl AgentState {
         let mut desired_with_network_facts = self.config_source.desired_with_network_facts.take();
         let changed = desired_with_network_facts
             .as_mut()
-            .is_some_and(|desired| self.add_network_facts(desired));
+            .is_some_and(|desired| self.add_prefixes_leases_and_unusable_addresses(desired));
         self.config_source.desired_with_network_facts = desired_with_network_facts;
         if changed {
             self.assign_addresses();
@@ -100,7 +100,10 @@ impl AgentState {
 
     /// Stores in the desired state the facts that the nodes have learned from the network: IPv6
     /// prefixes, DHCP leases and unusable addresses. Returns whether any of them changed.
-    fn add_network_facts(&mut self, desired_with_network_facts: &mut DesiredState) -> bool {
+    fn add_prefixes_leases_and_unusable_addresses(
+        &mut self,
+        desired_with_network_facts: &mut DesiredState,
+    ) -> bool {
         if self.address_assigner.latest_assignment.is_some() {
             self.dhcp_leases
                 .merge_gossiped_records(&self.gossip, &self.address_assigner.dhcp_clients);

@@ -22,7 +22,7 @@ impl AgentState {
             self.events.record_ownership_change(change);
         }
         self.events
-            .retain_addresses(|ip| self.ownership.has_record(ip));
+            .retain_addresses(|ip| self.ownership.is_address_tracked(ip));
         let (Some(writer), Some(assignment)) = (
             &self.kubernetes_status_writer,
             &self.address_assigner.latest_assignment,
@@ -36,14 +36,14 @@ impl AgentState {
         for (name, addresses) in &assignment.addresses {
             for AddressMove {
                 address,
-                is_gain,
+                is_gained_by_this_node: is_gain,
                 reason,
             } in addresses.iter().filter_map(|ip| moves.get(ip))
             {
                 let verb = if *is_gain { "gained" } else { "lost" };
                 writer.publish_address_move_event(AddressMoveEvent {
                     name: name.clone(),
-                    is_gain: *is_gain,
+                    is_gained_by_this_node: *is_gain,
                     note: format!(
                         "node {:?} has {verb} {address}: {reason}",
                         self.options.node_name
@@ -124,7 +124,7 @@ impl AgentState {
         let unusable = self
             .unusable_addresses
             .list_locally_unusable(&self.ownership);
-        let pools = &assignment.desired_with_addresses.pools;
+        let pools = &assignment.desired_state_with_addresses.pools;
         writer.set_status(NodeStatusReport {
             l2_announcements: announced,
             bgp_announcements: routed.collect(),
@@ -137,8 +137,12 @@ impl AgentState {
             unusable_addresses: unusable
                 .filter(|(ip, _)| pools.values().any(|pool| pool.contains(*ip)))
                 .collect(),
-            prefixes_and_dhcp_leases: is_reporter
-                .then(|| assignment.desired_with_addresses.dynamic_addresses.clone()),
+            prefixes_and_dhcp_leases: is_reporter.then(|| {
+                assignment
+                    .desired_state_with_addresses
+                    .dynamic_addresses
+                    .clone()
+            }),
         });
     }
 
@@ -155,7 +159,9 @@ impl AgentState {
         let is_reporter = established
             .next()
             .is_some_and(|(name, _)| self.gossip.is_this_node(name));
-        let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
+        let ownerless = self
+            .ownership
+            .list_addresses_without_elected_node(Instant::now());
         let ownerless = ownerless.filter(|_| is_reporter);
         let conflicts = self
             .list_address_conflicts()

@@ -8,7 +8,7 @@ use lb_model::LoadBalancerName;
 use crate::{
     agent::{address::prefixes, peer::members::KnownPeersChange, state::AgentState},
     control::EventKind,
-    ipam::{AddressAllocator, GossipedAllocations},
+    ipam::{AllocatorIdentity, GossipedAllocations},
     membership::{self, ForwardingFeature, ForwardingFeatures, MemberState},
 };
 
@@ -22,7 +22,7 @@ impl AgentState {
     fn address_allocator_among_members<'a>(
         &'a self,
         view: &'a membership::MembershipView,
-    ) -> AddressAllocator<'a> {
+    ) -> AllocatorIdentity<'a> {
         self.gossip
             .select_address_allocator(view, &self.config_source)
     }
@@ -157,7 +157,10 @@ impl AgentState {
             conflicting_host_mac_by_vip: foreign_users
                 .map(|(ip, mac)| (ip, mac.to_string()))
                 .collect(),
-            self_test_passed_by_vip: self.vip_eligibility.path_probe_passed_by_vip.clone(),
+            forwarding_self_test_passed_by_vip: self
+                .vip_eligibility
+                .path_probe_passed_by_vip
+                .clone(),
             forwarding_features: ForwardingFeatures::supported_by_this_release().with_feature(
                 ForwardingFeature::DefaultDsr,
                 self.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,
@@ -166,12 +169,14 @@ impl AgentState {
             host_addresses: self.node_addresses.addresses_to_gossip.clone(),
             interface_ipv6_prefixes: prefixes,
             interfaces_without_carrier: unplugged,
-            vips_unannounced_by_winner: self
+            vips_unannounced_by_elected_node: self
                 .ownership
-                .list_addresses_unannounced_by_winner(Instant::now())
+                .list_addresses_unannounced_by_elected_node(Instant::now())
                 .collect(),
             dhcp_leases: self.dhcp_leases.records_by_client.clone(),
-            conflict_rank_by_floating_address: self.floating_addresses.list_ranks_by_address(),
+            conflict_rank_by_floating_address: self
+                .floating_addresses
+                .ownership_conflict_ranks_by_address(),
         });
         membership.acknowledge_view(self.gossip.membership_view.sequence);
     }

@@ -68,7 +68,7 @@ impl AgentState {
                         .may_drop_service_with_invalid_manifest(&loaded) =>
             {
                 self.config_source.reject_update(
-                    loaded.rejected_file_object_warnings(),
+                    loaded.rejected_manifest_object_warnings(),
                     INHERITED_CONFIG_DESCRIPTION,
                 );
             }
@@ -309,7 +309,7 @@ impl AgentState {
     fn list_uplinks<'a>(&self, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
         let indices = self
             .links
-            .client_facing_with_uplinks_first(&self.links.attached_interfaces());
+            .list_client_facing_interfaces_uplinks_first(&self.links.attached_interfaces());
         indices
             .iter()
             .filter_map(|index| snapshot.links.get(index))
@@ -326,7 +326,9 @@ impl AgentState {
     ) -> anyhow::Result<()> {
         let mut node_facts = self.collect_node_facts(snapshot, attached).await?;
         let attached: BTreeSet<u32> = attached.keys().copied().collect();
-        let client_facing = self.links.client_facing_with_uplinks_first(&attached);
+        let client_facing = self
+            .links
+            .list_client_facing_interfaces_uplinks_first(&attached);
         let links = client_facing
             .iter()
             .filter_map(|index| snapshot.links.get(index));
@@ -345,10 +347,13 @@ impl AgentState {
         };
         let absent = self.gossip.list_peers_without_agent().collect();
         let is_converged = self.gossip.membership_view.converged;
-        self.missed_changes
-            .update(&effective_desired.services, &absent, is_converged);
+        self.endpoint_changes_missed_by_peers.update(
+            &effective_desired.services,
+            &absent,
+            is_converged,
+        );
         node_facts.endpoints_unknown_to_their_node = self
-            .missed_changes
+            .endpoint_changes_missed_by_peers
             .list_endpoints_unsafe_for_dsr()
             .collect();
         let applied = &mut self.applied;
@@ -357,7 +362,7 @@ impl AgentState {
         if !applied.is_up_to_date(&effective_desired, &node_facts) {
             let (_, previous_facts) = applied.last_compile_inputs().unzip();
             let lost =
-                previous_facts.map(|facts| facts.list_snat_addresses_missing_in(&node_facts));
+                previous_facts.map(|facts| facts.list_snat_addresses_removed_in(&node_facts));
             applied.compile_and_apply(effective_desired, node_facts, &mut self.datapath)?;
             if let Some(lost) = lost.filter(|lost| !lost.is_empty()) {
                 let flows = self.datapath.open_flow_reader();

@@ -20,7 +20,7 @@ impl AgentState {
         attached: &BTreeMap<u32, bool>,
     ) -> anyhow::Result<NodeFacts> {
         let indices: BTreeSet<_> = attached.keys().copied().collect();
-        let direct_vips = self.find_direct_vips_on_loopback(snapshot);
+        let direct_vips = self.find_direct_mode_vips_on_loopback(snapshot);
         let netlink_cache = &mut self.netlink_cache;
         let endpoints = self.config_source.endpoint_ips_without_node_name();
         netlink_cache
@@ -88,7 +88,7 @@ impl AgentState {
             .add_fallback_snat_addresses(&mut node_facts, options);
         self.forwarding_peers
             .copy_peer_reachability_into(&mut node_facts);
-        node_facts.peers_without_dsr_path = self.path_monitor.failing_peers().clone();
+        node_facts.peers_unreachable_by_dsr = self.dsr_path_monitor.failing_peers().clone();
         node_facts.maglev_seed = options.datapath.flow_hash_seed;
         node_facts.socket_lb_enabled = options.socket_lb_cgroup.is_some();
         node_facts.vips_can_move_between_nodes = options.gossip.is_some();

@@ -17,7 +17,7 @@ use crate::{
         vip::eligibility::AnnouncingInterfaces,
     },
     election::{self, MemberElectionState, VipGroup},
-    ownership::{Actions, Host, Inputs, LocalAddress, LocalOwnership, NetworkEvent},
+    ownership::{Actions, AnnounceableAddress, Host, Inputs, LocalOwnership, NetworkEvent},
 };
 
 impl AgentState {
@@ -49,16 +49,17 @@ impl AgentState {
         &mut self,
         announceable: &BTreeSet<IpAddr>,
     ) -> Actions {
-        self.vip_eligibility.floating_candidacies =
-            self.floating_addresses
-                .evaluate_candidacies(&self.options, &self.links, &self.gossip);
+        self.vip_eligibility.candidacy_by_floating_address = self
+            .floating_addresses
+            .evaluate_candidacies(&self.options, &self.links, &self.gossip);
         let served = self.datapath.addresses();
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let served: BTreeMap<IpAddr, AddressRoles> =
             served.map(|(addr, roles)| (addr.to_ip(), roles)).collect();
         let desired = self.address_assigner.desired_with_addresses();
         let mut groups = self.address_assigner.build_vip_groups();
-        let without_backend = self.list_vips_that_may_linger(&served, announceable, &groups);
+        let without_backend =
+            self.list_vips_with_only_unusable_endpoints(&served, announceable, &groups);
         self.lingering_vips.update(&without_backend, &self.datapath);
         self.vip_eligibility.vips_cut_off_from_endpoints =
             self.find_vips_cut_off_from_endpoints(&groups);
@@ -73,17 +74,18 @@ impl AgentState {
         let electable = addresses.map(|ip| {
             (
                 ip,
-                self.build_local_address_input(ip, &interfaces, groups.get(&ip)),
+                self.build_election_input_for_address(ip, &interfaces, groups.get(&ip)),
             )
         });
-        let electable: BTreeMap<IpAddr, LocalAddress> = electable.collect();
-        self.add_groups_for_inherited_vips(&mut groups, electable.keys());
-        self.vip_eligibility.declined_vips = self.find_vips_to_decline(&groups);
-        unservable_vips.extend(&self.vip_eligibility.declined_vips);
+        let electable: BTreeMap<IpAddr, AnnounceableAddress> = electable.collect();
+        self.add_groups_for_vips_left_by_previous_agent(&mut groups, electable.keys());
+        self.vip_eligibility.vips_declined_due_to_config_mismatch =
+            self.find_vips_wrongly_expected_of_this_node(&groups);
+        unservable_vips.extend(&self.vip_eligibility.vips_declined_due_to_config_mismatch);
         if self.persisted.in_maintenance {
             unservable_vips.extend(groups.keys());
         }
-        let candidacies = self.vip_eligibility.floating_candidacies.iter();
+        let candidacies = self.vip_eligibility.candidacy_by_floating_address.iter();
         // The self-tests of the services on a floating address do not affect its election.
         let mut failing = self
             .vip_eligibility
@@ -100,10 +102,10 @@ impl AgentState {
             is_restarting: self.gossip.is_restarting,
             is_expected_node_missing: self
                 .gossip
-                .list_unheard_nodes(&self.config_source)
+                .list_nodes_never_heard_from(&self.config_source)
                 .next()
                 .is_some(),
-            local_state: MemberElectionState {
+            local_election_state: MemberElectionState {
                 starting: !self.gossip.is_converged(),
                 leaving: self.gossip.is_shutting_down,
                 // Without a configuration, this node's elections may differ from those of the others.
@@ -111,22 +113,22 @@ impl AgentState {
                 in_maintenance: self.persisted.in_maintenance,
                 unservable_vips,
                 vips_failing_self_test: failing,
-                vips_with_only_open_connections: self.lingering_vips.vips.clone(),
+                vips_with_connections_but_no_backend: self.lingering_vips.vips.clone(),
                 subnets: Some(self.links.attached_subnets()),
                 floating_group_by_address: candidacies
                     .clone()
-                    .map(|(&ip, candidacy)| (ip, candidacy.first_ip))
+                    .map(|(&ip, candidacy)| (ip, candidacy.first_ip_of_group))
                     .collect(),
-                floating_priorities: candidacies
+                priority_by_floating_address: candidacies
                     .map(|(&ip, candidacy)| (ip, candidacy.priority))
                     .collect(),
                 ..MemberElectionState::default()
             },
             desired,
-            groups: &groups,
+            election_group_by_address: &groups,
             announceable_addresses: &electable,
             vips_in_bpf_maps: &served.into_keys().collect(),
-            host: &self.build_host_input(),
+            host: &self.collect_host_addresses_and_interfaces(),
         };
         let mut evidence = std::mem::take(&mut self.lan_prober.pending_lan_events);
         let conflicts = self
@@ -146,7 +148,7 @@ impl AgentState {
     /// Returns nothing while any gossip member has failed. This node may then be the one that is cut
     /// off, from that member and from the backends, and must not prevent that member from taking the
     /// VIP.
-    fn list_vips_that_may_linger(
+    fn list_vips_with_only_unusable_endpoints(
         &self,
         served: &BTreeMap<IpAddr, AddressRoles>,
         announceable: &BTreeSet<IpAddr>,
@@ -155,7 +157,7 @@ impl AgentState {
         if !self.gossip.membership_view.failed_members.is_empty() {
             return Vec::new();
         }
-        let histories = self.ownership.list_histories();
+        let histories = self.ownership.list_owner_histories();
         let without_backend = histories.filter(|(ip, _)| {
             let roles = served.get(ip).filter(|_| !announceable.contains(ip));
             roles.is_some_and(|roles| !roles.contains(AddressRoles::HOST))
@@ -171,15 +173,18 @@ impl AgentState {
     /// announced by the election's winner. Such a VIP is returned in two cases: this node's
     /// configuration lacks it, or this node's configuration forbids announcing it here while that
     /// member has no configuration.
-    fn find_vips_to_decline(&self, groups: &BTreeMap<IpAddr, VipGroup<'_>>) -> BTreeSet<IpAddr> {
+    fn find_vips_wrongly_expected_of_this_node(
+        &self,
+        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    ) -> BTreeSet<IpAddr> {
         let declined = self.gossip.other_members().flat_map(|(_, member)| {
             let state = &member.state.vip_election_state;
             let still_announced = self
                 .vip_eligibility
-                .declined_vips
+                .vips_declined_due_to_config_mismatch
                 .intersection(&state.announced_vips);
             still_announced
-                .chain(&member.state.vips_unannounced_by_winner)
+                .chain(&member.state.vips_unannounced_by_elected_node)
                 .filter(|ip| {
                     groups.get(ip).is_none_or(|group| {
                         state.in_rejoin_hold_down
@@ -223,12 +228,12 @@ impl AgentState {
     /// the addresses that fail over together with them.
     fn find_addresses_cut_off_from_clients(
         &self,
-        electable: &BTreeMap<IpAddr, LocalAddress>,
+        electable: &BTreeMap<IpAddr, AnnounceableAddress>,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
     ) -> Vec<IpAddr> {
         let [as_standby, as_owner] = [false, true].map(|is_owner| {
             self.silent_interface_monitor
-                .list_cut_off_interfaces(is_owner)
+                .list_interfaces_cut_off_from_clients(is_owner)
         });
         if as_standby.is_empty() {
             return Vec::new();
@@ -245,16 +250,16 @@ impl AgentState {
         groups.flat_map(|group| group.addresses.clone()).collect()
     }
 
-    fn build_local_address_input(
+    fn build_election_input_for_address(
         &self,
         ip: IpAddr,
         interfaces: &AnnouncingInterfaces<'_>,
         group: Option<&VipGroup<'_>>,
-    ) -> LocalAddress {
-        let candidacy = self.vip_eligibility.floating_candidacies.get(&ip);
+    ) -> AnnounceableAddress {
+        let candidacy = self.vip_eligibility.candidacy_by_floating_address.get(&ip);
         let fault = self.vip_eligibility.explain_fault(ip, &self.path_prober);
         let is_untested = !self.vip_eligibility.can_serve_vip(ip);
-        LocalAddress {
+        AnnounceableAddress {
             interfaces: match candidacy {
                 Some(candidacy) => candidacy
                     .addresses_or_ineligibility_reason
@@ -267,14 +272,14 @@ impl AgentState {
             unservable_reason: fault.or_else(|| {
                 is_untested.then(|| "it has not passed this node's self-test".to_owned())
             }),
-            has_only_open_connections: self.lingering_vips.vips.contains(&ip),
+            has_connections_but_no_backend: self.lingering_vips.vips.contains(&ip),
             is_snat_source: self.options.snat.dedicated_addresses.contains(&ip),
             is_assigned_to_interface: candidacy.is_some()
                 && self.floating_addresses.installer.is_address_installed(ip),
         }
     }
 
-    fn build_host_input(&self) -> Host {
+    fn collect_host_addresses_and_interfaces(&self) -> Host {
         let client_interfaces = self.links.client_facing_interfaces();
         let is_down = |index: &u32| {
             let (any_vip, links) = (Ipv4Addr::UNSPECIFIED.into(), &self.links.by_index);
@@ -304,13 +309,16 @@ impl AgentState {
         desired: Option<&'a DesiredState>,
     ) -> BTreeMap<IpAddr, VipGroup<'a>> {
         let mut groups = desired.map(election::vip_groups).unwrap_or_default();
-        self.add_groups_for_inherited_vips(&mut groups, self.list_electable_addresses().iter());
+        self.add_groups_for_vips_left_by_previous_agent(
+            &mut groups,
+            self.list_addresses_needing_owner_election().iter(),
+        );
         groups
     }
 
     /// Adds a group for each VIP that the previous agent has left in the BPF maps, so that it gets an
     /// owner even without a valid configuration.
-    fn add_groups_for_inherited_vips<'a>(
+    fn add_groups_for_vips_left_by_previous_agent<'a>(
         &self,
         groups: &mut BTreeMap<IpAddr, VipGroup<'_>>,
         electable: impl Iterator<Item = &'a IpAddr>,
@@ -336,7 +344,7 @@ impl AgentState {
             .node_addresses
             .infer_endpoint_node_names(&self.gossip, &self.config_source);
         let cut_off = groups.iter().filter(|(_, group)| {
-            group.has_only_serving_endpoints_where(|address, endpoint| {
+            group.serving_endpoints_exist_and_all_match(|address, endpoint| {
                 let node = hosts.node_of(address, endpoint);
                 node.is_some_and(|node| self.gossip.is_node_down(node))
             })
@@ -356,7 +364,10 @@ impl AgentState {
         announceable.extend(claimed.filter(|&ip| {
             let roles = roles_by_address.get(&Addr::from(ip));
             roles.is_some_and(|roles| roles.contains(AddressRoles::HOST))
-                && !self.vip_eligibility.floating_candidacies.contains_key(&ip)
+                && !self
+                    .vip_eligibility
+                    .candidacy_by_floating_address
+                    .contains_key(&ip)
                 && self.vip_has_usable_backend(ip)
         }));
         announceable
@@ -364,7 +375,7 @@ impl AgentState {
 
     /// Returns the addresses that this node elects an owner for: the announceable VIPs and the
     /// floating addresses.
-    pub(crate) fn list_electable_addresses(&self) -> BTreeSet<IpAddr> {
+    pub(crate) fn list_addresses_needing_owner_election(&self) -> BTreeSet<IpAddr> {
         let mut addresses = self.announceable_vips();
         addresses.extend(self.floating_addresses.configured_ips());
         addresses
@@ -379,7 +390,7 @@ impl AgentState {
         for (_, member) in self.gossip.other_members() {
             announced_by_peers.extend(&member.state.vip_election_state.announced_vips);
             let peer_results: &mut PeerProbeResults = peer_results.get_or_insert_default();
-            for (&ip, &passed) in &member.state.self_test_passed_by_vip {
+            for (&ip, &passed) in &member.state.forwarding_self_test_passed_by_vip {
                 match passed {
                     true => peer_results.passed_vips.insert(ip),
                     false => peer_results.failed_vips.insert(ip),

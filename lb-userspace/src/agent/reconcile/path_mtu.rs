@@ -19,29 +19,36 @@ impl AgentState {
                 if group.external_traffic_policy == TrafficPolicy::Local
                     && desired.bgp_advertisements_for(vip).next().is_some()
                 {
-                    relays.insert(vip, self.select_path_mtu_relay(vip, &group));
+                    relays.insert(vip, self.select_packet_too_big_relay_targets(vip, &group));
                 }
             }
         }
-        if let Err(error) = self.datapath.set_path_mtu_relays(&relays) {
+        if let Err(error) = self.datapath.set_packet_too_big_relay_targets(&relays) {
             let failure = format!("{error}; large replies may hang behind a link with a small MTU");
             self.warnings.reconcile_failures.push(failure);
         }
     }
 
-    fn select_path_mtu_relay(&self, vip: IpAddr, group: &VipGroup<'_>) -> PacketTooBigRelayTargets {
+    fn select_packet_too_big_relay_targets(
+        &self,
+        vip: IpAddr,
+        group: &VipGroup<'_>,
+    ) -> PacketTooBigRelayTargets {
         let find_address = |node: &str| {
             let is_reachable = !self.gossip.is_node_down(node)
-                && !self.path_monitor.failing_peers().contains(node);
+                && !self.dsr_path_monitor.failing_peers().contains(node);
             let address = self.forwarding_peers.peer_address_for_forwarding(node, vip);
             address.filter(|_| is_reachable).map(Addr::from)
         };
         let nodes = group.list_nodes_with_serving_endpoint();
-        let this_node = self.options.node_name.as_str();
-        let mut later_nodes = nodes.clone().filter(|node| *node > this_node);
+        let this_node_if_owner = self.options.node_name.as_str();
+        let mut later_nodes = nodes.clone().filter(|node| *node > this_node_if_owner);
         PacketTooBigRelayTargets {
-            first_node: nodes.clone().find_map(find_address).unwrap_or_default(),
-            next_node: later_nodes.find_map(find_address).unwrap_or_default(),
+            target_for_errors_from_routers: nodes
+                .clone()
+                .find_map(find_address)
+                .unwrap_or_default(),
+            target_for_errors_from_nodes: later_nodes.find_map(find_address).unwrap_or_default(),
         }
     }
 }

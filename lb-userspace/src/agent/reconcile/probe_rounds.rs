@@ -26,7 +26,7 @@ impl AgentState {
             let nodes = addresses.list_addresses_with_node_names(&self.gossip, &self.config_source);
             nodes
                 .map(|(ip, _)| ip)
-                .chain(self.list_electable_addresses())
+                .chain(self.list_addresses_needing_owner_election())
                 .collect()
         };
         let members = self.gossip.other_members();
@@ -42,7 +42,7 @@ impl AgentState {
             )
             .await;
         self.excluded_nodes
-            .record_tick(monitor.has_received_packets());
+            .record_whether_tick_received_packets(monitor.has_received_packets());
         self.silent_interface_monitor = monitor;
         polled
     }
@@ -54,16 +54,17 @@ impl AgentState {
             .forwarding_peers
             .list_paths_to_probe(&self.gossip, &self.links);
         let probed = self
-            .path_monitor
+            .dsr_path_monitor
             .probe_paths(paths, &mut self.datapath, &self.netlink);
         if let Err(error) = probed.await {
             tracing::warn!("probing the paths to the other nodes: {error:#}");
         }
-        self.path_monitor.retain_failing_peers(|name| {
-            self.gossip
-                .peer_supports(name, ForwardingFeature::PeerProbes)
-        });
-        let failing = self.path_monitor.failing_peers();
+        self.dsr_path_monitor
+            .forget_failures_of_unprobeable_peers(|name| {
+                self.gossip
+                    .peer_supports(name, ForwardingFeature::PeerProbes)
+            });
+        let failing = self.dsr_path_monitor.failing_peers();
         let has_changed = *failing != self.persisted.peers_without_dsr_path;
         if has_changed {
             self.persisted.peers_without_dsr_path.clone_from(failing);
@@ -126,7 +127,7 @@ impl AgentState {
             let frontend = frontends.find(|frontend| frontend.addr.ip() == ip);
             // With DSR, the reply does not return through this node, so the probe could not see it.
             let reply_returns_here = service.remote_forwarding_mode != ForwardingMode::Dsr
-                || has_no_peers && !service.has_plain_servers;
+                || has_no_peers && !service.has_external_servers_without_snat;
             frontend.filter(|frontend| {
                 frontend.protocol == Protocol::Tcp
                     && service.has_usable_endpoint()

@@ -14,7 +14,7 @@ impl AgentState {
     /// Returns the VIPs of services in mode `direct` that this host has only on its loopback or on a
     /// dummy interface. Every backend of such a service has the VIP configured in this way, so the VIP
     /// does not count as this host's own address, and still needs an elected node to announce it.
-    pub(super) fn find_direct_vips_on_loopback(
+    pub(super) fn find_direct_mode_vips_on_loopback(
         &self,
         snapshot: &NetworkSnapshot,
     ) -> BTreeSet<IpAddr> {

@@ -21,7 +21,7 @@ impl AgentState {
         }
         if let Err(error) = self
             .datapath
-            .give_per_cpu_counters_to_busiest(Instant::now())
+            .reassign_per_cpu_traffic_counters(Instant::now())
         {
             tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
         }
@@ -34,18 +34,18 @@ impl AgentState {
         self.flow_table_monitor
             .poll(&self.datapath, &self.applied.bpf_map_contents)
             .await;
-        let list_cut_off_interfaces = |state: &Self| {
+        let list_interfaces_cut_off_from_clients = |state: &Self| {
             [false, true].map(|is_owner| {
                 state
                     .silent_interface_monitor
-                    .list_cut_off_interfaces(is_owner)
+                    .list_interfaces_cut_off_from_clients(is_owner)
             })
         };
-        let cut_off_before = list_cut_off_interfaces(self);
+        let cut_off_before = list_interfaces_cut_off_from_clients(self);
         if let Err(error) = self.detect_silent_backends_and_interfaces().await {
             tracing::warn!("watching whether clients are served: {error:#}");
         }
-        let has_cut_off_changed = cut_off_before != list_cut_off_interfaces(self);
+        let has_cut_off_changed = cut_off_before != list_interfaces_cut_off_from_clients(self);
         let have_hooks_changed = self
             .hook_monitor
             .check_hooks(&mut self.links, &mut self.datapath);
@@ -79,8 +79,8 @@ impl AgentState {
             .record_peer_addresses(&self.gossip, &self.config_source);
         let needs_retry = self.applied.force_recompile_if_shortage_retry_due()
             || !self.warnings.reconcile_failures.is_empty();
-        let sysctl_changed = self.warnings.is_check_of_changed_sysctl_due();
-        self.reset_connections_of_dead_owners();
+        let sysctl_changed = self.warnings.is_recheck_due_after_sysctl_change();
+        self.reset_connections_via_dead_vip_owners();
         let have_paths_changed = self.probe_paths_to_peers().await;
         let has_check_failed = self.run_deferred_misconfig_check_if_due().await.is_err();
         let floating_changed = self

@@ -40,7 +40,7 @@ pub(super) struct InboundReplicas {
     /// Whether an import has changed the maps since [`Self::take_maps_changed_flag`].
     has_import_changed_maps: bool,
     /// The last time at which the store had no room for a replica.
-    overflowed_at: Option<Instant>,
+    store_overflowed_at: Option<Instant>,
 }
 
 /// A queued job that writes one peer's replicated flow entries for newly gained VIPs into the BPF maps,
@@ -66,7 +66,7 @@ impl InboundReplicas {
             peer_addresses: BTreeMap::new(),
             pending_imports: VecDeque::new(),
             has_import_changed_maps: false,
-            overflowed_at: None,
+            store_overflowed_at: None,
         }
     }
 
@@ -92,7 +92,8 @@ impl InboundReplicas {
         }
         self.owned_vips.clone_from(&plan.owned_vips);
         self.peer_addresses.clone_from(&plan.peer_addresses);
-        self.importer.set_nodes_dropping_datagrams(&plan.dead_ends);
+        self.importer
+            .set_nodes_dropping_datagrams(&plan.nodes_dropping_datagrams);
         self.importer.set_services(services);
     }
 
@@ -133,7 +134,7 @@ impl InboundReplicas {
             if self.find_overflow_warning().is_none() {
                 tracing::warn!("{OVERFLOW_WARNING}");
             }
-            self.overflowed_at = Some(Instant::now());
+            self.store_overflowed_at = Some(Instant::now());
         }
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
@@ -147,7 +148,7 @@ impl InboundReplicas {
 
     /// Returns a warning if the store has recently been full.
     pub(super) fn find_overflow_warning(&self) -> Option<&'static str> {
-        (self.overflowed_at?.elapsed() < OVERFLOW_WARNING_PERIOD).then_some(OVERFLOW_WARNING)
+        (self.store_overflowed_at?.elapsed() < OVERFLOW_WARNING_PERIOD).then_some(OVERFLOW_WARNING)
     }
 
     fn import_replicas(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {
@@ -180,7 +181,9 @@ impl InboundReplicas {
 
     /// Drops the entries of peers that have stopped sending, and the expired periods in which resets
     /// are suppressed. Also switches to the new BPF maps after a resize.
-    pub(super) fn expire_replicas_and_suppressions(&mut self) -> Result<(), DatapathError> {
+    pub(super) fn expire_replicas_and_tcp_reset_suppressions(
+        &mut self,
+    ) -> Result<(), DatapathError> {
         self.store.remove_silent_peers(Instant::now());
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());

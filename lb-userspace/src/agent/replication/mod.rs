@@ -35,7 +35,7 @@ use tokio::{
 pub(super) use self::plan::{RESET_HOLD_PERIOD, ReplicationPlan};
 use self::{
     inbound::InboundReplicas,
-    worker::{Worker, WorkerInputs, describe_stall, lock_inbound},
+    worker::{Worker, WorkerInputs, format_stalled_replication_warning, lock_inbound},
 };
 use crate::membership::{PeerMessage, PeerSender};
 
@@ -116,15 +116,20 @@ impl FlowReplication {
 
     /// Returns whether the current replication plan already lists all of `dead_ends`: the nodes that
     /// would drop forwarded datagrams, because they have failed or have no backend for a VIP.
-    pub(super) fn knows_dead_ends(&self, dead_ends: &NodesDroppingDatagrams) -> bool {
-        dead_ends.is_subset(&self.worker_inputs.borrow().plan.dead_ends)
+    pub(super) fn already_knows_nodes_dropping_datagrams(
+        &self,
+        dead_ends: &NodesDroppingDatagrams,
+    ) -> bool {
+        dead_ends.is_subset(&self.worker_inputs.borrow().plan.nodes_dropping_datagrams)
     }
 
     /// Returns a warning for each reason why connections are not replicated.
     pub(super) fn list_warnings(&self) -> Vec<String> {
         let overflow = lock_inbound(&self.inbound).find_overflow_warning();
         let stalled = self.stalled_peers.borrow();
-        let stalled = stalled.iter().map(|peer| describe_stall(peer));
+        let stalled = stalled
+            .iter()
+            .map(|peer| format_stalled_replication_warning(peer));
         stalled.chain(overflow.map(str::to_owned)).collect()
     }
 

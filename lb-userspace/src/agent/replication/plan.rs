@@ -25,5 +25,5 @@ pub(crate) struct ReplicationPlan {
     pub(crate) new_owner_by_released_vip: BTreeMap<Addr, Option<String>>,
     /// The address to which packets for each on-link peer are forwarded, by node name.
     pub(crate) peer_addresses: BTreeMap<String, Addr>,
-    pub(crate) dead_ends: NodesDroppingDatagrams,
+    pub(crate) nodes_dropping_datagrams: NodesDroppingDatagrams,
 }

@@ -28,7 +28,7 @@ struct PeerReplicas {
     /// The ID of the latest replication session in which the peer has finished sending all its entries.
     /// A peer starts a new session whenever it sends everything anew.
     last_fully_synced_session: Option<u64>,
-    by_index: BTreeMap<u32, StoredReplica>,
+    replicas_by_index: BTreeMap<u32, StoredReplica>,
 }
 
 struct StoredReplica {
@@ -68,11 +68,12 @@ impl ReplicaStore {
             epoch: new_epoch,
             heard_at: now,
             last_fully_synced_session: None,
-            by_index: BTreeMap::new(),
+            replicas_by_index: BTreeMap::new(),
         });
         peer.heard_at = now;
         if updates.is_empty() && peer.last_fully_synced_session.replace(session) != Some(session) {
-            peer.by_index.retain(|_, stored| stored.session == session);
+            peer.replicas_by_index
+                .retain(|_, stored| stored.session == session);
         }
         let mut has_overflowed = false;
         for &(index, replica) in updates {
@@ -81,7 +82,7 @@ impl ReplicaStore {
                 session,
                 received_at: now,
             });
-            match (peer.by_index.entry(index), stored) {
+            match (peer.replicas_by_index.entry(index), stored) {
                 (Entry::Occupied(mut entry), Some(stored)) => *entry.get_mut() = stored,
                 (Entry::Occupied(entry), None) => {
                     entry.remove();
@@ -102,7 +103,10 @@ impl ReplicaStore {
 
     /// Returns the number of replicas of all peers together.
     pub(super) fn count_replicas(&self) -> usize {
-        self.peers.values().map(|peer| peer.by_index.len()).sum()
+        self.peers
+            .values()
+            .map(|peer| peer.replicas_by_index.len())
+            .sum()
     }
 
     /// Returns the names of the peers that have sent replicas.
@@ -120,7 +124,7 @@ impl ReplicaStore {
         now: Instant,
     ) -> (Vec<Replica>, Option<u32>) {
         let peer = self.peers.get(peer).into_iter();
-        let mut entries = peer.flat_map(|peer| peer.by_index.range(first..));
+        let mut entries = peer.flat_map(|peer| peer.replicas_by_index.range(first..));
         let batch = entries.by_ref().take(limit).map(|(_, stored)| stored);
         let batch = batch.filter(|stored| vips.contains(&stored.replica.vip()));
         let batch = batch.filter_map(|stored| {

@@ -50,7 +50,7 @@ pub(super) struct OutboundStream {
     keepalive_sent_at: Option<Instant>,
     /// Whether the peer has acknowledged a keepalive, which makes it delete the entries that it got
     /// from this node in earlier sessions.
-    has_replaced_earlier_sessions: bool,
+    has_peer_dropped_old_session_entries: bool,
 }
 
 impl OutboundStream {
@@ -68,7 +68,7 @@ impl OutboundStream {
             unanswered_since: None,
             is_backing_off: false,
             keepalive_sent_at: None,
-            has_replaced_earlier_sessions: false,
+            has_peer_dropped_old_session_entries: false,
         }
     }
 
@@ -117,7 +117,7 @@ impl OutboundStream {
         (self.is_backing_off, self.unanswered_since) = (false, None);
         let mut sent_at = self.lost_datagrams_sent_at.remove(&id.sequence);
         if let Some((time, indices)) = self.in_flight.remove(&id.sequence) {
-            self.has_replaced_earlier_sessions |= indices.is_empty();
+            self.has_peer_dropped_old_session_entries |= indices.is_empty();
             sent_at = Some(time);
         }
         if let Some(sent_at) = sent_at {
@@ -178,7 +178,7 @@ impl OutboundStream {
     fn is_keepalive_due(&self, now: Instant) -> bool {
         self.indices_to_send.is_empty()
             && self.in_flight.is_empty()
-            && !(self.indices_peer_may_have.is_empty() && self.has_replaced_earlier_sessions)
+            && !(self.indices_peer_may_have.is_empty() && self.has_peer_dropped_old_session_entries)
             && self
                 .keepalive_sent_at
                 .is_none_or(|sent_at| now >= sent_at + KEEPALIVE_INTERVAL)

@@ -69,7 +69,7 @@ pub(super) struct Worker {
     scan_allowed_at: Instant,
     /// The datapath's count of forwarded packets just before the last scan of the flow table. A scan
     /// may be skipped while that count is unchanged. `None` if the next scan must not be skipped.
-    packets_at_last_scan: Option<u64>,
+    forwarded_packet_count_at_last_scan: Option<u64>,
     next_cleanup_at: Instant,
     burst_started_at: Instant,
     datagrams_in_burst: u32,
@@ -100,7 +100,7 @@ impl Worker {
             streams: BTreeMap::new(),
             next_scan_at: now,
             scan_allowed_at: now,
-            packets_at_last_scan: None,
+            forwarded_packet_count_at_last_scan: None,
             next_cleanup_at: now,
             burst_started_at: now,
             datagrams_in_burst: 0,
@@ -139,7 +139,9 @@ impl Worker {
             }
             let is_importing =
                 lock_inbound(&self.inbound).import_pending_replicas(MAX_IMPORT_LOCK_TIME);
-            let result = held.and(self.scan_if_due()).and(self.clean_up_if_due());
+            let result = held
+                .and(self.scan_flow_table_if_due())
+                .and(self.clean_up_if_due());
             let error = result.err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 tracing::warn!("replicating connections: {error}; they may break in a failover");
@@ -185,7 +187,8 @@ impl Worker {
         let WorkerInputs { plan, services, .. } = &self.inputs;
         self.exporter.set_services(services);
         if *plan != previous.plan || self.inputs.is_flush_requested {
-            (self.next_scan_at, self.packets_at_last_scan) = (self.scan_allowed_at, None);
+            (self.next_scan_at, self.forwarded_packet_count_at_last_scan) =
+                (self.scan_allowed_at, None);
         }
         let recipients = &plan.vips_by_recipient;
         self.streams.retain(|peer, _| recipients.contains_key(peer));
@@ -195,7 +198,7 @@ impl Worker {
         for (peer, vips) in changed {
             let stream = self.streams.entry(peer.clone());
             let stream = stream.or_insert_with(|| OutboundStream::new(random_id()));
-            for index in self.exporter.list_exported_indices() {
+            for index in self.exporter.list_exported_entry_indices() {
                 let vip = self.exporter.read_replica(index).as_ref().map(Replica::vip);
                 stream.set_whether_peer_needs_entry(
                     index,
@@ -223,7 +226,7 @@ impl Worker {
         }
     }
 
-    fn scan_if_due(&mut self) -> Result<(), DatapathError> {
+    fn scan_flow_table_if_due(&mut self) -> Result<(), DatapathError> {
         let started_at = Instant::now();
         if self.streams.is_empty() || started_at < self.next_scan_at {
             return Ok(());
@@ -231,12 +234,12 @@ impl Worker {
         self.next_scan_at = started_at + SCAN_INTERVAL;
         let packets = Some(self.exporter.count_forwarded_packets()?);
         if !lock_inbound(&self.inbound).take_maps_changed_flag()
-            && packets == self.packets_at_last_scan
+            && packets == self.forwarded_packet_count_at_last_scan
         {
             return Ok(());
         }
         let plan = &self.inputs.plan;
-        self.packets_at_last_scan = None;
+        self.forwarded_packet_count_at_last_scan = None;
         for index in self
             .exporter
             .scan_for_changed_entries(|vip| plan.new_owner_by_released_vip.contains_key(&vip))?
@@ -251,7 +254,7 @@ impl Worker {
                 stream.record_change(index, vip.is_some_and(|vip| vips.contains(&vip)));
             }
         }
-        self.packets_at_last_scan = packets;
+        self.forwarded_packet_count_at_last_scan = packets;
         self.scan_allowed_at = Instant::now() + started_at.elapsed() * SCAN_PAUSE_FACTOR;
         self.next_scan_at = self.next_scan_at.max(self.scan_allowed_at);
         Ok(())
@@ -277,7 +280,7 @@ impl Worker {
                 }
             }
         }
-        let has_scanned = self.packets_at_last_scan.is_some();
+        let has_scanned = self.forwarded_packet_count_at_last_scan.is_some();
         let is_in_sync = |stream: &OutboundStream| has_scanned && stream.is_in_sync();
         if self.inputs.is_flush_requested && self.streams.values().all(is_in_sync) {
             self.is_flush_complete.send_replace(true);
@@ -293,7 +296,7 @@ impl Worker {
         let stalled: BTreeSet<String> = stalled.map(|(peer, _)| peer.clone()).collect();
         let previous = self.stalled_peers.send_replace(stalled.clone());
         for peer in stalled.difference(&previous) {
-            tracing::warn!("{}", describe_stall(peer));
+            tracing::warn!("{}", format_stalled_replication_warning(peer));
         }
     }
 
@@ -305,9 +308,9 @@ impl Worker {
         self.next_cleanup_at = now + CLEANUP_INTERVAL;
         self.remove_handed_over_flows();
         // Flows also end without a client's packet.
-        self.packets_at_last_scan = None;
+        self.forwarded_packet_count_at_last_scan = None;
         self.exporter.switch_to_current_maps();
-        lock_inbound(&self.inbound).expire_replicas_and_suppressions()
+        lock_inbound(&self.inbound).expire_replicas_and_tcp_reset_suppressions()
     }
 
     /// Removes the entries of flows that the new owner of their VIP continues without this node.
@@ -318,7 +321,7 @@ impl Worker {
             if !stream.is_in_sync() || !owners.values().flatten().any(|owner| owner == peer) {
                 continue;
             }
-            let is_handed_over = |flow: &FlowReplica| {
+            let is_address_handed_over = |flow: &FlowReplica| {
                 owners
                     .get(&flow.tuple.dst)
                     .is_some_and(|owner| owner.as_ref() == Some(peer))
@@ -329,13 +332,13 @@ impl Worker {
                     && u64::from(flow.idle_ticks) >= RESET_HOLD_PERIOD.as_secs()
             };
             for index in stream.sent_indices() {
-                self.exporter.remove_flow_if(index, is_handed_over);
+                self.exporter.remove_flow_if(index, is_address_handed_over);
             }
         }
     }
 }
 
-pub(super) fn describe_stall(peer: &str) -> String {
+pub(super) fn format_stalled_replication_warning(peer: &str) -> String {
     format!(
         "node {peer} does not confirm this node's connections, so they would break in a failover; check \
          that UDP on the gossip port passes between the two, and `naru status` there"

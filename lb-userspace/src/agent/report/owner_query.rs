@@ -69,7 +69,7 @@ impl AgentState {
                 owner.set_not_announcing_reason(&self.options.node_name, reason);
             }
             let is_elected = owner.no_owner_reason != Some(NoVipOwnerReason::NodeAddress);
-            owner.add_offline_nodes(
+            owner.add_offline_nodes_as_ineligible(
                 context.nodes.keys().filter(|_| is_elected),
                 group
                     .as_ref()
@@ -107,7 +107,7 @@ impl AgentState {
         let members = self
             .ownership
             .list_election_states(&self.gossip.membership_view);
-        let candidacies = self.vip_eligibility.floating_candidacies.iter();
+        let candidacies = self.vip_eligibility.candidacy_by_floating_address.iter();
         let statuses = candidacies.map(|(&address, candidacy)| {
             let mut members = members.iter();
             let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
@@ -159,7 +159,7 @@ impl AgentState {
             stopped_members: self.gossip.list_stopped_peers().cloned().collect(),
             unheard_nodes: self
                 .gossip
-                .list_unheard_nodes(&self.config_source)
+                .list_nodes_never_heard_from(&self.config_source)
                 .collect(),
             messages_received: counters.received_messages(),
             messages_sent: counters.sent_messages(),

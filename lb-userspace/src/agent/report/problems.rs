@@ -27,12 +27,12 @@ impl AgentState {
         let failures = failures.chain(&self.gossip.key_reload_error);
         let failures = failures.chain(&self.pod_veths.problems);
         let failures = failures.chain(&self.affinity_renewal.failure_warning);
-        let failures = failures.chain(&self.conntrack_limits.problems);
+        let failures = failures.chain(&self.conntrack_limits.raise_failure_warnings);
         let failures = failures.chain(self.links.hook_faults.values());
         let failures = failures.chain(&self.hook_monitor.errors);
         let failures = failures.chain(&self.warnings.misconfigurations).cloned();
         let failures = failures
-            .chain(self.state_writer.find_warning())
+            .chain(self.state_writer.warning_if_write_fails_or_hangs())
             .chain(log_writer::lost_log_lines_warning());
         let failures = failures.chain(self.gossip.list_warnings(&self.config_source));
         let failures = failures.chain(
@@ -43,11 +43,13 @@ impl AgentState {
         let other_warnings = self
             .address_assigner
             .assignment_warnings()
-            .chain(self.backend_health.host_failure_warning())
+            .chain(self.backend_health.unrunnable_check_warning())
             .chain(self.drained_but_missing_backend_warnings());
         let conflicts = self.list_address_conflicts().map(|(_, message, _)| message);
-        let conflicts = conflicts.chain(self.silent_owner_warnings());
-        let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
+        let conflicts = conflicts.chain(self.unresponsive_vip_owner_warnings());
+        let ownerless = self
+            .ownership
+            .list_addresses_without_elected_node(Instant::now());
         let conflicts = conflicts.chain(ownerless.map(|(_, reason)| reason));
         let probe_failures = self
             .path_prober
@@ -60,15 +62,15 @@ impl AgentState {
                 self.floating_addresses
                     .list_warnings(&self.options.node_name, &self.gossip),
             )
-            .chain(self.floating_addresses.checks.host_error_warnings())
+            .chain(self.floating_addresses.checks.unrunnable_check_warnings())
             .chain(conflicts);
         let other_warnings = other_warnings
             .chain(probe_failures)
             .chain(self.flow_table_monitor.warnings())
             .chain(self.dhcp_leases.renewal_warnings());
         let proxy = self.options.kube_proxy_detector.as_ref();
-        let other_warnings =
-            other_warnings.chain(proxy.and_then(ServiceProxyHandle::find_leftover_rules_warning));
+        let other_warnings = other_warnings
+            .chain(proxy.and_then(ServiceProxyHandle::leftover_kube_proxy_rules_warning));
         let outages = self.bgp.session_outages().map(|outage| outage.message);
         let outages = outages.chain(self.bgp.bfd_warnings());
         let outages = outages.chain(
@@ -88,7 +90,7 @@ impl AgentState {
     pub(crate) fn list_address_conflicts(
         &self,
     ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
-        let electable = LazyCell::new(|| self.list_electable_addresses());
+        let electable = LazyCell::new(|| self.list_addresses_needing_owner_election());
         let failed_members = &self.gossip.membership_view.failed_members;
         self.ownership
             .list_conflicts(Instant::now())
@@ -98,7 +100,7 @@ impl AgentState {
     }
 
     /// Returns a warning for each node that answers for VIPs while its agent is not heard.
-    fn silent_owner_warnings(&self) -> impl Iterator<Item = String> {
+    fn unresponsive_vip_owner_warnings(&self) -> impl Iterator<Item = String> {
         let nodes = self
             .ownership
             .list_conflicts(Instant::now())
@@ -117,9 +119,9 @@ impl AgentState {
 
     /// Returns a problem for each backend and floating address whose clients get no answer.
     fn list_failing_backends(&self) -> impl Iterator<Item = Problem> {
-        let candidacies = self.vip_eligibility.floating_candidacies.iter();
+        let candidacies = self.vip_eligibility.candidacy_by_floating_address.iter();
         let unplugged = candidacies.filter_map(|(&ip, candidacy)| {
-            let fault = candidacy.link_fault.as_ref().filter(|_| candidacy.first_ip == ip)?;
+            let fault = candidacy.link_fault.as_ref().filter(|_| candidacy.first_ip_of_group == ip)?;
             let message = format!(
                 "{fault}, so neither this host nor the clients behind it reach {ip}; check the cable and `ip link`"
             );
@@ -127,7 +129,7 @@ impl AgentState {
         });
         let floating = self
             .floating_addresses
-            .list_failing_addresses()
+            .list_held_addresses_with_failing_check()
             .chain(unplugged)
             .map(|(ip, message)| Problem {
                 kind: ProblemKind::ClientsFail,
@@ -179,7 +181,9 @@ impl AgentState {
                 message,
             })
         });
-        let ownerless = self.ownership.list_addresses_without_winner(Instant::now());
+        let ownerless = self
+            .ownership
+            .list_addresses_without_elected_node(Instant::now());
         let ownerless = ownerless.map(|(ip, reason)| {
             let local_reason = self.vip_eligibility.explain_fault(ip, &self.path_prober);
             let local_reason =
@@ -209,10 +213,14 @@ impl AgentState {
         let with_backend =
             LazyCell::new(|| BTreeSet::from_iter(self.list_vips_with_usable_backend()));
         let unanswered = unanswered.filter(|(ip, _)| {
-            self.vip_eligibility.floating_candidacies.contains_key(ip) || with_backend.contains(ip)
+            self.vip_eligibility
+                .candidacy_by_floating_address
+                .contains_key(ip)
+                || with_backend.contains(ip)
         });
         let dhcp_clients = &self.address_assigner.dhcp_clients;
-        let unanswered = unanswered.chain(self.dhcp_leases.list_lost_addresses(dhcp_clients));
+        let unanswered =
+            unanswered.chain(self.dhcp_leases.list_addresses_of_lost_leases(dhcp_clients));
         let unanswered = unanswered.map(|(ip, text)| Problem {
             kind: ProblemKind::VipUnanswered,
             affected_object: ip.to_string(),
@@ -242,7 +250,7 @@ impl AgentState {
             }
             problem
         };
-        self.capacity_problems()
+        self.bpf_map_capacity_problems()
             .chain(self.config_source.unserved_gateways.clone())
             .chain(lost_hooks)
             .chain(self.silent_interface_monitor.problems())
@@ -283,7 +291,7 @@ impl AgentState {
 
     /// Returns a problem for each Service that does not fit into the BPF maps, and for each lack of map
     /// entries that affects clients.
-    fn capacity_problems(&self) -> impl Iterator<Item = Problem> {
+    fn bpf_map_capacity_problems(&self) -> impl Iterator<Item = Problem> {
         let refusals = self.address_assigner.map_capacity_admission.list_refusals();
         let refusals = refusals.map(|(name, message)| (name.to_string(), message));
         let shortages = self.applied.describe_map_entry_shortages().into_iter();

@@ -133,7 +133,12 @@ impl AgentState {
                 .iter()
                 .map(|(name, blocker)| (name.clone(), blocker.map(str::to_owned)))
                 .collect(),
-            side_interfaces: self.links.side_attachments.values().cloned().collect(),
+            side_interfaces: self
+                .links
+                .non_announcing_client_attachments
+                .values()
+                .cloned()
+                .collect(),
             missing_interfaces: self.links.missing_interfaces.clone(),
             socket_lb_cgroup: self.options.socket_lb_cgroup.clone(),
             service_proxy: (self.options.kube_proxy_detector.as_ref())
@@ -306,9 +311,12 @@ impl AgentState {
                 let mode = self
                     .forwarding_peers
                     .nat_or_dsr_for_remote_endpoint(service, endpoint);
-                let is_plain = service.is_plain_server(endpoint);
+                let is_plain = service.is_external_server_without_snat(endpoint);
                 let Some(&(index, entry)) = entries.max_by_key(|(_, entry)| {
-                    (entry.is_plain_server() == is_plain, entry.mode() == mode)
+                    (
+                        entry.is_external_server_without_snat() == is_plain,
+                        entry.mode() == mode,
+                    )
                 }) else {
                     continue;
                 };
@@ -436,7 +444,7 @@ impl AgentState {
             }
         }
         let (backends, services_without_backend) =
-            drain::summarize_drain(&self.applied.desired, &target);
+            drain::list_drained_backends_and_emptied_services(&self.applied.desired, &target);
         let mut services = self.applied.desired.services.values();
         Ok(DrainResult {
             connections_by_backend: BTreeMap::new(),
@@ -490,7 +498,7 @@ impl AgentState {
                 .get(&attachment.ifindex)
                 .map_or([0; 6], |device| device.mac),
         };
-        match self.datapath.explain_packet(&test_packet) {
+        match self.datapath.dry_run_packet(&test_packet) {
             Ok(explanation) => {
                 let explanation =
                     self.build_packet_explanation_reply(&attachment.interface, explanation);

@@ -48,7 +48,7 @@ pub(crate) struct TestPacketRunner<'a> {
     client_interfaces: Vec<(u32, [u8; 6])>,
     /// The reason why packets do not reach Naru's programs on a client-facing interface, if there is
     /// such an interface. Test packets are not run for it.
-    hook_fault: Option<String>,
+    bpf_hook_failure_reason: Option<String>,
 }
 
 impl VipDryRunChecks {
@@ -152,7 +152,7 @@ impl<'a> TestPacketRunner<'a> {
     ) -> Self {
         let devices = &applied.bpf_map_contents.devices;
         let attached = links.client_facing_interfaces();
-        let hook_fault = attached
+        let bpf_hook_failure_reason = attached
             .iter()
             .find_map(|index| links.hook_faults.get(index));
         let attached = attached
@@ -163,7 +163,7 @@ impl<'a> TestPacketRunner<'a> {
             desired_with_addresses,
             datapath,
             client_interfaces: interfaces.collect(),
-            hook_fault: hook_fault.cloned(),
+            bpf_hook_failure_reason: bpf_hook_failure_reason.cloned(),
         }
     }
 
@@ -205,7 +205,7 @@ impl<'a> TestPacketRunner<'a> {
     /// Succeeds if any of these packets is forwarded to a backend from any client-facing interface.
     /// Otherwise returns the reason for the last failure.
     fn run_test_packets(&mut self, packets: &[(Frontend, SocketAddr)]) -> Result<(), String> {
-        let mut reason = self.hook_fault.clone().unwrap_or_else(|| {
+        let mut reason = self.bpf_hook_failure_reason.clone().unwrap_or_else(|| {
             "no service has it, or Naru is attached to no interface with clients".to_owned()
         });
         for &(frontend, client) in packets {
@@ -217,7 +217,7 @@ impl<'a> TestPacketRunner<'a> {
                     ifindex,
                     ingress_mac: mac,
                 };
-                match self.datapath.explain_packet(&test_packet) {
+                match self.datapath.dry_run_packet(&test_packet) {
                     Ok(explanation)
                         if explanation.backend.is_some() && is_forwarded(explanation.verdict) =>
                     {

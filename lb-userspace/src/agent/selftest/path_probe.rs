@@ -145,7 +145,7 @@ impl VipProbeState {
 
     /// Returns whether probes to the VIP have failed recently, on this node or on a peer, and later
     /// probes have not yet confirmed that it works here.
-    fn is_unconfirmed_after_failure(&self, round: u64) -> bool {
+    fn is_recovery_unconfirmed_after_failure(&self, round: u64) -> bool {
         let on_probation = self
             .last_failed_probe_round
             .is_some_and(|failed_round| round < failed_round + PROBATION_ROUNDS);
@@ -156,7 +156,7 @@ impl VipProbeState {
         if self.is_failing() {
             self.last_failed_probe_round = Some(round);
         }
-        let needs_verification = self.is_unconfirmed_after_failure(round);
+        let needs_verification = self.is_recovery_unconfirmed_after_failure(round);
         let verification = &mut self.recovery_progress;
         if !self.failing_backends.is_empty() {
             *verification = VipRecoveryProgress::default();
@@ -273,7 +273,7 @@ impl PathProber {
                         .values()
                         .any(|loss| loss.last_round_with_lost_probe > peer_passed_round)
             } else {
-                failing || vip_state.is_unconfirmed_after_failure(self.probe_round_count)
+                failing || vip_state.is_recovery_unconfirmed_after_failure(self.probe_round_count)
             };
             let is_overdue = vip_state
                 .failing_backends
@@ -301,7 +301,7 @@ impl PathProber {
         vip_state.is_none_or(|vip_state| {
             !vip_state.failing_backends.is_empty()
                 || self.vips_awaiting_first_reply.contains(ip)
-                || vip_state.is_unconfirmed_after_failure(self.probe_round_count)
+                || vip_state.is_recovery_unconfirmed_after_failure(self.probe_round_count)
         })
     }
 

@@ -77,7 +77,8 @@ impl BgpAdvertiser {
         (node_name, node): (&str, Option<&Node>),
     ) {
         self.next_hop_candidates.clear();
-        for (interface, preferred) in snapshot.preferred_addresses(client_facing.into_iter()) {
+        for (interface, preferred) in snapshot.preferred_source_addresses(client_facing.into_iter())
+        {
             // Linux prefers the newest IPv6 address, which may be another program's floating address.
             let mut subnets = snapshot.subnets(interface);
             let own = subnets.find(|subnet| {
@@ -353,7 +354,7 @@ pub(crate) fn find_vips_without_advertiser(
     let unadvertised = groups.iter().filter(|(ip, group)| {
         let has_advertiser = || {
             nodes.iter().any(|(name, node)| {
-                group.may_be_advertised_by(name)
+                group.may_node_advertise_over_bgp(name)
                     && group
                         .service_names
                         .iter()

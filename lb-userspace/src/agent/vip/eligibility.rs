@@ -25,7 +25,7 @@ pub(crate) struct VipEligibility {
     /// The VIPs that this node cannot serve because of its interfaces, each with the fault.
     link_faults: BTreeMap<IpAddr, LinkFault>,
     /// This node's priority and eligibility for each floating address.
-    pub(crate) floating_candidacies: Candidacies,
+    pub(crate) candidacy_by_floating_address: Candidacies,
     /// The VIPs whose test SYNs fail on this node, or have not yet confirmed recovery from a
     /// failure. Elections prefer other nodes for them.
     pub(crate) vips_better_served_by_other_nodes: BTreeSet<IpAddr>,
@@ -40,7 +40,7 @@ pub(crate) struct VipEligibility {
     pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
     /// The VIPs that this node reports as unable to announce, because other nodes have a different
     /// configuration and might otherwise elect this node for them.
-    pub(crate) declined_vips: BTreeSet<IpAddr>,
+    pub(crate) vips_declined_due_to_config_mismatch: BTreeSet<IpAddr>,
     /// Pairs of a VIP that this node owns and another node that has no backend for it.
     pub(crate) peers_without_backend: Vec<(IpAddr, String)>,
 }
@@ -50,7 +50,7 @@ pub(crate) struct VipEligibility {
 pub(crate) struct AnnouncingInterfaces<'a> {
     links: &'a HostInterfaces,
     node_name: &'a str,
-    labels: &'a Labels,
+    node_labels: &'a Labels,
 }
 
 impl<'a> AnnouncingInterfaces<'a> {
@@ -63,7 +63,7 @@ impl<'a> AnnouncingInterfaces<'a> {
         Self {
             links,
             node_name,
-            labels: node.map_or(&NO_LABELS, |node| &node.labels),
+            node_labels: node.map_or(&NO_LABELS, |node| &node.labels),
         }
     }
 
@@ -74,7 +74,7 @@ impl<'a> AnnouncingInterfaces<'a> {
             group.is_none_or(|group| {
                 group
                     .announce_scope
-                    .allows_interface(self.labels, interface)
+                    .allows_interface(self.node_labels, interface)
             })
         };
         self.links
@@ -89,7 +89,7 @@ impl VipEligibility {
     /// SYNs through the real path have not shown it to be unreachable, and the node is not cut off
     /// from all its endpoints. For a floating address, only this node's candidacy counts.
     pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
-        if let Some(candidacy) = self.floating_candidacies.get(&ip) {
+        if let Some(candidacy) = self.candidacy_by_floating_address.get(&ip) {
             return candidacy.addresses_or_ineligibility_reason.is_ok();
         }
         self.dry_run_checks.is_vip_working(ip)
@@ -100,7 +100,7 @@ impl VipEligibility {
     /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
     /// an interface comes first, because it also makes the other checks fail.
     pub(crate) fn explain_fault(&self, ip: IpAddr, path_prober: &PathProber) -> Option<String> {
-        if let Some(candidacy) = self.floating_candidacies.get(&ip) {
+        if let Some(candidacy) = self.candidacy_by_floating_address.get(&ip) {
             return candidacy.addresses_or_ineligibility_reason.clone().err();
         }
         self.link_faults

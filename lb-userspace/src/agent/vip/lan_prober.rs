@@ -46,7 +46,7 @@ impl LanProber {
             ProbeReplies {
                 node_name_and_address_by_mac: nodes.collect(),
                 responder_mac_by_address: macs,
-                expects_more_agents,
+                may_have_agents_still_starting: expects_more_agents,
             }
         }));
     }

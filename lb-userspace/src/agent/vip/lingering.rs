@@ -29,7 +29,7 @@ pub(crate) struct LingeringVips {
     /// The VIPs that have neither a usable backend nor a connection.
     idle_vips: BTreeSet<IpAddr>,
     /// The scan under way, which returns the VIPs without connections.
-    scan: Option<JoinHandle<Result<BTreeSet<IpAddr>, DatapathError>>>,
+    running_flow_table_scan: Option<JoinHandle<Result<BTreeSet<IpAddr>, DatapathError>>>,
     next_scan_at: Option<Instant>,
 }
 
@@ -62,8 +62,12 @@ impl LingeringVips {
     /// has ceased to linger. Call it on every tick.
     pub(crate) fn remove_idle_vips(&mut self, datapath: &Datapath) -> bool {
         let count_before = self.vips.len();
-        if let Some(result) = self.scan.as_mut().and_then(FutureExt::now_or_never) {
-            self.scan = None;
+        if let Some(result) = self
+            .running_flow_table_scan
+            .as_mut()
+            .and_then(FutureExt::now_or_never)
+        {
+            self.running_flow_table_scan = None;
             match result
                 .map_err(anyhow::Error::from)
                 .and_then(|idle| Ok(idle?))
@@ -85,14 +89,14 @@ impl LingeringVips {
     fn start_scan_if_due(&mut self, datapath: &Datapath) {
         let now = Instant::now();
         if self.vips.is_empty()
-            || self.scan.is_some()
+            || self.running_flow_table_scan.is_some()
             || self.next_scan_at.is_some_and(|time| now < time)
         {
             return;
         }
         self.next_scan_at = Some(now + SCAN_INTERVAL);
         let (flows, vips) = (datapath.open_flow_reader(), self.vips.clone());
-        self.scan = Some(spawn_blocking(move || {
+        self.running_flow_table_scan = Some(spawn_blocking(move || {
             flows.select_vips_without_connections(vips)
         }));
     }

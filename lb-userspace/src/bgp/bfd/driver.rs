@@ -68,7 +68,7 @@ struct ControlPort {
     source_port: Option<u16>,
     /// The earliest time for the next step on this UDP port: opening the sockets if they are closed, or
     /// sending on them if they are open.
-    open_or_send_at: Instant,
+    next_open_or_send_allowed_at: Instant,
     /// The message about the last error on this UDP port, which also tells the operator how to fix it.
     problem: Option<String>,
 }
@@ -79,7 +79,7 @@ impl SessionDriver {
             hop_mode,
             sockets: None,
             source_port: None,
-            open_or_send_at: Instant::now(),
+            next_open_or_send_allowed_at: Instant::now(),
             problem: None,
         });
         Self {
@@ -186,14 +186,14 @@ impl SessionDriver {
                 continue;
             };
             if self.session.is_for_other_session(&packet) {
-                if now < port.open_or_send_at && packet.state == SessionState::Up {
+                if now < port.next_open_or_send_allowed_at && packet.state == SessionState::Up {
                     let problem = "another program on this node has a BFD session with the router; \
                                    stop it, or give Naru another sourceAddress";
                     port.close_sockets(problem.to_owned(), now + OTHER_DAEMON_RETRY_DELAY);
                 }
                 continue;
             }
-            (port.open_or_send_at, self.peer_hop_mode) = (now, Some(port.hop_mode));
+            (port.next_open_or_send_allowed_at, self.peer_hop_mode) = (now, Some(port.hop_mode));
             self.events.packets_received += 1;
             if let Some(reply) = self.session.handle_packet(&packet, now) {
                 self.send_packet(&reply);
@@ -205,7 +205,8 @@ impl SessionDriver {
         let now = Instant::now();
         // Another daemon may have a session on a port that is not ready. A router that finds
         // sessions by address alone would take packets on the other port for part of that session.
-        let is_ready = |port: &ControlPort| port.sockets.is_some() && port.open_or_send_at <= now;
+        let is_ready =
+            |port: &ControlPort| port.sockets.is_some() && port.next_open_or_send_allowed_at <= now;
         if self.peer_hop_mode.is_none() && !self.ports.iter().all(is_ready) {
             return;
         }
@@ -229,14 +230,14 @@ impl SessionDriver {
 
 impl ControlPort {
     fn open_if_due(&mut self, peer: &BfdPeer, now: Instant) {
-        if self.sockets.is_some() || now < self.open_or_send_at {
+        if self.sockets.is_some() || now < self.next_open_or_send_allowed_at {
             return;
         }
         match ControlSockets::open_for_peer(peer, self.hop_mode, self.source_port) {
             Ok(sockets) => {
                 self.source_port = Some(sockets.source_port);
                 if sockets.is_port_shared {
-                    self.open_or_send_at = now + SHARED_PORT_LISTEN_TIME;
+                    self.next_open_or_send_allowed_at = now + SHARED_PORT_LISTEN_TIME;
                 }
                 (self.sockets, self.problem) = (Some(sockets), None);
             }
@@ -255,7 +256,11 @@ impl ControlPort {
     }
 
     fn close_sockets(&mut self, problem: String, reopen_at: Instant) {
-        (self.sockets, self.problem, self.open_or_send_at) = (None, Some(problem), reopen_at);
+        (
+            self.sockets,
+            self.problem,
+            self.next_open_or_send_allowed_at,
+        ) = (None, Some(problem), reopen_at);
     }
 
     /// Returns a received BFD packet if it is well-formed and its TTL is high enough for the hop mode.

@@ -34,7 +34,7 @@ pub(super) struct Session {
     /// Whether a Poll Sequence is in progress, in which the peer confirms the new transmit
     /// interval.
     poll_pending: bool,
-    failures: u64,
+    unreported_failure_count: u64,
 }
 
 impl Session {
@@ -49,7 +49,7 @@ impl Session {
             last_rx_packet_and_expiry: None,
             last_tx_time_and_interval_percent: None,
             poll_pending: false,
-            failures: 0,
+            unreported_failure_count: 0,
         }
     }
 
@@ -66,7 +66,7 @@ impl Session {
     /// Returns how often the session has left the Up state since the last call. A peer's AdminDown
     /// does not count, because it says nothing about the path (RFC 5882 section 3.2).
     pub(super) fn take_failure_count(&mut self) -> u64 {
-        std::mem::take(&mut self.failures)
+        std::mem::take(&mut self.unreported_failure_count)
     }
 
     /// Whether a packet belongs to another session, by its Your Discriminator field.
@@ -114,7 +114,7 @@ impl Session {
                 self.change_state(SessionState::Down, Diagnostic::NeighborSignaledDown);
             }
             (SessionState::Up, SessionState::Down) => {
-                self.failures += 1;
+                self.unreported_failure_count += 1;
                 self.change_state(SessionState::Down, Diagnostic::NeighborSignaledDown);
             }
             (SessionState::Down, SessionState::Down) => {
@@ -140,7 +140,7 @@ impl Session {
             .last_rx_packet_and_expiry
             .take_if(|(_, expires_at)| *expires_at <= now);
         if expired.is_some() && self.state != SessionState::Down {
-            self.failures += u64::from(self.is_up());
+            self.unreported_failure_count += u64::from(self.is_up());
             self.change_state(SessionState::Down, Diagnostic::DetectionTimeExpired);
         }
         self.next_tx_at(now).filter(|due| *due <= now)?;

@@ -84,7 +84,7 @@ pub(super) fn draw_screen(
     app.rows_per_screen = usize::from(table.height.saturating_sub(1));
     draw_table(frame, app, palette, table);
     let selected = app.table.rows.get(app.selected_row_index);
-    let detail_text = selected.map_or("", |row| row.text_when_selected.as_str());
+    let detail_text = selected.map_or("", |row| row.detail_text_when_selected.as_str());
     let detail_text = Paragraph::new(detail_text).wrap(Wrap { trim: true });
     frame.render_widget(detail_text.style(Modifier::DIM), detail);
     frame.render_widget(footer_line(app), footer);

@@ -78,7 +78,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 /// Fails if the first request to the agent fails, or if the terminal cannot be used.
 pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     if args.once {
-        print_one_interval(args, run_dir)?;
+        print_view_once(args, run_dir)?;
     } else if stdout().is_terminal() {
         run_interactive(args, run_dir)?;
     } else {
@@ -92,7 +92,7 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_one_interval(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
+fn print_view_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
     let previous = Dashboard::new(poll::fetch_sample(run_dir)?, None);
     thread::sleep(args.interval);
     let dashboard = Dashboard::new(poll::fetch_sample(run_dir)?, Some(&previous));

@@ -36,11 +36,11 @@ pub(super) enum PollUpdate {
 /// Fails if the agent does not reply, or sends an unexpected reply.
 pub(super) fn fetch_sample(run_dir: &Path) -> Result<AgentSample, ClientError> {
     let [status, services, backends] =
-        AgentSample::REQUESTS.map(|request| send_timed_request(run_dir, &request));
+        AgentSample::REQUESTS.map(|request| send_request_and_timestamp_reply(run_dir, &request));
     AgentSample::from_replies([status?, services?, backends?]).map_err(ClientError::Failed)
 }
 
-fn send_timed_request(
+fn send_request_and_timestamp_reply(
     run_dir: &Path,
     request: &Request,
 ) -> Result<Timestamped<Reply>, ClientError> {
@@ -90,7 +90,7 @@ pub(super) fn poll_agent(
 
 fn fetch_election(run_dir: &Path, ip: IpAddr) -> Result<PollUpdate, ClientError> {
     let request = Request::Owner { ip, nodes: None };
-    match send_timed_request(run_dir, &request)?.value {
+    match send_request_and_timestamp_reply(run_dir, &request)?.value {
         Reply::Owner(report) => Ok(PollUpdate::Election(report)),
         _ => Err(ClientError::Failed(UNEXPECTED_REPLY.to_owned())),
     }

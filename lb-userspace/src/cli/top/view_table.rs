@@ -88,7 +88,7 @@ pub(super) struct Row {
     /// The row's severity, which selects its colour.
     pub(super) severity: Severity,
     /// Additional text, shown below the table while the row is selected.
-    pub(super) text_when_selected: String,
+    pub(super) detail_text_when_selected: String,
 }
 
 /// The columns and rows of one view of `naru top`.
@@ -249,7 +249,7 @@ mod tests {
                 Cell::Rate(rate),
             ],
             severity: Severity::Normal,
-            text_when_selected: String::new(),
+            detail_text_when_selected: String::new(),
         };
         ViewTable {
             columns: &COLUMNS,

@@ -167,7 +167,7 @@ fn service_rows(dashboard: &Dashboard) -> Vec<Row> {
                 ready if ready < total => Severity::Warning,
                 _ => Severity::Normal,
             },
-            text_when_selected: detail,
+            detail_text_when_selected: detail,
         }
     };
     let services = dashboard.latest_sample.services.value.iter();
@@ -258,7 +258,7 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
                 "draining" | "drained" => Severity::Warning,
                 _ => Severity::Critical,
             },
-            text_when_selected: format!(
+            detail_text_when_selected: format!(
                 "{} at {address} by {}, weight {}{health}",
                 backend.service, backend.forwarding_mode, backend.weight
             ),
@@ -328,7 +328,7 @@ fn vip_owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> V
                 (Some(_), 0) => Severity::Normal,
                 (Some(_), _) => Severity::Critical,
             },
-            text_when_selected: report.map_or_else(
+            detail_text_when_selected: report.map_or_else(
                 || format!("{ip}: asking the agent"),
                 election_report::format_election_summary,
             ),
@@ -370,7 +370,7 @@ fn packet_verdict_rows(dashboard: &Dashboard) -> Vec<Row> {
                 } else {
                     Severity::Normal
                 },
-                text_when_selected: verdict
+                detail_text_when_selected: verdict
                     .map_or_else(String::new, |verdict| verdict.text().to_owned()),
             }
         })

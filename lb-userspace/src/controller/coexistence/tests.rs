@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     controller::plan,
-    ipam::{self, AddressAllocator},
+    ipam::{self, AllocatorIdentity},
 };
 
 /// Simulates the controller's reconcile loop against an API server with one Service.
@@ -95,7 +95,7 @@ impl FakeCluster {
         let assignment = ipam::assign_pool_addresses(
             &loaded.desired,
             &self.ledger,
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
         );
         let mut writes = plan::plan_service_status_writes(services(), &assignment);
         self.ledger = assignment.ledger;

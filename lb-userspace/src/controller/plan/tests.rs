@@ -9,7 +9,7 @@ use lb_source::{
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ipam::{AddressAllocator, AllocationLedger, assign_pool_addresses};
+use crate::ipam::{AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 
 fn cluster_object<T: serde::de::DeserializeOwned>(value: Value) -> Arc<WithOrigin<T>> {
     Arc::new(WithOrigin {
@@ -66,7 +66,7 @@ fn initial_assignment(all_services: &[Service], pools: &[Value]) -> AddressAssig
     assign_pool_addresses(
         &desired_state(all_services, pools),
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     )
 }
 
@@ -274,7 +274,7 @@ fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
     let assigned = assign_pool_addresses(
         &desired,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     );
     let writes = plan_service_status_writes(all_services.iter(), &assigned);
     assert_eq!(writes.len(), 1, "{writes:?}");
@@ -291,7 +291,7 @@ fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
     let errors = assign_pool_addresses(
         &with_request,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     )
     .errors;
     assert!(
@@ -303,7 +303,7 @@ fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
     let retained = assign_pool_addresses(
         &with_request,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     );
     assert!(
         retained.addresses.contains_key(&cc),

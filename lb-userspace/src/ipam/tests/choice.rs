@@ -7,7 +7,7 @@ use super::{
     Manifests, addresses_or_error, default_namespace_name, pool_annotation, sharing_key_annotation,
     tutorial_manifests,
 };
-use crate::ipam::{AddressAllocator, AddressAssignment, AllocationLedger, assign_pool_addresses};
+use crate::ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 
 fn single_pool_manifests(addresses: &str) -> Manifests {
     Manifests::default().with_pool("lan", &format!("addresses: [{addresses}]"))
@@ -49,7 +49,7 @@ fn changing_a_pools_range_for_one_ip_family_keeps_the_service_address_of_the_oth
         assert_eq!(addresses_or_error(&restarted, "web"), "10.0.0.1 fd00:2::");
         let from_status = manifests.assign_with_allocator(
             &AllocationLedger::default(),
-            AddressAllocator::ServiceStatus,
+            AllocatorIdentity::ServiceStatus,
         );
         assert_eq!(addresses_or_error(&from_status, "web"), "10.0.0.1");
     }
@@ -149,7 +149,7 @@ fn assign_with_conflicting_host(
     desired
         .unallocatable_addresses
         .insert(conflicting_ip, message);
-    assign_pool_addresses(&desired, ledger, AddressAllocator::Standalone)
+    assign_pool_addresses(&desired, ledger, AllocatorIdentity::Standalone)
 }
 
 #[test]

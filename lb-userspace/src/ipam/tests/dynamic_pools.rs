@@ -22,7 +22,7 @@ fn assign_with_dynamic_addresses(
     manifests: &Manifests,
     dynamic_addresses: Value,
     ledger: &AllocationLedger,
-    allocator: AddressAllocator<'_>,
+    allocator: AllocatorIdentity<'_>,
 ) -> AddressAssignment {
     let mut desired = manifests.to_desired();
     desired.dynamic_addresses = serde_json::from_value(dynamic_addresses).unwrap();
@@ -34,7 +34,7 @@ fn assign_from_empty_ledger(manifests: &Manifests, dynamic_addresses: Value) -> 
         manifests,
         dynamic_addresses,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     )
 }
 
@@ -56,11 +56,11 @@ fn services_keep_their_host_part_in_a_new_ipv6_prefix_and_are_still_served_in_th
         &manifests,
         both,
         &without_prefix.ledger,
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     );
     let all = ["web", "aaa", "dns"].map(|service| addresses_or_error(&assigned, service));
     assert_eq!(all, ["3fff:2::100", "3fff:2::101", "3fff:2::153"]);
-    let vip_groups = election::vip_groups(&assigned.desired_with_addresses);
+    let vip_groups = election::vip_groups(&assigned.desired_state_with_addresses);
     let old = &vip_groups[&"3fff:1::100".parse().unwrap()];
     assert_eq!(
         (old.addresses.len(), &old.announce_scope),
@@ -89,8 +89,8 @@ fn restarted_controller_recovers_the_ipv6_host_part_from_the_service_status() {
         "3fff:1::142",
     );
     for allocator in [
-        AddressAllocator::Standalone,
-        AddressAllocator::ServiceStatus,
+        AllocatorIdentity::Standalone,
+        AllocatorIdentity::ServiceStatus,
     ] {
         for (known_prefixes, expected) in [(&[][..], "3fff:1::142"), (&["3fff:2::"], "3fff:2::142")]
         {
@@ -119,7 +119,7 @@ fn pool_with_a_dynamic_ipv6_prefix_avoids_host_addresses_and_static_pools() {
     let assigned = assign_pool_addresses(
         &desired,
         &AllocationLedger::default(),
-        AddressAllocator::Standalone,
+        AllocatorIdentity::Standalone,
     );
     assert_eq!(addresses_or_error(&assigned, "web"), "3fff:1::102");
     let manifests = manifests.with_pool("other", "addresses: ['3fff:1::/112']");
@@ -150,27 +150,27 @@ fn service_in_a_dhcp_pool_gets_only_its_leased_address() {
     for (outcome, allocator, expected) in [
         (
             json!({"Err": "now"}),
-            AddressAllocator::OtherNode("nuc01"),
+            AllocatorIdentity::OtherNode("nuc01"),
             "waiting",
         ),
         (
             json!({"Ok": "10.0.0.9"}),
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
             "10.0.0.9",
         ),
         (
             json!({"Ok": "10.0.0.9"}),
-            AddressAllocator::ServiceStatus,
+            AllocatorIdentity::ServiceStatus,
             "the DHCP server gives",
         ),
         (
             json!({"Err": "now"}),
-            AddressAllocator::Standalone,
+            AllocatorIdentity::Standalone,
             "it has no lease now",
         ),
         (
             json!({"Err": "now"}),
-            AddressAllocator::ServiceStatus,
+            AllocatorIdentity::ServiceStatus,
             "it has no lease now",
         ),
     ] {

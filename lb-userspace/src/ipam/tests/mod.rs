@@ -8,7 +8,7 @@ mod stability;
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::manifest;
 
-use super::{AddressAllocator, AddressAssignment, AllocationLedger, assign_pool_addresses};
+use super::{AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 
 /// A builder for test manifests, with one YAML document for each object.
 #[derive(Clone, Default)]
@@ -56,17 +56,17 @@ impl Manifests {
     }
 
     fn assign(&self, ledger: &AllocationLedger) -> AddressAssignment {
-        self.assign_with_allocator(ledger, AddressAllocator::Standalone)
+        self.assign_with_allocator(ledger, AllocatorIdentity::Standalone)
     }
 
     fn assign_with_allocator(
         &self,
         ledger: &AllocationLedger,
-        allocator: AddressAllocator<'_>,
+        allocator: AllocatorIdentity<'_>,
     ) -> AddressAssignment {
         let desired = self.to_desired();
         let assignment = assign_pool_addresses(&desired, ledger, allocator);
-        if allocator == AddressAllocator::Standalone {
+        if allocator == AllocatorIdentity::Standalone {
             let again = assign_pool_addresses(&desired, &assignment.ledger, allocator);
             assert_eq!(
                 again.ledger, assignment.ledger,

@@ -8,7 +8,7 @@ use super::{
     Manifests, addresses_or_error, default_namespace_name, pool_annotation, sharing_key_annotation,
     tutorial_manifests,
 };
-use crate::ipam::{AddressAllocator, AllocationError, AllocationLedger, pool_usage};
+use crate::ipam::{AllocationError, AllocationLedger, AllocatorIdentity, pool_usage};
 
 #[test]
 fn requested_addresses_are_allocated_first_and_invalid_requests_get_an_error() {
@@ -265,7 +265,7 @@ fn allocation_avoids_external_and_node_ips_but_always_wins_against_an_external_i
     );
     assert!(
         !after
-            .desired_with_addresses
+            .desired_state_with_addresses
             .services
             .contains_key(&lb_model::ServiceName("default/other:80".into()))
     );
@@ -314,7 +314,7 @@ fn address_in_the_service_status_is_kept_only_if_it_is_in_a_pool_and_not_in_use(
         .with_service("waits");
     let assignment = manifests.assign_with_allocator(
         &AllocationLedger::default(),
-        AddressAllocator::ServiceStatus,
+        AllocatorIdentity::ServiceStatus,
     );
     let allocated: Vec<_> = assignment
         .addresses

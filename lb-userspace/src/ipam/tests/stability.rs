@@ -7,7 +7,7 @@ use super::{
     tutorial_manifests,
 };
 use crate::ipam::{
-    AddressAllocator, AddressAssignment, AllocationError, AllocationLedger, GossipedAllocations,
+    AddressAssignment, AllocationError, AllocationLedger, AllocatorIdentity, GossipedAllocations,
     MAX_RELEASED_ENTRIES, PeerAllocations,
 };
 
@@ -31,7 +31,7 @@ fn addresses_are_allocated_in_order_until_exhausted_and_freed_on_deletion() {
          add addresses, or remove Services that use them"
     );
     let frontends = |assignment: &AddressAssignment| {
-        let services = assignment.desired_with_addresses.services.iter();
+        let services = assignment.desired_state_with_addresses.services.iter();
         let services = services.map(|(name, service)| {
             let frontends: Vec<_> = service.frontends.iter().map(ToString::to_string).collect();
             format!("{name} {}", frontends.join(" "))
@@ -109,7 +109,7 @@ fn changing_load_balancer_ip_moves_a_service_to_that_ip_or_unassigns_it_if_inval
         third.errors[&default_namespace_name("a")],
         AllocationError::NotInPool([192, 168, 56, 99].into())
     );
-    assert!(third.desired_with_addresses.services.is_empty());
+    assert!(third.desired_state_with_addresses.services.is_empty());
     // After the request is removed, the Service keeps its current address.
     let fourth = tutorial_manifests()
         .with_service("a")
@@ -179,7 +179,7 @@ fn service_keeps_the_address_in_its_status() {
 fn node_that_does_not_allocate_uses_recorded_allocations_and_waits_for_new_ones() {
     let manifests = tutorial_manifests().with_service("a").with_service("b");
     let leader = manifests.assign(&AllocationLedger::default());
-    let follower = AddressAllocator::OtherNode("nuc02");
+    let follower = AllocatorIdentity::OtherNode("nuc02");
     let before = manifests.assign_with_allocator(&AllocationLedger::default(), follower);
     assert_eq!(
         addresses_or_error(&before, "a"),
@@ -228,7 +228,7 @@ fn older_allocation_wins_when_two_services_got_the_same_address() {
     let healed = manifests.assign(&merged);
     assert_eq!(addresses_or_error(&healed, "a"), "192.168.56.11");
     assert_eq!(addresses_or_error(&healed, "b"), "192.168.56.12");
-    let follower = manifests.assign_with_allocator(&merged, AddressAllocator::OtherNode("nuc02"));
+    let follower = manifests.assign_with_allocator(&merged, AllocatorIdentity::OtherNode("nuc02"));
     assert_eq!(addresses_or_error(&follower, "a"), "192.168.56.11");
     assert!(addresses_or_error(&follower, "b").starts_with("waiting"));
 }
@@ -341,7 +341,7 @@ fn reallocation_of_a_released_address_reaches_other_nodes_by_gossip() {
     assert!(errors.is_empty(), "{errors:?}");
     let mut known = before;
     known.merge(from_peers.ledger());
-    let follower = both.assign_with_allocator(&known, AddressAllocator::OtherNode("nuc01"));
+    let follower = both.assign_with_allocator(&known, AllocatorIdentity::OtherNode("nuc01"));
     assert_eq!(follower.addresses, after.addresses);
 }
 
@@ -371,7 +371,8 @@ fn edited_service_loses_a_shared_address_when_the_edit_makes_sharing_impossible(
     assert_eq!(addresses_or_error(&after, "second"), "192.168.56.12");
     assert!(addresses_or_error(&after, "first").contains("in use by default/second"));
     // A node that is not the allocator reaches the same result without waiting for the new ledger.
-    let follower = edited.assign_with_allocator(&both.ledger, AddressAllocator::OtherNode("nuc01"));
+    let follower =
+        edited.assign_with_allocator(&both.ledger, AllocatorIdentity::OtherNode("nuc01"));
     assert_eq!(follower.addresses, after.addresses);
 }
 
@@ -382,7 +383,7 @@ fn a_service_keeps_a_shared_address_while_only_peers_still_have_the_other_servic
     let ledger = first.assign(&AllocationLedger::default()).ledger;
     let both = first.with_custom_service("newer", &key, ", ports: [{port: 53}]");
     let ledger = both.assign(&ledger).ledger;
-    let leader = AddressAllocator::GossipLeader {
+    let leader = AllocatorIdentity::GossipLeader {
         configured_on_peers: &["older", "newer"].map(default_namespace_name).into(),
         has_quorum: true,
     };

@@ -14,7 +14,7 @@ pub struct AddressMoveEvent {
     /// The name of the Service or Gateway that has the address.
     pub name: LoadBalancerName,
     /// Whether this node has begun to announce the address.
-    pub is_gain: bool,
+    pub is_gained_by_this_node: bool,
     /// The Event's message.
     pub note: String,
 }
@@ -30,7 +30,7 @@ pub(super) async fn publish_address_move_events(
     let (mut publisher, mut last_error) = (None, None);
     while let Some(AddressMoveEvent {
         name,
-        is_gain,
+        is_gained_by_this_node: is_gain,
         note,
     }) = moves.recv().await
     {

@@ -24,7 +24,10 @@ impl Simulation {
         let (peer, now) = ("192.0.2.2:7947".parse().unwrap(), Instant::now());
         let mut detector = FailureDetector::new(HEARTBEAT, now);
         detector.set_peers(&[peer].into(), now);
-        detector.set_watched_peers(&watch.map(|watch| (peer, watch)).into_iter().collect(), now);
+        detector.set_regularly_pinged_peers(
+            &watch.map(|watch| (peer, watch)).into_iter().collect(),
+            now,
+        );
         let mut simulation = Self {
             detector,
             peer,
@@ -46,11 +49,11 @@ impl Simulation {
                     (ProbeOrFailureReport::Agent(_), Answering::Agent)
                     | (ProbeOrFailureReport::Indirect(_), Answering::AgentThroughOthers) => {
                         self.detector.record_datagram(self.peer, self.now);
-                        self.detector.record_agent_answer(self.peer, self.now);
+                        self.detector.record_ping_answer(self.peer, self.now);
                     }
                     (ProbeOrFailureReport::Kernel(_), Answering::KernelOnly) => {
                         let hosts = [self.peer.ip()].into();
-                        self.detector.record_kernel_answers(&hosts, self.now);
+                        self.detector.record_kernel_probe_answers(&hosts, self.now);
                     }
                     _ => {}
                 }
@@ -85,7 +88,7 @@ fn a_dead_owner_is_down_after_four_heartbeat_intervals_at_most_and_is_reported_t
 #[test]
 fn a_dead_owner_is_down_only_after_the_old_timeout_while_an_older_release_is_present() {
     let mut simulation = Simulation::new(Some(PingReason::Owner));
-    simulation.detector.uses_timing_of_older_release = true;
+    simulation.detector.has_peer_without_ping_support = true;
     assert_eq!(simulation.run_for(2000, Answering::Nobody), [(650, "down")]);
 }
 
@@ -138,7 +141,7 @@ fn a_node_that_goes_down_causes_a_check_of_the_nodes_that_nobody_watches() {
     let unwatched = "192.0.2.3:7947".parse().unwrap();
     detector.set_peers(&[simulation.peer, unwatched].into(), now);
     detector.poll_probes(now);
-    detector.record_agent_answer(unwatched, now);
+    detector.record_ping_answer(unwatched, now);
     simulation.run_for(210, Answering::Nobody);
     assert!(
         simulation

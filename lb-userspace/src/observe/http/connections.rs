@@ -41,7 +41,7 @@ struct Connections {
     last_id: u64,
     by_id: BTreeMap<u64, Entry>,
     count_by_client: BTreeMap<IpAddr, usize>,
-    response_bytes: usize,
+    total_response_bytes: usize,
 }
 
 struct Entry {
@@ -131,9 +131,9 @@ impl Connection {
             return;
         };
         entry.idle_since = Some(Instant::now());
-        connections.response_bytes -= std::mem::replace(&mut entry.response_bytes, bytes);
-        connections.response_bytes += bytes;
-        while connections.response_bytes > MAX_RESPONSE_BYTES.max(bytes) {
+        connections.total_response_bytes -= std::mem::replace(&mut entry.response_bytes, bytes);
+        connections.total_response_bytes += bytes;
+        while connections.total_response_bytes > MAX_RESPONSE_BYTES.max(bytes) {
             let others = connections.by_id.iter().filter(|(id, _)| **id != self.id);
             match others.max_by_key(|(id, entry)| (entry.response_bytes, Reverse(**id))) {
                 Some((&largest, _)) => connections.remove(largest),
@@ -176,7 +176,7 @@ impl Connections {
             return;
         };
         entry.evicted.notify_one();
-        self.response_bytes -= entry.response_bytes;
+        self.total_response_bytes -= entry.response_bytes;
         if let Some(count @ 2..) = self.count_by_client.remove(&entry.client) {
             self.count_by_client.insert(entry.client, count - 1);
         }
@@ -225,6 +225,6 @@ mod tests {
         assert_eq!(evicted, [false, true, false]);
         open.clear();
         let connections = table.lock_connections();
-        assert!(connections.response_bytes == 0 && connections.count_by_client.is_empty());
+        assert!(connections.total_response_bytes == 0 && connections.count_by_client.is_empty());
     }
 }

@@ -49,7 +49,7 @@ pub struct ControllerMetrics {
     /// The usage of each pool. Only the leader reports it.
     pub pools: Vec<PoolUsage>,
     /// Number of Services without an address. Only the leader reports it.
-    pub services_without_address: usize,
+    pub services_without_address_count: usize,
 }
 
 impl AgentMetrics {
@@ -252,7 +252,7 @@ impl Collector for AgentMetrics {
             flow_table::encode_usage_metrics(encoder, table)?;
         }
 
-        let by_service = services.iter().map(|service| {
+        let check_results_by_service = services.iter().map(|service| {
             let frontend = service.frontend_for_display().cloned();
             let frontend = frontend.or_else(|| service.node_port.map(|port| format!("*:{port}")));
             let labels = vec![
@@ -261,7 +261,11 @@ impl Collector for AgentMetrics {
             ];
             (labels, service.traffic)
         });
-        encode_traffic_metrics(encoder, "service", &sum_traffic_by_labels(by_service))?;
+        encode_traffic_metrics(
+            encoder,
+            "service",
+            &sum_traffic_by_labels(check_results_by_service),
+        )?;
         let usable = services
             .iter()
             .map(|service| (service.name.clone(), service.ready_backends as u64));
@@ -459,7 +463,7 @@ impl Collector for ControllerMetrics {
             self.is_latest_config_applied == Some(false),
         )?;
         let help = "Services of type LoadBalancer without an address";
-        let without_address = unlabelled(self.services_without_address as u64);
+        let without_address = unlabelled(self.services_without_address_count as u64);
         encode_metric_family(
             encoder,
             MetricKind::Gauge,

@@ -14,7 +14,7 @@ use lb_node::net::Mac;
 use crate::{
     election::{MemberElectionState, VipGroup},
     membership::{MembershipView, simulated::SimulatedMember},
-    ownership::{Actions, Host, Inputs, LocalAddress, NetworkEvent, Ownership, Settings},
+    ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent, Ownership, Settings},
 };
 
 const INTERFACE: u32 = 2;
@@ -64,7 +64,7 @@ impl Agent {
         let settings = Settings {
             node_name: node_name(node),
             is_announcing_enabled: true,
-            detects_conflicts: true,
+            detects_address_conflicts: true,
             no_preempt: config.no_preempt,
             ignore_exclude_from_lb_label: false,
         };
@@ -110,9 +110,9 @@ impl Agent {
         for group in groups.values_mut() {
             group.service_names.insert(&SERVICE);
         }
-        let local = LocalAddress {
+        let local = AnnounceableAddress {
             interfaces: [INTERFACE].into(),
-            ..LocalAddress::default()
+            ..AnnounceableAddress::default()
         };
         let unavailable = Node {
             network_unavailable: true,
@@ -132,13 +132,13 @@ impl Agent {
             is_view_outdated: self.is_view_outdated,
             is_restarting: false,
             is_expected_node_missing: known_nodes < self.node_count,
-            local_state: MemberElectionState {
+            local_election_state: MemberElectionState {
                 starting: !self.view.converged,
                 leaving: self.is_leaving,
                 ..MemberElectionState::default()
             },
             desired: Some(&desired),
-            groups: &groups,
+            election_group_by_address: &groups,
             announceable_addresses: &config
                 .addresses
                 .iter()
@@ -162,7 +162,7 @@ impl Agent {
                 .keys()
                 .copied()
                 .collect(),
-            ..inputs.local_state
+            ..inputs.local_election_state
         };
         self.member
             .acknowledge_view(actions.vip_owners_to_ping.clone());
@@ -177,7 +177,7 @@ impl Agent {
             .map(|(_, message, _)| message);
         let unelected = self
             .ownership
-            .list_addresses_without_winner(now)
+            .list_addresses_without_elected_node(now)
             .map(|(_, message)| message);
         let mut messages = conflicts
             .chain(unelected)

@@ -201,7 +201,9 @@ impl Lan {
             }
             Event::KernelAnswer(peer) => {
                 let member = &mut self.machines[node].agent.as_mut().unwrap().member;
-                member.kernel_answers.insert(node_address(peer).ip());
+                member
+                    .hosts_that_answered_kernel_probe
+                    .insert(node_address(peer).ip());
                 return;
             }
             _ if machine.is_paused => return self.schedule_event(POLL_DURATION, node, event),
@@ -216,7 +218,7 @@ impl Lan {
                     node_name_and_address_by_mac: nodes
                         .map(|peer| (node_mac(peer), (node_name(peer), node_address(peer).ip())))
                         .collect(),
-                    expects_more_agents: false,
+                    may_have_agents_still_starting: false,
                 })
             }
             Event::PollEnds(ip, mac) if machine.polls.get(&ip) != Some(&mac) => return,
@@ -296,7 +298,7 @@ impl Lan {
     }
 
     pub(super) fn perform_actions(&mut self, node: usize, actions: Actions, gained: &[IpAddr]) {
-        for &ip in actions.announce_again.iter().chain(gained) {
+        for &ip in actions.addresses_to_announce_again.iter().chain(gained) {
             self.broadcast_arp(self.machines[node].side, ip, node_mac(node));
         }
         if let Some(probe) = actions.probe {

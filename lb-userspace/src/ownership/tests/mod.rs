@@ -249,7 +249,7 @@ fn the_owner_answers_foreign_announcements_at_most_once_in_ten_seconds() {
             .evidence
             .push(NetworkEvent::AddressUsed(ip, FOREIGN_MAC));
         let actions = agent.step(&config, lan.now);
-        let is_defended = actions.announce_again.contains(&ip);
+        let is_defended = actions.addresses_to_announce_again.contains(&ip);
         lan.perform_actions(0, actions, &[]);
         is_defended
     };
@@ -270,7 +270,7 @@ fn a_node_that_releases_an_address_is_its_previous_owner_although_the_claim_come
     let speaker_replies = NetworkEvent::ProbeFinished(ProbeReplies {
         responder_mac_by_address: [(ip, node_mac(1))].into(),
         node_name_and_address_by_mac: [].into(),
-        expects_more_agents: false,
+        may_have_agents_still_starting: false,
     });
     let speaker_stops = NetworkEvent::HostStopped(ip, AddressOwnerChange::Released);
     for (evidence, is_view_outdated) in [

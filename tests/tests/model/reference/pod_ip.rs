@@ -54,9 +54,9 @@ impl ModelState {
         let mut flow = if let Some(flow) = existing {
             *flow
         } else {
-            let is_new =
+            let is_new_claimant =
                 !tcp || packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now);
-            if !is_new {
+            if !is_new_claimant {
                 return Ok(None);
             }
             if !self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now) {

@@ -22,7 +22,7 @@ pub struct BackendTable {
     removed_backend_indices: OrdSet<u32>,
     /// The number of consecutive backend indices, starting at the lowest, that have an entry. The search
     /// for a never used index starts after them.
-    gapless_index_count: u32,
+    leading_occupied_index_count: u32,
 }
 
 impl BackendTable {
@@ -68,7 +68,7 @@ impl BackendTable {
 
     /// Returns the indices that no backend has ever had, in ascending order.
     pub fn never_used_indices(&self) -> impl Iterator<Item = u32> {
-        let indices = FIRST_INDEX + self.gapless_index_count..MAX_BACKENDS as u32;
+        let indices = FIRST_INDEX + self.leading_occupied_index_count..MAX_BACKENDS as u32;
         indices.filter(|index| !self.by_index.contains_key(index))
     }
 
@@ -90,9 +90,9 @@ impl BackendTable {
         if replaced.is_none() {
             while self
                 .by_index
-                .contains_key(&(FIRST_INDEX + self.gapless_index_count))
+                .contains_key(&(FIRST_INDEX + self.leading_occupied_index_count))
             {
-                self.gapless_index_count += 1;
+                self.leading_occupied_index_count += 1;
             }
         }
     }

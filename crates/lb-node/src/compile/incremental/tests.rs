@@ -127,7 +127,7 @@ fn with_frontends(
         cluster_ip_frontends: (cluster.then(|| frontend_at([10, 96, 0, n])))
             .into_iter()
             .collect(),
-        has_routed_cluster_ips: routed,
+        serves_cluster_ips_externally: routed,
         node_port: node_port.then(|| NodePort {
             port: 30000 + u16::from(n),
             protocol,
@@ -165,12 +165,12 @@ fn desired_with_nodes(services: &[Service]) -> DesiredState {
         addresses: [IpAddr::from([192, 168, 56, last])].into(),
         ..Node::default()
     };
-    let this_node = Node {
+    let this_node_if_owner = Node {
         labels: [(topology::ZONE_LABEL.to_owned(), "near".to_owned())].into(),
         ..node(101)
     };
     let nodes = [
-        ("here", this_node),
+        ("here", this_node_if_owner),
         ("met", node(102)),
         ("unmet", node(103)),
     ];
@@ -287,7 +287,12 @@ fn endpoint_changes_recompile_only_the_affected_services() {
     };
     let mut cache = CompileCache::default();
     let mut compiled = |change: &EndpointChange<'_>, current| {
-        change.compile_and_merge(&image, (current, &node_facts), &live_state, &mut cache)
+        change.recompile_changed_services_into_image(
+            &image,
+            (current, &node_facts),
+            &live_state,
+            &mut cache,
+        )
     };
 
     let current = desired_with_nodes(&[
@@ -363,10 +368,11 @@ fn all_endpoints_of_a_service_are_recompiled_when_one_change_gives_others_new_fl
     let change = change.expect("endpoints alone");
     let mut cache = CompileCache::default();
     let current = (&current, &node_facts);
-    let narrow = change.compile_and_merge(&image, current, &live_state, &mut cache);
+    let narrow =
+        change.recompile_changed_services_into_image(&image, current, &live_state, &mut cache);
     assert_eq!(narrow, Err(WiderRecompileNeeded::NeedsAllEndpoints));
     let wide = change.widen_to_all_service_endpoints();
-    let wide = wide.compile_and_merge(&image, current, &live_state, &mut cache);
+    let wide = wide.recompile_changed_services_into_image(&image, current, &live_state, &mut cache);
     let full_image = compile(current.0, current.1, &live_state).expect("fits");
     assert_eq!(wide, Ok(full_image));
 }

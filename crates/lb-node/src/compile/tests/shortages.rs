@@ -17,7 +17,7 @@ fn table_lens(image: &MapImage) -> Vec<u32> {
         .collect()
 }
 
-fn shortage_of(shortage: MapEntryShortage, service: u8) -> image::Shortages {
+fn shortage_of(shortage: MapEntryShortage, service: u8) -> image::MapEntryShortages {
     [(shortage, service_name(service))].into()
 }
 

@@ -139,7 +139,7 @@ fn a_routed_cluster_ip_adds_no_source_ranges_and_no_table_for_dsr() {
         (image.frontends.len(), image.source_ranges.len(), tables)
     };
     assert_eq!(count_entries(&desired), (1, 1, 3));
-    desired.enable_routed_cluster_ips();
+    desired.serve_cluster_ips_externally();
     assert_eq!(count_entries(&desired), (2, 1, 3));
 }
 

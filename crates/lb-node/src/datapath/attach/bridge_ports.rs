@@ -25,8 +25,10 @@ impl Datapath {
             &ports.keys().copied().collect(),
         )?;
         let entries: OrdMap<u32, BridgePort> = ports.clone().into();
-        let before = self.mirrors.bridge_ports.entries.clone();
-        self.mirrors.bridge_ports.apply_diff(&before, &entries)?;
+        let before = self.mirrored_maps.bridge_ports.entries.clone();
+        self.mirrored_maps
+            .bridge_ports
+            .apply_diff(&before, &entries)?;
         let failures = ports.keys().filter_map(|&index| {
             self.attach_to_transient_device(AttachRole::BridgePort, index, &[Direction::Ingress])
         });

@@ -30,7 +30,7 @@ impl Datapath {
     /// Returns the service addresses and ports that the cgroup programs load-balance for the sockets of
     /// this node.
     pub fn socket_frontends(&self) -> impl Iterator<Item = SocketAddr> {
-        let frontends = self.mirrors.socket_frontends.entries.keys();
+        let frontends = self.mirrored_maps.socket_frontends.entries.keys();
         frontends.map(|frontend| SocketAddr::new(frontend.addr.to_ip(), frontend.port.get()))
     }
 }

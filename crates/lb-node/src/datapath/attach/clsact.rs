@@ -38,14 +38,14 @@ pub(crate) const FILTER_PIN_SUFFIX: &str = "-clsact";
 
 /// The two positions, each a priority and a handle, that one of Naru's clsact filters can have: the usual
 /// one, and one ahead of all other filters.
-struct FilterPriorities {
+struct FilterPositions {
     default_position: TcFilter,
     /// The priority and handle of a filter that was moved ahead of other software's filters. The kernel
     /// runs a new BPF filter before the older ones of its priority.
     front_position: TcFilter,
 }
 
-impl FilterPriorities {
+impl FilterPositions {
     /// Returns the priorities and handles for the filter that `pin` represents. They depend on the pin,
     /// because one hook can hold several of Naru's filters: those of the main agent and of the agent
     /// for the API server's address, and on a veth in a bridge those for a pod and for a bridge port.
@@ -83,7 +83,7 @@ pub(crate) fn attach_filter(
         }
         _ => {}
     }
-    let places = FilterPriorities::for_pin(pin);
+    let places = FilterPositions::for_pin(pin);
     let filters = list_filters(ifindex, direction).map_err(format_error_chain)?;
     let id = match filters.into_iter().find(|filter| places.contains(filter)) {
         Some(existing) => classifier.attach_to_link(open_filter(interface, direction, existing)?),
@@ -108,7 +108,7 @@ pub(super) fn move_filter_to_front(
     (ifindex, direction): (u32, TcAttachType),
     pin: &Path,
 ) -> Result<(), String> {
-    let places = FilterPriorities::for_pin(pin);
+    let places = FilterPositions::for_pin(pin);
     delete_filters(ifindex, direction, |filter| {
         *filter == places.front_position
     })?;
@@ -135,7 +135,7 @@ pub(super) fn count_filters_before(
     direction: TcAttachType,
 ) -> io::Result<Option<usize>> {
     let (places, filters) = (
-        FilterPriorities::for_pin(pin),
+        FilterPositions::for_pin(pin),
         list_filters(ifindex, direction)?,
     );
     Ok(filters.iter().position(|filter| places.contains(filter)))
@@ -190,7 +190,7 @@ pub(super) fn delete_filter(
     ifindex: u32,
     direction: TcAttachType,
 ) -> Result<(), String> {
-    let places = FilterPriorities::for_pin(pin);
+    let places = FilterPositions::for_pin(pin);
     delete_filters(ifindex, direction, |filter| places.contains(filter))
 }
 

@@ -67,9 +67,9 @@ impl DispatcherPins {
 
     /// Makes the dispatcher call `program`, and returns the dispatcher. Each packet runs either the
     /// previous program or this one. Creates the dispatcher if there is no usable one.
-    pub(super) fn install_program(&self, program: &ProgramFd) -> Result<Xdp> {
+    pub(super) fn install_tail_call_target(&self, program: &ProgramFd) -> Result<Xdp> {
         if self.are_dispatcher_and_array_pinned() {
-            match self.replace_program(program) {
+            match self.replace_tail_call_target(program) {
                 Ok(dispatcher) => return Ok(dispatcher),
                 // For example, an array holds either JIT-compiled programs or interpreted ones.
                 Err(error) => tracing::warn!("{error}; creating a new XDP dispatcher"),
@@ -77,7 +77,7 @@ impl DispatcherPins {
         }
         self.remove_pins()?;
         self.create_dispatcher()?;
-        self.replace_program(program)
+        self.replace_tail_call_target(program)
     }
 
     /// Unpins the dispatcher program and its program array, if they are pinned. A dispatcher that is
@@ -93,7 +93,7 @@ impl DispatcherPins {
     }
 
     /// Makes the existing dispatcher call `program`, and returns the dispatcher.
-    pub(crate) fn replace_program(&self, program: &ProgramFd) -> Result<Xdp> {
+    pub(crate) fn replace_tail_call_target(&self, program: &ProgramFd) -> Result<Xdp> {
         MapData::from_pin(&self.program_array)
             .and_then(|array| ProgramArray::try_from(Map::ProgramArray(array)))
             .and_then(|mut array| array.set(0, program, 0))

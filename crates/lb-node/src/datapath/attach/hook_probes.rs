@@ -9,7 +9,7 @@ use crate::datapath::{Datapath, error::Result, maps::flow_tables::random_secret}
 impl Datapath {
     /// Registers and returns a random token for the payload of a probe packet. The TC programs record
     /// where they see it, until [`Self::finish_probe_and_find_missed_hook`].
-    pub fn start_hook_probe(&mut self) -> Result<HookProbeToken> {
+    pub fn register_probe_packet_token(&mut self) -> Result<HookProbeToken> {
         let random = random_secret();
         let token = [random as u32, (random >> 32) as u32];
         self.maps.hook_probes.insert(token, 0)?;

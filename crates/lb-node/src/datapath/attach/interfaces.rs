@@ -105,7 +105,7 @@ impl InterfaceAttachment {
 impl Options {
     /// Returns whether Naru's TC ingress program on the interface is pinned in the pin directory, by this
     /// agent or an earlier one.
-    pub fn has_links_on_interface(&self, ifindex: u32) -> bool {
+    pub fn has_pinned_tc_ingress_on_interface(&self, ifindex: u32) -> bool {
         AttachRole::Interface
             .hook(ifindex, Direction::Ingress)
             .is_pinned(self)
@@ -115,7 +115,7 @@ impl Options {
     /// [`Self::serves_api_server`] setting. A node can run two agents: one for its Services, and one
     /// only for the Kubernetes API server's address. If one took over the links of the other, it would
     /// remove the other's services.
-    pub fn has_links_of_agent_with_other_role(&self) -> Result<bool> {
+    pub fn pins_mismatch_api_server_mode(&self) -> Result<bool> {
         let names = list_pins(&self.pin_dir.join(LINKS_DIR))?;
         let pins = names.iter().map(Path::new);
         Ok(pins
@@ -159,7 +159,7 @@ impl Datapath {
             self.attach_tc_program(AttachRole::Interface.hook(ifindex, direction))?;
         }
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
-        self.import_existing_host_connections(&self.map_contents_for_diff());
+        self.import_existing_host_connections(&self.current_map_contents_without_slots());
         // TC ingress now does everything that XDP does, so XDP can go without a gap.
         let mode = self.attach_xdp(interface, ifindex, mode)?;
         Ok(InterfaceAttachment {
@@ -212,7 +212,9 @@ impl Datapath {
     /// Returns the indices of the interfaces that have pinned programs, excluding pod veths and bridge
     /// ports.
     pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
-        let pins = self.list_pins_of_role(AttachRole::Interface)?.into_iter();
+        let pins = self
+            .list_link_pins_by_device_role(AttachRole::Interface)?
+            .into_iter();
         Ok(pins.map(|(index, _)| index).collect())
     }
 
@@ -224,7 +226,7 @@ impl Datapath {
 
     /// Lists the interface index and path of every link that is pinned for a device with the given
     /// role.
-    fn list_pins_of_role(&self, role: AttachRole) -> Result<Vec<(u32, PathBuf)>> {
+    fn list_link_pins_by_device_role(&self, role: AttachRole) -> Result<Vec<(u32, PathBuf)>> {
         let dir = self.options.pin_dir.join(LINKS_DIR);
         let paths = list_pins(&dir)?.into_iter().map(|name| dir.join(name));
         let paths = paths.filter(|path| AttachRole::of_pin(path) == role);
@@ -243,7 +245,7 @@ impl Datapath {
         self.own_tc_hooks
             .retain(|hook| hook.role != role || keep.contains(&hook.ifindex));
         let mut detached = BTreeSet::new();
-        for (index, path) in self.list_pins_of_role(role)? {
+        for (index, path) in self.list_link_pins_by_device_role(role)? {
             if !keep.contains(&index) {
                 unpin::detach_and_remove(&path)?;
                 if path == self.xdp_pin_path(index, true) {
@@ -313,20 +315,21 @@ impl Datapath {
             self.dispatcher_pins(ifindex),
         );
         let program = load_xdp_program(&mut self.ebpf, true)?.fd();
-        let mut dispatcher = dispatcher_pins.install_program(program.map_err(load_error(XDP))?)?;
+        let mut dispatcher =
+            dispatcher_pins.install_tail_call_target(program.map_err(load_error(XDP))?)?;
         let driver = DriverWithResetOnXdpAttach::find_for_interface(interface);
         let dispatcher_id = dispatcher.info().map_err(load_error(XDP))?.id();
         if read_linked_program_id(interface, &pin)?.is_some_and(|id| id != dispatcher_id) {
             let action = "replacing the driver's XDP program with the dispatcher";
             let driver = driver.filter(|driver| driver.resets_on_program_replacement);
-            log_driver_attachment(interface, action, driver);
+            log_native_xdp_attach(interface, action, driver);
         }
         // The kernel does not call the driver if the link already has this program. The update also
         // reveals a link whose device is gone.
         if update_xdp_link(&mut dispatcher, interface, &pin)? {
             return Ok(());
         }
-        log_driver_attachment(interface, "attaching the XDP dispatcher", driver);
+        log_native_xdp_attach(interface, "attaching the XDP dispatcher", driver);
         create_xdp_link(&mut dispatcher, interface, ifindex, true, &pin)
     }
 
@@ -345,7 +348,7 @@ impl Datapath {
 }
 
 /// Logs that a driver is about to get an XDP program, with a warning if it will reset the link.
-fn log_driver_attachment(
+fn log_native_xdp_attach(
     interface: &str,
     action: &str,
     driver: Option<DriverWithResetOnXdpAttach>,

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, Family, Frontend, PodVeth, Setting,
     config::MAX_DEVICES,
-    internal::{LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, NodeVeth, PodsWithTcPrograms},
+    internal::{HostTrafficVethPair, LOOPBACK_IFINDEX, MAX_NODE_ADDRESSES, PodsWithTcPrograms},
 };
 
 use super::tc::{AttachRole, Direction};
@@ -30,7 +30,7 @@ use crate::{
 /// deletes the routes to the alias addresses, which local sockets use in place of service addresses, so
 /// sockets that are connected to an alias stop working. The pair and the routes are each deleted only
 /// if the TC program that handles their packets is pinned below `pin_dir`.
-pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
+pub(crate) fn delete_node_veth_if_owned_by_pin_dir(pin_dir: &Path) -> Result<()> {
     let options = Options {
         pin_dir: pin_dir.to_owned(),
         ..Options::default()
@@ -41,19 +41,22 @@ pub(crate) fn delete_own_node_veth(pin_dir: &Path) -> Result<()> {
             .is_pinned(&options)
     };
     if is_pinned(LOOPBACK_IFINDEX, Direction::Egress) {
-        net::delete_alias_routes().map_err(DatapathError::NodeVeth)?;
+        net::delete_frontend_alias_routes().map_err(DatapathError::HostTrafficVethPair)?;
     }
     net::find_node_veth()
         .filter(|veth| is_pinned(veth.nat_end_ifindex, Direction::Ingress))
         .map_or(Ok(()), net::delete_node_veth)
-        .map_err(DatapathError::NodeVeth)
+        .map_err(DatapathError::HostTrafficVethPair)
 }
 
 impl Datapath {
     /// Creates or repairs the veth pair that translates the packets of the node's own processes,
     /// attaches the programs to it, and installs `routes`, which lead those packets there.
-    pub fn set_up_node_veth(&mut self, routes: &[net::AliasRoute]) -> Result<()> {
-        let veth = net::configure_node_veth().map_err(DatapathError::NodeVeth)?;
+    pub fn set_up_node_veth_for_host_processes(
+        &mut self,
+        routes: &[net::FrontendAliasRoute],
+    ) -> Result<()> {
+        let veth = net::configure_node_veth().map_err(DatapathError::HostTrafficVethPair)?;
         for (index, direction) in [
             (LOOPBACK_IFINDEX, Direction::Egress),
             (veth.host_stack_end_ifindex, Direction::Ingress),
@@ -66,20 +69,22 @@ impl Datapath {
         // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
         let mut routes = routes.iter();
         routes
-            .try_for_each(|route| net::install_alias_and_hairpin_routes(route, veth))
-            .map_err(DatapathError::NodeVeth)
+            .try_for_each(|route| net::install_frontend_alias_and_hairpin_routes(route, veth))
+            .map_err(DatapathError::HostTrafficVethPair)
     }
 
     /// Sets the interfaces behind which there is no pod. Their packets to a service may be source-NATed
     /// to the node's address, on the veth pair that translates the packets of the node's own processes.
-    /// Call it before [`Self::set_up_node_veth`].
+    /// Call it before [`Self::set_up_node_veth_for_host_processes`].
     pub fn set_non_pod_interfaces(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
         let entries: OrdMap<u32, u8> = indices
             .take(MAX_DEVICES)
             .map(|index| (index, 1_u8))
             .collect();
-        let before = self.mirrors.podless_devices.entries.clone();
-        self.mirrors.podless_devices.apply_diff(&before, &entries)?;
+        let before = self.mirrored_maps.podless_devices.entries.clone();
+        self.mirrored_maps
+            .podless_devices
+            .apply_diff(&before, &entries)?;
         Ok(())
     }
 
@@ -88,7 +93,7 @@ impl Datapath {
     /// route in `routes` that has the same address family.
     pub fn set_node_addresses(
         &mut self,
-        routes: &[net::AliasRoute],
+        routes: &[net::FrontendAliasRoute],
         addresses: impl Iterator<Item = IpAddr>,
     ) -> Result<()> {
         let sources = routes.iter().map(|route| route.source);
@@ -98,8 +103,10 @@ impl Datapath {
             .chain(others.map(|ip| (Addr::from(ip), Addr::from(ip))))
             .take(MAX_NODE_ADDRESSES)
             .collect();
-        let before = self.mirrors.node_addresses.entries.clone();
-        self.mirrors.node_addresses.apply_diff(&before, &entries)?;
+        let before = self.mirrored_maps.node_addresses.entries.clone();
+        self.mirrored_maps
+            .node_addresses
+            .apply_diff(&before, &entries)?;
         Ok(())
     }
 
@@ -107,14 +114,16 @@ impl Datapath {
     /// own processes. They are needed if any frontend is served to those clients, or if one was served
     /// earlier, because its flows may still exist.
     pub fn needs_internal_client_programs(&self) -> bool {
-        !self.mirrors.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
+        !self.mirrored_maps.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
     }
 
     /// Deletes the veth pair for the packets of the node's own processes, if an earlier agent has left
     /// one.
-    pub fn remove_node_veth(&mut self) -> Result<()> {
-        self.maps.node_veth.set(0, NodeVeth::default().to_word());
-        delete_own_node_veth(&self.options.pin_dir)
+    pub fn remove_node_veth_for_host_processes(&mut self) -> Result<()> {
+        self.maps
+            .node_veth
+            .set(0, HostTrafficVethPair::default().to_word());
+        delete_node_veth_if_owned_by_pin_dir(&self.options.pin_dir)
     }
 
     /// Attaches the programs to the host ends of the given pod veths, by interface index, and
@@ -124,9 +133,9 @@ impl Datapath {
         &mut self,
         veths: &BTreeMap<u32, PodVeth>,
     ) -> Result<Vec<DatapathError>> {
-        let node_veth = NodeVeth::from_word(self.maps.node_veth.get(0));
+        let node_veth = HostTrafficVethPair::from_word(self.maps.node_veth.get(0));
         let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
-        if node_veth != NodeVeth::default() {
+        if node_veth != HostTrafficVethPair::default() {
             kept.extend([
                 LOOPBACK_IFINDEX,
                 node_veth.host_stack_end_ifindex,
@@ -137,8 +146,8 @@ impl Datapath {
         let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
         let bridges = veths.values().filter(|veth| veth.bridge_ifindex != 0);
         entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
-        let before = self.mirrors.pod_veths.entries.clone();
-        self.mirrors.pod_veths.apply_diff(&before, &entries)?;
+        let before = self.mirrored_maps.pod_veths.entries.clone();
+        self.mirrored_maps.pod_veths.apply_diff(&before, &entries)?;
         let failures = veths.keys().filter_map(|&index| {
             self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
         });
@@ -167,27 +176,31 @@ impl Datapath {
 
     /// Makes the cgroup socket programs load-balance for the pods that start from now on, whose veths
     /// will get no TC programs. Call it when the agent exits.
-    pub fn leave_new_pods_to_socket_programs(&self) {
+    pub fn enable_socket_lb_for_new_pods(&self) {
         let coverage = PodsWithTcPrograms(self.maps.read_setting(Setting::PodsWithTcPrograms));
-        self.maps
-            .write_setting(Setting::PodsWithTcPrograms, coverage.without_new_pods().0);
+        self.maps.write_setting(
+            Setting::PodsWithTcPrograms,
+            coverage.excluding_future_pods().0,
+        );
     }
 
     /// Rewrites the `CLUSTER_IPS` map from the current frontends and addresses.
     pub(crate) fn sync_cluster_ips(&mut self) -> Result<()> {
         let is_cluster_ip = |frontend: &&Frontend| {
-            let roles = self.mirrors.addresses.entries.get(&frontend.addr);
+            let roles = self.mirrored_maps.addresses.entries.get(&frontend.addr);
             frontend.addr != Addr::loopback(frontend.addr.family())
-                && (!self.mirrors.frontends.entries.contains_key(*frontend)
+                && (!self.mirrored_maps.frontends.entries.contains_key(*frontend)
                     || roles.is_some_and(|roles| roles.contains(AddressRoles::CLUSTER_IP)))
         };
-        let frontends = self.mirrors.socket_frontends.entries.keys();
+        let frontends = self.mirrored_maps.socket_frontends.entries.keys();
         let cluster_ips = frontends
             .filter(is_cluster_ip)
             .map(|frontend| (frontend.addr, 1_u8));
         let cluster_ips: OrdMap<Addr, u8> = cluster_ips.collect();
-        let before = self.mirrors.cluster_ips.entries.clone();
-        self.mirrors.cluster_ips.apply_diff(&before, &cluster_ips)?;
+        let before = self.mirrored_maps.cluster_ips.entries.clone();
+        self.mirrored_maps
+            .cluster_ips
+            .apply_diff(&before, &cluster_ips)?;
         Ok(())
     }
 }

@@ -58,7 +58,7 @@ impl Datapath {
     pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
             for name in SOCKET_PROGRAMS {
-                unpin::detach_and_remove(&self.socket_pin_path(name))?;
+                unpin::detach_and_remove(&self.cgroup_link_pin_path(name))?;
             }
             return self.detach_obsolete_socket_program();
         };
@@ -95,7 +95,9 @@ impl Datapath {
             .map_err(DatapathError::from_io_error(path))?;
         let attached = ids.len();
         for name in [CONNECT4, &format!("{CONNECT4}-new")] {
-            let link = open_pinned_link(&self.socket_pin_path(name)).ok().flatten();
+            let link = open_pinned_link(&self.cgroup_link_pin_path(name))
+                .ok()
+                .flatten();
             let own = link.and_then(|link| FdLink::from(link).info().ok());
             ids.retain(|id| own.as_ref().is_none_or(|own| own.program_id() != *id));
         }
@@ -104,8 +106,12 @@ impl Datapath {
                 continue;
             }
             let mut frontends = cgroup::frontends_served_by_socket_program(&other).into_iter();
-            let shared = frontends
-                .find(|frontend| self.mirrors.socket_frontends.entries.contains_key(frontend));
+            let shared = frontends.find(|frontend| {
+                self.mirrored_maps
+                    .socket_frontends
+                    .entries
+                    .contains_key(frontend)
+            });
             match shared {
                 Some(frontend) if ids.len() == attached => {
                     return Err(DatapathError::SharedCgroup {
@@ -142,9 +148,9 @@ impl Datapath {
         let link = FdLink::try_from(link)
             .map_err(format_error_chain)
             .map_err(failed)?;
-        let pin = self.socket_pin_path(program);
+        let pin = self.cgroup_link_pin_path(program);
         // A BPF file system does not allow dots in names.
-        let temporary_pin = self.socket_pin_path(&format!("{program}-new"));
+        let temporary_pin = self.cgroup_link_pin_path(&format!("{program}-new"));
         unpin::detach_and_remove(&temporary_pin)?;
         link.pin(&temporary_pin)
             .map_err(format_error_chain)
@@ -153,7 +159,7 @@ impl Datapath {
         fs::rename(&temporary_pin, &pin).map_err(DatapathError::from_io_error(&pin))
     }
 
-    pub(crate) fn socket_pin_path(&self, name: &str) -> PathBuf {
+    pub(crate) fn cgroup_link_pin_path(&self, name: &str) -> PathBuf {
         self.options.pin_dir.join(LINKS_DIR).join(name)
     }
 }

@@ -123,7 +123,7 @@ impl Direction {
 
 impl TcHook {
     /// Returns the name of the hook's program on an Ethernet device, which also names its pin.
-    fn base_program_name(self) -> &'static str {
+    fn ethernet_program_name(self) -> &'static str {
         match (self.role, self.direction) {
             (AttachRole::PodVeth, Direction::Ingress) => TC_FROM_POD,
             (AttachRole::PodVeth, Direction::Egress) => TC_TO_POD,
@@ -149,7 +149,7 @@ impl TcHook {
             true => API_SERVER_INDEX_PREFIX,
             false => "",
         };
-        let (kind, ifindex) = (self.base_program_name(), self.ifindex);
+        let (kind, ifindex) = (self.ethernet_program_name(), self.ifindex);
         let name = format!("{kind}{suffix}@{agent_prefix}{role_prefix}{ifindex}");
         options.pin_dir.join(LINKS_DIR).join(name)
     }
@@ -163,7 +163,7 @@ impl TcHook {
     fn build_attach_error(self, reason: String) -> DatapathError {
         DatapathError::Attach {
             interface: self.find_interface_name(),
-            program: self.base_program_name(),
+            program: self.ethernet_program_name(),
             reason,
         }
     }
@@ -370,9 +370,9 @@ impl Datapath {
     fn load_classifier(&mut self, hook: TcHook) -> Result<&mut SchedClassifier> {
         let name = match hook.role {
             AttachRole::Interface => {
-                select_l2_or_l3_program(hook.base_program_name(), hook.ifindex)?
+                select_l2_or_l3_program(hook.ethernet_program_name(), hook.ifindex)?
             }
-            AttachRole::PodVeth | AttachRole::BridgePort => hook.base_program_name(),
+            AttachRole::PodVeth | AttachRole::BridgePort => hook.ethernet_program_name(),
         };
         let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
         if classifier.fd().is_err() {

@@ -37,8 +37,10 @@ impl Datapath {
         let keys = vlans.iter();
         let keys = keys.map(|&(parent, id)| (attached_vlan_key(parent, id), 1_u32));
         let desired: OrdMap<u64, u32> = keys.collect();
-        let before = self.mirrors.attached_vlans.entries.clone();
-        self.mirrors.attached_vlans.apply_diff(&before, &desired)?;
+        let before = self.mirrored_maps.attached_vlans.entries.clone();
+        self.mirrored_maps
+            .attached_vlans
+            .apply_diff(&before, &desired)?;
         Ok(())
     }
 
@@ -106,7 +108,7 @@ pub(crate) fn restore_vlan_stripping(pin_dir: &Path, keep: &BTreeSet<u32>) -> Re
     let mut to_enable = BTreeMap::<u32, Vec<&str>>::new();
     for record in records {
         let path = record.map_err(DatapathError::from_io_error(&dir))?.path();
-        match parse_disabled_feature(&path).filter(|(.., netns)| *netns == own_netns) {
+        match parse_disabled_offload_dir_name(&path).filter(|(.., netns)| *netns == own_netns) {
             Some((_, ifindex, _)) if keep.contains(&ifindex) => continue,
             Some((feature, ifindex, _)) => to_enable.entry(ifindex).or_default().push(feature),
             None => {}
@@ -134,7 +136,7 @@ pub(crate) fn restore_vlan_stripping(pin_dir: &Path, keep: &BTreeSet<u32>) -> Re
 
 /// Parses the name `FEATURE@IFINDEX@NETNS_COOKIE` of a directory that records an offload feature which
 /// Naru has turned off.
-fn parse_disabled_feature(path: &Path) -> Option<(&'static str, u32, u64)> {
+fn parse_disabled_offload_dir_name(path: &Path) -> Option<(&'static str, u32, u64)> {
     let (feature, numbers) = path.file_name()?.to_str()?.split_once('@')?;
     let (ifindex, netns) = numbers.split_once('@')?;
     let feature = STRIPPING_FEATURES

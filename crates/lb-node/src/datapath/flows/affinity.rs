@@ -176,7 +176,7 @@ impl SessionAffinities {
                 let renewed = SessionAffinityEntry::new(member.backend, now.wrapping_add(ticks));
                 self.maps.affinity.insert(key, renewed)?;
             }
-            match self.image.affinity_links.get(&member) {
+            match self.image.next_backend_sharing_affinity.get(&member) {
                 Some(next) if next.service_index != client.service_index => member = *next,
                 _ => break,
             }

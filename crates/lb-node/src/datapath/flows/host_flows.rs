@@ -156,7 +156,7 @@ impl Datapath {
     fn try_import_existing_host_connections(&mut self, image: &MapImage) -> Result<bool> {
         let mut found = Vec::new();
         let mut collect = |connection: Connection| {
-            let tuples = inbound_tuples_to_shared_addresses(&connection, image);
+            let tuples = inbound_tuples_to_exempt_from_load_balancing(&connection, image);
             found.extend(tuples.map(|inbound| (inbound, connection.established)));
         };
         let listed = net::for_each_conntrack_entry(&mut collect)
@@ -175,7 +175,7 @@ impl Datapath {
 /// Returns the tuples of a connection's inbound packets that the BPF programs could mistake for
 /// load-balanced traffic, because they go to a frontend, a SNAT address or another address that Naru
 /// shares with the host.
-fn inbound_tuples_to_shared_addresses(
+fn inbound_tuples_to_exempt_from_load_balancing(
     connection: &Connection,
     image: &MapImage,
 ) -> impl Iterator<Item = Tuple> {

@@ -98,7 +98,7 @@ impl StackBypassApprover {
     }
 
     fn approve_connection(&self, client: &Tuple) -> io::Result<()> {
-        net::prepare_conntrack_for_bypass(client)?;
+        net::relax_conntrack_window_checks_and_timeout(client)?;
         for tuple in [*client, client.reversed()] {
             let key = hash::tuple_hash(&tuple, self.flow_hash_secret);
             let entry = StackBypassEntry::new_with_bypass_allowed(key).words();

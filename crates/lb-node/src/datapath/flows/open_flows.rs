@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lb_common::{BackendId, Flow, OpenFlows};
+use lb_common::{BackendId, Flow, OpenFlowCounters};
 
 use crate::datapath::maps::mmap_array::MmapArray;
 
@@ -12,7 +12,7 @@ pub(super) struct BackendFlowRecount<'a> {
     open_flow_counter_map: &'a MmapArray,
     /// For each backend whose flows are counted: its counter at the start of the scan, and the open
     /// flows found since.
-    initial_and_found_counts_by_backend: BTreeMap<BackendId, (OpenFlows, u32)>,
+    initial_and_found_counts_by_backend: BTreeMap<BackendId, (OpenFlowCounters, u32)>,
 }
 
 impl<'a> BackendFlowRecount<'a> {
@@ -20,7 +20,7 @@ impl<'a> BackendFlowRecount<'a> {
     pub(crate) fn start(counters: &'a MmapArray, backends: &BTreeSet<BackendId>) -> Self {
         let counted = backends
             .iter()
-            .map(|&id| (id, (OpenFlows(counters.get(id.index() as usize)), 0)));
+            .map(|&id| (id, (OpenFlowCounters(counters.get(id.index() as usize)), 0)));
         Self {
             initial_and_found_counts_by_backend: counted.collect(),
             open_flow_counter_map: counters,
@@ -29,7 +29,7 @@ impl<'a> BackendFlowRecount<'a> {
 
     /// Adds a flow to the recounted open flows of its backend, unless the flow is closing. Call it for
     /// each flow that garbage collection leaves in the table.
-    pub(super) fn record_kept_flow(&mut self, flow: &Flow) {
+    pub(super) fn count_flow_if_open(&mut self, flow: &Flow) {
         if let Some((_, found)) = self
             .initial_and_found_counts_by_backend
             .get_mut(&flow.backend)
@@ -47,10 +47,11 @@ impl<'a> BackendFlowRecount<'a> {
             && !flow.state.is_closing()
         {
             // The scan knows that it has not counted this flow.
-            before.0 = before.0.wrapping_add(OpenFlows::ONE_CLOSED);
+            before.0 = before.0.wrapping_add(OpenFlowCounters::ONE_CLOSED);
             let index = flow.backend.index() as usize;
-            self.open_flow_counter_map
-                .update(index, |word| word.wrapping_add(OpenFlows::ONE_CLOSED));
+            self.open_flow_counter_map.update(index, |word| {
+                word.wrapping_add(OpenFlowCounters::ONE_CLOSED)
+            });
         }
     }
 
@@ -60,7 +61,9 @@ impl<'a> BackendFlowRecount<'a> {
         for (id, (before, found)) in self.initial_and_found_counts_by_backend {
             self.open_flow_counter_map
                 .update(id.index() as usize, |word| {
-                    OpenFlows(word).corrected_by_scan(before, found).0
+                    OpenFlowCounters(word)
+                        .corrected_by_flow_table_scan(before, found)
+                        .0
                 });
         }
     }

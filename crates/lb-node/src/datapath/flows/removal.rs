@@ -23,7 +23,7 @@ pub struct FailedBackends {
     /// The addresses of other nodes to which this node forwards only connections of the failed
     /// backends. They are needed because the flow entry of a forwarded connection names the node, not
     /// the backend.
-    pub nodes: BTreeSet<IpAddr>,
+    pub hosting_node_addresses: BTreeSet<IpAddr>,
 }
 
 /// The failed backends by service index. Another service may have the same backend, and keeps its
@@ -45,17 +45,18 @@ pub struct DeadNode {
 impl FlowReader {
     /// Returns the clients' tuples of the open TCP connections that cannot continue without the failed
     /// `node`: they go to one of its VIPs, and are forwarded to that node or its backends.
-    pub fn list_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
-        let connections = self.find_connections_through(node, current_tick()?);
+    pub fn list_connections_through_dead_node(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
+        let connections = self.find_connections_through_dead_node(node, current_tick()?);
         Ok(connections.map(|stored| stored.tuple).collect())
     }
 
     /// Aborts the open TCP connections that depend on `node`, by pointing their flow entries to a
     /// backend that does not exist. The BPF program then answers their segments with a reset, even
     /// while it suppresses resets for unknown connections. Returns the clients' tuples.
-    pub fn abort_connections_through(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
+    pub fn abort_connections_through_dead_node(&self, node: &DeadNode) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
-        let connections: Vec<StoredFlow> = self.find_connections_through(node, now).collect();
+        let connections: Vec<StoredFlow> =
+            self.find_connections_through_dead_node(node, now).collect();
         let aborted = connections
             .iter()
             .filter(|stored| self.abort_connection(stored, now));
@@ -64,7 +65,10 @@ impl FlowReader {
 
     /// Aborts the open TCP connections to the `failed` backends, so that the BPF program answers their
     /// next segment with a reset. Returns the clients' tuples.
-    pub fn abort_connections_to(&self, failed: &FailedBackendsByService) -> Result<Vec<Tuple>> {
+    pub fn abort_connections_to_failed_backends(
+        &self,
+        failed: &FailedBackendsByService,
+    ) -> Result<Vec<Tuple>> {
         let now = current_tick()?;
         let flows = self.flow_tables.iter();
         let connections = flows.filter(|stored| {
@@ -75,7 +79,7 @@ impl FlowReader {
     }
 
     /// Removes the UDP flows to the `failed` backends, so that their next datagram gets another one.
-    pub fn remove_udp_flows_to(&self, failed: &FailedBackendsByService) {
+    pub fn remove_udp_flows_to_failed_backends(&self, failed: &FailedBackendsByService) {
         for stored in self.flow_tables.iter() {
             if stored.tuple.protocol == Protocol::Udp as u8
                 && self.is_flow_to_failed_backend(&stored, failed)
@@ -94,7 +98,7 @@ impl FlowReader {
             return false;
         };
         if let Some(node) = stored.serving_node() {
-            return failed.nodes.contains(&node.to_ip());
+            return failed.hosting_node_addresses.contains(&node.to_ip());
         }
         let id = stored.flow.backend;
         self.backends.get(id.index()).is_some_and(|backend| {
@@ -154,7 +158,7 @@ impl FlowReader {
         }
     }
 
-    fn find_connections_through<'a>(
+    fn find_connections_through_dead_node<'a>(
         &'a self,
         node: &'a DeadNode,
         now: u32,

@@ -77,7 +77,7 @@ impl Datapath {
 
 fn has_ended(flow: &Flow, now: u32) -> bool {
     let is_abandoned = flow.is_expired(now) && flow.idle_ticks(now, true) > ESTABLISHED_TIMEOUT;
-    !flow.can_continue(now) || is_abandoned
+    !flow.is_unexpired_or_may_survive_reset(now) || is_abandoned
 }
 
 impl FlowGarbageCollector {
@@ -96,7 +96,7 @@ impl FlowGarbageCollector {
             self.slot_update_counter.load(Ordering::Acquire);
         let frontends = self.read_frontends();
         let mut drained_candidates = self.slots_with_old_backend_flows(&frontends);
-        let counted_backends = self.find_backends_with_counted_flows();
+        let counted_backends = self.find_least_connections_backends();
         let mut open_flows = BackendFlowRecount::start(&maps.open_flows, &counted_backends);
         let mut reset_flows = Vec::new();
         for stored in self.maps.flow_tables.iter() {
@@ -112,7 +112,7 @@ impl FlowGarbageCollector {
                 reset_flows.push(stored);
                 continue;
             }
-            open_flows.record_kept_flow(flow);
+            open_flows.count_flow_if_open(flow);
             // The flows of internal clients always need their entries.
             let slot_of_flow = self.find_slot(&frontends, tuple);
             let Some(index) = slot_of_flow.filter(|_| stored.origin == FlowOrigin::External) else {
@@ -203,10 +203,10 @@ impl FlowGarbageCollector {
     }
 
     /// Returns the backends in the slot tables of the algorithm `least-connections`.
-    fn find_backends_with_counted_flows(&self) -> BTreeSet<BackendId> {
+    fn find_least_connections_backends(&self) -> BTreeSet<BackendId> {
         let tables = (0..MAX_SERVICES).map(|service| SlotTable(self.maps.services.get(service)));
         let slots = tables
-            .filter(|table| table.selects_by_open_flows())
+            .filter(|table| table.uses_least_connections())
             .flat_map(|table| slot_range(&table));
         slots
             .map(|index| self.read_slot(index).current_backend())

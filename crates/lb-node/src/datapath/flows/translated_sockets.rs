@@ -36,7 +36,7 @@ impl Datapath {
     /// Returns a handle for aborting the sockets that the cgroup programs have connected to a backend.
     /// Returns `None` if those programs serve no frontend.
     pub fn open_socket_abort_handle(&self) -> Result<Option<TranslatedSockets>> {
-        let service_by_frontend = self.mirrors.socket_frontends.entries.clone();
+        let service_by_frontend = self.mirrored_maps.socket_frontends.entries.clone();
         if service_by_frontend.is_empty() {
             return Ok(None);
         }
@@ -57,7 +57,10 @@ impl TranslatedSockets {
     /// # Errors
     ///
     /// Fails like [`net::abort_sockets`].
-    pub fn abort_sockets_to(&self, failed: &FailedBackendsByService) -> io::Result<usize> {
+    pub fn abort_sockets_to_failed_backends(
+        &self,
+        failed: &FailedBackendsByService,
+    ) -> io::Result<usize> {
         let storage = self.frontend_by_socket.fd().as_fd();
         net::abort_sockets(Some(storage), |peer, translation| {
             let frontend = translation.and_then(decode_frontend);

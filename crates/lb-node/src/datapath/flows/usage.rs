@@ -7,7 +7,7 @@ use std::{
 
 use lb_common::{
     FlowState, Protocol, flow,
-    flow_table::{WAYS, max_flows_of_buckets},
+    flow_table::{WAYS, flow_capacity_for_bucket_count},
 };
 
 use crate::datapath::{
@@ -23,13 +23,13 @@ pub struct FlowTableUsage {
     /// The number of flows that the table is sized for. It can hold about half as many again.
     pub max_flows: u32,
     /// The number of flows that have not expired.
-    pub entries: u32,
+    pub unexpired_flow_count: u32,
     /// The number of established TCP connections, and of active established UDP and SCTP flows. All
     /// other entries can be evicted for new flows without harm.
-    pub established: u32,
+    pub established_flow_count: u32,
     /// The number of SNAT ports that established flows hold, for each pair of SNAT address and backend.
     /// Ports that a new flow may take over are not counted.
-    pub snat_ports: HashMap<SnatPortPool, u32>,
+    pub used_snat_port_count_by_pool: HashMap<SnatPortPool, u32>,
 }
 
 /// A combination of SNAT address, backend and protocol. Each such combination can use the whole range of
@@ -49,18 +49,18 @@ impl FlowTableUsage {
     pub fn measure(tables: &FlowTables) -> Result<Self> {
         let now = current_tick()?;
         let mut usage = Self {
-            max_flows: max_flows_of_buckets(tables.capacity() / WAYS),
+            max_flows: flow_capacity_for_bucket_count(tables.capacity() / WAYS),
             ..Self::default()
         };
         for stored in tables.iter().filter(|stored| !stored.flow.is_expired(now)) {
             let is_tcp = stored.tuple.protocol == Protocol::Tcp as u8;
             let is_finished_exchange =
                 !is_tcp && stored.flow.idle_ticks(now, false) >= flow::DATAGRAM_ACTIVE_TICKS;
-            usage.entries += 1;
-            usage.established +=
+            usage.unexpired_flow_count += 1;
+            usage.established_flow_count +=
                 u32::from(stored.flow.state.is_established() && !is_finished_exchange);
             if let Some(pool) = snat_pool_of_held_port(&stored) {
-                *usage.snat_ports.entry(pool).or_default() += 1;
+                *usage.used_snat_port_count_by_pool.entry(pool).or_default() += 1;
             }
         }
         Ok(usage)

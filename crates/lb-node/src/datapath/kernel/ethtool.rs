@@ -62,7 +62,7 @@ impl InterfaceFeatures {
         let Some((block, mask)) = self.find_block_and_mask(name) else {
             return Ok(FeatureState::default());
         };
-        let blocks = self.count_blocks();
+        let blocks = self.count_feature_blocks();
         let mut request = vec![ETHTOOL_GFEATURES, blocks as u32];
         // Each block has the words `available`, `requested`, `active` and `never_changed`.
         request.resize(2 + 4 * blocks, 0);
@@ -77,7 +77,7 @@ impl InterfaceFeatures {
     /// Asks the driver to turn the features `names` on or off, all in one step. The driver may
     /// decline without an error.
     pub(crate) fn request_features_on_or_off(&self, names: &[&str], is_on: bool) -> io::Result<()> {
-        let blocks = self.count_blocks();
+        let blocks = self.count_feature_blocks();
         let mut request = vec![ETHTOOL_SFEATURES, blocks as u32];
         // Each block has the words `valid` and `requested`.
         request.resize(2 + 2 * blocks, 0);
@@ -112,7 +112,7 @@ impl InterfaceFeatures {
 
     /// Returns the number of blocks in an ethtool feature request. Each block has the bits of 32
     /// features.
-    fn count_blocks(&self) -> usize {
+    fn count_feature_blocks(&self) -> usize {
         self.names.len().div_ceil(32)
     }
 

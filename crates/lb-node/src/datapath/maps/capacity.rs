@@ -120,7 +120,7 @@ impl MapCapacities {
             false => max_flows.min(config::INITIAL_FLOWS as u32),
         };
         let pinned_buckets = read_pinned_capacity(pin_dir, &table::FLOWS)?;
-        capacities.set_flow_buckets(pinned_buckets.unwrap_or(flow_bucket_count(flows)));
+        capacities.set_flow_table_bucket_count(pinned_buckets.unwrap_or(flow_bucket_count(flows)));
         Ok(capacities)
     }
 
@@ -133,7 +133,7 @@ impl MapCapacities {
         self.0.iter().map(|(name, capacity)| (*name, *capacity))
     }
 
-    pub(crate) fn flow_buckets(&self) -> u32 {
+    pub(crate) fn flow_table_bucket_count(&self) -> u32 {
         self.get(&table::FLOWS)
     }
 
@@ -155,12 +155,12 @@ impl MapCapacities {
         let largest = maps.map(|(map, _, largest)| (map.name, largest as u32));
         resized.0.extend(largest);
         if groups.contains(&MapGroup::Flows) {
-            resized.set_flow_buckets(flow_bucket_count(max_flows));
+            resized.set_flow_table_bucket_count(flow_bucket_count(max_flows));
         }
         resized
     }
 
-    fn set_flow_buckets(&mut self, buckets: u32) {
+    fn set_flow_table_bucket_count(&mut self, buckets: u32) {
         self.0.extend([
             (table::FLOWS.name, buckets),
             (table::FLOW_TUPLES.name, buckets * WAYS),

@@ -44,7 +44,7 @@ impl MapWriteCounts {
 /// The current and the desired contents of the BPF maps, which together define one update.
 pub(crate) struct MapContentsChange<'a> {
     pub(crate) before: MapImage,
-    pub(crate) image: &'a MapImage,
+    pub(crate) desired: &'a MapImage,
 }
 
 /// Returns the keys that are in `before` but not in `desired`.

@@ -52,12 +52,12 @@ pub(crate) fn pin_path(pin_dir: &Path, map: &MapSpec) -> PathBuf {
 }
 
 /// Returns the directory in which a resize pins its new maps while it copies the entries into them.
-pub(crate) fn staging_dir(pin_dir: &Path) -> PathBuf {
+pub(crate) fn resize_staging_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v2")
 }
 
 /// Returns the path to which a resize renames its staging directory once the new maps are complete.
-fn committed_dir(pin_dir: &Path) -> PathBuf {
+fn committed_resize_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v3")
 }
 
@@ -68,12 +68,12 @@ pub(crate) fn abi_dir(pin_dir: &Path, version: u32) -> PathBuf {
 /// Commits a resize atomically, by renaming the directory of its new maps. If the agent dies
 /// afterwards, the next one calls [`move_committed_maps`].
 pub(crate) fn commit_staged_maps(pin_dir: &Path) -> Result<()> {
-    rename(&staging_dir(pin_dir), &committed_dir(pin_dir))
+    rename(&resize_staging_dir(pin_dir), &committed_resize_dir(pin_dir))
 }
 
 /// Moves the pins of a committed resize's new maps over those of the maps that they replace.
 pub(crate) fn move_committed_maps(pin_dir: &Path) -> Result<()> {
-    let dir = committed_dir(pin_dir);
+    let dir = committed_resize_dir(pin_dir);
     for name in list_pins(&dir)? {
         let map = table::ALL.iter().find(|map| map.pin_name == name);
         let target = map.map_or_else(
@@ -87,7 +87,7 @@ pub(crate) fn move_committed_maps(pin_dir: &Path) -> Result<()> {
 
 /// Unpins the maps of a resize that was not committed.
 pub(crate) fn discard_staged_maps(pin_dir: &Path) -> Result<()> {
-    remove_tree(&staging_dir(pin_dir), &mut Vec::new())
+    remove_tree(&resize_staging_dir(pin_dir), &mut Vec::new())
 }
 
 /// Completes or discards a resize of the maps that the previous agent left unfinished, and unpins the

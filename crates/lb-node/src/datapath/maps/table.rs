@@ -10,8 +10,8 @@ use lb_common::{
     DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
     LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ServiceClient,
     SessionAffinityEntry, Setting, TrafficCounters, Tuple, VerdictCount,
-    affinity_link::ServiceBackend, attempt::SampleRow, config, hook_probe, port_range::PortRanges,
-    stats::CounterId,
+    affinity_link::ServiceBackend, attempt::BackendAttemptSamples, config, hook_probe,
+    port_range::PortRanges, stats::CounterId,
 };
 
 use super::{
@@ -133,7 +133,7 @@ declare_maps! {
     TRAFFIC: Host.growing_with_group(Services, CounterId::SHARED_LEN) => traffic: MmapArray;
     CPU_TRAFFIC: Host => cpu_traffic: PerCpuHandle<TrafficCounters>;
     TRAFFIC_OWNERS: Host => traffic_owners: MmapArray;
-    ATTEMPTS: Agent => attempts: ArrayHandle<SampleRow>;
+    ATTEMPTS: Agent => attempts: ArrayHandle<BackendAttemptSamples>;
     SAMPLE_TIMES: Agent;
     TRACE: AgentAndDryRun => trace: ArrayHandle<DryRunTrace>;
     AYA_LOGS: Agent;

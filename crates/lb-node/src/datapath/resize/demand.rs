@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::atomic::Ordering};
 
 use lb_common::{
     config::MAX_SERVICES,
-    flow_table::{WAYS, flow_bucket_count, max_flows_of_buckets},
+    flow_table::{WAYS, flow_bucket_count, flow_capacity_for_bucket_count},
     stats::CounterId,
 };
 
@@ -32,7 +32,7 @@ const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::A
 impl Datapath {
     /// Returns the number of flows for which the flow table is sized once it has grown.
     pub fn max_flows(&self) -> u32 {
-        max_flows_of_buckets(flow_bucket_count(self.options.max_flows))
+        flow_capacity_for_bucket_count(flow_bucket_count(self.options.max_flows))
     }
 
     /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
@@ -51,7 +51,7 @@ impl Datapath {
         let last_backend = image.backends.get_max().map_or(0, |(index, _)| *index);
         let last_table = image.lookup_slots_by_table_offset.get_max();
         let last_counter = CounterId::of_service(last_service).0 as usize;
-        let mirrors = &self.mirrors;
+        let mirrors = &self.mirrored_maps;
         let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
         let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
@@ -102,14 +102,14 @@ impl Datapath {
         let mut groups = self.options.preallocated_map_groups.clone();
         groups.retain(|group| !self.capacities.is_full_size(*group));
         let replicas = self
-            .resize
-            .replicas_to_import_on_failover
+            .map_resize_state
+            .failover_import_entry_count
             .load(Ordering::Relaxed);
         if self.needs_flow_table_resize(replicas)? {
             groups.insert(MapGroup::Flows);
         }
         if !self.capacities.is_full_size(MapGroup::Connections)
-            && self.are_lru_maps_filling_up(replicas)?
+            && self.needs_lru_map_growth(replicas)?
         {
             groups.insert(MapGroup::Connections);
         }
@@ -117,7 +117,7 @@ impl Datapath {
     }
 
     fn needs_flow_table_resize(&self, replicas: usize) -> Result<bool> {
-        let buckets = self.capacities.flow_buckets();
+        let buckets = self.capacities.flow_table_bucket_count();
         let limit = flow_bucket_count(self.options.max_flows);
         let is_preallocated = self
             .options
@@ -129,19 +129,19 @@ impl Datapath {
         let flows = self.maps.flow_tables.estimate_flow_count(current_tick()?) as usize;
         Ok(match buckets < limit {
             true => {
-                let size = max_flows_of_buckets(buckets) as usize;
+                let size = flow_capacity_for_bucket_count(buckets) as usize;
                 is_preallocated || flows + replicas > size / GROWTH_THRESHOLD_DIVISOR
             }
             false => flows <= self.options.max_flows as usize,
         })
     }
 
-    fn are_lru_maps_filling_up(&self, replicas: usize) -> Result<bool> {
+    fn needs_lru_map_growth(&self, replicas: usize) -> Result<bool> {
         for map in LRU_MAPS {
             let map = RawMap::open(map.name, &dirs::pin_path(&self.options.pin_dir, &map))?;
             if !map
                 .read_entries(map.capacity / GROWTH_THRESHOLD_DIVISOR)?
-                .is_complete
+                .has_all_map_entries
             {
                 return Ok(true);
             }

@@ -27,7 +27,7 @@ use crate::datapath::{
 /// A pinned link or clsact filter, and the name of the program that it runs.
 pub(super) struct AttachedProgram {
     pin: PathBuf,
-    program: String,
+    program_name: String,
 }
 
 /// Lists the BPF links pinned below `pin_dir`, and loads from `ebpf` the new program for each of them.
@@ -51,19 +51,24 @@ pub(super) fn list_links_and_load_programs(
         if let Some(found) = ebpf.program_mut(program) {
             load_program(program, found)?;
             let program = program.to_owned();
-            links.push(AttachedProgram { pin, program });
+            links.push(AttachedProgram {
+                pin,
+                program_name: program,
+            });
         }
     }
     Ok(links)
 }
 
 /// Switches all `links` to the programs of `ebpf`, and returns the first failure.
-pub(super) fn switch_links(
+pub(super) fn switch_links_to_new_programs(
     pin_dir: &Path,
     links: &[AttachedProgram],
     ebpf: &mut Ebpf,
 ) -> Result<()> {
-    let results = links.iter().map(|link| link.switch_to(pin_dir, ebpf));
+    let results = links
+        .iter()
+        .map(|link| link.switch_to_new_program(pin_dir, ebpf));
     let results: Vec<Result<()>> = results.collect();
     results.into_iter().collect()
 }
@@ -71,8 +76,11 @@ pub(super) fn switch_links(
 impl AttachedProgram {
     /// Makes this link or filter run the program of the same name in `ebpf`. It is not an error if the
     /// interface or cgroup is gone.
-    fn switch_to(&self, pin_dir: &Path, ebpf: &mut Ebpf) -> Result<()> {
-        let Self { pin, program } = self;
+    fn switch_to_new_program(&self, pin_dir: &Path, ebpf: &mut Ebpf) -> Result<()> {
+        let Self {
+            pin,
+            program_name: program,
+        } = self;
         if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
             let classifier = find_program(ebpf, program)?;
             // nix returns an empty name instead of an error for an index that does not exist.
@@ -94,7 +102,7 @@ impl AttachedProgram {
         let fd = loaded.fd().map_err(load_error(program))?;
         if let Some((NATIVE_XDP_LINK, ifindex)) = parse_interface_pin(pin) {
             let dispatcher = DispatcherPins::for_interface(pin_dir, ifindex);
-            return dispatcher.replace_program(fd).map(drop);
+            return dispatcher.replace_tail_call_target(fd).map(drop);
         }
         let link = unpin::open_pinned_object(pin);
         match link.and_then(|link| syscall::update_link(link.as_fd(), fd.as_fd())) {

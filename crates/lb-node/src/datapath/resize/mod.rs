@@ -38,7 +38,7 @@ use super::{
     heap,
     load::SK_LOOKUP_PROGRAM,
     maps::{dirs, spec::MapGroup},
-    upgrade::abi::move_full_size_maps_to_older_abi,
+    upgrade::abi::move_max_capacity_maps_to_older_abi_dir,
 };
 
 /// Interval between two checks of how full the maps are.
@@ -56,8 +56,8 @@ const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 pub(super) struct ResizeState {
     /// The number of other nodes' flow entries and session affinities that this node would import in a
     /// failover. The maps must have room for them.
-    pub(super) replicas_to_import_on_failover: Arc<AtomicUsize>,
-    staging: Option<StagingThread>,
+    pub(super) failover_import_entry_count: Arc<AtomicUsize>,
+    map_staging_thread: Option<MapStagingThread>,
     /// Whether a link still runs a program that uses replaced maps.
     has_links_to_old_programs: bool,
     /// The time and the error message of the last attempt to resize, if it failed.
@@ -66,13 +66,13 @@ pub(super) struct ResizeState {
 
 /// The thread that creates and fills the new maps of a resize. Dropping it waits for the thread, and
 /// discards those maps unless the resize has been committed.
-struct StagingThread {
+struct MapStagingThread {
     pin_dir: PathBuf,
-    groups: BTreeSet<MapGroup>,
+    resized_map_groups: BTreeSet<MapGroup>,
     thread: Option<JoinHandle<Result<StagedDatapath>>>,
 }
 
-impl Drop for StagingThread {
+impl Drop for MapStagingThread {
     fn drop(&mut self) {
         drop(self.thread.take().map(JoinHandle::join));
         if let Err(error) = dirs::discard_staged_maps(&self.pin_dir) {
@@ -91,7 +91,7 @@ impl Datapath {
                 "resizing the BPF maps failed, and will be tried again: {error}; check the agent's \
                  memory limit and --max-flows"
             );
-            self.resize.last_failure_time_and_message = Some((Instant::now(), message));
+            self.map_resize_state.last_failure_time_and_message = Some((Instant::now(), message));
         }
         match self.is_resizing_maps() {
             true => STAGING_POLL_INTERVAL,
@@ -101,12 +101,12 @@ impl Datapath {
 
     /// Returns whether a resize has begun and is not finished.
     pub fn is_resizing_maps(&self) -> bool {
-        self.resize.staging.is_some()
+        self.map_resize_state.map_staging_thread.is_some()
     }
 
     /// Returns a warning if the last attempt to resize maps has failed.
     pub fn last_resize_failure(&self) -> Option<&str> {
-        let failure = self.resize.last_failure_time_and_message.as_ref();
+        let failure = self.map_resize_state.last_failure_time_and_message.as_ref();
         failure.map(|(_, message)| message.as_str())
     }
 
@@ -125,7 +125,7 @@ impl Datapath {
     }
 
     fn advance_resize(&mut self) -> Result<()> {
-        if let Some(staging) = &self.resize.staging {
+        if let Some(staging) = &self.map_resize_state.map_staging_thread {
             let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
             // A sweep of the flow table would keep the caller waiting.
             return match is_staged && !self.current_maps.is_locked_by_another_thread() {
@@ -133,22 +133,22 @@ impl Datapath {
                 false => Ok(()),
             };
         }
-        if self.resize.has_links_to_old_programs {
+        if self.map_resize_state.has_links_to_old_programs {
             let pin_dir = &self.options.pin_dir;
             let links = links::list_links_and_load_programs(pin_dir, &mut self.ebpf)?;
-            links::switch_links(pin_dir, &links, &mut self.ebpf)?;
+            links::switch_links_to_new_programs(pin_dir, &links, &mut self.ebpf)?;
             (
-                self.resize.has_links_to_old_programs,
-                self.resize.last_failure_time_and_message,
+                self.map_resize_state.has_links_to_old_programs,
+                self.map_resize_state.last_failure_time_and_message,
             ) = (false, None);
         }
-        let failure = self.resize.last_failure_time_and_message.as_ref();
+        let failure = self.map_resize_state.last_failure_time_and_message.as_ref();
         if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
             return Ok(());
         }
         let groups = self.find_groups_to_resize()?;
         if groups.is_empty() {
-            self.resize.last_failure_time_and_message = None;
+            self.map_resize_state.last_failure_time_and_message = None;
         }
         self.start_resize(groups)
     }
@@ -175,11 +175,11 @@ impl Datapath {
         let pin_dir = self.options.pin_dir.clone();
         dirs::discard_staged_maps(&pin_dir)?;
         let thread = thread::Builder::new().name("resize".to_owned());
-        let thread = thread.spawn(|| plan.stage_maps());
-        self.resize.staging = Some(StagingThread {
+        let thread = thread.spawn(|| plan.create_resized_maps_and_load_programs());
+        self.map_resize_state.map_staging_thread = Some(MapStagingThread {
             thread: Some(thread.map_err(DatapathError::from_io_error(&pin_dir))?),
             pin_dir,
-            groups,
+            resized_map_groups: groups,
         });
         Ok(())
     }
@@ -187,7 +187,7 @@ impl Datapath {
     /// Waits for the thread that creates and fills the resized maps, if there is one, and switches the
     /// programs to those maps.
     fn finish_resize(&mut self) -> Result<()> {
-        let Some(mut staging) = self.resize.staging.take() else {
+        let Some(mut staging) = self.map_resize_state.map_staging_thread.take() else {
             return Ok(());
         };
         let Some(thread) = staging.thread.take() else {
@@ -195,9 +195,9 @@ impl Datapath {
         };
         let staged = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
         let pause = self.switch_to_staged_maps(staged)?;
-        self.resize.last_failure_time_and_message = None;
+        self.map_resize_state.last_failure_time_and_message = None;
         let names: Vec<_> = staging
-            .groups
+            .resized_map_groups
             .iter()
             .map(|group| group.description())
             .collect();
@@ -218,7 +218,7 @@ impl Datapath {
         let mut copies = staged.copies;
         copies.copy_all_changes(false)?;
         // Each pass leaves less for the next, which shortens the pause.
-        copies.copy_flow_changes_except_refreshes()?;
+        copies.copy_flow_changes_except_timeout_refreshes()?;
 
         let paused_at = copies.flows.is_some().then(Instant::now);
         self.maps
@@ -226,24 +226,27 @@ impl Datapath {
         let committed = copies
             .complete_flow_copy()
             .and_then(|()| dirs::commit_staged_maps(pin_dir));
-        let switched = committed.map(|()| links::switch_links(pin_dir, &links, &mut staged.ebpf));
+        let switched = committed
+            .map(|()| links::switch_links_to_new_programs(pin_dir, &links, &mut staged.ebpf));
         self.maps.write_setting(Setting::InsertsPaused, 0);
         let pause = paused_at.map(|paused_at| paused_at.elapsed());
         let switched = switched?;
 
-        let merged = copies.copy_flow_changes_except_refreshes().and_then(|_| {
-            copies.copy_all_changes(true)?;
-            thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
-            copies.copy_all_changes(true)
-        });
-        self.resize.has_links_to_old_programs = switched.is_err();
+        let merged = copies
+            .copy_flow_changes_except_timeout_refreshes()
+            .and_then(|_| {
+                copies.copy_all_changes(true)?;
+                thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
+                copies.copy_all_changes(true)
+            });
+        self.map_resize_state.has_links_to_old_programs = switched.is_err();
         current_maps.clone_from(&staged.maps);
-        self.mirrors.replace_map_handles(&staged.maps);
+        self.mirrored_maps.replace_map_handles(&staged.maps);
         self.maps = staged.maps;
         (self.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
         self.capacities = staged.capacities;
         dirs::move_committed_maps(pin_dir)?;
-        move_full_size_maps_to_older_abi(pin_dir, &self.capacities)?;
+        move_max_capacity_maps_to_older_abi_dir(pin_dir, &self.capacities)?;
         switched.and(merged).map(|()| pause)
     }
 }

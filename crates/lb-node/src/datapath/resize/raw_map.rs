@@ -32,7 +32,7 @@ pub(super) struct RawEntries {
     values: Vec<u8>,
     key_and_value_size: (usize, usize),
     /// Whether `keys` and `values` hold all entries of the map.
-    pub(super) is_complete: bool,
+    pub(super) has_all_map_entries: bool,
 }
 
 impl RawEntries {
@@ -73,7 +73,7 @@ impl RawMap {
         attr.batch.count = limit as u32;
         // SAFETY: the buffers have room for a position and for `count` keys and values.
         let read = unsafe { call_bpf(bpf_cmd::BPF_MAP_LOOKUP_BATCH, &mut attr) };
-        let is_complete = !self.convert_result_to_key_found(read)?;
+        let has_all_map_entries = !self.convert_result_to_key_found(read)?;
         // SAFETY: the member consists of integers.
         let count = unsafe { attr.batch.count } as usize;
         keys.truncate(count * self.key_size);
@@ -82,7 +82,7 @@ impl RawMap {
             keys,
             values,
             key_and_value_size: (self.key_size, self.value_size),
-            is_complete,
+            has_all_map_entries,
         })
     }
 

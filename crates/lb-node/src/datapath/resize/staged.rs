@@ -12,7 +12,7 @@ use crate::datapath::{
     load::{load_live_and_dry_run_objects, load_programs},
     maps::{
         capacity::MapCapacities,
-        dirs::{self, staging_dir},
+        dirs::{self, resize_staging_dir},
         flow_tables::{FlowTableCopy, FlowTables},
         shared::MapSet,
         spec::MapSpec,
@@ -22,7 +22,7 @@ use crate::datapath::{
     pin_dir::create_private_dir,
 };
 
-/// The inputs from which [`Self::stage_maps`] creates the resized maps and loads programs for them.
+/// The inputs from which [`Self::create_resized_maps_and_load_programs`] creates the resized maps and loads programs for them.
 pub(super) struct ResizePlan {
     pub(crate) bpf_object_bytes: &'static [u8],
     pub(crate) options: Options,
@@ -49,14 +49,14 @@ pub(super) struct MapCopiesInProgress {
 }
 
 impl ResizePlan {
-    pub(super) fn stage_maps(self) -> Result<StagedDatapath> {
+    pub(super) fn create_resized_maps_and_load_programs(self) -> Result<StagedDatapath> {
         let pin_dir = &self.options.pin_dir;
-        let staging_dir = staging_dir(pin_dir);
-        create_private_dir(&staging_dir)?;
+        let resize_staging_dir = resize_staging_dir(pin_dir);
+        create_private_dir(&resize_staging_dir)?;
         let is_staged =
             |map: &MapSpec| self.current_capacities.get(map) != self.new_capacities.get(map);
         let find_pin = |map: &MapSpec| match is_staged(map) {
-            true => staging_dir.join(map.pin_name),
+            true => resize_staging_dir.join(map.pin_name),
             false => dirs::pin_path(pin_dir, map),
         };
         let (mut ebpf, mut dry_run_ebpf) = load_live_and_dry_run_objects(
@@ -106,20 +106,20 @@ impl MapCopiesInProgress {
 
     /// Copies the changed flows to the resized flow tables, except those whose timeout has only been
     /// restarted. Returns the number of flows that could not be copied.
-    pub(super) fn copy_flow_changes_except_refreshes(&mut self) -> Result<usize> {
+    pub(super) fn copy_flow_changes_except_timeout_refreshes(&mut self) -> Result<usize> {
         let now = current_tick()?;
         let flows = self.flows.as_mut();
-        Ok(flows.map_or(0, |flows| flows.copy_changes_except_refreshes(now)))
+        Ok(flows.map_or(0, |flows| flows.copy_changes_except_timeout_refreshes(now)))
     }
 
     /// Copies the remaining flows to the resized flow tables. Call it while the BPF programs create no
     /// flows. Fails if any flow cannot be copied.
     pub(super) fn complete_flow_copy(&mut self) -> Result<()> {
         // A program that was about to insert a flow when the pause began can disturb one pass.
-        if self.copy_flow_changes_except_refreshes()? == 0 {
+        if self.copy_flow_changes_except_timeout_refreshes()? == 0 {
             return Ok(());
         }
-        match self.copy_flow_changes_except_refreshes()? {
+        match self.copy_flow_changes_except_timeout_refreshes()? {
             0 => Ok(()),
             missing => Err(DatapathError::Map {
                 map: table::FLOWS.name,

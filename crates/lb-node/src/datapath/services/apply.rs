@@ -112,14 +112,14 @@ impl CachedMapState {
 impl Datapath {
     /// Returns the addresses in the `ADDRESSES` map, each with its roles.
     pub fn addresses(&self) -> impl Iterator<Item = (Addr, AddressRoles)> + '_ {
-        let addresses = self.mirrors.addresses.entries.iter();
+        let addresses = self.mirrored_maps.addresses.entries.iter();
         addresses.map(|(&addr, &usage)| (addr, usage))
     }
 
     /// Forgets what the agent has written to the maps. For tests that have emptied the maps themselves.
     pub fn reset_cached_state(&mut self) -> Result<()> {
         self.cached_map_state = CachedMapState::default();
-        self.mirrors = Mirrors::read_from(&self.maps)?;
+        self.mirrored_maps = Mirrors::read_from(&self.maps)?;
         Ok(())
     }
 
@@ -132,9 +132,9 @@ impl Datapath {
         let reserved = live.slot_ranges_freed_at.iter().map(|(table, _)| table);
         let reserved = reserved.chain(live.drain_timers.replaced_lookup_tables());
         LiveMapState {
-            addresses: self.mirrors.addresses.entries.clone(),
-            frontends: self.mirrors.frontends.entries.clone(),
-            socket_lb_frontends: self.mirrors.socket_frontends.entries.clone(),
+            addresses: self.mirrored_maps.addresses.entries.clone(),
+            frontends: self.mirrored_maps.frontends.entries.clone(),
+            socket_lb_frontends: self.mirrored_maps.socket_frontends.entries.clone(),
             lookup_table_by_service: live.lookup_table_by_index.clone(),
             backends: live.backends.clone(),
             recently_freed_backend_indices: live.backend_indices_freed_at.keys().copied().collect(),
@@ -142,7 +142,7 @@ impl Datapath {
             recently_freed_slot_ranges: reserved
                 .map(|table| (table.first_slot_index(), table.len()))
                 .collect(),
-            local_backends: self.mirrors.local_backends.entries.clone(),
+            local_backends: self.mirrored_maps.local_backends.entries.clone(),
             keeps_removed_backend_flows: self.options.removed_backend_policy
                 == RemovedBackendPolicy::Leave,
         }
@@ -160,8 +160,8 @@ impl Datapath {
         MapImage {
             lookup_slots_by_table_offset: tables
                 .map(|table| {
-                    let slots =
-                        slot_range(table).map(|index| self.read_slot(index).without_drain_state());
+                    let slots = slot_range(table)
+                        .map(|index| self.read_lookup_table_slot(index).without_drain_state());
                     (table.first_slot_index(), slots.collect::<Arc<[Slot]>>())
                 })
                 .collect(),
@@ -169,26 +169,26 @@ impl Datapath {
                 .filter(|(_, backend)| backend.liveness != 0)
                 .map(|(&index, &backend)| (index, backend))
                 .collect(),
-            ..self.map_contents_for_diff()
+            ..self.current_map_contents_without_slots()
         }
     }
 
     /// Returns the current contents of the BPF maps, without the backend lookup tables, as the
     /// baseline against which the desired contents are diffed.
-    pub(crate) fn map_contents_for_diff(&self) -> MapImage {
+    pub(crate) fn current_map_contents_without_slots(&self) -> MapImage {
         MapImage {
-            addresses: self.mirrors.addresses.entries.clone(),
-            frontends: self.mirrors.frontends.entries.clone(),
-            port_ranges: self.mirrors.port_ranges.entries.clone(),
-            affinity_links: self.mirrors.affinity_links.entries.clone(),
-            node_ports: self.mirrors.node_ports.entries.clone(),
-            socket_lb_frontends: self.mirrors.socket_frontends.entries.clone(),
+            addresses: self.mirrored_maps.addresses.entries.clone(),
+            frontends: self.mirrored_maps.frontends.entries.clone(),
+            port_ranges: self.mirrored_maps.port_ranges.entries.clone(),
+            next_backend_sharing_affinity: self.mirrored_maps.affinity_links.entries.clone(),
+            node_ports: self.mirrored_maps.node_ports.entries.clone(),
+            socket_lb_frontends: self.mirrored_maps.socket_frontends.entries.clone(),
             source_ranges: self.cached_map_state.source_ranges.clone(),
             lookup_table_by_service: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.by_index().clone(),
-            local_backends: self.mirrors.local_backends.entries.clone(),
-            devices: self.mirrors.devices.entries.clone(),
-            local_address_by_tunnel_peer: self.mirrors.peers.entries.clone(),
+            local_backends: self.mirrored_maps.local_backends.entries.clone(),
+            devices: self.mirrored_maps.devices.entries.clone(),
+            local_address_by_tunnel_peer: self.mirrored_maps.peers.entries.clone(),
             ..MapImage::default()
         }
     }
@@ -197,14 +197,14 @@ impl Datapath {
     /// cached copies of the maps then share their memory with `image` instead of duplicating it.
     fn record_applied_map_contents(&mut self, image: &MapImage) {
         let Self {
-            mirrors,
+            mirrored_maps: mirrors,
             cached_map_state,
             ..
         } = self;
         mirrors.addresses.entries.clone_from(&image.addresses);
         mirrors.frontends.entries.clone_from(&image.frontends);
         mirrors.port_ranges.entries.clone_from(&image.port_ranges);
-        (mirrors.affinity_links.entries).clone_from(&image.affinity_links);
+        (mirrors.affinity_links.entries).clone_from(&image.next_backend_sharing_affinity);
         mirrors.node_ports.entries.clone_from(&image.node_ports);
         mirrors
             .socket_frontends
@@ -233,7 +233,7 @@ impl Datapath {
     }
 
     /// Returns the slot at `index` in the `SLOTS` map.
-    pub(crate) fn read_slot(&self, index: u32) -> Slot {
+    pub(crate) fn read_lookup_table_slot(&self, index: u32) -> Slot {
         Slot(self.maps.slots.get(index as usize))
     }
 
@@ -251,20 +251,20 @@ impl Datapath {
         let mut applied = MapWriteCounts::default();
         let before = self.cached_map_state.last_applied_map_contents.take();
         let change = &MapContentsChange {
-            before: before.unwrap_or_else(|| self.map_contents_for_diff()),
-            image,
+            before: before.unwrap_or_else(|| self.current_map_contents_without_slots()),
+            desired: image,
         };
         let before = &change.before;
         self.add_to_address_filter(change);
         self.cache_snat_addresses(change);
         let devices = changed_entries(&before.devices, &image.devices);
-        applied.devices += self.mirrors.devices.insert_changed(devices)?;
+        applied.devices += self.mirrored_maps.devices.insert_changed(devices)?;
         self.rebuild_device_cache();
         let peers = changed_entries(
             &before.local_address_by_tunnel_peer,
             &image.local_address_by_tunnel_peer,
         );
-        applied.addresses += self.mirrors.peers.insert_changed(peers)?;
+        applied.addresses += self.mirrored_maps.peers.insert_changed(peers)?;
         applied.backends += self.add_backends(change)?;
         if applied.backends > 0 {
             // Invalidate before any slot points to the new backends.
@@ -272,7 +272,10 @@ impl Datapath {
         }
         // Enable reverse NAT for a local backend before it gets a flow.
         let local_backends = changed_entries(&before.local_backends, &image.local_backends);
-        applied.backends += self.mirrors.local_backends.insert_changed(local_backends)?;
+        applied.backends += self
+            .mirrored_maps
+            .local_backends
+            .insert_changed(local_backends)?;
         applied.source_ranges += self.add_source_ranges(change).or_else(|_| {
             // The map may be too full for both old and new ranges. Removing ranges early only
             // denies clients that are about to be denied anyway.
@@ -280,10 +283,13 @@ impl Datapath {
             self.add_source_ranges(change)
         })?;
         applied.services += self.set_affinity_timeouts(change)?;
-        let links = &mut self.mirrors.affinity_links;
-        applied.services += links.apply_diff(&before.affinity_links, &image.affinity_links)?;
+        let links = &mut self.mirrored_maps.affinity_links;
+        applied.services += links.apply_diff(
+            &before.next_backend_sharing_affinity,
+            &image.next_backend_sharing_affinity,
+        )?;
         let predecessors = find_previous_services_of_ports(change);
-        applied.slots += self.write_slots(change, &predecessors);
+        applied.slots += self.write_changed_lookup_table_slots(change, &predecessors);
         self.copy_affinities_to_new_services(image, &predecessors)?;
         applied.services += self.switch_service_lookup_tables(change)?;
         self.update_frontends(change, &mut applied)?;
@@ -301,19 +307,19 @@ impl Datapath {
         applied.backends += self.remove_backends(change)?;
         self.schedule_rev_nat_removal(change);
         let removed = removed_keys(&before.devices, &image.devices);
-        applied.devices += self.mirrors.devices.remove_keys(removed)?;
+        applied.devices += self.mirrored_maps.devices.remove_keys(removed)?;
         let removed = removed_keys(
             &before.local_address_by_tunnel_peer,
             &image.local_address_by_tunnel_peer,
         );
-        applied.addresses += self.mirrors.peers.remove_keys(removed)?;
+        applied.addresses += self.mirrored_maps.peers.remove_keys(removed)?;
         self.rebuild_device_cache();
         self.record_applied_map_contents(image);
         Ok(applied)
     }
 
     fn add_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
-        let backends = changed_entries(&change.before.backends, &change.image.backends);
+        let backends = changed_entries(&change.before.backends, &change.desired.backends);
         let mut count = 0;
         // The order does not matter to the BPF programs, because no slot points to these backends
         // yet.
@@ -321,7 +327,7 @@ impl Datapath {
             let live = self.cached_map_state.backends.get(index).copied();
             // Session affinities name a superseded backend until the frontends are switched.
             if let Some(live) = live
-                && change.image.backends_kept_for_old_flows.contains(&index)
+                && change.desired.backends_kept_for_old_flows.contains(&index)
             {
                 backend.accepts_new_flows = live.accepts_new_flows;
                 backend.is_draining_with_affinity = live.is_draining_with_affinity;
@@ -366,7 +372,7 @@ impl Datapath {
         let mut count = 0;
         for (index, table) in changed_entries(
             &change.before.lookup_table_by_service,
-            &change.image.lookup_table_by_service,
+            &change.desired.lookup_table_by_service,
         ) {
             let old = self
                 .cached_map_state
@@ -421,18 +427,21 @@ impl Datapath {
         change: &MapContentsChange<'_>,
         applied: &mut MapWriteCounts,
     ) -> Result<()> {
-        let MapContentsChange { before, image } = change;
+        let MapContentsChange {
+            before,
+            desired: image,
+        } = change;
         if before.frontends == image.frontends && before.port_ranges == image.port_ranges {
             return self.write_frontends_and_addresses(change, applied);
         }
-        let is_new = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
+        let is_new_claimant = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
         let adds_frontends = changed_entries(&before.frontends, &image.frontends)
             .iter()
-            .any(is_new)
+            .any(is_new_claimant)
             || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
         let takes_over_from_netfilter =
             adds_frontends && self.import_existing_host_connections(image);
-        self.rebuild_frontend_cache(Some(change.image));
+        self.rebuild_frontend_cache(Some(change.desired));
         let stored = self.write_frontends_and_addresses(change, applied);
         // Rebuild the cache even after a failure, so that it matches the frontends that were
         // written.
@@ -454,7 +463,13 @@ impl Datapath {
         change: &MapContentsChange<'_>,
         applied: &mut MapWriteCounts,
     ) -> Result<()> {
-        let (MapContentsChange { before, image }, mirrors) = (change, &mut self.mirrors);
+        let (
+            MapContentsChange {
+                before,
+                desired: image,
+            },
+            mirrors,
+        ) = (change, &mut self.mirrored_maps);
         let addresses = changed_entries(&before.addresses, &image.addresses).into_iter();
         let (changed, new) =
             addresses.partition(|entry| mirrors.addresses.entries.contains_key(&entry.0));
@@ -488,7 +503,7 @@ impl Datapath {
     fn remove_services(&mut self, change: &MapContentsChange<'_>) -> usize {
         let removed = removed_keys(
             &change.before.lookup_table_by_service,
-            &change.image.lookup_table_by_service,
+            &change.desired.lookup_table_by_service,
         );
         for &index in &removed {
             let empty = SlotTable::default();
@@ -506,7 +521,7 @@ impl Datapath {
 
     fn remove_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let mut count = 0;
-        for index in removed_keys(&change.before.backends, &change.image.backends) {
+        for index in removed_keys(&change.before.backends, &change.desired.backends) {
             let live = self
                 .cached_map_state
                 .backends

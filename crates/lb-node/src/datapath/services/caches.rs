@@ -20,7 +20,10 @@ impl Datapath {
     /// addresses. It clears no bits. Call it before the addresses are written to the other maps.
     pub(super) fn add_to_address_filter(
         &mut self,
-        MapContentsChange { before, image }: &MapContentsChange<'_>,
+        MapContentsChange {
+            before,
+            desired: image,
+        }: &MapContentsChange<'_>,
     ) {
         // The first interface without native XDP needs the addresses of all local backends at TC.
         let needs_all_addresses = any_device_lacks_native_xdp(image.devices.values())
@@ -51,10 +54,10 @@ impl Datapath {
             return;
         }
         let mut words = vec![0; filter::LEN];
-        let uses = self.mirrors.addresses.entries.iter();
+        let uses = self.mirrored_maps.addresses.entries.iter();
         let uses = uses.map(|(addr, usage)| (addr, *usage));
-        let backends = self.mirrors.local_backends.entries.keys();
-        let devices = self.mirrors.devices.entries.values();
+        let backends = self.mirrored_maps.local_backends.entries.keys();
+        let devices = self.mirrored_maps.devices.entries.values();
         for (index, bit) in
             address_filter_bits(uses, backends, any_device_lacks_native_xdp(devices))
         {
@@ -67,7 +70,7 @@ impl Datapath {
     /// to be applied, caches only the frontends that it leaves unchanged.
     pub(crate) fn rebuild_frontend_cache(&mut self, image: Option<&MapImage>) {
         let mut cache = vec![CachedFrontend::default().0; CachedFrontend::LEN];
-        for (frontend, &entry) in &self.mirrors.frontends.entries {
+        for (frontend, &entry) in &self.mirrored_maps.frontends.entries {
             let is_unchanged =
                 image.is_none_or(|image| image.frontends.get(frontend) == Some(&entry));
             if is_unchanged && !frontend.is_range() {
@@ -87,7 +90,7 @@ impl Datapath {
     /// Rebuilds the fast path's device cache from the current devices.
     pub(crate) fn rebuild_device_cache(&mut self) {
         let mut words = [0; CachedDevice::LEN];
-        for (&ifindex, device) in &self.mirrors.devices.entries {
+        for (&ifindex, device) in &self.mirrored_maps.devices.entries {
             words[ifindex as usize % CachedDevice::LEN] = CachedDevice::new(ifindex, device).0;
         }
         self.maps.device_cache.copy_from_slice(&words);
@@ -97,7 +100,10 @@ impl Datapath {
     /// occupied cache entry is never overwritten, because existing flows may still use it.
     pub(super) fn cache_snat_addresses(
         &self,
-        MapContentsChange { before, image }: &MapContentsChange<'_>,
+        MapContentsChange {
+            before,
+            desired: image,
+        }: &MapContentsChange<'_>,
     ) {
         let devices = image.devices.values();
         let device_addresses =

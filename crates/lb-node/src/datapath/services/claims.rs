@@ -120,17 +120,17 @@ impl Datapath {
             .iter()
             .partition(|ip| previous_owners.contains_key(ip));
         let addrs = |ips: BTreeSet<IpAddr>| ips.into_iter().map(Addr::from).collect();
-        self.start_draining_for_gained_vips(&addrs(known));
+        self.start_forwarding_to_previous_vip_owners(&addrs(known));
         self.force_flow_lookups_for_gained_vips(&addrs(unknown));
         let previous_owners = previous_owners.iter();
         let desired = previous_owners.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
-        let before = self.mirrors.previous_owners.entries.clone();
+        let before = self.mirrored_maps.previous_owners.entries.clone();
         // Remove old entries first, to free space in the map.
         let desired = desired.collect();
-        self.mirrors
+        self.mirrored_maps
             .previous_owners
             .remove_keys(removed_keys(&before, &desired))?;
-        self.mirrors
+        self.mirrored_maps
             .previous_owners
             .insert_changed(changed_entries(&before, &desired))?;
         Ok(())
@@ -139,7 +139,7 @@ impl Datapath {
     /// Returns each VIP's previous owner node, to which packets of unknown connections are
     /// forwarded.
     pub fn previous_vip_owners(&self) -> BTreeMap<IpAddr, IpAddr> {
-        let previous_owners = self.mirrors.previous_owners.entries.iter();
+        let previous_owners = self.mirrored_maps.previous_owners.entries.iter();
         previous_owners
             .map(|(vip, node)| (vip.to_ip(), node.to_ip()))
             .collect()
@@ -151,13 +151,13 @@ impl Datapath {
     /// # Errors
     ///
     /// Fails if the map cannot grow or be written.
-    pub fn set_path_mtu_relays(
+    pub fn set_packet_too_big_relay_targets(
         &mut self,
         relays: &BTreeMap<IpAddr, PacketTooBigRelayTargets>,
     ) -> Result<()> {
         self.ensure_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
         let desired = relays.iter().map(|(&vip, &relay)| (Addr::from(vip), relay));
-        let mirror = &mut self.mirrors.path_mtu_relays;
+        let mirror = &mut self.mirrored_maps.path_mtu_relays;
         let before = mirror.entries.clone();
         mirror.apply_diff(&before, &desired.collect()).map(drop)
     }

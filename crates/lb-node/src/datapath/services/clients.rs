@@ -43,7 +43,7 @@ impl Datapath {
         for difference in change
             .before
             .source_ranges
-            .diff(&change.image.source_ranges)
+            .diff(&change.desired.source_ranges)
         {
             if let DiffItem::Add(network) = difference {
                 self.maps.source_ranges.insert(&lpm_key(network), 0)?;
@@ -61,7 +61,7 @@ impl Datapath {
         for difference in change
             .before
             .source_ranges
-            .diff(&change.image.source_ranges)
+            .diff(&change.desired.source_ranges)
         {
             if let DiffItem::Remove(network) = difference {
                 self.maps.source_ranges.remove(&lpm_key(network))?;
@@ -81,7 +81,7 @@ impl Datapath {
         let mut count = 0;
         for (service, ticks) in changed_entries(
             &change.before.affinity_timeout_by_service,
-            &change.image.affinity_timeout_by_service,
+            &change.desired.affinity_timeout_by_service,
         ) {
             if self.maps.affinity_ticks.get(service)? != ticks {
                 self.maps.affinity_ticks.set(service, ticks)?;
@@ -103,7 +103,10 @@ impl Datapath {
         change: &MapContentsChange<'_>,
         applied: &MapWriteCounts,
     ) -> Result<()> {
-        let MapContentsChange { before, image } = change;
+        let MapContentsChange {
+            before,
+            desired: image,
+        } = change;
         // Skip the scan if no service has or had affinity. That is unknown for a previous agent's
         // state, which is recognizable because an image read from the maps has no names.
         let affinity_is_unused = before.affinity_timeout_by_service.is_empty()
@@ -117,7 +120,7 @@ impl Datapath {
         let allowed: BTreeMap<u32, BTreeSet<BackendId>> = image
             .affinity_timeout_by_service
             .keys()
-            .map(|service| (*service, image.list_backends_of(*service)))
+            .map(|service| (*service, image.list_backends_of_service(*service)))
             .collect();
         let mut stale_clients = Vec::new();
         for entry in self.maps.affinity.map.iter() {

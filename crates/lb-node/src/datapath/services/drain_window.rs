@@ -108,7 +108,7 @@ impl DrainTimers {
             if table.is_hash_based() {
                 let slot = |&slot: &u32| Slot(maps.slots.get(slot as usize));
                 let draining = slot_range(table)
-                    .filter(|slot_index| slot(slot_index).is_draining_after_change());
+                    .filter(|slot_index| slot(slot_index).is_draining_after_backend_or_vip_move());
                 timers
                     .drain_start_decisecond_by_slot
                     .extend(draining.map(|slot| (slot, 0)));
@@ -143,19 +143,22 @@ impl DrainTimers {
 impl Datapath {
     /// Writes the slots of all changed tables, keeping the previous backends that existing flows
     /// need, and starts their drain windows. Returns the number of slots written.
-    pub(super) fn write_slots(
+    pub(super) fn write_changed_lookup_table_slots(
         &mut self,
         change: &MapContentsChange<'_>,
         predecessors_by_service: &BTreeMap<u32, PreviousServicesOfPorts>,
     ) -> usize {
-        let MapContentsChange { before, image } = change;
+        let MapContentsChange {
+            before,
+            desired: image,
+        } = change;
         let now = self
             .cached_map_state
             .drain_timers
             .clock
             .elapsed_deciseconds();
         let mut written = 0;
-        let previous_owners = &self.mirrors.previous_owners.entries;
+        let previous_owners = &self.mirrored_maps.previous_owners.entries;
         let entries = (!previous_owners.is_empty()).then(|| image.frontends.iter());
         let entries = entries.into_iter().flatten();
         let with_previous_owner =
@@ -198,17 +201,18 @@ impl Datapath {
                 origin = ExistingFlowsOrigin::PreviousOwner;
             }
             for (slot, &desired) in (table.first_slot_index()..).zip(&**desired) {
-                let live = self.read_slot(slot);
+                let live = self.read_lookup_table_slot(slot);
                 let next = match origin {
                     ExistingFlowsOrigin::SameTable => self
-                        .adjust_for_nat_to_dsr_switch(live, desired)
+                        .adjust_old_slot_for_nat_to_dsr_switch(live, desired)
                         .transition_to(desired),
                     ExistingFlowsOrigin::NoStatelessFlows => desired,
                     ExistingFlowsOrigin::PreviousOwner => desired.with_vip_takeover_flag(),
-                    ExistingFlowsOrigin::RoundRobinTable => desired.with_old_backend_flows(),
+                    ExistingFlowsOrigin::RoundRobinTable => desired.with_old_backend_flows_flag(),
                     ExistingFlowsOrigin::Predecessor(predecessors, old) => {
                         let position = slot - table.first_slot_index();
-                        let old_slot = self.read_slot(old.first_slot_index() + position);
+                        let old_slot =
+                            self.read_lookup_table_slot(old.first_slot_index() + position);
                         self.build_slot_from_replaced_service(predecessors, old_slot, desired)
                     }
                     ExistingFlowsOrigin::PreviousTable => {
@@ -223,7 +227,7 @@ impl Datapath {
                         .cached_map_state
                         .drain_timers
                         .drain_start_decisecond_by_slot;
-                    if !next.is_draining_after_change() {
+                    if !next.is_draining_after_backend_or_vip_move() {
                         draining_slots.remove(&slot);
                     } else if matches!(origin, ExistingFlowsOrigin::SameTable) {
                         draining_slots.entry(slot).or_insert(now);
@@ -246,7 +250,7 @@ impl Datapath {
     /// The exception is a slot whose VIP has just moved to this node and whose backend switches
     /// from `nat` to `dsr` mode. There the `dsr` backend also becomes the previous backend, because
     /// untracked flows started on another node and NAT would break them.
-    fn adjust_for_nat_to_dsr_switch(&self, live: Slot, desired: Slot) -> Slot {
+    fn adjust_old_slot_for_nat_to_dsr_switch(&self, live: Slot, desired: Slot) -> Slot {
         let backend = |id: BackendId| self.cached_map_state.backends.get(id.index());
         let both = backend(live.previous_backend()).zip(backend(desired.current_backend()));
         let switches_to_dsr = both.is_some_and(|(old, new)| {
@@ -262,7 +266,7 @@ impl Datapath {
     /// Flags the lookup table slots of VIPs that have just moved to this node. For the length of the
     /// drain window, their flows without a flow entry are then forwarded to the node that had the VIP
     /// before.
-    pub(super) fn start_draining_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
+    pub(super) fn start_forwarding_to_previous_vip_owners(&mut self, gained: &BTreeSet<Addr>) {
         let now = self
             .cached_map_state
             .drain_timers
@@ -281,7 +285,7 @@ impl Datapath {
     /// entries may name a different backend than the hash would select.
     pub(super) fn force_flow_lookups_for_gained_vips(&mut self, gained: &BTreeSet<Addr>) {
         self.update_slots_of_vips(gained, |slot| match slot.is_stateless() {
-            true => slot.with_old_backend_flows(),
+            true => slot.with_old_backend_flows_flag(),
             false => slot,
         });
     }
@@ -296,7 +300,7 @@ impl Datapath {
         if vips.is_empty() {
             return Vec::new();
         }
-        let entries = self.mirrors.frontends.entries.iter();
+        let entries = self.mirrored_maps.frontends.entries.iter();
         let services = entries.filter(|(frontend, _)| vips.contains(&frontend.addr));
         let services: BTreeSet<u32> = services.map(|(_, entry)| entry.service_index()).collect();
         let tables = services
@@ -306,7 +310,7 @@ impl Datapath {
         let slots = tables.flat_map(slot_range);
         let slots: Vec<u32> = slots.collect();
         for &slot in &slots {
-            let live = self.read_slot(slot);
+            let live = self.read_lookup_table_slot(slot);
             self.maps.slots.set(slot as usize, change(live).0);
         }
         if !slots.is_empty() {
@@ -392,7 +396,10 @@ impl Datapath {
     /// period, to cover replies in flight.
     pub(super) fn schedule_rev_nat_removal(
         &mut self,
-        MapContentsChange { before, image }: &MapContentsChange<'_>,
+        MapContentsChange {
+            before,
+            desired: image,
+        }: &MapContentsChange<'_>,
     ) {
         let expiring = &mut self
             .cached_map_state
@@ -405,14 +412,14 @@ impl Datapath {
     }
 
     fn remove_expired_rev_nat(&mut self) -> Result<()> {
-        for addr in expired_timers(
+        for addr in keys_of_expired_timers(
             &self
                 .cached_map_state
                 .drain_timers
                 .removal_time_by_local_backend,
             REV_NAT_GRACE_PERIOD,
         ) {
-            self.mirrors.local_backends.remove_keys(vec![addr])?;
+            self.mirrored_maps.local_backends.remove_keys(vec![addr])?;
             self.cached_map_state
                 .drain_timers
                 .removal_time_by_local_backend
@@ -470,7 +477,7 @@ impl Datapath {
             return;
         }
         for slot in slot_range(&table) {
-            let live = self.read_slot(slot);
+            let live = self.read_lookup_table_slot(slot);
             if live.previous_backend().is_none() && !live.may_have_flows_on_previous_vip_owner() {
                 self.maps
                     .slots
@@ -486,7 +493,7 @@ impl Datapath {
     /// Turns off flow table lookups for the slots that the flow garbage collector found fully
     /// drained, unless any slot has changed since its pass started. Returns the number of slots
     /// updated.
-    pub fn mark_slots_stateless(&mut self, drained: &DrainedSlots) -> usize {
+    pub fn disable_flow_lookups_for_drained_slots(&mut self, drained: &DrainedSlots) -> usize {
         let revision = self
             .cached_map_state
             .drain_timers
@@ -496,12 +503,12 @@ impl Datapath {
             return 0;
         }
         let updated = drained.slots.iter().filter(|(index, slot)| {
-            let live = self.read_slot(*index);
+            let live = self.read_lookup_table_slot(*index);
             live == *slot
                 && self
                     .maps
                     .slots
-                    .set(*index as usize, slot.without_old_backend_flows().0)
+                    .set(*index as usize, slot.without_old_backend_flows_flag().0)
         });
         updated.count()
     }
@@ -516,7 +523,7 @@ impl Datapath {
         let tables = tables.filter(|(_, table)| allows_stateless_flows(**table));
         let slots = tables.flat_map(|(_, table)| slot_range(table));
         slots.fold((0, 0), |(stateless, total), slot| {
-            let slot = self.read_slot(slot);
+            let slot = self.read_lookup_table_slot(slot);
             (stateless + usize::from(slot.is_stateless()), total + 1)
         })
     }
@@ -544,7 +551,7 @@ enum ExistingFlowsOrigin<'a> {
 }
 
 /// Returns the keys of the timers that started at least `duration` ago.
-fn expired_timers<K: Copy>(timers: &BTreeMap<K, Instant>, duration: Duration) -> Vec<K> {
+fn keys_of_expired_timers<K: Copy>(timers: &BTreeMap<K, Instant>, duration: Duration) -> Vec<K> {
     let due = timers
         .iter()
         .filter(|(_, since)| since.elapsed() >= duration);

@@ -29,7 +29,7 @@ use crate::{
 pub(super) struct PreviousServicesOfPorts {
     /// The indices of the services that served these ports before. Services with a port range come first.
     service_indices: Vec<u32>,
-    backend_by_server: BTreeMap<Addr, BackendId>,
+    new_backend_id_by_ip: BTreeMap<Addr, BackendId>,
 }
 
 /// Finds, for each service that is new in `change`, the services that served its ports before. The
@@ -37,7 +37,10 @@ pub(super) struct PreviousServicesOfPorts {
 pub(super) fn find_previous_services_of_ports(
     change: &MapContentsChange<'_>,
 ) -> BTreeMap<u32, PreviousServicesOfPorts> {
-    let MapContentsChange { before, image } = change;
+    let MapContentsChange {
+        before,
+        desired: image,
+    } = change;
     if before.port_ranges.is_empty() && image.port_ranges.is_empty() {
         return BTreeMap::new();
     }
@@ -62,11 +65,11 @@ pub(super) fn find_previous_services_of_ports(
         }
     }
     let add_backends = |(service, earlier): (u32, BTreeSet<(bool, u32)>)| {
-        let ids = image.list_backends_of(service).into_iter();
+        let ids = image.list_backends_of_service(service).into_iter();
         let backends = ids.filter_map(|id| Some((image.backends.get(&id.index())?.addr, id)));
         let predecessors = PreviousServicesOfPorts {
             service_indices: earlier.into_iter().map(|(_, index)| index).collect(),
-            backend_by_server: backends.collect(),
+            new_backend_id_by_ip: backends.collect(),
         };
         (service, predecessors)
     };
@@ -110,7 +113,10 @@ impl Datapath {
         old: Slot,
         desired: Slot,
     ) -> Slot {
-        let translate = |id| self.find_successor_backend(predecessors, id).unwrap_or(id);
+        let translate = |id| {
+            self.find_same_ip_backend_in_new_service(predecessors, id)
+                .unwrap_or(id)
+        };
         let mut inherited = Slot::new(
             translate(old.current_backend()),
             translate(old.previous_backend()),
@@ -120,7 +126,9 @@ impl Datapath {
             inherited = inherited.with_vip_takeover_flag();
         }
         // Existing flow entries name the predecessor's backends.
-        inherited.with_old_backend_flows().transition_to(desired)
+        inherited
+            .with_old_backend_flows_flag()
+            .transition_to(desired)
     }
 
     /// Copies the session affinities of each service that has lost its ports to the new service that
@@ -150,7 +158,8 @@ impl Datapath {
             let heirs = heirs_by_predecessor.get(&client.service_index);
             inherited.extend(heirs.into_iter().flatten().filter_map(
                 |&(service_index, predecessors)| {
-                    let backend = self.find_successor_backend(predecessors, affinity.backend())?;
+                    let backend =
+                        self.find_same_ip_backend_in_new_service(predecessors, affinity.backend())?;
                     let key = ServiceClient {
                         service_index,
                         ..client
@@ -170,13 +179,13 @@ impl Datapath {
 
     /// Finds the counterpart of the old backend `id` in the new service that has taken over its
     /// service's ports: the backend with the same IP address.
-    fn find_successor_backend(
+    fn find_same_ip_backend_in_new_service(
         &self,
         predecessors: &PreviousServicesOfPorts,
         id: BackendId,
     ) -> Option<BackendId> {
         let backend = self.cached_map_state.backends.get(id.index());
         let server = backend.filter(|backend| backend.has_id(id))?.addr;
-        predecessors.backend_by_server.get(&server).copied()
+        predecessors.new_backend_id_by_ip.get(&server).copied()
     }
 }

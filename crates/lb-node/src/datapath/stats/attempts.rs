@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lb_common::{
     Backend, FlowState, Protocol, Tuple,
-    attempt::{AttemptSample, SAMPLE_ROW_COUNT, TIME_UNIT_BITS},
+    attempt::{ConnectionAttemptSample, SAMPLE_ROW_COUNT, TIME_UNIT_BITS},
 };
 
 use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
@@ -14,7 +14,7 @@ use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnectionAttempt {
     /// The record of the connection attempt, as the BPF program has written it.
-    pub sample: AttemptSample,
+    pub sample: ConnectionAttemptSample,
     /// The time since the client's first packet.
     pub age: Duration,
     /// The time since the client last retransmitted, or since its first packet if it has not.
@@ -38,7 +38,7 @@ impl Datapath {
             Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
         };
         let is_current =
-            |sample: &&AttemptSample| sample.started_at != 0 && !sample.has_expired(now);
+            |sample: &&ConnectionAttemptSample| sample.started_at != 0 && !sample.has_expired(now);
         let attempts = rows.iter().flatten().filter(is_current).map(|sample| {
             let stored = flows
                 .get(&sample.tuple)
@@ -46,7 +46,7 @@ impl Datapath {
             let backend = self.cached_map_state.backends.get(sample.backend.index());
             let has_own_state = sample.is_from_socket_lb != 0
                 || sample.tuple.protocol == Protocol::Tcp as u8
-                    && backend.is_some_and(Backend::is_plain_server);
+                    && backend.is_some_and(Backend::is_external_server_without_snat);
             ConnectionAttempt {
                 sample: *sample,
                 age: time_since(sample.started_at),

@@ -69,13 +69,13 @@ pub enum VethProgram {
 
 impl Datapath {
     /// Builds a frame for `packet` and runs the dry-run program on it.
-    pub fn explain_packet(&mut self, packet: &TestPacket) -> Result<DryRunResult> {
-        self.explain_frame(&build_test_frame(packet)?, packet.ifindex)
+    pub fn dry_run_packet(&mut self, packet: &TestPacket) -> Result<DryRunResult> {
+        self.dry_run_frame(&build_test_frame(packet)?, packet.ifindex)
     }
 
     /// Runs the dry-run program on a frame as if it had arrived on interface `ifindex`.
-    pub fn explain_frame(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunResult> {
-        let trace = self.dry_run(frame, ifindex)?;
+    pub fn dry_run_frame(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunResult> {
+        let trace = self.dry_run_and_read_trace(frame, ifindex)?;
         let verdict =
             Verdict::from_number(trace.verdict).ok_or_else(|| DatapathError::TestRun {
                 reason: format!("the program reports an unknown verdict {}", trace.verdict),
@@ -101,7 +101,7 @@ impl Datapath {
     }
 
     /// Runs the dry-run program on a frame and returns the trace that it wrote.
-    fn dry_run(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
+    fn dry_run_and_read_trace(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
         self.maps.trace.set(0, DryRunTrace::default())?;
         let xdp = load_xdp_program(&mut self.dry_run_ebpf, true)?;
         test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;

@@ -10,7 +10,7 @@ use std::{
 use lb_common::{
     TrafficCounters,
     config::MAX_SERVICES,
-    stats::{CounterId, PerCpuCounterOwner},
+    stats::{CounterId, PerCpuCounterEntryOwner},
 };
 
 use crate::datapath::{Datapath, error::Result, maps::table::Maps};
@@ -32,7 +32,7 @@ pub(crate) struct TrafficSamples {
     last_sampled_at: Instant,
     /// The update count, at the last sampling, of each traffic counter that all CPUs share, by counter
     /// ID.
-    last_update_count_by_shared_counter: Vec<u64>,
+    last_update_count_by_cpu_shared_counter: Vec<u64>,
     /// The update count of per-CPU traffic counter entries at the last sampling, by entry index. An
     /// entry is sampled only while another busy counter competes for it.
     last_update_count_by_per_cpu_entry: BTreeMap<u32, u64>,
@@ -52,7 +52,7 @@ impl Datapath {
     /// Assigns the limited number of per-CPU traffic counters to the busiest services and backends, so
     /// that CPUs do not contend for one cache line when they count that traffic. Call it periodically.
     /// The reported packet and byte totals are not affected.
-    pub fn give_per_cpu_counters_to_busiest(&mut self, now: Instant) -> Result<()> {
+    pub fn reassign_per_cpu_traffic_counters(&mut self, now: Instant) -> Result<()> {
         let state = &self.cached_map_state;
         let mut services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);
@@ -64,7 +64,7 @@ impl Datapath {
     }
 
     /// Iterates over the counters of all services and backends.
-    pub(crate) fn list_traffic_counters(&self) -> impl Iterator<Item = CounterId> {
+    pub(crate) fn list_traffic_counter_ids(&self) -> impl Iterator<Item = CounterId> {
         let state = &self.cached_map_state;
         let services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
         let services = services.map(|(index, _)| CounterId::of_service(*index));
@@ -83,9 +83,9 @@ impl Maps {
     /// Returns the total of the traffic counter `id`: the entry that all CPUs share, plus its per-CPU
     /// entry if it has one.
     fn read_traffic(&self, id: CounterId) -> Result<TrafficCounters> {
-        let mut total = self.read_shared_traffic(id);
+        let mut total = self.read_cpu_shared_traffic_counter(id);
         if self.owns_per_cpu_entry(id) {
-            total += self.cpu_traffic.sum_over_cpus(id.per_cpu_index())?;
+            total += self.cpu_traffic.sum_over_cpus(id.per_cpu_map_index())?;
         }
         Ok(total)
     }
@@ -97,14 +97,18 @@ impl Maps {
         }
         if self.owns_per_cpu_entry(id) {
             self.cpu_traffic
-                .set_total(id.per_cpu_index(), TrafficCounters::default())?;
+                .set_total(id.per_cpu_map_index(), TrafficCounters::default())?;
         }
         Ok(())
     }
 
     /// Adds `traffic` to the entry of counter `id` that all CPUs share. The BPF programs may update
     /// that entry at the same time.
-    pub(crate) fn add_to_shared_traffic(&self, id: CounterId, traffic: TrafficCounters) {
+    pub(crate) fn add_to_cpu_shared_traffic_counter(
+        &self,
+        id: CounterId,
+        traffic: TrafficCounters,
+    ) {
         for (word, amount) in counter_offsets_in_traffic_map(id)
             .into_iter()
             .zip(traffic.to_words())
@@ -120,29 +124,29 @@ impl Maps {
     fn finish_per_cpu_entry_reassignments(&self) -> Result<()> {
         for index in 0..CounterId::PER_CPU_LEN as u32 {
             let owner = self.read_owner_of_per_cpu_entry(index);
-            if let Some(successor) = owner.successor() {
+            if let Some(successor) = owner.pending_new_owner() {
                 let counts = self.cpu_traffic.sum_over_cpus(index)?;
                 self.cpu_traffic
                     .set_total(index, TrafficCounters::default())?;
-                self.add_to_shared_traffic(owner.counter_id(index), counts);
+                self.add_to_cpu_shared_traffic_counter(owner.counter_id(index), counts);
                 self.traffic_owners.set(index as usize, successor.0);
             }
         }
         Ok(())
     }
 
-    fn read_shared_traffic(&self, id: CounterId) -> TrafficCounters {
+    fn read_cpu_shared_traffic_counter(&self, id: CounterId) -> TrafficCounters {
         TrafficCounters::from_words(
             counter_offsets_in_traffic_map(id).map(|word| self.traffic.get(word)),
         )
     }
 
-    fn read_owner_of_per_cpu_entry(&self, per_cpu_index: u32) -> PerCpuCounterOwner {
-        PerCpuCounterOwner(self.traffic_owners.get(per_cpu_index as usize))
+    fn read_owner_of_per_cpu_entry(&self, per_cpu_map_index: u32) -> PerCpuCounterEntryOwner {
+        PerCpuCounterEntryOwner(self.traffic_owners.get(per_cpu_map_index as usize))
     }
 
     fn owns_per_cpu_entry(&self, id: CounterId) -> bool {
-        let index = id.per_cpu_index();
+        let index = id.per_cpu_map_index();
         self.read_owner_of_per_cpu_entry(index).counter_id(index) == id
     }
 }
@@ -151,7 +155,7 @@ impl TrafficSamples {
     pub(crate) fn new() -> Self {
         Self {
             last_sampled_at: Instant::now(),
-            last_update_count_by_shared_counter: Vec::new(),
+            last_update_count_by_cpu_shared_counter: Vec::new(),
             last_update_count_by_per_cpu_entry: BTreeMap::new(),
         }
     }
@@ -172,8 +176,11 @@ impl TrafficSamples {
         self.last_sampled_at = now;
         maps.finish_per_cpu_entry_reassignments()?;
         let previous_samples = mem::take(&mut self.last_update_count_by_per_cpu_entry);
-        for (index, (updates, challenger)) in self.find_busiest_shared_counters(maps, last_id) {
-            let sample = maps.cpu_traffic.sum_over_cpus(index)?.update_count();
+        for (index, (updates, challenger)) in self.find_busiest_cpu_shared_counters(maps, last_id) {
+            let sample = maps
+                .cpu_traffic
+                .sum_over_cpus(index)?
+                .packet_and_flow_count();
             let owner_updates = previous_samples
                 .get(&index)
                 .map(|previous| sample.saturating_sub(*previous));
@@ -182,7 +189,7 @@ impl TrafficSamples {
             {
                 let closed = maps
                     .read_owner_of_per_cpu_entry(index)
-                    .closed_for_handover_to(challenger);
+                    .locked_for_reassignment_to(challenger);
                 maps.traffic_owners.set(index as usize, closed.0);
             } else {
                 self.last_update_count_by_per_cpu_entry
@@ -195,29 +202,32 @@ impl TrafficSamples {
     /// Samples the traffic counters that all CPUs share. Returns, by index of per-CPU entry, the
     /// busiest counter that could take over that entry, with its number of updates since the last
     /// sampling. Counters that are not busy are left out.
-    fn find_busiest_shared_counters(
+    fn find_busiest_cpu_shared_counters(
         &mut self,
         maps: &Maps,
         last_id: CounterId,
     ) -> BTreeMap<u32, (u64, CounterId)> {
         let ids = (0..=last_id.0).map(CounterId);
-        let samples = ids
-            .clone()
-            .map(|id| maps.read_shared_traffic(id).update_count());
+        let samples = ids.clone().map(|id| {
+            maps.read_cpu_shared_traffic_counter(id)
+                .packet_and_flow_count()
+        });
         let samples: Vec<u64> = samples.collect();
         let mut busiest = BTreeMap::new();
         for (id, (sample, previous)) in ids.zip(
             samples
                 .iter()
-                .zip(&self.last_update_count_by_shared_counter),
+                .zip(&self.last_update_count_by_cpu_shared_counter),
         ) {
             let updates = sample.saturating_sub(*previous);
             if updates >= BUSY_UPDATES_PER_ROUND && !maps.owns_per_cpu_entry(id) {
-                let best = busiest.entry(id.per_cpu_index()).or_insert((updates, id));
+                let best = busiest
+                    .entry(id.per_cpu_map_index())
+                    .or_insert((updates, id));
                 *best = (updates, id).max(*best);
             }
         }
-        self.last_update_count_by_shared_counter = samples;
+        self.last_update_count_by_cpu_shared_counter = samples;
         busiest
     }
 }

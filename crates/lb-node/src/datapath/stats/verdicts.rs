@@ -24,7 +24,7 @@ impl Datapath {
     }
 
     /// Returns the number of packets that got `verdict` at any hook.
-    pub fn packets_with_verdict(&self, verdict: Verdict) -> Result<u64> {
+    pub fn count_packets_with_verdict(&self, verdict: Verdict) -> Result<u64> {
         let counts = Hook::ALL.map(|hook| self.read_verdict_count(hook, verdict));
         counts.into_iter().map(|count| Ok(count?.packets)).sum()
     }
@@ -37,7 +37,7 @@ impl Datapath {
 
     /// Returns the numbers of flows that the full flow table has evicted since the programs were
     /// loaded, by the name of the flow's state. Zero counts are included.
-    pub fn eviction_counts(&self) -> Result<BTreeMap<&'static str, u64>> {
+    pub fn flow_eviction_counts_by_state(&self) -> Result<BTreeMap<&'static str, u64>> {
         let mut counts = BTreeMap::new();
         let map = &self.maps.cpu_state;
         let cpus = map.add_map_name_to_error(map.map.get(&0, 0))?;

@@ -20,7 +20,7 @@ use crate::datapath::{
 /// Moves the maps to the directory of [`FULL_CAPACITY_ABI_VERSION`] once all growing maps have their
 /// largest capacity. Earlier releases know only that version, and can then take the maps over after a
 /// downgrade.
-pub(crate) fn move_full_size_maps_to_older_abi(
+pub(crate) fn move_max_capacity_maps_to_older_abi_dir(
     pin_dir: &Path,
     capacities: &MapCapacities,
 ) -> Result<()> {
@@ -47,7 +47,7 @@ impl Datapath {
         let own = [
             maps_dir(dir),
             dirs::per_agent_run_maps_dir(dir),
-            dirs::staging_dir(dir),
+            dirs::resize_staging_dir(dir),
             dir.join(DISPATCHERS_DIR),
         ];
         for entry in fs::read_dir(dir).map_err(DatapathError::from_io_error(dir))? {

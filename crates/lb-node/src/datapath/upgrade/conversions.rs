@@ -21,7 +21,7 @@ use crate::datapath::{
 };
 
 /// The conversion of an earlier release's maps into the maps that replace them with another layout.
-struct Conversion {
+struct MapLayoutConversion {
     old_pins: &'static [&'static str],
     new_maps: &'static [MapSpec],
     /// Adds the contents of the old maps, which are pinned in the given directory, to the new ones.
@@ -40,18 +40,18 @@ const OLD_FIRST_VERDICTS_PIN: &str = "VERDICTS";
 const LATER_VERDICTS: &str = "LATER_VERDICTS";
 const FIRST_VERDICT_COUNT: usize = Verdict::EmitFailed as usize + 1;
 
-const CONVERSIONS: &[Conversion] = &[
-    Conversion {
+const CONVERSIONS: &[MapLayoutConversion] = &[
+    MapLayoutConversion {
         old_pins: &[SERVICE_STATS, BACKEND_STATS],
         new_maps: &[table::TRAFFIC, table::CPU_TRAFFIC, table::TRAFFIC_OWNERS],
-        convert: convert_traffic,
+        convert: convert_traffic_counters,
     },
-    Conversion {
+    MapLayoutConversion {
         old_pins: &[OLD_FIRST_VERDICTS_PIN],
         new_maps: &[table::VERDICTS],
         convert: convert_low_numbered_verdict_counts,
     },
-    Conversion {
+    MapLayoutConversion {
         old_pins: &[LATER_VERDICTS],
         new_maps: &[table::VERDICTS],
         convert: convert_high_numbered_verdict_counts,
@@ -59,13 +59,13 @@ const CONVERSIONS: &[Conversion] = &[
 ];
 
 /// The map conversions that have yet to run, because an earlier release's maps are still pinned.
-pub(crate) struct PendingConversions(Vec<&'static Conversion>);
+pub(crate) struct PendingConversions(Vec<&'static MapLayoutConversion>);
 
 impl PendingConversions {
     /// Finds the maps of earlier releases below `pin_dir` that need a conversion. If the target map of
     /// such a conversion is already pinned, it is left over from before a downgrade, and is unpinned.
     /// Call it before the BPF object is loaded, so that loading creates the target maps anew.
-    pub(crate) fn find_and_unpin_stale_targets(pin_dir: &Path) -> Result<Self> {
+    pub(crate) fn find_and_unpin_stale_new_layout_maps(pin_dir: &Path) -> Result<Self> {
         let (dir, mut pending) = (maps_dir(pin_dir), Vec::new());
         for conversion in CONVERSIONS {
             if conversion.old_pins.iter().all(|pin| dir.join(pin).exists()) {
@@ -81,7 +81,7 @@ impl PendingConversions {
     }
 }
 
-impl Conversion {
+impl MapLayoutConversion {
     /// Unpins the maps in the old layout. The kernel frees them with the last program that uses them.
     fn unpin_old_maps(&self, dir: &Path) -> Result<()> {
         let mut pins = self.old_pins.iter();
@@ -94,7 +94,7 @@ impl Datapath {
     /// all links run this version's programs, so that nothing writes those maps any more.
     pub fn convert_maps_of_earlier_releases(&mut self) -> Result<()> {
         let dir = maps_dir(&self.options.pin_dir);
-        for conversion in std::mem::take(&mut self.pending_conversions.0) {
+        for conversion in std::mem::take(&mut self.pending_map_conversions.0) {
             (conversion.convert)(self, &dir)?;
             conversion.unpin_old_maps(&dir)?;
         }
@@ -104,16 +104,19 @@ impl Datapath {
     /// Sets a traffic counter to zero in an earlier release's map that has not been converted yet, so
     /// that a new service or backend inherits nothing from the previous user of its index.
     pub(crate) fn reset_counter_of_earlier_release(&self, id: CounterId) -> Result<()> {
-        let mut pending = self.pending_conversions.0.iter();
+        let mut pending = self.pending_map_conversions.0.iter();
         if !pending.any(|conversion| conversion.old_pins.contains(&SERVICE_STATS)) {
             return Ok(());
         }
-        let map = open_traffic_map(&maps_dir(&self.options.pin_dir), id)?;
+        let map = open_traffic_map_of_earlier_release(&maps_dir(&self.options.pin_dir), id)?;
         map.set_total(id.index(), TrafficCounters::default())
     }
 }
 
-fn open_traffic_map(dir: &Path, id: CounterId) -> Result<PerCpuHandle<TrafficCounters>> {
+fn open_traffic_map_of_earlier_release(
+    dir: &Path,
+    id: CounterId,
+) -> Result<PerCpuHandle<TrafficCounters>> {
     let pin = if id.is_backend() {
         BACKEND_STATS
     } else {
@@ -122,10 +125,10 @@ fn open_traffic_map(dir: &Path, id: CounterId) -> Result<PerCpuHandle<TrafficCou
     PerCpuHandle::open_pinned(pin, &dir.join(pin))
 }
 
-fn convert_traffic(datapath: &Datapath, dir: &Path) -> Result<()> {
-    for id in datapath.list_traffic_counters() {
-        let total = open_traffic_map(dir, id)?.sum_over_cpus(id.index())?;
-        datapath.maps.add_to_shared_traffic(id, total);
+fn convert_traffic_counters(datapath: &Datapath, dir: &Path) -> Result<()> {
+    for id in datapath.list_traffic_counter_ids() {
+        let total = open_traffic_map_of_earlier_release(dir, id)?.sum_over_cpus(id.index())?;
+        datapath.maps.add_to_cpu_shared_traffic_counter(id, total);
     }
     Ok(())
 }

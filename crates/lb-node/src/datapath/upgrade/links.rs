@@ -30,6 +30,6 @@ impl Datapath {
     }
 
     pub(crate) fn detach_obsolete_socket_program(&self) -> Result<()> {
-        unpin::detach_and_remove(&self.socket_pin_path(OBSOLETE_PROGRAM))
+        unpin::detach_and_remove(&self.cgroup_link_pin_path(OBSOLETE_PROGRAM))
     }
 }

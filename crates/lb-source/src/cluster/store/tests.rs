@@ -229,7 +229,9 @@ fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others
                         .services
                         .apply_event(service_event(name, annotations.clone(), address))
                 }
-                None => store.slices.apply_event(slice_event(name, address)),
+                None => store
+                    .endpoint_slices
+                    .apply_event(slice_event(name, address)),
             };
         }
         reference.last_validation = None;

@@ -179,7 +179,7 @@ pub(super) fn convert_config(
         return resources;
     };
     let builder_at = |line| ResourceBuilder {
-        origin: config_text.origin_of_line(line),
+        origin: config_text.source_location_of_line(line),
         namespace,
     };
     let mut profile_names = BTreeSet::new();

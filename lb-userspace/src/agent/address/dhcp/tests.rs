@@ -42,7 +42,7 @@ fn renewals_go_before_acquisitions_and_no_client_waits_because_of_its_name() {
         let due = start + Duration::from_secs(due_secs);
         add_managed_lease(&mut leases, client, record).next_exchange_at = Some(due);
     }
-    let due_clients = leases.list_due_clients(start + Duration::from_secs(5));
+    let due_clients = leases.list_clients_due_for_exchange(start + Duration::from_secs(5));
     assert_eq!(due_clients, ["d", "c", "b", "a"]);
 }
 

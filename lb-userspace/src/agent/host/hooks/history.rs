@@ -39,8 +39,8 @@ pub(super) enum HookCheckResult {
 /// The recent checks and repairs of one interface.
 #[derive(Debug, Default)]
 pub(super) struct HookHistory {
-    lost_probes: u8,
-    passed_checks: u8,
+    lost_probe_count: u8,
+    passed_check_count: u8,
     repair_count_by_defect: BTreeMap<HookDefect, u8>,
     /// The defect that has persisted despite repairs, with the reason. The interface serves no VIP
     /// while this is set.
@@ -53,21 +53,21 @@ impl HookHistory {
         let defect = match observation {
             HookCheckResult::Unknown => return None,
             HookCheckResult::Working => {
-                self.lost_probes = 0;
-                self.passed_checks += 1;
-                if self.passed_checks == CHECKS_TO_RECOVER {
+                self.lost_probe_count = 0;
+                self.passed_check_count += 1;
+                if self.passed_check_count == CHECKS_TO_RECOVER {
                     *self = Self::default();
                 }
                 return None;
             }
             HookCheckResult::Defective(defect) => defect,
         };
-        self.passed_checks = 0;
-        self.lost_probes += 1;
-        if defect != HookDefect::Removed && self.lost_probes < LOST_PROBES_BEFORE_BYPASSED {
+        self.passed_check_count = 0;
+        self.lost_probe_count += 1;
+        if defect != HookDefect::Removed && self.lost_probe_count < LOST_PROBES_BEFORE_BYPASSED {
             return None;
         }
-        self.lost_probes = 0;
+        self.lost_probe_count = 0;
         let repairs = self.repair_count_by_defect.entry(defect).or_default();
         if *repairs < MAX_REPAIRS {
             *repairs += 1;

@@ -28,7 +28,7 @@ const TICKS_PER_VETH_CHECK: u32 = 10;
 #[derive(Default)]
 pub(crate) struct HookMonitor {
     by_ifindex: BTreeMap<u32, InterfaceMonitor>,
-    ticks: u32,
+    tick_count: u32,
     /// The reasons why the last checks could not be made.
     pub(crate) errors: Vec<String>,
 }
@@ -37,7 +37,7 @@ pub(crate) struct HookMonitor {
 struct InterfaceMonitor {
     history: HookHistory,
     /// The packet socket that sends test frames through the TC hooks. It is opened on first use.
-    sender: Option<HookProbeSender>,
+    probe_sender: Option<HookProbeSender>,
     /// The identifier of the test frame that the last check has sent through the TC hooks.
     pending_probe: Option<HookProbeToken>,
 }
@@ -96,8 +96,8 @@ impl HookMonitor {
 
     /// Returns whether a pod veth or a bridge port has lost a program.
     fn check_veths_and_ports_if_due(&mut self, datapath: &mut Datapath) -> bool {
-        self.ticks = (self.ticks + 1) % TICKS_PER_VETH_CHECK;
-        if self.ticks != 0 {
+        self.tick_count = (self.tick_count + 1) % TICKS_PER_VETH_CHECK;
+        if self.tick_count != 0 {
             return false;
         }
         let names = datapath
@@ -157,16 +157,16 @@ impl InterfaceMonitor {
             self.repair_defect(defect, link, datapath);
         }
         if let Some(mac) = probe_mac.filter(|_| defect != Some(HookDefect::Removed)) {
-            let sender = match self.sender.take() {
+            let sender = match self.probe_sender.take() {
                 Some(sender) => sender,
                 None => HookProbeSender::open(link).context("opening a packet socket")?,
             };
-            let token = datapath.start_hook_probe()?;
+            let token = datapath.register_probe_packet_token()?;
             if let Err(error) = sender.send(mac, token) {
                 datapath.finish_probe_and_find_missed_hook(token)?;
                 return Err(error).context("sending a probe");
             }
-            (self.sender, self.pending_probe) = (Some(sender), Some(token));
+            (self.probe_sender, self.pending_probe) = (Some(sender), Some(token));
         }
         Ok(defect)
     }

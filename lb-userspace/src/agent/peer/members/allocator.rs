@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::GossipState;
 use crate::{
     agent::source::ConfigSourceState,
-    ipam::{AddressAllocator, AllocationLedger, GossipedAllocations, PeerAllocations},
+    ipam::{AllocationLedger, AllocatorIdentity, GossipedAllocations, PeerAllocations},
     membership::{Member, MembershipView},
 };
 
@@ -21,15 +21,15 @@ impl GossipState {
         &'a self,
         view: &'a MembershipView,
         source_state: &ConfigSourceState,
-    ) -> AddressAllocator<'a> {
+    ) -> AllocatorIdentity<'a> {
         if self.kubernetes_assigns_addresses {
-            return AddressAllocator::ServiceStatus;
+            return AllocatorIdentity::ServiceStatus;
         }
         if self.is_standalone() {
-            return AddressAllocator::Standalone;
+            return AllocatorIdentity::Standalone;
         }
         if !self.is_safe_to_allocate_addresses(view, source_state) {
-            return AddressAllocator::OtherNode("the other known nodes");
+            return AllocatorIdentity::OtherNode("the other known nodes");
         }
         let is_established = |name: &str, member: &Member| {
             let status = &member.state.vip_election_state;
@@ -46,12 +46,12 @@ impl GossipState {
             .iter()
             .find(|(name, member)| is_established(name, member))
         {
-            Some((name, _)) if self.is_this_node(name) => AddressAllocator::GossipLeader {
+            Some((name, _)) if self.is_this_node(name) => AllocatorIdentity::GossipLeader {
                 configured_on_peers: self.peer_address_allocations.services_configured_on_peers(),
                 has_quorum: self.has_quorum(view, source_state),
             },
-            Some((name, _)) => AddressAllocator::OtherNode(name),
-            None => AddressAllocator::OtherNode("the first ready node"),
+            Some((name, _)) => AllocatorIdentity::OtherNode(name),
+            None => AllocatorIdentity::OtherNode("the first ready node"),
         }
     }
 

@@ -69,13 +69,15 @@ impl GossipState {
             .chain(from_gossip)
             .filter(|(_, name)| !self.is_this_node(name));
         let others = others.map(|(ip, name)| (ip, name.clone()));
-        let unnamed = self.list_unheard_seeds().map(|ip| (ip, ip.to_string()));
+        let unnamed = self
+            .list_seeds_never_heard_from()
+            .map(|ip| (ip, ip.to_string()));
         unnamed.chain(others).collect()
     }
 
     /// Returns the `--join` addresses from which no agent has been heard: those that belong neither to
     /// a known peer nor to this host.
-    fn list_unheard_seeds(&self) -> impl Iterator<Item = IpAddr> {
+    fn list_seeds_never_heard_from(&self) -> impl Iterator<Item = IpAddr> {
         let seeds = self
             .options
             .iter()
@@ -83,7 +85,7 @@ impl GossipState {
         seeds.map(SocketAddr::ip).filter(|ip| {
             let mut members = self.membership_view.members.values();
             !self.former_peer_addresses.contains(ip)
-                && self.address_at_start != Some(*ip)
+                && self.gossip_address_at_start != Some(*ip)
                 && !self.known_peers.values().any(|address| address.ip() == *ip)
                 && !members.any(|member| {
                     member.address.ip() == *ip || member.state.host_addresses.contains(ip)
@@ -94,7 +96,7 @@ impl GossipState {
     /// Returns the names or addresses of the nodes that should take part in gossip, but from which no
     /// message has ever arrived. A node that is only listed in the configuration need not run an agent,
     /// so it is included only while this node has no peer at all.
-    pub(crate) fn list_unheard_nodes<'a>(
+    pub(crate) fn list_nodes_never_heard_from<'a>(
         &'a self,
         source_state: &'a ConfigSourceState,
     ) -> impl Iterator<Item = String> {
@@ -104,7 +106,7 @@ impl GossipState {
         });
         let configured: Vec<_> = configured.collect();
         let names: Vec<String> = configured.iter().map(|(name, _)| (*name).clone()).collect();
-        let seeds = self.list_unheard_seeds().filter(move |ip| {
+        let seeds = self.list_seeds_never_heard_from().filter(move |ip| {
             view.converged
                 && !configured
                     .iter()
@@ -205,7 +207,7 @@ impl GossipState {
 
     /// Returns the name of the first peer, in name order, whose advertised features do not include
     /// `feature`. Ignores the peers whose features are unknown.
-    pub(crate) fn first_peer_lacking(&self, feature: ForwardingFeature) -> Option<&String> {
+    pub(crate) fn first_peer_lacking_feature(&self, feature: ForwardingFeature) -> Option<&String> {
         let mut peers = self.peer_features.iter();
         peers.find_map(|(name, features)| (!features.contains(feature)).then_some(name))
     }

@@ -90,7 +90,7 @@ impl GossipState {
     ) -> impl Iterator<Item = String> {
         let is_overdue = self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY;
         let unheard = self
-            .list_unheard_nodes(source_state)
+            .list_nodes_never_heard_from(source_state)
             .filter(move |_| is_overdue);
         let unheard = unheard.map(|node| {
             format!(

@@ -18,7 +18,7 @@ use lb_node::{
 use lb_source::ConfigSource;
 
 pub(crate) use self::known_peers::KnownPeersChange;
-use super::gossip_options::{GossipOptions, KeyFileStamps};
+use super::gossip_options::{GossipOptions, KeyFileMetadata};
 use crate::{
     agent::{Options, persist::PersistedState, source::ConfigSourceState},
     ipam::PeerAllocations,
@@ -57,8 +57,8 @@ pub(crate) struct GossipState {
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
     /// The address with which this agent joined gossip.
-    address_at_start: Option<IpAddr>,
-    key_file_stamps: KeyFileStamps,
+    gossip_address_at_start: Option<IpAddr>,
+    key_file_metadata: KeyFileMetadata,
     /// The error of the last attempt to read the key files again, if it failed.
     pub(crate) key_reload_error: Option<String>,
     /// The address allocations that the other members have published.
@@ -76,7 +76,7 @@ impl GossipState {
         // GUE.
         let implied = persisted.gue_capable_peers.iter().cloned();
         let implied =
-            implied.map(|name| (name, ForwardingFeatures::implied_by_legacy_tunnels_key()));
+            implied.map(|name| (name, ForwardingFeatures::implied_by_legacy_gue_gossip_key()));
         Self {
             node_name: options.node_name.clone(),
             options: options.gossip.clone(),
@@ -88,8 +88,8 @@ impl GossipState {
             known_peers: persisted.known_peers.clone(),
             former_peer_addresses: BTreeSet::new(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
-            address_at_start: None,
-            key_file_stamps: KeyFileStamps::default(),
+            gossip_address_at_start: None,
+            key_file_metadata: KeyFileMetadata::default(),
             key_reload_error: None,
             peer_address_allocations: PeerAllocations::default(),
             is_restarting: false,
@@ -105,7 +105,7 @@ impl GossipState {
         arp_deadline: ArpResponderDeadline,
     ) -> anyhow::Result<()> {
         let address = options.gossip_address;
-        self.address_at_start = Some(address.ip());
+        self.gossip_address_at_start = Some(address.ip());
         let mut last_renewal_failed = false;
         let renew = move || {
             let renewed = arp_deadline.renew(ANNOUNCE_LEASE);
@@ -138,7 +138,7 @@ impl GossipState {
             return;
         };
         let stamps = options.stat_key_files();
-        if std::mem::replace(&mut self.key_file_stamps, stamps) == self.key_file_stamps
+        if std::mem::replace(&mut self.key_file_metadata, stamps) == self.key_file_metadata
             && self.key_reload_error.is_none()
         {
             return;
@@ -146,7 +146,7 @@ impl GossipState {
         let error = match options.load_keys() {
             Ok(keys) => {
                 if membership.live_settings().keys != keys {
-                    let count = 1 + usize::from(keys.second.is_some());
+                    let count = 1 + usize::from(keys.verification_only_key.is_some());
                     tracing::info!("the gossip keys have changed; accepting {count} now");
                 }
                 membership.update_setting(|settings| &mut settings.keys, keys);
@@ -173,16 +173,16 @@ impl GossipState {
         };
         let subnets = LocalSubnet::list_in_snapshot(snapshot);
         membership.update_setting(|settings| &mut settings.local_subnets, subnets);
-        let this_node = source_state
+        let this_node_if_owner = source_state
             .nodes()
             .find(|(name, _)| self.is_this_node(name));
-        let internal_ip = this_node.and_then(|(_, node)| node.addresses.first().copied());
+        let internal_ip = this_node_if_owner.and_then(|(_, node)| node.addresses.first().copied());
         let current = membership.live_settings().gossip_address;
         let selected = options.select_address(internal_ip, snapshot, uplinks);
         // Peers are known to reach the address of the start, so return to it as soon as possible.
         let preferred = [
             options.local_address.or(internal_ip),
-            self.address_at_start,
+            self.gossip_address_at_start,
             Some(current.ip()),
         ];
         let mut candidates = preferred

@@ -33,8 +33,8 @@ pub struct ReplicaExporter {
     maps: MapSet,
     services: ServiceSnapshot,
     /// A frontend of each service with session affinity, by service index.
-    affinity_frontends: BTreeMap<u32, Frontend>,
-    /// Whether the services have changed since `affinity_frontends` was computed.
+    frontend_by_service_with_affinity: BTreeMap<u32, Frontend>,
+    /// Whether the services have changed since `frontend_by_service_with_affinity` was computed.
     affinity_frontends_are_stale: bool,
     /// The [`FlowVersion`] of each entry of the flow table at the last scan, or 0 if the entry is not
     /// exported. Session affinities are numbered from the end of this vector. Its length is therefore
@@ -124,7 +124,7 @@ impl Datapath {
             current_maps: self.current_maps.clone(),
             maps: self.maps.clone(),
             services: self.snapshot_services(),
-            affinity_frontends: BTreeMap::new(),
+            frontend_by_service_with_affinity: BTreeMap::new(),
             affinity_frontends_are_stale: true,
             // The pages stay unallocated until flows use them.
             flow_versions: vec![0; capacity],
@@ -230,9 +230,10 @@ impl ReplicaExporter {
 
     fn scan_affinities(&mut self) -> Result<Vec<u32>> {
         if std::mem::take(&mut self.affinity_frontends_are_stale) {
-            self.affinity_frontends = find_affinity_frontends(&self.services);
+            self.frontend_by_service_with_affinity =
+                find_frontend_per_service_with_affinity(&self.services);
         }
-        let frontends = &self.affinity_frontends;
+        let frontends = &self.frontend_by_service_with_affinity;
         let mut current = HashMap::new();
         if !frontends.is_empty() {
             // The iteration starts again whenever its current key is evicted.
@@ -268,7 +269,7 @@ impl ReplicaExporter {
 
     /// Returns the indices of all flow entries and session affinities that the last scan found for
     /// replication to other nodes. [`Self::read_replica`] takes such an index.
-    pub fn list_exported_indices(&self) -> impl Iterator<Item = u32> {
+    pub fn list_exported_entry_indices(&self) -> impl Iterator<Item = u32> {
         let chunks = (0..)
             .step_by(u64::BITS as usize)
             .zip(&self.exported_flow_bitmap);
@@ -326,7 +327,9 @@ impl ReplicaExporter {
     fn read_affinity(&self, position: usize) -> Option<AffinityReplica> {
         let (client, affinity) = (*self.affinities.get(position)?)?;
         let backend = self.find_backend(affinity.backend())?;
-        let key = self.affinity_frontends.get(&client.service_index)?;
+        let key = self
+            .frontend_by_service_with_affinity
+            .get(&client.service_index)?;
         Some(AffinityReplica {
             frontend: Frontend::new(key.addr, key.port, key.protocol),
             client: client.addr,
@@ -359,7 +362,7 @@ impl ReplicaExporter {
 /// Returns one frontend of each service with session affinity, by service index. Only frontends whose
 /// address may move to another node are chosen: those on announced VIPs, and those on host addresses,
 /// which may be floating addresses. Node ports on host addresses are not chosen.
-fn find_affinity_frontends(services: &ServiceSnapshot) -> BTreeMap<u32, Frontend> {
+fn find_frontend_per_service_with_affinity(services: &ServiceSnapshot) -> BTreeMap<u32, Frontend> {
     let frontends = services.frontends.iter();
     let with_affinity = frontends.filter(|(frontend, value)| {
         let table = services.slot_tables.get(&value.service_index());

@@ -52,8 +52,8 @@ pub struct ReplicaImporter {
     /// The handles to the BPF maps as of the last import. A resize may have replaced the maps since.
     maps: MapSet,
     /// The number of entries that the flow table can grow to.
-    largest_flow_entry_count: u32,
-    replicas_to_import_on_failover: Arc<AtomicUsize>,
+    max_flow_table_capacity: u32,
+    expected_failover_replica_count: Arc<AtomicUsize>,
     slot_update_counter: Arc<AtomicU64>,
     flow_hash_seed: u64,
     services: ServiceSnapshot,
@@ -61,7 +61,7 @@ pub struct ReplicaImporter {
     /// replaced by any replica of that flow.
     former_node_addresses: BTreeSet<Addr>,
     nodes_dropping_datagrams: NodesDroppingDatagrams,
-    has_warned_of_conntrack: bool,
+    has_logged_conntrack_insert_failure: bool,
 }
 
 impl Datapath {
@@ -71,14 +71,16 @@ impl Datapath {
         ReplicaImporter {
             current_maps: self.current_maps.clone(),
             maps: self.maps.clone(),
-            largest_flow_entry_count: self.max_flow_table_capacity(),
-            replicas_to_import_on_failover: Arc::clone(&self.resize.replicas_to_import_on_failover),
+            max_flow_table_capacity: self.max_flow_table_capacity(),
+            expected_failover_replica_count: Arc::clone(
+                &self.map_resize_state.failover_import_entry_count,
+            ),
             slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
             flow_hash_seed: self.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
             nodes_dropping_datagrams: NodesDroppingDatagrams::default(),
-            has_warned_of_conntrack: false,
+            has_logged_conntrack_insert_failure: false,
         }
     }
 }
@@ -105,13 +107,13 @@ impl ReplicaImporter {
 
     /// Returns the number of flows and session affinities that the maps can grow to hold.
     pub fn capacity(&self) -> usize {
-        self.largest_flow_entry_count as usize + lb_common::config::MAX_AFFINITY_CLIENTS
+        self.max_flow_table_capacity as usize + lb_common::config::MAX_AFFINITY_CLIENTS
     }
 
     /// Records how many flow entries and session affinities of other nodes this node would import in a
     /// failover, so that the maps grow before one happens.
     pub fn reserve_room_for_replicas(&self, count: usize) {
-        self.replicas_to_import_on_failover
+        self.expected_failover_replica_count
             .store(count, Ordering::Relaxed);
     }
 
@@ -131,7 +133,7 @@ impl ReplicaImporter {
             Replica::Flow(flow) => {
                 let new = self.build_flow(flow, origin, now);
                 if let Some(new) = &new {
-                    self.create_conntrack_entry_if_local(new, now);
+                    self.create_conntrack_entry_if_backend_is_local(new, now);
                 }
                 Ok(new.is_some_and(|new| self.insert_flow(&new, flow, now)))
             }
@@ -142,7 +144,7 @@ impl ReplicaImporter {
     /// Creates a conntrack entry for an open flow to a local backend, because its packets will pass
     /// this node's network stack. This is also needed if the flow was on this node before, because the
     /// TCP windows that conntrack recorded then are out of date.
-    fn create_conntrack_entry_if_local(&mut self, new: &NewFlow, now: u32) {
+    fn create_conntrack_entry_if_backend_is_local(&mut self, new: &NewFlow, now: u32) {
         let Flow { backend, state, .. } = new.flow;
         let passes_stack = self
             .services
@@ -156,7 +158,7 @@ impl ReplicaImporter {
         }
         let timeout = TICK * flow::ticks_left(new.flow.expires_at_tick, now);
         if let Err(error) = net::insert_conntrack_entry(&new.tuple_after_nat, timeout)
-            && !std::mem::replace(&mut self.has_warned_of_conntrack, true)
+            && !std::mem::replace(&mut self.has_logged_conntrack_insert_failure, true)
         {
             tracing::warn!(
                 "conntrack refuses a connection of another node: {error}; such connections may stall \
@@ -216,7 +218,7 @@ impl ReplicaImporter {
             let backend = with_mode(ForwardingMode::Local)?;
             let port = backend.target_port_for(tuple.dst_port);
             let keeps_source = !replica.state.contains(FlowState::NAT);
-            (backend.is_plain_server() && keeps_source).then(|| NewFlow {
+            (backend.is_external_server_without_snat() && keeps_source).then(|| NewFlow {
                 tuple_after_nat: Tuple::new(
                     tuple.src,
                     tuple.src_port,
@@ -307,7 +309,7 @@ impl ReplicaImporter {
             node.is_some_and(|node| self.former_node_addresses.contains(&node))
         };
         for _ in 0..INSERT_ATTEMPTS {
-            let same_reply = reply.and_then(|reply| tables.get_by_reply(&reply));
+            let same_reply = reply.and_then(|reply| tables.get_by_reply_tuple(&reply));
             let same_reply = same_reply.filter(|stored| stored.tuple != new.tuple);
             let existing = [tables.get(&new.tuple), same_reply];
             let mut existing = existing.iter().flatten();
@@ -343,7 +345,7 @@ impl ReplicaImporter {
             return;
         }
         self.maps.slots.update(index, |word| match Slot(word) {
-            slot if slot.is_stateless() => slot.with_old_backend_flows().0,
+            slot if slot.is_stateless() => slot.with_old_backend_flows_flag().0,
             slot => slot.0,
         });
         // Invalidate any sweep in progress, so that it does not report the slot as drained.
@@ -363,7 +365,7 @@ impl ReplicaImporter {
             backend.is_some_and(|backend| {
                 backend.exists_with_id(id)
                     && backend.mode() == ForwardingMode::Local
-                    && !backend.is_plain_server()
+                    && !backend.is_external_server_without_snat()
             })
         };
         let existing = self.maps.affinity.map.get(&client, 0).ok();
@@ -387,12 +389,12 @@ impl ReplicaImporter {
     fn find_affinity_backend(&self, replica: &AffinityReplica) -> Option<(u32, BackendId)> {
         let mut key = replica.frontend;
         if replica.backend.1 == Port::default() {
-            key.set_range_start(key.port.get());
+            key.set_port_range_start(key.port.get());
         }
         let service_index = self.services.frontends.get(&key)?.service_index();
         let table = self.services.slot_tables.get(&service_index)?;
         let backends = self.find_backends(replica.backend, replica.frontend.protocol);
-        let usable = backends.filter(|backend| backend.accepts_affinity_clients());
+        let usable = backends.filter(|backend| backend.accepts_clients_with_session_affinity());
         let ids: Vec<BackendId> = usable.map(|backend| backend.id).collect();
         if ids.is_empty() || !table.has_affinity() {
             return None;

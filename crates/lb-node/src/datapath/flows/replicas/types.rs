@@ -124,10 +124,10 @@ impl Datapath {
     /// Returns the frontends and backends that are in the maps now.
     pub fn snapshot_services(&self) -> ServiceSnapshot {
         ServiceSnapshot {
-            addresses: self.mirrors.addresses.entries.clone(),
-            frontends: self.mirrors.frontends.entries.clone(),
-            node_ports: self.mirrors.node_ports.entries.clone(),
-            port_ranges: self.mirrors.port_ranges.entries.clone(),
+            addresses: self.mirrored_maps.addresses.entries.clone(),
+            frontends: self.mirrored_maps.frontends.entries.clone(),
+            node_ports: self.mirrored_maps.node_ports.entries.clone(),
+            port_ranges: self.mirrored_maps.port_ranges.entries.clone(),
             slot_tables: self.cached_map_state.lookup_table_by_index.clone(),
             backends: self.cached_map_state.backends.clone(),
             backends_kept_for_affinities: (self.last_applied_map_contents())

@@ -48,7 +48,7 @@ impl FlowTableCopy {
 
     /// Copies the changed flows like [`Self::copy_all_changes`], but skips those whose only change is a
     /// restarted idle timeout. Every active flow has such a change about once a second.
-    pub(crate) fn copy_changes_except_refreshes(&mut self, now: u32) -> usize {
+    pub(crate) fn copy_changes_except_timeout_refreshes(&mut self, now: u32) -> usize {
         self.copy_changed_flows(now, |copied, current| {
             let (copied_flow, flow) = (Flow::from_entry(copied), Flow::from_entry(current));
             let expires_at_tick = copied_flow.expires_at_tick;
@@ -156,7 +156,7 @@ impl FlowTableCopy {
     /// A reverse NAT entry is stale if the original in the old tables has been removed. A copy pass
     /// misses such a removal, because it compares only the flow entries, which stay unchanged.
     fn remove_stale_reply_entry(&self, stored: &StoredFlow) -> Option<()> {
-        let holder = self.target.get_by_reply(&stored.reply_tuple?)?;
+        let holder = self.target.get_by_reply_tuple(&stored.reply_tuple?)?;
         let original = self.source.get(&holder.tuple)?;
         let index = holder.flow_table_index;
         let [_, reply_index] = self.target.read_service_and_reply_index(index);

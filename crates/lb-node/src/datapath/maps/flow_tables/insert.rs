@@ -20,7 +20,7 @@ pub(crate) struct NewFlow {
 
 impl FlowTables {
     /// Looks up a flow by the tuple of its backend's replies.
-    pub(crate) fn get_by_reply(&self, reply: &Tuple) -> Option<StoredFlow> {
+    pub(crate) fn get_by_reply_tuple(&self, reply: &Tuple) -> Option<StoredFlow> {
         let key = self.replies.hash_tuple(reply, self.hash_secret.get(0));
         let entries = self.replies.indices_with_fingerprint(key);
         let mut flows =
@@ -94,7 +94,7 @@ impl FlowTables {
             replies.words.set(offset, word);
         }
         let entry = PackedTableEntry([
-            key.fingerprint | u64::from(flow::tick_forcing_timeout_refresh(now)),
+            key.fingerprint | u64::from(flow::overdue_timeout_refresh_tick(now)),
             ReverseNatData::pack_flow_index_and_fingerprint(flow_index, &flow_key),
         ]);
         replies.write_and_unlock_entry(index, entry);

@@ -14,7 +14,7 @@ use std::{
 use lb_common::{
     Addr, BackendId, Flow, FlowBucket, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Port,
     Protocol, ReplyBucket, ReverseNatData, Tuple, flow,
-    flow_table::{BucketLayout, HashedTuple, WAYS, occupied_flow_entries},
+    flow_table::{BucketLayout, HashedTuple, WAYS, occupied_flow_entry_bitmask},
     path_probe,
 };
 
@@ -274,7 +274,7 @@ impl FlowTables {
     /// Returns a bitmask of the occupied entries among the 64 that start at index `first`.
     pub(crate) fn read_occupancy_bitmask_from(&self, first: u32) -> u64 {
         let [offset, _] = BucketTable::<FlowBucket>::word_offsets(first);
-        occupied_flow_entries(self.flows.words.words_from(offset))
+        occupied_flow_entry_bitmask(self.flows.words.words_from(offset))
     }
 
     /// Reads the two words of the flow table's entry at `index`, without the tuples.

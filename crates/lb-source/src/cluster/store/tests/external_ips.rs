@@ -28,7 +28,7 @@ fn the_service_that_has_an_external_ip_keeps_it_through_updates_and_relists() {
         assert_eq!(served_at(store, cache, A), ["default/m:80"], "{name}");
     }
     for pod in ["10.244.1.2", "10.244.1.3"] {
-        store.slices.apply_event(slice_event("a", pod));
+        store.endpoint_slices.apply_event(slice_event("a", pod));
         assert_eq!(served_at(store, cache, A), ["default/m:80"], "{pod}");
     }
     for (names, winner) in [(&["a", "m"][..], "default/m:80"), (&["a"], "default/a:80")] {
