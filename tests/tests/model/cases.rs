@@ -205,4 +205,12 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
            02000000016502000002000108004500002800004000400624720af401070a600001
            c350005000000000000000005010000000000000",
     ),
+    (
+        "the node's connection from a loopback address to a local pod gets another source",
+        "services
+           round-robin tcp 192.168.56.11:80 cluster=10.96.0.1:8080 > 10.244.1.4:3000
+         from-pod naru-peer
+           02000000016502000002008e08004500002800004000400639657f070001f74e0015c35000
+           5000000000000000005002b98300000000",
+    ),
 ];

@@ -6,7 +6,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use lb_common::{ForwardingMode, TrafficCounters};
+use lb_common::{BackendId, ForwardingMode, TrafficCounters};
 use lb_node::compile::image::MapImage;
 
 use super::{
@@ -365,7 +365,8 @@ impl ModelState {
     }
 
     /// Applies `add` to the counters of a service and of a backend, skipping either if it no longer
-    /// exists.
+    /// exists. Counters belong to an index, so a late reply of a removed backend counts for the backend
+    /// that has its index by then.
     pub(super) fn update_stats(
         &mut self,
         service: u32,
@@ -373,7 +374,11 @@ impl ModelState {
         add: impl Fn(&mut TrafficCounters),
     ) {
         self.service_stats.get_mut(&service).map(&add);
-        self.backend_stats.get_mut(&backend).map(&add);
+        let index = BackendId(backend).index();
+        let mut counters = self.backend_stats.iter_mut();
+        if let Some((_, stats)) = counters.find(|(id, _)| BackendId(**id).index() == index) {
+            add(stats);
+        }
     }
 
     /// Returns the tuple with which a client's packet reaches the flow's backend, after any DNAT

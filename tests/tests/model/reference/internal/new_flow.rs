@@ -188,7 +188,11 @@ impl ModelState {
         if node::is_host_address(after_dnat.dst) {
             self.record_coverage("internal: from the node to its own server");
             Source::Remapped(after_dnat.dst)
-        } else if matches!(route, Err(RouteError::NoRoute)) {
+        } else if matches!(route, Err(RouteError::NoRoute))
+            // A pod cannot reply to a loopback address. The test node has no uplink address to use
+            // in its place.
+            || node::is_local_pod(after_dnat.dst) && after_dnat.src.is_loopback()
+        {
             self.record_coverage("internal: from the node through the hairpin source");
             Source::Remapped(node::hairpin_source(is_ipv6))
         } else if node::is_local_pod(after_dnat.dst) {
