@@ -198,16 +198,12 @@ fn find_successors(cluster: &Cluster) -> Result<BTreeSet<String>> {
         .agents()
         .next()
         .context("the cluster has no agent")?;
-    let find_election_runner_up = |service: &ServiceSpec| {
+    let find_successor = |service: &ServiceSpec| {
         let election = agent.run_cli_json(&["owner", &service.address.to_string()])?;
         let successor = election["order"][1]["node"].as_str().map(str::to_owned);
         successor.with_context(|| format!("{} has no successor", service.address))
     };
-    cluster
-        .services()
-        .iter()
-        .map(find_election_runner_up)
-        .collect()
+    cluster.services().iter().map(find_successor).collect()
 }
 
 /// Reads the bytes that a node's uplink has sent, and the CPU time of all threads of its agent.

@@ -55,14 +55,14 @@ pub(super) fn simulate_group(
         let members = start_members(node_count, owner_count, state_dir.path())?;
         let members = Rc::new(RefCell::new(members));
         spawn_local(acknowledge_views(Rc::clone(&members)));
-        let has_all_map_entries = |view: &MembershipView| {
+        let is_complete = |view: &MembershipView| {
             let ready = view.members.values();
             ready
                 .filter(|member| !member.state.vip_election_state.starting)
                 .count()
                 == node_count
         };
-        wait_for_all_views(&members, Duration::from_secs(1), has_all_map_entries).await?;
+        wait_for_all_views(&members, Duration::from_secs(1), is_complete).await?;
         sleep(super::SETTLE_TIME).await;
 
         let read_traffic = || {

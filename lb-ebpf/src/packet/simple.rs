@@ -101,9 +101,9 @@ pub fn parse_ip_header(ctx: Context<'_>) -> Option<FastPathIpHeader> {
     };
     let is_tcp_or_udp =
         network.protocol == Protocol::Tcp as u8 || network.protocol == Protocol::Udp as u8;
-    let has_all_map_entries = view.len() >= network.ip_packet_end_offset
+    let is_complete = view.len() >= network.ip_packet_end_offset
         || ctx.frame_len() >= network.ip_packet_end_offset;
-    (is_tcp_or_udp && has_all_map_entries && network.l4_offset <= network.ip_packet_end_offset)
+    (is_tcp_or_udp && is_complete && network.l4_offset <= network.ip_packet_end_offset)
         .then_some(network)
 }
 

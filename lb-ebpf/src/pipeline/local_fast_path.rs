@@ -66,21 +66,20 @@ pub enum EgressFastPathOutcome {
 #[inline(always)]
 pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
     let network = parse_ip_header(frame.context())?;
-    let may_be_reply_from_service =
-        !is_absent_from_address_bloom_filter(Hook::TcEgress, &network.src);
+    let may_be_reply = !is_absent_from_address_bloom_filter(Hook::TcEgress, &network.src);
     // The XDP address filter contains every address that Naru uses.
     let may_need_tracking = !frame
         .context()
         .has_tc_index_flag(TcIndexFlag::SkipHostTracking)
         && !is_absent_from_address_bloom_filter(Hook::Xdp, &network.src);
-    if !may_be_reply_from_service && !may_need_tracking {
+    if !may_be_reply && !may_need_tracking {
         return Some(count_non_service_packet(
             network.ip_packet_end_offset,
             EgressFastPathOutcome::Pass,
         ));
     }
     let packet = parse_l4_header(frame.context().view, &network)?;
-    if may_be_reply_from_service {
+    if may_be_reply {
         if packet.changes_tcp_state() {
             offload::clear_bypass_entry_on_syn(&packet);
         }
@@ -102,7 +101,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
             EgressFastPathOutcome::Pass,
         ));
     }
-    if may_be_reply_from_service {
+    if may_be_reply {
         return None;
     }
     packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);

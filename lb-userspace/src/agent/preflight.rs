@@ -137,8 +137,8 @@ fn build_gossip_options(
     };
     let keys = gossip.load_keys()?;
     let loaded = first_outcome.as_ref().ok();
-    let this_node_if_owner = loaded.and_then(|loaded| loaded.desired.nodes.get(&options.node_name));
-    let internal_ip = this_node_if_owner.and_then(|node| node.addresses.first().copied());
+    let this_node = loaded.and_then(|loaded| loaded.desired.nodes.get(&options.node_name));
+    let internal_ip = this_node.and_then(|node| node.addresses.first().copied());
     let gossip = membership::Options {
         node_name: options.node_name.clone(),
         gossip_address: gossip

@@ -110,19 +110,19 @@ impl StateWriter {
             if let Some(cause) = error.as_ref().filter(|_| error != progress.error) {
                 tracing::warn!("{}", describe_failure(cause));
             }
-            let has_member_failed = error.is_some();
+            let has_failed = error.is_some();
             progress.error = error;
-            if has_member_failed {
+            if has_failed {
                 progress.pending.get_or_insert(state);
             }
-            progress.outdated_since = match (&progress.pending, has_member_failed) {
+            progress.outdated_since = match (&progress.pending, has_failed) {
                 (None, _) => None,
                 (Some(_), false) => Some(Instant::now()),
                 (Some(_), true) => progress.outdated_since,
             };
             drop(progress);
             self.0.progress_changed.notify_all();
-            if has_member_failed {
+            if has_failed {
                 thread::sleep(RETRY_INTERVAL);
             }
         }

@@ -173,16 +173,16 @@ impl ServiceStatusHistory {
             self.consecutive_reverted_writes = 0;
             return true;
         }
-        let is_new_claimant = !std::mem::replace(&mut last.reverted, true);
+        let is_new = !std::mem::replace(&mut last.reverted, true);
         self.consecutive_reverted_writes = self
             .consecutive_reverted_writes
-            .saturating_add(is_new_claimant.into());
+            .saturating_add(is_new.into());
         let Some(doublings) = self.consecutive_reverted_writes.checked_sub(2) else {
             return true;
         };
         let pause = INITIAL_WRITE_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings));
         let pause = pause.min(MAX_WRITE_BACKOFF);
-        if is_new_claimant {
+        if is_new {
             let note = format!(
                 "another controller keeps changing the addresses of Service {name}; leaving its \
                  status alone for {pause:?}; on k3s, turn ServiceLB off with `--disable servicelb` \

@@ -45,7 +45,7 @@ impl GossipLoop {
         let mut readiness = AnnounceReadiness::new(self.options.rejoin_hold_down, Instant::now());
         let mut protocol = self.start_protocol(identity).await?;
         // `None` if the local state must be published again.
-        let mut published_election_overrides = None;
+        let mut published_overrides = None;
         let mut stop_at = None;
         let mut next_rebind_at = Instant::now();
         loop {
@@ -56,7 +56,7 @@ impl GossipLoop {
             }
             let overrides = readiness.compute_election_overrides(now);
             let has_new_state = self.local_state.has_changed().unwrap_or(false);
-            if published_election_overrides.replace(overrides) != Some(overrides) || has_new_state {
+            if published_overrides.replace(overrides) != Some(overrides) || has_new_state {
                 protocol
                     .publish_local_state(&self.read_local_state(overrides))
                     .await;
@@ -80,7 +80,7 @@ impl GossipLoop {
                 result = protocol.wait_for_activity() => result?,
                 () = sleep_until(deadline) => {}
                 Ok(()) = self.agent_heartbeat_and_requests.changed() => {}
-                Ok(()) = self.local_state.changed() => published_election_overrides = None,
+                Ok(()) = self.local_state.changed() => published_overrides = None,
                 Some(message) = self.messages_to_peers.recv() => protocol.send_peer_message(message),
                 Ok(()) = self.settings.changed() => {
                     protocol.apply_settings(self.settings.borrow().clone(), Instant::now());
@@ -93,7 +93,7 @@ impl GossipLoop {
                     Ok(restarted) => {
                         protocol = restarted;
                         readiness.restart_peer_discovery(Instant::now());
-                        published_election_overrides = None;
+                        published_overrides = None;
                     }
                     Err(error) => {
                         tracing::error!("{error}; trying again");

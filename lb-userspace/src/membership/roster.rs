@@ -349,21 +349,19 @@ impl Roster {
         for (name, (address, state)) in absent {
             let status = detector.peer_status(address);
             let is_absent = matches!(status, PeerStatus::Silent | PeerStatus::Down(_));
-            let has_member_failed = match state {
+            let has_failed = match state {
                 Some(state) if is_absent => !state.vip_election_state.leaving,
                 _ => previous.failed_members.contains(name),
             };
             let down_since = match status {
-                PeerStatus::Down(since)
-                    if has_member_failed || is_kernel_probe_reliable(address) =>
-                {
+                PeerStatus::Down(since) if has_failed || is_kernel_probe_reliable(address) => {
                     Some(since.into_std())
                 }
                 _ => None,
             };
             let state = state.or_else(|| previous.absent_member_states.get(name));
             view.failed_members
-                .extend(has_member_failed.then(|| name.to_owned()));
+                .extend(has_failed.then(|| name.to_owned()));
             view.down_since_by_node
                 .extend(down_since.map(|since| (name.to_owned(), since)));
             view.absent_member_states

@@ -83,10 +83,10 @@ pub(super) fn detect_conflict(ip: IpAddr, record: &mut AddressRecord) -> Option<
         .as_ref()
         .filter(|responder| !responder.is_announced_by_both && !record.is_held_by_restarting_node);
     let mac = responder.map(|responder| responder.mac);
-    let is_new_claimant = std::mem::replace(&mut record.reported_conflict_mac, mac) != mac;
+    let is_new = std::mem::replace(&mut record.reported_conflict_mac, mac) != mac;
     Some(
         responder
-            .filter(|_| is_new_claimant)?
+            .filter(|_| is_new)?
             .describe_conflict(ip, record.announcing_interfaces().is_some()),
     )
 }

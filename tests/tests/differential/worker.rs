@@ -209,12 +209,12 @@ async fn sample_target(target: Target, count: usize, keep_as: Option<usize>) -> 
             Ok(answer)
         });
         let result = result.await;
-        let has_member_failed = result.is_err();
+        let has_failed = result.is_err();
         outcomes.push(Outcome {
             previous_endpoint: None,
             result,
         });
-        if has_member_failed {
+        if has_failed {
             break;
         }
     }

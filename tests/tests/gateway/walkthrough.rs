@@ -28,9 +28,9 @@ fn documented_gateway_api_examples_keep_working_across_crd_upgrades_and_restarts
             .unwrap();
     }
     restart_agents_and_controller(kube);
-    let first_ip_of_group = deploy_and_expose(kube, "plain", "--image=nginx", "--port=80");
+    let first_ip = deploy_and_expose(kube, "plain", "--image=nginx", "--port=80");
     wait_until("a Service answers", || {
-        is_reachable(kube, &format!("http://{first_ip_of_group}/"))
+        is_reachable(kube, &format!("http://{first_ip}/"))
     });
 
     install_gateway_crds(kube, "NARU_GATEWAY_OLD_CRDS");
@@ -84,13 +84,13 @@ fn documented_gateway_api_examples_keep_working_across_crd_upgrades_and_restarts
     restart_agents_and_controller(kube);
     assert_eq!(
         deploy_and_expose(kube, "later", "--image=nginx", "--port=80"),
-        first_ip_of_group
+        first_ip
     );
     assert_eq!(versions(), before);
     assert_no_request_failed("gateway", requests);
     assert_canary_split(kube, 5);
 
-    assert_gateway_can_request_address(kube, &first_ip_of_group);
+    assert_gateway_can_request_address(kube, &first_ip);
     assert_gateway_works_without_replacing_kube_proxy(kube);
 }
 

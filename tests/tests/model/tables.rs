@@ -122,14 +122,14 @@ pub(crate) fn to_model_flow(entry: &StoredFlow) -> Flow {
 }
 
 pub(crate) fn to_model_state(state: FlowState) -> ConnectionState {
-    let has_tc_index_flag = |flag: FlowState| state.0 & flag.0 != 0;
+    let has_flag = |flag: FlowState| state.0 & flag.0 != 0;
     ConnectionState {
-        replied: has_tc_index_flag(FlowState::REPLIED),
-        client_confirmed: has_tc_index_flag(FlowState::CONFIRMED),
-        client_fin: has_tc_index_flag(FlowState::CLIENT_FIN),
-        backend_fin: has_tc_index_flag(FlowState::BACKEND_FIN),
-        client_rst: has_tc_index_flag(FlowState::CLIENT_RST),
-        backend_rst: has_tc_index_flag(FlowState::BACKEND_RST),
-        inferred: has_tc_index_flag(FlowState::INFERRED),
+        replied: has_flag(FlowState::REPLIED),
+        client_confirmed: has_flag(FlowState::CONFIRMED),
+        client_fin: has_flag(FlowState::CLIENT_FIN),
+        backend_fin: has_flag(FlowState::BACKEND_FIN),
+        client_rst: has_flag(FlowState::CLIENT_RST),
+        backend_rst: has_flag(FlowState::BACKEND_RST),
+        inferred: has_flag(FlowState::INFERRED),
     }
 }

@@ -209,11 +209,11 @@ impl Cluster {
     ) -> Result<(T, Instant)> {
         let url = format!("http://{}:{node_port}/", self.node_address);
         let client = self.testbed.lab.netns(CLIENT);
-        let has_member_failed = AtomicBool::new(false);
-        let wait = || wait_for_answer(&url, &pod.pod, &has_member_failed);
+        let has_failed = AtomicBool::new(false);
+        let wait = || wait_for_answer(&url, &pod.pod, &has_failed);
         thread::scope(|scope| {
             let asking = scope.spawn(|| client.run_inside(wait));
-            let result = action().inspect_err(|_| has_member_failed.store(true, Relaxed))?;
+            let result = action().inspect_err(|_| has_failed.store(true, Relaxed))?;
             let answer = asking
                 .join()
                 .map_err(|_| anyhow!("the client has failed"))?;

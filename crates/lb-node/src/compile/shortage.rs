@@ -51,11 +51,11 @@ pub(super) fn remove_local_endpoints_over_map_capacity(
             if endpoint.forwarding_mode() != ForwardingMode::Local || kept.contains(&key) {
                 return true;
             }
-            let is_new_claimant = !live_state.local_backends.contains_key(&key);
-            if kept.len() == MAX_LOCAL_BACKENDS || is_new_claimant && free == 0 {
+            let is_new = !live_state.local_backends.contains_key(&key);
+            if kept.len() == MAX_LOCAL_BACKENDS || is_new && free == 0 {
                 return false;
             }
-            free -= usize::from(is_new_claimant);
+            free -= usize::from(is_new);
             kept.insert(key)
         });
         if variant.endpoints.len() < count_before {

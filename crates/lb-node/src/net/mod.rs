@@ -236,11 +236,11 @@ impl NetlinkClient {
             TcAttribute::Kind(kind) if kind == "ingress" => Some(TcFilterQdisc::Ingress),
             _ => None,
         };
-        let activity_by_interface = qdiscs.into_iter().filter_map(|qdisc| {
+        let by_interface = qdiscs.into_iter().filter_map(|qdisc| {
             let kind = qdisc.attributes.iter().find_map(parse_kind)?;
             Some((qdisc.header.index as u32, kind))
         });
-        Ok(activity_by_interface.collect())
+        Ok(by_interface.collect())
     }
 
     /// Returns the source prefixes that policy routing rules match on.

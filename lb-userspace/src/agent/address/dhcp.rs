@@ -206,11 +206,11 @@ impl DhcpLeases {
         }
         let now = Instant::now();
         self.end_expired_leases(now);
-        let free_slot_count = MAX_CONCURRENT_EXCHANGES.saturating_sub(self.running_exchanges.len());
+        let free_slots = MAX_CONCURRENT_EXCHANGES.saturating_sub(self.running_exchanges.len());
         for client in self
             .list_clients_due_for_exchange(now)
             .into_iter()
-            .take(free_slot_count)
+            .take(free_slots)
         {
             let lease = self.leases_renewed_by_this_node.get_mut(&client);
             let Some((lease, request)) = lease.zip(needed_clients.get(&client)) else {

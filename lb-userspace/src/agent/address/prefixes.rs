@@ -82,9 +82,8 @@ impl PrefixHoldDown {
         for (interface, prefixes) in current {
             let held = previous.remove(interface).and_then(|(held, lost_at)| {
                 let lost_at = lost_at.unwrap_or(now);
-                let is_held_by_this_host =
-                    rank(prefixes) < rank(&held) && now < lost_at + PREFIX_HOLD_TIME;
-                is_held_by_this_host.then_some((held, Some(lost_at)))
+                let is_held = rank(prefixes) < rank(&held) && now < lost_at + PREFIX_HOLD_TIME;
+                is_held.then_some((held, Some(lost_at)))
             });
             let latest = held.unwrap_or_else(|| (prefixes.clone(), None));
             prefixes.clone_from(&latest.0);

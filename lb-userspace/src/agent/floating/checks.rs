@@ -148,11 +148,11 @@ impl FloatingAddressHealthChecks {
             Ok(()) => check.record_outcome(Ok(())),
             Err(CheckError::Backend(error)) => check.record_outcome(Err(error)),
             Err(CheckError::Host(cause)) => {
-                let is_new_claimant = check.failure_to_run_check.replace(cause.clone()).is_none();
-                if is_new_claimant {
+                let is_new = check.failure_to_run_check.replace(cause.clone()).is_none();
+                if is_new {
                     tracing::warn!("{} cannot run on this host: {cause}", check.label);
                 }
-                is_new_claimant
+                is_new
             }
         }
     }

@@ -161,12 +161,11 @@ impl ForwardingPeers {
         let mut tunnels = BTreeMap::new();
         let mut without_bgp_dsr = BTreeSet::new();
         let nodes = desired_with_network_facts.map(|desired| &desired.nodes);
-        let this_node_if_owner = nodes
+        let this_node = nodes
             .into_iter()
             .flatten()
             .filter(|(name, _)| gossip.is_this_node(name));
-        let node_addresses =
-            this_node_if_owner.flat_map(|(_, node)| node.addresses.iter().copied());
+        let node_addresses = this_node.flat_map(|(_, node)| node.addresses.iter().copied());
         let local_addresses: Vec<IpAddr> = node_addresses
             .filter(|address| host_addresses.contains(address))
             .chain(gossip.find_local_address().map(|(address, _)| address))

@@ -122,7 +122,7 @@ impl AgentState {
         gained: &mut BTreeSet<IpAddr>,
     ) {
         for ip in self.bgp.record_newly_advertised_vips(bgp_vips) {
-            let peer_open_if_established = self
+            let established_peer = self
                 .gossip
                 .peers_neither_starting_nor_leaving()
                 .filter(|name| self.gossip.peer_supports(name, ForwardingFeature::BgpDsr))
@@ -131,11 +131,9 @@ impl AgentState {
                         .peer_address_for_forwarding(name, ip)
                         .is_some()
                 });
-            if let Some(peer_open_if_established) =
-                peer_open_if_established.filter(|_| gained.insert(ip))
-            {
+            if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
                 self.ownership
-                    .set_previous_owner(ip, peer_open_if_established.clone());
+                    .set_previous_owner(ip, established_peer.clone());
             }
         }
     }

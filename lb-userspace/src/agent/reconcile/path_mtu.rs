@@ -41,8 +41,8 @@ impl AgentState {
             address.filter(|_| is_reachable).map(Addr::from)
         };
         let nodes = group.list_nodes_with_serving_endpoint();
-        let this_node_if_owner = self.options.node_name.as_str();
-        let mut later_nodes = nodes.clone().filter(|node| *node > this_node_if_owner);
+        let this_node = self.options.node_name.as_str();
+        let mut later_nodes = nodes.clone().filter(|node| *node > this_node);
         PacketTooBigRelayTargets {
             target_for_errors_from_routers: nodes
                 .clone()

@@ -321,7 +321,7 @@ impl Worker {
             if !stream.is_in_sync() || !owners.values().flatten().any(|owner| owner == peer) {
                 continue;
             }
-            let is_address_handed_over = |flow: &FlowReplica| {
+            let is_handed_over = |flow: &FlowReplica| {
                 owners
                     .get(&flow.tuple.dst)
                     .is_some_and(|owner| owner.as_ref() == Some(peer))
@@ -332,7 +332,7 @@ impl Worker {
                     && u64::from(flow.idle_ticks) >= RESET_HOLD_PERIOD.as_secs()
             };
             for index in stream.sent_indices() {
-                self.exporter.remove_flow_if(index, is_address_handed_over);
+                self.exporter.remove_flow_if(index, is_handed_over);
             }
         }
     }

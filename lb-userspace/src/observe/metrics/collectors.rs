@@ -252,7 +252,7 @@ impl Collector for AgentMetrics {
             flow_table::encode_usage_metrics(encoder, table)?;
         }
 
-        let check_results_by_service = services.iter().map(|service| {
+        let by_service = services.iter().map(|service| {
             let frontend = service.frontend_for_display().cloned();
             let frontend = frontend.or_else(|| service.node_port.map(|port| format!("*:{port}")));
             let labels = vec![
@@ -261,11 +261,7 @@ impl Collector for AgentMetrics {
             ];
             (labels, service.traffic)
         });
-        encode_traffic_metrics(
-            encoder,
-            "service",
-            &sum_traffic_by_labels(check_results_by_service),
-        )?;
+        encode_traffic_metrics(encoder, "service", &sum_traffic_by_labels(by_service))?;
         let usable = services
             .iter()
             .map(|service| (service.name.clone(), service.ready_backends as u64));

@@ -25,13 +25,13 @@ pub(super) struct DeployEnv {
 impl DeployEnv {
     pub(super) fn new() -> Self {
         let lab = Lab::build(Topology::three_nodes_no_pods()).unwrap();
-        let target_for_errors_from_routers = lab.topology().nodes[0].clone();
+        let first_node = lab.topology().nodes[0].clone();
         let dir = lab.dir().join("controlplane");
-        let node = lab.netns(&target_for_errors_from_routers.name).clone();
+        let node = lab.netns(&first_node.name).clone();
         let plane = ControlPlane::start(
             &control_plane_dir(),
             node,
-            target_for_errors_from_routers.address,
+            first_node.address,
             IpFamilies::Ipv4,
             &dir,
         )

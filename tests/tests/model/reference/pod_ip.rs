@@ -54,9 +54,9 @@ impl ModelState {
         let mut flow = if let Some(flow) = existing {
             *flow
         } else {
-            let is_new_claimant =
+            let is_new =
                 !tcp || packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now);
-            if !is_new_claimant {
+            if !is_new {
                 return Ok(None);
             }
             if !self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now) {

@@ -127,12 +127,9 @@ impl KernelCache {
         label: &str,
         packages: &[String],
     ) -> Result<PathBuf> {
-        let resize_staging_dir = self.root.join("part");
-        let (debs, tree) = (
-            resize_staging_dir.join("debs"),
-            resize_staging_dir.join("tree"),
-        );
-        files::remove_dir_all(&resize_staging_dir)?;
+        let staging_dir = self.root.join("part");
+        let (debs, tree) = (staging_dir.join("debs"), staging_dir.join("tree"));
+        files::remove_dir_all(&staging_dir)?;
         files::create_dir_all(&debs)?;
         self.mirrors[arch as usize].download_packages(label, packages, &debs)?;
         for file in files::list_dir(&debs)? {

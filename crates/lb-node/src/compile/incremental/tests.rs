@@ -165,12 +165,12 @@ fn desired_with_nodes(services: &[Service]) -> DesiredState {
         addresses: [IpAddr::from([192, 168, 56, last])].into(),
         ..Node::default()
     };
-    let this_node_if_owner = Node {
+    let this_node = Node {
         labels: [(topology::ZONE_LABEL.to_owned(), "near".to_owned())].into(),
         ..node(101)
     };
     let nodes = [
-        ("here", this_node_if_owner),
+        ("here", this_node),
         ("met", node(102)),
         ("unmet", node(103)),
     ];

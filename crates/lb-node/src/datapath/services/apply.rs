@@ -434,10 +434,10 @@ impl Datapath {
         if before.frontends == image.frontends && before.port_ranges == image.port_ranges {
             return self.write_frontends_and_addresses(change, applied);
         }
-        let is_new_claimant = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
+        let is_new = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
         let adds_frontends = changed_entries(&before.frontends, &image.frontends)
             .iter()
-            .any(is_new_claimant)
+            .any(is_new)
             || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
         let takes_over_from_netfilter =
             adds_frontends && self.import_existing_host_connections(image);

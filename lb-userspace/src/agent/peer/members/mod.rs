@@ -173,10 +173,10 @@ impl GossipState {
         };
         let subnets = LocalSubnet::list_in_snapshot(snapshot);
         membership.update_setting(|settings| &mut settings.local_subnets, subnets);
-        let this_node_if_owner = source_state
+        let this_node = source_state
             .nodes()
             .find(|(name, _)| self.is_this_node(name));
-        let internal_ip = this_node_if_owner.and_then(|(_, node)| node.addresses.first().copied());
+        let internal_ip = this_node.and_then(|(_, node)| node.addresses.first().copied());
         let current = membership.live_settings().gossip_address;
         let selected = options.select_address(internal_ip, snapshot, uplinks);
         // Peers are known to reach the address of the start, so return to it as soon as possible.

@@ -164,14 +164,14 @@ impl ModelState {
             self.record_coverage("internal: a pod is its own backend");
             return Source::Remapped(frontend.ip());
         }
-        let is_retransmission_of_untranslated_segment = packet.is_initial_syn()
+        let is_retransmission = packet.is_initial_syn()
             && self.flows.get(&tuple).is_some_and(|flow| {
                 let backend = self.backends.get(&flow.backend_id);
                 now <= flow.expiry_tick
                     && !flow.state.is_closing()
                     && backend.is_some_and(|backend| backend.is_healthy)
             });
-        if is_retransmission_of_untranslated_segment && self.has_lost_reply_tuple(&tuple) {
+        if is_retransmission && self.has_lost_reply_tuple(&tuple) {
             self.record_coverage("internal: a SYN yields to a direct connection");
         } else if self.is_reply_tuple_in_use(&reply, &tuple, EvictPolicy::ExpiredOrReset, now) {
             self.record_coverage("internal: source port remapped, through a frontend");
