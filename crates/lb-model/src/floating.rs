@@ -64,36 +64,32 @@ impl FloatingAddressGroup {
         self.addresses.iter().map(|entry| entry.address.addr())
     }
 
-    /// Returns the configured priority of `this_node_if_owner`, the node that has read the configuration. An
+    /// Returns the configured priority of `this_node`, the node that has read the configuration. An
     /// exact match of its name takes precedence over a match with the domain added or removed.
-    pub fn priority_of(&self, this_node_if_owner: &str) -> u32 {
+    pub fn priority_of(&self, this_node: &str) -> u32 {
         match &self.priority {
             FloatingPriority::ThisNode(priority) => *priority,
             FloatingPriority::ByNode(priorities) => {
                 let listed = priorities.iter();
-                let matches =
-                    listed.filter(|(name, _)| is_same_host_name(name, this_node_if_owner));
-                let best = matches.min_by_key(|(name, _)| *name != this_node_if_owner);
+                let matches = listed.filter(|(name, _)| is_same_host_name(name, this_node));
+                let best = matches.min_by_key(|(name, _)| *name != this_node);
                 best.map_or(0, |(_, priority)| *priority)
             }
         }
     }
 
-    /// Finds a node name in the priorities that may be a misspelling of `this_node_if_owner`. Returns one only
-    /// if `this_node_if_owner` is not listed, and the name matches none of the `other_nodes` either.
+    /// Finds a node name in the priorities that may be a misspelling of `this_node`. Returns one only
+    /// if `this_node` is not listed, and the name matches none of the `other_nodes` either.
     pub fn find_possible_misspelling_of_this_node(
         &self,
-        this_node_if_owner: &str,
+        this_node: &str,
         other_nodes: &[&str],
     ) -> Option<&String> {
         let FloatingPriority::ByNode(priorities) = &self.priority else {
             return None;
         };
         let mut names = priorities.keys();
-        if names
-            .clone()
-            .any(|name| is_same_host_name(name, this_node_if_owner))
-        {
+        if names.clone().any(|name| is_same_host_name(name, this_node)) {
             return None;
         }
         names.find(|name| !other_nodes.iter().any(|node| is_same_host_name(name, node)))

@@ -75,7 +75,7 @@ impl Election {
         group: &VipGroup<'_>,
         affected: &AffectedElections,
         context: &ElectionContext<'_>,
-        this_node_if_owner: &str,
+        this_node: &str,
     ) -> Option<Self> {
         let terms = group.copy_election_inputs();
         if let (Some(previous), AffectedElections::Addresses(addresses)) = (previous, affected)
@@ -89,7 +89,7 @@ impl Election {
         let successor =
             second.filter(|second| outcome.winner.is_ok() && second.ineligible_reason.is_none());
         let mut candidates = outcome.candidates.iter();
-        let local = candidates.find(|candidate| candidate.node == this_node_if_owner);
+        let local = candidates.find(|candidate| candidate.node == this_node);
         let explain = |_| outcome.explain_no_owner().unwrap_or_default();
         Some(Self {
             vip_group_inputs: terms,

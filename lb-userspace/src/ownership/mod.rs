@@ -355,10 +355,9 @@ impl Ownership {
                 record.election = None;
                 continue;
             };
-            let (previous, this_node_if_owner) =
-                (record.election.as_ref(), &self.settings.node_name);
+            let (previous, this_node) = (record.election.as_ref(), &self.settings.node_name);
             if let Some(new) =
-                Election::run_if_outdated(previous, group, &affected, &context, this_node_if_owner)
+                Election::run_if_outdated(previous, group, &affected, &context, this_node)
             {
                 record.election = Some(new);
                 count += 1;

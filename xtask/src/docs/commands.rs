@@ -110,11 +110,11 @@ pub(super) fn markdown_pages() -> Vec<std::path::PathBuf> {
 
 /// Returns whether a parse error means that the documentation is wrong. An incomplete command may
 /// omit arguments, but must not use unknown ones.
-fn is_documentation_error(kind: ErrorKind, has_all_map_entries: bool) -> bool {
+fn is_documentation_error(kind: ErrorKind, is_complete: bool) -> bool {
     match kind {
         ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand => true,
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => false,
-        _ => has_all_map_entries,
+        _ => is_complete,
     }
 }
 

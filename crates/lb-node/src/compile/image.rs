@@ -276,17 +276,17 @@ impl MapImage {
     /// balancing. These are the cluster IPs, and the frontends at which packets from outside the node
     /// use another service index because they follow another traffic policy.
     pub fn socket_lb_only_frontends(&self) -> BTreeMap<u32, Vec<&Frontend>> {
-        let mut check_results_by_service: BTreeMap<u32, Vec<_>> = BTreeMap::new();
+        let mut frontends_by_service: BTreeMap<u32, Vec<_>> = BTreeMap::new();
         for (frontend, &service) in &self.socket_lb_frontends {
             let entry = self.frontends.get(frontend);
             if entry.is_none_or(|entry| entry.service_index() != service) {
-                check_results_by_service
+                frontends_by_service
                     .entry(service)
                     .or_default()
                     .push(frontend);
             }
         }
-        check_results_by_service
+        frontends_by_service
     }
 }
 

@@ -218,7 +218,7 @@ impl NetworkSnapshot {
             .links
             .values()
             .map(|link| (link.name.clone(), Vec::new()));
-        let mut activity_by_interface: InterfacePrefixes = names.collect();
+        let mut prefixes_by_interface: InterfacePrefixes = names.collect();
         let mut addresses: Vec<_> = self
             .addresses
             .iter()
@@ -237,14 +237,14 @@ impl NetworkSnapshot {
         for address in addresses {
             if let Some(prefix) = ipv6_slash64_prefix(address.addr)
                 && let Some(link) = self.links.get(&address.interface)
-                && let Some(prefixes) = activity_by_interface
+                && let Some(prefixes) = prefixes_by_interface
                     .get_mut(&link.name)
                     .filter(|prefixes| !prefixes.contains(&prefix))
             {
                 prefixes.push(prefix);
             }
         }
-        activity_by_interface
+        prefixes_by_interface
     }
 
     /// Returns the addresses of each VRF, by name, as (interface index, address). Each interface

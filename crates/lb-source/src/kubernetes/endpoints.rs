@@ -34,7 +34,7 @@ impl<'a> EndpointIndex<'a> {
         services: &BTreeMap<ObjectKey, &Arc<WithOrigin<Service>>>,
         diagnostics: &mut Diagnostics,
     ) -> Self {
-        let mut check_results_by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
+        let mut slices_by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
         for (key, slice) in slices {
             let mut warn = |message| {
                 let object = format!("EndpointSlice {key}");
@@ -47,13 +47,10 @@ impl<'a> EndpointIndex<'a> {
             if !services.contains_key(service) {
                 warn(format!("ignored: there is no Service {service}"));
             }
-            check_results_by_service
-                .entry(service)
-                .or_default()
-                .push(slice);
+            slices_by_service.entry(service).or_default().push(slice);
         }
         for (key, endpoints) in &legacy {
-            let message = if check_results_by_service.contains_key(key) {
+            let message = if slices_by_service.contains_key(key) {
                 "ignored: the same Service also has EndpointSlices"
             } else if services.contains_key(key) {
                 continue;
@@ -63,7 +60,7 @@ impl<'a> EndpointIndex<'a> {
             diagnostics.warn(&endpoints.origin, &format!("Endpoints {key}"), message);
         }
         Self {
-            slices: check_results_by_service,
+            slices: slices_by_service,
             legacy_endpoints: legacy,
         }
     }

@@ -405,21 +405,17 @@ impl FloatingAddresses {
 
     /// Returns a warning for each floating address that another program has put on an interface. Also
     /// warns if a `priority` list names an unknown node but not this one, as after a typing error.
-    pub(super) fn list_warnings(
-        &self,
-        this_node_if_owner: &str,
-        gossip: &GossipState,
-    ) -> Vec<String> {
+    pub(super) fn list_warnings(&self, this_node: &str, gossip: &GossipState) -> Vec<String> {
         let addresses = self.groups.iter().flat_map(|group| &group.addresses);
         let foreign = addresses.filter(|configured| self.is_added_by_other_program(configured));
         let view = &gossip.membership_view;
         let nodes = view.members.keys().chain(view.absent_member_states.keys());
         let nodes: Vec<&str> = nodes.map(String::as_str).collect();
         let unmatched = self.groups.iter().filter_map(|group| {
-            let name = group.find_possible_misspelling_of_this_node(this_node_if_owner, &nodes)?;
+            let name = group.find_possible_misspelling_of_this_node(this_node, &nodes)?;
             Some(format!(
                 "the `priority` of {} names {name}, which is no known node, and not this node, which \
-                 therefore has priority 0; add {this_node_if_owner} there, or set --node-name",
+                 therefore has priority 0; add {this_node} there, or set --node-name",
                 group.ips().next()?
             ))
         });

@@ -139,15 +139,15 @@ impl ConnectionAttemptMonitor {
 fn find_services_with_only_failed_attempts(
     by_backend: &BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>>,
 ) -> BTreeMap<u32, BackendFailure> {
-    let mut check_results_by_service: BTreeMap<u32, Vec<ConnectionAttempt>> = BTreeMap::new();
+    let mut attempts_by_service: BTreeMap<u32, Vec<ConnectionAttempt>> = BTreeMap::new();
     for ((service, _), attempts) in by_backend {
         let tcp_attempts = attempts.iter().filter(|attempt| is_tcp(attempt));
-        check_results_by_service
+        attempts_by_service
             .entry(*service)
             .or_default()
             .extend(tcp_attempts);
     }
-    let failures = check_results_by_service
+    let failures = attempts_by_service
         .into_iter()
         .filter_map(|(service, attempts)| {
             let failure = detect_backend_failure(&attempts, false)?;
