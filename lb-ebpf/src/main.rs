@@ -218,6 +218,7 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    bridge::clear_handled_on_bridge_port_flags(frame);
     if frame
         .context()
         .has_tc_index_flag(TcIndexFlag::FastForwarded)

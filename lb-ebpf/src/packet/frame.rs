@@ -352,8 +352,9 @@ impl Context<'_> {
         self.update_tc_index(flag as u32, 0);
     }
 
+    /// Clears and then sets [`TcIndexFlag`] bits in the packet's `tc_index`. Does nothing at XDP.
     #[inline(always)]
-    fn update_tc_index(&self, clear_mask: u32, set_mask: u32) {
+    pub fn update_tc_index(&self, clear_mask: u32, set_mask: u32) {
         if self.hook != Hook::Xdp {
             // SAFETY: `raw` is an `__sk_buff` at TC. The access is volatile because the kernel
             // allows only full-width access to this field.

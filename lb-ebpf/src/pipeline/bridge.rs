@@ -160,6 +160,16 @@ pub fn mark_as_handled_on_bridge_port(frame: &TcFrame<false>) {
         .add_tc_index_flag(select_handled_on_bridge_port_flag());
 }
 
+/// Clears the flags of [`mark_as_handled_on_bridge_port`] in an outgoing frame. One remains while a
+/// port has the program and its bridge does not. A veth pair would carry it to the next node, whose
+/// TC ingress would pass the frame untranslated.
+#[inline(always)]
+pub fn clear_handled_on_bridge_port_flags(frame: &TcFrame<true>) {
+    let flags = TcIndexFlag::HandledOnBridgePort as u32
+        | TcIndexFlag::HandledOnBridgePortForApiServer as u32;
+    frame.context().update_tc_index(flags, 0);
+}
+
 /// Returns the `tc_index` flag with which this program marks a frame as handled on its bridge port. A
 /// control-plane node may run a second agent for the API server's address. Each agent has its own flag,
 /// because a port may have the program of only one of them.

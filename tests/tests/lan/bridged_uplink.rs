@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
-use naru_lab::{IpFamilies, Lab, Topology, UPLINK, UPLINK_BRIDGE};
+use naru_lab::{IpFamilies, Lab, Manifests, Topology, UPLINK, UPLINK_BRIDGE};
 use serde_json::json;
 
 use crate::{
@@ -170,4 +170,30 @@ fn a_masqueraded_guest_is_a_server_in_mode_dnat() {
                 .unwrap();
         }
     });
+}
+
+/// An agent detaches from a bridge and from its ports one after the other. In between, a frame keeps
+/// the flag that it got on its port, and a veth pair carries flags to the next node.
+#[test]
+fn a_reply_is_translated_after_it_crossed_a_bridge_whose_ports_alone_have_the_program() {
+    let scene = Scene::new();
+    let (lab, pod_node) = (&scene.lab, "nuc03");
+    let no_services = Manifests::create(lab.dir().join("no-services")).unwrap();
+    no_services.write_nodes(lab.topology()).unwrap();
+    let options = scene::agent_options(&no_services).args(["--tc", "clsact"]);
+    let agent = lab.start_agent(pod_node, options).unwrap();
+    wait_until("the pod's port has the program", || {
+        let filters = lab.netns(pod_node).run_shell(
+            "for port in $(ip -br link show master cni0 | cut -d@ -f1); do \
+             tc filter show dev $port ingress; done",
+        );
+        filters.unwrap().contains("naru_tc_ingress")
+    });
+    agent.stop().unwrap();
+    let detach_from_bridge = "tc filter del dev cni0 ingress";
+    lab.netns(pod_node).run_shell(detach_from_bridge).unwrap();
+
+    let vip = probe::socket_addr(VIP, 80);
+    let pods = probe::tcp_responders(lab.netns("client"), 21_000..21_005, vip);
+    assert_same_pods(&pods, scene.pods());
 }
