@@ -98,15 +98,19 @@ impl ArpProbeLog {
     /// Returns the total time after `from` during which no node answered ARP.
     ///
     /// Each gap between replies counts with its length minus one `period`. Gaps shorter than three
-    /// periods are ignored, because they are only late replies on a busy host.
+    /// periods are ignored, because they are only late replies on a busy host. So are gaps with fewer
+    /// than two unanswered probes: the prober itself did not run, and its late probe had no time to wait.
     pub fn time_without_responder(&self, from: Duration, period: Duration) -> Duration {
         let mut times: Vec<Duration> = self.all_replies().map(|(at, _)| at).collect();
         // Include the last probe, so that an outage at the end of the log also counts.
         times.extend(self.0.last().map(|probe| probe.sent_at));
         times.sort_unstable();
         let start_index = times.iter().rposition(|at| *at <= from).unwrap_or(0);
+        let unanswered = self.0.iter().filter(|probe| probe.replies.is_empty());
+        let unanswered: BTreeSet<Duration> = unanswered.map(|probe| probe.sent_at).collect();
         let gaps = times[start_index.min(times.len())..]
             .windows(2)
+            .filter(|pair| unanswered.range(pair[0]..pair[1]).nth(1).is_some())
             .map(|pair| pair[1].saturating_sub(pair[0]))
             .filter(|gap| *gap >= 3 * period);
         gaps.map(|gap| gap.saturating_sub(period)).sum()
@@ -241,6 +245,14 @@ mod tests {
             ownership.responders_since(ms(400)),
             BTreeSet::from(["nuc02"])
         );
+    }
+
+    #[test]
+    fn a_pause_of_the_prober_is_no_arp_outage() {
+        let mut probes = [0, 10, 60, 60, 70].map(|at| arp_probe(at, &["nuc01"]));
+        probes[2].replies.clear();
+        let ownership = ArpProbeLog(probes.into());
+        assert_eq!(ownership.time_without_responder(ms(0), ms(10)), ms(0));
     }
 
     #[test]

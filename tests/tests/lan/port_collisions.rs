@@ -59,6 +59,12 @@ fn source_seen_by_pod(stream: &mut TcpStream) -> SocketAddr {
     probe::query_pod_and_source(stream).1
 }
 
+/// Closes a connection without TIME_WAIT, so that its port can be bound again at once.
+fn close_with_reset(stream: TcpStream) {
+    let socket = Socket::from(stream);
+    socket.set_linger(Some(Duration::ZERO)).unwrap();
+}
+
 #[test]
 fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_with_native_xdp() {
     assert_connections_coexist("native");
@@ -72,7 +78,10 @@ fn connections_from_one_port_to_one_pod_via_different_addresses_do_not_collide_a
 fn assert_connections_coexist(attach: &str) {
     let (scene, destinations) = start_scene(Protocol::Tcp, attach);
     wait_until("all addresses are served", || {
-        let is_served = |to| TcpStream::connect_timeout(to, Duration::from_secs(1)).is_ok();
+        let is_served = |to| {
+            let stream = TcpStream::connect_timeout(to, Duration::from_secs(1));
+            stream.map(close_with_reset).is_ok()
+        };
         let all_served = || destinations.iter().all(is_served);
         scene.lab.netns("client").run_inside(all_served).unwrap()
     });
@@ -107,12 +116,7 @@ fn assert_connections_coexist(attach: &str) {
                 "the pod sees two connections with the same source"
             );
             assert!(clients.iter().all(|client| client.ip() == CLIENT_ADDRESS));
-            // Close with a reset, so that the ports are free immediately.
-            for stream in previous.drain(..) {
-                Socket::from(stream)
-                    .set_linger(Some(Duration::ZERO))
-                    .unwrap();
-            }
+            previous.drain(..).for_each(close_with_reset);
             previous = open;
         }
         hung
