@@ -13,8 +13,8 @@ use crate::{
     finding::{Finding, Kind},
     observations::{ClientLog, Observations, Status, format_time, is_served},
     promises::{
-        ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, TAKEOVER_TIME,
-        falls_back_to_nat, find_promise, find_unsupported, is_blind_spot, is_cut_off_but_heard,
+        ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
+        find_promise, find_takeover_time, find_unsupported, is_blind_spot, is_cut_off_but_heard,
         is_cut_off_with_client, list_causes, outlives_owner, refuses_vip_as_source,
     },
 };
@@ -92,7 +92,9 @@ impl Observations {
         let is_allowed = match promised {
             _ if end < self.ready_at => true,
             NewConnections::Served => false,
-            NewConnections::Takeover => is_in_event && end - start <= TAKEOVER_TIME,
+            NewConnections::Takeover => {
+                is_in_event && end - start <= find_takeover_time(self.scenario)
+            }
             NewConnections::Outage => is_in_event,
         };
         let kind = match outage.requests[..] {
@@ -312,6 +314,7 @@ impl Observations {
             FirewallClosed,
             DataBlocked,
             ServerDies,
+            BackendsDrained,
             OverlappingFaults,
         ]);
         let until = self.event_period().filter(|_| !keeps_backends);

@@ -49,6 +49,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "floating-service clients-on-owner vpn udp plain-server vpn-client udp-flow detached",
     "floating heartbeat-cable clients-on-owner host-network nat-guest cable-pulled",
     "dnat health-check plain-server routed-client cable-pulled",
+    "join third-node second-card download powered-off",
 ];
 
 impl KnownFailure {

@@ -11,12 +11,12 @@ use naru_lab::scenario::{
 /// A request counts as served if it is answered within this time, which allows for a lost SYN.
 pub const SERVED_WITHIN: Duration = Duration::from_millis(2500);
 /// The longest time in which requests fail at a takeover.
-pub const TAKEOVER_TIME: Duration = Duration::from_secs(2);
+const TAKEOVER_TIME: Duration = Duration::from_secs(2);
 /// The longest pause of a connection that continues.
 pub const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 /// The time for which clients may fail before `naru status --check` does.
 pub const STATUS_DELAY: Duration = Duration::from_secs(5);
-/// The time in which the nodes of a new group give up mode `dsr` if its probes fail.
+/// The time in which a node gives up mode `dsr` if its probes fail.
 pub const FALLBACK_TIME: Duration = Duration::from_secs(7);
 /// The phrases for an outage whose cause the test does not know.
 pub const ANY_CAUSE: &[&str] = &[""];
@@ -155,6 +155,15 @@ pub fn find_promise(scenario: Scenario) -> Promise {
     }
 }
 
+/// Returns the longest time in which requests fail at a takeover. The backends of a detached node get
+/// requests by `dsr` until the probes of that mode have failed.
+pub fn find_takeover_time(scenario: Scenario) -> Duration {
+    match scenario.has(Dsr) && scenario.has(Detached) && !falls_back_to_nat(scenario) {
+        true => FALLBACK_TIME,
+        false => TAKEOVER_TIME,
+    }
+}
+
 /// Returns whether the owner has to notice by itself that it is cut off, which takes some seconds.
 pub fn is_cut_off_but_heard(scenario: Scenario) -> bool {
     scenario.has(HeartbeatCable) && scenario.has(OwnerCutOff)
@@ -219,15 +228,15 @@ pub fn render_tables() -> String {
         let (description, cells) = (event.description(), cells.join(" | "));
         writeln!(text, "| {description} (`{event}`) | {cells} |").unwrap();
     }
-    let [served, takeover, pause] = [SERVED_WITHIN, TAKEOVER_TIME, LONGEST_PAUSE];
-    let [served, takeover, pause] = [served, takeover, pause].map(|time| time.as_secs_f32());
+    let times = [SERVED_WITHIN, TAKEOVER_TIME, FALLBACK_TIME, LONGEST_PAUSE];
+    let [served, takeover, fallback, pause] = times.map(|time| time.as_secs_f32());
     write!(
         text,
         "
 | word | meaning |
 |---|---|
 | nothing | Each new connection is answered within {served} s. Open connections pause for at most {pause} s, and UDP flows keep their backend. |
-| takeover | New connections may fail for {takeover} s each time that the address moves. |
+| takeover | New connections may fail for {takeover} s each time that the address moves. In mode `dsr`, those to the backends of a detached node may fail for {fallback} s. |
 | outage | New connections may fail until the event ends. |
 | pause | Open connections may pause until the event ends, and then continue. In a group, those of an owner that stays away for 7 s are reset. |
 | UDP moves | A UDP flow may get another backend. |

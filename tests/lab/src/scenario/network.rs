@@ -156,13 +156,14 @@ impl Network {
     }
 
     /// Connects `eth4` to the LAN, with a higher metric, as Wi-Fi beside a cable. It is a macvlan device,
-    /// because a veth may lead to a pod.
+    /// because a veth may lead to a pod. In mode `passthru` it would take flooded frames for its own,
+    /// and the nodes would route them in a loop.
     fn add_second_card_on_lan(&self, node: u8) -> Result<()> {
         let name = node_name(node);
         let (namespace, wire) = (self.lab.netns(&name), format!("{name}-wire4"));
         let cable = format!(
             "link add {name}-eth4 up master br0 type veth peer name {wire}\nlink set {wire} up\n\
-             link add eth4 link {wire} netns {} type macvlan mode passthru\n",
+             link add eth4 link {wire} netns {} type macvlan mode private\n",
             namespace.name()
         );
         self.ip("lan", &cable)?;
