@@ -17,7 +17,7 @@ use lb_common::{
 };
 use lb_node::datapath::{FlowTableUsage, FlowTables};
 use nix::{
-    sched::{CpuSet, sched_setaffinity},
+    sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     unistd::Pid,
 };
 
@@ -276,10 +276,14 @@ fn race_two_cpus_against_sweep() {
     let records = node.datapath.open_flow_tables();
     let done = AtomicBool::new(false);
     let (sent, translated_replies) = (AtomicU32::new(0), AtomicU32::new(0));
+    // A QEMU guest has one CPU online, and a container may be confined to any.
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap());
+    let cpus: Vec<usize> = cpus.collect();
     // Both CPUs send the same packets in lockstep, from more clients than the table can hold.
     let send = |cpu: usize| {
         let mut set = CpuSet::new();
-        set.set(cpu % aya::util::nr_cpus().unwrap()).unwrap();
+        set.set(cpus[cpu % cpus.len()]).unwrap();
         sched_setaffinity(Pid::from_raw(0), &set).unwrap();
         for n in 0..5_000_u32 {
             sent.fetch_add(1, Ordering::AcqRel);
@@ -317,10 +321,15 @@ fn race_two_cpus_against_sweep() {
             removed
         });
         let senders = [0, 1].map(|cpu| scope.spawn(move || send(cpu)));
+        while !senders.iter().any(|sender| sender.is_finished()) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        // If one sender has panicked, the other threads must not wait for it.
+        sent.store(u32::MAX / 2, Ordering::Release);
+        done.store(true, Ordering::Relaxed);
         for sender in senders {
             sender.join().unwrap();
         }
-        done.store(true, Ordering::Relaxed);
         assert!(
             sweeper.join().unwrap() > 100,
             "the sweep did not overlap with the senders"
