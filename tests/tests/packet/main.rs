@@ -82,7 +82,10 @@ use std::{
 use lb_common::Verdict;
 use libtest_mimic::{Arguments, Trial};
 use naru_tests::trials;
-use nix::sched::{CloneFlags, unshare};
+use nix::{
+    sched::{CloneFlags, unshare},
+    sys::resource::{Resource, getrlimit, setrlimit},
+};
 
 use crate::common::variant::Variant;
 
@@ -167,6 +170,9 @@ fn main() -> ExitCode {
     if cores > 1 {
         arguments.test_threads.get_or_insert(3 * cores);
     }
+    // The pooled datapaths hold more file descriptors than the usual soft limit of 1,024.
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace requires root");
     test_node::build_network();
     let is_vm = env::var_os("NARU_KERNEL_GUEST").is_some();
