@@ -213,4 +213,15 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
            02000000016502000002008e08004500002800004000400639657f070001f74e0015c35000
            5000000000000000005002b98300000000",
     ),
+    (
+        "a pod's flow to the previous backend of a service without backends gets no session affinity",
+        "services
+           maglev udp 192.168.56.12:80 cluster=10.96.0.1:8080 sticky=600 dsr > 10.244.1.3:3000=3
+         services
+           maglev udp 192.168.56.12:80 cluster=10.96.0.1:8080 sticky=600 dsr >
+           round-robin udp 192.168.56.11:80 cluster=10.96.0.2:80 sticky=600 dsr > 10.244.1.3:3000
+         from-pod routed
+           020000000165020000020025080045100025000000004011645d0af401070a600001c3501f
+           900011070b 00*9",
+    ),
 ];

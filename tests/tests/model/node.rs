@@ -130,20 +130,23 @@ pub(crate) fn resolve_alias(ip: IpAddr) -> Option<IpAddr> {
     found.map(|(_, addr)| addr)
 }
 
+/// Returns whether `ip` is a link-local, loopback or multicast IPv6 address, which routers do not
+/// forward (RFC 4291 section 2.5.6).
+pub(crate) fn is_unforwardable(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(_) => false,
+        IpAddr::V6(ip) => {
+            ip.is_unicast_link_local() || ip.is_multicast() || ip == Ipv6Addr::LOCALHOST
+        }
+    }
+}
+
 /// Models the kernel's FIB lookup for a packet that arrived on `ingress`.
 pub(crate) fn lookup_route(
     ingress: &Device,
     src: IpAddr,
     dst: IpAddr,
 ) -> Result<Route, RouteError> {
-    // Routers do not forward link-local, loopback or multicast IPv6 addresses (RFC 4291 section
-    // 2.5.6).
-    let is_unforwardable = |ip: IpAddr| match ip {
-        IpAddr::V4(_) => false,
-        IpAddr::V6(ip) => {
-            ip.is_unicast_link_local() || ip.is_multicast() || ip == Ipv6Addr::LOCALHOST
-        }
-    };
     if is_unforwardable(src) || is_unforwardable(dst) {
         return Err(RouteError::NoRoute);
     }

@@ -122,7 +122,8 @@ fn random_flow(rng: &mut Rng, state: &ModelState) -> Option<(Tuple, Origin)> {
 
 /// Starts a packet from the client of a flow, usually on the veth that such a client has.
 fn client_draft(rng: &mut Rng, tuple: &Tuple, origin: Origin) -> PacketDraft {
-    if origin == Origin::Node && !node::is_alias(tuple.dst) && rng.percent_chance(20) {
+    let is_routed_to_uplink = !node::is_alias(tuple.dst) && !node::is_host_address(tuple.dst);
+    if origin == Origin::Node && is_routed_to_uplink && rng.percent_chance(20) {
         return outbound_draft(find_device("uplink"), tuple.src, tuple.dst);
     }
     // A new flow of the node's own must not take over the tuple of an external client.

@@ -18,9 +18,10 @@ use crate::{
         frame::FrameSpec,
         node::{PEER_NODES, neighbour_mac},
         variant::test_run_accepts,
+        veths::{BRIDGED_VETH, ROUTED_VETH},
     },
     node::{self, Device, candidate_vips, find_device, host_in_subnet},
-    reference::ModelState,
+    reference::{ModelState, parse::parse_frame},
     rng::Rng,
     scenario::{Entry, Step},
     wire::{ACK, FIN, PSH, RST, SCTP, SYN, TCP, Tuple, UDP},
@@ -73,6 +74,13 @@ pub(super) fn finish_packet(generator: &mut ScenarioGenerator, mut draft: Packet
         _ => {}
     }
     let entry = match draft.entry {
+        // The program caches the MAC address of a bridged backend for all sources. If the FIB lookup
+        // refuses the source, the frame's destination therefore depends on the age of the cache.
+        Entry::Veth(program, BRIDGED_VETH)
+            if parse_frame(&frame).is_ok_and(|packet| node::is_unforwardable(packet.src)) =>
+        {
+            Entry::Veth(program, ROUTED_VETH)
+        }
         entry if test_run_accepts(entry.hook(), &frame) => entry,
         Entry::Interface(_, device) => Entry::Interface(Hook::Xdp, device),
         Entry::Veth(..) => Entry::Interface(Hook::Xdp, "uplink"),

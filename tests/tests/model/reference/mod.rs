@@ -14,7 +14,7 @@ mod flows;
 mod fragments;
 pub(crate) mod internal;
 mod new_flow;
-mod parse;
+pub(crate) mod parse;
 pub(crate) mod pod_ip;
 mod rewrite;
 mod routing;

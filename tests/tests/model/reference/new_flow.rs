@@ -106,21 +106,22 @@ impl ModelState {
             packet.is_initial_syn(),
             input.now,
         );
-        if table.has_affinity {
-            self.update_affinity(service, packet.src, id, input.now);
-        }
+        self.update_affinity(service, &table, packet.src, id, input.now);
         Ok(Some(flow))
     }
 
-    /// Records the backend of a client's new flow, if the service has session affinity.
+    /// Records the backend of a client's new flow, if the service's `table` has session affinity.
     pub(super) fn update_affinity(
         &mut self,
         service: u32,
+        table: &ModelSlotTable,
         client: IpAddr,
         backend_id: u32,
         now: u32,
     ) {
-        if let Some(ticks) = self.affinity_ticks.get(&service) {
+        if table.has_affinity
+            && let Some(ticks) = self.affinity_ticks.get(&service)
+        {
             let affinity = AffinityEntry {
                 backend_id,
                 expiry_tick: now + ticks,

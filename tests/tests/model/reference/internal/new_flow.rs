@@ -105,7 +105,8 @@ impl ModelState {
             input.now,
         );
         self.update_stats(service, backend_id, |stats| stats.flows_started += 1);
-        self.update_affinity(service, packet.src, backend_id, input.now);
+        let table = self.slot_tables[&service].clone();
+        self.update_affinity(service, &table, packet.src, backend_id, input.now);
         Ok(self.send_to_internal_backend(&tuple))
     }
 
