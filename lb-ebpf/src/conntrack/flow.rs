@@ -3,8 +3,8 @@
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_boot_ns, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowState, FlowTuples, ForwardingMode, Port, Protocol,
-    SnatSource, Tuple,
+    Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode, Port,
+    Protocol, SnatSource, Tuple,
     device::FIRST_EPHEMERAL_PORT,
     flow::{self, ns_to_ticks, tcp_flag},
 };
@@ -409,26 +409,26 @@ fn init_new_flow(
 }
 
 /// Looks up and refreshes the flow of a backend's reply, and stores the tuple after reverse NAT in
-/// `translated`. Returns the service index and backend for the counters.
+/// `translated`. Returns the flow's origin, service index and backend.
 #[inline(always)]
 pub fn lookup_reply_flow(
     headers: &Headers,
     now: u32,
     translated: &mut Tuple,
-) -> Option<(u32, BackendId)> {
+) -> Option<(FlowOrigin, u32, BackendId)> {
     let reply_entry = entry::find_reply_entry(&headers.tuple)?;
     refresh_flow_of_reply(&reply_entry, headers, now, translated)
 }
 
 /// Updates the state and idle timeout of the flow whose reply has matched `reply_entry`, and stores the
-/// tuple after reverse NAT in `translated`. Returns the service index and backend for the counters.
+/// tuple after reverse NAT in `translated`. Returns the flow's origin, service index and backend.
 #[inline(always)]
 pub fn refresh_flow_of_reply(
     reply_entry: &entry::ReverseNatMatch,
     headers: &Headers,
     now: u32,
     translated: &mut Tuple,
-) -> Option<(u32, BackendId)> {
+) -> Option<(FlowOrigin, u32, BackendId)> {
     let flags = headers.tcp_flags;
     if !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags) {
         let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;
@@ -450,8 +450,8 @@ pub fn refresh_flow_of_reply(
     }
     let reply = reply_entry.rev_nat_data;
     *translated = reply.client_tuple.reversed();
-    let (service, backend) = (reply.service_index, reply.backend);
+    let (origin, service) = FlowOrigin::unpack_origin_and_service_index(reply.service_index);
     reply_entry
         .is_unchanged_since_lookup()
-        .then_some((service, backend))
+        .then_some((origin, service, reply.backend))
 }

@@ -327,10 +327,9 @@ fn prepare_reverse_nat(
     scratch: &mut Scratch,
 ) -> Result<(), Verdict> {
     let now = scratch.classification.arrival_time_ticks;
-    let (tagged_service, backend) =
+    let (_, service, backend) =
         flow::refresh_flow_of_reply(reply_entry, headers, now, &mut scratch.translated)
             .ok_or(Verdict::NotOurs)?;
-    let (_, service) = FlowOrigin::unpack_origin_and_service_index(tagged_service);
     scratch
         .pending_stats
         .set_service_and_backend(StatsDirection::Reply, service, backend);

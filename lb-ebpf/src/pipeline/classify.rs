@@ -87,13 +87,12 @@ pub fn classify_ingress(
             }
             if usage.receives_snat_replies()
                 && !ctx.is_dsr_from_peer()
-                && let Some((tagged_service, backend)) =
+                && let Some((origin, service, backend)) =
                     flow::lookup_reply_flow(headers, now, &mut scratch.translated)
             {
                 if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
                     return Err(Verdict::EchoReply);
                 }
-                let (origin, service) = FlowOrigin::unpack_origin_and_service_index(tagged_service);
                 scratch.route_dst = scratch.translated.dst;
                 scratch.pending_stats.set_service_and_backend(
                     StatsDirection::Reply,
@@ -317,7 +316,8 @@ pub fn classify_egress(
         scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later).into();
         return Err(Verdict::NotOurs);
     };
-    if let Some((service, backend)) = flow::lookup_reply_flow(headers, now, &mut scratch.translated)
+    if let Some((_, service, backend)) =
+        flow::lookup_reply_flow(headers, now, &mut scratch.translated)
     {
         if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
             return Err(Verdict::EchoReply);

@@ -140,7 +140,7 @@ fn reverse_nat_local_backend_reply<F: Frame>(
     let headers = Headers::for_hook(F::HOOK).ok()?;
     packet.copy_to_headers(headers);
     let mut translated = packet.tuple;
-    let (service, backend) =
+    let (_, service, backend) =
         flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
     if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
         return None;

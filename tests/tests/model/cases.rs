@@ -224,4 +224,15 @@ pub(crate) const REGRESSION_SCENARIOS: &[(&str, &str)] = &[
            020000000165020000020025080045100025000000004011645d0af401070a600001c3501f
            900011070b 00*9",
     ),
+    (
+        "a reply to a pod is counted if it gets reverse NAT on an attached interface",
+        "services
+           maglev udp 192.168.56.11:53 cluster=10.96.0.1:53 > 10.244.1.3:3000
+         from-pod bridged
+           02000000016502000002006908004500002200000000401164750af401020a600001c35100
+           35000e5f67000000000000
+         tc-egress uplink
+           02000000000102000000006508004510001c00000000401162d50af401030af401020bb8c3
+           5100080000",
+    ),
 ];

@@ -148,6 +148,10 @@ fn backend_draft(rng: &mut Rng, reply: &Tuple, origin: Origin) -> PacketDraft {
         Origin::Pod if !is_from_pod && rng.percent_chance(15) => {
             inbound_draft(rng, interface_towards(reply.src), reply.src, reply.dst)
         }
+        // The client may be a container on the bridge of an attached interface.
+        Origin::Pod if is_from_pod && rng.percent_chance(10) => {
+            outbound_draft(find_device("uplink"), reply.src, reply.dst)
+        }
         Origin::Pod if rng.percent_chance(65) => veth_draft(rng, VethProgram::ToPod, false, reply),
         _ => veth_draft(rng, VethProgram::FromPod, false, reply),
     }
