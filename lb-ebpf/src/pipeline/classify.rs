@@ -2,8 +2,8 @@
 //! node.
 
 use lb_common::{
-    AddressRoles, FlowOrigin, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol,
-    SnatSource, Tuple, Verdict,
+    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, SnatSource,
+    Tuple, Verdict,
     flow::{DROP_UNMATCHED_REPLIES_KEY, has_expired, tcp_flag},
     path_probe,
 };
