@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, thread, time::Duration};
 use lb_common::Algorithm;
 use lb_model::Service;
 
-use crate::{nat_fast_path::age_flow_entries, prelude::*};
+use crate::prelude::*;
 
 fn web_service(pods: &[&str]) -> Service {
     rr_service(&[WEB_VIP], pods)
@@ -198,7 +198,7 @@ pub(crate) fn register_tests() {
                     true => node.assert_dnat_to_pod(&V4.tcp_to_vip(0, RST), first),
                     false => node.assert_reverse_nat(&reply_from_pod(first, RST), WEB_VIP),
                 }
-                age_flow_entries(&node, idle_ticks);
+                node.age_flows(idle_ticks);
                 if idle_ticks > 86_400 {
                     assert_eq!(node.sweep_flows().expired_flows, 1);
                     continue;

@@ -11,7 +11,7 @@ use std::{
 
 use aya::maps::Array;
 use lb_common::{
-    Flow, FlowBucket, PackedTableEntry, ReplyBucket, ReverseNatData,
+    FlowBucket, PackedTableEntry, ReplyBucket, ReverseNatData,
     flow::{DATAGRAM_ACTIVE_TICKS, TCP_ACTIVE_TICKS},
     flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
@@ -211,20 +211,6 @@ fn fill_with_established_flows(node: &mut TestNode, is_tcp: bool) -> Vec<(Packet
     panic!("only {} flows fit", flows.len());
 }
 
-/// Makes all flows look as if they had been idle for `ticks` longer.
-fn age_flows(node: &TestNode, ticks: u32) {
-    let mut table: Array<_, [u64; FLOW_BUCKET_WORDS]> = node.datapath.open_map("FLOWS");
-    for index in 0..table.len() {
-        let mut bucket = table.get(&index, 0).unwrap();
-        for words in bucket.as_chunks_mut::<2>().0 {
-            let mut flow = Flow::from_entry(PackedTableEntry(*words));
-            flow.expires_at_tick = flow.expires_at_tick.wrapping_sub(ticks);
-            *words = flow.to_entry(words[0]).0;
-        }
-        table.set(index, bucket, 0).unwrap();
-    }
-}
-
 fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &str) {
     let frontends = [WEB_VIP, &format!("{WEB_VIP}/udp")];
     let services = frontends.map(|frontend| rr_service(&[frontend], &[REMOTE]));
@@ -251,7 +237,7 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     };
 
     assert_forwarded(&mut node, &flows);
-    age_flows(&node, active_ticks / 2);
+    node.age_flows(active_ticks / 2);
     let drops = |node: &TestNode| node.datapath.count_packets_with_verdict(TableFull).unwrap();
     let drops_before = drops(&node);
     assert!((0..50).all(|n| is_syn_dropped(&mut node, n)));
@@ -261,7 +247,7 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     // A tenth of the flows send again, and the others become idle.
     let active = &flows[..flows.len() / 10];
     assert_forwarded(&mut node, active);
-    age_flows(&node, active_ticks / 2);
+    node.age_flows(active_ticks / 2);
     assert!(!is_syn_dropped(&mut node, 0));
     assert_eq!(evictions(&node), [(state, 1)].into());
     (1..500).for_each(|n| _ = is_syn_dropped(&mut node, n));

@@ -5,7 +5,7 @@ use std::{mem::offset_of, net::IpAddr};
 
 use aya::maps::Array;
 use lb_common::{
-    FlowBucket, FlowTuples, PackedTableEntry, ReplyBucket,
+    FlowTuples, PackedTableEntry, ReplyBucket,
     config::DEFAULT_SNAT_PORTS,
     flow,
     flow_table::{BucketLayout, WAYS},
@@ -61,15 +61,6 @@ fn edit_nonzero_values<const WORDS: usize>(
     }
 }
 
-/// Ages all flow entries, as if they had been idle for `ticks` more clock ticks.
-pub(crate) fn age_flow_entries(node: &TestNode, ticks: u64) {
-    edit_nonzero_values::<{ FlowBucket::WORDS }>(node, "FLOWS", |bucket| {
-        for entry in bucket.chunks_mut(2).filter(|entry| entry[0] != 0) {
-            entry[1] = entry[1].wrapping_sub(ticks << 40);
-        }
-    });
-}
-
 /// Returns two SNAT addresses that hash to the same index of the SNAT address cache. Addresses of
 /// one subnet rarely do.
 fn colliding_snat_addresses() -> [IpAddr; 2] {
@@ -119,7 +110,7 @@ pub(crate) fn register_tests() {
                 records.iter().next().expect("a flow").flow.expires_at_tick
             };
             let initial_expiry = expires(&node);
-            age_flow_entries(&node, 80_000);
+            node.age_flows(80_000);
             for _ in 0..2 {
                 send_backend_segment(&mut node, &source, 0, ACK);
                 assert_eq!(
@@ -149,7 +140,7 @@ pub(crate) fn register_tests() {
         for (idle_ticks, verdict) in [(55, ForwardLocal), (62, RefusedReset)] {
             let mut node = V4.round_robin_node(&[POD]);
             node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
-            age_flow_entries(&node, idle_ticks);
+            node.age_flows(idle_ticks);
             node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), verdict);
         }
     });

@@ -37,59 +37,59 @@ fn build_services(
 }
 
 pub(crate) fn register_tests() {
-    case("port change: connections to local and NAT backends continue")
-        .register(check_tracked_flows);
+    // One test for both families would be silent for so long in an emulator that it looks hung.
+    case("port change: IPv4 connections to local and NAT backends continue")
+        .register(|| check_tracked_flows(&V4));
+    case("port change: IPv6 connections to local and NAT backends continue")
+        .register(|| check_tracked_flows(&V6));
     case("port change: stateless flows keep their servers").register(check_stateless_flows);
     case("port change: clients keep their session affinity").register(check_affinity);
     case("port change: a server that leaves a range loses its connections").register(check_removal);
 }
 
-fn check_tracked_flows() {
+fn check_tracked_flows(family: &FamilyAddrs) {
     let merge: [&[&str]; 2] = [&["3000", "3001-3010"], &["3000-3010"]];
-    for family in FAMILIES {
-        let (pod, server) = (family.local_pods[0], family.remote_backend);
-        let (vip, [local, remote]) = (
-            at_port(family.vip, PORT),
-            [0, 1].map(|n| family.client_addr(n)),
-        );
-        for [before, after] in EDITS.into_iter().chain([merge]) {
-            let services =
-                |frontends, servers: &[&str]| build_services(&family, frontends, "", servers);
-            let mut node = TestNode::new(&services(before, &[pod]));
-            node.assert_dnat_to_pod(&tcp(&local, &vip, SYN), pod);
-            let mut with_server = services(before, &[pod, server]);
-            for (address, endpoint) in with_server
-                .iter_mut()
-                .flat_map(|service| &mut service.endpoints)
-            {
-                endpoint.weight = (address.ip() == parse_addr(server).ip()).into();
-            }
-            node.set_services(&with_server);
-            let source = node.assert_nat_forward(first_hook(), &tcp(&remote, &vip, SYN), server);
-            let edited = services(after, &[pod, server]);
-            node.set_services(&edited);
-            let mut node = node.restart_agent();
-            assert_eq!(node.set_services(&edited).total(), 0);
-            assert_eq!(
-                node.sweep_flows().expired_flows,
-                0,
-                "{before:?} to {after:?}"
-            );
-            for _ in 0..3 {
-                node.assert_reverse_nat(&tcp(pod, &local, ACK), &vip);
-                node.assert_dnat_to_pod(&tcp(&local, &vip, ACK), pod);
-                node.assert_nat_reply(tcp(server, &source, ACK), &vip, &remote);
-                let segment = tcp(&remote, &vip, ACK);
-                assert_eq!(
-                    node.assert_nat_forward(first_hook(), &segment, server),
-                    source
-                );
-            }
-            // The earlier backends leave with their servers.
-            node.set_services(&services(after, &[family.local_pods[1]]));
-            node.assert_verdict(first_hook(), &tcp(&local, &vip, ACK), RefusedReset);
-            node.assert_verdict(first_hook(), &tcp(&remote, &vip, ACK), RefusedReset);
+    let (pod, server) = (family.local_pods[0], family.remote_backend);
+    let (vip, [local, remote]) = (
+        at_port(family.vip, PORT),
+        [0, 1].map(|n| family.client_addr(n)),
+    );
+    for [before, after] in EDITS.into_iter().chain([merge]) {
+        let services = |frontends, servers: &[&str]| build_services(family, frontends, "", servers);
+        let mut node = TestNode::new(&services(before, &[pod]));
+        node.assert_dnat_to_pod(&tcp(&local, &vip, SYN), pod);
+        let mut with_server = services(before, &[pod, server]);
+        for (address, endpoint) in with_server
+            .iter_mut()
+            .flat_map(|service| &mut service.endpoints)
+        {
+            endpoint.weight = (address.ip() == parse_addr(server).ip()).into();
         }
+        node.set_services(&with_server);
+        let source = node.assert_nat_forward(first_hook(), &tcp(&remote, &vip, SYN), server);
+        let edited = services(after, &[pod, server]);
+        node.set_services(&edited);
+        let mut node = node.restart_agent();
+        assert_eq!(node.set_services(&edited).total(), 0);
+        assert_eq!(
+            node.sweep_flows().expired_flows,
+            0,
+            "{before:?} to {after:?}"
+        );
+        for _ in 0..3 {
+            node.assert_reverse_nat(&tcp(pod, &local, ACK), &vip);
+            node.assert_dnat_to_pod(&tcp(&local, &vip, ACK), pod);
+            node.assert_nat_reply(tcp(server, &source, ACK), &vip, &remote);
+            let segment = tcp(&remote, &vip, ACK);
+            assert_eq!(
+                node.assert_nat_forward(first_hook(), &segment, server),
+                source
+            );
+        }
+        // The earlier backends leave with their servers.
+        node.set_services(&services(after, &[family.local_pods[1]]));
+        node.assert_verdict(first_hook(), &tcp(&local, &vip, ACK), RefusedReset);
+        node.assert_verdict(first_hook(), &tcp(&remote, &vip, ACK), RefusedReset);
     }
 }
 

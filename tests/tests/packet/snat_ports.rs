@@ -38,6 +38,11 @@ pub(crate) fn register_tests() {
                     TestNode::with_max_flows(&[rr_service(&[frontend], &[REMOTE])], 1 << 16);
                 let mut used = BTreeSet::new();
                 for n in 0..FLOW_COUNT {
+                    // In an emulator this loop takes longer than the idle timeout of a UDP flow,
+                    // and an expired flow gives up its port.
+                    if n % 10_000 == 5_000 {
+                        node.restart_flow_timeouts(protocol == "tcp");
+                    }
                     let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
                     let (first, reply, next) = match protocol {
                         "tcp" => (

@@ -3,19 +3,14 @@
 use std::{panic, thread::sleep, time::Duration};
 
 use lb_common::flow::ns_to_ticks;
-use nix::time::{ClockId, clock_gettime};
 
-use crate::{nat_fast_path::establish_nat_flow, prelude::*};
+use crate::{nat_fast_path::establish_nat_flow, prelude::*, test_node::monotonic_now_ns};
 
 /// The `--half-open-limit` of these tests, small enough to be reached early in a tick.
 const LIMIT: u16 = 4;
 /// The longest time by which the clock of the program lags, with a margin.
 const CLOCK_LAG: Duration = Duration::from_millis(30);
 const TICK: Duration = Duration::from_nanos(1 << 30);
-
-fn monotonic_now_ns() -> u64 {
-    Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).unwrap()).as_nanos() as u64
-}
 
 fn wait_for_next_tick() {
     let elapsed = Duration::from_nanos(monotonic_now_ns() % TICK.as_nanos() as u64);

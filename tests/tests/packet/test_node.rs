@@ -12,8 +12,8 @@ use std::{
 
 use aya::maps::{Array, HashMap};
 use lb_common::{
-    Algorithm, DirectToPodConnection, Hook, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS,
-    maglev,
+    Algorithm, DirectToPodConnection, Flow, FlowBucket, Hook, PackedTableEntry, Protocol, Tuple,
+    Verdict, config::DEFAULT_SNAT_PORTS, flow::ns_to_ticks, flow_table::BucketLayout, maglev,
 };
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
@@ -23,7 +23,10 @@ use lb_node::{
     datapath::{DatapathError, FlowGcResult, MapWriteCounts, Options, RemovedBackendPolicy},
 };
 use naru_tests::ip;
-use nix::sched::{CloneFlags, unshare};
+use nix::{
+    sched::{CloneFlags, unshare},
+    time::{ClockId, clock_gettime},
+};
 
 pub(crate) use crate::common::{node::ifindex_of, program::HookAction};
 use crate::{
@@ -35,6 +38,11 @@ use crate::{
     variants::{TestRun, first_hook},
     verdict_counters::VerdictSnapshot,
 };
+
+/// Returns the time of the clock from which the eBPF program derives its ticks.
+pub(crate) fn monotonic_now_ns() -> u64 {
+    Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).unwrap()).as_nanos() as u64
+}
 
 /// Creates the interfaces and routes of the test network shown in the crate documentation.
 pub(crate) fn build_network() {
@@ -611,6 +619,37 @@ impl TestNode {
     pub(crate) fn flow_and_reply_counts(&self) -> (usize, usize) {
         let records = self.datapath.open_flow_tables();
         (records.iter().count(), records.reply_tuples().count())
+    }
+
+    /// Ages all flows, as if they had been idle for `ticks` more clock ticks.
+    pub(crate) fn age_flows(&self, ticks: u32) {
+        self.edit_flows(|flow| Flow {
+            expires_at_tick: flow.expires_at_tick.wrapping_sub(ticks),
+            ..flow
+        });
+    }
+
+    /// Restarts the idle timeout of all flows, as if each had just had a packet.
+    pub(crate) fn restart_flow_timeouts(&self, is_tcp: bool) {
+        let now = ns_to_ticks(monotonic_now_ns());
+        self.edit_flows(|flow| Flow {
+            expires_at_tick: now.wrapping_add(flow.state.idle_timeout_ticks(is_tcp)),
+            ..flow
+        });
+    }
+
+    /// Replaces each flow in the `FLOWS` table with the result of `edit`.
+    fn edit_flows(&self, edit: impl Fn(Flow) -> Flow) {
+        let mut table: Array<_, [u64; FlowBucket::WORDS]> = self.datapath.open_map("FLOWS");
+        for index in 0..table.len() {
+            let mut bucket = table.get(&index, 0).unwrap();
+            let entries = bucket.as_chunks_mut::<2>().0.iter_mut();
+            for words in entries.filter(|words| words[0] != 0) {
+                let flow = Flow::from_entry(PackedTableEntry(*words));
+                *words = edit(flow).to_entry(words[0]).0;
+            }
+            table.set(index, bucket, 0).unwrap();
+        }
     }
 
     /// Returns the number of tracked connections that use a pod IP instead of a frontend.

@@ -1,7 +1,7 @@
 //! Tests the flows of internal clients while their service changes.
 
 use super::{fixtures::*, refusals::assert_refused, veth_assertions::*};
-use crate::{nat_fast_path::age_flow_entries, prelude::*};
+use crate::prelude::*;
 
 pub(super) fn register_tests() {
     case("internal flows: a removed backend's TCP connection is reset, and its UDP flow moves")
@@ -44,11 +44,11 @@ fn check_backend_in_other_service() {
         let mut node = addrs.node(&[old]);
         node.assert_pod_dnat(&query, old);
         // The program checks the service of a UDP flow once per tick.
-        age_flow_entries(&node, 1);
+        node.age_flows(1);
         node.assert_pod_dnat(&query, old);
         let other = rr_service(&[&format!("{}/udp", addrs.family.third_frontend)], &[old]);
         node.set_services(&[&addrs.services(&[new])[..], &[other]].concat());
-        age_flow_entries(&node, 1);
+        node.age_flows(1);
         node.assert_pod_dnat(&query, new);
         assert_eq!(node.flow_and_reply_counts(), (1, 1));
     }
@@ -61,7 +61,7 @@ fn check_draining_backend() {
         let mut node = addrs.node(&[old]);
         node.assert_pod_dnat(&transport.packet(client, frontend, SYN), old);
         node.set_services(&addrs.services(&[&format!("{old}!"), new]));
-        age_flow_entries(&node, 1);
+        node.age_flows(1);
         node.assert_pod_dnat(&transport.packet(client, frontend, ACK), old);
         node.assert_pod_dnat(
             &transport.packet(&with_port(client, 40_001), frontend, SYN),
