@@ -47,7 +47,7 @@ fn services_keep_working_while_the_api_server_is_down() {
         list_pods(&kube, "nest-server").len() == 3
     });
     wait_for_responding_pods(&kube, &url, 3);
-    assert_no_request_failed("API server down", requests);
+    assert_no_request_failed(&kube, "API server down", requests);
     // The background load shares the round-robin counter, so the previous check may have hit three
     // of five pods by chance. Check again without the load.
     wait_for_responding_pods(&kube, &url, 3);
@@ -62,7 +62,7 @@ fn services_keep_working_while_the_api_server_is_down() {
     kube.control_plane().start_api_server().unwrap();
     scale_deployment(&kube, "nest-server", 4);
     wait_for_responding_pods(&kube, &url, 4);
-    assert_no_request_failed("API server down", requests);
+    assert_no_request_failed(&kube, "API server down", requests);
 }
 
 /// Packets from one node to the API server are silently dropped, so no socket reports an error.
@@ -119,7 +119,7 @@ fn agent_resumes_watching_after_the_api_server_is_blackholed_or_flaps() {
     scale_deployment(&kube, "nest-server", 5);
     wait_until("the agent sees the scale-down", || count_backends() == 5);
     wait_for_responding_pods(&kube, &url, 5);
-    assert_no_request_failed("API server flaps", requests);
+    assert_no_request_failed(&kube, "API server flaps", requests);
 }
 
 #[test]
@@ -193,5 +193,5 @@ fn invalid_service_or_pool_is_reported_and_does_not_disrupt_traffic() {
     wait_until("the configuration is no longer stale", || {
         all_report_stale(false)
     });
-    assert_no_request_failed("invalid objects", requests);
+    assert_no_request_failed(&kube, "invalid objects", requests);
 }

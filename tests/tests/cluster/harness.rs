@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, fs::File, io::Write, path::PathBuf, time::Duration};
 
-use naru_lab::{KubeCluster, KubeOptions, LoadGenerator, LoadOptions, retry_until_ok};
+use naru_lab::{
+    KubeCluster, KubeOptions, LoadGenerator, LoadOptions, RequestStats, retry_until_ok,
+};
 pub use naru_tests::naru_binary;
 
 /// The timeout of every wait. It allows for agents taking up to a minute to reconnect to a
@@ -190,11 +192,41 @@ pub fn list_pods(kube: &KubeCluster, app: &str) -> Vec<(String, String)> {
 /// Stops the load, and asserts that no request failed and at least one succeeded. Adds the request
 /// counts to the run's summary under the name `walkthrough`.
 #[track_caller]
-pub fn assert_no_request_failed(walkthrough: &str, load: LoadGenerator) {
+pub fn assert_no_request_failed(kube: &KubeCluster, walkthrough: &str, load: LoadGenerator) {
+    let tally = stop_and_report_load(walkthrough, load);
+    assert_eq!(
+        tally.failed,
+        0,
+        "{:?}\n{}",
+        tally.failures,
+        format_verdict_counts(kube)
+    );
+}
+
+/// Stops the load and reports its request counts. Panics if no request was answered.
+pub fn stop_and_report_load(walkthrough: &str, load: LoadGenerator) -> RequestStats {
     let tally = load.stop().unwrap();
     report_request_counts(walkthrough, tally.succeeded + tally.failed, tally.failed);
-    assert_eq!(tally.failed, 0, "{:?}", tally.failures);
-    assert!(tally.succeeded > 0, "no request was answered");
+    assert!(
+        tally.succeeded > 0,
+        "no request was answered: {:?}",
+        tally.failures
+    );
+    tally
+}
+
+/// Returns the verdict counters of all agents, which tell whether Naru or a pod refused a request.
+fn format_verdict_counts(kube: &KubeCluster) -> String {
+    let format_node = |node: &str| {
+        let status = kube
+            .agent(node)
+            .and_then(|agent| agent.run_cli_json(&["status"]));
+        match status {
+            Ok(status) => format!("{node}: {}", status["verdicts"]),
+            Err(error) => format!("{node}: {error}"),
+        }
+    };
+    NODES.map(format_node).join("\n")
 }
 
 /// Prints the request counts of a walkthrough, and appends them to the summary file named by

@@ -5,7 +5,7 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use naru_lab::{KubeOptions, KubeProxyMode, KubeadmCluster, LoadOptions, retry_until_ok};
 
-use crate::harness::{NODES, assert_no_request_failed, default_options, naru_binary};
+use crate::harness::{NODES, default_options, naru_binary, stop_and_report_load};
 
 const API_VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 10);
 const WEB_VIP: &str = "192.168.56.11";
@@ -169,5 +169,6 @@ fn with_kube_proxy_kubeadm_upgrade_fails_no_request_to_a_service() {
         assert_eq!(count, NODES.len(), "{images}");
     }
     wait_until_served(cluster, &NODES);
-    assert_no_request_failed("kubeadm upgrade", load);
+    let tally = stop_and_report_load("kubeadm upgrade", load);
+    assert_eq!(tally.failed, 0, "{:?}", tally.failures);
 }

@@ -43,7 +43,7 @@ fn ready_endpoints_get_traffic_promptly_and_scaling_fails_no_request() {
         list_pods(&kube, "nest-server").len() == 3
     });
     wait_for_responding_pods(&kube, &url, 3);
-    assert_no_request_failed("3 to 30 to 3 pods", requests);
+    assert_no_request_failed(&kube, "3 to 30 to 3 pods", requests);
 }
 
 #[test]

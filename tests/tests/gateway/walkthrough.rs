@@ -87,7 +87,7 @@ fn documented_gateway_api_examples_keep_working_across_crd_upgrades_and_restarts
         first_ip
     );
     assert_eq!(versions(), before);
-    assert_no_request_failed("gateway", requests);
+    assert_no_request_failed(kube, "gateway", requests);
     assert_canary_split(kube, 5);
 
     assert_gateway_can_request_address(kube, &first_ip);

@@ -100,7 +100,7 @@ fn tutorial_e_ingress_behind_a_vip_serves_http_tls_and_tcp_during_rolling_update
     let count: u64 = send_requests(&mut session).parse().unwrap();
     assert!(count >= 3, "the database session has survived");
     report_request_counts("E", sent, 0);
-    assert_no_request_failed("E", requests);
+    assert_no_request_failed(&kube, "E", requests);
 
     // The older way to expose an ingress controller: a NodePort Service.
     kube.apply_yaml(NODE_PORT_MANIFEST).unwrap();

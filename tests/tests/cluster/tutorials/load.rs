@@ -130,7 +130,7 @@ spec:
         get_field(&kube, &object, ".status.containerStatuses[0].restartCount") == "1"
             && kube.exec_in_pod(&victim, "pgrep -x hey").is_ok()
     });
-    assert_no_request_failed("G", requests);
+    assert_no_request_failed(&kube, "G", requests);
 }
 
 /// A HorizontalPodAutoscaler scales from 1 to 30 pods by CPU use, and back.
@@ -182,7 +182,7 @@ fn tutorial_h_autoscaling_from_1_to_30_pods_and_back_fails_no_request() {
         max_delay.as_millis()
     ));
     assert!(max_delay < Duration::from_secs(1), "{max_delay:?}");
-    assert_no_request_failed("H", requests);
+    assert_no_request_failed(&kube, "H", requests);
 
     // Reduce the load to less than one pod's CPU target. The pods are removed one by one, and no
     // request may fail.
@@ -191,7 +191,7 @@ fn tutorial_h_autoscaling_from_1_to_30_pods_and_back_fails_no_request() {
         list_pods(&kube, "php-apache").len() == 1
     });
     wait_for_responding_pods(&kube, &url, 1);
-    assert_no_request_failed("H", requests);
+    assert_no_request_failed(&kube, "H", requests);
 }
 
 /// The tutorial's autoscaled Deployment, with faster scaling. By default an autoscaler waits five

@@ -91,5 +91,5 @@ fn tutorial_c_services_get_pool_addresses_until_the_pool_is_exhausted() {
     });
     let response = kube.lab().client().get("http://192.168.56.12/");
     assert!(response.is_err(), "{response:?}");
-    assert_no_request_failed("C", requests);
+    assert_no_request_failed(&kube, "C", requests);
 }

@@ -33,7 +33,7 @@ fn tutorial_a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss
     kubectl(&kube, &format!("delete pod {victim}"));
     wait_for_responding_pods(&kube, &url, 5);
     assert!(!responding_pods(&kube, &url, 20).contains(&victim));
-    assert_no_request_failed("A", requests);
+    assert_no_request_failed(&kube, "A", requests);
 
     // Power off a node other than the one that runs the API server. The VIP's owner is the hardest
     // case, because it returns before its pod network does.
@@ -63,7 +63,7 @@ fn tutorial_a_five_replicas_share_requests_equally_and_survive_pod_and_node_loss
     wait_until("the node is ready again", || {
         get_field(&kube, &format!("node {node}"), ready) == "True"
     });
-    assert_no_request_failed("A", requests);
+    assert_no_request_failed(&kube, "A", requests);
 }
 
 /// Every node answers on the node port, and `kubectl expose` gets a port from the node port range.
@@ -98,5 +98,5 @@ spec:
     let port: u16 = port.parse().unwrap();
     assert!((30000..=32767).contains(&port), "{port}");
     wait_for_responding_pods(&kube, &format!("http://192.168.56.103:{port}/"), 3);
-    assert_no_request_failed("B", requests);
+    assert_no_request_failed(&kube, "B", requests);
 }

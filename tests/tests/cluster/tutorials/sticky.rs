@@ -26,5 +26,5 @@ fn tutorial_i_session_affinity_keeps_a_client_on_one_pod_until_the_pod_is_delete
     scale_deployment(&kube, "nest-server", 6);
     wait_for_rollout(&kube, "nest-server");
     assert_eq!(responding_pods(&kube, &url, 30), second);
-    assert_no_request_failed("I", requests);
+    assert_no_request_failed(&kube, "I", requests);
 }

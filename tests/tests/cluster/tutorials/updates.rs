@@ -93,5 +93,5 @@ fn tutorial_f_rolling_update_and_rollback_behind_a_cluster_ip_fail_no_request() 
     scale_deployment(&kube, "simple-app", 3);
     wait_for_responding_pods(&kube, &url, 3);
     request_from_inside(&kube);
-    assert_no_request_failed("F", requests);
+    assert_no_request_failed(&kube, "F", requests);
 }
