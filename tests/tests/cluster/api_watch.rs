@@ -7,9 +7,9 @@ use naru_lab::{KubeCluster, ServiceSpec};
 use serde_json::Value;
 
 use crate::harness::{
-    NODES, POOL, assert_no_request_failed, deploy_nest_server, kubectl, list_pods, responding_pods,
-    scale_deployment, start_default_cluster, start_load, wait_for_responding_pods,
-    wait_for_rollout, wait_until,
+    NODES, POOL, assert_no_request_failed, assert_responding_pod_count, deploy_nest_server,
+    kubectl, list_pods, scale_deployment, start_default_cluster, start_load,
+    wait_for_responding_pods, wait_for_rollout, wait_until,
 };
 
 /// Returns the diagnostics about the configuration source from `naru status` on all nodes.
@@ -36,7 +36,7 @@ fn services_keep_working_while_the_api_server_is_down() {
             >= NODES.len()
     });
     sleep(Duration::from_secs(120));
-    assert_eq!(responding_pods(&kube, &url, 20).len(), 5);
+    assert_responding_pod_count(&kube, &url, 5);
     kube.control_plane().start_api_server().unwrap();
     scale_deployment(&kube, "nest-server", 3);
     // Each agent reconnects after its own backoff.
@@ -57,7 +57,7 @@ fn services_keep_working_while_the_api_server_is_down() {
     for node in NODES {
         kube.agent(node).unwrap().restart().unwrap();
     }
-    assert_eq!(responding_pods(&kube, &url, 20).len(), 3);
+    assert_responding_pod_count(&kube, &url, 3);
     let requests = start_load(&kube, &url);
     kube.control_plane().start_api_server().unwrap();
     scale_deployment(&kube, "nest-server", 4);
@@ -148,11 +148,7 @@ fn invalid_service_or_pool_is_reported_and_does_not_disrupt_traffic() {
     wait_until("the Service has an Invalid Event", || {
         invalid_events("nest-server").contains("sideways")
     });
-    assert_eq!(
-        responding_pods(&kube, &url, 20).len(),
-        5,
-        "all pods still answer"
-    );
+    assert_responding_pod_count(&kube, &url, 5);
 
     let other = ServiceSpec::new("other", [192, 168, 56, 12].into(), 80, 3000);
     let yaml = other.to_yaml().replace("app: other", "app: nest-server");
@@ -183,12 +179,7 @@ fn invalid_service_or_pool_is_reported_and_does_not_disrupt_traffic() {
     wait_until("the pool has an Invalid Event", || {
         invalid_events("nginx-ip-range").contains("192.168.56.13")
     });
-    // The Service now uses Maglev, not round robin, so more requests are needed to reach every pod.
-    assert_eq!(
-        responding_pods(&kube, &url, 100).len(),
-        5,
-        "all pods still answer"
-    );
+    assert_responding_pod_count(&kube, &url, 5);
     kube.apply_yaml(POOL).unwrap();
     wait_until("the configuration is no longer stale", || {
         all_report_stale(false)

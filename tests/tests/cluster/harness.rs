@@ -167,6 +167,15 @@ pub fn responding_pods(kube: &KubeCluster, url: &str, count: usize) -> BTreeSet<
     pods.collect()
 }
 
+/// Asserts that exactly `count` distinct pods answer at `url`.
+#[track_caller]
+pub fn assert_responding_pod_count(kube: &KubeCluster, url: &str, count: usize) {
+    // Background load shares the round-robin counter, so each request reaches a random pod, as with
+    // Maglev. This many requests miss a given pod with a probability below e^-20.
+    let pods = responding_pods(kube, url, 20 * count);
+    assert_eq!(pods.len(), count, "{pods:?}");
+}
+
 /// Waits until exactly `count` distinct pods answer at `url`.
 pub fn wait_for_responding_pods(kube: &KubeCluster, url: &str, count: usize) {
     let description = format!("{count} pods answer at {url}");
