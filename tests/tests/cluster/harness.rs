@@ -167,12 +167,16 @@ pub fn responding_pods(kube: &KubeCluster, url: &str, count: usize) -> BTreeSet<
     pods.collect()
 }
 
-/// Asserts that exactly `count` distinct pods answer at `url`.
+/// Asserts that no request to `url` fails, and that exactly `count` distinct pods answer.
 #[track_caller]
 pub fn assert_responding_pod_count(kube: &KubeCluster, url: &str, count: usize) {
     // Background load shares the round-robin counter, so each request reaches a random pod, as with
     // Maglev. This many requests miss a given pod with a probability below e^-20.
-    let pods = responding_pods(kube, url, 20 * count);
+    let responses = kube.lab().client().get_many(url, 20 * count).unwrap();
+    let pods: BTreeSet<String> = responses
+        .into_iter()
+        .map(|response| response.expect("an answer to every request").pod)
+        .collect();
     assert_eq!(pods.len(), count, "{pods:?}");
 }
 
