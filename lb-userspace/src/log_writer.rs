@@ -14,6 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::findings::{Finding, FindingId};
+
 /// Maximum total size of the log lines that are queued for the writer thread. It is enough for the
 /// lines that a failover of 10,000 addresses logs.
 const MAX_QUEUED_BYTES: usize = 4 << 20;
@@ -89,10 +91,14 @@ pub(crate) fn flush_log() {
     }
 }
 
-/// Returns a warning for `naru status` if log lines have been lost since the last successful write.
-pub(crate) fn lost_log_lines_warning() -> Option<String> {
+/// Returns a finding if log lines have been lost since the last successful write.
+pub(crate) fn report_lost_lines() -> Option<Finding> {
     let lost = LOST_LINES.load(Relaxed);
     (lost > 0).then(|| {
-        format!("the last {lost} lines of the agent's log were lost; check the log's disk, or the program that reads it")
+        Finding::about_this_node(
+            FindingId::LogLinesLost,
+            "lines of the agent's log were lost",
+        )
+        .with_evidence(format!("the last {lost}"))
     })
 }

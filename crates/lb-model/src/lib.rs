@@ -77,6 +77,8 @@ pub struct DesiredState {
     pub address_requests: PersistentMap<LoadBalancerName, AddressRequest>,
     /// The address pools, by name. If there are none, services get the addresses that they request.
     pub pools: BTreeMap<String, Pool>,
+    /// The names of the pools that are defined, but have no valid version.
+    pub rejected_pools: BTreeSet<String>,
     /// Addresses in the status of Services that are not in [`Self::address_requests`], because they
     /// belong to another load balancer or are currently invalid. These addresses are never
     /// allocated.
@@ -141,6 +143,7 @@ impl DesiredState {
             nodes,
             address_requests,
             pools,
+            rejected_pools,
             unmanaged_service_addresses,
             unallocatable_addresses,
             host_addresses,
@@ -154,6 +157,7 @@ impl DesiredState {
             && *refused_services == other.refused_services
             && *address_requests == other.address_requests
             && *pools == other.pools
+            && *rejected_pools == other.rejected_pools
             && *unmanaged_service_addresses == other.unmanaged_service_addresses
             && *unallocatable_addresses == other.unallocatable_addresses
             && *host_addresses == other.host_addresses

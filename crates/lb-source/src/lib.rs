@@ -138,6 +138,26 @@ pub struct LoadedSource {
 }
 
 impl LoadedSource {
+    /// Adds `warnings` in their order, and records the pools that are missing because of them.
+    pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = ConfigWarning>) {
+        self.warnings.extend(warnings);
+        self.warnings.sort();
+        self.warnings.dedup();
+        let rejected = self
+            .warnings
+            .iter()
+            .filter(|warning| warning.object_rejected);
+        let pools = rejected.filter_map(|warning| {
+            warning
+                .object_name
+                .strip_prefix("IPAddressPool ")?
+                .rsplit('/')
+                .next()
+        });
+        let missing = pools.filter(|name| !self.desired.pools.contains_key(*name));
+        self.desired.rejected_pools = missing.map(str::to_owned).collect();
+    }
+
     /// Returns the warnings about manifest objects that were rejected as invalid. The last valid
     /// version of such an object, if any, is used instead.
     pub fn rejected_manifest_object_warnings(&self) -> impl Iterator<Item = &ConfigWarning> {
@@ -452,12 +472,12 @@ impl Diagnostics {
     /// Returns `desired` with the warnings, or an error if any problem was recorded.
     pub(crate) fn into_result(mut self, desired: DesiredState) -> LoadResult {
         if self.problems.is_empty() {
-            self.warnings.sort();
-            self.warnings.dedup();
-            Ok(LoadedSource {
+            let mut loaded = LoadedSource {
                 desired,
-                warnings: self.warnings,
-            })
+                warnings: Vec::new(),
+            };
+            loaded.add_warnings(self.warnings);
+            Ok(loaded)
         } else {
             self.problems.append(&mut self.misconfigured_entry_problems);
             self.problems.sort();

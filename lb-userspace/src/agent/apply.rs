@@ -1,8 +1,13 @@
 //! The applied state: the contents of the BPF maps, and the inputs from which they were compiled.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
-use lb_model::{DesiredState, NodeFacts, ServiceName};
+use lb_common::{Addr, AddressRoles};
+use lb_model::{DesiredState, NodeFacts};
 use lb_node::{
     compile::{
         self,
@@ -11,7 +16,7 @@ use lb_node::{
     datapath::{Datapath, DatapathError, heap},
 };
 
-use super::host::resets::AppliedMaps;
+use crate::findings::{Finding, FindingId};
 
 /// Bounds of the delay before the agent tries again to write the services for which the BPF maps had no
 /// room. The first retry comes when recently freed map entries may be reused, and the delay then
@@ -54,16 +59,6 @@ impl AppliedState {
             map_entry_shortage_began_at: Instant::now(),
             applied_at: None,
             heap_trim_pending_since: None,
-        }
-    }
-
-    /// Returns the applied desired state and map contents together with `datapath`, whose maps hold
-    /// them.
-    pub(super) fn view_with_datapath<'a>(&'a self, datapath: &'a Datapath) -> AppliedMaps<'a> {
-        AppliedMaps {
-            desired: &self.desired,
-            image: &self.bpf_map_contents,
-            datapath,
         }
     }
 
@@ -127,9 +122,6 @@ impl AppliedState {
         self.bpf_map_contents = image;
         if has_new_shortage {
             self.map_entry_shortage_began_at = Instant::now();
-            for (_, _, message) in self.describe_map_entry_shortages() {
-                tracing::warn!("{message}");
-            }
         }
         self.desired = effective_desired;
         self.node_facts = Some(node_facts);
@@ -137,26 +129,39 @@ impl AppliedState {
         Ok(())
     }
 
-    /// Describes the services that did not get all the BPF map entries they need. Returns one item for
-    /// each kind of entry that has run out, with the first affected service and a message.
-    pub(super) fn describe_map_entry_shortages(
-        &self,
-    ) -> Vec<(MapEntryShortage, &ServiceName, String)> {
+    /// Returns a finding for each kind of map entry that has run out, with the first service that did
+    /// not get all it needs.
+    pub(super) fn list_findings(&self) -> Vec<Finding> {
         let shortages: Vec<_> = self.bpf_map_contents.map_entry_shortages.iter().collect();
         let by_kind = shortages.chunk_by(|left, right| left.0 == right.0);
-        let described = by_kind.filter_map(|services| {
+        let findings = by_kind.filter_map(|services| {
             let (shortage, name) = services.first()?;
-            let subject = match services.len() - 1 {
-                0 => name.to_string(),
-                more => format!("{name} and {more} more"),
+            let message = match services.len() - 1 {
+                0 => format!("{name}: {}", shortage.describe()),
+                more => format!("{name} and {more} more: {}", shortage.describe()),
             };
-            Some((
-                *shortage,
-                name,
-                format!("{subject}: {}", shortage.describe()),
-            ))
+            let finding = Finding::from_error(FindingId::MapsFull, name, message);
+            Some(finding.demote_unless(*shortage != MapEntryShortage::TableSize))
         });
-        described.collect()
+        findings.collect()
+    }
+
+    /// Returns the VIPs on which a service has a usable backend. A VIP may occur several times.
+    pub(super) fn list_vips_with_usable_backend(&self) -> impl Iterator<Item = IpAddr> {
+        let services = self.desired.services.values();
+        let usable = services.filter(|service| service.has_usable_endpoint());
+        let frontends = usable.flat_map(|service| &service.frontends);
+        frontends.map(|frontend| frontend.addr.ip())
+    }
+
+    pub(super) fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
+        self.list_vips_with_usable_backend().any(|vip| vip == ip)
+    }
+
+    /// Returns whether `ip` has this role in the maps.
+    pub(super) fn has_role(&self, ip: IpAddr, role: AddressRoles) -> bool {
+        let roles = self.bpf_map_contents.addresses.get(&Addr::from(ip));
+        roles.is_some_and(|roles| roles.contains(role))
     }
 
     /// Updates only the network interface entries in the BPF maps. Used until a valid configuration
@@ -197,4 +202,13 @@ impl AppliedState {
             heap::trim_heap();
         }
     }
+}
+
+/// Returns the VIPs that the BPF maps mark as eligible for announcement.
+pub(super) fn list_announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
+    let addresses = datapath.addresses();
+    addresses
+        .filter(|(_, usage)| usage.contains(AddressRoles::ANNOUNCED))
+        .map(|(addr, _)| addr.to_ip())
+        .collect()
 }

@@ -7,10 +7,12 @@ use std::{
 
 use lb_model::DesiredState;
 
-use super::persist::{PersistedHealth, PersistedState};
-use super::{monitor::events::EventLog, state_writer::StateWriter};
-use crate::control::EventKind;
-use crate::health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness};
+use super::{events::EventLog, persist::PersistedHealth, state_writer::StateStore};
+use crate::{
+    control::EventKind,
+    findings::{Finding, FindingId},
+    health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness},
+};
 
 /// Time for which `naru status` keeps warning that a health check could not run, counted from when the
 /// check's next result is due. The warning must outlast its cause, because an agent that is out of file
@@ -23,12 +25,11 @@ const MAX_RESULT_AGE: Duration = Duration::from_secs(60);
 /// The running backend health checks, and the health state derived from their results.
 pub(super) struct BackendHealth {
     checker: HealthChecker,
-    pub(super) tracker: HealthTracker,
+    tracker: HealthTracker,
     /// The age of the results in the state file.
     saved_results_age: SavedHealthFreshness,
-    /// The warning about the last health check that this host could not run, and the time until which
-    /// the warning is shown.
-    last_unrunnable_check_warning: Option<(String, Instant)>,
+    /// The reason why this host last could not run a check, and the time until which that is reported.
+    last_failure_to_run_check: Option<(String, Instant)>,
 }
 
 impl BackendHealth {
@@ -43,26 +44,21 @@ impl BackendHealth {
                 Some(_) => SavedHealthFreshness::Recent,
             },
             tracker: HealthTracker::default(),
-            last_unrunnable_check_warning: None,
+            last_failure_to_run_check: None,
         }
     }
 
-    /// Returns a warning if this host has recently been unable to run a check.
-    pub(super) fn unrunnable_check_warning(&self) -> Option<String> {
-        let (warning, ends_at) = self.last_unrunnable_check_warning.as_ref()?;
-        (Instant::now() < *ends_at).then(|| warning.clone())
+    pub(super) const fn tracker(&self) -> &HealthTracker {
+        &self.tracker
     }
 
-    fn record_failure_to_run_check(&mut self, cause: &str, next_result_in: Duration) {
-        let warning = format!(
-            "health checks cannot run on this host: {cause}; their backends keep the last known \
-             state; check the host's load, open files, addresses and ephemeral ports"
-        );
-        if self.unrunnable_check_warning().is_none() {
-            tracing::warn!("{warning}");
-        }
-        let ends_at = Instant::now() + next_result_in + HOST_FAILURE_WARNING_TIME;
-        self.last_unrunnable_check_warning = Some((warning, ends_at));
+    /// Returns a finding if this host has recently been unable to run a check.
+    pub(super) fn list_findings(&self) -> Option<Finding> {
+        let (reason, ends_at) = self.last_failure_to_run_check.as_ref()?;
+        let cause =
+            "health checks cannot run on this host, so their backends keep the last known state";
+        let finding = Finding::new(FindingId::CheckCannotRun, "backends", cause);
+        (Instant::now() < *ends_at).then(|| finding.with_evidence(reason.clone()))
     }
 
     /// Starts the backend health checks that the configuration defines and stops all others. An
@@ -70,10 +66,9 @@ impl BackendHealth {
     pub(super) fn sync_checks(
         &mut self,
         desired_with_network_facts: &DesiredState,
-        persisted: &mut PersistedState,
-        state_writer: &StateWriter,
+        store: &mut StateStore,
     ) {
-        let saved = persisted.endpoint_health.iter();
+        let saved = store.state().endpoint_health.iter();
         let saved: BTreeMap<_, _> = saved
             .map(|entry| ((entry.service.clone(), entry.endpoint), entry.healthy))
             .collect();
@@ -84,16 +79,17 @@ impl BackendHealth {
             now,
         );
         self.checker.sync_tasks(desired_with_network_facts);
-        self.save_health_states(persisted, state_writer);
+        self.save_health_states(store);
     }
 
-    /// Records a batch of health check results. Returns two flags: whether any endpoint changed
-    /// between healthy and unhealthy, and whether [`Self::save_health_states`] needs to be called.
+    /// Records a batch of health check results. Returns whether any endpoint changed between healthy
+    /// and unhealthy.
     pub(super) fn record_results(
         &mut self,
         observations: Vec<CheckResult>,
         events: &mut EventLog,
-    ) -> (bool, bool) {
+        store: &mut StateStore,
+    ) -> bool {
         let (mut changed, mut needs_save) = (false, false);
         for observation in observations {
             // Skip results of a check that has since been removed.
@@ -107,7 +103,9 @@ impl BackendHealth {
                 Ok(()) => Ok(()),
                 Err(CheckError::Backend(error)) => Err(error),
                 Err(CheckError::Host(cause)) => {
-                    self.record_failure_to_run_check(&cause, check.interval + check.timeout);
+                    let next_result_at = Instant::now() + check.interval + check.timeout;
+                    self.last_failure_to_run_check =
+                        Some((cause, next_result_at + HOST_FAILURE_WARNING_TIME));
                     continue;
                 }
             };
@@ -136,15 +134,14 @@ impl BackendHealth {
                 events.record_event(kind, endpoint.to_string(), text);
             }
         }
-        (changed, needs_save)
+        if needs_save {
+            self.save_health_states(store);
+        }
+        changed
     }
 
     /// Saves to the state file whether each checked endpoint is healthy, if that has changed.
-    pub(super) fn save_health_states(
-        &self,
-        persisted: &mut PersistedState,
-        state_writer: &StateWriter,
-    ) {
+    fn save_health_states(&self, store: &mut StateStore) {
         let health = self.tracker.checked_endpoints();
         let health: Vec<_> = health
             .map(|((service, endpoint), healthy)| PersistedHealth {
@@ -153,9 +150,8 @@ impl BackendHealth {
                 healthy,
             })
             .collect();
-        if health != persisted.endpoint_health {
-            persisted.endpoint_health = health;
-            state_writer.save(persisted);
+        if health != store.state().endpoint_health {
+            store.update(|state| state.endpoint_health = health);
         }
     }
 }

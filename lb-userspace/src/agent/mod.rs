@@ -6,20 +6,22 @@
 //! NDP, and a sweeper removes expired entries from the flow table.
 
 mod address;
-mod affinity;
 mod apply;
+mod connection;
 mod drain;
+mod events;
 mod floating;
 mod health;
 mod host;
+mod local_node;
 mod monitor;
 mod options;
+mod outdated;
 mod peer;
 mod persist;
 mod preflight;
-mod reconcile;
 mod replication;
-mod report;
+mod requests;
 mod selftest;
 mod slow_start;
 mod source;
@@ -50,9 +52,11 @@ use tokio::{
 use self::{
     floating::{AddressInstaller, FloatingAddresses},
     health::BackendHealth,
-    persist::PersistedState,
+    local_node::LocalNode,
+    outdated::Outdated,
     state::AgentState,
     stop_signals::StopSignals,
+    vip::VipEvent,
 };
 pub use self::{
     host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
@@ -64,7 +68,6 @@ pub use self::{
 use crate::{
     control::server::{MAX_CLIENTS, RunDirLock},
     health::HealthChecker,
-    membership::Membership,
     observe::{
         metrics::{self, AgentMetrics},
         status_page::StatusPage,
@@ -92,7 +95,7 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> {
     let mut stop_signals = StopSignals::register()?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
-    datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
+    let pin_lifetime = datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
     let network = NetlinkClient::open()?;
     let run_dir = RunDirLock::lock(&options.run_dir)?;
     let reload = Arc::new(Notify::new());
@@ -149,13 +152,6 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     forward_bpf_log_records(&mut datapath)?;
     let mut network_events = network.subscribe()?;
     let announcer = Announcer::start(network.clone())?;
-    let (persisted, load_error) = PersistedState::load(&options.state_dir);
-    if let Some(load_error) = load_error {
-        tracing::warn!(
-            "{load_error}; the agent uses the readable part of that file, and keeps the file as \
-             state.json.damaged"
-        );
-    }
     let (checker, mut observations) = HealthChecker::new();
     let lease = datapath.open_arp_deadline_handle();
     let downtime = (!is_first_attach).then_some(lease.time_since_expiry()?);
@@ -165,17 +161,10 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     if let Some(offload_requests) = datapath.create_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
-    let mut state = AgentState::new(
-        options,
-        datapath,
-        network,
-        announcer,
-        persisted,
-        backend_health,
-        floating,
-    )?;
-
-    state.config_source.has_saved_manifests = has_saved_manifests;
+    let mut node = LocalNode::new(options, network, backend_health, &datapath)?;
+    node.source.has_saved_manifests = has_saved_manifests;
+    let is_in_cluster = matches!(node.options.config_source, ConfigSource::Cluster(_));
+    let mut state = AgentState::new(node, floating, announcer, (datapath, pin_lifetime));
     while let Err(error) = state.start_datapath(first_outcome.clone()).await {
         if is_netlink_timeout(&error) && !stop_signals.has_arrived() {
             tracing::warn!("{error:#}; trying again");
@@ -194,20 +183,19 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let (request_tx, mut request_rx) = mpsc::channel(MAX_CLIENTS);
     run_dir.serve_control_socket(request_tx.clone())?;
     if let Some(listener) = prepared.metrics_listener {
-        let reports_pools = !matches!(state.options.config_source, ConfigSource::Cluster(_));
-        let reconcile_durations = state.config_source.reconcile_durations.clone();
+        let reconcile_durations = state.node.source.reconcile_durations.clone();
         let status_page = StatusPage::new(request_tx.clone());
         let metrics_page = move || {
             AgentMetrics::collect(
                 request_tx.clone(),
-                reports_pools,
+                !is_in_cluster,
                 reconcile_durations.clone(),
             )
         };
         metrics::spawn_server(listener, Some(status_page), metrics_page);
     }
     if let Some(listener) = prepared.healthz_listener {
-        state.healthz_server.serve(listener);
+        state.monitor.serve_healthz(listener);
     }
     let (flowless_slots_tx, mut flowless_slots_rx) = mpsc::channel(1);
     tokio::spawn(run_flow_sweeper(
@@ -215,95 +203,101 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         flowless_slots_tx,
     ));
     // Join gossip last: other nodes rely on a member as soon as it has joined.
-    state.join_gossip(prepared.gossip_options).await?;
-    state.start_flow_replication()?;
+    if let Some(settings) = prepared.gossip_options {
+        state.join_group(settings).await?;
+    }
     notify_systemd(NotifyState::Ready);
-    let mut reloading = false;
+    let mut is_reloading = false;
     let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut network_batch_end = None;
     let mut next_map_check_at = Instant::now();
     let stop_reason = loop {
-        tokio::select! {
-            update = recv_latest_config_update(&mut source) => match update {
-                Some(update) => {
-                    state.on_source_update(update).await;
-                    if std::mem::take(&mut reloading) {
-                        notify_systemd(NotifyState::Ready);
-                    }
-                }
-                None => anyhow::bail!("the watch of the source ended unexpectedly"),
-            },
-            changes = network_events.wait_for_changes_or_carrier_loss(state.links.attached_interfaces_with_carrier()) => {
+        let (mut accepted_request, mut has_reloaded) = (None, false);
+        let interfaces_with_carrier = state.node.host.links().attached_interfaces_with_carrier();
+        let outdated = tokio::select! {
+            update = recv_latest_config_update(&mut source) => {
+                has_reloaded = std::mem::take(&mut is_reloading);
+                state.on_source_update(update.context("the watch of the source ended unexpectedly")?)
+            }
+            changes = network_events.wait_for_changes_or_carrier_loss(interfaces_with_carrier) => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.invalidate_next_hops();
                 if changes.affects_links_addresses_or_routes() {
-                    state.netlink_cache.invalidate(&state.netlink);
+                    state.node.host.invalidate_cache();
                     network_batch_end.get_or_insert_with(|| Instant::now() + NETWORK_CHANGE_BATCH_DELAY);
                 }
-                // Clients get no answer until another node takes over, so do not wait for the batch.
-                if changes.carrier_lost {
-                    state.reconcile().await;
-                } else if changes.links {
-                    state.on_link_change().await;
+                if changes.links && !changes.carrier_lost {
+                    state.node.attach_to_new_pods(&mut state.datapath).await;
                 }
+                // Clients get no answer until another node takes over, so do not wait for the batch.
+                Outdated::MAPS.when(changes.carrier_lost)
             }
-            () = wait_for_membership_change(&mut state.gossip.membership) => state.on_membership_change().await,
-            () = state.lan_prober.wait_for_lan_event() => state.on_ownership_event().await,
-            () = wait_for_deadline(state.next_vip_ownership_decision_at) => state.on_ownership_event().await,
-            outcome = state.dhcp_leases.next_exchange_result() => state.on_dhcp_result(outcome).await,
-            outcomes = state.path_prober.wait_for_round_results() => state.on_path_probe_results(outcomes),
             () = wait_for_deadline(network_batch_end) => {
                 network_batch_end = None;
-                state.reconcile().await;
+                Outdated::MAPS
             }
-            Some((request, reply)) = request_rx.recv() => state.handle_control_request(request, reply).await,
+            () = state.node.peers.wait_for_change() => state.on_membership_change(),
+            event = state.vips.wait_for_event() => state.vips.on_event(event, &state.node),
+            Some(result) = floating_check_results.recv() => {
+                state.vips.on_event(VipEvent::FloatingCheckEnded(result), &state.node)
+            }
+            () = state.node.addresses.wait_for_dhcp_result() => state.node.run_address_timers(state.vips.ownership()),
+            Some((request, reply)) = request_rx.recv() => {
+                let (request, outdated) = state.on_request(request, reply);
+                accepted_request = Some(request);
+                outdated
+            }
             Some(first_observation) = observations.recv() => {
                 // Take only the queued results, so that a steady stream cannot hold up the loop.
                 let queued = (0..observations.len()).map_while(|_| observations.try_recv().ok());
-                let batch = std::iter::once(first_observation).chain(queued).collect();
-                state.on_health_check_results(batch).await;
-            }
-            Some(result) = floating_check_results.recv() => {
-                if state.floating_addresses.checks.record_result(result) {
-                    state.reconcile_announcements();
-                }
+                state.on_health_check_results(std::iter::once(first_observation).chain(queued).collect())
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {
                 let cleared = state.datapath.disable_flow_lookups_for_drained_slots(&flowless_slots);
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
+                Outdated::NOTHING
             }
             () = sleep_until(next_map_check_at) => {
                 let delay = state.datapath.resize_maps_if_needed();
                 next_map_check_at = Instant::now() + delay;
+                Outdated::NOTHING
             }
             _ = tick.tick() => {
-                state.gossip.check_gossip_thread()?;
-                state.on_tick().await;
+                state.node.peers.check_gossip_thread()?;
+                state.on_tick().await
             }
             // A Kubernetes source is watched continuously and needs no reload.
-            _ = hangup.recv(), if !matches!(state.options.config_source, ConfigSource::Cluster(_)) => {
+            _ = hangup.recv(), if !is_in_cluster => {
                 tracing::info!("SIGHUP: reading the source again");
                 notify_systemd(NotifyState::Reloading);
-                reloading = true;
-                state.config_source.clear_diagnostics();
+                is_reloading = true;
+                state.node.source.forget_logged_notes();
                 reload.notify_one();
+                Outdated::NOTHING
             }
             reason = stop_signals.wait() => break reason,
+        };
+        state.reconcile(outdated).await;
+        if let Some(request) = accepted_request {
+            state.answer_request(request);
+        }
+        if has_reloaded {
+            state.monitor.forget_logged_findings();
+            state.update_findings();
+            notify_systemd(NotifyState::Ready);
         }
     };
     notify_systemd(NotifyState::Stopping);
-    state.datapath.enable_socket_lb_for_new_pods();
-    state.hand_over_vips_and_leave_cluster(stop_reason).await;
-    state.set_arp_responder_deadline_at_exit();
-    state.floating_addresses.installer.renew_lifetimes_at_exit();
-    if let Some(hook) = state.notify_hook.take() {
-        hook.shut_down().await;
-    }
-    if let Some(warning) = state.state_writer.wait_until_saved() {
-        tracing::warn!("{warning}");
-    }
-    tracing::info!("stopping; the kernel keeps balancing until `naru detach`");
+    state.shut_down(stop_reason).await;
+    tracing::info!(
+        "stopping; {}",
+        match pin_lifetime {
+            datapath::PinLifetime::Host => "the kernel keeps balancing until `naru detach`",
+            datapath::PinLifetime::MountNamespace =>
+                "balancing ends with this container or mount namespace",
+        }
+    );
     Ok(())
 }
 
@@ -316,15 +310,6 @@ fn is_netlink_timeout(error: &anyhow::Error) -> bool {
 fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!("the service manager cannot be notified: {error}");
-    }
-}
-
-/// Waits until a gossip member joins, leaves or publishes new state. Never completes without
-/// gossip.
-async fn wait_for_membership_change(membership: &mut Option<Membership>) {
-    match membership {
-        Some(membership) => membership.wait_for_change().await,
-        None => std::future::pending().await,
     }
 }
 

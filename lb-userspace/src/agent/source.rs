@@ -8,7 +8,8 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
 use crate::{
-    control::{ConfigSourceStatus, Problem, ProblemKind},
+    control::ConfigSourceStatus,
+    findings::{Finding, FindingId},
     observe::metrics,
 };
 
@@ -22,8 +23,8 @@ pub(super) struct ConfigSourceState {
     pub(super) status: ConfigSourceStatus,
     /// Whether the previous agent saved the last valid versions of the manifest objects.
     pub(super) has_saved_manifests: bool,
-    /// A problem for each Gateway and listener of the latest configuration that is not served.
-    pub(super) unserved_gateways: Vec<Problem>,
+    /// A finding for each Gateway and listener of the latest configuration that is not served.
+    unserved_gateways: Vec<Finding>,
     /// An incrementally updated index of the endpoints that have no `nodeName`.
     endpoints_without_node_name: EndpointCounts,
     /// The arrival time of the oldest configuration change that is not yet applied to the BPF maps.
@@ -123,44 +124,40 @@ impl ConfigSourceState {
         self.status.is_latest_config_applied = self.status.validation_errors.is_empty();
     }
 
-    /// Clears the stored configuration warnings and errors, so that the next load logs all of them
-    /// again.
-    pub(super) fn clear_diagnostics(&mut self) {
+    /// Forgets the notes about the configuration, so that the next load logs all of them again.
+    pub(super) fn forget_logged_notes(&mut self) {
         self.status.non_fatal_diagnostics.clear();
-        self.status.validation_errors.clear();
     }
 
-    /// Stores the warnings and errors of a loaded configuration for `naru status`, and logs those
-    /// that are new.
+    /// Stores the errors and notes of a loaded configuration, and logs the notes that are new.
     pub(super) fn record_diagnostics(&mut self, loaded: &LoadedSource) {
         self.status.has_invalid_pool_or_advertisement = loaded.has_rejected_cluster_wide_object();
-        let notes = self.status.non_fatal_diagnostics.drain(..);
-        let already_logged: BTreeSet<_> = notes
-            .chain(self.status.validation_errors.drain(..))
-            .collect();
+        let already_logged: BTreeSet<_> = self.status.non_fatal_diagnostics.drain(..).collect();
+        self.status.validation_errors.clear();
         self.unserved_gateways.clear();
         for diagnostic in &loaded.warnings {
             let text = diagnostic.to_string();
             if diagnostic.concerns_unserved_gateway() {
-                self.unserved_gateways.push(Problem {
-                    kind: ProblemKind::GatewayNotAccepted,
-                    affected_object: diagnostic.object_name.clone(),
-                    message: format!("clients are not served because of {text}"),
-                });
+                self.unserved_gateways.push(Finding::from_error(
+                    FindingId::GatewayNotAccepted,
+                    &diagnostic.object_name,
+                    format!("clients are not served because of {text}"),
+                ));
+            }
+            if diagnostic.concerns_rejected_manifest_object() {
+                self.status.validation_errors.push(text);
+                continue;
             }
             match diagnostic.object_rejected || diagnostic.fails_config_check {
                 _ if already_logged.contains(&text) => {}
                 true => tracing::warn!("{text}"),
                 false => tracing::info!("{text}"),
             }
-            match diagnostic.concerns_rejected_manifest_object() {
-                true => self.status.validation_errors.push(text),
-                false => self.status.non_fatal_diagnostics.push(text),
-            }
+            self.status.non_fatal_diagnostics.push(text);
         }
     }
 
-    /// Records and logs the `problems` for which a configuration update is rejected.
+    /// Records the `problems` for which a configuration update is rejected.
     /// `active_config` describes the configuration that stays in effect.
     pub(super) fn reject_update(
         &mut self,
@@ -171,8 +168,21 @@ impl ConfigSourceState {
         self.status.validation_errors = problems.collect();
         self.status.is_latest_config_applied = false;
         tracing::error!("refused; {active_config} remains in effect");
-        for problem in &self.status.validation_errors {
-            tracing::error!("{problem}");
-        }
+    }
+
+    pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> {
+        let source = &self.status.description;
+        let missing = self.desired_with_network_facts.is_none().then(|| {
+            let cause = format!(
+                "this agent has no valid configuration from {source}, so it follows no change and \
+                 checks no backend"
+            );
+            Finding::new(FindingId::NoConfiguration, source, cause)
+        });
+        let errors = self.status.validation_errors.iter();
+        errors
+            .map(move |error| Finding::from_error(FindingId::ConfigRejected, source, error))
+            .chain(missing)
+            .chain(self.unserved_gateways.iter().cloned())
     }
 }

@@ -1,286 +1,384 @@
-//! The agent's state, divided into components. A component accesses only itself and the components
-//! passed to its methods. Logic that spans several components is in the `impl AgentState` blocks of
-//! other modules.
+//! The agent's components, the handlers of its events, and the one place that reconciles.
+//!
+//! A handler records what has happened, and returns the stages that are [`Outdated`] now. Only
+//! [`AgentState::reconcile`] runs them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use lb_common::AddressRoles;
-use lb_model::InterfacePrefixes;
 use lb_node::{
     announce::Announcer,
-    datapath::{ArpResponderDeadline, Datapath},
-    net::NetlinkClient,
+    datapath::{Datapath, PinLifetime, heap},
+    net::NetworkSnapshot,
 };
-use lb_source::ConfigSource;
+use lb_source::{LoadResult, LoadedSource, SourceUpdate};
+use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Options,
-    address::{
-        assign::AddressAssigner, dhcp::DhcpLeases, prefixes::PrefixHoldDown,
-        unusable::UnusableAddresses,
-    },
-    affinity::AffinityRenewal,
-    apply::AppliedState,
+    connection::{self, Connections},
+    events::EventLog,
     floating::FloatingAddresses,
-    health::BackendHealth,
-    host::{
-        bridge_ports::BridgePorts, conntrack::ConntrackLimits, hooks::HookMonitor,
-        links::HostInterfaces, netlink_cache::NetlinkCache, pods::PodVeths,
-        resets::ConnectionResetter,
-    },
-    monitor::{
-        attempts::ConnectionAttemptMonitor, events::EventLog, flow_table::FlowTableMonitor,
-        health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder,
-        healthz::HealthzServer, notify::NotifyHook, silence::SilentInterfaceMonitor,
-        warnings::Warnings,
-    },
-    peer::{
-        addresses::NodeAddresses, exclusion::ExcludedNodes, members::GossipState,
-        missed_changes::EndpointChangesMissedByPeers, paths::DsrPathMonitor,
-        reachability::ForwardingPeers,
-    },
-    persist::PersistedState,
-    replication::FlowReplication,
-    selftest::path_probe::PathProber,
-    slow_start::SlowStarts,
-    source::ConfigSourceState,
-    state_writer::StateWriter,
-    vip::{
-        bgp::BgpAdvertiser, eligibility::VipEligibility, lan_prober::LanProber,
-        lingering::LingeringVips, snat_neighbours::SnatVipNeighbours,
-    },
+    local_node::{INHERITED_CONFIG_DESCRIPTION, LocalNode},
+    monitor::Monitor,
+    outdated::Outdated,
+    preflight::invalid_configuration_error,
+    stop_signals::StopReason,
+    vip::Vips,
 };
 use crate::{
-    k8s::status::StatusWriter,
-    ownership::{self, Ownership},
+    connections::Event,
+    findings::{Finding, FindingId},
+    health::CheckResult,
+    membership,
 };
 
-/// All state of the agent, in the order of the reconcile pipeline.
-pub(super) struct AgentState {
-    pub(super) options: Options,
-    /// The latest valid configuration from files, flags or Kubernetes, and any errors in loading
-    /// it.
-    pub(super) config_source: ConfigSourceState,
-    /// The assignment of pool addresses to LoadBalancer Services.
-    pub(super) address_assigner: AddressAssigner,
-    /// The Service addresses leased from DHCP servers.
-    pub(super) dhcp_leases: DhcpLeases,
-    /// The IPv6 prefixes on this node's interfaces.
-    pub(super) local_ipv6_prefixes: InterfacePrefixes,
-    pub(super) prefix_hold_down: PrefixHoldDown,
-    /// The backend health checks and their results.
-    pub(super) backend_health: BackendHealth,
-    /// Resets the connections to unhealthy backends whose health check has `close_connections`.
-    pub(super) connection_resetter: ConnectionResetter,
-    /// The other Naru nodes, as known by gossip.
-    pub(super) gossip: GossipState,
-    /// The IP addresses of the nodes' hosts.
-    pub(super) node_addresses: NodeAddresses,
-    /// The endpoints whose weights are still rising.
-    pub(super) slow_starts: SlowStarts,
-    /// The nodes whose endpoints get no new flows.
-    pub(super) excluded_nodes: ExcludedNodes,
-    /// The nodes that packets can be forwarded to, on-link or by GUE.
-    pub(super) forwarding_peers: ForwardingPeers,
-    /// The results of probing the path of DSR to each of those nodes.
-    pub(super) dsr_path_monitor: DsrPathMonitor,
-    /// The endpoint changes that peers have missed while their agents are not running.
-    pub(super) endpoint_changes_missed_by_peers: EndpointChangesMissedByPeers,
-    /// The nodes that are down, and whose connections this node has reset.
-    pub(super) down_nodes_with_connections_already_reset: BTreeSet<String>,
-    /// The host-side veths of the local pods.
-    pub(super) pod_veths: PodVeths,
-    pub(super) conntrack_limits: ConntrackLimits,
-    /// The ports of the attached bridges.
-    pub(super) bridge_ports: BridgePorts,
-    /// The check that packets still reach the attached programs.
-    pub(super) hook_monitor: HookMonitor,
-    /// The host's network interfaces and their BPF attachments.
-    pub(super) links: HostInterfaces,
-    /// The links, addresses and routes cached from netlink.
-    pub(super) netlink_cache: NetlinkCache,
-    /// The configuration currently applied to the BPF maps.
-    pub(super) applied: AppliedState,
-    /// The host's own addresses and the network and broadcast addresses of its subnets, which no
-    /// Service may get.
-    pub(super) unusable_addresses: UnusableAddresses,
-    /// The results of the self-tests and link checks that decide which addresses this node can serve.
-    pub(super) vip_eligibility: VipEligibility,
-    /// The VIPs that have open connections, but no backend for new ones.
-    pub(super) lingering_vips: LingeringVips,
-    /// The state of each address, including whether this node announces it.
-    pub(super) ownership: Ownership,
-    /// The time at which the ownership of addresses must be decided again, even if nothing changes.
-    pub(super) next_vip_ownership_decision_at: Option<tokio::time::Instant>,
-    /// Asks the LAN which hosts answer for an address.
-    pub(super) lan_prober: LanProber,
-    /// The floating addresses, with their checks.
-    pub(super) floating_addresses: FloatingAddresses,
-    /// Maps each VIP to the IP address of the node that owned it before, as the previous agent left it
-    /// in the BPF maps. Emptied once a configuration allows resolving these addresses to node names.
-    pub(super) previous_vip_owners_found_at_startup: BTreeMap<IpAddr, IpAddr>,
-    /// Exchanges flow entries with other nodes. `None` without gossip.
-    pub(super) flow_replication: Option<FlowReplication>,
-    /// The neighbour entries of this node's VIPs that are SNAT sources.
-    pub(super) snat_vip_neighbours: SnatVipNeighbours,
-    /// Keeps the session affinities of connected clients from expiring.
-    pub(super) affinity_renewal: AffinityRenewal,
-    /// The BGP sessions, and the VIPs advertised over them.
-    pub(super) bgp: BgpAdvertiser,
-    /// Probes that check whether client traffic to each VIP reaches a backend and returns.
-    pub(super) path_prober: PathProber,
-    /// Reconcile failures and host misconfigurations, shown in `naru status`.
-    pub(super) warnings: Warnings,
-    /// The backends whose clients get no answer.
-    pub(super) connection_attempt_monitor: ConnectionAttemptMonitor,
-    /// The interfaces that receive nothing.
-    pub(super) silent_interface_monitor: SilentInterfaceMonitor,
-    /// The usage of the flow table and of the SNAT ports.
-    pub(super) flow_table_monitor: FlowTableMonitor,
-    /// The state that is saved to disk and reloaded after a restart.
-    pub(super) persisted: PersistedState,
-    pub(super) state_writer: StateWriter,
-    /// The recent gains and losses of addresses and changes of health, for `naru events`.
-    pub(super) events: EventLog,
-    pub(super) netlink: NetlinkClient,
-    pub(super) datapath: Datapath,
-    /// The deadline until which the BPF program answers ARP and NDP for this node's VIPs. It
-    /// expires if the agent stops renewing it.
-    pub(super) arp_responder_deadline: ArpResponderDeadline,
-    pub(super) gratuitous_arp_announcer: Announcer,
-    pub(super) health_check_node_ports: HealthCheckNodePorts,
-    /// Serves `/healthz` and `/livez` in place of kube-proxy.
-    pub(super) healthz_server: HealthzServer,
-    /// Writes to the Kubernetes API which Services this node announces. `None` if the configuration
-    /// comes from files or flags.
-    pub(super) kubernetes_status_writer: Option<StatusWriter>,
-    /// Runs the `--notify` program on VIP and service events, if one is configured.
-    pub(super) notify_hook: Option<NotifyHook>,
-}
+/// Time for which reconciles must keep failing before that is a trouble.
+const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Maximum time that a stopping agent waits for other nodes to take over its VIPs.
+const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Returns the VIPs that the BPF maps mark as eligible for announcement.
-pub(super) fn announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
-    let addresses = datapath.addresses();
-    addresses
-        .filter(|(_, usage)| usage.contains(AddressRoles::ANNOUNCED))
-        .map(|(addr, _)| addr.to_ip())
-        .collect()
+/// All state of the agent. Each component reads only those before it.
+pub(super) struct AgentState {
+    pub(super) datapath: Datapath,
+    pub(super) events: EventLog,
+    pub(super) node: LocalNode,
+    pub(super) vips: Vips,
+    connections: Connections,
+    pub(super) monitor: Monitor,
+    /// The steps that have failed since the maps were last reconciled. Each tick repeats the reconcile
+    /// while there are any.
+    pub(super) failures: Vec<Finding>,
 }
 
 impl AgentState {
-    /// Creates the initial state from the pinned BPF maps and the state file, before any configuration
-    /// is applied.
+    pub(super) fn new(
+        node: LocalNode,
+        floating: FloatingAddresses,
+        announcer: Announcer,
+        (mut datapath, pin_lifetime): (Datapath, PinLifetime),
+    ) -> Self {
+        Self {
+            events: EventLog::default(),
+            monitor: Monitor::start(&node.options, &floating, (&mut datapath, pin_lifetime)),
+            vips: Vips::new(&node.options, floating, announcer, &datapath),
+            connections: Connections::default(),
+            failures: Vec::new(),
+            node,
+            datapath,
+        }
+    }
+
+    /// Brings up the datapath: fills the BPF maps, then attaches the programs, then starts answering ARP
+    /// and NDP for VIPs.
     ///
     /// # Errors
     ///
-    /// Fails if the thread that writes the state file cannot be started.
-    pub(super) fn new(
-        options: Options,
-        mut datapath: Datapath,
-        network: NetlinkClient,
-        announcer: Announcer,
-        persisted: PersistedState,
-        backend_health: BackendHealth,
-        floating: FloatingAddresses,
-    ) -> anyhow::Result<Self> {
-        let kubernetes_status_writer = match &options.config_source {
-            ConfigSource::Cluster(cluster) => Some(StatusWriter::start(
-                cluster.clone(),
-                options.node_name.clone(),
-            )),
-            _ => None,
-        };
-        let notify_hook = options.notify_program.clone().map(|program| {
-            // The previous agent may have lost a floating address without reporting it.
-            let inherited_vips = datapath.arp_ndp_addresses().into_keys();
-            let inherited_vips = inherited_vips.chain(floating.configured_ips()).collect();
-            NotifyHook::start(program, options.node_name.clone(), inherited_vips)
-        });
-        let port_binder =
-            HealthPortBinder::new(options.kube_proxy_detector.as_ref(), &mut datapath);
-        let previous_vip_owners_found_at_startup = datapath.previous_vip_owners();
-        let formerly_owned = datapath.arp_ndp_addresses().into_keys();
-        let formerly_owned =
-            formerly_owned.chain(previous_vip_owners_found_at_startup.keys().copied());
-        let mut inherited_claims = datapath.arp_ndp_addresses();
-        for held in floating.installer.list_addresses() {
-            let interfaces = inherited_claims.entry(held.address.addr()).or_default();
-            interfaces.insert(held.ifindex);
+    /// Fails if the configuration is invalid or cannot be applied and the maps hold none from an earlier
+    /// run, or if attaching to an uplink fails.
+    pub(super) async fn start_datapath(&mut self, first_outcome: LoadResult) -> anyhow::Result<()> {
+        let snapshot = self.node.host.snapshot().await?;
+        self.node
+            .record_host_addresses(&snapshot, self.vips.ownership());
+        let source = &mut self.node.source;
+        let has_inherited_config = !self
+            .node
+            .applied
+            .bpf_map_contents
+            .lookup_table_by_service
+            .is_empty();
+        match first_outcome {
+            // Only the maps still hold the last valid version of an invalid object, so leave them
+            // unchanged.
+            Ok(loaded)
+                if has_inherited_config
+                    && source.may_drop_service_with_invalid_manifest(&loaded) =>
+            {
+                source.reject_update(
+                    loaded.rejected_manifest_object_warnings(),
+                    INHERITED_CONFIG_DESCRIPTION,
+                );
+            }
+            Ok(loaded) => {
+                self.store_configuration(loaded);
+                self.node.reconcile_addresses(self.vips.ownership(), true);
+            }
+            Err(rejected) if has_inherited_config => {
+                source.reject_update(&rejected.problems, INHERITED_CONFIG_DESCRIPTION);
+            }
+            Err(rejected) => return Err(invalid_configuration_error(&rejected)),
         }
-        let settings = ownership::Settings {
-            node_name: options.node_name.clone(),
-            is_announcing_enabled: options.announce_vips,
-            detects_address_conflicts: options.detect_address_conflicts,
-            no_preempt: options.preemption_hold_down.is_some(),
-            ignore_exclude_from_lb_label: options.ignore_exclude_from_lb_label,
-        };
-        let ownership = Ownership::new(settings, inherited_claims, formerly_owned, Instant::now());
-        let healthz_server =
-            HealthzServer::new(port_binder.clone(), options.kube_proxy_detector.clone());
-        Ok(Self {
-            config_source: ConfigSourceState::new(&options.config_source),
-            address_assigner: AddressAssigner::new(&options.allowed_external_ips),
-            dhcp_leases: DhcpLeases::new(persisted.dhcp_leases.clone()),
-            local_ipv6_prefixes: InterfacePrefixes::new(),
-            prefix_hold_down: PrefixHoldDown::default(),
-            backend_health,
-            connection_resetter: ConnectionResetter::default(),
-            gossip: GossipState::new(&options, &persisted),
-            node_addresses: NodeAddresses::default(),
-            slow_starts: SlowStarts::default(),
-            excluded_nodes: ExcludedNodes::default(),
-            forwarding_peers: ForwardingPeers::default(),
-            dsr_path_monitor: DsrPathMonitor::new(persisted.peers_without_dsr_path.clone()),
-            down_nodes_with_connections_already_reset: BTreeSet::new(),
-            pod_veths: PodVeths::default(),
-            conntrack_limits: ConntrackLimits::default(),
-            bridge_ports: BridgePorts::default(),
-            hook_monitor: HookMonitor::default(),
-            connection_attempt_monitor: ConnectionAttemptMonitor::default(),
-            silent_interface_monitor: SilentInterfaceMonitor::default(),
-            links: HostInterfaces::default(),
-            netlink_cache: NetlinkCache::default(),
-            applied: AppliedState::from_pinned_maps(&datapath),
-            unusable_addresses: UnusableAddresses::default(),
-            vip_eligibility: VipEligibility::default(),
-            ownership,
-            next_vip_ownership_decision_at: None,
-            lan_prober: LanProber::default(),
-            floating_addresses: floating,
-            previous_vip_owners_found_at_startup,
-            flow_replication: None,
-            snat_vip_neighbours: SnatVipNeighbours::default(),
-            affinity_renewal: AffinityRenewal::default(),
-            lingering_vips: LingeringVips::default(),
-            endpoint_changes_missed_by_peers: EndpointChangesMissedByPeers::new(
-                options
-                    .gossip
-                    .as_ref()
-                    .map_or(Duration::ZERO, |gossip| gossip.heartbeat_interval),
-            ),
-            bgp: BgpAdvertiser::new(announceable_vips(&datapath)),
-            path_prober: PathProber::default(),
-            warnings: Warnings::default(),
-            flow_table_monitor: FlowTableMonitor::default(),
-            persisted,
-            state_writer: StateWriter::start_thread(options.state_dir.clone())?,
-            events: EventLog::default(),
-            netlink: network,
-            arp_responder_deadline: datapath.open_arp_deadline_handle(),
-            datapath,
-            gratuitous_arp_announcer: announcer,
-            health_check_node_ports: HealthCheckNodePorts::new(
-                port_binder,
-                healthz_server.subscribe_to_heartbeats(),
-            ),
-            healthz_server,
-            kubernetes_status_writer,
-            notify_hook,
-            options,
-        })
+        let interfaces = self
+            .node
+            .select_interfaces_at_startup(&snapshot, &self.datapath)
+            .await?;
+        match self.write_maps(&snapshot, &interfaces).await {
+            Err(error) if has_inherited_config => {
+                tracing::error!("{error:#}; the previous agent's settings remain in effect");
+            }
+            written => written?,
+        }
+        connection::suppress_resets_at_startup(&self.node, &self.vips, &self.datapath)?;
+        self.node
+            .attach_programs_at_startup(&snapshot, &mut self.datapath)
+            .await?;
+        // Netlink's change events are not being processed yet.
+        self.node.host.invalidate_cache();
+        self.reconcile(Outdated::MAPS).await;
+        // The reconcile has replaced the last programs of the previous agent, those on pod veths.
+        self.datapath.convert_maps_of_earlier_releases()?;
+        self.update_findings();
+        let maps = &self.node.applied.bpf_map_contents;
+        let attached = self.node.host.links().bpf_attachments.values();
+        let attached = attached.map(|attachment| {
+            format!(
+                "{} ({})",
+                attachment.interface,
+                attachment.first_hook_name()
+            )
+        });
+        tracing::info!(
+            "ready: {} service ports, {} backends on {}",
+            maps.service_count(),
+            maps.backends.len(),
+            attached.collect::<Vec<_>>().join(", ")
+        );
+        // Trim the heap right away, because loading the programs left most of the freed memory.
+        heap::trim_heap();
+        Ok(())
     }
+
+    /// Starts gossip and the replication of flows.
+    pub(super) async fn join_group(&mut self, settings: membership::Options) -> anyhow::Result<()> {
+        let (node, deadline) = (&mut self.node, self.datapath.open_arp_deadline_handle());
+        let joined = node.peers.join_gossip(
+            settings,
+            (&node.options, &node.source),
+            &mut node.host,
+            deadline,
+        );
+        match joined.await? {
+            Some(channel) => self.connections.start_replication(channel, &self.datapath),
+            None => Ok(()),
+        }
+    }
+
+    /// Stores a configuration from files, flags or Kubernetes, or the errors for which it is rejected.
+    pub(super) fn on_source_update(&mut self, update: SourceUpdate<LoadResult>) -> Outdated {
+        let source = &mut self.node.source;
+        match update.new_config {
+            Ok(loaded) if source.may_drop_service_with_invalid_manifest(&loaded) => {
+                source.reject_update(
+                    loaded.rejected_manifest_object_warnings(),
+                    INHERITED_CONFIG_DESCRIPTION,
+                );
+            }
+            Ok(loaded) => {
+                source.mark_change_pending(update.detected_at);
+                self.store_configuration(loaded);
+                return Outdated::ADDRESSES;
+            }
+            Err(rejected) => source.reject_update(&rejected.problems, "the last valid state"),
+        }
+        Outdated::NOTHING
+    }
+
+    fn store_configuration(&mut self, loaded: LoadedSource) {
+        self.vips.configure(&loaded.desired);
+        self.node.store_configuration(loaded, self.vips.ownership());
+    }
+
+    pub(super) fn on_membership_change(&mut self) -> Outdated {
+        let node = &mut self.node;
+        node.peers.on_membership_change(
+            (&node.source, node.host.links()),
+            &mut node.store,
+            &mut self.events,
+        )
+    }
+
+    pub(super) fn on_health_check_results(&mut self, results: Vec<CheckResult>) -> Outdated {
+        let outcomes = results
+            .iter()
+            .filter_map(CheckResult::classify_as_pass_or_fail);
+        self.connections
+            .record_event(Event::ChecksEnded(outcomes.collect()));
+        let node = &mut self.node;
+        Outdated::MAPS.when(node.backend_health.record_results(
+            results,
+            &mut self.events,
+            &mut node.store,
+        ))
+    }
+
+    /// Performs the work that is due every second.
+    pub(super) async fn on_tick(&mut self) -> Outdated {
+        let (node, vips, datapath) = (&mut self.node, &mut self.vips, &mut self.datapath);
+        vips.renew_arp_responder_deadline(node);
+        let prepared = self.connections.on_tick((node, vips), datapath).await;
+        self.failures.extend(
+            prepared
+                .err()
+                .map(|error| report_failure("announcements", &error)),
+        );
+        let snapshot = node.host.snapshot().await.ok();
+        let outdated = node.run_address_timers(vips.ownership())
+            | node
+                .detect_silent_interfaces(|applied| vips.list_electable(applied, datapath))
+                .await
+            | node.on_tick(datapath).await
+            | vips.on_tick(node, datapath).await
+            | self
+                .monitor
+                .on_tick((node, vips), snapshot.as_deref(), datapath)
+                .await
+            | Outdated::MAPS.when(!self.failures.is_empty());
+        if self.monitor.are_findings_due(&self.node) {
+            self.update_findings();
+        }
+        // BGP sessions and findings change without an announcement.
+        self.monitor
+            .publish_kubernetes_status(&self.node, &self.vips);
+        outdated
+    }
+
+    /// Runs the stages that are `outdated`, and those that depend on them. A failed step becomes a
+    /// finding, is retried, and does not hold up the announcements.
+    pub(super) async fn reconcile(&mut self, outdated: Outdated) {
+        let mut are_maps_outdated = outdated.maps;
+        if outdated != Outdated::NOTHING {
+            are_maps_outdated |= self
+                .node
+                .reconcile_addresses(self.vips.ownership(), outdated.addresses);
+        }
+        if outdated.announcements {
+            self.reconcile_announcements();
+            // A Service gets another address if another host turns out to use its own.
+            are_maps_outdated |= self.node.reconcile_addresses(self.vips.ownership(), false);
+        }
+        if are_maps_outdated {
+            self.failures.clear();
+            if let Err(error) = self.reconcile_maps().await {
+                self.failures.push(report_failure("maps", &error));
+                self.node.source.status.is_latest_config_applied &= self.node.is_desired_applied();
+            }
+            self.failures
+                .extend(self.monitor.sync_health_ports(&self.node));
+            self.reconcile_announcements();
+        }
+        self.connections
+            .end_dead_connections(&self.node, &self.vips, &self.datapath);
+    }
+
+    async fn reconcile_maps(&mut self) -> anyhow::Result<()> {
+        let (snapshot, previous_links) = self.node.host.refresh_links().await?;
+        self.vips.record_links(&snapshot, &previous_links);
+        self.node
+            .record_host_addresses(&snapshot, self.vips.ownership());
+        let links = (&*snapshot, &previous_links);
+        self.node
+            .attach_programs(links, &mut self.datapath, &mut self.failures)
+            .await?;
+        let attached = self.node.host.links().bpf_attachments.values();
+        let attached = attached.map(|attachment| (attachment.ifindex, attachment.is_native_xdp));
+        self.write_maps(&snapshot, &attached.collect()).await?;
+        self.node.adapt_host_to_maps(&mut self.datapath).await
+    }
+
+    /// Writes the maps. `attached` has the interfaces, each with whether it runs native XDP.
+    async fn write_maps(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        attached: &BTreeMap<u32, bool>,
+    ) -> anyhow::Result<()> {
+        self.vips
+            .record_next_hops(&self.node, snapshot, &attached.keys().copied().collect());
+        if let Some(change) = self
+            .node
+            .write_maps(snapshot, attached, &mut self.datapath)
+            .await?
+        {
+            self.monitor.on_maps_written(&change, &self.node, snapshot);
+            self.connections
+                .record_event(Event::SnatAddressesLost(change.lost_snat_addresses));
+        }
+        Ok(())
+    }
+
+    /// Decides which addresses this node owns, and tells the LAN, the routers, the other nodes and
+    /// Kubernetes. The BPF program learns of the previous owners before anything is announced.
+    fn reconcile_announcements(&mut self) {
+        let (node, vips, datapath) = (&self.node, &mut self.vips, &mut self.datapath);
+        let decision = vips.decide(node, datapath);
+        let actions = &decision.actions;
+        let prepared = self
+            .connections
+            .prepare_for_failover(actions, (node, vips), datapath);
+        let errors = vips
+            .announce(&decision, node, datapath)
+            .into_iter()
+            .chain(prepared.err());
+        self.failures
+            .extend(errors.map(|error| report_failure("announcements", &error)));
+        vips.publish_gossip_state(node, self.monitor.list_findings_to_gossip());
+        vips.renew_arp_responder_deadline(node);
+        self.connections
+            .record_gained_addresses(&actions.gained_addresses, node, vips);
+        self.connections.end_dead_connections(node, vips, datapath);
+        self.events
+            .record_address_moves(&actions.address_moves, |ip| {
+                vips.ownership().is_address_tracked(ip)
+            });
+        self.monitor
+            .on_announced(&actions.address_moves, node, vips);
+    }
+
+    /// Collects the findings of all components, and gossips them if they have changed.
+    pub(super) fn update_findings(&mut self) {
+        let (node, vips) = (&self.node, &self.vips);
+        let mut findings = node.list_findings();
+        findings.extend(vips.list_findings(node, &self.datapath));
+        findings.extend(self.connections.list_findings());
+        findings.extend_from_slice(&self.failures);
+        if self.monitor.update_findings(findings, (node, vips)) {
+            vips.publish_gossip_state(node, self.monitor.list_findings_to_gossip());
+        }
+    }
+
+    /// Waits briefly for other nodes to take over this node's VIPs, then leaves gossip, closes the BGP
+    /// sessions and finishes pending work.
+    pub(super) async fn shut_down(&mut self, reason: StopReason) {
+        self.datapath.enable_socket_lb_for_new_pods();
+        // Only the probes of the other nodes keep them from taking an address that stays here.
+        let is_restarting =
+            reason == StopReason::Restart && self.node.options.detect_address_conflicts;
+        let owned = self.vips.list_addresses_to_hand_over(is_restarting);
+        self.node.peers.begin_leaving(is_restarting);
+        self.reconcile_announcements();
+        let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
+        while !owned
+            .iter()
+            .all(|ip| self.vips.is_address_handed_over(&self.node, *ip))
+        {
+            if timeout_at(deadline, self.node.peers.wait_for_change())
+                .await
+                .is_err()
+            {
+                tracing::warn!("other nodes did not take over all addresses in time");
+                break;
+            }
+            self.node.peers.fetch_view_while_leaving();
+            self.reconcile_announcements();
+        }
+        self.connections.flush_replicas().await;
+        self.node.peers.stop_gossip();
+        self.vips.shut_down(&self.node).await;
+        self.monitor.shut_down().await;
+        if let Some(warning) = self.node.store.writer().wait_until_saved() {
+            tracing::warn!("{warning}");
+        }
+    }
+}
+
+fn report_failure(step: &str, error: &anyhow::Error) -> Finding {
+    Finding::from_error(FindingId::ReconcileFailed, step, error)
+        .with_grace_period(RECONCILE_GRACE_PERIOD)
 }

@@ -10,12 +10,48 @@ use std::{
 use anyhow::Context;
 
 use super::persist::PersistedState;
+use crate::findings::{Finding, FindingId};
 
 /// Time after which an unfinished write of the state file is reported as hanging. Callers wait at most
 /// this long for the file to be saved.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between attempts after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The state that survives restarts. Every change is written to the state file.
+pub(super) struct StateStore {
+    state: PersistedState,
+    writer: StateWriter,
+}
+
+impl StateStore {
+    /// Loads the state file in `dir`, and starts the thread that writes it.
+    pub(super) fn open(dir: PathBuf) -> anyhow::Result<Self> {
+        let (state, load_error) = PersistedState::load(&dir);
+        if let Some(load_error) = load_error {
+            tracing::warn!(
+                "{load_error}; the agent uses the readable part of that file, and keeps the file as \
+                 state.json.damaged"
+            );
+        }
+        let writer = StateWriter::start_thread(dir)?;
+        Ok(Self { state, writer })
+    }
+
+    pub(super) const fn state(&self) -> &PersistedState {
+        &self.state
+    }
+
+    pub(super) const fn writer(&self) -> &StateWriter {
+        &self.writer
+    }
+
+    /// Changes the state, and queues it for the disk.
+    pub(super) fn update(&mut self, change: impl FnOnce(&mut PersistedState)) {
+        change(&mut self.state);
+        self.writer.save(&self.state);
+    }
+}
 
 /// A handle to the thread that writes the state file, which runs until the agent exits.
 #[derive(Clone)]
@@ -39,7 +75,7 @@ struct WriteProgress {
 }
 
 impl StateWriter {
-    pub(super) fn start_thread(dir: PathBuf) -> anyhow::Result<Self> {
+    fn start_thread(dir: PathBuf) -> anyhow::Result<Self> {
         let writer = Self(Arc::new(SharedWriterState {
             dir,
             progress: Mutex::default(),
@@ -56,7 +92,7 @@ impl StateWriter {
     }
 
     /// Queues `state` for the thread to write to the state file, and returns at once.
-    pub(super) fn save(&self, state: &PersistedState) {
+    fn save(&self, state: &PersistedState) {
         let mut progress = self.lock_progress();
         progress.pending = Some(state.clone());
         progress.outdated_since.get_or_insert_with(Instant::now);
@@ -75,11 +111,11 @@ impl StateWriter {
                 .progress_changed
                 .wait_timeout_while(progress, timeout, is_writing),
         );
-        self.warning_if_write_fails_or_hangs()
+        self.list_findings().map(|finding| finding.to_string())
     }
 
-    /// Returns a warning if the disk fails or hangs.
-    pub(super) fn warning_if_write_fails_or_hangs(&self) -> Option<String> {
+    /// Returns a finding if the disk fails or hangs.
+    pub(super) fn list_findings(&self) -> Option<Finding> {
         let progress = self.lock_progress();
         let is_hanging = progress.outdated_since?.elapsed() >= WRITE_TIMEOUT;
         let describe_hang =
@@ -88,7 +124,11 @@ impl StateWriter {
             .error
             .clone()
             .or_else(|| is_hanging.then(describe_hang))?;
-        Some(describe_failure(&cause))
+        let cause = format!(
+            "the state cannot be saved, so the next agent may assign other addresses, and forget drains \
+             and maintenance: {cause}"
+        );
+        Some(Finding::about_this_node(FindingId::StateNotSaved, cause))
     }
 
     fn write_until_exit(&self) {
@@ -107,9 +147,6 @@ impl StateWriter {
             };
             let error = state.save(&self.0.dir).err().map(|error| error.to_string());
             let mut progress = self.lock_progress();
-            if let Some(cause) = error.as_ref().filter(|_| error != progress.error) {
-                tracing::warn!("{}", describe_failure(cause));
-            }
             let has_failed = error.is_some();
             progress.error = error;
             if has_failed {
@@ -137,13 +174,6 @@ impl StateWriter {
     }
 }
 
-fn describe_failure(cause: &str) -> String {
-    format!(
-        "the state cannot be saved, so the next agent may assign other addresses, and forget drains and \
-         maintenance: {cause}; check that disk"
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -168,7 +198,7 @@ mod tests {
         writer.save(&state_in_maintenance());
         assert!(writer.wait_until_saved().unwrap().contains("state.json"));
         fs::remove_file(&dir).unwrap();
-        while writer.warning_if_write_fails_or_hangs().is_some() {
+        while writer.list_findings().is_some() {
             thread::sleep(Duration::from_millis(20));
         }
         assert_eq!(PersistedState::load(&dir).0, state_in_maintenance());

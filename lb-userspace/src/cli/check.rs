@@ -102,7 +102,8 @@ impl CheckReport {
         let assignment = self.address_assignment.iter();
         let displaced = assignment.flat_map(|assignment| &assignment.conflicting_frontends);
         let notes = notes.chain(displaced.map(ToString::to_string));
-        notes.chain(self.service_admission.warnings.iter().cloned())
+        let reduced = self.service_admission.warnings.iter();
+        notes.chain(reduced.map(|(_, message)| message.clone()))
     }
 
     /// Returns the Services that would get no address, each with the reason.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::jiff::Timestamp;
+
 use super::{
     OutputFormat, election_report,
     output::{escape_controls_in_strings, print_json},
@@ -14,6 +16,7 @@ use crate::{
         GossipStatus, HealthCheckStatus, MaintenanceStatus, PacketTrace, Reply, Service, Status,
         TrafficCounters,
     },
+    findings::Severity,
     ipam::{AddressCount, PoolUsage},
     observe::dashboard::format::{format_config_source_state, format_count, format_duration},
 };
@@ -84,10 +87,27 @@ fn print_warning(warning: Option<&String>) {
     }
 }
 
-fn print_status(status: &Status) {
-    for problem in &status.problems {
-        println!("TROUBLE: {}", problem.message);
+/// Prints the findings of one severity, each with its id and its age.
+fn print_findings(status: &Status, severity: Severity) {
+    let (label, now) = (severity.name().to_uppercase(), Timestamp::now());
+    for finding in status
+        .list_findings()
+        .iter()
+        .filter(|finding| finding.severity == severity)
+    {
+        let suffix = finding.since.parse().map_or_else(
+            |_| String::new(),
+            |since| {
+                let age = now.duration_since(since).as_secs().max(0).unsigned_abs();
+                format!(" [{}, for {}]", finding.id, format_duration(age))
+            },
+        );
+        println!("{label}: {}{suffix}", status.describe_finding(finding));
     }
+}
+
+fn print_status(status: &Status) {
+    print_findings(status, Severity::Trouble);
     let commit = match status.commit.as_str() {
         "" => String::new(),
         commit => format!(" ({commit})"),
@@ -104,9 +124,6 @@ fn print_status(status: &Status) {
     }
     let state = format_config_source_state(&status.config_source);
     println!("source: {}, {state}", status.config_source.description);
-    for problem in &status.config_source.validation_errors {
-        println!("  problem: {problem}");
-    }
     for note in &status.config_source.non_fatal_diagnostics {
         println!("  note: {note}");
     }
@@ -136,22 +153,8 @@ fn print_status(status: &Status) {
     if !status.drained_backends.is_empty() {
         println!("drained by hand: {}", status.drained_backends.join(", "));
     }
-    let is_shown_as_problem = |warning: &String| {
-        status
-            .problems
-            .iter()
-            .any(|problem| problem.message.starts_with(warning))
-    };
-    for warning in status
-        .warnings
-        .iter()
-        .filter(|warning| !is_shown_as_problem(warning))
-    {
-        println!("WARNING: {warning}");
-    }
-    for name in &status.missing_interfaces {
-        println!("WARNING: interface {name} does not exist; waiting for it");
-    }
+    print_findings(status, Severity::Warning);
+    print_findings(status, Severity::Hint);
 
     println!();
     let mut interfaces = new_table(&["INTERFACE", "INDEX", "XDP", "TC"], 9);

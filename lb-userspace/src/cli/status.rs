@@ -5,9 +5,12 @@ use std::{process::ExitCode, time::Duration};
 use lb_node::datapath;
 
 use super::{OutputArgs, dirs::AgentDirs, output, show};
-use crate::control::{
-    Reply, Request,
-    client::{self, ClientError},
+use crate::{
+    control::{
+        Reply, Request, Status,
+        client::{self, ClientError},
+    },
+    findings::Severity,
 };
 
 /// Time to wait for the agent's reply, chosen so that a hung agent is reported within two seconds.
@@ -19,17 +22,20 @@ const EXIT_AGENT_HUNG: u8 = 5;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Lines with TROUBLE come first: Services that exceed a limit, services without a working backend,
-and addresses that no node answers for. If the agent does not run or hangs, an error says so, and
-whether the kernel keeps balancing.
+Lines with TROUBLE come first: the findings that keep clients from being served, on this node or
+on another one of its group. Each ends with its id, which the page Findings of the manual explains.
+If the agent does not run or hangs, an error says so, and whether the kernel keeps balancing.
 
 Examples:
   naru status
   naru status --check > /dev/null || logger 'naru: clients are not served'")]
 pub(super) struct Args {
-    /// Exit with status 4 if clients are not being served, and with 5 if the agent hangs
+    /// Exit with status 4 if this node finds that clients are not served, and with 5 if the agent hangs
     #[arg(long)]
     check: bool,
+    /// With --check, also exit with status 4 for the troubles of the other nodes
+    #[arg(long, requires = "check")]
+    group: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -41,8 +47,14 @@ pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
             Err(error) => return report_request_error(error, args.check, dirs),
         };
     show::print_reply(&reply, args.output.output)?;
+    let has_trouble = |status: &Status| {
+        status.list_findings().iter().any(|finding| {
+            finding.severity == Severity::Trouble
+                && (args.group || finding.node == status.node_name)
+        })
+    };
     match reply {
-        Reply::Status(status) if args.check && !status.problems.is_empty() => {
+        Reply::Status(status) if args.check && has_trouble(&status) => {
             Ok(ExitCode::from(EXIT_PROBLEM))
         }
         _ => Ok(ExitCode::SUCCESS),

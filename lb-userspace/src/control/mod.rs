@@ -6,10 +6,12 @@
 
 pub mod client;
 mod events;
+mod findings;
 mod owner;
 pub mod server;
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
@@ -22,12 +24,14 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     events::{AddressMoves, Event, EventKind, MaintenanceStatus},
+    findings::{Problem, ProblemKind, StatusFindings},
     owner::{
         ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
     },
 };
 use crate::{
     bgp::SessionStatus,
+    findings::ReportedFinding,
     ipam::{self, AddressAssignment, PoolUsage},
 };
 
@@ -213,12 +217,24 @@ pub struct Status {
     /// Packet and byte counters for each BPF hook and verdict (the outcome of processing a packet).
     #[serde(rename = "verdicts")]
     pub packet_verdict_counts: Vec<VerdictCount>,
-    /// Messages about conditions that may disrupt traffic, each with a suggested fix.
-    pub warnings: Vec<String>,
-    /// Problems that currently prevent clients from being served.
-    #[serde(default)]
-    #[serde(rename = "troubles")]
-    pub problems: Vec<Problem>,
+    /// Everything that this node and its peers know to be wrong.
+    #[serde(flatten)]
+    pub findings: StatusFindings,
+}
+
+impl Status {
+    /// Returns the findings of this node and of its group, troubles first.
+    pub fn list_findings(&self) -> Cow<'_, [ReportedFinding]> {
+        self.findings.list_findings(&self.node_name)
+    }
+
+    /// Returns the text of a finding, which names the node that has found it unless that is this one.
+    pub fn describe_finding(&self, finding: &ReportedFinding) -> String {
+        match finding.node == self.node_name {
+            true => finding.to_string(),
+            false => format!("on node {}, {finding}", finding.node),
+        }
+    }
 }
 
 /// The usage of the flow table and of the SNAT ports, as of the agent's last scan.
@@ -253,46 +269,6 @@ pub struct SnatPortUsage {
     pub used: u32,
     /// Total number of SNAT ports that the source address can use towards the backend.
     pub max: u32,
-}
-
-/// A problem that prevents clients from being served.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// The category of the problem.
-    pub kind: ProblemKind,
-    /// The affected service, VIP or BGP peer.
-    #[serde(rename = "subject")]
-    pub affected_object: String,
-    /// A description of the problem, with a suggested fix.
-    #[serde(rename = "text")]
-    pub message: String,
-}
-
-/// The category of a [`Problem`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ProblemKind {
-    /// A service has no backend that accepts new flows, or none in the IP family of one of its addresses.
-    NoBackend,
-    /// A Gateway, or one of its listeners, is invalid and therefore not served.
-    GatewayNotAccepted,
-    /// Clients cannot reach a VIP for one of three reasons: no node answers ARP and NDP requests for
-    /// it, no BGP session can carry its route, or an aggregated route leads to a node that does not
-    /// serve it.
-    #[serde(rename = "unanswered")]
-    VipUnanswered,
-    /// A BGP session is down, and this node advertises the affected routes to no other peer.
-    #[serde(rename = "session-down")]
-    BgpSessionDown,
-    /// A Service exceeds a limit, or the maps have no room for it.
-    OverLimit,
-    /// Packets on an interface do not reach Naru's TC programs, and the agent's attempts to reattach the
-    /// programs have not helped.
-    HookLost,
-    /// Clients' new connections or UDP flows to a backend are refused or not answered.
-    ClientsFail,
-    /// An interface that leads to clients has a carrier, but receives no packets.
-    LinkSilent,
 }
 
 /// The result of a [`Request::Drain`].

@@ -220,11 +220,19 @@ impl<'a> AddressSelector<'a> {
             let mut ranges = ranges.filter(|range| needed.contains(&Family::of(range.first)));
             ranges.any(|range| in_use.has_allocation_in(range))
         });
+        let nodes = self.desired.nodes.values().flat_map(|node| &node.addresses);
+        let node_address = nodes.chain(&self.desired.host_addresses).find(|ip| {
+            needed.contains(&Family::of(**ip))
+                && pools
+                    .iter()
+                    .any(|pool| self.desired.pools[*pool].contains(**ip))
+        });
         let pools: Vec<_> = pools.into_iter().map(String::as_str).collect();
         let pools = pools.join(" or ");
-        Err(match any_allocated {
-            true => AllocationError::PoolsExhausted { pools, families },
-            false => AllocationError::NoAllocatableAddress { pools, families },
+        Err(match (any_allocated, node_address) {
+            (true, _) => AllocationError::PoolsExhausted { pools, families },
+            (false, Some(&ip)) => AllocationError::OnlyNodeAddress { pools, ip },
+            (false, None) => AllocationError::NoAllocatableAddress { pools, families },
         })
     }
 
@@ -346,8 +354,12 @@ impl<'a> AddressSelector<'a> {
         let pools = &self.desired.pools;
         if let Some(requested_pool) = &request.requested_pool {
             let found = pools.get_key_value(requested_pool);
-            let (name, pool) =
-                found.ok_or_else(|| AllocationError::UnknownPool(requested_pool.clone()))?;
+            let (name, pool) = found.ok_or_else(|| {
+                match self.desired.rejected_pools.contains(requested_pool) {
+                    true => AllocationError::RejectedPool(requested_pool.clone()),
+                    false => AllocationError::UnknownPool(requested_pool.clone()),
+                }
+            })?;
             if !pool_admits_service(pool, request) {
                 return Err(AllocationError::ExcludedFromPool(requested_pool.clone()));
             }
@@ -361,7 +373,11 @@ impl<'a> AddressSelector<'a> {
             .collect();
         eligible.sort();
         if eligible.is_empty() {
-            return Err(AllocationError::NoEligiblePool);
+            let rejected = self.desired.rejected_pools.first().cloned();
+            return Err(rejected.map_or(
+                AllocationError::NoEligiblePool,
+                AllocationError::RejectedPool,
+            ));
         }
         Ok(eligible.into_iter().map(|(_, name)| name).collect())
     }

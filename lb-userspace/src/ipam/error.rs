@@ -28,6 +28,9 @@ pub enum AllocationError {
              (metallb.io/address-pool), or define this one"
     )]
     UnknownPool(String),
+    /// The pool that the Service needs is defined, but has never been valid.
+    #[error("pool {0} is not valid; correct it, `naru status` shows the error")]
+    RejectedPool(String),
     /// The named pool's `serviceAllocation` excludes the Service.
     #[error(
         "the serviceAllocation of pool {0} excludes it; request another pool, or change the \
@@ -45,6 +48,17 @@ pub enum AllocationError {
         pools: String,
         /// The required IP families, formatted for the message.
         families: String,
+    },
+    /// The only free address of the eligible pools is that of a node.
+    #[error(
+        "pool {pools} has no free address but {ip}, which is a node's own and is given only on request; \
+         request it with `loadBalancerIP: {ip}`, or add addresses"
+    )]
+    OnlyNodeAddress {
+        /// The names of the eligible pools, formatted for the message.
+        pools: String,
+        /// The node's address.
+        ip: IpAddr,
     },
     /// All eligible pools have run out of free addresses.
     #[error(

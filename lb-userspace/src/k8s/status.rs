@@ -1,6 +1,7 @@
 //! Reports to the Kubernetes API which Services this node announces, with one ServiceL2Status or
 //! ServiceBGPStatus for each, as MetalLB's speaker does. Publishes Events when this node starts to
-//! announce a Service, when a Service cannot be announced or exceeds a limit, and when a BGP session goes up or down.
+//! announce a Service, for the findings that concern a Service,
+//! and when a BGP session goes up or down.
 //!
 //! Failed writes are retried. Packet forwarding does not depend on them.
 
@@ -63,6 +64,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// means all attached interfaces. For BGP, each maps to peer names.
 pub type AnnouncedServices = BTreeMap<LoadBalancerName, BTreeSet<String>>;
 
+/// The messages of Warning Events, by Service and by the Event's reason.
+pub type WarningEvents = BTreeMap<(LoadBalancerName, &'static str), String>;
+
 /// The state of this node that the agent reports to the Kubernetes API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatusReport {
@@ -72,14 +76,8 @@ pub struct NodeStatusReport {
     pub bgp_announcements: AnnouncedServices,
     /// The BGP sessions by peer name: the peer's address and, if the session is down, the reason.
     pub bgp_sessions: BTreeMap<String, (String, Option<String>)>,
-    /// The Services whose addresses are not announced, each with the reason.
-    pub announce_failures: BTreeMap<LoadBalancerName, String>,
-    /// The Services that fail this node's self-test (a probe of its own forwarding path), each with
-    /// a description of where the packets are lost.
-    pub forwarding_self_test_failures: BTreeMap<LoadBalancerName, String>,
-    /// The Services that are not served because they exceed a size limit, each with a message. Empty if
-    /// another node reports them.
-    pub services_over_size_limit: BTreeMap<LoadBalancerName, String>,
+    /// The Events for the findings of the group. Empty if another node reports them.
+    pub warning_events: WarningEvents,
     /// The pool addresses that must not be allocated to any Service, each with the reason.
     pub unusable_addresses: BTreeMap<IpAddr, String>,
     /// The IPv6 prefixes and DHCP leases of all nodes. `None` if another node reports them.
@@ -166,9 +164,7 @@ async fn run_status_writer(
             l2_announcements,
             bgp_announcements,
             bgp_sessions,
-            announce_failures,
-            forwarding_self_test_failures,
-            services_over_size_limit: refusals,
+            warning_events,
             unusable_addresses,
             prefixes_and_dhcp_leases,
         } = status_updates
@@ -193,18 +189,7 @@ async fn run_status_writer(
                         .await,
                 );
                 let result = result.and(reporter.publish_bgp_session_events(bgp_sessions).await);
-                let result = result.and(
-                    reporter
-                        .publish_failure_events("announceFailed", announce_failures)
-                        .await,
-                );
-                let result = result.and(
-                    reporter
-                        .publish_failure_events("selfTestFailed", forwarding_self_test_failures)
-                        .await,
-                );
-                let result =
-                    result.and(reporter.publish_failure_events("OverLimit", refusals).await);
+                let result = result.and(reporter.publish_warning_events(warning_events).await);
                 let result =
                     result.and(reporter.report_unusable_addresses(unusable_addresses).await);
                 let result = result.and(
@@ -253,8 +238,7 @@ struct StatusReporter {
     bgp_statuses: StatusObjects<ServiceBgpStatusSpec>,
     /// Whether each BGP peer's session was up when the last Event about it was published.
     published_bgp_session_up: BTreeMap<String, bool>,
-    /// The messages of the Warning Events that were published, by Event reason and Service.
-    published_warning_events: BTreeMap<&'static str, BTreeMap<LoadBalancerName, String>>,
+    published_warning_events: WarningEvents,
     /// The unusable addresses that this node last wrote. `None` before the first write.
     reported_unusable_addresses: Option<BTreeMap<IpAddr, String>>,
     /// The IPv6 prefixes and DHCP leases that this node last wrote.
@@ -310,22 +294,17 @@ impl StatusReporter {
         Ok(())
     }
 
-    /// Publishes a Warning Event with `reason` for each failing Service. Publishes it again only if
-    /// the message changes.
-    async fn publish_failure_events(
-        &mut self,
-        reason: &'static str,
-        failures: BTreeMap<LoadBalancerName, String>,
-    ) -> kube::Result<()> {
-        let published = self.published_warning_events.entry(reason).or_default();
-        published.retain(|name, cause| failures.get(name) == Some(cause));
-        for (name, cause) in failures {
-            if let Entry::Vacant(entry) = published.entry(name) {
-                let events = &self.events;
-                events
-                    .publish_for_service(entry.key(), EventType::Warning, reason, &cause)
+    /// Publishes each Warning Event once, and again if its message changes.
+    async fn publish_warning_events(&mut self, events: WarningEvents) -> kube::Result<()> {
+        let published = &mut self.published_warning_events;
+        published.retain(|key, note| events.get(key) == Some(note));
+        for (key, note) in events {
+            if let Entry::Vacant(entry) = published.entry(key) {
+                let (name, reason) = entry.key();
+                self.events
+                    .publish_for_service(name, EventType::Warning, reason, &note)
                     .await?;
-                entry.insert(cause);
+                entry.insert(note);
             }
         }
         Ok(())

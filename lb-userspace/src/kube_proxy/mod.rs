@@ -33,6 +33,7 @@ use self::{
     detect::ServiceProxyDetector,
     role::{OtherProxyState, ServiceProxy, ServiceProxySelection},
 };
+use crate::findings::{Finding, FindingId};
 
 /// The file in the state directory that stores which proxy last served this node.
 const STATE_FILE: &str = "service-proxy.json";
@@ -96,10 +97,10 @@ pub struct ServiceProxyHandle {
 }
 
 impl ServiceProxyHandle {
-    /// Returns a warning if Naru has replaced kube-proxy on this node, but kube-proxy's netfilter rules
+    /// Returns a finding if Naru has replaced kube-proxy on this node, but kube-proxy's netfilter rules
     /// are still installed. These rules are no longer updated, yet they still apply to packets that
     /// Naru has not already translated, and may send them to pods that are gone.
-    pub(crate) fn leftover_kube_proxy_rules_warning(&self) -> Option<String> {
+    pub(crate) fn report_leftover_kube_proxy_rules(&self) -> Option<Finding> {
         if !self.status.borrow().is_served_by_naru() {
             return None;
         }
@@ -110,11 +111,13 @@ impl ServiceProxyHandle {
                 let found = found.inspect_err(|error| tracing::debug!("listing {chain}: {error}"));
                 found.ok()?.then_some(remedy)
             })?;
-        Some(format!(
-            "kube-proxy's rules are still on this node, and keep sending older UDP sockets to pods that \
-             may be gone; reboot the node, or run `{remedy}`, the same for IPv6, and \
+        let cause = "kube-proxy's rules are still on this node, and keep sending older UDP sockets \
+                     to pods that may be gone";
+        let finding = Finding::about_this_node(FindingId::KubeProxyRulesLeft, cause);
+        Some(finding.with_remedy(format!(
+            "reboot the node, or run `{remedy}`, the same for IPv6, and \
              `conntrack -D -p udp --dst-nat -s NODE_ADDRESS`"
-        ))
+        )))
     }
 }
 

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::features::{ForwardingFeature, ForwardingFeatures};
 use crate::{
     election::MemberElectionState,
+    findings::ReportedFinding,
     ipam::{DhcpLease, GossipedAllocations},
 };
 
@@ -63,6 +64,9 @@ const FOREIGN_HOST_PREFIX: &str = "station/";
 const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
 const NO_CARRIER_PREFIX: &str = "no-carrier/";
 const DHCP_LEASE_PREFIX: &str = "lease/";
+/// Gossip key prefix for a finding, followed by its position. Positions are reused, so passing findings
+/// leave few deleted keys behind.
+const FINDING_PREFIX: &str = "finding/";
 
 /// The state that a member publishes to all other members by gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -103,6 +107,8 @@ pub struct MemberState {
     /// keeps the address if several have it after a network outage. Unlike the announced VIPs, they are
     /// also published while the member is still discovering its peers.
     pub conflict_rank_by_floating_address: BTreeMap<IpAddr, u8>,
+    /// The member's most important findings. Version 0.2.0 and earlier publish none.
+    pub findings: Vec<ReportedFinding>,
 }
 
 // === impl MemberState ===
@@ -205,6 +211,12 @@ impl MemberState {
             pairs.insert(
                 format!("{DHCP_LEASE_PREFIX}{client}"),
                 json!(lease).to_string(),
+            );
+        }
+        for (position, finding) in self.findings.iter().enumerate() {
+            pairs.insert(
+                format!("{FINDING_PREFIX}{position:02}"),
+                json!(finding).to_string(),
             );
         }
         let GossipedAllocations {
@@ -317,6 +329,8 @@ impl MemberState {
                     {
                         let unwanted = &mut state.address_allocations.of_unconfigured_services;
                         unwanted.insert(name.to_owned(), value.to_owned());
+                    } else if key.starts_with(FINDING_PREFIX) {
+                        state.findings.extend(serde_json::from_str(value).ok());
                     } else if let Some(name) = key.strip_prefix(FEATURE_PREFIX) {
                         state.forwarding_features.0.insert(name.to_owned());
                     } else if let Some(mac) = key.strip_prefix(MAC_PREFIX) {
@@ -412,13 +426,13 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, vips_with_connections_but_no_backend: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.vips_with_connections_but_no_backend.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.vips_with_connections_but_no_backend.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, findings: Vec::new() };
             prop_assert_eq!(round_trip(&state), state);
         }
 
         #[test]
         fn decoding_arbitrary_key_values_does_not_panic(
-            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/|floating/)?.{0,20}", ".{0,40}"), 0..8)
+            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/|floating/|finding/)?.{0,20}", ".{0,40}"), 0..8)
         ) {
             MemberState::from_key_values(pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         }

@@ -15,6 +15,7 @@
 //! ```
 
 mod detector;
+mod exclusion;
 mod features;
 mod gossip_loop;
 mod key;
@@ -44,6 +45,7 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
+pub(crate) use self::exclusion::ExcludedNodes;
 pub use self::{
     features::{ForwardingFeature, ForwardingFeatures},
     key::{GossipKey, GossipKeys, KeyError},

@@ -109,9 +109,6 @@ pub(crate) struct Actions {
     /// The elected owners from which this node would take over, and which it must therefore ping.
     pub(crate) vip_owners_to_ping: BTreeSet<String>,
     pub(crate) address_moves: Vec<AddressMove>,
-    /// A message for each newly found address conflict, in which another host keeps this node from
-    /// announcing an address.
-    pub(crate) new_conflict_messages: Vec<String>,
     /// The time at which the next step is due, even if nothing changes.
     pub(crate) next_deadline: Option<Instant>,
     pub(crate) election_count: usize,
@@ -197,9 +194,6 @@ impl Ownership {
             actions
                 .address_moves
                 .extend(report::detect_address_move(ip, record, &situation));
-            actions
-                .new_conflict_messages
-                .extend(report::detect_conflict(ip, record));
             record_owners((ip, record), &situation, now, &mut actions);
             let vacancy = record
                 .period_without_owner

@@ -88,8 +88,6 @@ pub(super) struct AddressRecord {
     /// Whether this node's latest log message and Event about the address said that it has gained the
     /// address, rather than lost it.
     pub(super) is_reported_as_owned_by_this_node: bool,
-    /// The host whose answer was last reported as a conflict.
-    pub(super) reported_conflict_mac: Option<Mac>,
     pub(super) history: OwnerHistory,
 }
 
@@ -537,7 +535,7 @@ impl AddressRecord {
     }
 
     /// Tracks since when the address has had no owner, so that a long gap is reported. The address of a
-    /// node needs no owner, nor does one that only BGP advertises.
+    /// node or of this host needs no owner, nor does one that only BGP advertises.
     pub(super) fn track_time_without_owner(
         &mut self,
         ip: IpAddr,
@@ -564,6 +562,7 @@ impl AddressRecord {
         let Some(group) = inputs.election_group_by_address.get(&ip).filter(|group| {
             is_vacant
                 && (group.is_floating() || !group.service_names.is_empty() || is_inherited)
+                && (group.is_floating() || !inputs.host.addresses.contains(&ip))
                 && !(group.announce_scope.is_empty() && is_routed())
         }) else {
             self.period_without_owner = None;

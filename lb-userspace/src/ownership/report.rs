@@ -1,4 +1,4 @@
-//! Builds the operator's messages about address ownership: why this node has gained or lost an address,
+//! Builds the operator's messages and findings about address ownership: why this node has gained or lost an address,
 //! which other hosts answer for one, and which addresses have no owner.
 
 use std::{
@@ -15,6 +15,7 @@ use super::{
     record::{AddressRecord, AnnouncementPhase},
     rival::RELEASE_TIMEOUT,
 };
+use crate::findings::{Finding, FindingId};
 
 /// This node's gain or loss of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,22 +76,6 @@ pub(super) fn detect_address_move(
     })
 }
 
-/// Returns a message if another host keeps this node from announcing the address, and that host was not
-/// reported by the last call.
-pub(super) fn detect_conflict(ip: IpAddr, record: &mut AddressRecord) -> Option<String> {
-    let responder = record
-        .conflicting_host
-        .as_ref()
-        .filter(|responder| !responder.is_announced_by_both && !record.is_held_by_restarting_node);
-    let mac = responder.map(|responder| responder.mac);
-    let is_new = std::mem::replace(&mut record.reported_conflict_mac, mac) != mac;
-    Some(
-        responder
-            .filter(|_| is_new)?
-            .describe_conflict(ip, record.announcing_interfaces().is_some()),
-    )
-}
-
 fn explain_why_address_was_gained(
     ip: IpAddr,
     record: &AddressRecord,
@@ -130,11 +115,11 @@ impl Ownership {
     }
 
     /// Returns the addresses for which another host answers ARP or NDP although it does not announce
-    /// them by gossip. Each comes with a message, and with the host's name if it is a node.
+    /// them by gossip. Each comes with a finding, and with the host's name if it is a node.
     pub(crate) fn list_conflicts(
         &self,
         now: Instant,
-    ) -> impl Iterator<Item = (IpAddr, String, Option<&String>)> {
+    ) -> impl Iterator<Item = (IpAddr, Finding, Option<&String>)> {
         self.address_records
             .iter()
             .filter_map(move |(&ip, record)| {
@@ -143,9 +128,9 @@ impl Ownership {
                         && (!responder.is_announced_by_both
                             || now >= responder.identified_at + COMPETITOR_REPORT_DELAY)
                 })?;
-                let message =
-                    responder.describe_conflict(ip, !record.conflict_free_interfaces.is_empty());
-                Some((ip, message, responder.node_name()))
+                let finding =
+                    responder.report_conflict(ip, !record.conflict_free_interfaces.is_empty());
+                Some((ip, finding, responder.node_name()))
             })
     }
 
@@ -172,27 +157,29 @@ impl Ownership {
             })
     }
 
-    /// Returns a warning for each address for which another node seems to have a different election
+    /// Returns a finding for each address for which another node seems to have a different election
     /// result. Either this node has elected itself but the other node keeps announcing the address, or
     /// this node has elected the other node, which does not announce it.
-    pub(crate) fn list_election_disagreements(&self, now: Instant) -> impl Iterator<Item = String> {
+    pub(crate) fn report_election_disagreements(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = Finding> {
         self.address_records.iter().filter_map(move |(ip, record)| {
             if let Some((node, since)) = &record.other_announcing_member {
                 return (now >= *since + RELEASE_TIMEOUT).then(|| {
-                    format!(
-                        "{node} announces {ip}, but this node elects itself; use the same manifests \
-                         and options on both"
-                    )
+                    let cause = format!("{node} announces {ip}, but this node elects itself");
+                    Finding::new(FindingId::ElectionsDiffer, ip, cause)
                 });
             }
-            let vacancy = record.period_without_owner.as_ref().filter(|vacancy| now >= vacancy.report_at)?;
+            let vacancy = record
+                .period_without_owner
+                .as_ref()
+                .filter(|vacancy| now >= vacancy.report_at)?;
             let winner = record.election.as_ref()?.winner.as_ref().ok()?;
             (*winner != self.settings.node_name).then(|| {
-                format!(
-                    "{winner} is elected for {}, but does not announce it; see `naru status` there, \
-                     and use the same manifests and options on all nodes",
-                    vacancy.address_description
-                )
+                let address = &vacancy.address_description;
+                let cause = format!("{winner} is elected for {address}, but does not announce it");
+                Finding::new(FindingId::ElectionsDiffer, ip, cause)
             })
         })
     }

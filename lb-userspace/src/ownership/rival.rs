@@ -11,6 +11,7 @@ use std::{
 use lb_node::net::Mac;
 
 use super::inputs::OwnershipContext;
+use crate::findings::{Finding, FindingId};
 
 /// Time within which a member is expected to release an address after losing the election for it.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,24 +103,26 @@ impl ConflictingHost {
         self.node_name().cloned().unwrap_or_else(describe_mac)
     }
 
-    /// Returns a warning that this other host answers for `ip`, with the remedy. It says whether the
+    /// Returns the finding that this other host answers for `ip`. It says whether the
     /// address is therefore announced twice, only on some interfaces, or not at all.
-    pub(super) fn describe_conflict(&self, ip: IpAddr, is_announced: bool) -> String {
+    pub(super) fn report_conflict(&self, ip: IpAddr, is_announced: bool) -> Finding {
         let status = match (self.is_announced_by_both, is_announced) {
             (true, _) => "announced twice",
             (false, true) => "not announced on every interface",
             (false, false) => "not announced",
         };
         match self.node_name() {
-            Some(node) => format!(
-                "{ip} is {status}: node {node} answers for it, but no agent there announces it; stop \
-                 what does, such as MetalLB's speaker or keepalived, or check gossip"
+            Some(node) => Finding::new(
+                FindingId::AddressHeldByNode,
+                ip,
+                format!(
+                    "{ip} is {status}: node {node} answers for it, but no agent there announces it"
+                ),
             ),
-            None => format!(
-                "{ip} is {status}: the host with the hardware address {} uses it; choose another \
-                 address, or, if a router answers ARP for every address, start the agent with \
-                 --no-conflict-detection",
-                self.mac
+            None => Finding::new(
+                FindingId::AddressInUse,
+                ip,
+                format!("{ip} is {status}: {} uses it", self.describe_host()),
             ),
         }
     }

@@ -303,7 +303,7 @@ fn control_characters_from_objects_reach_neither_the_terminal_nor_the_log() {
         "status",
         "backends",
         "backends -o json",
-        "top --once --interval 0.1",
+        "top --once --interval 0.1 --view backends",
     ];
     let outputs = commands.map(|command| scene.cli_text(command));
     for output in outputs.into_iter().chain([scene.agent.read_log()]) {

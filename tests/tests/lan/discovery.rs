@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::{
     agent_restart::BackgroundTraffic,
     capture::Capture,
+    findings::wait_for_finding,
     probe,
     scene::{
         self, CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, TUNNEL_ADDRESS, URL, VIP,
@@ -194,8 +195,11 @@ fn backends_behind_a_configured_but_missing_tunnel_get_no_connections_until_it_a
         manifests,
         &["--interface", UPLINK, "--interface", TUNNEL],
     );
-    let waiting = "interface flannel.1 does not exist; waiting for it";
-    assert_contains_all(&scene.cli_text("status"), &[waiting, "has no route there"]);
+    assert_eq!(
+        wait_for_finding(&scene.agent, "interface-missing", "warning")["subject"],
+        TUNNEL
+    );
+    wait_for_finding(&scene.agent, "backend-unreachable", "warning");
     scene.wait_announced_on(&[UPLINK]);
     assert_same_pods(
         scene.count_responses(10).keys(),

@@ -14,6 +14,7 @@ use naru_lab::{AgentOptions, PodKind, Topology};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
+    findings::wait_for_finding,
     probe,
     scene::{self, NODE, Scene, VIP, naru_binary, wait_until},
 };
@@ -55,14 +56,11 @@ fn open_connections(scene: &Scene, count: usize) -> Vec<TcpStream> {
     opened.unwrap()
 }
 
-/// Waits until `naru status` has a warning with this text, and asserts that the log has it too.
-fn wait_for_warning(scene: &Scene, text: &str) {
-    wait_until(text, || {
-        let status = scene.cli_text("status");
-        let mut lines = status.lines();
-        lines.any(|line| line.starts_with("WARNING") && line.contains(text))
-    });
-    assert!(scene.agent.read_log().contains(text));
+/// Waits for the warning with this id, asserts that the log has it too, and returns its cause.
+fn wait_for_warning(scene: &Scene, id: &str) -> String {
+    let finding = wait_for_finding(&scene.agent, id, "warning");
+    assert!(scene.agent.read_log().contains(&format!("[{id}]")));
+    finding["cause"].to_string()
 }
 
 fn wait_for_metric(scene: &Scene, name: &str, value: usize) {
@@ -88,11 +86,11 @@ fn a_filling_flow_table_is_reported_and_drops_new_connections_instead_of_establi
 
     connections.extend(open_connections(&scene, 100));
     assert_eq!(connections.len(), 900);
-    wait_for_warning(&scene, "established connections and is sized for 1024");
+    wait_for_warning(&scene, "flow-table-nearly-full");
 
     connections.extend(open_connections(&scene, 1_000));
     assert!(connections.len() >= 1_024, "{}", connections.len());
-    wait_for_warning(&scene, "the flow table was full (table_full)");
+    wait_for_warning(&scene, "flow-table-full");
     assert_all_answer(&mut connections);
     let evictions = "naru_flow_table_evictions_total{state=\"established\"}";
     wait_for_metric(&scene, evictions, 0);
@@ -107,12 +105,15 @@ fn snat_ports_are_reported_before_and_when_they_run_out() {
     let scene = start_with_remote_pod(&["--max-flows", "1024", "--snat-ports", "2000-2049"]);
     let mut connections = open_connections(&scene, 40);
     let backend = scene.pods()[0].address;
-    let usage = format!("40 of 50 SNAT ports from 192.168.56.101 to backend {backend}:3000/tcp");
-    wait_for_warning(&scene, &usage);
+    let usage = wait_for_warning(&scene, "snat-ports-nearly-exhausted");
+    scene::assert_contains_all(
+        &usage,
+        &["40 of 50", "192.168.56.101", &format!("{backend}:3000/tcp")],
+    );
     wait_for_metric(&scene, "naru_snat_ports_used", 40);
 
     connections.extend(open_connections(&scene, 20));
-    wait_for_warning(&scene, "(ports_exhausted)");
+    wait_for_warning(&scene, "snat-ports-exhausted");
     assert_all_answer(&mut connections);
 }
 
@@ -157,7 +158,7 @@ fn during_a_syn_flood_real_clients_connect_and_the_flood_is_reported() {
                 .run_inside(|| send_spoofed_syns(vip, &is_done))
                 .unwrap();
         });
-        wait_for_warning(&scene, "half-open connections piled up (syn_flood)");
+        wait_for_warning(&scene, "syn-flood");
         let clients: Vec<_> = (0..20).map(|_| scope.spawn(connect)).collect();
         connections.extend(clients.into_iter().map(|client| client.join().unwrap()));
         assert_all_answer(&mut connections);

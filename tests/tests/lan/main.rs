@@ -44,6 +44,7 @@ mod endpoints;
 mod errors;
 mod external_access;
 mod failover;
+mod findings;
 mod floating_addresses;
 mod flow_limits;
 mod group_changes;

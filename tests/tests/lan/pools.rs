@@ -96,7 +96,7 @@ fn an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is
     assert_allocation_fails(&scene, "nginx-4", reason);
     let status = scene.cli_text("status");
     let line = status.lines().find(|line| line.contains("default/nginx-4"));
-    assert_contains_all(line.unwrap(), &["WARNING", reason]);
+    assert_contains_all(line.unwrap(), &["[no-address", reason]);
     let listed = scene.cli_json("services");
     let fourth = find_row(&listed, "name", "default/nginx-4:80");
     assert_contains_all(&fourth["without_address"].to_string(), &[reason]);

@@ -1,4 +1,4 @@
-//! Generates the reference tables in `docs/` from the code: commands, annotations and metrics.
+//! Generates the reference tables in `docs/` from the code: commands, annotations, findings and metrics.
 //!
 //! `cargo xtask docs` runs this test with `NARU_DOCS=write` to update the tables. Without that
 //! variable, the test fails if a table is out of date.
@@ -10,6 +10,7 @@ use lb_source::kubernetes::ANNOTATIONS;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::PendingRequest},
+    findings::FindingId,
     observe::metrics::{self, AgentMetrics, ControllerMetrics},
 };
 use serde_json::{from_value, json};
@@ -18,12 +19,13 @@ use tokio::sync::mpsc;
 use crate::host;
 
 #[tokio::test]
-async fn command_annotation_and_metric_tables_in_the_docs_match_the_code() {
+async fn the_reference_tables_in_the_docs_match_the_code() {
     let docs = host::workspace_root().join("docs");
     let should_write = env::var_os("NARU_DOCS").is_some_and(|value| value == "write");
     for (page, name, table) in [
         ("commands.md", "commands", render_command_reference()),
         ("kubernetes.md", "annotations", render_annotation_table()),
+        ("findings.md", "findings", render_finding_table()),
         ("metrics.md", "metrics", render_metric_table().await),
     ] {
         let path = docs.join(page);
@@ -53,14 +55,31 @@ fn replace_marked_section(page: &str, name: &str, text: &str) -> String {
     format!("{head}{begin}{text}{end}{tail}")
 }
 
-/// Renders a two-column Markdown table, and escapes `|` in the cells.
-fn render_table(header: [&str; 2], rows: impl IntoIterator<Item = [String; 2]>) -> String {
-    let mut table = format!("| {} | {} |\n|---|---|\n", header[0], header[1]);
+/// Renders a Markdown table, and escapes `|` in the cells.
+fn render_table<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let mut table = format!("| {} |\n|{}\n", header.join(" | "), "---|".repeat(N));
     for row in rows {
-        let [first, second] = row.map(|cell| cell.replace('|', "\\|").replace('\n', " "));
-        table += &format!("| {first} | {second} |\n");
+        let cells = row.map(|cell| cell.replace('|', "\\|").replace('\n', " "));
+        table += &format!("| {} |\n", cells.join(" | "));
     }
     table
+}
+
+fn render_finding_table() -> String {
+    let rows = FindingId::ALL.iter().map(|id| {
+        let declared = id.declaration();
+        [
+            format!("`{}`", declared.name),
+            declared.severity.name().to_owned(),
+            declared.subject.to_owned(),
+            declared.meaning.to_owned(),
+            declared.remedy.to_owned(),
+        ]
+    });
+    render_table(["id", "severity", "subject", "meaning", "remedy"], rows)
 }
 
 fn render_annotation_table() -> String {
@@ -282,6 +301,10 @@ async fn run_fake_agent(mut requests: mpsc::Receiver<PendingRequest>) {
                 }],
                 "flow_table": {"max_flows": 1, "entries": 1, "established": 1, "evicted": {"established": 1}},
                 "drained": [], "warnings": [],
+                "findings": [{
+                    "id": "no-backend", "subject": "default/web:80", "severity": "trouble",
+                    "node": "nuc01", "since": "", "cause": "", "remedy": ""
+                }],
                 "verdicts": [{"hook": "xdp", "verdict": "forwarded-local", "packets": 1, "bytes": 1}]
             })).expect("a status")),
             Request::Services => Reply::Services(from_value(json!([with_traffic(json!({

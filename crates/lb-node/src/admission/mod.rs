@@ -29,8 +29,8 @@ pub struct Admission {
     /// The state to serve. It lacks the ports of the Services in
     /// [`DesiredState::refused_services`], and has the table sizes that fit.
     pub admitted: DesiredState,
-    /// Messages about the Services that are served, but not as requested.
-    pub warnings: BTreeSet<String>,
+    /// The names of the Services that are served, but not as requested, each with a message.
+    pub warnings: BTreeSet<(String, String)>,
     /// The desired state before admission. The next desired state is compared with it to find the
     /// changes.
     requested: DesiredState,
@@ -145,10 +145,11 @@ impl Admission {
                 0 => format!("external IP {first} is"),
                 more => format!("external IPs {first} and {more} more are"),
             };
-            self.warnings.insert(format!(
+            let message = format!(
                 "{owner}: {subject} not served, because --allowed-external-ips does not allow it; \
                  use an allowed address, or add the network to that option"
-            ));
+            );
+            self.warnings.insert((owner, message));
         }
     }
 
@@ -164,10 +165,11 @@ impl Admission {
                 && let Some(admitted) = self.admitted.services.get_mut(name)
             {
                 if let Some(effect) = settings.describe_balancing_degradation(port) {
-                    self.warnings.insert(format!(
+                    let message = format!(
                         "{owner} {effect}, because there is no room for larger slot tables; use \
                          fewer ports, or remove other Services"
-                    ));
+                    );
+                    self.warnings.insert((owner.to_owned(), message));
                 }
                 settings.apply_to(admitted);
             }

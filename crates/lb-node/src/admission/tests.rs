@@ -141,7 +141,7 @@ fn tables_shrink_before_a_service_is_refused() {
     let effects = admission
         .warnings
         .iter()
-        .map(|warning| warning.split(',').next().unwrap());
+        .map(|(_, warning)| warning.split(',').next().unwrap());
     assert_eq!(
         effects.collect::<Vec<_>>(),
         [

@@ -51,7 +51,8 @@ pub use self::{
     kernel::{
         drivers::DriverWithResetOnXdpAttach,
         preflight::{
-            BPFFS, check_bpf_prerequisites, check_socket_lb_prerequisites, mount_bpffs_if_missing,
+            BPFFS, PinLifetime, check_bpf_prerequisites, check_socket_lb_prerequisites,
+            mount_bpffs_if_missing,
         },
         tc_mechanism::{RequestedTcMechanism, TcMechanism},
     },

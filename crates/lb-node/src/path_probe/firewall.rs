@@ -1,7 +1,7 @@
 //! Finds the nftables rule that drops a packet, either by its counter or because no other rule
 //! could have dropped it. This also covers rules written by iptables-nft.
 
-use std::{collections::BTreeMap, io, thread::sleep, time::Duration};
+use std::{collections::BTreeMap, fmt, io, thread::sleep, time::Duration};
 
 use rtnetlink::{
     packet_core::{ErrorBuffer, NetlinkBuffer, NlasIterator},
@@ -13,9 +13,68 @@ const TRAVERSAL_DELAY: Duration = Duration::from_millis(50);
 /// The maximum number of candidate rules to report. With more candidates, none is reported.
 const MAX_REPORTED_RULES: usize = 3;
 
-/// The packet count of each rule or chain policy that drops packets, keyed by its description. The
-/// count is `None` if it has no counter.
-type DropCounters = BTreeMap<String, Option<u64>>;
+/// The packet count of each rule or chain policy that drops packets. The count is `None` if it has no
+/// counter.
+type DropCounters = BTreeMap<DroppingRule, Option<u64>>;
+
+/// A rule of nftables that drops packets, or the policy of a chain.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DroppingRule {
+    family: String,
+    table: String,
+    chain: String,
+    /// `None` for the chain's policy.
+    handle: Option<u64>,
+}
+
+impl DroppingRule {
+    /// Returns the command that accepts the TCP packets to `backend`, or from it if they are `replies`,
+    /// before this rule sees them. Returns `None` if a shell would not take the names as they are.
+    pub fn suggest_accept_command(
+        &self,
+        backend: std::net::SocketAddr,
+        replies: bool,
+    ) -> Option<String> {
+        let Self {
+            family,
+            table,
+            chain,
+            ..
+        } = self;
+        let is_plain = |name: &str| {
+            name.chars()
+                .all(|letter| letter.is_ascii_alphanumeric() || "_-.".contains(letter))
+        };
+        let (ip, port, side) = (
+            backend.ip(),
+            backend.port(),
+            if replies { 's' } else { 'd' },
+        );
+        let (header, program) = if ip.is_ipv6() {
+            ("ip6", "ip6tables")
+        } else {
+            ("ip", "iptables")
+        };
+        // iptables may refuse to list a table of its own once nft has added a rule to it.
+        let is_of_iptables = family != "inet"
+            && ["filter", "mangle", "raw"].contains(&table.as_str())
+            && chain.contains(char::is_uppercase);
+        (is_plain(table) && is_plain(chain)).then(|| match is_of_iptables {
+            true => format!("{program} -t {table} -I {chain} -{side} {ip} -p tcp --{side}port {port} -j ACCEPT"),
+            false => format!("nft insert rule {family} {table} {chain} {header} {side}addr {ip} tcp {side}port {port} accept"),
+        })
+    }
+}
+
+impl fmt::Display for DroppingRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.handle {
+            Some(handle) => write!(f, "the rule with handle {handle} in")?,
+            None => f.write_str("the policy of")?,
+        }
+        write!(f, " chain `{} {} {}`", self.family, self.table, self.chain)
+    }
+}
 
 // From linux/netfilter/nf_tables.h.
 const NFTABLES_SUBSYSTEM: u16 = 10 << 8;
@@ -42,27 +101,28 @@ const NLMSGHDR_LEN: usize = 16;
 /// The length of `nfgenmsg`, which follows the netlink header.
 const NFGENMSG_LEN: usize = 4;
 
-/// Calls `send` and returns a description of the rule that dropped the packet, or `None` if no rule
-/// can be identified.
-pub(super) fn find_dropping_rule(
+/// Calls `send` and returns the few rules that may have dropped the packet, or none if there are
+/// many.
+pub(super) fn find_dropping_rules(
     is_ipv6: bool,
     send: impl FnOnce() -> io::Result<()>,
-) -> io::Result<Option<String>> {
+) -> io::Result<Vec<DroppingRule>> {
     let before = read_drop_counters(is_ipv6)?;
     send()?;
     sleep(TRAVERSAL_DELAY);
     let after = read_drop_counters(is_ipv6)?;
     let incremented = after
         .iter()
-        .filter(|(name, count)| before.get(*name) != Some(*count));
-    let mut candidates: Vec<&str> = incremented.map(|(name, _)| name.as_str()).collect();
+        .filter(|(rule, count)| before.get(*rule) != Some(*count));
+    let mut candidates: Vec<DroppingRule> = incremented.map(|(rule, _)| rule.clone()).collect();
     if candidates.is_empty() {
         let without_counter = after.iter().filter(|(_, count)| count.is_none());
-        candidates = without_counter.map(|(name, _)| name.as_str()).collect();
+        candidates = without_counter.map(|(rule, _)| rule.clone()).collect();
     }
-    Ok((1..=MAX_REPORTED_RULES)
-        .contains(&candidates.len())
-        .then(|| candidates.join(" or ")))
+    if candidates.len() > MAX_REPORTED_RULES {
+        candidates.clear();
+    }
+    Ok(candidates)
 }
 
 fn read_drop_counters(is_ipv6: bool) -> io::Result<DropCounters> {
@@ -73,11 +133,13 @@ fn read_drop_counters(is_ipv6: bool) -> io::Result<DropCounters> {
             return;
         };
         if chain.has_drop_policy {
-            let name = format!(
-                "the policy of chain `{family} {} {}`",
-                chain.table, chain.name
-            );
-            counters.insert(name, chain.packet_count);
+            let policy = DroppingRule {
+                family: family.to_owned(),
+                table: chain.table,
+                chain: chain.name,
+                handle: None,
+            };
+            counters.insert(policy, chain.packet_count);
         }
     })?;
     dump_nftables(GET_RULES, |family, attributes| {
@@ -85,9 +147,13 @@ fn read_drop_counters(is_ipv6: bool) -> io::Result<DropCounters> {
             return;
         };
         if rule.drops_packets {
-            let (handle, table, chain) = (rule.handle, rule.table, rule.chain);
-            let name = format!("the rule with handle {handle} in chain `{family} {table} {chain}`");
-            counters.insert(name, rule.packet_count);
+            let dropping = DroppingRule {
+                family: family.to_owned(),
+                table: rule.table,
+                chain: rule.chain,
+                handle: Some(rule.handle),
+            };
+            counters.insert(dropping, rule.packet_count);
         }
     })?;
     Ok(counters)

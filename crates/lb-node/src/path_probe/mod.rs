@@ -21,6 +21,7 @@ use std::{
 use lb_common::{Addr, FlowState, Port, Protocol, Tuple};
 use socket2::{Domain, Socket, Type};
 
+pub use self::firewall::DroppingRule;
 use self::{
     packet::{ProbeSegment, ProbeSender},
     tap::ProbeCapture,
@@ -61,8 +62,8 @@ pub enum ProbeOutcome {
         backend: SocketAddr,
         /// The last point at which the probe or its reply was seen.
         last_seen: ProbeLastSeenAt,
-        /// A description of the firewall rule that drops the packet, if it could be identified.
-        dropped_by: Option<String>,
+        /// The firewall rules that may drop the packet. Empty if they could not be identified.
+        dropped_by: Vec<DroppingRule>,
     },
 }
 
@@ -135,12 +136,12 @@ pub fn run_probes(
                 );
                 let resend = || send(probe, ProbeSegment::Syn);
                 let dropped_by = lost_on_this_host
-                    .then(|| firewall::find_dropping_rule(probe.frontend.is_ipv6(), resend));
+                    .then(|| firewall::find_dropping_rules(probe.frontend.is_ipv6(), resend));
                 let dropped_by = dropped_by.transpose().unwrap_or_else(|error| {
                     tracing::debug!("asking the firewall what drops packets: {error}");
                     None
                 });
-                let dropped_by = dropped_by.flatten();
+                let dropped_by = dropped_by.unwrap_or_default();
                 ProbeOutcome::Lost {
                     backend,
                     last_seen,

@@ -351,8 +351,6 @@ fn with_warnings(
     mut loaded: LoadedSource,
     warnings: impl IntoIterator<Item = super::ConfigWarning>,
 ) -> LoadResult {
-    loaded.warnings.extend(warnings);
-    loaded.warnings.sort();
-    loaded.warnings.dedup();
+    loaded.add_warnings(warnings);
     Ok(loaded)
 }

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use ipnet::IpNet;
@@ -15,14 +16,18 @@ use lb_node::admission::Admission;
 
 use crate::{
     agent::{
-        Options, peer::members::GossipState, persist::PersistedState, source::ConfigSourceState,
-        state_writer::StateWriter,
+        Options, peer::members::GossipState, source::ConfigSourceState, state_writer::StateStore,
     },
     control::{AddressPoolReport, Service},
     election::{self, VipGroup},
-    ipam::{self, AddressAssignment, AllocationError, AllocatorIdentity, DhcpClientConfig},
+    findings::{Finding, FindingId},
+    ipam::{self, AddressAssignment, AllocatorIdentity, DhcpClientConfig},
     membership::ForwardingFeature,
 };
+
+/// Time for which a Service may wait for an address before that is a trouble. The controller, another
+/// node or a DHCP server needs a moment to assign one.
+const ASSIGNMENT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Runs address assignment for LoadBalancer Services, caches the latest result and saves it to the
 /// state file.
@@ -32,7 +37,7 @@ pub(crate) struct AddressAssigner {
     /// configuration has been loaded.
     pub(crate) latest_assignment: Option<AddressAssignment>,
     /// The Services of the latest assignment that fit into the BPF maps, and those that are refused.
-    pub(crate) map_capacity_admission: Admission,
+    map_capacity_admission: Admission,
     /// The services that fit into the BPF maps and have a VIP, for which a node must be elected.
     services_with_vips: ServiceSubset,
     /// The DHCP clients that the assigned Services need, by client name.
@@ -78,34 +83,15 @@ impl AddressAssigner {
             .map(|_| &self.map_capacity_admission.admitted)
     }
 
-    /// Decides which Services of the latest assignment fit into the BPF maps, and logs new refusals and
-    /// warnings.
+    /// Decides which Services of the latest assignment fit into the BPF maps.
     fn admit_services(&mut self) {
         let Some(assignment) = &self.latest_assignment else {
             return;
         };
-        let refused_before = self
-            .map_capacity_admission
-            .admitted
-            .refused_services
-            .clone();
-        let warnings_before = self.map_capacity_admission.warnings.clone();
         self.map_capacity_admission
             .update_desired_state(&assignment.desired_state_with_addresses);
         self.services_with_vips
             .update(&self.map_capacity_admission.admitted.services);
-        for (name, message) in self.map_capacity_admission.list_refusals() {
-            if !refused_before.contains_key(name) {
-                tracing::warn!("{message}");
-            }
-        }
-        for warning in self
-            .map_capacity_admission
-            .warnings
-            .difference(&warnings_before)
-        {
-            tracing::warn!("{warning}");
-        }
     }
 
     /// Assigns pool addresses to the configured Services, and saves changed assignments to the
@@ -114,14 +100,15 @@ impl AddressAssigner {
         &mut self,
         source_state: &ConfigSourceState,
         gossip: &GossipState,
-        (persisted, state_writer): (&mut PersistedState, &StateWriter),
+        store: &mut StateStore,
         options: &Options,
     ) {
         let Some(desired_with_network_facts) = &source_state.desired_with_network_facts else {
             return;
         };
         let defaults = self.select_service_defaults(options.service_defaults, gossip);
-        let merged_ledger = gossip.merge_local_and_peer_allocations(&persisted.address_allocations);
+        let merged_ledger =
+            gossip.merge_local_and_peer_allocations(&store.state().address_allocations);
         let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
         let has_sole_allocator = matches!(
             allocator,
@@ -168,52 +155,14 @@ impl AddressAssigner {
                 tracing::info!("the IPv6 prefixes of {interface} are {prefixes:?}");
             }
         }
-        for (name, reason) in &assignment.errors {
-            match reason {
-                _ if previous.errors.get(name) == Some(reason) => {}
-                // These states are normal and brief, so they do not warrant a warning.
-                AllocationError::NotAssignedByController | AllocationError::WaitingForDhcpLease => {
-                    tracing::info!("{name} has no address: {reason}");
-                }
-                _ => tracing::warn!("{name} has no address: {reason}"),
-            }
-        }
-        for (name, reason) in &assignment.dual_stack_errors {
-            if !previous.dual_stack_errors.contains_key(name) {
-                tracing::warn!("{name}: {reason}");
-            }
-        }
-        for displacement in assignment
-            .conflicting_frontends
-            .difference(&previous.conflicting_frontends)
-        {
-            tracing::warn!("{displacement}");
-        }
-        if assignment.ledger != persisted.address_allocations {
-            persisted.address_allocations = assignment.ledger.clone();
-            state_writer.save(persisted);
-            // A failure is shown in `naru status`, and does not keep the address from its Service.
-            state_writer.wait_until_saved();
+        if assignment.ledger != store.state().address_allocations {
+            store.update(|state| state.address_allocations = assignment.ledger.clone());
+            // A failure is a finding, and does not keep the address from its Service.
+            store.writer().wait_until_saved();
         }
         self.dhcp_clients = ipam::required_dhcp_clients(&assignment);
         self.latest_assignment = Some(assignment);
         self.admit_services();
-    }
-
-    /// Returns the Services that do not fit into the BPF maps, each with a message for a Kubernetes
-    /// Event. Returns none unless `is_reporter`: all nodes refuse the same Services, so only one of
-    /// them reports.
-    pub(crate) fn map_capacity_refusals_to_report(
-        &self,
-        is_reporter: bool,
-    ) -> BTreeMap<LoadBalancerName, String> {
-        let refusals = self
-            .map_capacity_admission
-            .list_refusals()
-            .filter(|_| is_reporter);
-        refusals
-            .map(|(name, message)| (name.clone(), message))
-            .collect()
     }
 
     /// Returns the defaults that are in effect. DSR is the default only if it is so on all nodes,
@@ -233,33 +182,49 @@ impl AddressAssigner {
         defaults
     }
 
-    /// Returns the warnings of address assignment. They name the Services that have no address, that
-    /// lack the address of their second IP family, or whose external or cluster IP is allocated to
-    /// another Service. They also cover Services that were reduced to fit into the BPF maps.
-    pub(crate) fn assignment_warnings(&self) -> impl Iterator<Item = String> {
-        let assignment = self.latest_assignment.iter();
-        let assignment_warnings = assignment.flat_map(|assignment| {
-            let refused = assignment.errors.iter();
-            let refused = refused.map(|(name, reason)| format!("{name} has no address: {reason}"));
-            let incomplete = assignment
-                .dual_stack_errors
-                .iter()
-                .map(|(name, reason)| format!("{name}: {reason}"));
-            let displaced = assignment
-                .conflicting_frontends
-                .iter()
-                .map(ToString::to_string);
-            refused.chain(incomplete).chain(displaced)
-        });
-        let default_mode = self.peer_without_dsr_as_default_mode.iter().map(|node| {
-            format!(
-                "node {node} runs without --default-mode dsr, so the default mode stays nat; give \
-                 all nodes that flag"
-            )
-        });
-        assignment_warnings
-            .chain(default_mode)
-            .chain(self.map_capacity_admission.warnings.iter().cloned())
+    /// Returns the findings about Services that lack an address, or that do not fit into the maps.
+    pub(crate) fn list_findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        let Some(assignment) = &self.latest_assignment else {
+            return findings;
+        };
+        for (name, reason) in &assignment.errors {
+            let message = format!("{name} has no address: {reason}");
+            let finding = Finding::from_error(FindingId::NoAddress, name, message);
+            findings.push(finding.with_grace_period(ASSIGNMENT_GRACE_PERIOD));
+        }
+        for (name, reason) in &assignment.dual_stack_errors {
+            let message = format!("{name}: {reason}");
+            findings.push(Finding::from_error(
+                FindingId::SecondAddressMissing,
+                name,
+                message,
+            ));
+        }
+        for conflict in &assignment.conflicting_frontends {
+            findings.push(Finding::from_error(
+                FindingId::ExternalIpTaken,
+                &conflict.service,
+                conflict,
+            ));
+        }
+        if let Some(node) = &self.peer_without_dsr_as_default_mode {
+            let cause = format!(
+                "node {node} runs without --default-mode dsr, so the default mode stays nat"
+            );
+            findings.push(Finding::new(FindingId::DefaultModeDiffers, node, cause));
+        }
+        for (name, message) in self.map_capacity_admission.list_refusals() {
+            findings.push(Finding::from_error(FindingId::OverLimit, name, message));
+        }
+        for (name, message) in &self.map_capacity_admission.warnings {
+            findings.push(Finding::from_error(
+                FindingId::ServiceReduced,
+                name,
+                message,
+            ));
+        }
+        findings
     }
 
     /// Returns the address pools and their usage for `naru pools`. Fails if no valid configuration

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     agent::{host::links::HostInterfaces, peer::members::GossipState},
+    findings::{Finding, FindingId},
     ipam::{DhcpClientConfig, DhcpLease},
 };
 
@@ -54,10 +55,10 @@ struct LeaseRenewalState {
     acquisition_backoff_secs: u64,
     /// The Service's requested address at the last attempt to acquire a lease.
     last_requested_ip: Option<Ipv4Addr>,
-    /// The error of the last renewal attempt, if it failed.
-    renewal_error: Option<String>,
-    /// A warning if the server has offered another address during the last renewal.
-    ignored_offer_warning: Option<String>,
+    /// The failure of the last renewal attempt.
+    renewal_error: Option<Finding>,
+    /// Set if the server has offered another address during the last renewal.
+    ignored_offer: Option<Finding>,
 }
 
 fn unix_time_secs() -> u64 {
@@ -84,7 +85,7 @@ impl LeaseRenewalState {
             acquisition_backoff_secs: RETRY_DELAY_RANGE_SECS.0,
             last_requested_ip: None,
             renewal_error: None,
-            ignored_offer_warning: None,
+            ignored_offer: None,
         }
     }
 }
@@ -303,7 +304,7 @@ impl DhcpLeases {
             .get(&client)
             .cloned()
             .unwrap_or_default();
-        let failed_before = lease.renewal_error.take().is_some();
+        lease.renewal_error = None;
         let error = match outcome {
             Ok(LeaseGrant {
                 lease: grant,
@@ -324,18 +325,13 @@ impl DhcpLeases {
                 tracing::info!(
                     "DHCP client {client} ({mac}) has {address} from {server} for {lease_secs} s"
                 );
-                let warning = ignored_offer.map(|offered| {
-                    format!(
+                lease.ignored_offer = ignored_offer.map(|offered| {
+                    let cause = format!(
                         "{server} offers {offered} to DHCP client {client}, which keeps {address} and its \
-                         connections; if {offered} is reserved for it, create the Service or Gateway again"
-                    )
+                         connections"
+                    );
+                    Finding::new(FindingId::ReservationUnused, &client, cause)
                 });
-                if let Some(text) = &warning
-                    && lease.ignored_offer_warning != warning
-                {
-                    tracing::warn!("{text}");
-                }
-                lease.ignored_offer_warning = warning;
                 return self.update_lease_record(&client, Some(grant), None);
             }
             Err(error) => error,
@@ -349,11 +345,10 @@ impl DhcpLeases {
         {
             lease.next_exchange_at = retry_at;
             let remaining_secs = lease.timers.expires_at.duration_since(now).as_secs();
-            let failure = format!("the lease of {address} ({client}) cannot be extended {reason}");
-            if !failed_before {
-                tracing::warn!("{failure}; it ends in {remaining_secs} s");
-            }
-            lease.renewal_error = Some(failure);
+            let cause = format!("the lease of {address} ({client}) cannot be extended {reason}");
+            let finding = Finding::from_error(FindingId::LeaseNotRenewed, &client, cause);
+            lease.renewal_error =
+                Some(finding.with_evidence(format!("{remaining_secs} s were left")));
             return;
         }
         lease.next_exchange_at = Some(instant_after_secs(lease.acquisition_backoff_secs));
@@ -367,30 +362,24 @@ impl DhcpLeases {
         }
     }
 
-    /// Returns a warning for each DHCP lease that this node is responsible for and has failed to renew, or
-    /// for which the server offers another address.
-    pub(crate) fn renewal_warnings(&self) -> impl Iterator<Item = String> {
-        self.leases_renewed_by_this_node
-            .values()
-            .flat_map(|lease| [&lease.renewal_error, &lease.ignored_offer_warning])
-            .flatten()
-            .cloned()
-    }
-
-    /// Returns the address of each of the `needed_clients` that has lost its lease, with a message.
-    pub(crate) fn list_addresses_of_lost_leases<'a>(
+    /// Returns the findings about the leases that this node renews, and about each of the
+    /// `needed_clients` that has lost its lease.
+    pub(crate) fn list_findings<'a>(
         &'a self,
         needed_clients: &'a BTreeMap<String, DhcpClientConfig>,
-    ) -> impl Iterator<Item = (IpAddr, String)> {
-        needed_clients.keys().filter_map(|client| {
+    ) -> impl Iterator<Item = Finding> {
+        let lost = needed_clients.keys().filter_map(|client| {
             let record = self.records_by_client.get(client)?;
             let (ip, reason) = (
                 record.last_granted_lease?.address,
                 record.end_reason.as_ref()?,
             );
             let message = format!("DHCP client {client} has lost {ip}, and has no lease {reason}");
-            Some((ip.into(), message))
-        })
+            Some(Finding::from_error(FindingId::LeaseLost, ip, message))
+        });
+        let leases = self.leases_renewed_by_this_node.values();
+        let renewals = leases.flat_map(|lease| [&lease.renewal_error, &lease.ignored_offer]);
+        renewals.flatten().cloned().chain(lost)
     }
 
     /// Ends a lease with DHCPRELEASE, or with DHCPDECLINE if `conflict_reason` shows that the

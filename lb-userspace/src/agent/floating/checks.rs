@@ -12,7 +12,10 @@ use std::{
 
 use lb_model::{DesiredState, Endpoint, FloatingAddressGroup, HealthCheck, Service, ServiceName};
 
-use crate::health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
+use crate::{
+    findings::{Finding, FindingId},
+    health::{CheckError, CheckResult, EndpointHealth, HealthChecker},
+};
 
 /// The running checks of all floating groups, and their results.
 pub(crate) struct FloatingAddressHealthChecks {
@@ -147,45 +150,42 @@ impl FloatingAddressHealthChecks {
         match result.outcome {
             Ok(()) => check.record_outcome(Ok(())),
             Err(CheckError::Backend(error)) => check.record_outcome(Err(error)),
-            Err(CheckError::Host(cause)) => {
-                let is_new = check.failure_to_run_check.replace(cause.clone()).is_none();
-                if is_new {
-                    tracing::warn!("{} cannot run on this host: {cause}", check.label);
-                }
-                is_new
-            }
+            Err(CheckError::Host(cause)) => check.failure_to_run_check.replace(cause).is_none(),
         }
     }
 
-    /// Returns a warning for each check that this host could not run the last time.
-    pub(crate) fn unrunnable_check_warnings(&self) -> impl Iterator<Item = String> {
+    /// Returns a finding for each check that this host could not run the last time.
+    pub(super) fn report_unrunnable_checks(&self) -> impl Iterator<Item = Finding> {
         self.checks.values().filter_map(|check| {
             let (label, cause) = (&check.label, check.failure_to_run_check.as_ref()?);
-            Some(format!("{label} cannot run, and keeps its state: {cause}"))
+            let message = format!("{label} cannot run, and keeps its state: {cause}");
+            Some(Finding::from_error(
+                FindingId::CheckCannotRun,
+                label,
+                message,
+            ))
         })
     }
 
-    /// Describes a check of `group` that keeps failing although this host has the group's addresses.
-    pub(super) fn describe_failing_check_on_owner(
+    /// Returns a finding if a check of `group` keeps failing although this host has its address `held`.
+    pub(super) fn report_failing_check_on_owner(
         &self,
         group: &FloatingAddressGroup,
-    ) -> Option<String> {
+        held: IpAddr,
+    ) -> Option<Finding> {
         self.list_checks(group).find_map(|check| {
             let (label, health) = (&check.label, &check.health);
-            let (failures, error) = (health.consecutive_results_contradicting_state, health.last_error.as_ref()?);
-            let state = match health.healthy {
-                true if failures <= 1 => return None,
-                true => format!(
-                    "has failed {failures} times on this host, which keeps the address until it has \
-                     failed {} times",
-                    check.settings.fall
-                ),
-                false => "fails on this host, which keeps the address because no other host passes".to_owned(),
+            let error = health.last_error.as_ref()?;
+            let reason = match health.healthy {
+                true if health.consecutive_results_contradicting_state <= 1 => return None,
+                true => format!("until it has failed {} times", check.settings.fall),
+                false => "because no other host passes".to_owned(),
             };
-            Some(format!(
-                "{label} {state}: {error}; check that the server runs, and that no firewall drops its \
-                 packets"
-            ))
+            let cause = format!("{label} fails on this host, which keeps the address {reason}");
+            Some(
+                Finding::new(FindingId::FloatingCheckFails, held, cause)
+                    .with_evidence(error.clone()),
+            )
         })
     }
 

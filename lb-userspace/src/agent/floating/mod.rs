@@ -29,7 +29,10 @@ use self::{
     standing::{OwnershipHistory, OwnershipObservation},
 };
 use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
-use crate::health::{CheckResult, HealthChecker};
+use crate::{
+    findings::{Finding, FindingId},
+    health::{CheckResult, HealthChecker},
+};
 
 /// This node's priority and eligibility in the election of a floating address's owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,19 +150,6 @@ impl FloatingAddresses {
             has_changed |= possession.record_tick(has_received_packets);
         }
         has_changed
-    }
-
-    /// Returns the addresses that this host still has although a check keeps failing, each with a
-    /// message.
-    pub(super) fn list_held_addresses_with_failing_check(
-        &self,
-    ) -> impl Iterator<Item = (IpAddr, String)> {
-        self.groups.iter().filter_map(|group| {
-            let held = group
-                .ips()
-                .find(|ip| self.installer.is_address_installed(*ip))?;
-            Some((held, self.checks.describe_failing_check_on_owner(group)?))
-        })
     }
 
     /// Updates the set of addresses with a service that has had no healthy backend since this node
@@ -308,7 +298,7 @@ impl FloatingAddresses {
             self.is_added_by_other_program(configured) && !held.contains(&configured.address.addr())
         });
         if let Some(foreign) = foreign {
-            return Err(describe_address_added_by_other_program(foreign));
+            return Err(report_address_added_by_other_program(foreign).to_string());
         }
         let is_held_by_this_host = group.ips().any(|ip| held.contains(&ip));
         let is_vacant = !group.ips().any(|ip| is_claimed_elsewhere(ip, gossip));
@@ -403,9 +393,15 @@ impl FloatingAddresses {
             .map(|held| held.address.addr())
     }
 
-    /// Returns a warning for each floating address that another program has put on an interface. Also
-    /// warns if a `priority` list names an unknown node but not this one, as after a typing error.
-    pub(super) fn list_warnings(&self, this_node: &str, gossip: &GossipState) -> Vec<String> {
+    /// Returns the findings about failing checks, about floating addresses that another program has put
+    /// on an interface, and about a `priority` list with a typing error.
+    pub(super) fn list_findings(&self, this_node: &str, gossip: &GossipState) -> Vec<Finding> {
+        let failing = self.groups.iter().filter_map(|group| {
+            let held = group
+                .ips()
+                .find(|ip| self.installer.is_address_installed(*ip))?;
+            self.checks.report_failing_check_on_owner(group, held)
+        });
         let addresses = self.groups.iter().flat_map(|group| &group.addresses);
         let foreign = addresses.filter(|configured| self.is_added_by_other_program(configured));
         let view = &gossip.membership_view;
@@ -413,15 +409,19 @@ impl FloatingAddresses {
         let nodes: Vec<&str> = nodes.map(String::as_str).collect();
         let unmatched = self.groups.iter().filter_map(|group| {
             let name = group.find_possible_misspelling_of_this_node(this_node, &nodes)?;
-            Some(format!(
-                "the `priority` of {} names {name}, which is no known node, and not this node, which \
-                 therefore has priority 0; add {this_node} there, or set --node-name",
-                group.ips().next()?
-            ))
+            let ip = group.ips().next()?;
+            let cause = format!(
+                "the `priority` of {ip} names {name}, which is no known node, and not this node, which \
+                 therefore has priority 0"
+            );
+            let remedy = format!("add {this_node} there, or set --node-name");
+            Some(Finding::new(FindingId::PriorityOmitsNode, ip, cause).with_remedy(remedy))
         });
         foreign
-            .map(describe_address_added_by_other_program)
+            .map(report_address_added_by_other_program)
             .chain(unmatched)
+            .chain(failing)
+            .chain(self.checks.report_unrunnable_checks())
             .collect()
     }
 }
@@ -431,10 +431,10 @@ fn is_claimed_elsewhere(ip: IpAddr, gossip: &GossipState) -> bool {
     members.any(|(_, member)| member.state.vip_election_state.announced_vips.contains(&ip))
 }
 
-fn describe_address_added_by_other_program(configured: &FloatingAddressConfig) -> String {
+fn report_address_added_by_other_program(configured: &FloatingAddressConfig) -> Finding {
     let ip = configured.address.addr();
-    format!(
-        "another program has put the floating address {ip} on an interface, so Naru cannot move it; \
-         remove it there with `ip address del`, and stop what adds it"
-    )
+    let cause = format!(
+        "another program has put the floating address {ip} on an interface, so Naru cannot move it"
+    );
+    Finding::new(FindingId::FloatingAddressForeign, ip, cause)
 }

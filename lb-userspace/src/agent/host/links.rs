@@ -21,7 +21,11 @@ use super::{
     interfaces::{InterfaceSelector, is_discovery_enabled},
     side_interfaces::select_non_announcing_client_interfaces,
 };
-use crate::{agent::Options, election::InterfaceSubnets};
+use crate::{
+    agent::Options,
+    election::InterfaceSubnets,
+    findings::{Finding, FindingId},
+};
 
 /// The host's network interfaces as of the last netlink snapshot, with their roles and BPF
 /// attachments.
@@ -51,7 +55,7 @@ pub(crate) struct HostInterfaces {
     /// source of their routes.
     fallback_snat_addresses: BTreeMap<(u32, Family), IpAddr>,
     /// The attached interfaces whose packets do not reach the TC programs, each with the reason.
-    pub(crate) hook_faults: BTreeMap<u32, String>,
+    pub(crate) hook_faults: BTreeMap<u32, Finding>,
     /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
     ifindexes_warned_about_vlan_stripping: BTreeSet<u32>,
 }
@@ -137,6 +141,15 @@ impl HostInterfaces {
         ordered
             .sort_by_key(|index| self.roles_by_ifindex.get(index) != Some(&InterfaceRole::Uplink));
         ordered
+    }
+
+    /// Returns the attached client-facing interfaces, uplinks first.
+    pub(crate) fn list_uplinks<'a>(&self, snapshot: &'a NetworkSnapshot) -> Vec<&'a Link> {
+        let indices = self.list_client_facing_interfaces_uplinks_first(&self.attached_interfaces());
+        indices
+            .iter()
+            .filter_map(|index| snapshot.links.get(index))
+            .collect()
     }
 
     /// Returns the name and index of each attached interface on which the VIP `ip` may be
@@ -233,7 +246,7 @@ impl HostInterfaces {
         let ready = required
             .filter(|index| self.announce_support(ip, *index) == InterfaceAnnounceSupport::Ready);
         let faults: Option<Vec<_>> = ready.map(|index| self.hook_faults.get(&index)).collect();
-        Some(LinkFault::HookLost((*faults?.first()?).clone()))
+        Some(LinkFault::HookLost(faults?.first()?.to_string()))
     }
 
     /// Returns the addresses of a selected interface, each with its prefix length.
@@ -326,16 +339,18 @@ impl HostInterfaces {
         }
 
         let named = selectors.iter().filter_map(InterfaceSelector::exact_name);
-        let mut missing = Vec::new();
-        for name in named.chain(self.discovery.missing_default_route_interface()) {
-            if let Err(error) = snapshot.link_named(name) {
-                if !self.missing_interfaces.iter().any(|known| known == name) {
-                    tracing::warn!("{error}; waiting for {name} to appear");
-                }
-                missing.push(name.to_owned());
-            }
-        }
-        self.missing_interfaces = missing;
+        let required = named.chain(self.discovery.missing_default_route_interface());
+        let missing = required.filter(|name| snapshot.link_named(name).is_err());
+        self.missing_interfaces = missing.map(str::to_owned).collect();
+    }
+
+    /// Returns the findings about interfaces that are missing, or whose packets do not reach Naru.
+    pub(crate) fn list_findings(&self) -> impl Iterator<Item = Finding> {
+        let missing = self.missing_interfaces.iter().map(|name| {
+            let cause = format!("interface {name} does not exist, so the agent waits for it");
+            Finding::new(FindingId::InterfaceMissing, name, cause)
+        });
+        missing.chain(self.hook_faults.values().cloned())
     }
 
     /// Records `source` as the fallback SNAT address of an interface, if it is a global address of

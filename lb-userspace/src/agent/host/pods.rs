@@ -93,7 +93,7 @@ impl PodVeths {
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) {
-        let previous_problems = std::mem::take(&mut self.problems);
+        self.problems.clear();
         self.is_service_dnat_enabled = inputs.needs_service_dnat;
         if let Err(error) = self.sync_node_veth(inputs, network, datapath).await {
             self.problems.push(error.to_string());
@@ -104,11 +104,6 @@ impl PodVeths {
                 .push(format!("attaching to the veths of pods failed: {error:#}"));
         }
         self.report_veth_coverage_to_socket_programs(datapath);
-        for problem in &self.problems {
-            if !previous_problems.contains(problem) {
-                tracing::warn!("{problem}");
-            }
-        }
     }
 
     /// Tells the cgroup socket programs whether all pod veths have the TC programs, and how soon a new

@@ -12,7 +12,10 @@ use lb_node::{
 };
 use tokio::task::JoinHandle;
 
-use crate::control::{FlowTableStatus, SnatPortUsage};
+use crate::{
+    control::{FlowTableStatus, SnatPortUsage},
+    findings::{Finding, FindingId},
+};
 
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.
@@ -26,37 +29,19 @@ const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(300);
 /// The state of a TCP connection whose eviction the operator must know of.
 const ESTABLISHED: &str = "established";
-/// The remedy for a full flow table.
-const TABLE_REMEDY: &str = "restart the agent with a higher --max-flows";
-/// The remedy for exhausted SNAT ports.
-const PORTS_REMEDY: &str = "add backends, widen --snat-ports, or use mode dsr";
 
-/// Periodically scans the flow table on a blocking thread, and keeps the result and its warnings.
+/// Periodically scans the flow table on a blocking thread, and keeps the result and its findings.
 #[derive(Default)]
 pub(crate) struct FlowTableMonitor {
     /// The result of the last scan. `None` until the first scan has finished.
     pub(crate) status: Option<FlowTableStatus>,
-    warnings: BTreeMap<WarningKind, String>,
+    findings: Vec<Finding>,
     running_scan: Option<JoinHandle<Result<FlowTableUsage, DatapathError>>>,
     next_scan_at: Option<Instant>,
     table_full_drops: RecentLosses,
     snat_port_exhaustion_drops: RecentLosses,
     syn_flood_drops: RecentLosses,
     evicted_connections: RecentLosses,
-}
-
-/// The kind of a warning about the flow table or the SNAT ports. A warning is logged when its kind
-/// first appears, and not again when only the numbers in its text change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum WarningKind {
-    ScanFailed,
-    ResizeFailed,
-    TableNearlyFull,
-    NewFlowsDropped,
-    ConnectionsEvicted,
-    PortsNearlyExhausted,
-    PortsExhausted,
-    SynFlood,
 }
 
 /// Counts the recent drops or evictions from a cumulative counter. The count returns to 0 once the
@@ -76,19 +61,12 @@ impl FlowTableMonitor {
     /// SNAT port ranges.
     pub(crate) async fn poll(&mut self, datapath: &Datapath, image: &MapImage) {
         if let Some(scan) = self.running_scan.take_if(|scan| scan.is_finished()) {
-            let evaluated = async {
-                anyhow::Ok(self.record_scan_and_build_warnings(&scan.await??, datapath, image)?)
-            };
-            let warnings = evaluated.await.unwrap_or_else(|error| {
-                let message = format!("the usage of the flow table is unknown: {error}");
-                [(WarningKind::ScanFailed, message)].into()
+            let evaluated =
+                async { anyhow::Ok(self.evaluate_scan(&scan.await??, datapath, image)?) };
+            self.findings = evaluated.await.unwrap_or_else(|error| {
+                let cause = format!("the usage of the flow table is unknown: {error}");
+                vec![Finding::new(FindingId::TaskFailed, "flow table", cause)]
             });
-            for (condition, message) in &warnings {
-                if !self.warnings.contains_key(condition) {
-                    tracing::warn!("{message}");
-                }
-            }
-            self.warnings = warnings;
         }
         let now = Instant::now();
         if self.running_scan.is_none() && self.next_scan_at.is_none_or(|due| due <= now) {
@@ -101,18 +79,17 @@ impl FlowTableMonitor {
         }
     }
 
-    /// Returns the current warnings, for `naru status`.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.warnings.values().cloned()
+    pub(crate) fn list_findings(&self) -> impl Iterator<Item = Finding> {
+        self.findings.iter().cloned()
     }
 
-    /// Stores the result of a scan, reads the loss counters, and returns the warnings.
-    fn record_scan_and_build_warnings(
+    /// Stores the result of a scan, reads the loss counters, and returns the findings.
+    fn evaluate_scan(
         &mut self,
         usage: &FlowTableUsage,
         datapath: &Datapath,
         image: &MapImage,
-    ) -> Result<BTreeMap<WarningKind, String>, DatapathError> {
+    ) -> Result<Vec<Finding>, DatapathError> {
         let now = Instant::now();
         let evictions = datapath.flow_eviction_counts_by_state()?;
         let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
@@ -137,59 +114,60 @@ impl FlowTableMonitor {
             fullest_snat_ports: find_fullest_snat_port_pool(usage, image),
         });
 
-        let mut warnings = BTreeMap::new();
-        if let Some(message) = datapath.last_resize_failure() {
-            warnings.insert(WarningKind::ResizeFailed, message.to_owned());
-        }
+        let resize_failure = datapath.last_resize_failure();
+        let resize_failure =
+            resize_failure.map(|error| Finding::from_error(FindingId::TaskFailed, "maps", error));
+        let mut findings = Vec::from_iter(resize_failure);
         let (established, max_flows) = (status.established, status.max_flows);
-        if is_nearly_full(established, max_flows) {
-            let message = format!(
-                "the flow table holds {established} established connections and is sized for \
-                 {max_flows}; new connections are dropped when it is full; {TABLE_REMEDY}"
-            );
-            warnings.insert(WarningKind::TableNearlyFull, message);
-        }
-        // Two CPUs that race for one entry cause the same verdict in a table with plenty of room.
-        let was_reported = self.warnings.contains_key(&WarningKind::NewFlowsDropped);
-        if table_full_drops > 0 && (was_reported || is_nearly_full(established, max_flows)) {
-            let message = format!(
-                "{table_full_drops} packets of new connections were dropped recently, because the flow \
-                 table was full (table_full); {TABLE_REMEDY}"
-            );
-            warnings.insert(WarningKind::NewFlowsDropped, message);
-        }
-        if evicted > 0 {
-            let message = format!(
-                "{evicted} idle established connections were evicted recently, because the flow \
-                 table was full; {TABLE_REMEDY}"
-            );
-            warnings.insert(WarningKind::ConnectionsEvicted, message);
+        let is_table_nearly_full = is_nearly_full(established, max_flows);
+        if is_table_nearly_full {
+            let cause = "the flow table is nearly full, and drops new connections when it is full";
+            let evidence = format!("{established} established connections, sized for {max_flows}");
+            let finding = Finding::about_this_node(FindingId::FlowTableNearlyFull, cause);
+            findings.push(finding.with_evidence(evidence));
         }
         let ports = status.fullest_snat_ports.as_ref();
         if let Some(ports) = ports.filter(|ports| is_nearly_full(ports.used, ports.max)) {
-            let message = format!(
-                "{} of {} SNAT ports from {} to backend {}/{} are in use; new connections to it are \
-                 dropped when none is left; {PORTS_REMEDY}",
-                ports.used, ports.max, ports.source, ports.backend, ports.protocol
+            let cause = format!(
+                "few SNAT ports from {} to backend {}/{} are left, and new connections need one",
+                ports.source, ports.backend, ports.protocol
             );
-            warnings.insert(WarningKind::PortsNearlyExhausted, message);
+            let finding = Finding::new(FindingId::SnatPortsNearlyExhausted, ports.backend, cause);
+            findings
+                .push(finding.with_evidence(format!("{} of {} are in use", ports.used, ports.max)));
         }
-        if snat_port_exhaustion_drops > 0 {
-            let message = format!(
-                "{snat_port_exhaustion_drops} packets of new connections were dropped recently, because no source \
-                 port to their backend was free (ports_exhausted); {PORTS_REMEDY}"
+        // Two CPUs that race for one entry cause the same verdict in a table with plenty of room.
+        let was_full =
+            (self.findings.iter()).any(|finding| finding.id() == FindingId::FlowTableFull);
+        let losses = [
+            (
+                FindingId::FlowTableFull,
+                table_full_drops * u64::from(was_full || is_table_nearly_full),
+                "packets of new connections were dropped, because the flow table was full",
+            ),
+            (
+                FindingId::ConnectionsEvicted,
+                evicted,
+                "idle established connections were evicted, because the flow table was full",
+            ),
+            (
+                FindingId::SnatPortsExhausted,
+                snat_port_exhaustion_drops,
+                "packets of new connections were dropped, because no source port to their backend was free",
+            ),
+            (
+                FindingId::SynFlood,
+                syn_flood_drops,
+                "SYNs were dropped, because half-open connections piled up, so new connections to that \
+                 service take a second longer",
+            ),
+        ];
+        for (id, count, cause) in losses.into_iter().filter(|(_, count, _)| *count > 0) {
+            findings.push(
+                Finding::about_this_node(id, cause).with_evidence(format!("{count} recently")),
             );
-            warnings.insert(WarningKind::PortsExhausted, message);
         }
-        if syn_flood_drops > 0 {
-            let message = format!(
-                "{syn_flood_drops} SYNs were dropped recently, because half-open connections piled up \
-                 (syn_flood); new connections to that service take a second longer; look for a \
-                 flood or for backends that do not answer, or raise --half-open-limit"
-            );
-            warnings.insert(WarningKind::SynFlood, message);
-        }
-        Ok(warnings)
+        Ok(findings)
     }
 }
 

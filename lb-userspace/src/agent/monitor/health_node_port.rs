@@ -17,7 +17,11 @@ use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{health_ports::HealthPortBinder, healthz::Heartbeat};
-use crate::{descriptors, observe::http};
+use crate::{
+    descriptors,
+    findings::{Finding, FindingId},
+    observe::http,
+};
 
 /// The response header with the number of local endpoints, which load balancers can use as the
 /// node's weight.
@@ -63,13 +67,13 @@ impl HealthCheckNodePorts {
         }
     }
 
-    /// Starts, updates and stops servers to match the applied services. Returns an error message
+    /// Starts, updates and stops servers to match the applied services. Returns a finding
     /// for each server that could not start.
     pub(crate) fn sync_servers(
         &mut self,
         applied_desired: &DesiredState,
         node_facts: &NodeFacts,
-    ) -> Vec<String> {
+    ) -> Vec<Finding> {
         self.services.update(&applied_desired.services);
         let health_by_address = health_by_listen_address(&self.services, node_facts);
         self.servers
@@ -86,21 +90,28 @@ impl HealthCheckNodePorts {
                 continue;
             }
             let service = format!("{}/{}", health.namespace, health.name);
+            let report = |reason: String| {
+                let cause = format!(
+                    "Service {service}: its health check at {address} is not served: {reason}"
+                );
+                Finding::new(FindingId::HealthPortUnavailable, &service, cause)
+            };
             if self.servers.len() >= max_servers {
-                failures.push(format!(
-                    "Service {service}: its health check at {address} is not served: the agent's \
-                     limit of open files allows {max_servers} such listeners; raise that limit"
-                ));
+                let reason =
+                    format!("the agent's limit of open files allows {max_servers} such listeners");
+                failures.push(report(reason).with_remedy("raise that limit"));
                 continue;
             }
-            match HealthCheckServer::start(&self.port_binder, address, health, self.heartbeats.clone()) {
+            match HealthCheckServer::start(
+                &self.port_binder,
+                address,
+                health,
+                self.heartbeats.clone(),
+            ) {
                 Ok(server) => {
                     self.servers.insert(address, server);
                 }
-                Err(error) => failures.push(format!(
-                    "Service {service}: its health check at {address} is not served: {error}; check \
-                     that no other program, such as kube-proxy, listens there"
-                )),
+                Err(error) => failures.push(report(error.to_string())),
             }
         }
         failures

@@ -1,9 +1,321 @@
 //! The other nodes: gossip membership, and how packets can be forwarded to them.
 
 pub(super) mod addresses;
-pub(super) mod exclusion;
+mod change;
 pub(super) mod gossip_options;
 pub(super) mod members;
-pub(super) mod missed_changes;
-pub(super) mod paths;
-pub(super) mod reachability;
+mod missed_changes;
+mod paths;
+mod reachability;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_model::{DesiredState, NodeFacts};
+use lb_node::{
+    datapath::{ArpResponderDeadline, Datapath},
+    net::{Link, NetError, NetworkSnapshot},
+};
+use tokio::sync::mpsc;
+
+use self::{
+    addresses::NodeAddresses, change::MembershipChange, members::GossipState,
+    missed_changes::EndpointChangesMissedByPeers, paths::DsrPathMonitor,
+    reachability::ForwardingPeers,
+};
+use super::{
+    Options,
+    events::EventLog,
+    host::{HostNetwork, links::HostInterfaces},
+    outdated::Outdated,
+    persist::PersistedState,
+    source::ConfigSourceState,
+    state_writer::StateStore,
+};
+use crate::{
+    control::EventKind,
+    findings::Finding,
+    membership::{
+        self, ExcludedNodes, ForwardingFeature, MembershipError, PeerMessage, PeerSender,
+    },
+};
+
+/// Everything that this node knows about the other nodes.
+pub(super) struct Peers {
+    gossip: GossipState,
+    addresses: NodeAddresses,
+    excluded_nodes: ExcludedNodes,
+    forwarding: ForwardingPeers,
+    dsr_paths: DsrPathMonitor,
+    missed_changes: EndpointChangesMissedByPeers,
+}
+
+impl Peers {
+    /// Creates the state with the peers that the previous agent saved. Does not start gossip.
+    pub(super) fn new(options: &Options, persisted: &PersistedState) -> Self {
+        let gossip = options.gossip.as_ref();
+        let heartbeat_interval = gossip.map_or(Duration::ZERO, |gossip| gossip.heartbeat_interval);
+        Self {
+            gossip: GossipState::new(options, persisted),
+            addresses: NodeAddresses::default(),
+            excluded_nodes: ExcludedNodes::default(),
+            forwarding: ForwardingPeers::default(),
+            dsr_paths: DsrPathMonitor::new(persisted.peers_without_dsr_path.clone()),
+            missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
+        }
+    }
+
+    pub(super) const fn gossip(&self) -> &GossipState {
+        &self.gossip
+    }
+
+    pub(super) const fn addresses(&self) -> &NodeAddresses {
+        &self.addresses
+    }
+
+    pub(super) const fn excluded_nodes(&self) -> &ExcludedNodes {
+        &self.excluded_nodes
+    }
+
+    pub(super) const fn forwarding(&self) -> &ForwardingPeers {
+        &self.forwarding
+    }
+
+    pub(super) const fn dsr_paths(&self) -> &DsrPathMonitor {
+        &self.dsr_paths
+    }
+
+    pub(super) const fn missed_changes(&self) -> &EndpointChangesMissedByPeers {
+        &self.missed_changes
+    }
+
+    /// Starts gossip. Returns the channel for messages to and from single peers.
+    pub(super) async fn join_gossip(
+        &mut self,
+        mut settings: membership::Options,
+        (options, source): (&Options, &ConfigSourceState),
+        host: &mut HostNetwork,
+        arp_deadline: ArpResponderDeadline,
+    ) -> anyhow::Result<Option<(PeerSender, mpsc::Receiver<PeerMessage>)>> {
+        host.invalidate_cache();
+        let snapshot = host.snapshot().await?;
+        let uplinks = host.links().list_uplinks(&snapshot);
+        // The host may have got another address since the preflight checks.
+        if !snapshot.has_address(settings.gossip_address.ip())
+            && let Some(gossip) = &options.gossip
+            && let Some(address) = gossip.select_address(None, &snapshot, &uplinks)
+        {
+            settings.gossip_address = address;
+        }
+        self.gossip.start_gossip(settings, arp_deadline)?;
+        self.gossip
+            .update_local_address_and_subnets(&snapshot, &uplinks, source);
+        self.gossip.update_seeds(source);
+        let membership = self.gossip.membership.as_mut();
+        Ok(membership.and_then(|membership| membership.take_peer_message_channel()))
+    }
+
+    /// Returns the error with which the gossip thread has ended, if it has.
+    pub(super) fn check_gossip_thread(&mut self) -> Result<(), MembershipError> {
+        self.gossip.check_gossip_thread()
+    }
+
+    /// Waits until a member joins, leaves or publishes new state. Never completes without gossip.
+    pub(super) async fn wait_for_change(&mut self) {
+        match &mut self.gossip.membership {
+            Some(membership) => membership.wait_for_change().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Fetches the new membership view, and draws the conclusions that concern only the peers.
+    pub(super) fn on_membership_change(
+        &mut self,
+        (source, links): (&ConfigSourceState, &HostInterfaces),
+        store: &mut StateStore,
+        events: &mut EventLog,
+    ) -> Outdated {
+        let Some((previous, has_isolation_ended)) = self.gossip.refresh_membership_view() else {
+            return Outdated::NOTHING;
+        };
+        for (node, text) in self.gossip.log_membership_changes(&previous) {
+            events.record_event(EventKind::Node, node, text.to_owned());
+        }
+        let have_allocations_changed = self.gossip.merge_gossiped_address_allocations(&previous);
+        let have_exclusions_changed = self.update_excluded_nodes(links);
+        self.gossip.update_known_peers(source);
+        let has_forwarding_changed = self.gossip.save_known_peers(store);
+        let current = &self.gossip.membership_view;
+        let select_allocator = |view| self.gossip.select_address_allocator(view, source);
+        let change = MembershipChange {
+            previous: &previous,
+            current,
+            has_isolation_ended,
+            has_forwarding_changed,
+            have_exclusions_changed,
+            have_allocations_changed: have_allocations_changed
+                || select_allocator(&previous) != select_allocator(current),
+        };
+        change.list_outdated_stages()
+    }
+
+    pub(super) fn record_host_addresses(&mut self, snapshot: &NetworkSnapshot) {
+        self.addresses.record_host_addresses(snapshot);
+    }
+
+    /// Follows a change of the host's links: moves gossip to another address if necessary, and listens
+    /// for the others first if this node may have been cut off.
+    pub(super) fn follow_links(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        (links, previous_links): (&HostInterfaces, &BTreeMap<u32, Link>),
+        source: &ConfigSourceState,
+    ) {
+        self.gossip.update_local_address_and_subnets(
+            snapshot,
+            &links.list_uplinks(snapshot),
+            source,
+        );
+        if self.gossip.membership_view.is_isolated() && links.has_regained_carrier(previous_links) {
+            self.gossip.pause_announcing_to_discover_peers();
+        }
+        self.update_excluded_nodes(links);
+    }
+
+    /// Updates the nodes whose endpoints get no new flows, and returns whether they have changed.
+    fn update_excluded_nodes(&mut self, links: &HostInterfaces) -> bool {
+        let has_carrier = !links
+            .client_facing_interfaces()
+            .is_disjoint(&links.attached_interfaces_with_carrier());
+        let view = &self.gossip.membership_view;
+        self.excluded_nodes
+            .update_from_membership_view(view, has_carrier, Instant::now())
+    }
+
+    /// Finds out how packets can be forwarded to each peer, and stores that in `node_facts`. A peer is
+    /// on-link only on one of the `ethernet_interfaces`.
+    pub(super) async fn discover_forwarding_paths(
+        &mut self,
+        source: &ConfigSourceState,
+        (ethernet_interfaces, host_addresses): (&BTreeSet<u32>, &BTreeSet<IpAddr>),
+        host: &mut HostNetwork,
+        node_facts: &mut NodeFacts,
+    ) -> Result<(), NetError> {
+        let desired = source.desired_with_network_facts.as_ref();
+        self.forwarding
+            .discover_peers(
+                desired,
+                &self.gossip,
+                (ethernet_interfaces, host_addresses),
+                host,
+            )
+            .await?;
+        self.forwarding.copy_peer_reachability_into(node_facts);
+        node_facts.peers_unreachable_by_dsr = self.dsr_paths.failing_peers().clone();
+        Ok(())
+    }
+
+    /// Stores in `node_facts` the endpoints whose nodes do not know them, because their agents are away.
+    pub(super) fn record_missed_changes(
+        &mut self,
+        desired: &DesiredState,
+        node_facts: &mut NodeFacts,
+    ) {
+        let absent = self.gossip.list_peers_without_agent().collect();
+        let is_converged = self.gossip.membership_view.converged;
+        self.missed_changes
+            .update(&desired.services, &absent, is_converged);
+        node_facts.endpoints_unknown_to_their_node = self
+            .missed_changes
+            .list_endpoints_unsafe_for_dsr()
+            .collect();
+    }
+
+    /// Returns the on-link peers whose MAC addresses the kernel should keep resolved.
+    pub(super) fn list_neighbours(&self) -> BTreeSet<(u32, IpAddr)> {
+        self.forwarding.neighbours_to_keep_resolved(&self.gossip)
+    }
+
+    /// Reloads changed keys, keeps the peers' neighbour entries fresh, and probes the paths to them.
+    pub(super) async fn on_tick(
+        &mut self,
+        source: &ConfigSourceState,
+        host: &mut HostNetwork,
+        store: &mut StateStore,
+        datapath: &mut Datapath,
+    ) -> Outdated {
+        self.gossip.reload_keys();
+        let attached = host.links().attached_interfaces();
+        self.forwarding
+            .refresh_next_hop_neighbours(datapath, &attached, host.netlink())
+            .await;
+        // The reconcile repeats a failed request, and reports its error.
+        let has_request_failed = host
+            .keep_neighbours_resolved(self.list_neighbours(), true)
+            .await
+            .is_err();
+        let have_endpoints_moved = self.addresses.record_peer_addresses(&self.gossip, source);
+        let have_paths_changed = self.probe_dsr_paths(host, store, datapath).await;
+        self.excluded_nodes
+            .record_whether_tick_received_packets(host.silent_interfaces().has_received_packets());
+        let have_exclusions_changed = self.update_excluded_nodes(host.links());
+        Outdated::MAPS.when(
+            has_request_failed
+                || have_endpoints_moved
+                || have_paths_changed
+                || have_exclusions_changed,
+        )
+    }
+
+    /// Probes whether packets forwarded by DSR reach each peer. Returns whether a peer has begun or
+    /// ceased to answer.
+    async fn probe_dsr_paths(
+        &mut self,
+        host: &HostNetwork,
+        store: &mut StateStore,
+        datapath: &mut Datapath,
+    ) -> bool {
+        let paths = self
+            .forwarding
+            .list_paths_to_probe(&self.gossip, host.links());
+        let probed = self.dsr_paths.probe_paths(paths, datapath, host.netlink());
+        if let Err(error) = probed.await {
+            tracing::warn!("probing the paths to the other nodes: {error:#}");
+        }
+        self.dsr_paths.forget_failures_of_unprobeable_peers(|name| {
+            self.gossip
+                .peer_supports(name, ForwardingFeature::PeerProbes)
+        });
+        let failing = self.dsr_paths.failing_peers();
+        let has_changed = *failing != store.state().peers_without_dsr_path;
+        if has_changed {
+            store.update(|state| state.peers_without_dsr_path.clone_from(failing));
+        }
+        has_changed
+    }
+
+    /// Makes this node gossip that it leaves. If it `is_restarting`, it keeps its floating addresses.
+    pub(super) const fn begin_leaving(&mut self, is_restarting: bool) {
+        (self.gossip.is_shutting_down, self.gossip.is_restarting) = (true, is_restarting);
+    }
+
+    /// Fetches the membership view while this node leaves, when only the announcements follow it.
+    pub(super) fn fetch_view_while_leaving(&mut self) {
+        if let Some(membership) = &self.gossip.membership {
+            self.gossip.membership_view = membership.current_view();
+        }
+    }
+
+    pub(super) fn stop_gossip(&mut self) {
+        self.gossip.membership = None;
+    }
+
+    pub(super) fn list_findings(&self, source: &ConfigSourceState) -> Vec<Finding> {
+        let mut findings = self.gossip.list_findings(source);
+        findings.extend(self.forwarding.neighbour_refresh_error.clone());
+        findings
+    }
+}

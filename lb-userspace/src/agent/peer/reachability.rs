@@ -16,7 +16,8 @@ use lb_node::{
 
 use super::{members::GossipState, paths::DsrPathToPeer};
 use crate::{
-    agent::host::{links::HostInterfaces, netlink_cache::NetlinkCache},
+    agent::host::{HostNetwork, links::HostInterfaces},
+    findings::{Finding, FindingId},
     membership::ForwardingFeature,
 };
 
@@ -40,7 +41,7 @@ pub(crate) struct ForwardingPeers {
     /// neighbour table.
     neighbours_refreshed_at: Option<Instant>,
     /// The error of the last refresh of the neighbour entries, if it failed.
-    pub(crate) neighbour_refresh_error: Option<String>,
+    pub(super) neighbour_refresh_error: Option<Finding>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -154,8 +155,7 @@ impl ForwardingPeers {
         desired_with_network_facts: Option<&DesiredState>,
         gossip: &GossipState,
         (attached, host_addresses): (&BTreeSet<u32>, &BTreeSet<IpAddr>),
-        netlink_cache: &mut NetlinkCache,
-        network: &NetlinkClient,
+        host: &mut HostNetwork,
     ) -> Result<(), NetError> {
         let mut on_link_peers = BTreeMap::new();
         let mut tunnels = BTreeMap::new();
@@ -192,10 +192,7 @@ impl ForwardingPeers {
                 tunnels.insert(name.clone(), address_pairs.collect());
             }
             for addr in addresses {
-                let route = netlink_cache
-                    .routes_to_peers
-                    .get_or_lookup(network, addr)
-                    .await?;
+                let route = host.look_up_route_to_peer(addr).await?;
                 let on_link = route.kind == RouteKind::Unicast && route.gateway.is_none();
                 let egress = route
                     .egress_ifindex
@@ -231,16 +228,11 @@ impl ForwardingPeers {
         let result = network
             .revalidate_stale_neighbours(&next_hop_macs, interfaces)
             .await;
-        let failure = result.err().map(|error| {
-            format!("{error}; nodes whose hardware address changes may not be found again")
+        self.neighbour_refresh_error = result.err().map(|error| {
+            let cause =
+                format!("nodes whose hardware address changes may not be found again: {error}");
+            Finding::from_error(FindingId::TaskFailed, "neighbours", cause)
         });
-        if let Some(failure) = failure
-            .as_ref()
-            .filter(|failure| self.neighbour_refresh_error.as_ref() != Some(failure))
-        {
-            tracing::warn!("{failure}; trying again");
-        }
-        self.neighbour_refresh_error = failure;
     }
 
     /// Returns the interface index and address of the on-link peers whose neighbour entries the

@@ -22,9 +22,7 @@ use super::{
 /// limit.
 const IMPORT_BATCH: usize = 128;
 
-const OVERFLOW_WARNING: &str = "the other nodes have more connections than this node can take over, so some would break in a \
-     failover; raise --max-flows";
-/// Time for which [`OVERFLOW_WARNING`] is shown after a peer's entry last found no room in the store.
+/// Time for which the store counts as full after a peer's entry last found no room in it.
 const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
 
 /// The flow entries and session affinities received from peers, and the state of writing them into the
@@ -131,9 +129,6 @@ impl InboundReplicas {
             self.store
                 .apply_updates((peer, session), updates, Instant::now(), random_id());
         if receipt.has_overflowed {
-            if self.find_overflow_warning().is_none() {
-                tracing::warn!("{OVERFLOW_WARNING}");
-            }
             self.store_overflowed_at = Some(Instant::now());
         }
         self.importer
@@ -146,9 +141,9 @@ impl InboundReplicas {
         (!receipt.has_overflowed).then_some(receipt.epoch)
     }
 
-    /// Returns a warning if the store has recently been full.
-    pub(super) fn find_overflow_warning(&self) -> Option<&'static str> {
-        (self.store_overflowed_at?.elapsed() < OVERFLOW_WARNING_PERIOD).then_some(OVERFLOW_WARNING)
+    pub(super) fn has_overflowed_recently(&self) -> bool {
+        self.store_overflowed_at
+            .is_some_and(|time| time.elapsed() < OVERFLOW_WARNING_PERIOD)
     }
 
     fn import_replicas(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {

@@ -25,7 +25,7 @@ use std::{
 
 use anyhow::Context;
 use lb_common::Addr;
-use lb_node::datapath::{Datapath, DatapathError, NodesDroppingDatagrams, ServiceSnapshot};
+use lb_node::datapath::{Datapath, DatapathError, ServiceSnapshot};
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -35,9 +35,12 @@ use tokio::{
 pub(super) use self::plan::{RESET_HOLD_PERIOD, ReplicationPlan};
 use self::{
     inbound::InboundReplicas,
-    worker::{Worker, WorkerInputs, format_stalled_replication_warning, lock_inbound},
+    worker::{Worker, WorkerInputs, lock_inbound},
 };
-use crate::membership::{PeerMessage, PeerSender};
+use crate::{
+    findings::{Finding, FindingId},
+    membership::{PeerMessage, PeerSender},
+};
 
 /// Maximum time that the agent spends writing peers' flow entries into the BPF maps before it announces
 /// a gained VIP. The replication thread writes the rest, and their connections lose packets until then.
@@ -114,23 +117,21 @@ impl FlowReplication {
         });
     }
 
-    /// Returns whether the current replication plan already lists all of `dead_ends`: the nodes that
-    /// would drop forwarded datagrams, because they have failed or have no backend for a VIP.
-    pub(super) fn already_knows_nodes_dropping_datagrams(
-        &self,
-        dead_ends: &NodesDroppingDatagrams,
-    ) -> bool {
-        dead_ends.is_subset(&self.worker_inputs.borrow().plan.nodes_dropping_datagrams)
-    }
-
-    /// Returns a warning for each reason why connections are not replicated.
-    pub(super) fn list_warnings(&self) -> Vec<String> {
-        let overflow = lock_inbound(&self.inbound).find_overflow_warning();
+    /// Returns a finding for each reason why connections are not replicated.
+    pub(super) fn list_findings(&self) -> Vec<Finding> {
+        let overflow = lock_inbound(&self.inbound).has_overflowed_recently().then(|| {
+            let cause = "the other nodes have more connections than this node can take over, so some \
+                         would break in a failover";
+            Finding::about_this_node(FindingId::ReplicaStoreFull, cause)
+        });
         let stalled = self.stalled_peers.borrow();
-        let stalled = stalled
-            .iter()
-            .map(|peer| format_stalled_replication_warning(peer));
-        stalled.chain(overflow.map(str::to_owned)).collect()
+        let stalled = stalled.iter().map(|peer| {
+            let cause = format!(
+                "node {peer} does not confirm this node's connections, so they would break in a failover"
+            );
+            Finding::new(FindingId::ReplicationStalled, peer, cause)
+        });
+        stalled.chain(overflow).collect()
     }
 
     /// Sends the latest entries, and waits briefly until the recipients have them.

@@ -294,10 +294,7 @@ impl Worker {
             .iter()
             .filter(|(_, stream)| stream.is_stalled(now));
         let stalled: BTreeSet<String> = stalled.map(|(peer, _)| peer.clone()).collect();
-        let previous = self.stalled_peers.send_replace(stalled.clone());
-        for peer in stalled.difference(&previous) {
-            tracing::warn!("{}", format_stalled_replication_warning(peer));
-        }
+        self.stalled_peers.send_replace(stalled);
     }
 
     fn clean_up_if_due(&mut self) -> Result<(), DatapathError> {
@@ -336,13 +333,6 @@ impl Worker {
             }
         }
     }
-}
-
-pub(super) fn format_stalled_replication_warning(peer: &str) -> String {
-    format!(
-        "node {peer} does not confirm this node's connections, so they would break in a failover; check \
-         that UDP on the gossip port passes between the two, and `naru status` there"
-    )
 }
 
 fn send_to_peer(outbox: &PeerSender, peer: String, payload: Vec<u8>) {

@@ -163,7 +163,7 @@ impl<'a> TestPacketRunner<'a> {
             desired_with_addresses,
             datapath,
             client_interfaces: interfaces.collect(),
-            bpf_hook_failure_reason: bpf_hook_failure_reason.cloned(),
+            bpf_hook_failure_reason: bpf_hook_failure_reason.map(ToString::to_string),
         }
     }
 

@@ -11,13 +11,16 @@ use std::{
 use lb_common::path_probe::LAST_PORT;
 use lb_node::{
     net::LinkKind,
-    path_probe::{ProbeLastSeenAt, ProbeOutcome},
+    path_probe::{DroppingRule, ProbeLastSeenAt, ProbeOutcome},
 };
 use tokio::task::JoinHandle;
 
-use crate::agent::host::{
-    interfaces::{self, InterfaceSelector},
-    links::HostInterfaces,
+use crate::{
+    agent::host::{
+        interfaces::{self, InterfaceSelector},
+        links::HostInterfaces,
+    },
+    findings::{Finding, FindingId},
 };
 
 /// Interval between rounds of path probes. In each round, test SYNs are sent to a batch of VIPs
@@ -129,14 +132,14 @@ impl VipProbeState {
     }
 
     /// Returns why probes to some backend are repeatedly lost, or `None` if they are not.
-    fn failure_reason(&self) -> Option<&str> {
+    fn failure_reason(&self) -> Option<&Finding> {
         let mut losses = self.failing_backends.values();
         let loss = losses.find(|loss| loss.rounds_with_lost_probes >= LOSSY_ROUNDS_BEFORE_FAILING);
-        loss.map(|loss| loss.reason.as_str())
+        loss.and_then(|loss| loss.reason.as_ref())
     }
 
     /// Returns why no client can reach the VIP through this node, or `None` if some can.
-    fn unreachable_reason(&self) -> Option<&str> {
+    fn unreachable_reason(&self) -> Option<&Finding> {
         let mut losses = self.failing_backends.values();
         let is_unreachable =
             !self.replied_in_last_round && losses.all(|loss| loss.affects_all_clients);
@@ -182,8 +185,8 @@ struct ProbeLoss {
     rounds_with_lost_probes: u8,
     /// The number of the last round in which a probe to this backend was lost.
     last_round_with_lost_probe: u64,
-    /// A message that explains where the probes are lost, and how to fix that.
-    reason: String,
+    /// The finding that explains where the probes are lost.
+    reason: Option<Finding>,
     /// Whether the loss certainly affects all clients, and cannot be caused by the probe itself or
     /// by a firewall rule for particular clients.
     affects_all_clients: bool,
@@ -306,24 +309,24 @@ impl PathProber {
     }
 
     /// Returns the VIPs whose probes to some backend are repeatedly lost, each with the reason.
-    pub(crate) fn failing_vips(&self) -> impl Iterator<Item = (IpAddr, &str)> {
+    pub(crate) fn failing_vips(&self) -> impl Iterator<Item = (IpAddr, &Finding)> {
         let states = self.state_by_vip.iter();
         states.filter_map(|(ip, vip_state)| Some((*ip, vip_state.failure_reason()?)))
     }
 
     /// Returns the reason why no client can reach the VIP through this node, or `None` if it is not
     /// unreachable.
-    pub(crate) fn unreachable_reason(&self, ip: IpAddr) -> Option<&str> {
+    pub(crate) fn unreachable_reason(&self, ip: IpAddr) -> Option<&Finding> {
         self.state_by_vip.get(&ip)?.unreachable_reason()
     }
 
     /// Returns the reason why probes to this backend are lost, or `None` if they are not.
-    pub(crate) fn backend_failure_reason(&self, backend: SocketAddr) -> Option<&str> {
+    pub(crate) fn backend_failure_reason(&self, backend: SocketAddr) -> Option<&Finding> {
         let loss = self
             .state_by_vip
             .values()
             .find_map(|vip_state| vip_state.failing_backends.get(&backend));
-        loss.map(|loss| loss.reason.as_str())
+        loss.and_then(|loss| loss.reason.as_ref())
     }
 
     /// Waits for the running round of probes and returns its results. Never completes if no round
@@ -421,21 +424,18 @@ impl PathProber {
                     dropped_by,
                 } => {
                     let loss = vip_state.failing_backends.entry(backend).or_default();
-                    loss.reason = describe_probe_loss(
+                    loss.reason = Some(report_probe_loss(
                         (ip, backend),
                         (last_seen, dropped_by),
                         links,
                         selectors,
-                    );
+                    ));
                     loss.affects_all_clients =
                         matches!(last_seen, ProbeLastSeenAt::ReplyLeftVia(_));
                     if loss.last_round_with_lost_probe != self.probe_round_count {
                         loss.last_round_with_lost_probe = self.probe_round_count;
                         loss.rounds_with_lost_probes =
                             loss.rounds_with_lost_probes.saturating_add(1);
-                        if loss.rounds_with_lost_probes == LOSSY_ROUNDS_BEFORE_FAILING {
-                            tracing::warn!("{}", loss.reason);
-                        }
                     }
                 }
             }
@@ -452,30 +452,41 @@ impl PathProber {
     }
 }
 
-/// Formats a message that explains where probes to a backend are lost, and how to fix that.
-fn describe_probe_loss(
+/// Returns the finding that explains where probes to a backend are lost.
+pub(crate) fn report_probe_loss(
     (ip, backend): (IpAddr, SocketAddr),
-    (last_seen, dropped_by): (ProbeLastSeenAt, Option<String>),
+    (last_seen, dropped_by): (ProbeLastSeenAt, Vec<DroppingRule>),
     links: &HostInterfaces,
     selectors: &[InterfaceSelector],
-) -> String {
-    let dropped_by = dropped_by.map_or_else(String::new, |dropper| format!(", by {dropper}"));
+) -> Finding {
     let summary = format!("clients of {ip} get no answer from backend {backend}");
+    let report_drop = |dropped: &str, to_accept: &str| {
+        let mut cause = format!("{summary}: this host drops {dropped}");
+        for (position, rule) in dropped_by.iter().enumerate() {
+            cause += &format!("{} {rule}", if position == 0 { ", by" } else { " or" });
+        }
+        let replies = last_seen == ProbeLastSeenAt::ReplyArrived;
+        let commands = dropped_by
+            .iter()
+            .filter_map(|rule| rule.suggest_accept_command(backend, replies));
+        let commands: BTreeSet<String> = commands.map(|command| format!("`{command}`")).collect();
+        let advice = match commands.is_empty() {
+            true => "see `nft list ruleset` or `iptables-save`".to_owned(),
+            false => format!("as with {}", Vec::from_iter(commands).join(" and ")),
+        };
+        Finding::new(FindingId::HostFirewallDrops, ip, cause).with_remedy(format!(
+            "have its firewall accept what {to_accept} {backend}, {advice}"
+        ))
+    };
     match last_seen {
-        ProbeLastSeenAt::ProbeArrived => format!(
-            "{summary}: this host drops their packets to it{dropped_by}; have its firewall accept what it \
-             forwards to {}, see `nft list ruleset` or `iptables-save`",
-            backend.ip()
-        ),
-        ProbeLastSeenAt::ProbeForwarded => format!(
-            "{summary}, though it answers this host: a firewall behind this host drops their packets; \
-             have it accept them, or look for a NetworkPolicy"
-        ),
-        ProbeLastSeenAt::ReplyArrived => format!(
-            "{summary}: this host drops its replies{dropped_by}; have its firewall accept what comes from {}, see \
-             `nft list ruleset` or `iptables-save`",
-            backend.ip()
-        ),
+        ProbeLastSeenAt::ProbeArrived => report_drop("their packets to it", "goes to"),
+        ProbeLastSeenAt::ReplyArrived => report_drop("its replies", "comes from"),
+        ProbeLastSeenAt::ProbeForwarded => {
+            let cause = format!(
+                "{summary}, though it answers this host: a firewall behind this host drops their packets"
+            );
+            Finding::new(FindingId::DroppedBehindHost, ip, cause)
+        }
         ProbeLastSeenAt::ReplyLeftVia(index) => {
             // The reply is also seen on the port of a bridge or bond, where attaching would not
             // help, so name the master device.
@@ -486,10 +497,11 @@ fn describe_probe_loss(
                 .or(link);
             let name = link.map_or("another", |link| &link.name);
             let arguments = interfaces::suggest_flags_to_add_interface(selectors, name);
-            format!(
-                "{summary}: its replies leave by interface {name}, which Naru is not attached to; add \
-                 {arguments}, or correct the routes (`ip rule`, `ip route`)"
-            )
+            let cause = format!(
+                "{summary}: its replies leave by interface {name}, which Naru is not attached to"
+            );
+            let remedy = format!("add {arguments}, or correct the routes (`ip rule`, `ip route`)");
+            Finding::new(FindingId::RepliesBypassNaru, ip, cause).with_remedy(remedy)
         }
     }
 }

@@ -17,21 +17,12 @@ use lb_node::net::NetworkSnapshot;
 use crate::{
     bgp::{RoutesToAdvertise, SessionStatus, Speaker},
     election::VipGroup,
+    findings::{Finding, FindingId},
 };
 
 /// Seconds for which a BGP or BFD session may be down, for example while it connects, before an
 /// outage is reported.
 const OUTAGE_THRESHOLD_SECS: u64 = 5;
-
-/// A BGP session that has been down long enough to be reported.
-pub(crate) struct BgpOutage {
-    pub(crate) peer_name: String,
-    /// A message for the operator, with the cause and the remedy.
-    pub(crate) message: String,
-    /// Whether the outage leaves a VIP without any route: the VIP should be advertised to this
-    /// peer, and no working session advertises it.
-    pub(crate) leaves_vip_unadvertised: bool,
-}
 
 /// This node's BGP sessions, and the VIPs that it advertises over them.
 #[derive(Debug, Default)]
@@ -206,8 +197,9 @@ impl BgpAdvertiser {
         self.speaker.list_session_statuses()
     }
 
-    /// Returns the BGP sessions that have been down for at least `OUTAGE_THRESHOLD_SECS`.
-    pub(crate) fn session_outages(&self) -> impl Iterator<Item = BgpOutage> {
+    /// Returns a finding for each BGP session that has been down for [`OUTAGE_THRESHOLD_SECS`]. It is a
+    /// trouble if no working session advertises one of its VIPs.
+    pub(crate) fn report_session_outages(&self) -> impl Iterator<Item = Finding> {
         let mut down = self.session_statuses();
         down.retain(|session| {
             !session.established && session.state_age_secs >= OUTAGE_THRESHOLD_SECS
@@ -218,22 +210,23 @@ impl BgpAdvertiser {
             let mut peers_per_vip = self.advertised_vips.values();
             let cause = session.last_error.as_deref().unwrap_or("no answer");
             let bfd_cause = session.bfd.and_then(|bfd| bfd.error);
-            let bfd_cause = bfd_cause.map_or_else(String::new, |cause| format!(". BFD is down too: {cause}"));
-            BgpOutage {
-                leaves_vip_unadvertised: peers_per_vip.any(|peers| peers.contains(&session.name) && peers.is_subset(&down_peers)),
-                message: format!(
-                    "BGP with {} ({}) is down, so it sends no clients to this node: {cause}; compare \
-                     `naru bgp` with the router's configuration{bfd_cause}",
-                    session.name, session.peer_address
-                ),
-                peer_name: session.name,
-            }
+            let bfd_cause =
+                bfd_cause.map_or_else(String::new, |cause| format!(". BFD is down too: {cause}"));
+            let (name, address) = (&session.name, &session.peer_address);
+            let loses_route =
+                peers_per_vip.any(|peers| peers.contains(name) && peers.is_subset(&down_peers));
+            let effect =
+                format!("BGP with {name} ({address}) is down, so it sends no clients to this node");
+            // The error alternates while the session tries to connect.
+            Finding::new(FindingId::BgpSessionDown, name, effect)
+                .with_evidence(format!("{cause}{bfd_cause}"))
+                .demote_unless(loses_route)
         })
     }
 
     /// Returns each VIP that gets no route because none of its BGP sessions carries its address family,
-    /// with a warning message.
-    pub(crate) fn list_vips_without_route(&self) -> impl Iterator<Item = (IpAddr, String)> {
+    /// with its finding.
+    pub(crate) fn list_vips_without_route(&self) -> impl Iterator<Item = (IpAddr, Finding)> {
         let unrouted = self.advertised_vips.iter().filter(|(ip, peers)| {
             let family = Family::of(**ip);
             peers
@@ -242,27 +235,32 @@ impl BgpAdvertiser {
         });
         unrouted.map(|(&ip, _)| {
             let family = Family::of(ip).name();
-            let message = format!(
-                "{ip} is not advertised, because no BGP session carries {family} routes; enable that family on \
-                 the router and with dualStackAddressFamily, and give this node a global {family} address"
-            );
-            (ip, message)
+            let cause = format!("{ip} is not advertised, because no BGP session carries {family} routes");
+            let finding = Finding::new(FindingId::FamilyNotAdvertised, ip, cause).with_remedy(format!(
+                "enable that family on the router and with dualStackAddressFamily, and give this node a \
+                 global {family} address"
+            ));
+            (ip, finding.demote_unless(!self.is_on_link(ip)))
         })
     }
 
     /// Returns the VIPs that this node does not serve but that lie within an aggregate route that it
-    /// advertises, each with a warning message. Routers send these VIPs' clients to this node.
+    /// advertises, each with its finding. Routers send these VIPs' clients to this node.
     pub(crate) fn list_unserved_vips_in_aggregates(
         &self,
-    ) -> impl Iterator<Item = (IpAddr, String)> {
+    ) -> impl Iterator<Item = (IpAddr, Finding)> {
         self.aggregate_by_unserved_vip.iter().map(|(&ip, aggregate)| {
-            let message = format!(
+            let cause = format!(
                 "this node advertises {aggregate} for other addresses, and so draws clients of {ip}, which \
-                 it does not serve, as with externalTrafficPolicy Local and no pod here; add a \
-                 BGPAdvertisement without aggregationLength, or use the policy Cluster"
+                 it does not serve, as with externalTrafficPolicy Local and no pod here"
             );
-            (ip, message)
+            (ip, Finding::new(FindingId::AggregateDrawsClients, ip, cause))
         })
+    }
+
+    /// Returns whether this node advertises `ip`, and clients on its LAN send to it through a router.
+    pub(crate) fn is_reached_only_by_route(&self, ip: IpAddr) -> bool {
+        self.advertised_vips.contains_key(&ip) && !self.is_on_link(ip)
     }
 
     /// Returns whether `ip` is in one of this node's subnets, where clients need no route to it.
@@ -272,18 +270,23 @@ impl BgpAdvertiser {
             .any(|network| network.contains(&ip))
     }
 
-    /// Returns a warning for each established BGP session whose BFD session has been down for at
+    /// Returns a finding for each established BGP session whose BFD session has been down for at
     /// least `OUTAGE_THRESHOLD_SECS`.
-    pub(crate) fn bfd_warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn report_bfd_outages(&self) -> impl Iterator<Item = Finding> {
         self.session_statuses().into_iter().filter_map(|session| {
             let bfd = session.bfd.filter(|_| session.established)?;
             let cause = bfd
                 .error
                 .filter(|_| bfd.state_age_secs >= OUTAGE_THRESHOLD_SECS)?;
-            Some(format!(
+            let message = format!(
                 "BFD with {} ({}) is down, so the router would notice a failure of this node only \
                  after the BGP hold time: {cause}",
                 session.name, session.peer_address
+            );
+            Some(Finding::from_error(
+                FindingId::BfdSessionDown,
+                session.name,
+                message,
             ))
         })
     }

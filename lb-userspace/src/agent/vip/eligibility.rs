@@ -14,6 +14,7 @@ use crate::{
         selftest::{dry_run::VipDryRunChecks, path_probe::PathProber},
     },
     election::VipGroup,
+    findings::{Finding, FindingId},
 };
 
 /// An empty label set, used for a node that the configuration does not list.
@@ -107,18 +108,18 @@ impl VipEligibility {
             .get(&ip)
             .map(ToString::to_string)
             .or_else(|| {
-                let reason = self.dry_run_checks.failure_reason(ip);
-                let reason = reason.or_else(|| path_prober.unreachable_reason(ip));
+                let reason = self.dry_run_checks.failure_reason(ip).map(str::to_owned);
+                let reason =
+                    reason.or_else(|| path_prober.unreachable_reason(ip).map(Finding::to_string));
                 let is_cut_off = self.vips_cut_off_from_endpoints.contains(&ip);
                 let cut_off =
                     "this node reaches no other node, and all its backends are on other nodes";
-                reason.or(is_cut_off.then_some(cut_off)).map(str::to_owned)
+                reason.or(is_cut_off.then(|| cut_off.to_owned()))
             })
     }
 
     /// Returns the VIPs that have endpoints which this node may use, but that it cannot serve, because
-    /// a self-test fails or no required interface works. Records the faults of the interfaces, and logs
-    /// new ones.
+    /// a self-test fails or no required interface works. Records the faults of the interfaces.
     pub(crate) fn find_unservable_vips(
         &mut self,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
@@ -138,34 +139,40 @@ impl VipEligibility {
                 link_fault.or_else(|| links.find_hook_fault(ip, selected))?,
             ))
         });
-        let logged: BTreeSet<String> = self.link_down_warnings().collect();
         self.link_faults = link_faults.collect();
-        for warning in self
-            .link_down_warnings()
-            .filter(|text| !logged.contains(text))
-        {
-            tracing::warn!("{warning}");
-        }
         eligible
             .map(|(&ip, _)| ip)
             .filter(|ip| self.link_faults.contains_key(ip) || !self.can_serve_vip(*ip))
             .collect()
     }
 
-    /// Returns a warning for each interface that is down although VIPs need it.
-    pub(crate) fn link_down_warnings(&self) -> impl Iterator<Item = String> {
+    /// Returns a finding for each interface that is down although VIPs or floating addresses need it.
+    pub(crate) fn report_links_down(&self) -> impl Iterator<Item = Finding> {
+        let candidacies = self.candidacy_by_floating_address.iter();
+        let of_floating_addresses = candidacies.filter_map(|(&ip, candidacy)| {
+            let fault = candidacy.link_fault.as_ref()?;
+            let cause =
+                format!("{fault}, so neither this host nor the clients behind it reach {ip}");
+            (candidacy.first_ip_of_group == ip)
+                .then(|| Finding::new(FindingId::FloatingLinkDown, ip, cause))
+        });
         let mut vips_by_fault: BTreeMap<&String, (IpAddr, usize)> = BTreeMap::new();
         for (&ip, fault) in &self.link_faults {
             if let LinkFault::Down(fault) = fault {
                 vips_by_fault.entry(fault).or_insert((ip, 0)).1 += 1;
             }
         }
-        vips_by_fault.into_iter().map(|(fault, (ip, count))| {
+        let of_vips = vips_by_fault.into_iter().map(|(fault, (ip, count))| {
             let vips = match count {
                 1 => ip.to_string(),
                 _ => format!("{ip} and {} more", count - 1),
             };
-            format!("{fault}, so this node cannot announce {vips}; check the cable and `ip link`")
-        })
+            Finding::new(
+                FindingId::LinkDown,
+                ip,
+                format!("{fault}, so this node cannot announce {vips}"),
+            )
+        });
+        of_vips.chain(of_floating_addresses)
     }
 }

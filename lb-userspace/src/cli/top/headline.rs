@@ -1,8 +1,11 @@
 //! The header lines that `naru top` shows above every view.
 
-use crate::observe::dashboard::{
-    Dashboard, TrafficRates,
-    format::{format_config_source_state, format_duration, format_with_si_prefix},
+use crate::{
+    findings::Severity,
+    observe::dashboard::{
+        Dashboard, TrafficRates,
+        format::{format_config_source_state, format_duration, format_with_si_prefix},
+    },
 };
 
 impl Dashboard {
@@ -67,13 +70,14 @@ impl Dashboard {
             1 => format!("1 {noun}: {first}"),
             _ => format!("{count} {noun}s, the first: {first}"),
         };
-        let warnings = self.warnings();
-        if let Some(first) = status.config_source.validation_errors.first() {
-            let count = status.config_source.validation_errors.len();
-            return Some((summarize(count, "problem", first), true));
-        }
-        if let Some(first) = warnings.first() {
-            return Some((summarize(warnings.len(), "warning", first), true));
+        for (severity, noun) in [
+            (Severity::Trouble, "problem"),
+            (Severity::Warning, "warning"),
+        ] {
+            let findings = self.describe_findings(severity);
+            if let Some(first) = findings.first() {
+                return Some((summarize(findings.len(), noun, first), true));
+            }
         }
         let first = status.config_source.non_fatal_diagnostics.first()?;
         Some((

@@ -20,7 +20,10 @@ pub(crate) use self::{
     rates::TrafficRates,
     sample::{AgentSample, Timestamped, UNEXPECTED_REPLY},
 };
-use crate::control::{Service, VerdictCount};
+use crate::{
+    control::{Service, VerdictCount},
+    findings::Severity,
+};
 
 /// The data that `naru top` and the status page display: the latest sample, and the rates since the
 /// previous sample.
@@ -106,22 +109,16 @@ impl Dashboard {
         }
     }
 
-    /// Returns warnings about conditions that may disrupt traffic: lost nodes, missing interfaces,
-    /// and the agent's own warnings.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    /// Returns the texts of the group's findings that have this severity.
+    pub(crate) fn describe_findings(&self, severity: Severity) -> Vec<String> {
         let status = &self.latest_sample.status.value;
-        let lost = status.gossip.iter().flat_map(|gossip| &gossip.lost_members);
-        let lost = lost.map(|name| {
-            format!(
-                "node {name} does not answer; check its power and its cables, and run `naru status` \
-                 there"
-            )
-        });
-        let missing = status.missing_interfaces.iter();
-        let missing =
-            missing.map(|name| format!("interface {name} does not exist; the agent waits for it"));
-        let warnings = status.warnings.iter().cloned();
-        lost.chain(missing).chain(warnings).collect()
+        let findings = status.list_findings();
+        let findings = findings
+            .iter()
+            .filter(|finding| finding.severity == severity);
+        findings
+            .map(|finding| status.describe_finding(finding))
+            .collect()
     }
 }
 

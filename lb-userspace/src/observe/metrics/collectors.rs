@@ -180,6 +180,31 @@ fn encode_pool_metrics(encoder: &mut DescriptorEncoder<'_>, pools: &[PoolUsage])
     )
 }
 
+/// Encodes this node's own findings. Prometheus scrapes the other nodes for theirs.
+fn encode_findings(encoder: &mut DescriptorEncoder<'_>, status: &Status) -> fmt::Result {
+    let findings = status.list_findings();
+    let own = findings
+        .iter()
+        .filter(|finding| finding.node == status.node_name);
+    let rows = own.map(|finding| {
+        let labels = vec![
+            ("id", finding.id.clone()),
+            ("severity", finding.severity.name().to_owned()),
+            ("subject", finding.subject.clone()),
+            ("node", finding.node.clone()),
+        ];
+        (labels, 1)
+    });
+    let help = "A finding of `naru status` on this node; always 1";
+    encode_metric_family(
+        encoder,
+        MetricKind::Gauge,
+        "naru_finding",
+        help,
+        BTreeMap::from_iter(rows),
+    )
+}
+
 /// Encodes the configuration status metrics under MetalLB's metric names.
 fn encode_config_status(
     encoder: &mut DescriptorEncoder<'_>,
@@ -247,6 +272,7 @@ impl Collector for AgentMetrics {
         let help = "Bytes by hook and verdict";
         encode_metric_family(encoder, MetricKind::Counter, "naru_bytes", help, bytes)?;
 
+        encode_findings(encoder, status)?;
         group::encode_node_and_address_move_metrics(encoder, status)?;
         if let Some(table) = &status.flow_table {
             flow_table::encode_usage_metrics(encoder, table)?;
@@ -266,7 +292,7 @@ impl Collector for AgentMetrics {
             .iter()
             .map(|service| (service.name.clone(), service.ready_backends as u64));
         let usable: BTreeMap<String, u64> = usable.collect();
-        let unserved = status.problems.iter();
+        let unserved = status.findings.problems.iter();
         let unserved = unserved.filter(|problem| problem.kind == ProblemKind::NoBackend);
         let unserved: BTreeSet<&String> =
             unserved.map(|problem| &problem.affected_object).collect();
@@ -390,7 +416,7 @@ impl Collector for AgentMetrics {
             .announced_vips
             .iter()
             .map(|claim| (claim.vip.to_string(), 0));
-        let unanswered = status.problems.iter();
+        let unanswered = status.findings.problems.iter();
         let unanswered = unanswered.filter(|problem| problem.kind == ProblemKind::VipUnanswered);
         let unanswered = unanswered.map(|problem| (problem.affected_object.clone(), 1));
         let unanswered: BTreeMap<String, u64> = answered.chain(unanswered).collect();
@@ -427,7 +453,7 @@ impl Collector for AgentMetrics {
             ),
             (
                 vec![("kind", "warning".to_owned())],
-                status.warnings.len() as u64,
+                status.findings.warnings.len() as u64,
             ),
         ];
         encode_metric_family(encoder, MetricKind::Gauge, "naru_messages", help, rows)?;

@@ -4,9 +4,14 @@ use k8s_openapi::jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::render_icon;
-use crate::observe::dashboard::{
-    Dashboard, TrafficRates,
-    format::{format_config_source_state, format_count, format_duration, format_with_si_prefix},
+use crate::{
+    findings::Severity,
+    observe::dashboard::{
+        Dashboard, TrafficRates,
+        format::{
+            format_config_source_state, format_count, format_duration, format_with_si_prefix,
+        },
+    },
 };
 
 /// Maximum number of messages shown for each severity.
@@ -14,33 +19,19 @@ const MAX_LISTED_MESSAGES: usize = 5;
 
 /// The problems, warnings and notes shown at the top of the status page.
 pub(super) struct Alerts<'a> {
-    problems: Vec<&'a str>,
+    problems: Vec<String>,
     warnings: Vec<String>,
+    hints: Vec<String>,
     config_diagnostics: &'a [String],
 }
 
 impl<'a> Alerts<'a> {
     pub(super) fn new(dashboard: &'a Dashboard) -> Self {
         let status = &dashboard.latest_sample.status.value;
-        let problems = status
-            .problems
-            .iter()
-            .map(|problem| problem.message.as_str());
-        let problems: Vec<_> = problems
-            .chain(
-                status
-                    .config_source
-                    .validation_errors
-                    .iter()
-                    .map(String::as_str),
-            )
-            .collect();
-        let mut warnings = dashboard.warnings();
-        // Drop the warnings that a problem repeats at the start of its message.
-        warnings.retain(|warning| !problems.iter().any(|problem| problem.starts_with(warning)));
         Self {
-            problems,
-            warnings,
+            problems: dashboard.describe_findings(Severity::Trouble),
+            warnings: dashboard.describe_findings(Severity::Warning),
+            hints: dashboard.describe_findings(Severity::Hint),
             config_diagnostics: &status.config_source.non_fatal_diagnostics,
         }
     }
@@ -68,6 +59,7 @@ impl<'a> Alerts<'a> {
                 div role="status" { h2 #alerts { (render_icon(icon)) (self.summary()) } }
                 (render_message_list("fails", &self.problems))
                 (render_message_list("warns", &self.warnings))
+                (render_message_list("waits", &self.hints))
                 @if !self.config_diagnostics.is_empty() {
                     details data-key="notes" {
                         summary { (format_count(self.config_diagnostics.len() as u64, "note")) " about the source" }

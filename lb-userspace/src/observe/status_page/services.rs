@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     control::{Backend, Service},
+    findings::Severity,
     observe::dashboard::{Dashboard, TrafficRates, format::format_count, service_vips},
 };
 
@@ -109,10 +110,12 @@ impl<'a> ServiceRow<'a> {
     fn build_all(dashboard: &'a Dashboard) -> BTreeMap<&'a str, Self> {
         let mut rows: BTreeMap<&str, Self> = BTreeMap::new();
         let sample = &dashboard.latest_sample;
-        let problem_subjects = sample.status.value.problems.iter();
-        let problem_subjects: BTreeSet<&str> = problem_subjects
-            .map(|problem| problem.affected_object.as_str())
-            .collect();
+        let findings = sample.status.value.list_findings();
+        let troubles = findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Trouble);
+        let problem_subjects: BTreeSet<&str> =
+            troubles.map(|finding| finding.subject.as_str()).collect();
         for (service, rates) in sample.services.value.iter().zip(&dashboard.service_rates) {
             let row = rows.entry(&service.name).or_default();
             row.service_entries.push(service);

@@ -9,11 +9,12 @@ use std::{
 
 use chitchat::ChitchatId;
 use lb_model::{DesiredState, Node, ServiceName};
-use lb_node::net::Mac;
+use lb_node::{compile::image::MapImage, net::Mac};
 
 use crate::{
+    connections::{self, ConnectionRules, Ending},
     election::{MemberElectionState, VipGroup},
-    membership::{MembershipView, simulated::SimulatedMember},
+    membership::{ExcludedNodes, MembershipView, simulated::SimulatedMember},
     ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent, Ownership, Settings},
 };
 
@@ -46,6 +47,8 @@ pub(super) struct Agent {
     node_count: usize,
     pub(super) member: SimulatedMember,
     pub(super) ownership: Ownership,
+    excluded_nodes: ExcludedNodes,
+    connection_rules: ConnectionRules,
     /// The view of the last step.
     pub(super) view: MembershipView,
     pub(super) evidence: Vec<NetworkEvent>,
@@ -84,6 +87,8 @@ impl Agent {
             node_count,
             member,
             ownership: Ownership::new(settings, claims.collect(), inherited.iter().copied(), now),
+            excluded_nodes: ExcludedNodes::default(),
+            connection_rules: ConnectionRules::default(),
             view: MembershipView::default(),
             evidence: Vec::new(),
             is_leaving: false,
@@ -105,6 +110,8 @@ impl Agent {
             self.member.request_peer_rediscovery();
         }
         self.view = self.member.view.clone();
+        self.excluded_nodes
+            .update_from_membership_view(&self.view, true, now);
         let build_group = |&ip| (ip, VipGroup::from_address(ip));
         let mut groups: BTreeMap<_, _> = config.addresses.iter().map(build_group).collect();
         for group in groups.values_mut() {
@@ -169,19 +176,39 @@ impl Agent {
         actions
     }
 
+    /// Runs the timers of the rules that end connections. Clients keep sending, so packets arrive.
+    pub(super) fn end_dead_connections(&mut self, now: Instant) -> Vec<Ending> {
+        self.excluded_nodes
+            .record_whether_tick_received_packets(true);
+        self.excluded_nodes
+            .update_from_membership_view(&self.view, true, now);
+        let inputs = connections::Inputs {
+            desired: &DesiredState::default(),
+            maps: &MapImage::default(),
+            ownership: &self.ownership,
+            excluded_nodes: &self.excluded_nodes,
+            list_host_addresses: &|_| Vec::new(),
+            api_server_frontends: Vec::new(),
+        };
+        self.connection_rules
+            .step(&inputs, connections::Event::Tick, now)
+    }
+
     /// Returns whether `naru status` would mention `ip`.
     pub(super) fn reports_address(&self, ip: IpAddr, now: Instant) -> bool {
         let conflicts = self
             .ownership
             .list_conflicts(now)
-            .map(|(_, message, _)| message);
+            .map(|(_, finding, _)| finding.to_string());
         let unelected = self
             .ownership
             .list_addresses_without_elected_node(now)
             .map(|(_, message)| message);
-        let mut messages = conflicts
-            .chain(unelected)
-            .chain(self.ownership.list_election_disagreements(now));
+        let mut messages = conflicts.chain(unelected).chain(
+            self.ownership
+                .report_election_disagreements(now)
+                .map(|finding| finding.to_string()),
+        );
         messages.any(|message| message.contains(&ip.to_string()))
     }
 }

@@ -11,6 +11,7 @@ use lb_node::{announce::AddressOwnerChange, net::Mac};
 
 use super::agent::{Agent, Config, node_address, node_mac, node_name};
 use crate::{
+    connections::Ending,
     membership::simulated::Datagram,
     ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies},
 };
@@ -24,6 +25,10 @@ const ARP_NOTICE_DELAY: Duration = Duration::from_secs(1);
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// The delay of frames above which a kernel's answer can miss the verdict, as a lost one does.
 const LONGEST_TIMELY_DELAY: Duration = Duration::from_millis(25);
+const TICK: Duration = Duration::from_secs(1);
+/// The number of the last eight ticks in which a node must have been unreachable before its connections
+/// are reset. The rules wait 7 s, and a tick can miss a part of an outage at either end.
+const MIN_UNREACHABLE_TICKS: u32 = 6;
 pub(super) const FOREIGN_MAC: Mac = Mac([2, 0, 0, 0, 1, 0]);
 
 #[derive(Default)]
@@ -42,6 +47,10 @@ pub(super) struct Machine {
     generation: u64,
     next_round_at: Option<Instant>,
     next_step_at: Option<Instant>,
+    /// For each peer, one bit for each of the last ticks in which its kernel may not have been reachable.
+    outages_by_peer: BTreeMap<usize, u8>,
+    /// The peers whose connections this machine has reset.
+    pub(super) reset_peers: Vec<usize>,
 }
 
 enum Event {
@@ -65,6 +74,7 @@ pub(super) struct Lan {
     /// The events by time and number, each with its machine and that machine's generation.
     events: BTreeMap<(Instant, u64), (usize, u64, Event)>,
     event_count: u64,
+    next_tick_at: Instant,
 }
 
 impl Lan {
@@ -83,6 +93,7 @@ impl Lan {
             disturbed_at: now,
             events: BTreeMap::new(),
             event_count: 0,
+            next_tick_at: now,
         }
     }
 
@@ -125,6 +136,45 @@ impl Lan {
 
     pub(super) fn run_for(&mut self, duration: Duration) {
         let end = self.now + duration;
+        while self.next_tick_at <= end {
+            self.run_until(self.next_tick_at);
+            (0..self.machines.len()).for_each(|node| self.run_tick(node));
+            self.next_tick_at += TICK;
+        }
+        self.run_until(end);
+    }
+
+    /// Lets an agent end connections, and asserts that it resets none whose node has been reachable.
+    fn run_tick(&mut self, node: usize) {
+        for peer in 0..self.machines.len() {
+            let is_unreachable = self.is_lossy()
+                || self.machines[peer].is_off
+                || self.machines[peer].side != self.machines[node].side;
+            let outages = self.machines[node].outages_by_peer.entry(peer).or_default();
+            *outages = *outages << 1 | u8::from(is_unreachable);
+        }
+        let machine = &mut self.machines[node];
+        let Some(agent) = machine.agent.as_mut().filter(|_| !machine.is_paused) else {
+            return;
+        };
+        for ending in agent.end_dead_connections(self.now) {
+            if let Ending::ResetThroughNode(name, ..) = ending {
+                let mut peers = machine.outages_by_peer.iter();
+                let (&peer, outages) = peers.find(|(peer, _)| node_name(**peer) == name).unwrap();
+                assert!(
+                    outages.count_ones() >= MIN_UNREACHABLE_TICKS,
+                    "node {node} resets the connections of node {peer}, whose outages are {outages:08b}"
+                );
+                machine.reset_peers.push(peer);
+            }
+        }
+    }
+
+    fn is_lossy(&self) -> bool {
+        self.loss_percent > 0 || self.max_delay > LONGEST_TIMELY_DELAY
+    }
+
+    fn run_until(&mut self, end: Instant) {
         loop {
             let running = self.machines.iter().enumerate();
             let running =
@@ -319,8 +369,7 @@ impl Lan {
 
     /// Asserts that a node that hears nobody has not taken an address from a node that serves it.
     fn assert_no_settled_owner(&self, node: usize, ip: IpAddr) {
-        let is_lossy = self.loss_percent > 0 || self.max_delay > LONGEST_TIMELY_DELAY;
-        if is_lossy || self.now < self.disturbed_at + SETTLED_AFTER {
+        if self.is_lossy() || self.now < self.disturbed_at + SETTLED_AFTER {
             return;
         }
         let responders = self.list_responders(self.machines[node].side, ip);

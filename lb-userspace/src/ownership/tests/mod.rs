@@ -1,5 +1,5 @@
-//! Runs the state machine on 2 to 7 nodes through seeded faults, with the real failure detector and
-//! election. `NARU_SIMULATION_SEEDS=FIRST-LAST` selects other seeds.
+//! Runs the state machine on 2 to 7 nodes through seeded faults, with the real failure detector, the
+//! election and the rules that end connections. `NARU_SIMULATION_SEEDS=FIRST-LAST` selects other seeds.
 
 mod agent;
 mod lan;
@@ -211,6 +211,23 @@ fn each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then() 
         failures.len(),
         failures.join("\n")
     );
+}
+
+#[test]
+fn connections_are_reset_once_after_a_power_loss_and_never_after_the_death_of_an_agent() {
+    let config = Config {
+        addresses: list_addresses(20),
+        ..Config::default()
+    };
+    let mut lan = Lan::new(Rng::with_seed(0), 3, &config);
+    (0..3).for_each(|node| lan.start_agent(node));
+    lan.run_for(Duration::from_secs(3));
+    (lan.machines[1].agent, lan.machines[2].agent) = (None, None);
+    lan.machines[2].is_off = true;
+    lan.run_for(Duration::from_secs(6));
+    assert_eq!(lan.machines[0].reset_peers, [0; 0]);
+    lan.run_for(Duration::from_secs(30));
+    assert_eq!(lan.machines[0].reset_peers, [2]);
 }
 
 #[test]

@@ -25,9 +25,22 @@ const SYS_ADMIN: u32 = 21;
 /// The usual mount point of the BPF file system.
 pub const BPFFS: &str = "/sys/fs/bpf";
 
+/// The host's PID namespace, whose inode number is `PROC_PID_INIT_INO` in the kernel.
+const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
+
+/// What the pinned programs and maps last as long as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PinLifetime {
+    /// They outlast the agent.
+    Host,
+    /// The agent has mounted their file system where the host does not see it, as in a container or
+    /// under `ip netns exec`.
+    MountNamespace,
+}
+
 /// Checks the process's privileges and the kernel's BPF support. Mounts a BPF file system at
 /// `/sys/fs/bpf` if `pin_dir` is below that path and none is mounted.
-pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<()> {
+pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<PinLifetime> {
     check_privileges()?;
     check_kernel()?;
     ensure_bpffs_mounted(pin_dir)
@@ -87,7 +100,7 @@ fn fail_for_missing_features(missing: String) -> Result<()> {
     })
 }
 
-fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {
+fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<PinLifetime> {
     let make_error = |reason: String| DatapathError::NoBpffs {
         path: pin_dir.to_path_buf(),
         reason,
@@ -102,20 +115,20 @@ fn ensure_bpffs_mounted(pin_dir: &Path) -> Result<()> {
         .find(|dir| dir.exists())
         .unwrap_or(Path::new("/"));
     if is_bpffs(existing).map_err(|error| make_error(error.to_string()))? {
-        return Ok(());
+        return Ok(PinLifetime::Host);
     }
     if !pin_dir.starts_with(BPFFS) {
         return Err(make_error("and it is not below /sys/fs/bpf".into()));
     }
     mount_bpffs_if_missing()?;
     tracing::info!("mounted a BPF file system at {BPFFS}");
-    if mount_namespace("self") != mount_namespace("1") {
-        tracing::warn!(
-            "that BPF file system is visible only in this process's mount namespace, as under \
-             `ip netns exec`: balancing ends with the agent"
-        );
-    }
-    Ok(())
+    // In a container, process 1 is not the host's.
+    let shares_mounts_with_host = read_namespace("self", "mnt") == read_namespace("1", "mnt")
+        && read_namespace("self", "pid").is_none_or(|name| name == Path::new(HOST_PID_NAMESPACE));
+    Ok(match shares_mounts_with_host {
+        true => PinLifetime::Host,
+        false => PinLifetime::MountNamespace,
+    })
 }
 
 /// Mounts a BPF file system at [`BPFFS`] unless there is one. Returns whether it has mounted one.
@@ -133,8 +146,8 @@ pub fn mount_bpffs_if_missing() -> Result<bool> {
     Ok(true)
 }
 
-fn mount_namespace(process: &str) -> Option<PathBuf> {
-    fs::read_link(format!("/proc/{process}/ns/mnt")).ok()
+fn read_namespace(process: &str, kind: &str) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{process}/ns/{kind}")).ok()
 }
 
 fn is_bpffs(path: &Path) -> nix::Result<bool> {

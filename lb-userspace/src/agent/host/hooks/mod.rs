@@ -19,6 +19,7 @@ use lb_node::{
 
 use self::history::{HookCheckResult, HookDefect, HookHistory};
 use super::links::HostInterfaces;
+use crate::findings::{Finding, FindingId};
 
 /// The number of ticks between two checks of the pod veths and bridge ports, which may be many.
 const TICKS_PER_VETH_CHECK: u32 = 10;
@@ -30,7 +31,7 @@ pub(crate) struct HookMonitor {
     by_ifindex: BTreeMap<u32, InterfaceMonitor>,
     tick_count: u32,
     /// The reasons why the last checks could not be made.
-    pub(crate) errors: Vec<String>,
+    errors: Vec<String>,
 }
 
 #[derive(Default)]
@@ -51,7 +52,7 @@ impl HookMonitor {
         links: &mut HostInterfaces,
         datapath: &mut Datapath,
     ) -> bool {
-        let previous_errors = std::mem::take(&mut self.errors);
+        self.errors.clear();
         let mut previous_monitors = std::mem::take(&mut self.by_ifindex);
         let attached_count = links.bpf_attachments.len();
         let mut faults = BTreeMap::new();
@@ -69,7 +70,7 @@ impl HookMonitor {
                     None
                 });
             if let Some((defect, cause)) = &monitor.history.unrepairable_defect {
-                faults.insert(link.index, describe_fault(name, *defect, cause));
+                faults.insert(link.index, report_fault(name, *defect, cause));
             }
             defect != Some(HookDefect::Removed)
         });
@@ -81,17 +82,17 @@ impl HookMonitor {
             abandoned.filter_map(|token| datapath.finish_probe_and_find_missed_hook(token).err());
         self.errors.extend(failures.map(|error| error.to_string()));
         let have_veths_lost_programs = self.check_veths_and_ports_if_due(datapath);
-        for error in self
-            .errors
-            .iter()
-            .filter(|error| !previous_errors.contains(error))
-        {
-            tracing::warn!("{error}");
-        }
-        let have_faults_changed = replace_hook_faults(links, faults);
+        let have_faults_changed =
+            std::mem::replace(&mut links.hook_faults, faults) != links.hook_faults;
         links.bpf_attachments.len() < attached_count
             || have_faults_changed
             || have_veths_lost_programs
+    }
+
+    /// Returns a finding for each check that could not be made.
+    pub(crate) fn list_findings(&self) -> impl Iterator<Item = Finding> {
+        let errors = self.errors.iter();
+        errors.map(|error| Finding::from_error(FindingId::TaskFailed, "hooks", error))
     }
 
     /// Returns whether a pod veth or a bridge port has lost a program.
@@ -195,24 +196,7 @@ impl InterfaceMonitor {
     }
 }
 
-/// Stores the interfaces whose packets do not reach the TC programs, each with the reason, and logs the
-/// changes. Returns whether anything changed.
-fn replace_hook_faults(links: &mut HostInterfaces, faults: BTreeMap<u32, String>) -> bool {
-    let previous = std::mem::replace(&mut links.hook_faults, faults);
-    for link in links.by_index.values() {
-        match (
-            previous.get(&link.index),
-            links.hook_faults.get(&link.index),
-        ) {
-            (None, Some(fault)) => tracing::error!("{fault}"),
-            (Some(_), None) => tracing::info!("{}: packets reach Naru again", link.name),
-            _ => {}
-        }
-    }
-    previous != links.hook_faults
-}
-
-fn describe_fault(interface: &str, defect: HookDefect, cause: &str) -> String {
+fn report_fault(interface: &str, defect: HookDefect, cause: &str) -> Finding {
     let (symptom, remedy) = match defect {
         HookDefect::Removed => (
             "another program keeps removing Naru's programs".to_owned(),
@@ -229,5 +213,6 @@ fn describe_fault(interface: &str, defect: HookDefect, cause: &str) -> String {
             )
         }
     };
-    format!("{interface} serves no virtual IP, because {symptom} ({cause}); {remedy}")
+    let cause = format!("{interface} serves no virtual IP, because {symptom} ({cause})");
+    Finding::new(FindingId::HookLost, interface, cause).with_remedy(remedy)
 }

@@ -8,23 +8,13 @@ use std::{
 
 use super::GossipState;
 use crate::{
-    agent::{persist::PersistedState, source::ConfigSourceState},
+    agent::{source::ConfigSourceState, state_writer::StateStore},
     membership::ForwardingFeature,
 };
 
 /// Time after this agent's start during which the other pods of a new DaemonSet are still expected
 /// to appear.
 const DAEMONSET_ROLLOUT_PERIOD: Duration = Duration::from_secs(120);
-
-/// The kind of difference between the currently known peers and those in the state file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KnownPeersChange {
-    None,
-    /// A gossip address has changed, or a peer was forgotten.
-    AddressesOnly,
-    /// A peer is new or has changed its features, which affects how packets are forwarded to it.
-    AffectsForwarding,
-}
 
 impl GossipState {
     /// Sets the addresses that gossip contacts: the nodes that the configuration lists, the
@@ -212,27 +202,25 @@ impl GossipState {
         peers.find_map(|(name, features)| (!features.contains(feature)).then_some(name))
     }
 
-    /// Copies the known peers and their features into the persisted state, and returns the kind of
-    /// change. Does not write the file.
-    pub(crate) fn copy_peers_to_persisted_state(
-        &self,
-        persisted: &mut PersistedState,
-    ) -> KnownPeersChange {
-        let is_known = |name| persisted.known_peers.contains_key(name);
-        let change = if self.peer_features != persisted.peer_features
-            || !self.known_peers.keys().all(is_known)
-        {
-            KnownPeersChange::AffectsForwarding
-        } else if self.known_peers != persisted.known_peers {
-            KnownPeersChange::AddressesOnly
-        } else {
-            return KnownPeersChange::None;
-        };
-        persisted.known_peers.clone_from(&self.known_peers);
-        persisted.peer_features.clone_from(&self.peer_features);
-        let tunnels = self.known_peers.keys().cloned();
-        let tunnels = tunnels.filter(|name| self.peer_supports(name, ForwardingFeature::Gue));
-        persisted.gue_capable_peers = tunnels.collect();
-        change
+    /// Saves the known peers and their features. Returns whether a peer is new or has changed its
+    /// features, which affects how packets are forwarded to it.
+    pub(crate) fn save_known_peers(&self, store: &mut StateStore) -> bool {
+        let saved = store.state();
+        let affects_forwarding = self.peer_features != saved.peer_features
+            || !self
+                .known_peers
+                .keys()
+                .all(|name| saved.known_peers.contains_key(name));
+        if affects_forwarding || self.known_peers != saved.known_peers {
+            store.update(|state| {
+                state.known_peers.clone_from(&self.known_peers);
+                state.peer_features.clone_from(&self.peer_features);
+                let tunnels = self.known_peers.keys().cloned();
+                let tunnels =
+                    tunnels.filter(|name| self.peer_supports(name, ForwardingFeature::Gue));
+                state.gue_capable_peers = tunnels.collect();
+            });
+        }
+        affects_forwarding
     }
 }

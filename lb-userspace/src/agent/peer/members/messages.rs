@@ -1,21 +1,17 @@
-//! Describes the other nodes in the log and in `naru status`.
+//! Describes the other nodes in the log and in findings.
 
 use std::time::Duration;
 
 use super::GossipState;
-use crate::{agent::source::ConfigSourceState, membership::MembershipView};
+use crate::{
+    agent::source::ConfigSourceState,
+    findings::{Finding, FindingId, ReportedFinding},
+    membership::MembershipView,
+};
 
 /// Time after this agent's start from which a node that was never heard is reported. The hosts of a
 /// group rarely start at the same moment.
 const UNHEARD_NODE_REPORT_DELAY: Duration = Duration::from_secs(20);
-
-/// Describes a member whose kernel answers while its agent does not.
-fn describe_silent_member(name: &str) -> String {
-    format!(
-        "the agent on node {name} does not answer, but the node is up and its backends stay in use; \
-         check that agent, and that UDP on the gossip port passes between the nodes"
-    )
-}
 
 impl GossipState {
     /// Logs how the other nodes' gossip membership has changed since `previous_view`. Returns the node
@@ -46,7 +42,6 @@ impl GossipState {
                 .failed_members_with_live_kernel()
                 .any(|silent| silent == name)
             {
-                tracing::warn!("{}", describe_silent_member(name));
                 changes.push((name.clone(), "is up, but its agent does not answer"));
             }
         }
@@ -56,48 +51,55 @@ impl GossipState {
                 changes.push((name.clone(), "has left"));
             }
         }
-        if let Some(warning) = self
-            .describe_duplicate_node_name()
-            .filter(|_| view.host_with_same_node_name != previous_view.host_with_same_node_name)
-        {
-            tracing::error!("{warning}");
-        }
         changes
     }
 
-    /// Returns a warning if another host has this node's name.
-    fn describe_duplicate_node_name(&self) -> Option<String> {
-        let (namesake, name) = (
-            self.membership_view.host_with_same_node_name?,
-            &self.node_name,
-        );
-        let standby = if namesake.has_precedence {
-            "this host"
-        } else {
-            "that host"
-        };
-        Some(format!(
-            "{} also uses the name {name}, so {standby} announces nothing; start one of the two with \
-             --node-name",
-            namesake.address.ip()
-        ))
+    /// Returns the findings that the other members gossip.
+    pub(crate) fn list_findings_of_peers(&self) -> impl Iterator<Item = &ReportedFinding> {
+        self.other_members()
+            .flat_map(|(_, member)| &member.state.findings)
     }
 
-    /// Returns the warnings about the other nodes, for `naru status`.
-    pub(crate) fn list_warnings<'a>(
-        &'a self,
-        source_state: &'a ConfigSourceState,
-    ) -> impl Iterator<Item = String> {
-        let is_overdue = self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY;
-        let unheard = self
-            .list_nodes_never_heard_from(source_state)
-            .filter(move |_| is_overdue);
-        let unheard = unheard.map(|node| {
-            format!(
-                "node {node} has never been heard; check that its agent runs with the same gossip key, \
-                 and that UDP on the gossip port passes between the nodes"
-            )
-        });
-        unheard.chain(self.describe_duplicate_node_name())
+    /// Returns the findings about gossip and about the other nodes.
+    pub(crate) fn list_findings(&self, source_state: &ConfigSourceState) -> Vec<Finding> {
+        let (view, mut findings) = (&self.membership_view, Vec::new());
+        for name in &view.failed_members {
+            let report = |cause| Finding::new(FindingId::NodeLost, name, cause);
+            findings.push(match self.is_node_down(name) {
+                true => report(format!("node {name} does not answer")),
+                false => report(format!(
+                    "the agent on node {name} does not answer, but the node is up and its backends stay in use"
+                ))
+                .with_remedy("check that agent, and that UDP on the gossip port passes between the nodes"),
+            });
+        }
+        if self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY {
+            for node in self.list_nodes_never_heard_from(source_state) {
+                let cause = format!("node {node} has never been heard");
+                findings.push(Finding::new(FindingId::NodeNeverHeard, node, cause));
+            }
+        }
+        if let Some(namesake) = view.host_with_same_node_name {
+            let (ip, name) = (namesake.address.ip(), &self.node_name);
+            let standby = if namesake.has_precedence {
+                "this host"
+            } else {
+                "that host"
+            };
+            let cause = format!("{ip} also uses the name {name}, so {standby} announces nothing");
+            findings.push(Finding::about_this_node(
+                FindingId::DuplicateNodeName,
+                cause,
+            ));
+        }
+        if let Some(error) = &self.key_reload_error {
+            let message = format!("gossip continues with the previous keys: {error}");
+            findings.push(Finding::from_error(
+                FindingId::GossipKeyInvalid,
+                &self.node_name,
+                message,
+            ));
+        }
+        findings
     }
 }

@@ -17,7 +17,6 @@ use lb_node::{
 };
 use lb_source::ConfigSource;
 
-pub(crate) use self::known_peers::KnownPeersChange;
 use super::gossip_options::{GossipOptions, KeyFileMetadata};
 use crate::{
     agent::{Options, persist::PersistedState, source::ConfigSourceState},
@@ -60,7 +59,7 @@ pub(crate) struct GossipState {
     gossip_address_at_start: Option<IpAddr>,
     key_file_metadata: KeyFileMetadata,
     /// The error of the last attempt to read the key files again, if it failed.
-    pub(crate) key_reload_error: Option<String>,
+    key_reload_error: Option<String>,
     /// The address allocations that the other members have published.
     peer_address_allocations: PeerAllocations,
     /// Whether this agent exits for a restart, and so keeps its floating addresses.
@@ -143,7 +142,7 @@ impl GossipState {
         {
             return;
         }
-        let error = match options.load_keys() {
+        self.key_reload_error = match options.load_keys() {
             Ok(keys) => {
                 if membership.live_settings().keys != keys {
                     let count = 1 + usize::from(keys.verification_only_key.is_some());
@@ -152,12 +151,8 @@ impl GossipState {
                 membership.update_setting(|settings| &mut settings.keys, keys);
                 None
             }
-            Err(error) => Some(format!("{error}; gossip continues with the previous keys")),
+            Err(error) => Some(error.to_string()),
         };
-        if let Some(error) = error.as_ref().filter(|_| error != self.key_reload_error) {
-            tracing::warn!("{error}");
-        }
-        self.key_reload_error = error;
     }
 
     /// Passes the host's subnets to the gossip thread, and moves gossip to another address if the

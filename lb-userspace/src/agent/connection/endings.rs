@@ -1,0 +1,149 @@
+//! Carries out the [`Ending`]s, in the background, because each scans the flow table or the sockets.
+
+use std::{io, time::Duration};
+
+use lb_common::Tuple;
+use lb_node::{
+    datapath::{Datapath, DatapathError, DeadNode, FailedBackendsByService, FlowReader},
+    net,
+};
+use tokio::{spawn, task::spawn_blocking, time::sleep};
+
+use crate::connections::Ending;
+
+/// The delay before each attempt to provoke an ACK from a client whose connection is to be reset. The
+/// first delay leaves time to announce a VIP that has just moved here. The others exceed 500 ms, the
+/// minimum interval between Linux's challenge ACKs on one connection.
+const ATTEMPT_DELAYS: [Duration; 3] = [
+    Duration::from_millis(20),
+    Duration::from_millis(550),
+    Duration::from_secs(2),
+];
+/// Number of clients of a dead node that are probed at a time.
+const CLIENTS_PER_PROBE: usize = 8;
+
+pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
+    let flows = datapath.open_flow_reader();
+    match ending {
+        Ending::ResetThroughNode(name, node, delay) => {
+            let abort = move || flows.abort_connections_through_dead_node(&node);
+            spawn(reset_connections(
+                abort,
+                delay,
+                format!("that depended on node {name}"),
+            ));
+        }
+        Ending::ResetToBackends(failed) => {
+            let abort = move || flows.abort_connections_to_failed_backends(&failed);
+            let description = "of clients to unhealthy backends".to_owned();
+            spawn(reset_connections(abort, Duration::ZERO, description));
+        }
+        Ending::ProbeClientsOfNode(node) => {
+            spawn_blocking(move || provoke_client_acks_to_test_lan(&flows, &node));
+        }
+        Ending::AbortSocketsToBackends(failed) => {
+            abort_sockets_to_failed_backends(failed, datapath);
+        }
+        Ending::AbortSocketsToFrontends(frontends) => {
+            spawn_blocking(move || {
+                let aborted = net::abort_sockets(None, |peer, _| frontends.contains(&peer));
+                log_aborted_sockets(aborted, "the API server's address");
+            });
+        }
+        Ending::RemoveUdpFlowsToBackends(failed) => {
+            spawn_blocking(move || flows.remove_udp_flows_to_failed_backends(&failed));
+        }
+        Ending::RemoveDatagramFlowsToNodes(dead_ends) => {
+            spawn_blocking(move || {
+                flows.remove_datagram_flows_by_vip_and_node(|vip, node| {
+                    dead_ends.contains(vip, node)
+                });
+            });
+        }
+        Ending::RemoveDatagramFlowsFromSources(lost) => {
+            spawn_blocking(move || {
+                flows.remove_datagram_flows_by_vip_and_node(|_, source| {
+                    lost.contains(&source.to_ip())
+                });
+            });
+        }
+        Ending::RemoveMasqueradedUdpFlows(addresses) => {
+            let host_flows = datapath.open_host_flow_handle();
+            spawn_blocking(move || {
+                if let Err(error) = host_flows.end_masqueraded_udp_flows(&addresses) {
+                    tracing::warn!(
+                        "{error}; UDP flows that this host has masqueraded may get no replies (the kernel \
+                         needs the module nf_conntrack_netlink)"
+                    );
+                }
+            });
+        }
+    }
+}
+
+/// After `delay`, runs `abort`, which invalidates flow entries and returns their clients. Then makes the
+/// idle ones among them send a segment, which the datapath answers with a reset.
+async fn reset_connections(
+    abort: impl FnOnce() -> Result<Vec<Tuple>, DatapathError> + Send + 'static,
+    delay: Duration,
+    description: String,
+) {
+    sleep(delay).await;
+    let aborted = spawn_blocking(move || anyhow::Ok(abort()?)).await;
+    let clients = match aborted.map_err(anyhow::Error::from).flatten() {
+        Ok(clients) if clients.is_empty() => return,
+        Ok(clients) => clients,
+        Err(error) => return tracing::warn!("{error}; the connections {description} may hang"),
+    };
+    tracing::warn!("resetting {} connections {description}", clients.len());
+    for delay in ATTEMPT_DELAYS {
+        sleep(delay).await;
+        if let Err(error) = net::provoke_challenge_acks(&clients) {
+            tracing::warn!(
+                "sending to the client of a dead connection failed: {error}; the connection is reset \
+                 when the client sends"
+            );
+        }
+    }
+}
+
+/// Provokes a challenge ACK from a few clients of the failed `node`. It harms no connection, and its
+/// arrival shows that this node's LAN works.
+fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
+    let asked = flows
+        .list_connections_through_dead_node(node)
+        .map_err(anyhow::Error::from)
+        .and_then(|mut clients| {
+            clients.truncate(CLIENTS_PER_PROBE);
+            Ok(net::provoke_challenge_acks(&clients)?)
+        });
+    if let Err(error) = asked {
+        tracing::debug!("asking clients whether the LAN works: {error}");
+    }
+}
+
+fn abort_sockets_to_failed_backends(failed: FailedBackendsByService, datapath: &Datapath) {
+    match datapath.open_socket_abort_handle() {
+        Ok(None) => {}
+        Ok(Some(sockets)) => drop(spawn_blocking(move || {
+            log_aborted_sockets(
+                sockets.abort_sockets_to_failed_backends(&failed),
+                "unhealthy backends",
+            );
+        })),
+        Err(error) => {
+            tracing::warn!("{error}; this node's sockets to unhealthy backends stay open");
+        }
+    }
+}
+
+fn log_aborted_sockets(aborted: io::Result<usize>, peers: &str) {
+    match aborted {
+        Ok(0) => {}
+        Ok(count) => tracing::info!("aborted {count} sockets of this node to {peers}"),
+        Err(error) => tracing::warn!(
+            "aborting this node's sockets to {peers} failed: {error}; they stay open until they \
+             time out"
+        ),
+    }
+}

@@ -1,0 +1,322 @@
+//! Keeps connections alive while VIPs move between nodes, and ends those that cannot continue.
+
+mod affinity;
+mod endings;
+mod snat_neighbours;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Instant,
+};
+
+use anyhow::Context;
+use lb_common::{Addr, AddressRoles};
+use lb_node::datapath::Datapath;
+use tokio::sync::mpsc;
+
+use self::{affinity::AffinityRenewal, snat_neighbours::SnatVipNeighbours};
+use super::{
+    local_node::LocalNode,
+    replication::{FlowReplication, RESET_HOLD_PERIOD, ReplicationPlan},
+    vip::Vips,
+};
+use crate::{
+    connections::{ConnectionRules, Event, Inputs},
+    findings::Finding,
+    membership::{PeerMessage, PeerSender},
+    ownership::{Actions, LocalOwnership},
+};
+
+/// The agent's care for open connections.
+#[derive(Default)]
+pub(super) struct Connections {
+    rules: ConnectionRules,
+    /// The events that the rules have not seen yet.
+    pending_events: Vec<Event>,
+    /// Exchanges flow entries with other nodes. `None` without gossip.
+    replication: Option<FlowReplication>,
+    snat_vip_neighbours: SnatVipNeighbours,
+    affinity_renewal: AffinityRenewal,
+}
+
+impl Connections {
+    pub(super) fn start_replication(
+        &mut self,
+        channel: (PeerSender, mpsc::Receiver<PeerMessage>),
+        datapath: &Datapath,
+    ) -> anyhow::Result<()> {
+        self.replication = Some(FlowReplication::start_thread(datapath, channel)?);
+        Ok(())
+    }
+
+    /// Sends the latest flow entries, and waits briefly until the other nodes have them.
+    pub(super) async fn flush_replicas(&mut self) {
+        if let Some(replication) = &mut self.replication {
+            replication.flush_replicas().await;
+        }
+    }
+
+    /// Queues an event until the maps and the announcements reflect it.
+    pub(super) fn record_event(&mut self, event: Event) {
+        self.pending_events.push(event);
+    }
+
+    /// Queues the events for the addresses that this node has just begun to announce.
+    pub(super) fn record_gained_addresses(
+        &mut self,
+        gained: &BTreeSet<IpAddr>,
+        node: &LocalNode,
+        vips: &Vips,
+    ) {
+        if gained.is_empty() {
+            return;
+        }
+        let previous_owners: BTreeMap<IpAddr, &String> =
+            vips.ownership().list_previous_owners().collect();
+        let floating = gained
+            .iter()
+            .filter(|ip| vips.floating().installer.is_address_installed(**ip));
+        let floating = floating.map(|&ip| {
+            let previous_owner = previous_owners.get(&ip);
+            (
+                ip,
+                previous_owner
+                    .is_none_or(|name| can_previous_owner_reach_clients((node, vips), name, ip)),
+            )
+        });
+        self.record_event(Event::FloatingAddressesGained(floating.collect()));
+        self.record_event(Event::AddressesGained);
+    }
+
+    /// Runs the rules for the queued events, and starts to end the connections that they name.
+    pub(super) fn end_dead_connections(
+        &mut self,
+        node: &LocalNode,
+        vips: &Vips,
+        datapath: &Datapath,
+    ) {
+        if self.pending_events.is_empty() {
+            return;
+        }
+        let inputs = Inputs {
+            desired: &node.applied.desired,
+            maps: &node.applied.bpf_map_contents,
+            ownership: vips.ownership(),
+            excluded_nodes: node.peers.excluded_nodes(),
+            list_host_addresses: &|peer| {
+                let addresses = node.list_node_addresses();
+                addresses
+                    .filter_map(|(ip, name)| (name == peer).then_some(ip))
+                    .collect()
+            },
+            api_server_frontends: match datapath.serves_api_server() {
+                true => datapath.socket_frontends().collect(),
+                false => Vec::new(),
+            },
+        };
+        for event in self.pending_events.drain(..) {
+            for ending in self.rules.step(&inputs, event, Instant::now()) {
+                endings::start_ending(ending, datapath);
+            }
+        }
+    }
+
+    /// Prepares the datapath for the connections that started on other nodes, and updates which nodes
+    /// get this node's flow entries. Call it before this node answers ARP and NDP for the addresses that
+    /// it has gained in `actions`.
+    pub(super) fn prepare_for_failover(
+        &mut self,
+        actions: &Actions,
+        (node, vips): (&LocalNode, &Vips),
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        let (gained, services) = (&actions.gained_addresses, datapath.snapshot_services());
+        node.host
+            .bridge_ports()
+            .prepare_conntrack_for_bridge_guests(gained);
+        let is_served = |vip: IpAddr| services.has_role(vip.into(), AddressRoles::VIP);
+        let previous_owners = vips.list_previous_owner_addresses(node, is_served);
+        let mut result = datapath.set_previous_vip_owners(&previous_owners, gained);
+        if let Some(replication) = &self.replication {
+            let unsettled = actions.addresses_to_suppress_tcp_resets_for.iter();
+            result = result.and(
+                replication.suppress_tcp_resets(&unsettled.copied().map(Addr::from).collect()),
+            );
+            if gained.iter().any(|vip| is_served(*vip)) {
+                result = result.and(
+                    datapath
+                        .open_reset_suppression_handle()
+                        .drop_unknown_dnat_replies_briefly(),
+                );
+            }
+            let plan = plan_replication(node, vips, is_served);
+            self.pending_events
+                .push(Event::DeadEndsListed(plan.nodes_dropping_datagrams.clone()));
+            replication.set_plan(plan, services);
+        }
+        result.context("connections that began at an address's previous node will break")
+    }
+
+    /// Runs the timers of the rules, of the session affinities, of replication and of the previous owners.
+    pub(super) async fn on_tick(
+        &mut self,
+        (node, vips): (&LocalNode, &Vips),
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        self.affinity_renewal.start_if_due(datapath);
+        let mut result = Ok(());
+        if self.replication.is_some() {
+            result = self.prepare_for_failover(&Actions::default(), (node, vips), datapath);
+            self.refresh_snat_vip_neighbours((node, vips), datapath)
+                .await;
+        }
+        self.record_event(Event::Tick);
+        self.end_dead_connections(node, vips, datapath);
+        result
+    }
+
+    async fn refresh_snat_vip_neighbours(
+        &mut self,
+        (node, vips): (&LocalNode, &Vips),
+        datapath: &Datapath,
+    ) {
+        let (claims, services) = (
+            vips.ownership().announced_addresses(),
+            datapath.snapshot_services(),
+        );
+        let snat_vips = claims
+            .iter()
+            .filter(|(vip, _)| services.has_role((**vip).into(), AddressRoles::VIP_SNAT_REPLIES));
+        let links = &node.host.links().by_index;
+        let neighbours = snat_vips.flat_map(|(&vip, interfaces)| {
+            let interfaces = interfaces.iter();
+            interfaces.filter_map(move |&index| Some(((index, vip), links.get(&index)?.mac?)))
+        });
+        let neighbours = neighbours.collect();
+        if let Err(error) = self
+            .snat_vip_neighbours
+            .sync(&neighbours, node.host.netlink())
+            .await
+        {
+            tracing::warn!("{error}; connections that moved here may not reach local backends");
+        }
+    }
+
+    pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> {
+        let replication = self
+            .replication
+            .iter()
+            .flat_map(FlowReplication::list_findings);
+        replication.chain(self.affinity_renewal.list_findings())
+    }
+}
+
+/// Makes the datapath drop packets of unknown connections to any VIP for a while, instead of resetting
+/// them, if this node has had peers. After a reboot, clients and other nodes may still send it
+/// connections that another node serves.
+pub(super) fn suppress_resets_at_startup(
+    node: &LocalNode,
+    vips: &Vips,
+    datapath: &Datapath,
+) -> anyhow::Result<()> {
+    let gossip = node.peers.gossip();
+    if !gossip.is_standalone() && !gossip.known_peers.is_empty() {
+        let addresses = vips
+            .list_announceable(&node.applied, datapath)
+            .into_iter()
+            .map(Addr::from);
+        datapath
+            .open_reset_suppression_handle()
+            .suppress_resets_for_vips(addresses, RESET_HOLD_PERIOD)?;
+    }
+    Ok(())
+}
+
+/// Decides which VIPs' flow entries are replicated to which node.
+fn plan_replication(
+    node: &LocalNode,
+    vips: &Vips,
+    is_served: impl Fn(IpAddr) -> bool,
+) -> ReplicationPlan {
+    let (now, mut plan) = (Instant::now(), ReplicationPlan::default());
+    let members = node.peers.gossip().other_members();
+    let peers: BTreeSet<&String> = members
+        .filter(|(_, member)| member.state.answers_pings)
+        .map(|(name, _)| name)
+        .collect();
+    let histories = vips.ownership().list_owner_histories();
+    for (vip, history) in histories.filter(|(vip, _)| is_served(*vip)) {
+        for name in history
+            .list_flow_replication_targets(now)
+            .filter(|name| peers.contains(name))
+        {
+            let replicated = plan.vips_by_recipient.entry(name.clone()).or_default();
+            replicated.insert(vip.into());
+        }
+        match history.local_ownership {
+            LocalOwnership::Never => {}
+            LocalOwnership::Current => _ = plan.owned_vips.insert(vip.into()),
+            LocalOwnership::EndedAt(time) => {
+                let owner = history.remote_owner.clone();
+                let heir = owner.filter(|_| now >= time + RESET_HOLD_PERIOD);
+                plan.new_owner_by_released_vip.insert(vip.into(), heir);
+            }
+        }
+    }
+    let addresses = node.peers.forwarding().on_link_addresses();
+    plan.peer_addresses = addresses
+        .map(|(name, ip)| (name.clone(), ip.into()))
+        .collect();
+    let detached = node.peers.dsr_paths().list_peers_that_stopped_answering();
+    let failed: BTreeSet<&String> = vips
+        .ownership()
+        .down_nodes()
+        .iter()
+        .chain(detached)
+        .collect();
+    if !failed.is_empty() {
+        plan.nodes_dropping_datagrams.failed_nodes = node
+            .list_node_addresses()
+            .filter(|(_, name)| failed.contains(name))
+            .map(|(ip, _)| ip.into())
+            .collect();
+    }
+    let without_backend = vips.eligibility().peers_without_backend.iter();
+    plan.nodes_dropping_datagrams.nodes_without_backend = without_backend
+        .map(|(vip, peer)| (*vip, peer))
+        .chain(
+            node.peers
+                .missed_changes()
+                .list_udp_vips_outdated_on_absent_peers(),
+        )
+        .filter_map(|(vip, peer)| Some((Addr::from(vip), *plan.peer_addresses.get(peer)?)))
+        .collect();
+    plan
+}
+
+/// Returns whether the previous owner of the floating address `ip` can still reach its clients. It cannot
+/// if neither it nor this host has an address of its own on their link.
+fn can_previous_owner_reach_clients(
+    (node, vips): (&LocalNode, &Vips),
+    name: &str,
+    ip: IpAddr,
+) -> bool {
+    let member = node.peers.gossip().membership_view.members.get(name);
+    let candidacies = &vips.eligibility().candidacy_by_floating_address;
+    let placements = candidacies
+        .get(&ip)
+        .map(|candidacy| &candidacy.addresses_or_ineligibility_reason);
+    let (Some(Ok(placements)), Some(member)) = (placements, member) else {
+        return true;
+    };
+    let is_own =
+        |address: &IpAddr| address.is_ipv4() == ip.is_ipv4() && !candidacies.contains_key(address);
+    placements.iter().any(|placement| {
+        let mut subnets = node.host.links().list_subnets_of(placement.ifindex);
+        let addresses = member.state.host_addresses.iter();
+        let mut addresses = addresses.filter(|address| is_own(address));
+        subnets.any(|subnet| is_own(&subnet.addr()))
+            || addresses.any(|address| placement.address.contains(address))
+    })
+}

@@ -1,0 +1,153 @@
+//! The first half of the agent: from the configuration to the programs and their maps.
+//!
+//! The desired state has one type but passes through five stages, which fields and variables name:
+//!
+//! - `desired_from_source`: as read from files, flags or the Kubernetes API.
+//! - `desired_with_network_facts`: with unusable addresses, IPv6 prefixes and DHCP leases added.
+//! - `desired_with_addresses`: with pool addresses assigned, and only the admitted Services.
+//! - `effective_desired`: with unhealthy, drained and unreachable backends excluded from new flows.
+//! - `applied_desired` (the field `applied.desired`): the effective state last written to the maps.
+
+mod backends;
+mod desired;
+mod maps;
+mod node_facts;
+mod shared_addresses;
+
+use std::{collections::BTreeSet, net::IpAddr, time::Instant};
+
+use lb_node::{datapath::Datapath, net::NetlinkClient};
+
+pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
+use super::{
+    Options,
+    address::ServiceAddresses,
+    apply::AppliedState,
+    health::BackendHealth,
+    host::HostNetwork,
+    outdated::Outdated,
+    peer::{Peers, addresses::NodeNamesByEndpointIp},
+    slow_start::SlowStarts,
+    source::ConfigSourceState,
+    state_writer::StateStore,
+};
+use crate::{findings::Finding, ownership::Ownership};
+
+/// The components that decide what this node forwards. The later stages of the agent only read them.
+pub(super) struct LocalNode {
+    pub(super) options: Options,
+    pub(super) store: StateStore,
+    pub(super) source: ConfigSourceState,
+    pub(super) host: HostNetwork,
+    pub(super) peers: Peers,
+    pub(super) addresses: ServiceAddresses,
+    pub(super) backend_health: BackendHealth,
+    slow_starts: SlowStarts,
+    pub(super) applied: AppliedState,
+}
+
+impl LocalNode {
+    /// Creates the state from the pinned maps and the state file, before any configuration is applied.
+    pub(super) fn new(
+        options: Options,
+        netlink: NetlinkClient,
+        backend_health: BackendHealth,
+        datapath: &Datapath,
+    ) -> anyhow::Result<Self> {
+        let store = StateStore::open(options.state_dir.clone())?;
+        Ok(Self {
+            source: ConfigSourceState::new(&options.config_source),
+            host: HostNetwork::new(netlink),
+            peers: Peers::new(&options, store.state()),
+            addresses: ServiceAddresses::new(&options, store.state()),
+            backend_health,
+            slow_starts: SlowStarts::default(),
+            applied: AppliedState::from_pinned_maps(datapath),
+            store,
+            options,
+        })
+    }
+
+    /// Returns the addresses of all nodes, each with the node's name.
+    pub(super) fn list_node_addresses(&self) -> impl Iterator<Item = (IpAddr, &String)> {
+        self.peers
+            .addresses()
+            .list_addresses_with_node_names(self.peers.gossip(), &self.source)
+    }
+
+    /// Finds the nodes of the endpoints for which the source names none.
+    pub(super) fn infer_endpoint_nodes(&self) -> NodeNamesByEndpointIp {
+        self.peers
+            .addresses()
+            .infer_endpoint_node_names(self.peers.gossip(), &self.source)
+    }
+
+    /// Starts the DHCP exchanges that are due, and notices the timers that can change an address.
+    pub(super) fn run_address_timers(&mut self, ownership: &Ownership) -> Outdated {
+        self.addresses.run_timers(
+            (&self.source, &self.store),
+            (self.peers.gossip(), ownership),
+            (self.host.links(), &self.applied.bpf_map_contents),
+        )
+    }
+
+    /// Looks for attached interfaces that receive nothing. `list_vips` returns the addresses that nodes
+    /// announce, whose answers prove nothing about the clients.
+    pub(super) async fn detect_silent_interfaces(
+        &mut self,
+        list_vips: impl Fn(&AppliedState) -> BTreeSet<IpAddr>,
+    ) -> Outdated {
+        let gossip = self.peers.gossip();
+        let list_nodes = || {
+            let nodes = self
+                .peers
+                .addresses()
+                .list_addresses_with_node_names(gossip, &self.source);
+            nodes
+                .map(|(ip, _)| ip)
+                .chain(list_vips(&self.applied))
+                .collect()
+        };
+        let live_peers = gossip
+            .other_members()
+            .flat_map(|(_, member)| &member.state.host_addresses);
+        let live_peers = live_peers.copied().collect();
+        let detected = self.host.detect_silent_interfaces(list_nodes, &live_peers);
+        detected.await.unwrap_or_else(|error| {
+            tracing::warn!("watching whether the interfaces receive packets: {error:#}");
+            Outdated::NOTHING
+        })
+    }
+
+    /// Performs the periodic work on the maps, the host and the peers.
+    pub(super) async fn on_tick(&mut self, datapath: &mut Datapath) -> Outdated {
+        if let Err(error) = datapath.apply_expired_drain_timers() {
+            tracing::warn!("ending drain windows failed, and will be tried again: {error}");
+        }
+        if let Err(error) = datapath.reassign_per_cpu_traffic_counters(Instant::now()) {
+            tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
+        }
+        self.applied.trim_heap_if_idle();
+        self.host
+            .on_tick((&self.options, &self.source), datapath)
+            .await
+            | self
+                .peers
+                .on_tick(&self.source, &mut self.host, &mut self.store, datapath)
+                .await
+            | Outdated::MAPS.when(self.applied.force_recompile_if_shortage_retry_due())
+            | Outdated::MAPS.when(self.slow_starts.is_step_due(Instant::now()))
+    }
+
+    pub(super) fn list_findings(&self) -> Vec<Finding> {
+        let mut findings = self.report_missing_backends();
+        findings.extend(self.store.writer().list_findings());
+        findings.extend(self.source.list_findings());
+        findings.extend(self.host.list_findings());
+        findings.extend(self.peers.list_findings(&self.source));
+        findings.extend(self.addresses.list_findings());
+        findings.extend(self.backend_health.list_findings());
+        findings.extend(self.applied.list_findings());
+        findings
+    }
+}

@@ -1,0 +1,78 @@
+//! Decides how to treat the addresses of services that are also on an interface of a host.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use lb_model::describe_unusable_snat_source;
+use lb_node::net::{LinkKind, NetworkSnapshot};
+
+use super::LocalNode;
+use crate::findings::{Finding, FindingId};
+
+impl LocalNode {
+    /// Returns the VIPs of services in mode `direct` that this host has only on its loopback or on a
+    /// dummy interface. Every backend of such a service has the VIP configured in this way, so the VIP
+    /// does not count as this host's own address, and still needs an elected node to announce it.
+    pub(super) fn find_direct_mode_vips_on_loopback(
+        &self,
+        snapshot: &NetworkSnapshot,
+    ) -> BTreeSet<IpAddr> {
+        let (mut internal, mut external) = (BTreeSet::new(), BTreeSet::new());
+        for address in &snapshot.addresses {
+            let link = snapshot.links.get(&address.interface);
+            match link.is_some_and(|link| link.loopback || link.kind == LinkKind::Dummy) {
+                true => internal.insert(address.addr),
+                false => external.insert(address.addr),
+            };
+        }
+        internal.retain(|ip| !ip.is_loopback() && !external.contains(ip));
+        let desired = self.addresses.desired();
+        let Some(desired) = desired.filter(|_| !internal.is_empty()) else {
+            return BTreeSet::new();
+        };
+        let services = desired.services.values();
+        let direct = services.filter(|service| service.uses_direct_routing());
+        let frontends = direct.flat_map(|service| &service.frontends);
+        let vips = frontends.map(|frontend| frontend.addr.ip());
+        vips.filter(|ip| internal.contains(ip)).collect()
+    }
+
+    /// Returns the floating addresses that must not be used as a SNAT source, because a backend of
+    /// theirs runs on one of the nodes. The value is the address of such a backend.
+    pub(super) fn find_unusable_snat_sources(&self) -> BTreeMap<IpAddr, SocketAddr> {
+        let Some(desired) = self.addresses.desired() else {
+            return BTreeMap::new();
+        };
+        desired.find_unusable_snat_sources(|ip| {
+            let mut of_nodes = self.list_node_addresses();
+            // This host counts too, so that all nodes decide alike.
+            self.options.gossip.is_some()
+                && (self.addresses.host_addresses().contains(&ip)
+                    || of_nodes.any(|(address, _)| address == ip))
+        })
+    }
+
+    /// Returns a finding for each floating address that services request as their SNAT source but that
+    /// cannot be one. Skips those that the validation of the configuration file has reported.
+    pub(crate) fn report_refused_snat_sources(&self) -> Vec<Finding> {
+        let Some(configured) = &self.source.desired_with_network_facts else {
+            return Vec::new();
+        };
+        let reported = configured.find_unusable_snat_sources(|_| false);
+        let unusable = self.find_unusable_snat_sources().into_iter();
+        unusable
+            .filter(|(ip, _)| {
+                configured.is_requested_as_snat_source(*ip) && !reported.contains_key(ip)
+            })
+            .map(|(ip, backend)| {
+                Finding::from_error(
+                    FindingId::SnatAddressUnusable,
+                    ip,
+                    describe_unusable_snat_source(ip, backend),
+                )
+            })
+            .collect()
+    }
+}

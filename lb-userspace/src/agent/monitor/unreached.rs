@@ -1,0 +1,73 @@
+//! Finds addresses that clients probably cannot reach for a reason outside this node. The node cannot
+//! test its routers, so the first client of such an address ends the finding.
+
+use std::net::IpAddr;
+
+use super::attempts::ConnectionAttemptMonitor;
+use crate::{
+    agent::{local_node::LocalNode, vip::Vips},
+    findings::{Finding, FindingId},
+};
+
+/// Seconds for which a BGP session must be up before the lack of clients is worth a hint.
+const ROUTE_HINT_DELAY_SECS: u64 = 10;
+
+/// Returns a finding for each address that this node announces only by ARP or NDP, although no host of
+/// its subnets would ask for it.
+pub(super) fn report_addresses_outside_subnets(
+    (node, vips): (&LocalNode, &Vips),
+    attempts: &ConnectionAttemptMonitor,
+) -> Vec<Finding> {
+    let (links, bgp) = (node.host.links(), vips.bgp());
+    let is_routed = |ip| {
+        let mut advertisements = node.applied.desired.bgp_advertisements_for(ip);
+        advertisements.next().is_some()
+    };
+    let announced = vips.ownership().announced_addresses().iter();
+    let unreached = announced.filter(|&(&ip, _)| {
+        !bgp.is_on_link(ip)
+            && !is_routed(ip)
+            && !attempts.has_seen_client_of(ip)
+            && !node.options.snat.dedicated_addresses.contains(&ip)
+    });
+    let findings = unreached.map(|(ip, interfaces)| {
+        let cause = format!("{ip} is in no subnet of this node, and no client has reached it");
+        let finding = Finding::new(FindingId::AddressOutsideSubnets, ip, cause);
+        let mut subnets = interfaces
+            .iter()
+            .flat_map(|index| links.list_subnets_of(*index));
+        match subnets.find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4()) {
+            Some(subnet) => finding.with_remedy(format!(
+                "use a free address of {}, or give the clients' router an on-link route to {ip}",
+                subnet.trunc()
+            )),
+            None => finding,
+        }
+    });
+    findings.collect()
+}
+
+/// Returns a hint for each router to which this node advertises routes that no client has ever used.
+pub(super) fn report_unused_routes(
+    vips: &Vips,
+    attempts: &ConnectionAttemptMonitor,
+) -> Vec<Finding> {
+    let bgp = vips.bgp();
+    let sessions = bgp.session_statuses().into_iter();
+    let sessions = sessions
+        .filter(|session| session.established && session.state_age_secs >= ROUTE_HINT_DELAY_SECS);
+    let hints = sessions.filter_map(|session| {
+        let advertised = bgp.advertised_vips.iter();
+        let routed =
+            advertised.filter(|(ip, peers)| peers.contains(&session.name) && !bgp.is_on_link(**ip));
+        let routed: Vec<IpAddr> = routed.map(|(ip, _)| *ip).collect();
+        let cause = format!(
+            "no client has come by the routes that this node advertises to {}, such as {}",
+            session.name,
+            routed.first()?
+        );
+        (!routed.iter().any(|ip| attempts.has_seen_client_of(*ip)))
+            .then(|| Finding::new(FindingId::RoutesUnused, &session.name, cause))
+    });
+    hints.collect()
+}

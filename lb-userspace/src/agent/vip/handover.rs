@@ -1,0 +1,116 @@
+//! Hands this node's addresses to other nodes, for maintenance and when the agent stops.
+
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+
+use super::{STANDALONE_ARP_GRACE_PERIOD, Vips};
+use crate::{agent::local_node::LocalNode, ownership::LocalOwnership};
+
+/// Time for which the BPF program keeps answering ARP and NDP after the agent exits, if gossip is
+/// configured but no other node could take the VIPs. It is short because other nodes may return
+/// before this node's agent does.
+const CLUSTERED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+impl Vips {
+    /// Returns an address that would have no owner or no route if this node gave it up.
+    pub(crate) fn find_address_no_other_node_can_take_over(
+        &self,
+        node: &LocalNode,
+    ) -> Option<IpAddr> {
+        let mut claims = self.ownership.announced_addresses().keys().copied();
+        let claimed = claims.find(|ip| {
+            self.ownership.find_election_winner(*ip).is_some()
+                && self.ownership.find_election_runner_up(*ip).is_none()
+        });
+        let advertised = self.bgp.advertised_vips.keys().next().copied();
+        claimed.or(advertised.filter(|_| is_last_active_cluster_member(node)))
+    }
+
+    /// Returns the addresses that are still on their way from this node or to it.
+    pub(crate) fn list_moving_addresses(&self, node: &LocalNode) -> impl Iterator<Item = IpAddr> {
+        let histories = self.ownership.list_owner_histories();
+        let moving =
+            histories.filter(
+                |(ip, history)| match self.ownership.find_election_winner(*ip) {
+                    Some(winner) if node.peers.gossip().is_this_node(winner) => {
+                        !self.ownership.announced_addresses().contains_key(ip)
+                    }
+                    _ => {
+                        history.local_ownership != LocalOwnership::Never
+                            && !self.is_address_handed_over(node, *ip)
+                    }
+                },
+            );
+        moving.map(|(ip, _)| ip)
+    }
+
+    /// Returns the addresses that a stopping agent hands over. One that restarts keeps the floating ones.
+    pub(crate) fn list_addresses_to_hand_over(&self, is_restarting: bool) -> BTreeSet<IpAddr> {
+        let owned = self.ownership.announced_addresses().keys().copied();
+        owned
+            .filter(|ip| !(is_restarting && self.floating.installer.is_address_installed(*ip)))
+            .collect()
+    }
+
+    /// Returns whether the handover of `ip` is complete: the elected node gossips that it announces the
+    /// address, or there is no elected member to wait for.
+    pub(crate) fn is_address_handed_over(&self, node: &LocalNode, ip: IpAddr) -> bool {
+        self.ownership
+            .find_election_winner(ip)
+            .is_none_or(|winner| {
+                let member = node.peers.gossip().membership_view.members.get(winner);
+                member.is_none_or(|member| {
+                    member.state.vip_election_state.announced_vips.contains(&ip)
+                })
+            })
+    }
+
+    /// Closes the BGP sessions, and leaves the remaining addresses to the next agent.
+    pub(crate) async fn shut_down(&mut self, node: &LocalNode) {
+        self.bgp.close_sessions().await;
+        self.set_arp_responder_deadline_at_exit(node);
+        self.floating.installer.renew_lifetimes_at_exit();
+    }
+
+    /// Sets the final ARP and NDP deadline at exit. If this node still has VIPs that no other node
+    /// can take, the BPF program keeps answering long enough for the agent to restart. Otherwise it
+    /// stops at once.
+    fn set_arp_responder_deadline_at_exit(&self, node: &LocalNode) {
+        // In a group, the lifetime of a floating address is longer than the grace period.
+        let needs_lease = |ip: &&IpAddr| {
+            node.peers.gossip().is_standalone()
+                || !self.floating.installer.is_address_installed(**ip)
+        };
+        let remaining_vips = self
+            .ownership
+            .announced_addresses()
+            .keys()
+            .filter(needs_lease)
+            .count();
+        let grace_period = match (remaining_vips, node.peers.gossip().is_standalone()) {
+            (0, true) => return self.arp_responder_deadline.expire_now(),
+            // The BPF program holds resets for a while after this deadline, as the VIPs have moved.
+            (0, false) => Duration::ZERO,
+            (_, true) => STANDALONE_ARP_GRACE_PERIOD,
+            (_, false) => CLUSTERED_ARP_GRACE_PERIOD,
+        };
+        match self.arp_responder_deadline.renew(grace_period) {
+            Ok(()) if remaining_vips == 0 => {}
+            Ok(()) => tracing::info!(
+                "answering for {remaining_vips} addresses for another {grace_period:?}"
+            ),
+            Err(error) => tracing::error!("{error}; this node does not answer for its addresses"),
+        }
+    }
+}
+
+/// Returns whether every other gossip member is starting, leaving or in maintenance, so that only
+/// this node could advertise BGP routes. Returns false on a standalone node, which cannot know
+/// whether other hosts advertise the same addresses.
+fn is_last_active_cluster_member(node: &LocalNode) -> bool {
+    let mut others = node.peers.gossip().other_members();
+    !node.peers.gossip().is_standalone()
+        && others.all(|(_, member)| {
+            let state = &member.state.vip_election_state;
+            state.starting || state.leaving || state.in_maintenance
+        })
+}

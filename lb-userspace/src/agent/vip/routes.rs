@@ -1,0 +1,189 @@
+//! Decides which VIPs this node advertises by BGP, and prepares for the connections that routers then
+//! spread over the nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use lb_common::{Addr, PacketTooBigRelayTargets};
+use lb_model::{Node, TrafficPolicy};
+use lb_node::datapath::{Datapath, DatapathError};
+
+use super::{Vips, bgp};
+use crate::{
+    agent::{Options, local_node::LocalNode},
+    election::{EXCLUDE_LB_LABEL, VipGroup},
+    findings::{Finding, FindingId},
+    membership::ForwardingFeature,
+};
+
+impl Vips {
+    /// Adds the VIPs that this node begins to advertise by BGP to `gained`, and selects for each a peer
+    /// to which packets of unknown connections are forwarded (its previous owner). Any running peer
+    /// will do, because routers spread a VIP's connections over all advertising nodes.
+    pub(super) fn set_previous_owners_of_new_bgp_vips(
+        &mut self,
+        node: &LocalNode,
+        bgp_vips: &BTreeSet<IpAddr>,
+        gained: &mut BTreeSet<IpAddr>,
+    ) {
+        let (gossip, forwarding) = (node.peers.gossip(), node.peers.forwarding());
+        for ip in self.bgp.record_newly_advertised_vips(bgp_vips) {
+            let established_peer = gossip
+                .peers_neither_starting_nor_leaving()
+                .filter(|name| gossip.peer_supports(name, ForwardingFeature::BgpDsr))
+                .find(|name| forwarding.peer_address_for_forwarding(name, ip).is_some());
+            if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
+                self.ownership
+                    .set_previous_owner(ip, established_peer.clone());
+            }
+        }
+    }
+
+    /// Advertises `vips` to the BGP peers. Does nothing until a valid configuration has been
+    /// loaded.
+    pub(super) fn advertise_bgp_routes(&mut self, node: &LocalNode, vips: &BTreeSet<IpAddr>) {
+        let Some(desired_with_addresses) = node.addresses.desired() else {
+            return;
+        };
+        let node_object = desired_with_addresses.nodes.get(&node.options.node_name);
+        let labels = node_object
+            .map(|node| node.labels.clone())
+            .unwrap_or_default();
+        self.bgp.advertise_routes(
+            desired_with_addresses,
+            &labels,
+            node.peers.gossip().is_shutting_down,
+            vips,
+        );
+    }
+
+    /// Returns the `announceable` VIPs that this node can serve and is allowed to advertise by BGP.
+    pub(super) fn vips_to_advertise_by_bgp(
+        &self,
+        node: &LocalNode,
+        announceable: &BTreeSet<IpAddr>,
+    ) -> BTreeSet<IpAddr> {
+        let desired_with_addresses = node.addresses.desired();
+        let Some(desired_with_addresses) =
+            desired_with_addresses.filter(|desired| !desired.bgp_peers.is_empty())
+        else {
+            return BTreeSet::new();
+        };
+        let options = &node.options;
+        let default_node = Node::default();
+        let node_object = desired_with_addresses
+            .nodes
+            .get(&options.node_name)
+            .unwrap_or(&default_node);
+        let may_announce = options.announce_vips
+            && may_node_advertise(node_object, options)
+            && !node.store.state().in_maintenance;
+        let vip_groups = node.addresses.assigner().build_vip_groups();
+        let should_advertise = |&ip: &IpAddr| {
+            let group = vip_groups
+                .get(&ip)
+                .filter(|group| group.has_serving_endpoint());
+            // A new route waits for gossip to converge, so that this node knows the VIP's previous
+            // owners.
+            let may_advertise_now =
+                node.peers.gossip().is_converged() || self.bgp.advertised_vips.contains_key(&ip);
+            may_announce
+                && may_advertise_now
+                && self.eligibility.can_serve_vip(ip)
+                && group.is_some_and(|group| group.may_node_advertise_over_bgp(&options.node_name))
+                && desired_with_addresses
+                    .bgp_advertisements_for(ip)
+                    .next()
+                    .is_some()
+        };
+        announceable
+            .iter()
+            .copied()
+            .filter(should_advertise)
+            .collect()
+    }
+}
+
+fn may_node_advertise(node: &Node, options: &Options) -> bool {
+    let is_excluded =
+        node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_from_lb_label;
+    !is_excluded && !node.network_unavailable
+}
+
+/// Returns each VIP that depends on BGP but that the configuration lets no running node advertise, with
+/// its finding.
+pub(super) fn list_vips_that_no_node_advertises(node: &LocalNode) -> Vec<(IpAddr, Finding)> {
+    let Some(desired) = node.addresses.desired() else {
+        return Vec::new();
+    };
+    let (default_node, members) = (
+        Node::default(),
+        &node.peers.gossip().membership_view.members,
+    );
+    let names = desired
+        .nodes
+        .keys()
+        .chain(members.keys())
+        .chain([&node.options.node_name]);
+    let nodes = names.map(|name| (name, desired.nodes.get(name).unwrap_or(&default_node)));
+    let nodes: BTreeMap<&String, &Node> = nodes
+        .filter(|(name, object)| {
+            may_node_advertise(object, &node.options) && !node.peers.gossip().is_node_down(name)
+        })
+        .collect();
+    let groups = node.addresses.assigner().build_vip_groups();
+    let vips = bgp::find_vips_without_advertiser(desired, &groups, &nodes).into_iter();
+    let report = |ip| {
+        Finding::new(
+            FindingId::NoAdvertiser,
+            ip,
+            format!("no node advertises {ip} by BGP"),
+        )
+    };
+    vips.map(|ip| (ip, report(ip))).collect()
+}
+
+/// Writes into the BPF maps the nodes to which ICMP "packet too big" errors are relayed, for each
+/// VIP that has the traffic policy `Local` and is advertised by BGP.
+pub(super) fn update_path_mtu_relays(
+    node: &LocalNode,
+    datapath: &mut Datapath,
+) -> Result<(), DatapathError> {
+    let desired = node.addresses.desired();
+    let mut relays = BTreeMap::new();
+    if let Some(desired) = desired.filter(|desired| !desired.bgp_peers.is_empty()) {
+        for (vip, group) in node.addresses.assigner().build_vip_groups() {
+            if group.external_traffic_policy == TrafficPolicy::Local
+                && desired.bgp_advertisements_for(vip).next().is_some()
+            {
+                relays.insert(vip, select_packet_too_big_relay_targets(node, vip, &group));
+            }
+        }
+    }
+    datapath.set_packet_too_big_relay_targets(&relays)
+}
+
+fn select_packet_too_big_relay_targets(
+    node: &LocalNode,
+    vip: IpAddr,
+    group: &VipGroup<'_>,
+) -> PacketTooBigRelayTargets {
+    let find_address = |peer: &str| {
+        let is_reachable = !node.peers.gossip().is_node_down(peer)
+            && !node.peers.dsr_paths().failing_peers().contains(peer);
+        let address = node
+            .peers
+            .forwarding()
+            .peer_address_for_forwarding(peer, vip);
+        address.filter(|_| is_reachable).map(Addr::from)
+    };
+    let nodes = group.list_nodes_with_serving_endpoint();
+    let this_node = node.options.node_name.as_str();
+    let mut later_nodes = nodes.clone().filter(|peer| *peer > this_node);
+    PacketTooBigRelayTargets {
+        target_for_errors_from_routers: nodes.clone().find_map(find_address).unwrap_or_default(),
+        target_for_errors_from_nodes: later_nodes.find_map(find_address).unwrap_or_default(),
+    }
+}

@@ -1,0 +1,180 @@
+//! Tests the rules that need no group. `ownership/tests` runs the others.
+
+use lb_common::Protocol;
+use lb_model::{Endpoint, EndpointCondition, Frontend, HealthCheck, Service, ServiceName};
+
+use super::*;
+use crate::{membership::MembershipView, ownership::Settings};
+
+const FAILED: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)), 53);
+const HEALTHY: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2)), 53);
+
+/// A node with the rules and their inputs, and a clock.
+struct Bench {
+    rules: ConnectionRules,
+    desired: DesiredState,
+    excluded_nodes: ExcludedNodes,
+    api_server_frontends: Vec<SocketAddr>,
+    start: Instant,
+}
+
+impl Bench {
+    fn new(services: impl IntoIterator<Item = (&'static str, Service)>) -> Self {
+        let services = services.into_iter();
+        let services = services.map(|(name, service)| (ServiceName(name.to_owned()), service));
+        Self {
+            rules: ConnectionRules::default(),
+            desired: DesiredState {
+                services: services.collect(),
+                ..DesiredState::default()
+            },
+            excluded_nodes: ExcludedNodes::default(),
+            api_server_frontends: Vec::new(),
+            start: Instant::now(),
+        }
+    }
+
+    fn step(&mut self, seconds: u64, event: Event) -> Vec<Ending> {
+        let settings = Settings {
+            node_name: "nuc01".to_owned(),
+            is_announcing_enabled: true,
+            detects_address_conflicts: true,
+            no_preempt: false,
+            ignore_exclude_from_lb_label: false,
+        };
+        let names = self.desired.services.iter().map(|(name, _)| name.clone());
+        let inputs = Inputs {
+            desired: &self.desired,
+            maps: &MapImage {
+                service_names: (0_u32..).zip(names).collect(),
+                ..MapImage::default()
+            },
+            ownership: &Ownership::new(settings, BTreeMap::new(), std::iter::empty(), self.start),
+            excluded_nodes: &self.excluded_nodes,
+            list_host_addresses: &|_| Vec::new(),
+            api_server_frontends: self.api_server_frontends.clone(),
+        };
+        self.rules
+            .step(&inputs, event, self.start + Duration::from_secs(seconds))
+    }
+}
+
+fn build_udp_service(endpoints: &[(SocketAddr, &str, EndpointCondition)]) -> Service {
+    let endpoints = endpoints.iter().map(|&(address, node, condition)| {
+        let endpoint = Endpoint {
+            node: Some(node.to_owned()),
+            condition,
+            ..Endpoint::default()
+        };
+        (address, endpoint)
+    });
+    let frontend = Frontend {
+        addr: ([192, 0, 2, 1], 53).into(),
+        protocol: Protocol::Udp,
+        last_port: None,
+    };
+    Service {
+        frontends: [frontend].into(),
+        endpoints: endpoints.collect(),
+        ..Service::default()
+    }
+}
+
+#[test]
+fn a_backend_that_fails_alone_loses_its_connections_and_the_scans_end_after_half_a_minute() {
+    use EndpointCondition::{Ready, Unhealthy};
+    let mut service = build_udp_service(&[(FAILED, "a", Unhealthy), (HEALTHY, "b", Ready)]);
+    service.health_check = Some(HealthCheck {
+        close_connections_when_unhealthy: Some(true),
+        fall: 1,
+        ..HealthCheck::default()
+    });
+    let mut bench = Bench::new([("-/db:53", service)]);
+    let results = |results: &[(SocketAddr, bool)]| {
+        let name = ServiceName("-/db:53".to_owned());
+        let results = results.iter();
+        Event::ChecksEnded(
+            results
+                .map(|&(address, passed)| ((name.clone(), address), passed))
+                .collect(),
+        )
+    };
+    let beginning = [(HEALTHY, true), (FAILED, true), (FAILED, false)];
+    assert!(bench.step(0, results(&beginning)).is_empty());
+    let endings = bench.step(1, results(&[(HEALTHY, true), (HEALTHY, true)]));
+    let [
+        Ending::ResetToBackends(failed),
+        Ending::AbortSocketsToBackends(_),
+    ] = &endings[..]
+    else {
+        panic!("{endings:?}");
+    };
+    assert_eq!(failed[&0].addresses, [FAILED].into());
+    assert_eq!(bench.step(31, Event::Tick).len(), 1);
+    assert!(bench.step(32, Event::Tick).is_empty());
+    assert_eq!(bench.step(99, Event::AddressesGained).len(), 1);
+}
+
+#[test]
+fn udp_flows_leave_a_dead_backend_that_another_service_keeps_as_its_last() {
+    use EndpointCondition::{Ready, Unhealthy};
+    let mut bench = Bench::new([
+        (
+            "a/moves:53",
+            build_udp_service(&[(FAILED, "dead", Unhealthy), (HEALTHY, "up", Ready)]),
+        ),
+        ("b/keeps:53", build_udp_service(&[(FAILED, "dead", Ready)])),
+    ]);
+    let mut view = MembershipView::default();
+    view.converged = true;
+    view.down_since_by_node
+        .insert("dead".to_owned(), bench.start);
+    bench
+        .excluded_nodes
+        .update_from_membership_view(&view, true, bench.start);
+    assert!(
+        bench.step(1, Event::Tick).is_empty(),
+        "this node may be the one that is cut off"
+    );
+    for _ in 0..3 {
+        bench
+            .excluded_nodes
+            .record_whether_tick_received_packets(true);
+    }
+    bench
+        .excluded_nodes
+        .update_from_membership_view(&view, true, bench.start);
+    let endings = bench.step(4, Event::Tick);
+    let [Ending::RemoveUdpFlowsToBackends(failed)] = &endings[..] else {
+        panic!("{endings:?}");
+    };
+    assert_eq!(Vec::from_iter(failed.keys()), [&0]);
+    assert_eq!(failed[&0].addresses, [FAILED].into());
+}
+
+#[test]
+fn datagram_flows_leave_a_dead_end_once_for_each_failure() {
+    let mut bench = Bench::new([]);
+    let mut is_ended = |has_failed: bool| {
+        let dead_ends = NodesDroppingDatagrams {
+            failed_nodes: BTreeSet::from_iter(has_failed.then(|| FAILED.ip().into())),
+            ..NodesDroppingDatagrams::default()
+        };
+        !bench.step(0, Event::DeadEndsListed(dead_ends)).is_empty()
+    };
+    assert_eq!(
+        [false, true, true, false, true].map(&mut is_ended),
+        [false, true, false, false, true]
+    );
+}
+
+#[test]
+fn stale_sockets_to_the_api_server_are_aborted_once_and_only_after_a_server_has_passed() {
+    let mut bench = Bench::new([]);
+    bench.api_server_frontends = vec![([192, 0, 2, 1], 6443).into()];
+    let mut count_endings = |passed| {
+        let key = (ServiceName("-/api:6443".to_owned()), HEALTHY);
+        bench.step(0, Event::ChecksEnded(vec![(key, passed)])).len()
+    };
+    assert_eq!([false, true, true].map(&mut count_endings), [0, 1, 0]);
+}
