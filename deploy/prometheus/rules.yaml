@@ -6,6 +6,19 @@ groups:
         expr: sum by (service) (rate(naru_service_flows_total[1m]))
       - record: naru:backend_flows:rate1m
         expr: sum by (backend, pod) (rate(naru_backend_flows_total[1m]))
+      - alert: NaruTrouble
+        # Each trouble of `naru status` except the commonest, which have alerts of their own.
+        expr: max by (id, subject) (naru_finding{severity="trouble", id!~"no-backend|no-owner|bgp-session-down"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients are not served because of {{ $labels.id }} ({{ $labels.subject }}): naru status gives the cause and the remedy."
+      - alert: NaruWarning
+        expr: max by (id, subject) (naru_finding{severity="warning"}) == 1
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "Naru warns about {{ $labels.subject }} ({{ $labels.id }}): naru status gives the cause and the remedy."
       - alert: NaruNoController
         expr: absent(naru_controller_leads == 1)
         for: 1m

@@ -29,6 +29,27 @@ tests:
           - {labels: 'naru:backend_flows:rate1m{backend="10.244.1.2:80", pod="web-1"}', value: 3}
       - {expr: ALERTS, eval_time: 9m, exp_samples: []}
 
+  - name: findings
+    interval: 30s
+    input_series:
+      - {series: 'naru_finding{id="backend-refuses", node="nuc01", severity="trouble", subject="default/web:80"}', values: '1x40'}
+      - {series: 'naru_finding{id="backend-refuses", node="nuc02", severity="trouble", subject="default/web:80"}', values: '1x40'}
+      - {series: 'naru_finding{id="no-backend", node="nuc01", severity="trouble", subject="default/db:5432"}', values: '1x40'}
+      - {series: 'naru_finding{id="node-lost", node="nuc01", severity="warning", subject="nuc03"}', values: '1x40'}
+      - {series: 'naru_finding{id="routes-unused", node="nuc01", severity="hint", subject="router"}', values: '1x40'}
+    alert_rule_test:
+      - alertname: NaruTrouble
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, id: backend-refuses, subject: 'default/web:80'}
+            exp_annotations: {summary: 'Clients are not served because of backend-refuses (default/web:80): naru status gives the cause and the remedy.'}
+      - {alertname: NaruWarning, eval_time: 10m, exp_alerts: []}
+      - alertname: NaruWarning
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: info, id: node-lost, subject: nuc03}
+            exp_annotations: {summary: 'Naru warns about nuc03 (node-lost): naru status gives the cause and the remedy.'}
+
   - name: no controller works, and one does again
     interval: 30s
     input_series:

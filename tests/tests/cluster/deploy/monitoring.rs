@@ -229,11 +229,13 @@ fn query_prometheus(kube: &KubeCluster, expression: &str) -> Option<Vec<Value>> 
     data["result"].as_array().cloned()
 }
 
-/// Returns the names of the alerts that are pending or firing.
+/// Returns the names of the alerts that are pending or firing. Leaves out `NaruWarning`, which is pending
+/// for every passing warning.
 fn active_alerts(kube: &KubeCluster) -> BTreeSet<String> {
     let data = call_prometheus_api(kube, "alerts", &[]).unwrap();
     let alerts = data["alerts"].as_array().unwrap().iter();
     let names = alerts.map(|alert| alert["labels"]["alertname"].as_str().unwrap());
+    let names = names.filter(|name| *name != "NaruWarning");
     names.map(str::to_owned).collect()
 }
 
