@@ -146,10 +146,10 @@ fn orphan_cleanup_removes_the_resources_left_by_a_killed_test_lab_process() {
         remove_orphaned_labs().unwrap();
         leftover_resources(&id).unwrap().is_empty()
     });
-    assert_eq!(
-        find_orphaned_processes("naru-lab\0pod\0--name\0"),
-        Vec::<PathBuf>::new()
-    );
+    // The pods of a lab that another test is just building or removing look orphaned for a moment.
+    wait_until("no pod outlives its lab", || {
+        find_orphaned_processes("naru-lab\0pod\0--name\0").is_empty()
+    });
 }
 
 #[test]
