@@ -224,7 +224,7 @@ findings! {
         "attach Naru there with --interface, or correct the routes";
     BackendRefuses = "backend-refuses", Trouble, "service port",
         "A backend refuses its clients' connections.",
-        "check that the server listens on this port, which in Kubernetes is the targetPort, and that no firewall rejects them, and give the service a health check";
+        "check that the server runs and listens on this port (in Kubernetes, the targetPort) and that no firewall rejects them, and give the service a health check";
     BackendSilent = "backend-silent", Trouble, "service port",
         "A backend does not answer its clients.",
         "check that the server runs, and that no firewall drops the packets";

@@ -281,8 +281,8 @@ impl BackendFailure {
             }
             FailureKind::NoReply if backend.mode() == ForwardingMode::Local && snat_source.is_none() => {
                 report(FindingId::BackendSilent, "does not answer").with_remedy(
-                    "it sees their own addresses, so let it admit their networks and route its replies \
-                     through this node; also check that it runs, and that no firewall drops the packets",
+                    "check that the server runs and that no firewall drops the packets; it sees the clients' own \
+                     addresses, so let it admit their networks and route its replies through this node",
                 )
             }
             FailureKind::NoReply if is_unchanged => {
