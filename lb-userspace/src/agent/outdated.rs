@@ -11,6 +11,9 @@ pub(super) struct Outdated {
     pub(super) maps: bool,
     /// Whether the announcements must not wait for the maps, because clients wait for a failover.
     pub(super) announcements: bool,
+    /// Whether the announcements must not even wait for the assignment of addresses, which may wait for
+    /// the disk.
+    pub(super) claims: bool,
 }
 
 impl Outdated {
@@ -18,6 +21,7 @@ impl Outdated {
         addresses: false,
         maps: false,
         announcements: false,
+        claims: false,
     };
     pub(super) const ADDRESSES: Self = Self {
         addresses: true,
@@ -29,6 +33,10 @@ impl Outdated {
     };
     pub(super) const ANNOUNCEMENTS: Self = Self {
         announcements: true,
+        ..Self::NOTHING
+    };
+    pub(super) const CLAIMS: Self = Self {
+        claims: true,
         ..Self::NOTHING
     };
 
@@ -46,6 +54,7 @@ impl BitOr for Outdated {
             addresses: self.addresses || other.addresses,
             maps: self.maps || other.maps,
             announcements: self.announcements || other.announcements,
+            claims: self.claims || other.claims,
         }
     }
 }

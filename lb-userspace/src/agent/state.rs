@@ -243,6 +243,9 @@ impl AgentState {
     /// Runs the stages that are `outdated`, and those that depend on them. A failed step becomes a
     /// finding, is retried, and does not hold up the announcements.
     pub(super) async fn reconcile(&mut self, outdated: Outdated) {
+        if outdated.claims {
+            self.reconcile_announcements();
+        }
         let mut are_maps_outdated = outdated.maps;
         if outdated != Outdated::NOTHING {
             are_maps_outdated |= self
@@ -255,6 +258,7 @@ impl AgentState {
             are_maps_outdated |= self.node.reconcile_addresses(self.vips.ownership(), false);
         }
         if are_maps_outdated {
+            self.report_new_failures();
             self.failures.clear();
             if let Err(error) = self.reconcile_maps().await {
                 self.failures.push(report_failure("maps", &error));
@@ -266,6 +270,18 @@ impl AgentState {
         }
         self.connections
             .end_dead_connections(&self.node, &self.vips, &self.datapath);
+        self.report_new_failures();
+    }
+
+    /// Logs a failure at once, because its retry may succeed before the findings are due.
+    fn report_new_failures(&mut self) {
+        if !self
+            .failures
+            .iter()
+            .all(|failure| self.monitor.has_reported(failure))
+        {
+            self.update_findings();
+        }
     }
 
     async fn reconcile_maps(&mut self) -> anyhow::Result<()> {

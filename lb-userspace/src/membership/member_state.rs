@@ -64,6 +64,8 @@ const FOREIGN_HOST_PREFIX: &str = "station/";
 const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
 const NO_CARRIER_PREFIX: &str = "no-carrier/";
 const DHCP_LEASE_PREFIX: &str = "lease/";
+/// Gossip key that is present if the member reads and publishes findings.
+const SHARES_FINDINGS_KEY: &str = "findings";
 /// Gossip key prefix for a finding, followed by its position. Positions are reused, so passing findings
 /// leave few deleted keys behind.
 const FINDING_PREFIX: &str = "finding/";
@@ -107,7 +109,9 @@ pub struct MemberState {
     /// keeps the address if several have it after a network outage. Unlike the announced VIPs, they are
     /// also published while the member is still discovering its peers.
     pub conflict_rank_by_floating_address: BTreeMap<IpAddr, u8>,
-    /// The member's most important findings. Version 0.2.0 and earlier publish none.
+    /// Whether the member reads and publishes findings. Version 0.2.0 and earlier do not.
+    pub shares_findings: bool,
+    /// The member's most important findings.
     pub findings: Vec<ReportedFinding>,
 }
 
@@ -133,6 +137,9 @@ impl MemberState {
         }
         if self.vip_election_state.in_maintenance {
             pairs.insert(MAINTENANCE_KEY.to_owned(), String::new());
+        }
+        if self.shares_findings {
+            pairs.insert(SHARES_FINDINGS_KEY.to_owned(), String::new());
         }
         if self.answers_pings {
             pairs.insert(ANSWERS_PINGS_KEY.to_owned(), String::new());
@@ -269,6 +276,7 @@ impl MemberState {
                 LEAVING_KEY => election.leaving = true,
                 REJOIN_HOLD_DOWN_KEY => election.in_rejoin_hold_down = true,
                 MAINTENANCE_KEY => election.in_maintenance = true,
+                SHARES_FINDINGS_KEY => state.shares_findings = true,
                 ANSWERS_PINGS_KEY => state.answers_pings = true,
                 VERSION_KEY => state.version = Some(value.to_owned()),
                 LEGACY_GUE_SUPPORT_KEY => tunnels = true,
@@ -426,7 +434,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, vips_with_connections_but_no_backend: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.vips_with_connections_but_no_backend.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, findings: Vec::new() };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.vips_with_connections_but_no_backend.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, findings: Vec::new() };
             prop_assert_eq!(round_trip(&state), state);
         }
 

@@ -61,15 +61,16 @@ impl KubernetesReporter {
         }
     }
 
-    /// Derives the Warning Events from the findings of the whole group. Only one node writes them.
+    /// Derives the Warning Events from the findings of the whole group. Only one node writes them. During
+    /// an upgrade, older agents also write their own.
     pub(super) fn derive_events(&mut self, own: &FindingRegistry, node: &LocalNode) {
         let assignment = node.addresses.assigner().latest_assignment.as_ref();
-        self.warning_events = match assignment.filter(|_| is_reporter(node)) {
+        let gossip = node.peers.gossip();
+        let is_writer = gossip.is_this_node_ranked_first_by(|state| !state.shares_findings);
+        self.warning_events = match assignment.filter(|_| is_writer) {
             Some(assignment) => {
                 let own = own.list_stable_findings();
-                let findings = own
-                    .iter()
-                    .chain(node.peers.gossip().list_findings_of_peers());
+                let findings = own.iter().chain(gossip.list_findings_of_peers());
                 select_warning_events(findings.collect(), &assignment.addresses)
             }
             None => WarningEvents::new(),
@@ -122,14 +123,15 @@ impl KubernetesReporter {
             unusable_addresses: unusable
                 .filter(|(ip, _)| desired.pools.values().any(|pool| pool.contains(*ip)))
                 .collect(),
-            prefixes_and_dhcp_leases: is_reporter(node).then(|| desired.dynamic_addresses.clone()),
+            prefixes_and_dhcp_leases: reports_dynamic_addresses(node)
+                .then(|| desired.dynamic_addresses.clone()),
         });
     }
 }
 
-/// Returns whether this node reports what concerns the whole group. A member that gossips IPv6 prefixes
-/// is preferred, because older Naru versions learn none.
-fn is_reporter(node: &LocalNode) -> bool {
+/// Returns whether this node reports the group's IPv6 prefixes and DHCP leases. A member that gossips
+/// prefixes is preferred, because older Naru versions learn none.
+fn reports_dynamic_addresses(node: &LocalNode) -> bool {
     node.peers
         .gossip()
         .is_this_node_ranked_first_by(|state| state.interface_ipv6_prefixes.is_empty())
@@ -137,18 +139,18 @@ fn is_reporter(node: &LocalNode) -> bool {
 
 /// Returns the reason of the Event for a finding, if it has one. The controller reports missing
 /// addresses, and Kubernetes itself shows missing endpoints.
-const fn find_event_reason(id: FindingId) -> Option<&'static str> {
+fn find_event_reason(finding: &ReportedFinding) -> Option<&'static str> {
     use FindingId::*;
-    match id {
+    match FindingId::from_name(&finding.id)? {
+        // These explain why an address is not announced, even while no client misses it.
+        NoOwner | AddressInUse | AddressHeldByNode => Some("announceFailed"),
+        RepliesBypassNaru => Some("selfTestFailed"),
+        _ if finding.severity != Severity::Trouble => None,
         OverLimit => Some("OverLimit"),
-        NoOwner
-        | AddressInUse
-        | AddressHeldByNode
-        | NodeAddressUnserved
-        | NoAdvertiser
-        | FamilyNotAdvertised
-        | AggregateDrawsClients => Some("announceFailed"),
-        HostFirewallDrops | DroppedBehindHost | RepliesBypassNaru => Some("selfTestFailed"),
+        NodeAddressUnserved | NoAdvertiser | FamilyNotAdvertised | AggregateDrawsClients => {
+            Some("announceFailed")
+        }
+        HostFirewallDrops | DroppedBehindHost => Some("selfTestFailed"),
         BackendRefuses
         | BackendSilent
         | RepliesLost
@@ -164,11 +166,10 @@ fn select_warning_events(
     mut findings: Vec<&ReportedFinding>,
     addresses: &BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
 ) -> WarningEvents {
-    findings.retain(|finding| finding.severity != Severity::Hint);
     findings.sort_by_key(|finding| finding.severity);
     let (mut events, mut notes_by_address) = (WarningEvents::new(), BTreeMap::<_, Vec<_>>::new());
     for finding in findings {
-        let Some(reason) = FindingId::from_name(&finding.id).and_then(find_event_reason) else {
+        let Some(reason) = find_event_reason(finding) else {
             continue;
         };
         let note = format!("on node {:?}, {finding}", finding.node);
@@ -213,7 +214,7 @@ mod tests {
         let findings = [
             report(
                 FindingId::HostFirewallDrops,
-                "192.0.2.1",
+                "192.0.2.2",
                 Severity::Warning,
                 "standby",
             ),

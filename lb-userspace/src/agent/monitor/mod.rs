@@ -130,7 +130,7 @@ impl Monitor {
     ) {
         self.misconfigurations
             .check_or_defer(node, snapshot, change.concerns_only_endpoints);
-        if !change.concerns_only_endpoints {
+        if change.has_changed && !change.concerns_only_endpoints {
             self.attempts.forget_failures();
         }
     }
@@ -258,6 +258,10 @@ impl Monitor {
                 .into_hint(),
             _ => finding,
         }
+    }
+
+    pub(super) fn has_reported(&self, finding: &Finding) -> bool {
+        self.findings.find_start(finding).is_some()
     }
 
     /// Makes the next update log every finding, as the answer to a reload.

@@ -32,7 +32,8 @@ impl MembershipChange<'_> {
             || previous.converged != current.converged;
         Outdated::ADDRESSES.when(needs_assignment)
             | Outdated::MAPS.when(have_nodes_changed)
-            | Outdated::ANNOUNCEMENTS.when(self.has_isolation_ended || !needs_maps_first)
+            | Outdated::ANNOUNCEMENTS.when(!needs_maps_first)
+            | Outdated::CLAIMS.when(self.has_isolation_ended)
     }
 }
 
@@ -69,7 +70,7 @@ mod tests {
         assert_eq!(decide(&down, &up, false), Outdated::MAPS);
         assert_eq!(
             decide(&down, &up, true),
-            both,
+            Outdated::CLAIMS | Outdated::MAPS,
             "a node that was cut off releases at once"
         );
     }

@@ -15,8 +15,9 @@ impl Vips {
     pub(crate) fn list_findings(&self, node: &LocalNode, datapath: &Datapath) -> Vec<Finding> {
         let conflicts = self.list_address_conflicts(node, datapath);
         let probe_failures = self.path_prober.failing_vips().map(|(ip, finding)| {
-            let is_owner = self.ownership.announced_addresses().contains_key(&ip);
-            (ip, finding.clone().demote_unless(is_owner))
+            let gets_clients = self.ownership.announced_addresses().contains_key(&ip)
+                || self.bgp.advertised_vips.contains_key(&ip);
+            (ip, finding.clone().demote_unless(gets_clients))
         });
         let unreachable = self
             .list_ownerless_addresses()

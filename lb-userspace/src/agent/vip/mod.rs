@@ -433,6 +433,7 @@ impl Vips {
         membership.publish_state(MemberState {
             vip_election_state: election_state,
             answers_pings: true,
+            shares_findings: true,
             version: Some(crate::build_info::version_with_commit().to_owned()),
             conflicting_host_mac_by_vip: foreign_users
                 .map(|(ip, mac)| (ip, mac.to_string()))

@@ -114,6 +114,10 @@ fn exported_metrics_cover_all_prometheus_rules_and_dashboard_panels() {
     wait_until("the BGP session alert is active", || {
         active_alerts(&kube).contains("NaruBgpSessionDown")
     });
+    wait_until("the session's finding is exported", || {
+        query_prometheus(&kube, r#"naru_finding{id="bgp-session-down"}"#)
+            .is_some_and(|series| !series.is_empty())
+    });
 
     // The metric names pass Prometheus' lint, and rules and panels refer only to metrics that
     // exist.

@@ -61,6 +61,13 @@ impl BackendFailure {
     pub(super) fn is_ongoing(&self) -> bool {
         self.last_failed_attempt.time_since_last_transmission <= ONGOING_TIME
     }
+
+    /// Returns whether the backend has not taken the connections. If it has answered, the clients may
+    /// have been at fault. Without a flow entry, a single client's last SYN may have succeeded unseen.
+    pub(super) const fn is_backend_at_fault(&self) -> bool {
+        matches!(self.kind, FailureKind::Refused | FailureKind::NoReply)
+            && (self.last_failed_attempt.state.is_some() || self.failed_attempt_count > 1)
+    }
 }
 
 impl Judge<'_> {
@@ -308,6 +315,18 @@ mod tests {
                 usize::from(stands)
             );
         }
+    }
+
+    #[test]
+    fn a_single_attempt_whose_outcome_this_node_cannot_see_does_not_blame_the_backend() {
+        let is_blamed = |state| {
+            let failure = JUDGE.detect_failure(&[attempt(60_000, 2, state)]);
+            failure.unwrap().is_backend_at_fault()
+        };
+        assert_eq!(
+            [Some(FlowState::NEW), Some(FlowState::REPLIED), None].map(is_blamed),
+            [true, false, false]
+        );
     }
 
     #[test]

@@ -73,8 +73,14 @@ impl ConnectionAttemptMonitor {
     ) -> Result<SilentBackends, DatapathError> {
         let mut silent = SilentBackends::new();
         let (image, now) = (&node.applied.bpf_map_contents, Instant::now());
-        let by_backend =
+        let mut by_backend =
             self.merge_with_remembered(datapath.read_sampled_connection_attempts()?, now);
+        let find_usable_backend = |id: BackendId| {
+            let backend = image.backends.get(&id.index());
+            backend
+                .filter(|backend| backend.is_healthy_with_id(id) && backend.accepts_new_flows != 0)
+        };
+        by_backend.retain(|(_, id), _| find_usable_backend(*id).is_some());
         let mut judge = Judge {
             is_backend_refusing: false,
             do_replies_bypass_router: &|attempt| {
@@ -93,9 +99,7 @@ impl ConnectionAttemptMonitor {
         self.findings.clear();
         let failing_services = find_services_with_only_failed_attempts(&by_backend, judge);
         for ((service, id), attempts) in by_backend {
-            let backend = image.backends.get(&id.index());
-            let backend = backend
-                .filter(|backend| backend.is_healthy_with_id(id) && backend.accepts_new_flows != 0);
+            let backend = find_usable_backend(id);
             let (Some(name), Some(backend)) = (image.service_names.get(&service), backend) else {
                 continue;
             };
@@ -138,9 +142,7 @@ impl ConnectionAttemptMonitor {
             if failure.kind == FailureKind::NoReply && is_tcp(attempt) && is_forwarded_by_host {
                 silent.insert(attempt_destination(backend, attempt), attempt.sample.tuple);
             }
-            // If the backend has answered, or need not, the clients may have been at fault.
-            let blames_backend = must_see_replies
-                && matches!(failure.kind, FailureKind::Refused | FailureKind::NoReply);
+            let blames_backend = must_see_replies && failure.is_backend_at_fault();
             let finding = failure
                 .report(name, backend)
                 .demote_unless(blames_backend || failure.is_ongoing());
