@@ -54,7 +54,8 @@ fn sighup_reloads_the_manifests_and_systemd_is_notified_of_each_state() {
     scene.agent.reload().unwrap();
     assert_notified("RELOADING=1");
     assert_notified("READY=1");
-    assert_eq!(refusals(), 2, "SIGHUP must reread the unchanged file");
+    // Another thread writes the log, so the line may follow the notification.
+    wait_until("SIGHUP has reread the unchanged file", || refusals() == 2);
     let services = scene.cli_json("services");
     assert_eq!(
         json_rows(&services).len(),
