@@ -262,12 +262,12 @@ fn migration_from_metallb_and_back_keeps_addresses_with_outages_under_a_second()
         );
         addresses.push(wait_for_external_ip(&kube, name).parse().unwrap());
     }
-    let is_served = |ip: IpAddr| {
+    let request_page = |ip: IpAddr| {
         let url = format!("http://{}/", SocketAddr::new(ip, 80));
-        kube.lab().client().get(&url).is_ok()
+        kube.lab().client().get(&url)
     };
     wait_until("MetalLB serves", || {
-        addresses.iter().all(|ip| is_served(*ip))
+        addresses.iter().all(|ip| request_page(*ip).is_ok())
     });
     let before = list_assigned_addresses(&kube);
     let crd_generation = || {
@@ -328,7 +328,7 @@ fn migration_from_metallb_and_back_keeps_addresses_with_outages_under_a_second()
             "{}",
             list_assigned_addresses(&kube)
         );
-        wait_until("the new Service is served", || is_served(ip));
+        wait_until("the new Service is served", || request_page(ip).is_ok());
         addresses.push(ip);
     }
     let before = list_assigned_addresses(&kube);
@@ -367,6 +367,8 @@ fn migration_from_metallb_and_back_keeps_addresses_with_outages_under_a_second()
         .netns("client")
         .run_ip_batch("neigh flush all")
         .unwrap();
-    assert!(addresses.iter().all(|ip| is_served(*ip)));
+    for &ip in &addresses {
+        request_page(ip).unwrap_or_else(|error| panic!("MetalLB does not serve {ip}: {error}"));
+    }
     assert!(outages.is_empty(), "{outages:#?}");
 }
