@@ -151,7 +151,7 @@ impl BackendHealth {
             })
             .collect();
         if health != store.state().endpoint_health {
-            store.update(|state| state.endpoint_health = health);
+            store.edit_and_save(|state| state.endpoint_health = health);
         }
     }
 }

@@ -182,7 +182,7 @@ impl AgentState {
     }
 
     fn store_configuration(&mut self, loaded: LoadedSource) {
-        self.vips.configure(&loaded.desired);
+        self.vips.configure_floating_addresses(&loaded.desired);
         self.node.store_configuration(loaded, self.vips.ownership());
     }
 

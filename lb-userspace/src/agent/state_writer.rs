@@ -47,7 +47,7 @@ impl StateStore {
     }
 
     /// Changes the state, and queues it for the disk.
-    pub(super) fn update(&mut self, change: impl FnOnce(&mut PersistedState)) {
+    pub(super) fn edit_and_save(&mut self, change: impl FnOnce(&mut PersistedState)) {
         change(&mut self.state);
         self.writer.save(&self.state);
     }

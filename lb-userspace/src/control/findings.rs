@@ -169,7 +169,7 @@ impl StatusFindings {
 mod tests {
     use super::*;
 
-    fn report(id: FindingId, severity: Severity, node: &str) -> ReportedFinding {
+    fn build_finding(id: FindingId, severity: Severity, node: &str) -> ReportedFinding {
         ReportedFinding {
             id: id.name().to_owned(),
             subject: "subject".to_owned(),
@@ -184,13 +184,13 @@ mod tests {
     #[test]
     fn peers_add_only_news_and_the_older_lists_stay_those_of_one_node() {
         let own = vec![
-            report(FindingId::NoBackend, Severity::Trouble, "nuc01"),
-            report(FindingId::HostFirewallDrops, Severity::Warning, "nuc01"),
+            build_finding(FindingId::NoBackend, Severity::Trouble, "nuc01"),
+            build_finding(FindingId::HostFirewallDrops, Severity::Warning, "nuc01"),
         ];
         let of_peers = [
-            report(FindingId::NoBackend, Severity::Trouble, "nuc02"),
-            report(FindingId::HostFirewallDrops, Severity::Trouble, "nuc02"),
-            report(FindingId::HostFirewallDrops, Severity::Trouble, "nuc03"),
+            build_finding(FindingId::NoBackend, Severity::Trouble, "nuc02"),
+            build_finding(FindingId::HostFirewallDrops, Severity::Trouble, "nuc02"),
+            build_finding(FindingId::HostFirewallDrops, Severity::Trouble, "nuc03"),
         ];
         let status = StatusFindings::new(own.clone(), of_peers.iter());
         assert_eq!(

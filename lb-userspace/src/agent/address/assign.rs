@@ -156,7 +156,7 @@ impl AddressAssigner {
             }
         }
         if assignment.ledger != store.state().address_allocations {
-            store.update(|state| state.address_allocations = assignment.ledger.clone());
+            store.edit_and_save(|state| state.address_allocations = assignment.ledger.clone());
             // A failure is a finding, and does not keep the address from its Service.
             store.writer().wait_until_saved();
         }

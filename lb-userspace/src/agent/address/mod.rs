@@ -83,7 +83,7 @@ impl ServiceAddresses {
                 .merge_gossiped_records(gossip, &self.assigner.dhcp_clients);
         }
         if self.has_unsaved_leases(store) {
-            store.update(|state| {
+            store.edit_and_save(|state| {
                 state
                     .dhcp_leases
                     .clone_from(&self.dhcp_leases.records_by_client);
@@ -116,7 +116,7 @@ impl ServiceAddresses {
     }
 
     /// Assigns pool addresses to the configured Services.
-    pub(super) fn assign(
+    pub(super) fn assign_pool_addresses(
         &mut self,
         (options, source): (&Options, &ConfigSourceState),
         gossip: &GossipState,

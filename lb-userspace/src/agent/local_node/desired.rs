@@ -45,8 +45,11 @@ impl LocalNode {
                 .add_network_facts(desired, (gossip, ownership), &mut self.store)
         });
         if is_outdated || have_facts_changed {
-            self.addresses
-                .assign((&self.options, &self.source), gossip, &mut self.store);
+            self.addresses.assign_pool_addresses(
+                (&self.options, &self.source),
+                gossip,
+                &mut self.store,
+            );
         }
         is_outdated || have_facts_changed
     }

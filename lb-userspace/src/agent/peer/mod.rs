@@ -292,7 +292,7 @@ impl Peers {
         let failing = self.dsr_paths.failing_peers();
         let has_changed = *failing != store.state().peers_without_dsr_path;
         if has_changed {
-            store.update(|state| state.peers_without_dsr_path.clone_from(failing));
+            store.edit_and_save(|state| state.peers_without_dsr_path.clone_from(failing));
         }
         has_changed
     }

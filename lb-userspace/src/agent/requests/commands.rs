@@ -40,7 +40,7 @@ impl AgentState {
         }
         let has_changed = drained != store.state().drained_backends;
         if has_changed {
-            store.update(|state| state.drained_backends = drained);
+            store.edit_and_save(|state| state.drained_backends = drained);
             tracing::info!("{}: {target}", if undo { "undrained" } else { "drained" });
         }
         Ok(Outdated::MAPS.when(has_changed))
@@ -73,7 +73,7 @@ impl AgentState {
             node.store.writer().clone(),
         );
         let affinities = self.datapath.open_session_affinity_handle();
-        Ok(ReadyOrDeferredReply::defer(move || {
+        Ok(ReadyOrDeferredReply::defer_reply(move || {
             let counts = flows.count_connections_by_backend()?;
             let count_for = |address| (address, counts.get(&address).copied().unwrap_or_default());
             let mut connections_by_backend: BTreeMap<_, _> =
@@ -121,7 +121,9 @@ impl AgentState {
                 "no other node can take {ip} over, so nothing has changed; `naru owner {ip}` shows why"
             );
         }
-        self.node.store.update(|state| state.in_maintenance = is_on);
+        self.node
+            .store
+            .edit_and_save(|state| state.in_maintenance = is_on);
         tracing::info!("maintenance is {}", if is_on { "on" } else { "off" });
         Ok(Outdated::ANNOUNCEMENTS)
     }
@@ -135,7 +137,7 @@ impl AgentState {
         );
         let (is_on, moving_addresses) = (store.state().in_maintenance, moving.collect());
         let state_writer = store.writer().clone();
-        ReadyOrDeferredReply::defer(move || {
+        ReadyOrDeferredReply::defer_reply(move || {
             Ok(Reply::Maintenance(MaintenanceStatus {
                 is_on,
                 moving_addresses,

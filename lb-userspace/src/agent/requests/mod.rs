@@ -19,7 +19,7 @@ enum ReadyOrDeferredReply {
 }
 
 impl ReadyOrDeferredReply {
-    fn defer(work: impl FnOnce() -> anyhow::Result<Reply> + Send + 'static) -> Self {
+    fn defer_reply(work: impl FnOnce() -> anyhow::Result<Reply> + Send + 'static) -> Self {
         Self::Slow(Box::new(work))
     }
 }
@@ -79,13 +79,13 @@ impl AgentState {
             Request::Explain(question) => self.handle_explain_packet_request(&question),
             Request::Flows(limit) => {
                 let flows = self.datapath.open_flow_reader();
-                return Ok(ReadyOrDeferredReply::defer(move || {
+                return Ok(ReadyOrDeferredReply::defer_reply(move || {
                     Ok(Reply::Flows(explain::list_flows(&flows, limit)?))
                 }));
             }
             Request::Connections => {
                 let flows = self.datapath.open_flow_reader();
-                return Ok(ReadyOrDeferredReply::defer(move || {
+                return Ok(ReadyOrDeferredReply::defer_reply(move || {
                     Ok(Reply::Connections(flows.count_connections_by_backend()?))
                 }));
             }

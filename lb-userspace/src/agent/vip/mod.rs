@@ -183,7 +183,7 @@ impl Vips {
     }
 
     /// Starts and stops the checks of the floating addresses for a new configuration.
-    pub(super) fn configure(&mut self, desired: &DesiredState) {
+    pub(super) fn configure_floating_addresses(&mut self, desired: &DesiredState) {
         self.floating.set_groups(&desired.floating_address_groups);
     }
 

@@ -28,12 +28,12 @@ pub const BPFFS: &str = "/sys/fs/bpf";
 /// The host's PID namespace, whose inode number is `PROC_PID_INIT_INO` in the kernel.
 const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
-/// What the pinned programs and maps last as long as.
+/// The lifetime of the BPF file system that holds the pinned programs and maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PinLifetime {
-    /// They outlast the agent.
+    /// The file system is the host's, and outlasts the agent.
     Host,
-    /// The agent has mounted their file system where the host does not see it, as in a container or
+    /// The agent has mounted the file system where the host does not see it, as in a container or
     /// under `ip netns exec`.
     MountNamespace,
 }

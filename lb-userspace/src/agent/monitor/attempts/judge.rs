@@ -48,7 +48,7 @@ pub(super) struct BackendFailure {
     pub(super) evaluated_attempt_count: usize,
 }
 
-/// What the node knows besides the samples.
+/// Classifies sampled connection attempts, with two facts that the samples lack.
 #[derive(Clone, Copy)]
 pub(super) struct Judge<'a> {
     /// Whether the backend has refused the agent's own connection.

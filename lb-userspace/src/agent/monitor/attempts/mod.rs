@@ -144,7 +144,7 @@ impl ConnectionAttemptMonitor {
             }
             let blames_backend = must_see_replies && failure.is_backend_at_fault();
             let finding = failure
-                .report(name, backend)
+                .build_finding(name, backend)
                 .demote_unless(blames_backend || failure.is_ongoing());
             self.findings.push((vip_of(attempt), finding));
         }
@@ -250,7 +250,7 @@ fn attempt_destination(backend: &Backend, attempt: &ConnectionAttempt) -> Socket
 
 impl BackendFailure {
     /// Returns the finding for the backend of the service `name`.
-    fn report(&self, name: &ServiceName, backend: &Backend) -> Finding {
+    fn build_finding(&self, name: &ServiceName, backend: &Backend) -> Finding {
         let (tuple, reply) = (
             self.last_failed_attempt.sample.tuple,
             self.last_failed_attempt.reply_tuple,

@@ -212,7 +212,7 @@ impl GossipState {
                 .keys()
                 .all(|name| saved.known_peers.contains_key(name));
         if affects_forwarding || self.known_peers != saved.known_peers {
-            store.update(|state| {
+            store.edit_and_save(|state| {
                 state.known_peers.clone_from(&self.known_peers);
                 state.peer_features.clone_from(&self.peer_features);
                 let tunnels = self.known_peers.keys().cloned();
