@@ -1,5 +1,5 @@
-//! Polls the agents' reports about their networks: unusable addresses, IPv6 prefixes and DHCP
-//! leases.
+//! Polls the agents' reports: unusable addresses, IPv6 prefixes, DHCP leases and the problems of
+//! Services.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -10,20 +10,20 @@ use tokio::time::{Instant, timeout};
 
 use crate::k8s::{
     errors::{is_forbidden_or_not_found, is_not_found},
-    status::{self, UNUSABLE_ADDRESSES_KEY},
+    status::{self, ReportedProblems, UNUSABLE_ADDRESSES_KEY},
 };
 
 /// The interval at which the agents' reports are polled, and the timeout of each poll. Reconciles
 /// are far more frequent, because each pod change causes one.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The unusable addresses, IPv6 prefixes and DHCP leases that the node agents report to the
-/// controller.
+/// The facts that the node agents report to the controller.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct AgentReports {
     /// The addresses that must not be allocated, with the reasons, by reporting node.
     pub(super) unusable_addresses_by_node: BTreeMap<String, BTreeMap<IpAddr, String>>,
     pub(super) prefixes_and_dhcp_leases: DynamicAddresses,
+    pub(super) service_problems: ReportedProblems,
 }
 
 /// Fetches the agents' reports from the API server. Polling suffices, because they rarely change.
@@ -67,6 +67,9 @@ impl AgentReportPoller {
                         .collect(),
                     prefixes_and_dhcp_leases: metadata()
                         .find_map(status::parse_prefixes_and_dhcp_leases)
+                        .unwrap_or_default(),
+                    service_problems: metadata()
+                        .find_map(status::parse_problems)
                         .unwrap_or_default(),
                 };
                 None

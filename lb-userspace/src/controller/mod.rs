@@ -10,6 +10,7 @@
 mod agent_reports;
 mod cache;
 mod coexistence;
+mod conditions;
 mod gateways;
 mod lease;
 mod plan;
@@ -22,6 +23,7 @@ use std::{
 };
 
 use anyhow::Context;
+use k8s_openapi::jiff::Timestamp;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
 use lb_model::LoadBalancerName;
 use lb_source::{
@@ -161,8 +163,7 @@ struct LeaderState {
     other_controller_write_tracker: OtherControllerWriteTracker,
     pool_write_limiter: PoolStatusWriteRateLimiter,
     allocation_errors: BTreeMap<LoadBalancerName, AllocationError>,
-    /// The unusable addresses, IPv6 prefixes and DHCP leases from the node agents, as used by the
-    /// last reconcile.
+    /// The reports of the node agents, as used by the last reconcile.
     agent_reports: AgentReports,
     /// The validation diagnostics at the last reconcile, so that each causes only one Event.
     validation_warnings: Vec<ConfigWarning>,
@@ -272,6 +273,10 @@ impl LeaderState {
         let (written, mut failures) = writer.patch_services(writes).await;
         self.other_controller_write_tracker
             .record_writes(&written, Instant::now());
+        let (problems, now) = (&agent_reports.service_problems, Timestamp::now());
+        let conditions = services()
+            .filter_map(|service| conditions::plan_condition_write(service, problems, now));
+        failures.extend(writer.patch_services(conditions.collect()).await.1);
         let pool_failures = writer.patch_pools(pools).await;
         if !pool_failures.is_empty() {
             // The retry must not count as a repetition.

@@ -1,8 +1,9 @@
 //! Runs a single health check against one endpoint, within its timeout.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
 use lb_model::{HealthCheck, HealthProbe, HttpProbe};
+use lb_node::net::half_open::connect_half_open;
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout_at},
@@ -29,7 +30,9 @@ pub(super) async fn probe_endpoint(
     }
     let attempt = async {
         match &check.probe {
-            HealthProbe::Tcp => connect(target).await.map(drop),
+            HealthProbe::Tcp => connect_half_open(target)
+                .await
+                .map_err(|error| classify_connect_error(target, &error)),
             // The state of a TLS connection takes kilobytes, which the box saves in every other task.
             HealthProbe::Http(probe) => Box::pin(check_http(probe, target)).await,
             HealthProbe::Dns(probe) if probe.over_tcp => {
@@ -57,8 +60,11 @@ pub(super) async fn probe_endpoint(
 
 async fn connect(target: SocketAddr) -> Result<TcpStream, CheckError> {
     let stream = TcpStream::connect(target).await;
-    stream
-        .map_err(|error| CheckError::from_socket_error(&format!("connecting to {target}"), &error))
+    stream.map_err(|error| classify_connect_error(target, &error))
+}
+
+fn classify_connect_error(target: SocketAddr, error: &io::Error) -> CheckError {
+    CheckError::from_socket_error(&format!("connecting to {target}"), error)
 }
 
 async fn check_http(probe: &HttpProbe, target: SocketAddr) -> Result<(), CheckError> {

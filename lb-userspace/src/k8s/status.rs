@@ -12,7 +12,7 @@ mod objects;
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::IpAddr,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -26,6 +26,7 @@ use lb_source::{
     cluster::{KubeSource, format_kube_error},
     metallb::types::{ServiceBgpStatusSpec, ServiceL2Status, ServiceL2StatusSpec},
 };
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::{
     sync::{mpsc, watch},
@@ -51,6 +52,12 @@ const SERVICE_NAMESPACE_LABEL: &str = "metallb.io/service-namespace";
 pub const UNUSABLE_ADDRESSES_KEY: &str = "naru.dev/unusable";
 /// The annotation in which an agent reports IPv6 prefixes and DHCP leases to the controller.
 const PREFIXES_AND_LEASES_ANNOTATION: &str = "naru.dev/learned";
+/// The annotation in which an agent reports the problems of Services to the controller.
+const PROBLEMS_ANNOTATION: &str = "naru.dev/problems";
+/// The maximum size of that report. The API server allows 256 KiB for all annotations of an object.
+const MAX_PROBLEMS_BYTES: usize = 100_000;
+/// The interval at which the Event of a lasting problem is repeated. The API server keeps it for an hour.
+const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(45 * 60);
 /// The interval at which this node lists its status objects again and repairs them. Another node may
 /// have deleted one because it wrongly believed that it announces the Service itself.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -64,8 +71,22 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// means all attached interfaces. For BGP, each maps to peer names.
 pub type AnnouncedServices = BTreeMap<LoadBalancerName, BTreeSet<String>>;
 
-/// The messages of Warning Events, by Service and by the Event's reason.
-pub type WarningEvents = BTreeMap<(LoadBalancerName, &'static str), String>;
+/// The problems of each Service that has any, the most important first.
+pub type ServiceProblems = BTreeMap<LoadBalancerName, Vec<ServiceProblem>>;
+
+/// A finding of the group that concerns a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceProblem {
+    /// The id of the finding.
+    pub finding_id: &'static str,
+    /// The reason of its Warning Event.
+    pub event_reason: &'static str,
+    /// The node, the cause and the remedy.
+    pub message: String,
+}
+
+/// The id and the message of the most important finding of each Service, as the controller reads them.
+pub type ReportedProblems = BTreeMap<String, (String, String)>;
 
 /// The state of this node that the agent reports to the Kubernetes API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,8 +97,8 @@ pub struct NodeStatusReport {
     pub bgp_announcements: AnnouncedServices,
     /// The BGP sessions by peer name: the peer's address and, if the session is down, the reason.
     pub bgp_sessions: BTreeMap<String, (String, Option<String>)>,
-    /// The Events for the findings of the group. Empty if another node reports them.
-    pub warning_events: WarningEvents,
+    /// The problems of the Services. `None` if another node reports them.
+    pub service_problems: Option<ServiceProblems>,
     /// The pool addresses that must not be allocated to any Service, each with the reason.
     pub unusable_addresses: BTreeMap<IpAddr, String>,
     /// The IPv6 prefixes and DHCP leases of all nodes. `None` if another node reports them.
@@ -86,13 +107,16 @@ pub struct NodeStatusReport {
 
 /// Parses the IPv6 prefixes and DHCP leases that an agent has reported in an object's annotation.
 pub fn parse_prefixes_and_dhcp_leases(object: &ObjectMeta) -> Option<DynamicAddresses> {
-    serde_json::from_str(
-        object
-            .annotations
-            .as_ref()?
-            .get(PREFIXES_AND_LEASES_ANNOTATION)?,
-    )
-    .ok()
+    parse_report(object, PREFIXES_AND_LEASES_ANNOTATION)
+}
+
+/// Parses the problems of Services that an agent has reported in an object's annotation.
+pub fn parse_problems(object: &ObjectMeta) -> Option<ReportedProblems> {
+    parse_report(object, PROBLEMS_ANNOTATION)
+}
+
+fn parse_report<T: DeserializeOwned>(object: &ObjectMeta, annotation: &str) -> Option<T> {
+    serde_json::from_str(object.annotations.as_ref()?.get(annotation)?).ok()
 }
 
 /// Parses the unusable addresses that an agent has reported in an object's annotation. Returns them
@@ -101,8 +125,7 @@ pub fn parse_unallocatable_addresses_annotation(
     object: &ObjectMeta,
 ) -> Option<(String, BTreeMap<IpAddr, String>)> {
     let node = object.labels.as_ref()?.get(NODE_LABEL)?;
-    let text = object.annotations.as_ref()?.get(UNUSABLE_ADDRESSES_KEY)?;
-    Some((node.clone(), serde_json::from_str(text).ok()?))
+    Some((node.clone(), parse_report(object, UNUSABLE_ADDRESSES_KEY)?))
 }
 
 /// A handle to the background task that writes this node's status to the Kubernetes API. Dropping
@@ -164,7 +187,7 @@ async fn run_status_writer(
             l2_announcements,
             bgp_announcements,
             bgp_sessions,
-            warning_events,
+            service_problems,
             unusable_addresses,
             prefixes_and_dhcp_leases,
         } = status_updates
@@ -189,7 +212,9 @@ async fn run_status_writer(
                         .await,
                 );
                 let result = result.and(reporter.publish_bgp_session_events(bgp_sessions).await);
-                let result = result.and(reporter.publish_warning_events(warning_events).await);
+                let problems = service_problems.as_ref();
+                let result = result.and(reporter.report_problems(problems).await);
+                let result = result.and(reporter.publish_warning_events(problems).await);
                 let result =
                     result.and(reporter.report_unusable_addresses(unusable_addresses).await);
                 let result = result.and(
@@ -221,7 +246,7 @@ async fn run_status_writer(
             () = sleep(pause) => {
                 if let Some(reporter) = &mut reporter {
                     (reporter.l2_statuses.written_status_cache, reporter.bgp_statuses.written_status_cache) = (None, None);
-                    reporter.reported_prefixes_and_dhcp_leases = None;
+                    reporter.group_reports.clear();
                 }
             }
             changed = status_updates.changed() => if changed.is_err() {
@@ -238,11 +263,12 @@ struct StatusReporter {
     bgp_statuses: StatusObjects<ServiceBgpStatusSpec>,
     /// Whether each BGP peer's session was up when the last Event about it was published.
     published_bgp_session_up: BTreeMap<String, bool>,
-    published_warning_events: WarningEvents,
+    /// The message and the time of the last Warning Event for each Service and reason.
+    published_warning_events: BTreeMap<(LoadBalancerName, &'static str), (String, Instant)>,
     /// The unusable addresses that this node last wrote. `None` before the first write.
     reported_unusable_addresses: Option<BTreeMap<IpAddr, String>>,
-    /// The IPv6 prefixes and DHCP leases that this node last wrote.
-    reported_prefixes_and_dhcp_leases: Option<DynamicAddresses>,
+    /// The reports for the whole group that this node last wrote, by the name of their object.
+    group_reports: BTreeMap<&'static str, Option<Value>>,
 }
 
 impl StatusReporter {
@@ -258,7 +284,7 @@ impl StatusReporter {
             published_bgp_session_up: BTreeMap::new(),
             published_warning_events: BTreeMap::new(),
             reported_unusable_addresses: None,
-            reported_prefixes_and_dhcp_leases: None,
+            group_reports: BTreeMap::new(),
         }
     }
 
@@ -294,20 +320,54 @@ impl StatusReporter {
         Ok(())
     }
 
-    /// Publishes each Warning Event once, and again if its message changes.
-    async fn publish_warning_events(&mut self, events: WarningEvents) -> kube::Result<()> {
+    /// Publishes a Warning Event for each problem that is new or has changed, or whose Event will expire.
+    async fn publish_warning_events(
+        &mut self,
+        problems: Option<&ServiceProblems>,
+    ) -> kube::Result<()> {
+        let notes = problems.into_iter().flatten().flat_map(|(name, problems)| {
+            problems
+                .iter()
+                .map(|problem| ((name.clone(), problem.event_reason), &problem.message))
+        });
+        let notes: BTreeMap<_, _> = notes.collect();
         let published = &mut self.published_warning_events;
-        published.retain(|key, note| events.get(key) == Some(note));
-        for (key, note) in events {
+        published.retain(|key, (note, time)| {
+            notes.get(key) == Some(&&*note) && time.elapsed() < EVENT_REPEAT_INTERVAL
+        });
+        for (key, note) in notes {
             if let Entry::Vacant(entry) = published.entry(key) {
                 let (name, reason) = entry.key();
                 self.events
-                    .publish_for_service(name, EventType::Warning, reason, &note)
+                    .publish_for_service(name, EventType::Warning, reason, note)
                     .await?;
-                entry.insert(note);
+                entry.insert((note.clone(), Instant::now()));
             }
         }
         Ok(())
+    }
+
+    /// Reports to the controller the most important problem of as many Services as fit.
+    async fn report_problems(&mut self, problems: Option<&ServiceProblems>) -> kube::Result<()> {
+        let report = problems.map(|problems| {
+            let (mut report, mut size) = (ReportedProblems::new(), 0);
+            for (name, problem) in problems
+                .iter()
+                .filter_map(|(name, all)| Some((name, all.first()?)))
+            {
+                size += name.0.len() + problem.finding_id.len() + problem.message.len();
+                if size > MAX_PROBLEMS_BYTES {
+                    break;
+                }
+                report.insert(
+                    name.0.clone(),
+                    (problem.finding_id.to_owned(), problem.message.clone()),
+                );
+            }
+            (!report.is_empty()).then(|| json!(report))
+        });
+        self.write_group_report(("naru-problems", PROBLEMS_ANNOTATION), report)
+            .await
     }
 
     /// Reports to the controller the addresses that must not be allocated, if they have changed.
@@ -328,26 +388,32 @@ impl StatusReporter {
         Ok(())
     }
 
-    /// Reports the IPv6 prefixes and DHCP leases of all nodes to the controller, if they have changed.
-    /// Whichever node reports them writes to the same ServiceL2Status object, so a node that dies
-    /// leaves no stale object behind.
+    /// Reports the IPv6 prefixes and DHCP leases of all nodes to the controller.
     async fn report_prefixes_and_dhcp_leases(
         &mut self,
         dynamic_addresses: Option<DynamicAddresses>,
     ) -> kube::Result<()> {
-        if let Some(changed) = dynamic_addresses
-            .as_ref()
-            .filter(|_| dynamic_addresses != self.reported_prefixes_and_dhcp_leases)
-        {
-            let value = (*changed != DynamicAddresses::default()).then(|| json!(changed));
-            self.write_report_as_status_annotation(
-                "naru-learned",
-                PREFIXES_AND_LEASES_ANNOTATION,
-                value,
-            )
-            .await?;
+        let report = dynamic_addresses
+            .map(|learned| (learned != DynamicAddresses::default()).then(|| json!(learned)));
+        self.write_group_report(("naru-learned", PREFIXES_AND_LEASES_ANNOTATION), report)
+            .await
+    }
+
+    /// Writes a report for the whole group if it has changed. `report` is `None` if that is another
+    /// node's job. Every node writes to the same object, so one that dies leaves no stale object behind.
+    async fn write_group_report(
+        &mut self,
+        (object, annotation): (&'static str, &str),
+        report: Option<Option<Value>>,
+    ) -> kube::Result<()> {
+        let written = self.group_reports.remove(object);
+        if let Some(value) = report {
+            if written.as_ref() != Some(&value) {
+                self.write_report_as_status_annotation(object, annotation, value.clone())
+                    .await?;
+            }
+            self.group_reports.insert(object, value);
         }
-        self.reported_prefixes_and_dhcp_leases = dynamic_addresses;
         Ok(())
     }
 

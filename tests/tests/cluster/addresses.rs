@@ -100,6 +100,34 @@ fn vip_allocations_survive_an_invalid_pool_edit_and_skip_addresses_used_by_other
 }
 
 #[test]
+fn a_wrong_target_port_is_in_the_condition_and_one_event_of_the_service_until_it_is_corrected() {
+    let kube = start_default_cluster();
+    let url = deploy_nest_server(&kube, 2);
+    let set_target_port = |port: u16| {
+        let patch = format!(r#"{{"spec":{{"ports":[{{"port":80,"targetPort":{port}}}]}}}}"#);
+        kubectl(&kube, &format!("patch service nest-server -p {patch}"));
+    };
+    let get_reason = || get_field(&kube, "service nest-server", ".status.conditions[*].reason");
+    assert_eq!(get_reason(), "");
+    set_target_port(3001);
+    wait_until("a client is refused", || {
+        kube.lab().client().get(&url).is_err()
+    });
+    wait_until("the Service has the condition", || {
+        get_reason() == "BackendRefuses"
+    });
+    wait_for_event(&kube, "nest-server", "clientsFail", "3001");
+    assert!(kubectl(&kube, "describe service nest-server").contains("targetPort"));
+    let events = "events --field-selector reason=clientsFail";
+    let writers = get_field(&kube, events, ".items[*].reportingInstance");
+    assert!(NODES.contains(&&*writers), "{writers}");
+
+    set_target_port(3000);
+    wait_until("the condition is gone", || get_reason().is_empty());
+    wait_for_responding_pods(&kube, &url, 2);
+}
+
+#[test]
 fn both_nodes_of_a_move_publish_an_event_with_the_reason() {
     let kube = start_default_cluster();
     deploy_nest_server(&kube, 3);

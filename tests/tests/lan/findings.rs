@@ -353,7 +353,8 @@ fn the_rule_that_the_status_prints_lets_clients_of_the_lan_through_a_stateful_ro
     let mut finding = None;
     wait_until("the status names the router", || {
         assert!(!is_client_served());
-        finding = find_finding(&agent, "router-drops-handshakes");
+        finding = find_finding(&agent, "router-drops-handshakes")
+            .filter(|finding| finding["severity"] == "trouble");
         finding.is_some()
     });
     router
@@ -362,6 +363,19 @@ fn the_rule_that_the_status_prints_lets_clients_of_the_lan_through_a_stateful_ro
     wait_until("a served client ends the finding", || {
         is_client_served() && find_finding(&agent, "router-drops-handshakes").is_none()
     });
+
+    // The SYNs of a scan look the same, but the router passes the agent's own ACK.
+    client
+        .run_shell("iptables -A OUTPUT -p tcp ! --syn -j DROP")
+        .unwrap();
+    wait_until("the scan is noticed", || {
+        assert!(!is_client_served());
+        find_finding(&agent, "router-drops-handshakes").is_some()
+    });
+    for _ in 0..3 {
+        assert!(!is_client_served());
+        assert_eq!(run_check(&agent, &[]), 0);
+    }
 }
 
 #[test]

@@ -44,6 +44,7 @@ mod endpoints;
 mod errors;
 mod external_access;
 mod failover;
+mod false_witnesses;
 mod findings;
 mod floating_addresses;
 mod flow_limits;

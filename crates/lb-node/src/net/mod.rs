@@ -16,6 +16,7 @@ mod events;
 mod fib;
 mod floating;
 mod forged_segments;
+pub mod half_open;
 mod mac;
 mod neighbour;
 mod nftables;

@@ -7,6 +7,7 @@
 
 mod firewall;
 mod packet;
+mod repeat;
 mod tap;
 
 use std::{
@@ -19,14 +20,19 @@ use std::{
 };
 
 use lb_common::{Addr, FlowState, Port, Protocol, Tuple};
-use socket2::{Domain, Socket, Type};
 
-pub use self::firewall::DroppingRule;
+pub use self::{
+    firewall::DroppingRule,
+    repeat::{RepeatOutcome, RepeatedAttempt, RepeatedPacket, repeat_attempts},
+};
 use self::{
     packet::{ProbeSegment, ProbeSender},
     tap::ProbeCapture,
 };
-use crate::{datapath::FlowTables, net::Mac};
+use crate::{
+    datapath::FlowTables,
+    net::{Mac, half_open::open_half_open_socket},
+};
 
 /// The time to wait for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
@@ -194,8 +200,7 @@ fn find_responsive_servers(servers: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr
     let mut pending = Vec::new();
     for server in servers {
         let start_connect = || {
-            let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
-            socket.set_nonblocking(true)?;
+            let socket = open_half_open_socket(server)?;
             Ok((socket.connect(&server.into()), socket))
         };
         match start_connect() {

@@ -30,6 +30,7 @@ pub(super) struct ProbeCapture {
 struct CapturedPacket {
     source: SocketAddr,
     destination: SocketAddr,
+    is_reset: bool,
     /// The index of the egress interface, or `None` for a received packet.
     egress_ifindex: Option<u32>,
 }
@@ -65,6 +66,14 @@ impl ProbeCapture {
                 .and_then(|link_addr| CapturedPacket::parse(&buffer[..length], &link_addr));
             self.packets.extend(packet);
         }
+    }
+
+    /// Returns whether a server has accepted `probe` with a reply that came straight from the VIP.
+    pub(super) fn has_direct_reply_to(&self, probe: &PathProbe) -> bool {
+        let client = SocketAddr::new(probe.spoofed_client.0, probe.source_port);
+        self.packets.iter().any(|packet| {
+            (packet.source, packet.destination) == (probe.frontend, client) && !packet.is_reset
+        })
     }
 
     /// Returns the last point at which a probe or its `reply` was captured.
@@ -115,6 +124,7 @@ impl CapturedPacket {
         Some(Self {
             source: SocketAddr::new(from, tcp.source_port),
             destination: SocketAddr::new(to, tcp.destination_port),
+            is_reset: tcp.rst,
             egress_ifindex: (link_addr.pkttype() == PACKET_OUTGOING)
                 .then_some(link_addr.ifindex() as u32),
         })

@@ -20,8 +20,6 @@ use crate::{
 /// The effects of a write of the maps that concern later stages.
 #[derive(Default)]
 pub(crate) struct MapChange {
-    /// Whether the services or the facts about the node differ from before.
-    pub(crate) has_changed: bool,
     /// Whether the maps have changed in endpoints, and in nothing else.
     pub(crate) concerns_only_endpoints: bool,
     /// The addresses that flows may have as their source, but that this node no longer has.
@@ -157,7 +155,6 @@ impl LocalNode {
             .record_missed_changes(&effective_desired, &mut node_facts);
         let (applied, mut change) = (&mut self.applied, MapChange::default());
         if !applied.is_up_to_date(&effective_desired, &node_facts) {
-            change.has_changed = true;
             change.concerns_only_endpoints =
                 applied.differs_only_in_endpoints(&effective_desired, &node_facts);
             if let Some((_, previous_facts)) = applied.last_compile_inputs() {

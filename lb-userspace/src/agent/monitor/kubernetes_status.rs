@@ -1,31 +1,44 @@
 //! Reports this node's announcements, and the group's findings, to Kubernetes.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
+use itertools::Itertools;
+use k8s_openapi::jiff::Timestamp;
 use lb_model::{LoadBalancerName, ServiceName};
 use lb_source::cluster::KubeSource;
 
 use crate::{
     agent::{local_node::LocalNode, vip::Vips},
     findings::{FindingId, FindingRegistry, ReportedFinding, Severity},
-    k8s::status::{AddressMoveEvent, NodeStatusReport, StatusWriter, WarningEvents},
+    k8s::status::{
+        AddressMoveEvent, NodeStatusReport, ServiceProblem, ServiceProblems, StatusWriter,
+    },
     ownership::AddressMove,
 };
+
+/// The age from which a finding is reported for a Service, unless its Event has a reason of its own. A new
+/// Service waits for its address and its pods.
+const SETTLING_TIME: Duration = Duration::from_secs(15);
+/// The reason of the Events for all other findings.
+const GENERAL_EVENT_REASON: &str = "problemFound";
 
 /// Writes this node's status objects and Events.
 pub(super) struct KubernetesReporter {
     writer: StatusWriter,
-    warning_events: WarningEvents,
+    /// The problems of the Services. `None` if another node reports them.
+    problems: Option<ServiceProblems>,
 }
 
 impl KubernetesReporter {
     pub(super) fn start(cluster: KubeSource, node_name: String) -> Self {
         Self {
             writer: StatusWriter::start(cluster, node_name),
-            warning_events: WarningEvents::new(),
+            problems: None,
         }
     }
 
@@ -61,20 +74,27 @@ impl KubernetesReporter {
         }
     }
 
-    /// Derives the Warning Events from the findings of the whole group. Only one node writes them. During
-    /// an upgrade, older agents also write their own.
-    pub(super) fn derive_events(&mut self, own: &FindingRegistry, node: &LocalNode) {
+    /// Derives the problems of the Services from the findings of the whole group. Only one node reports
+    /// them. During an upgrade, older agents also write their own Events.
+    pub(super) fn derive_problems(
+        &mut self,
+        own: &FindingRegistry,
+        (node, vips): (&LocalNode, &Vips),
+    ) {
         let assignment = node.addresses.assigner().latest_assignment.as_ref();
         let gossip = node.peers.gossip();
         let is_writer = gossip.is_this_node_ranked_first_by(|state| !state.shares_findings);
-        self.warning_events = match assignment.filter(|_| is_writer) {
-            Some(assignment) => {
-                let own = own.list_stable_findings();
-                let findings = own.iter().chain(gossip.list_findings_of_peers());
-                select_warning_events(findings.collect(), &assignment.addresses)
-            }
-            None => WarningEvents::new(),
-        };
+        self.problems = assignment.filter(|_| is_writer).map(|assignment| {
+            let own = own.list_stable_findings();
+            let findings = own.iter().chain(gossip.list_findings_of_peers());
+            let requests = &assignment.desired_state_with_addresses.address_requests;
+            let subjects = Subjects {
+                is_load_balancer: &|name| requests.contains_key(name),
+                addresses: &assignment.addresses,
+                bgp_peers_by_address: &vips.bgp().advertised_vips,
+            };
+            select_service_problems(findings.collect(), &subjects, Timestamp::now())
+        });
     }
 
     /// Reports which Services this node announces by L2 or BGP, the state of its BGP sessions, and what it
@@ -119,7 +139,7 @@ impl KubernetesReporter {
             l2_announcements: announced,
             bgp_announcements: routed.collect(),
             bgp_sessions: sessions.collect(),
-            warning_events: self.warning_events.clone(),
+            service_problems: self.problems.clone(),
             unusable_addresses: unusable
                 .filter(|(ip, _)| desired.pools.values().any(|pool| pool.contains(*ip)))
                 .collect(),
@@ -137,15 +157,19 @@ fn reports_dynamic_addresses(node: &LocalNode) -> bool {
         .is_this_node_ranked_first_by(|state| state.interface_ipv6_prefixes.is_empty())
 }
 
-/// Returns the reason of the Event for a finding, if it has one. The controller reports missing
-/// addresses, and Kubernetes itself shows missing endpoints.
-fn find_event_reason(finding: &ReportedFinding) -> Option<&'static str> {
+/// Returns the reason of the Event for a finding, unless the finding is not for the user of a Service.
+fn find_event_reason(id: FindingId, finding: &ReportedFinding) -> Option<&'static str> {
     use FindingId::*;
-    match FindingId::from_name(&finding.id)? {
+    match id {
         // These explain why an address is not announced, even while no client misses it.
         NoOwner | AddressInUse | AddressHeldByNode => Some("announceFailed"),
         RepliesBypassNaru => Some("selfTestFailed"),
-        _ if finding.severity != Severity::Trouble => None,
+        // A trouble that is demoted affects no client.
+        _ if finding.severity != id.declaration().severity
+            || finding.severity == Severity::Hint =>
+        {
+            None
+        }
         OverLimit => Some("OverLimit"),
         NodeAddressUnserved | NoAdvertiser | FamilyNotAdvertised | AggregateDrawsClients => {
             Some("announceFailed")
@@ -156,99 +180,154 @@ fn find_event_reason(finding: &ReportedFinding) -> Option<&'static str> {
         | RepliesLost
         | RouterDropsHandshakes
         | DataUnacknowledged => Some("clientsFail"),
-        _ => None,
+        _ => Some(GENERAL_EVENT_REASON),
     }
 }
 
-/// Returns one Event for each Service and reason, from the most severe finding. `addresses` has the
-/// addresses of each Service.
-fn select_warning_events(
-    mut findings: Vec<&ReportedFinding>,
-    addresses: &BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
-) -> WarningEvents {
-    findings.sort_by_key(|finding| finding.severity);
-    let (mut events, mut notes_by_address) = (WarningEvents::new(), BTreeMap::<_, Vec<_>>::new());
-    for finding in findings {
-        let Some(reason) = find_event_reason(finding) else {
+/// The relations by which the subject of a finding leads to Services and Gateways.
+struct Subjects<'a> {
+    is_load_balancer: &'a dyn Fn(&LoadBalancerName) -> bool,
+    addresses: &'a BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
+    bgp_peers_by_address: &'a BTreeMap<IpAddr, BTreeSet<String>>,
+}
+
+/// Returns the problems of each Service, one for each reason of an Event. The most severe comes first,
+/// and a cause before its effects.
+fn select_service_problems(
+    findings: Vec<&ReportedFinding>,
+    subjects: &Subjects<'_>,
+    now: Timestamp,
+) -> ServiceProblems {
+    let known = findings
+        .into_iter()
+        .filter_map(|finding| Some((FindingId::from_name(&finding.id)?, finding)));
+    let mut known: Vec<_> = known.collect();
+    known.sort_by_key(|(id, finding)| (finding.severity, *id, &finding.node));
+    let names_by_address = LazyCell::new(|| {
+        let pairs = subjects.addresses.iter();
+        pairs
+            .flat_map(|(name, ips)| ips.iter().map(move |ip| (*ip, name)))
+            .into_group_map()
+    });
+    let list_names_at = |ip: &IpAddr| {
+        names_by_address
+            .get(ip)
+            .into_iter()
+            .flatten()
+            .copied()
+            .cloned()
+    };
+    let mut problems = ServiceProblems::new();
+    for (id, finding) in known {
+        let Some(event_reason) = find_event_reason(id, finding) else {
             continue;
         };
-        let note = format!("on node {:?}, {finding}", finding.node);
-        match finding.subject.parse::<IpAddr>() {
-            Ok(ip) => notes_by_address.entry(ip).or_default().push((reason, note)),
-            Err(_) => {
-                let port = ServiceName(finding.subject.clone());
-                let name = LoadBalancerName(port.service_or_gateway_name().to_owned());
-                events.entry((name, reason)).or_insert(note);
+        let is_general = event_reason == GENERAL_EVENT_REASON;
+        if is_general
+            && finding
+                .since
+                .parse()
+                .is_ok_and(|since: Timestamp| now - SETTLING_TIME < since)
+        {
+            continue;
+        }
+        let names: Vec<LoadBalancerName> = if let Ok(ip) = finding.subject.parse() {
+            list_names_at(&ip).collect()
+        } else if id == FindingId::BgpSessionDown {
+            let advertised = subjects.bgp_peers_by_address.iter();
+            let to_peer = advertised.filter(|(_, peers)| peers.contains(&finding.subject));
+            to_peer.flat_map(|(ip, _)| list_names_at(ip)).collect()
+        } else {
+            let port = ServiceName(finding.subject.clone());
+            let name = LoadBalancerName(port.service_or_gateway_name().to_owned());
+            Vec::from_iter((!is_general || (subjects.is_load_balancer)(&name)).then_some(name))
+        };
+        for name in names {
+            let listed = problems.entry(name).or_default();
+            if listed
+                .iter()
+                .all(|other| other.event_reason != event_reason)
+            {
+                listed.push(ServiceProblem {
+                    finding_id: id.name(),
+                    event_reason,
+                    message: format!("on node {:?}, {finding}", finding.node),
+                });
             }
         }
     }
-    for (name, addresses) in addresses.iter().filter(|_| !notes_by_address.is_empty()) {
-        for (reason, note) in addresses
-            .iter()
-            .filter_map(|ip| notes_by_address.get(ip))
-            .flatten()
-        {
-            events
-                .entry((name.clone(), reason))
-                .or_insert_with(|| note.clone());
-        }
-    }
-    events
+    problems
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn each_service_gets_one_event_for_a_reason_from_the_node_where_it_is_a_trouble() {
-        let report = |id: FindingId, subject: &str, severity, node: &str| ReportedFinding {
-            id: id.name().to_owned(),
-            subject: subject.to_owned(),
-            severity,
-            node: node.to_owned(),
-            since: String::new(),
-            cause: "cause".to_owned(),
-            remedy: "remedy".to_owned(),
+    /// Returns each Service, finding id and reason of an Event, `age_secs` after the findings began.
+    fn list_problems(findings: &[(FindingId, &str, Severity)], age_secs: i64) -> Vec<String> {
+        let findings = findings
+            .iter()
+            .map(|&(id, subject, severity)| ReportedFinding {
+                id: id.name().to_owned(),
+                subject: subject.to_owned(),
+                severity,
+                node: "nuc01".to_owned(),
+                since: Timestamp::UNIX_EPOCH.to_string(),
+                cause: "cause".to_owned(),
+                remedy: "remedy".to_owned(),
+            });
+        let findings: Vec<_> = findings.collect();
+        let addresses = [("shop/web", 1), ("shop/dns", 1), ("shop/db", 2)].map(|(name, last)| {
+            (
+                LoadBalancerName(name.to_owned()),
+                [[192, 0, 2, last].into()].into(),
+            )
+        });
+        let subjects = Subjects {
+            is_load_balancer: &|name| name.0.starts_with("shop/"),
+            addresses: &addresses.into(),
+            bgp_peers_by_address: &[([192, 0, 2, 2].into(), ["router".to_owned()].into())].into(),
         };
+        let now = Timestamp::from_second(age_secs).unwrap();
+        let mut lines = Vec::new();
+        for (name, problems) in select_service_problems(findings.iter().collect(), &subjects, now) {
+            for problem in problems {
+                assert_eq!(problem.message, r#"on node "nuc01", cause; remedy"#);
+                lines.push(format!(
+                    "{name} {} {}",
+                    problem.finding_id, problem.event_reason
+                ));
+            }
+        }
+        lines
+    }
+
+    #[test]
+    fn a_finding_concerns_the_services_of_its_port_address_or_router_unless_it_is_demoted() {
         let findings = [
-            report(
-                FindingId::HostFirewallDrops,
-                "192.0.2.2",
-                Severity::Warning,
-                "standby",
-            ),
-            report(
-                FindingId::HostFirewallDrops,
-                "192.0.2.1",
-                Severity::Trouble,
-                "owner",
-            ),
-            report(
-                FindingId::BackendRefuses,
-                "shop/db:5432",
-                Severity::Trouble,
-                "owner",
-            ),
-            report(
-                FindingId::NoBackend,
-                "shop/web:80",
-                Severity::Trouble,
-                "owner",
-            ),
+            (FindingId::HostFirewallDrops, "192.0.2.2", Severity::Warning),
+            (FindingId::HostFirewallDrops, "192.0.2.1", Severity::Trouble),
+            (FindingId::BackendRefuses, "shop/db:5432", Severity::Trouble),
+            (FindingId::BgpSessionDown, "router", Severity::Trouble),
+            (FindingId::NodeLost, "nuc02", Severity::Warning),
         ];
-        let name = |name: &str| LoadBalancerName(name.to_owned());
-        let addresses = [("shop/web", 1), ("shop/dns", 1), ("shop/db", 2)];
-        let addresses =
-            addresses.map(|(service, last)| (name(service), [[192, 0, 2, last].into()].into()));
-        let events = select_warning_events(findings.iter().collect(), &addresses.into());
         let expected = [
-            ("shop/db", "clientsFail"),
-            ("shop/dns", "selfTestFailed"),
-            ("shop/web", "selfTestFailed"),
+            "shop/db bgp-session-down problemFound",
+            "shop/db backend-refuses clientsFail",
+            "shop/dns host-firewall-drops selfTestFailed",
+            "shop/web host-firewall-drops selfTestFailed",
         ];
-        let note = r#"on node "owner", cause; remedy"#;
-        let expected = expected.map(|(service, reason)| ((name(service), reason), note.to_owned()));
-        assert_eq!(events, expected.into());
+        assert_eq!(list_problems(&findings, 60), expected);
+    }
+
+    #[test]
+    fn only_a_load_balancer_that_stays_without_backends_has_a_problem() {
+        let findings = ["shop/web:80", "internal/web:80"]
+            .map(|port| (FindingId::NoBackend, port, Severity::Trouble));
+        assert!(list_problems(&findings, 5).is_empty());
+        assert_eq!(
+            list_problems(&findings, 60),
+            ["shop/web no-backend problemFound"]
+        );
     }
 }

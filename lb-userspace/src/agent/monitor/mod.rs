@@ -130,9 +130,6 @@ impl Monitor {
     ) {
         self.misconfigurations
             .check_or_defer(node, snapshot, change.concerns_only_endpoints);
-        if change.has_changed && !change.concerns_only_endpoints {
-            self.attempts.forget_failures();
-        }
     }
 
     /// Serves the health check node ports of the applied services. Returns a finding for each failure.
@@ -177,7 +174,7 @@ impl Monitor {
         self.healthz_server
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
         self.flow_table.poll(datapath, maps).await;
-        if let Err(error) = self.attempts.poll((node, vips), datapath) {
+        if let Err(error) = self.attempts.poll((node, vips), datapath).await {
             tracing::warn!("watching whether clients are served: {error}");
         }
         if let Some(snapshot) = snapshot {
@@ -243,7 +240,7 @@ impl Monitor {
             self.gossiped_findings = self.findings.list_findings_to_gossip();
         }
         if let Some(kubernetes) = &mut self.kubernetes {
-            kubernetes.derive_events(&self.findings, node);
+            kubernetes.derive_problems(&self.findings, (node, vips));
         }
         has_changed
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lb_common::{
-    Backend, FlowState, Protocol, Tuple,
+    Backend, FlowOrigin, FlowState, Protocol, Tuple,
     attempt::{ConnectionAttemptSample, SAMPLE_ROW_COUNT, TIME_UNIT_BITS},
 };
 
@@ -24,6 +24,8 @@ pub struct ConnectionAttempt {
     pub state: Option<FlowState>,
     /// The tuple of the backend's replies, if they pass through this node.
     pub reply_tuple: Option<Tuple>,
+    /// Whether the client is a process or a pod of this node.
+    pub is_internal: bool,
 }
 
 impl Datapath {
@@ -55,6 +57,8 @@ impl Datapath {
                     .map(|stored| stored.flow.state)
                     .or(has_own_state.then_some(sample.state)),
                 reply_tuple: stored.and_then(|stored| stored.reply_tuple),
+                is_internal: sample.is_from_socket_lb != 0
+                    || stored.is_some_and(|stored| stored.origin != FlowOrigin::External),
             }
         });
         Ok(attempts.collect())

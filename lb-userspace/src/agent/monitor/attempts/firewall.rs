@@ -1,5 +1,5 @@
-//! Tests whether this host drops the packets of a failing client, with path probes that pose as that
-//! client.
+//! Finds the rule by which this host drops the packets of a failing client, with path probes that pose
+//! as that client.
 //!
 //! The periodic path probes cannot tell: they skip mode `dsr`, and pose as neighbours, which a firewall
 //! often admits because they are other nodes. Unlike those, these probes move no address. Otherwise a
@@ -11,22 +11,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{ForwardingMode, Protocol, Tuple, path_probe::LAST_PORT};
+use lb_common::{ForwardingMode, Tuple, path_probe::LAST_PORT};
 use lb_node::{
-    datapath::{Datapath, TestPacket},
-    net::Mac,
+    datapath::Datapath,
     path_probe::{self, PathProbe, ProbeLastSeenAt, ProbeOutcome},
 };
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
+use super::probes::{build_probe_posing_as, predict_backend};
 use crate::{
     agent::{local_node::LocalNode, selftest::path_probe::report_probe_loss},
     findings::Finding,
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The source of the probes' frames, which never leave the host. A sample lacks the client's own.
-const CLIENT_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
 /// The latest failed attempt to each backend on this node that does not answer.
 pub(super) type SilentBackends = BTreeMap<SocketAddr, Tuple>;
@@ -42,18 +40,16 @@ pub(super) struct FirewallProber {
 }
 
 impl FirewallProber {
-    /// Reads the outcomes of the last round, and starts the next one if it is due. Returns whether the
-    /// host has stopped dropping the packets of a backend.
+    /// Reads the outcomes of the last round, and starts the next one if it is due.
     pub(super) fn poll(
         &mut self,
         silent: &SilentBackends,
         node: &LocalNode,
         datapath: &mut Datapath,
-    ) -> bool {
-        let mut is_repaired = false;
+    ) {
         if let Some((vip, mut receiver)) = self.round.take() {
             match receiver.try_recv() {
-                Ok(outcomes) => is_repaired = self.record_outcomes(vip, outcomes, node),
+                Ok(outcomes) => self.record_outcomes(vip, outcomes, node),
                 Err(TryRecvError::Empty) => self.round = Some((vip, receiver)),
                 Err(TryRecvError::Closed) => {}
             }
@@ -71,21 +67,12 @@ impl FirewallProber {
             self.round =
                 start_round(tuple, node, datapath).map(|receiver| (tuple.dst.to_ip(), receiver));
         }
-        is_repaired
     }
 
-    fn record_outcomes(
-        &mut self,
-        vip: IpAddr,
-        outcomes: Vec<ProbeOutcome>,
-        node: &LocalNode,
-    ) -> bool {
-        let mut is_repaired = false;
+    fn record_outcomes(&mut self, vip: IpAddr, outcomes: Vec<ProbeOutcome>, node: &LocalNode) {
         for outcome in outcomes {
             match outcome {
-                ProbeOutcome::Succeeded(backend) => {
-                    is_repaired |= self.drops.remove(&backend).is_some();
-                }
+                ProbeOutcome::Succeeded(backend) => drop(self.drops.remove(&backend)),
                 ProbeOutcome::Lost {
                     backend,
                     last_seen:
@@ -104,7 +91,6 @@ impl FirewallProber {
                 ProbeOutcome::Lost { .. } | ProbeOutcome::Inconclusive => {}
             }
         }
-        is_repaired
     }
 
     pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> {
@@ -118,38 +104,16 @@ fn start_round(
     node: &LocalNode,
     datapath: &mut Datapath,
 ) -> Option<oneshot::Receiver<Vec<ProbeOutcome>>> {
-    let (links, client) = (node.host.links(), tuple.src.to_ip());
-    let (_, ifindex) = links
-        .interfaces_allowed_to_announce_vip(tuple.dst.to_ip())
-        .min_by_key(|(_, index)| {
-            let is_on_link = links
-                .list_subnets_of(*index)
-                .any(|subnet| subnet.contains(&client));
-            !is_on_link
-        })?;
-    let link = links.by_index.get(&ifindex)?;
-    let (mac, frontend) = (
-        link.mac?,
-        SocketAddr::new(tuple.dst.to_ip(), tuple.dst_port.get()),
-    );
-    // In mode `dsr`, a backend on another node would send its reply to the real client.
-    let source_ports = (1..=LAST_PORT).filter(|&port| {
-        let result = datapath.dry_run_packet(&TestPacket {
-            client: (client, port).into(),
-            frontend,
-            protocol: Protocol::Tcp,
-            ifindex,
-            ingress_mac: mac.0,
-        });
-        // The periodic dry runs report why one fails.
-        let backend = result.ok().and_then(|result| result.backend);
-        backend.is_some_and(|backend| backend.mode() != ForwardingMode::Dsr)
-    });
-    let probes = source_ports.map(|source_port| PathProbe {
-        ingress_index_name_and_mac: (ifindex, link.name.clone(), mac),
-        spoofed_client: (client, CLIENT_MAC),
+    let (client, frontend) = (tuple.src.to_ip(), (tuple.dst.to_ip(), tuple.dst_port.get()));
+    let probe = build_probe_posing_as(client, frontend.into(), node)?;
+    let probes = (1..=LAST_PORT).map(|source_port| PathProbe {
         source_port,
-        frontend,
+        ..probe.clone()
+    });
+    // In mode `dsr`, a backend on another node would send its reply to the real client.
+    let probes = probes.filter(|probe| {
+        predict_backend(probe, datapath)
+            .is_some_and(|backend| backend.mode() != ForwardingMode::Dsr)
     });
     let probes: Vec<PathProbe> = probes.collect();
     let (flow_tables, (sender, receiver)) = (datapath.flow_tables(), oneshot::channel());

@@ -13,7 +13,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1200);
 const MIN_FAILURE_TIME: Duration = Duration::from_millis(1800);
 /// The time after the last unanswered packet for which a failure counts as going on, even if other
 /// clients are served.
-const ONGOING_TIME: Duration = Duration::from_secs(3);
+pub(super) const ONGOING_TIME: Duration = Duration::from_secs(3);
 /// The time for which a failed attempt counts if no client is served after it.
 const MEMORY_TIME: Duration = Duration::from_secs(300);
 /// The number of failed attempts that are remembered for a backend.
@@ -48,11 +48,13 @@ pub(super) struct BackendFailure {
     pub(super) evaluated_attempt_count: usize,
 }
 
-/// Classifies sampled connection attempts, with two facts that the samples lack.
+/// Classifies sampled connection attempts, with the facts that the samples lack.
 #[derive(Clone, Copy)]
 pub(super) struct Judge<'a> {
     /// Whether the backend has refused the agent's own connection.
     pub(super) is_backend_refusing: bool,
+    /// Whether the agent has repeated a failed attempt, and has failed too.
+    pub(super) has_repeat_failed: bool,
     /// Returns whether an attempt has come through a router that its replies bypass.
     pub(super) do_replies_bypass_router: &'a dyn Fn(&ConnectionAttempt) -> bool,
 }
@@ -72,7 +74,7 @@ impl BackendFailure {
 
 impl Judge<'_> {
     /// Summarizes the failed attempts to one backend. Returns `None` unless enough of them have failed,
-    /// for long enough, or the agent has confirmed a refusal.
+    /// for long enough, or the agent has confirmed the failure.
     pub(super) fn detect_failure(&self, attempts: &[ConnectionAttempt]) -> Option<BackendFailure> {
         let outcomes = attempts
             .iter()
@@ -81,9 +83,7 @@ impl Judge<'_> {
         let failed = outcomes
             .iter()
             .filter_map(|(outcome, attempt)| Some((outcome.err()?, *attempt)));
-        let (kind, latest) = failed
-            .clone()
-            .min_by_key(|(_, attempt)| attempt.time_since_last_transmission)?;
+        let (kind, latest) = self.find_latest_failure(attempts)?;
         let oldest = failed.clone().map(|(_, attempt)| attempt.age).max()?;
         let count_packets = |(_, attempt): (_, &ConnectionAttempt)| {
             let sample = &attempt.sample;
@@ -105,7 +105,8 @@ impl Judge<'_> {
             failed_attempt_count: failed_count,
             evaluated_attempt_count: judged,
         };
-        let is_confirmed = kind == FailureKind::Refused && self.is_backend_refusing;
+        let is_confirmed = kind == FailureKind::Refused && self.is_backend_refusing
+            || self.has_repeat_failed && oldest >= MIN_FAILURE_TIME;
         let is_frequent = oldest.saturating_sub(latest.time_since_last_transmission)
             >= MIN_FAILURE_TIME
             && failed.map(count_packets).sum::<usize>() >= MIN_UNANSWERED_PACKETS
@@ -127,6 +128,17 @@ impl Judge<'_> {
         standing.sort_by_key(|attempt| attempt.age);
         standing.truncate(MAX_REMEMBERED_ATTEMPTS);
         standing
+    }
+
+    /// Returns the latest attempt that has failed, however few have.
+    pub(super) fn find_latest_failure<'a>(
+        &self,
+        attempts: &'a [ConnectionAttempt],
+    ) -> Option<(FailureKind, &'a ConnectionAttempt)> {
+        let failed = attempts
+            .iter()
+            .filter_map(|attempt| Some((self.classify_outcome(attempt)?.err()?, attempt)));
+        failed.min_by_key(|(_, attempt)| attempt.time_since_last_transmission)
     }
 
     /// Returns whether `attempt` has failed, and neither a later one of `attempts` nor the agent's own
@@ -225,6 +237,7 @@ mod tests {
 
     const JUDGE: Judge<'_> = Judge {
         is_backend_refusing: false,
+        has_repeat_failed: false,
         do_replies_bypass_router: &|_| false,
     };
     const JUDGE_AFTER_REFUSAL: Judge<'_> = Judge {
@@ -247,6 +260,7 @@ mod tests {
             ),
             state,
             reply_tuple: None,
+            is_internal: false,
         }
     }
 
@@ -296,6 +310,17 @@ mod tests {
         assert!(JUDGE_AFTER_REFUSAL.detect_failure(&refused).is_some());
         assert_eq!(failure_of(&refused), None);
         assert!(JUDGE.select_attempts_to_remember(&refused).is_empty());
+    }
+
+    #[test]
+    fn one_short_try_is_a_failure_if_the_agent_fails_too() {
+        let judge = Judge {
+            has_repeat_failed: true,
+            ..JUDGE
+        };
+        let attempts = [attempt(2500, 1, Some(FlowState::NEW))];
+        assert_eq!(failure_of(&attempts), None);
+        assert!(judge.detect_failure(&attempts).is_some());
     }
 
     #[test]

@@ -3,10 +3,13 @@
 //!
 //! Unlike the agent's synthetic test SYNs, a client's attempt uses the service's real forwarding mode,
 //! source address and return path. The findings are only reported, and never move a VIP to another node.
+//! A client on the network can fake a failure, so the agent repeats its attempt ([`repeats`]).
 
 mod firewall;
 mod judge;
+mod probes;
 mod refusals;
+mod repeats;
 
 use std::{
     cell::LazyCell,
@@ -23,15 +26,12 @@ use self::{
     firewall::{FirewallProber, SilentBackends},
     judge::{BackendFailure, FailureKind, Judge, is_tcp},
     refusals::ConnectionRefusalProber,
+    repeats::{AttemptRepeater, Confirmation, Suspicions, find_udp_request},
 };
 use crate::{
     agent::{local_node::LocalNode, vip::Vips},
     findings::{Finding, FindingId},
 };
-
-/// The UDP ports on which every request needs a reply, even from a backend that has never sent one: DNS
-/// and NTP.
-const UDP_PORTS_WITH_REPLIES: [u16; 2] = [53, 123];
 
 /// Connection attempts by the index of their service and their backend.
 type AttemptsByBackend = BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>>;
@@ -48,30 +48,39 @@ pub(crate) struct ConnectionAttemptMonitor {
     /// that was served.
     served_at_by_vip: BTreeMap<IpAddr, Option<Instant>>,
     refusal_prober: ConnectionRefusalProber,
+    repeater: AttemptRepeater,
     firewall_prober: FirewallProber,
 }
 
 impl ConnectionAttemptMonitor {
     /// Reads the sampled connection attempts, and updates the findings.
-    pub(crate) fn poll(
+    pub(crate) async fn poll(
         &mut self,
         (node, vips): (&LocalNode, &Vips),
         datapath: &mut Datapath,
     ) -> Result<(), DatapathError> {
-        let silent = self.judge_attempts((node, vips), datapath)?;
-        if self.firewall_prober.poll(&silent, node, datapath) {
-            self.forget_failures();
-        }
+        let names = &node.applied.bpf_map_contents.service_names;
+        let repaired = self.repeater.collect_results();
+        self.remembered.retain(|(attempt, _)| {
+            let name = names.get(&attempt.sample.service_index);
+            name.is_some_and(|name| !repaired.contains(name))
+        });
+        let (suspicions, silent) = self.judge_attempts((node, vips), datapath)?;
+        self.repeater
+            .start_round_if_due(&suspicions, node, datapath)
+            .await;
+        self.firewall_prober.poll(&silent, node, datapath);
         Ok(())
     }
 
-    /// Updates the findings. Returns the backends that this host's firewall may keep from answering.
+    /// Updates the findings. Returns the failures to confirm, and the backends that this host's firewall
+    /// may keep from answering.
     fn judge_attempts(
         &mut self,
         (node, vips): (&LocalNode, &Vips),
         datapath: &Datapath,
-    ) -> Result<SilentBackends, DatapathError> {
-        let mut silent = SilentBackends::new();
+    ) -> Result<(Suspicions, SilentBackends), DatapathError> {
+        let (mut suspicions, mut silent) = (Suspicions::new(), SilentBackends::new());
         let (image, now) = (&node.applied.bpf_map_contents, Instant::now());
         let mut by_backend =
             self.merge_with_remembered(datapath.read_sampled_connection_attempts()?, now);
@@ -83,6 +92,7 @@ impl ConnectionAttemptMonitor {
         by_backend.retain(|(_, id), _| find_usable_backend(*id).is_some());
         let mut judge = Judge {
             is_backend_refusing: false,
+            has_repeat_failed: false,
             do_replies_bypass_router: &|attempt| {
                 let (client, vip) = (attempt.sample.tuple.src.to_ip(), vip_of(attempt));
                 vips.bgp().is_reached_only_by_route(vip) && vips.bgp().is_on_link(client)
@@ -108,7 +118,9 @@ impl ConnectionAttemptMonitor {
                     self.refusal_prober
                         .poll_whether_server_refuses(attempt_destination(backend, attempt))
                 });
-            self.record_clients(&attempts, judge, now);
+            judge.has_repeat_failed =
+                self.repeater.find_confirmation(name, id) == Confirmation::Confirmed;
+            self.record_clients(name, &attempts, judge, now);
             // In mode `dsr`, every owner sends clients to this node's backends.
             let mode = node
                 .applied
@@ -119,38 +131,67 @@ impl ConnectionAttemptMonitor {
             let is_fed_by_dsr =
                 mode == Some(ForwardingMode::Dsr) && backend.mode() == ForwardingMode::Local;
             let standing = judge.select_attempts_to_remember(&attempts).into_iter();
-            let standing =
-                standing.filter(|attempt| is_fed_by_dsr || leads_clients_here(vip_of(attempt)));
+            let standing = standing.filter(|attempt| {
+                let vip = vip_of(attempt);
+                (attempt.is_internal || image.addresses.contains_key(&Addr::from(vip)))
+                    && (is_fed_by_dsr || leads_clients_here(vip))
+            });
             self.remembered
                 .extend(standing.map(|attempt| (attempt, now)));
+            let Some((kind, latest)) = judge.find_latest_failure(&attempts) else {
+                continue;
+            };
+            // Syslog and similar protocols have no replies, and those of mode `dsr` take another way.
+            let must_see_replies = is_tcp(latest)
+                || find_udp_request(latest.sample.tuple.dst_port.get()).is_some()
+                    && backend.mode() != ForwardingMode::Dsr;
+            if !must_see_replies && datapath.backend_stats(id.index())?.packets_to_clients == 0 {
+                continue;
+            }
+            let is_latest_of_service = suspicions.get(name).is_none_or(|(_, other)| {
+                latest.time_since_last_transmission < other.time_since_last_transmission
+            });
+            if is_latest_of_service && !latest.is_internal && !is_judged_by_peer(backend, latest) {
+                suspicions.insert(name.clone(), (kind, *latest));
+            }
             let failure_of_service = failing_services.get(&service).copied();
             let failure_of_service = failure_of_service
                 .filter(|failure| failure.last_failed_attempt.sample.backend == id);
             let Some(failure) = judge.detect_failure(&attempts).or(failure_of_service) else {
                 continue;
             };
-            // Syslog and similar protocols have no replies, and those of mode `dsr` take another way.
             let attempt = &failure.last_failed_attempt;
-            let must_see_replies = is_tcp(attempt)
-                || UDP_PORTS_WITH_REPLIES.contains(&attempt.sample.tuple.dst_port.get())
-                    && backend.mode() != ForwardingMode::Dsr;
-            if !must_see_replies && datapath.backend_stats(id.index())?.packets_to_clients == 0 {
-                continue;
-            }
+            let is_lasting = must_see_replies && failure.is_backend_at_fault();
+            let is_trouble = match self.find_confirmation((name, backend), &failure, judge) {
+                Confirmation::Confirmed => true,
+                Confirmation::Unconfirmed => false,
+                Confirmation::Impossible => {
+                    let client = attempt.sample.tuple.src.to_ip();
+                    (attempt.is_internal || self.repeater.has_served(name, client))
+                        && (is_lasting || failure.is_ongoing())
+                }
+            };
             let is_forwarded_by_host =
                 backend.mode() == ForwardingMode::Local && attempt.sample.is_from_socket_lb == 0;
-            if failure.kind == FailureKind::NoReply && is_tcp(attempt) && is_forwarded_by_host {
+            if is_trouble
+                && failure.kind == FailureKind::NoReply
+                && is_tcp(attempt)
+                && is_forwarded_by_host
+            {
                 silent.insert(attempt_destination(backend, attempt), attempt.sample.tuple);
             }
-            let blames_backend = must_see_replies && failure.is_backend_at_fault();
             let finding = failure
                 .build_finding(name, backend)
-                .demote_unless(blames_backend || failure.is_ongoing());
+                .demote_unless(is_trouble);
+            let finding = match is_trouble || failure.is_ongoing() {
+                true => finding,
+                false => finding.into_hint(),
+            };
             self.findings.push((vip_of(attempt), finding));
         }
         self.served_at_by_vip
             .retain(|vip, _| image.addresses.contains_key(&Addr::from(*vip)));
-        Ok(silent)
+        Ok((suspicions, silent))
     }
 
     /// Groups the `sampled` attempts and the remembered ones that are no longer among them.
@@ -177,7 +218,13 @@ impl ConnectionAttemptMonitor {
         by_backend
     }
 
-    fn record_clients(&mut self, attempts: &[ConnectionAttempt], judge: Judge<'_>, now: Instant) {
+    fn record_clients(
+        &mut self,
+        service: &ServiceName,
+        attempts: &[ConnectionAttempt],
+        judge: Judge<'_>,
+        now: Instant,
+    ) {
         for attempt in attempts
             .iter()
             .filter(|attempt| attempt.sample.is_from_socket_lb == 0)
@@ -187,12 +234,29 @@ impl ConnectionAttemptMonitor {
             *served_at = started_at
                 .filter(|_| judge.is_served(attempt))
                 .max(*served_at);
+            if judge.is_served(attempt) && !attempt.is_internal {
+                self.repeater
+                    .record_served_client(service, attempt.sample.tuple.src.to_ip());
+            }
         }
     }
 
-    /// Forgets the past failures, because a change may have removed their cause.
-    pub(crate) fn forget_failures(&mut self) {
-        self.remembered.clear();
+    fn find_confirmation(
+        &self,
+        (name, backend): (&ServiceName, &Backend),
+        failure: &BackendFailure,
+        judge: Judge<'_>,
+    ) -> Confirmation {
+        let attempt = &failure.last_failed_attempt;
+        if failure.kind == FailureKind::Refused && judge.is_backend_refusing {
+            Confirmation::Confirmed
+        } else if attempt.is_internal {
+            Confirmation::Impossible
+        } else if is_judged_by_peer(backend, attempt) {
+            Confirmation::Unconfirmed
+        } else {
+            self.repeater.find_confirmation(name, backend.id)
+        }
     }
 
     /// Returns whether a client has tried to reach `vip` through this node since the agent has started.
@@ -236,6 +300,13 @@ fn find_services_with_only_failed_attempts(
                 .then_some((service, failure))
         });
     failures.collect()
+}
+
+/// Returns whether an attempt has gone unchanged to another node, which alone sees the replies.
+fn is_judged_by_peer(backend: &Backend, attempt: &ConnectionAttempt) -> bool {
+    backend.mode() == ForwardingMode::Dsr
+        && !backend.is_external_server_without_snat()
+        && attempt.reply_tuple.is_none()
 }
 
 fn vip_of(attempt: &ConnectionAttempt) -> IpAddr {

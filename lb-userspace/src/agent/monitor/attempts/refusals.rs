@@ -11,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::TcpStream, sync::oneshot, time::timeout};
+use lb_node::net::half_open::connect_half_open;
+use tokio::{sync::oneshot, time::timeout};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time before a server that has not refused the agent's test connection is probed again.
@@ -61,7 +62,7 @@ fn start_probe(server: SocketAddr, is_refused: bool) -> Probe {
     ];
     let (sender, result) = oneshot::channel();
     tokio::spawn(async move {
-        let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await;
+        let connected = timeout(CONNECT_TIMEOUT, connect_half_open(server)).await;
         sender.send(matches!(connected, Ok(Err(error)) if REFUSALS.contains(&error.kind())))
     });
     Probe {
