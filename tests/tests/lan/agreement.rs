@@ -10,6 +10,7 @@ use naru_lab::{Agent, AgentOptions, Endpoint, Lab, LoadOptions, Manifests, Servi
 use serde_json::Value;
 
 use crate::{
+    finding_queries::wait_until_cleared,
     group::{GroupBuilder, join_group},
     scene::{
         self, cli_json, count_responses, find_row, json_rows, naru_binary, naru_command,
@@ -323,18 +324,29 @@ fn only_one_node_announces_a_vip_even_if_the_nodes_manifests_differ() {
     wait_until(
         "the two nodes that do not announce the VIP report a warning",
         || {
-            let status = ALL_NODES.map(|name| cli_json(&nodes.agents[name], "status"));
-            let warnings = status
-                .each_ref()
-                .map(|status| status["warnings"].to_string());
-            let reports_conflict = |text: &&String| text.contains("announces 192.168.56.20, but");
-            warnings.iter().filter(reports_conflict).count() == 2
+            let reports_conflict = |agent: &&Agent| {
+                json_rows(&cli_json(agent, "status")["findings"])
+                    .iter()
+                    .any(|finding| {
+                        finding["id"] == "elections-differ"
+                            && finding["subject"] == FIRST_VIP
+                            && finding["node"] == agent.node_name()
+                    })
+            };
+            nodes.agents.values().filter(reports_conflict).count() == 2
         },
     );
     let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_secs(2));
     let owners = nodes.lab.probe_arp_responders("client", ip, time).unwrap();
     assert_eq!(owners.len(), 1, "{owners:?}");
     nodes.assert_served_by_pods("alpha", 20, 3);
+
+    for manifests in nodes.manifests.values() {
+        manifests.write_file("pools.yaml", POOLS).unwrap();
+    }
+    for agent in nodes.agents.values() {
+        wait_until_cleared(agent, "elections-differ");
+    }
 }
 
 #[test]

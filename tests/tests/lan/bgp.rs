@@ -6,8 +6,12 @@ use naru_lab::{AgentOptions, Endpoint, IpFamilies, Lab, Manifests, ServiceSpec};
 use naru_tests::Bird;
 
 use crate::{
+    finding_queries::{wait_for_finding, wait_for_own_finding, wait_until_cleared},
     group::GroupBuilder,
-    scene::{CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, naru_binary, wait_until},
+    scene::{
+        CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, assert_contains_all, naru_binary, string_field,
+        wait_until,
+    },
 };
 
 /// The configuration of BIRD on the client, which installs the routes it learns in the client's
@@ -122,9 +126,8 @@ fn bird_has_a_route_to_a_vip_only_while_the_node_can_serve_it() {
                 .is_some_and(|error| error.contains("no answer"))
         },
     );
-    wait_until("the session is reported as a problem", || {
-        scene.status()["troubles"][0]["kind"] == "session-down"
-    });
+    wait_for_own_finding(&scene.agent, "bgp-session-down", "trouble", "router");
+    assert_eq!(scene.status()["troubles"][0]["kind"], "session-down");
     let text = RESOURCES.replace("bfdProfile: quick", "vrf: red");
     scene.manifests.write_file("routed.yaml", &text).unwrap();
     wait_until("the missing VRF is reported", || {
@@ -141,6 +144,7 @@ fn bird_has_a_route_to_a_vip_only_while_the_node_can_serve_it() {
     wait_until("the session is established", || {
         session()["established"] == true
     });
+    wait_until_cleared(&scene.agent, "bgp-session-down");
     let pod_responds = || scene.client().get(&service.url("/")).is_ok();
     wait_until(
         "the client reaches the VIP by the learned route",
@@ -456,11 +460,8 @@ fn gobgp_learns_the_vips_defined_in_a_configuration_file() {
         });
     }
     let status = || agent.run_cli_json(&["status"]).unwrap();
-    wait_until("the second router is reported as down", || {
-        status()["warnings"]
-            .to_string()
-            .contains("(192.168.56.102:179) is down")
-    });
+    let finding = wait_for_finding(&agent, "bgp-session-down", "warning");
+    assert_contains_all(string_field(&finding, "cause"), &["192.168.56.102:179"]);
     // This is only a warning, because clients still arrive through the first router.
     assert_eq!(status()["troubles"], serde_json::json!([]));
 }
@@ -477,9 +478,14 @@ fn a_vip_is_reported_while_the_router_does_not_accept_its_family() {
     let config = BIRD_CONFIG.replace("  ipv6 { import all; export none; };\n", "");
     let router = Bird::start(&scene.lab, &config);
     add_ipv6_service(&scene);
-    wait_until("the IPv6 address is reported", || {
-        let troubles = scene.status()["troubles"].to_string();
-        troubles.contains("fd00:99:: is not advertised") && !troubles.contains("10.99.7.0")
+    wait_for_own_finding(
+        &scene.agent,
+        "family-not-advertised",
+        "trouble",
+        "fd00:99::",
+    );
+    wait_until("the IPv4 address has no trouble", || {
+        !scene.status()["troubles"].to_string().contains("10.99.7.0")
     });
     drop(router);
     let router = Bird::start(&scene.lab, BIRD_CONFIG);
@@ -487,6 +493,7 @@ fn a_vip_is_reported_while_the_router_does_not_accept_its_family() {
         learned_routes(&router).contains("fd00:99::")
             && scene.agent.run_cli(&["status", "--check"]).is_ok()
     });
+    wait_until_cleared(&scene.agent, "family-not-advertised");
 }
 
 #[test]
@@ -533,13 +540,13 @@ fn an_aggregate_is_reported_while_it_draws_clients_of_a_service_without_a_local_
         .manifests
         .write_file("routed.yaml", &aggregated)
         .unwrap();
-    let is_reported = || {
-        let troubles = scene.status()["troubles"].to_string();
-        troubles.contains(
-            "advertises 10.99.7.0/24 for other addresses, and so draws clients of 10.99.7.9",
-        )
-    };
-    wait_until("the aggregate is reported", is_reported);
+    let finding = wait_for_own_finding(
+        &scene.agent,
+        "aggregate-draws-clients",
+        "trouble",
+        "10.99.7.9",
+    );
+    assert_contains_all(string_field(&finding, "cause"), &["10.99.7.0/24"]);
     let host_routes = "apiVersion: metallb.io/v1beta1
 kind: BGPAdvertisement
 metadata: {name: host-routes, namespace: metallb-system}
@@ -548,7 +555,7 @@ metadata: {name: host-routes, namespace: metallb-system}
         .manifests
         .write_file("host-routes.yaml", host_routes)
         .unwrap();
-    wait_until("the remedy ends the report", || !is_reported());
+    wait_until_cleared(&scene.agent, "aggregate-draws-clients");
 }
 
 #[test]
@@ -600,9 +607,7 @@ fn a_route_outlasts_edits_of_its_peer_and_terminating_pods_and_is_missed_without
     assert_eq!(read_session()["routes"], 1);
 
     edit_peer("nodeSelectors: [{matchLabels: {rack: none}}]");
-    wait_until("the missing peer is reported", || {
-        scene.status()["troubles"]
-            .to_string()
-            .contains("no node advertises 10.99.7.0 by BGP")
-    });
+    wait_for_own_finding(&scene.agent, "no-advertiser", "trouble", "10.99.7.0");
+    edit_peer("connectTime: 1s");
+    wait_until_cleared(&scene.agent, "no-advertiser");
 }

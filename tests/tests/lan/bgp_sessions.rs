@@ -9,6 +9,7 @@ use serde_json::Value;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::GroupBuilder,
     scene::{CLIENT_ADDRESS, NODE, Scene, assert_contains_all, find_row, json_rows, wait_until},
 };
@@ -180,10 +181,8 @@ fn bfd_that_is_down_is_reported_and_bfd_neither_waits_for_bgp_nor_yields_to_anot
         &["local 192.168.56.1 as 64513; neighbor 192.168.56.101 as 64512"],
     );
     let cause = "another program holds UDP port 3784";
-    wait_until("naru status warns", || {
-        let status = scene.cli_text("status");
-        status.contains("BFD with router (192.168.56.1:179) is down") && status.contains(cause)
-    });
+    let finding = wait_for_own_finding(&scene.agent, "bfd-session-down", "warning", "router");
+    assert_contains_all(&finding.to_string(), &["192.168.56.1:179", cause]);
     assert_contains_all(
         &scene.cli_text("bgp"),
         &["established", "down since", cause],
@@ -202,6 +201,10 @@ fn bfd_that_is_down_is_reported_and_bfd_neither_waits_for_bgp_nor_yields_to_anot
     let bfd = || session(&scene, "router")["bfd"].clone();
     wait_until("BFD is up without BGP", || bfd()["up"] == true);
     router.run_birdc("enable bgp1");
+    wait_until("BGP is up", || {
+        session(&scene, "router")["established"] == true
+    });
+    wait_until_cleared(&scene.agent, "bfd-session-down");
     wait_until("the warnings end", || {
         scene.status()["warnings"] == serde_json::json!([])
     });

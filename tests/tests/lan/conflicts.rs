@@ -7,7 +7,11 @@ use naru_lab::{ServiceSpec, UPLINK};
 
 use crate::{
     capture::Capture,
-    scene::{CLIENT_ADDRESS, NODE, Scene, count_responses, json_rows, string_field, wait_until},
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
+    scene::{
+        CLIENT_ADDRESS, NODE, Scene, assert_contains_all, count_responses, json_rows, string_field,
+        wait_until,
+    },
 };
 
 const POOLS: &str = "\
@@ -29,15 +33,12 @@ fn service_requesting_ip(name: &str, last_octet: u8) -> ServiceSpec {
 }
 
 impl Scene {
-    /// Returns whether a single warning in `naru status` contains all of `fragments`.
-    fn has_warning(&self, fragments: &[&str]) -> bool {
-        let status = self.status();
-        let mut warnings = json_rows(&status["warnings"]).iter();
-        warnings.any(|warning| {
-            fragments
-                .iter()
-                .all(|fragment| warning.to_string().contains(fragment))
-        })
+    /// Waits until the status blames another host for [`CONTESTED_IP`], and returns the cause.
+    fn wait_for_conflict(&self) -> String {
+        let finding = wait_for_own_finding(&self.agent, "address-in-use", "trouble", CONTESTED_IP);
+        let cause = string_field(&finding, "cause");
+        assert_contains_all(cause, &["hardware address "]);
+        cause.to_owned()
     }
 
     /// Waits until the Service's VIP resolves, then asserts that requests to it succeed.
@@ -61,8 +62,14 @@ fn a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_host
         ("edge", 255, "the broadcast address"),
     ] {
         scene.expose_service(&service_requesting_ip(name, last_octet));
-        wait_until("a warning gives the reason for the refusal", || {
-            scene.has_warning(&[&format!("default/{name}"), reason])
+        wait_until("a finding gives the reason for the refusal", || {
+            json_rows(&scene.status()["findings"])
+                .iter()
+                .any(|finding| {
+                    finding["id"] == "no-address"
+                        && finding["subject"] == format!("default/{name}")
+                        && string_field(finding, "cause").contains(reason)
+                })
         });
     }
     // The client is still reachable at its address.
@@ -86,13 +93,13 @@ fn a_vip_is_not_announced_while_another_host_on_the_link_uses_the_address() {
         let line = format!("address {action} {CONTESTED_IP}/32 dev {UPLINK}");
         other_host.run_ip_batch(&line).unwrap();
     };
-    let reports_conflict = || scene.has_warning(&[CONTESTED_IP, "hardware address "]);
     change_host_address("add");
     scene.expose_service(&web);
-    wait_until("the status reports the conflicting host", reports_conflict);
+    scene.wait_for_conflict();
     assert!(scene.announced_vips().is_empty());
     change_host_address("del");
     scene.assert_served(&web);
+    wait_until_cleared(&scene.agent, "address-in-use");
     scene.manifests.remove_service("web").unwrap();
     wait_until("the VIP is released", || scene.announced_vips().is_empty());
 
@@ -103,10 +110,7 @@ fn a_vip_is_not_announced_while_another_host_on_the_link_uses_the_address() {
     sleep(Duration::from_secs(1));
     change_host_address("add");
     scene.lab.replug_cable(NODE).unwrap();
-    wait_until(
-        "the status reports the conflict for the new VIP",
-        reports_conflict,
-    );
+    scene.wait_for_conflict();
     assert_eq!(claims(), before);
     change_host_address("del");
     wait_until("the VIP is announced", || claims() > before);
@@ -118,10 +122,7 @@ fn a_vip_is_not_announced_while_another_host_on_the_link_uses_the_address() {
     let before = claims();
     change_host_address("add");
     scene.lab.replug_cable(NODE).unwrap();
-    wait_until(
-        "the status reports the conflict for the old VIP",
-        reports_conflict,
-    );
+    scene.wait_for_conflict();
     assert_eq!(claims(), before);
 }
 
@@ -143,13 +144,10 @@ fn an_address_conflict_on_one_interface_leaves_the_vip_announced_on_the_others()
     let taken = format!("address add {CONTESTED_IP}/32 dev far9\nlink set far9 up\n");
     other_host.run_ip_batch(&taken).unwrap();
     scene.node().run_ip_batch("link set eth9 up").unwrap();
-    let words = [
-        "192.168.56.50 is not announced on every interface",
-        "hardware address ",
-    ];
-    wait_until("the status reports the conflict", || {
-        scene.has_warning(&words)
-    });
+    assert_contains_all(
+        &scene.wait_for_conflict(),
+        &["not announced on every interface"],
+    );
     let status = scene.status();
     let announced = json_rows(&status["announced"]).iter();
     let interfaces: Vec<_> = announced

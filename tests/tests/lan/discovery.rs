@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::{
     agent_restart::BackgroundTraffic,
     capture::Capture,
-    findings::wait_for_finding,
+    finding_queries::{extract_remedy, wait_for_finding, wait_for_own_finding, wait_until_cleared},
     probe,
     scene::{
         self, CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, TUNNEL_ADDRESS, URL, VIP,
@@ -208,6 +208,8 @@ fn backends_behind_a_configured_but_missing_tunnel_get_no_connections_until_it_a
 
     create_tunnel(&scene.lab, None);
     scene.assert_all_pods_serve();
+    wait_until_cleared(&scene.agent, "interface-missing");
+    wait_until_cleared(&scene.agent, "backend-unreachable");
     assert_eq!(scene.status()["missing_interfaces"], json!([]));
     assert_eq!(scene.interfaces_in_status_list("announced"), [UPLINK]);
 }
@@ -234,10 +236,12 @@ fn interface_discovery_waits_for_a_default_route_then_attaches_both_nics_but_not
     lab.netns("client").run_ip_batch(&route).unwrap();
 
     let scene = Scene::start_agent(lab, manifests, &[]);
-    assert_contains_all(&scene.cli_text("status"), &["waiting", "no default route"]);
+    let finding = wait_for_own_finding(&scene.agent, "no-uplink", "warning", NODE);
+    assert_contains_all(string_field(&finding, "cause"), &["no default route"]);
     assert!(scene.announced_vips().is_empty());
 
     add_default_route(scene.node());
+    wait_until_cleared(&scene.agent, "no-uplink");
     scene.wait_announced_on(&[UPLINK]);
     assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1"]);
     let answers = scene::count_responses(&scene.lab, &service.url("/"), 8);
@@ -338,8 +342,10 @@ fn a_vip_bound_to_kube_ipvs0_is_announced_and_not_treated_as_a_node_address() {
 
     let lax = [("ipv4/conf/all/arp_ignore", "0")];
     scene.node().set_sysctls(&lax).unwrap();
-    let command = scene.extract_remedy("strictARP", "or set ");
+    let finding = wait_for_own_finding(&scene.agent, "ipvs-answers-arp", "warning", "kube-ipvs0");
+    let command = extract_remedy(&finding, "or set ");
     scene.node().run_shell(&command.join(" ")).unwrap();
+    wait_until_cleared(&scene.agent, "ipvs-answers-arp");
     scene.wait_until_no_warnings();
 }
 

@@ -10,9 +10,10 @@ use naru_lab::{Cluster, IpFamilies, ServiceSpec};
 use naru_tests::Dnsmasq;
 
 use crate::{
+    finding_queries::{wait_for_finding, wait_for_own_finding, wait_until_cleared},
     group::GroupBuilder,
     probe,
-    scene::{cli_json, wait_until, wait_with_timeout},
+    scene::{assert_contains_all, cli_json, string_field, wait_until, wait_with_timeout},
 };
 
 /// Starts two nodes with a single-stack Service `web` and a pool that has the annotation
@@ -269,13 +270,19 @@ fn a_dhcp_vip_is_announced_where_it_is_leased_and_a_later_reservation_is_reporte
 
     drop(server);
     let _server = start_server("--dhcp-host=home-default-web,192.168.57.53");
-    wait_until("the reservation is reported", || {
-        let status = cli_json(cluster.agent("nuc02").unwrap(), "status");
-        status["warnings"]
-            .to_string()
-            .contains("offers 192.168.57.53")
-    });
+    let agent = cluster.agent("nuc02").unwrap();
+    let finding = wait_for_finding(agent, "reservation-unused", "warning");
+    assert_contains_all(string_field(&finding, "cause"), &["192.168.57.53"]);
     assert!((0..4).all(|_| is_served_at(&cluster, vip)));
+
+    // The remedy is to create the Service again.
+    let manifests = cluster.manifests();
+    let objects = std::fs::read_to_string(manifests.dir().join("home.yaml")).unwrap();
+    let (_service, others) = objects.split_once("---\n").unwrap();
+    manifests.write_file("home.yaml", others).unwrap();
+    wait_until_cleared(agent, "reservation-unused");
+    manifests.write_file("home.yaml", &objects).unwrap();
+    wait_for_service_address(&cluster, Ipv4Addr::new(192, 168, 57, 53).into());
 }
 
 #[test]
@@ -299,14 +306,9 @@ fn a_service_gets_the_dhcp_address_that_it_requests_later_and_a_lost_lease_is_tr
     }
     drop(server);
     request(53);
-    wait_until("all nodes report the lost address", || {
-        let mut statuses = cluster.agents().map(|agent| cli_json(agent, "status"));
-        statuses.all(|status| {
-            status["troubles"]
-                .to_string()
-                .contains("has lost 192.168.56.52")
-        })
-    });
+    for agent in cluster.agents() {
+        wait_for_own_finding(agent, "lease-lost", "trouble", "192.168.56.52");
+    }
 }
 
 #[test]

@@ -12,10 +12,11 @@ use naru_lab::{Endpoint, ServiceSpec};
 use serde_json::json;
 
 use crate::{
+    finding_queries::{extract_remedy, wait_for_own_finding, wait_until_cleared},
     probe,
     scene::{
         CLIENT_ADDRESS, NODE, NODE_ADDRESS, Scene, VIP, assert_round_robin, assert_same_pods,
-        json_rows, wait_until,
+        json_rows, string_field, wait_until,
     },
 };
 
@@ -204,14 +205,14 @@ fn source_ranges_and_session_affinity_from_the_manifest_are_enforced() {
 #[test]
 fn the_ip_forwarding_warning_appears_and_disappears_with_the_sysctl() {
     let scene = Scene::new();
-    let warned = || {
-        scene.status()["warnings"]
-            .to_string()
-            .contains("forwarding=1")
-    };
-    for (value, expected) in [("0", true), ("1", false)] {
-        let setting = [("ipv4/conf/eth0/forwarding", value)];
-        scene.node().set_sysctls(&setting).unwrap();
-        wait_until("the warning matches the sysctl", || warned() == expected);
-    }
+    let off = [("ipv4/conf/eth0/forwarding", "0")];
+    scene.node().set_sysctls(&off).unwrap();
+    let finding = wait_for_own_finding(&scene.agent, "forwarding-off", "warning", "eth0");
+    // Scripts of earlier releases read the same text from `warnings`.
+    let [cause, remedy] = ["cause", "remedy"].map(|field| string_field(&finding, field));
+    assert!(json_rows(&scene.status()["warnings"]).contains(&json!(format!("{cause}; {remedy}"))));
+    let command = extract_remedy(&finding, "set ").join(" ");
+    scene.node().run_shell(&command).unwrap();
+    wait_until_cleared(&scene.agent, "forwarding-off");
+    assert_eq!(scene.status()["warnings"], json!([]));
 }

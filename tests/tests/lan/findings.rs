@@ -1,5 +1,11 @@
 //! Common mistakes of users: each raises its finding after at most one try, and its remedy clears it.
 
+mod advice;
+mod capacity;
+mod configuration;
+mod host;
+mod kubernetes;
+
 use std::{
     net::{Ipv4Addr, UdpSocket},
     thread,
@@ -8,16 +14,16 @@ use std::{
 
 use naru_lab::{Agent, Lab, Protocol, ServiceSpec};
 use naru_tests::Bird;
-use serde_json::Value;
 
 use crate::{
     discovery::add_default_route,
+    finding_queries::{extract_quoted_remedy, find_finding, wait_for_finding, wait_until_cleared},
     group::{self, GroupBuilder, other_nodes, wait_for_stable_owner},
     plain_servers::start_nginx,
     probe,
     scene::{
-        self, NODE, NODE_ADDRESS, Scene, URL, VIP, assert_contains_all, cli_json, json_rows,
-        string_field, wait_until, wait_with_timeout,
+        self, NODE, NODE_ADDRESS, Scene, URL, VIP, assert_contains_all, cli_json, string_field,
+        wait_until, wait_with_timeout,
     },
 };
 
@@ -27,41 +33,9 @@ const BEYOND_SAMPLE_LIFETIME: Duration = Duration::from_secs(8);
 const BEYOND_REPORT_DELAYS: Duration = Duration::from_secs(7);
 const ROUTED_VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 7, 1);
 
-fn find_finding(agent: &Agent, id: &str) -> Option<Value> {
-    let status = cli_json(agent, "status");
-    let mut findings = json_rows(&status["findings"]).iter();
-    findings.find(|finding| finding["id"] == id).cloned()
-}
-
-/// Waits until the status has a finding with this id and severity, and returns it.
-pub fn wait_for_finding(agent: &Agent, id: &str, severity: &str) -> Value {
-    let mut found = None;
-    wait_with_timeout(
-        2 * scene::WAIT_TIMEOUT,
-        &format!("{id} is a {severity}"),
-        || {
-            found = find_finding(agent, id).filter(|finding| finding["severity"] == severity);
-            found.is_some()
-        },
-    );
-    found.unwrap()
-}
-
-fn wait_until_cleared(agent: &Agent, id: &str) {
-    wait_until(&format!("{id} is cleared"), || {
-        find_finding(agent, id).is_none()
-    });
-}
-
 fn run_check(agent: &Agent, args: &[&str]) -> i32 {
     let mut command = agent.cli_command(&[&["status", "--check"], args].concat());
     command.output().unwrap().status.code().unwrap()
-}
-
-/// Returns the first text between backticks in the remedy.
-fn extract_quoted_remedy(finding: &Value) -> &str {
-    let mut parts = string_field(finding, "remedy").split('`');
-    parts.nth(1).unwrap_or_else(|| panic!("{finding}"))
 }
 
 fn is_served(lab: &Lab, address: Ipv4Addr) -> bool {
@@ -274,6 +248,8 @@ fn a_firewall_that_drops_only_the_probes_is_a_hint_once_a_client_is_served() {
         scene.client().get(URL).is_ok() && run_check(&scene.agent, &[]) == 0
     });
     wait_for_finding(&scene.agent, "dropped-behind-host", "hint");
+    pod.run_shell("iptables -F INPUT").unwrap();
+    wait_until_cleared(&scene.agent, "dropped-behind-host");
 }
 
 /// Starts an agent that advertises `ROUTED_VIP` to the machine `client`, for a server on its own host.

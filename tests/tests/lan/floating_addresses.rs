@@ -15,6 +15,7 @@ use crate::scene::{
     wait_until, wait_with_timeout,
 };
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, PAIR_ADDRESSES, start_members, write_config, write_file},
     probe,
 };
@@ -359,11 +360,14 @@ fn the_owner_keeps_its_address_through_restarts_edits_and_outages_of_the_switch(
     wait_until("no host has the address", || {
         !holds("nuc01") && !holds("nuc02")
     });
+    // The first address of a group stands for all.
+    wait_for_own_finding(&second, "floating-link-down", "trouble", "198.51.100.5");
     for host in HOSTS {
         sleep(Duration::from_secs(1));
         lab.replug_cable(host).unwrap();
     }
     wait_until_settled();
+    wait_until_cleared(&second, "floating-link-down");
 }
 
 #[test]
@@ -378,7 +382,7 @@ fn an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts() {
   health_checks: [{{check: tcp, address: {CLIENT_ADDRESS}, port: 8080, interval: 300ms, timeout: 300ms}}]"
     );
     let options = configure_agent(&lab, &config, "");
-    let [first, _second] = start_members(&lab, options, PAIR_ADDRESSES);
+    let [first, second] = start_members(&lab, options, PAIR_ADDRESSES);
     let is_only_holder = |host| {
         HOSTS
             .iter()
@@ -402,10 +406,12 @@ fn an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts() {
         &status,
         &["eligible only if all hosts fail: health check 1"],
     );
+    wait_for_own_finding(&second, "floating-check-fails", "trouble", VIP);
     block_checks_of("192.168.56.102");
     wait_until("the host that has recovered has the address", || {
         is_only_holder("nuc01")
     });
+    wait_until_cleared(&second, "floating-check-fails");
 }
 
 #[test]
@@ -662,7 +668,7 @@ fn with_a_heartbeat_cable_addresses_leave_a_cut_off_owner_and_stay_if_the_switch
 services: [{{frontend: '192.168.56.12:80', backends: ['{CLIENT_ADDRESS}:80']}}]"
     );
     let options = configure_agent(&lab, &config, "");
-    let _agents = start_members(&lab, options, gossip_addresses);
+    let [first, _second] = start_members(&lab, options, gossip_addresses);
     wait_until_served_by(&lab, "nuc01");
     let fetch_from_service = || fetch(&lab, "client", "http://192.168.56.12/");
     wait_until("the service answers", || !fetch_from_service().is_empty());
@@ -671,8 +677,10 @@ services: [{{frontend: '192.168.56.12:80', backends: ['{CLIENT_ADDRESS}:80']}}]"
     let before = list_events();
     lab.replace_switch_table("outage", "drop\n").unwrap();
     sleep(Duration::from_secs(7));
+    wait_for_own_finding(&first, "link-silent", "trouble", "eth0");
     lab.replace_switch_table("outage", "").unwrap();
     sleep(Duration::from_secs(5));
+    wait_until_cleared(&first, "link-silent");
     assert_eq!(list_events(), before);
 
     for (cut_off, other) in [(HOSTS[0], HOSTS[1]), (HOSTS[1], HOSTS[0])] {

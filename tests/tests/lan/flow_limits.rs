@@ -14,7 +14,7 @@ use naru_lab::{AgentOptions, PodKind, Topology};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
-    findings::wait_for_finding,
+    finding_queries::{wait_for_finding, wait_until_cleared},
     probe,
     scene::{self, NODE, Scene, VIP, naru_binary, wait_until},
 };
@@ -97,6 +97,7 @@ fn a_filling_flow_table_is_reported_and_drops_new_connections_instead_of_establi
 
     connections.clear();
     wait_for_metric(&scene, "naru_flow_table_established", 0);
+    wait_until_cleared(&scene.agent, "flow-table-nearly-full");
     assert_eq!(open_connections(&scene, 100).len(), 100);
 }
 
@@ -115,6 +116,9 @@ fn snat_ports_are_reported_before_and_when_they_run_out() {
     connections.extend(open_connections(&scene, 20));
     wait_for_warning(&scene, "snat-ports-exhausted");
     assert_all_answer(&mut connections);
+
+    connections.clear();
+    wait_until_cleared(&scene.agent, "snat-ports-nearly-exhausted");
 }
 
 /// Sends about 2,000 SYNs a second to `vip` from addresses that no machine has, until `is_done` is

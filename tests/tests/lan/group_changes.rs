@@ -10,7 +10,10 @@ use naru_lab::{Agent, Cluster, LongLivedConnections};
 use nix::{libc::O_NONBLOCK, sys::stat::Mode, unistd::mkfifo};
 
 use crate::{
-    group::{GroupBuilder, join_group, other_nodes, wait_for_stable_owner},
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
+    group::{
+        GroupBuilder, PAIR_ADDRESSES, join_group, other_nodes, wait_for_stable_owner, write_config,
+    },
     scene::{
         self, URL, VIP, assert_connections_alive, assert_contains_all, cli_json, json_rows,
         string_field, wait_until,
@@ -102,10 +105,27 @@ fn mode_dsr_falls_back_to_nat_while_a_node_has_no_programs() {
     other.detach().unwrap();
     wait_until("the other node is reached by nat", || uses_mode("nat"));
     assert_eq!(scene::count_responses(cluster.lab(), URL, 6).len(), 2);
-    let status = owner.run_cli(&["status"]).unwrap();
-    assert_contains_all(&status, &[&format!("{standby} does not answer the probes")]);
+    let finding = wait_for_own_finding(owner, "dsr-unavailable", "warning", &standby);
+    assert_contains_all(string_field(&finding, "cause"), &["probes"]);
     other.restart().unwrap();
     wait_until("dsr is used again", || uses_mode("dsr"));
+    wait_until_cleared(owner, "dsr-unavailable");
+}
+
+#[test]
+fn a_node_without_the_default_mode_of_its_peer_is_named_until_it_has_the_flag() {
+    let lab = GroupBuilder::nodes(2).build_hosts();
+    let options = write_config(&lab, "services: []");
+    let without_flag = join_group(&lab, options, &PAIR_ADDRESSES);
+    let with_flag = without_flag.clone().args(["--default-mode", "dsr"]);
+    let first = lab.start_agent("nuc01", with_flag.clone()).unwrap();
+    let mut second = lab.start_agent("nuc02", without_flag).unwrap();
+    wait_for_own_finding(&first, "default-mode-differs", "warning", "nuc02");
+    second.restart_with(with_flag).unwrap();
+    wait_until("both nodes are ready", || {
+        list_member_states(&first) == ["ready"; 2]
+    });
+    wait_until_cleared(&first, "default-mode-differs");
 }
 
 #[test]
@@ -115,22 +135,19 @@ fn a_clone_of_the_owner_announces_nothing_and_is_reported() {
     let (lab, connections) = (cluster.lab(), hold_connections(&cluster));
     cluster.agent(&host).unwrap().stop().unwrap();
     let address = cluster.node_address(&host).unwrap().to_string();
-    let options = join_group(lab, scene::agent_options(cluster.manifests()), &[]).args([
-        "--node-name",
-        &owner,
-        "--gossip-address",
-        &address,
-    ]);
-    let clone = lab.start_agent(&host, options).unwrap();
+    let options = join_group(lab, scene::agent_options(cluster.manifests()), &[])
+        .args(["--gossip-address", &address]);
+    let mut clone = lab
+        .start_agent(&host, options.clone().args(["--node-name", &owner]))
+        .unwrap();
     for agent in [cluster.agent(&owner).unwrap(), &clone] {
-        wait_until("the status tells of the other host", || {
-            let status = agent.run_cli(&["status"]).unwrap();
-            status.contains(&format!("also uses the name {owner}"))
-        });
+        wait_for_own_finding(agent, "duplicate-node-name", "warning", &owner);
     }
     sleep(Duration::from_secs(2));
-    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [owner]);
+    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [&*owner]);
     assert_connections_alive(&connections, &[]);
+    clone.restart_with(options).unwrap();
+    wait_until_cleared(cluster.agent(&owner).unwrap(), "duplicate-node-name");
 }
 
 #[test]

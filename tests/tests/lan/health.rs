@@ -14,6 +14,7 @@ use naru_lab::{LoadOptions, Topology};
 use serde_json::Value;
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     probe,
     scene::{
         self, NODE, NODE_ADDRESS, Scene, TCP_SERVICE, URL, VIP, find_row, json_rows, services,
@@ -188,9 +189,16 @@ fn the_health_check_node_port_reports_the_number_of_local_endpoints() {
     let local = local.with_spec_field("healthCheckNodePort", &PORT.to_string());
     scene.manifests.write_service(&local).unwrap();
     let status = || scene.status().to_string();
-    wait_until("the status reports that the port is in use", || {
-        status().contains("its health check at 192.168.56.101:30999 is not served")
-    });
+    let finding = wait_for_own_finding(
+        &scene.agent,
+        "health-port-unavailable",
+        "warning",
+        "default/nest-server",
+    );
+    assert!(
+        finding.to_string().contains("192.168.56.101:30999"),
+        "{finding}"
+    );
     drop(taken);
 
     // Returns the HTTP status and the number of local endpoints, or `None` if nothing listens.
@@ -210,6 +218,7 @@ fn the_health_check_node_port_reports_the_number_of_local_endpoints() {
     wait_until("the local endpoints are reported", || {
         query() == Some((200, local_pods.len() as u64))
     });
+    wait_until_cleared(&scene.agent, "health-port-unavailable");
     assert!(!status().contains("30999"), "{}", status());
     scene.set_endpoints(&remote_pods);
     wait_until("no local endpoint is reported", || {

@@ -12,9 +12,10 @@ use naru_lab::{Agent, AgentOptions, BackgroundTask, Lab, Topology};
 use serde_json::Value;
 
 use crate::{
+    finding_queries::{find_finding, wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, PAIR_ADDRESSES, join_group, write_config},
     probe,
-    scene::{VIP, cli_json, find_row, json_rows, string_field, wait_until},
+    scene::{VIP, assert_contains_all, cli_json, find_row, json_rows, string_field, wait_until},
 };
 
 /// A VIP in the second network, 10.5.0.0/24.
@@ -131,13 +132,14 @@ fn a_vip_is_owned_by_a_node_whose_interface_in_its_subnet_is_up() {
     set_link("lan", &format!("f-{first} down"));
     wait_until_served_by(&second);
     assert_eq!(reason_of(&first), "interface eth1 has no carrier");
-    let warnings = || cli_json(&agents[0], "status")["warnings"].to_string();
-    let warning = format!("eth1 has no carrier, so this node cannot announce {FRONT_VIP}");
-    assert!(warnings().contains(&warning), "{}", warnings());
+    let finding = wait_for_own_finding(&agents[0], "link-down", "warning", FRONT_VIP);
+    assert_contains_all(string_field(&finding, "cause"), &["eth1 has no carrier"]);
 
     set_link("lan", &format!("f-{first} up"));
     wait_until_served_by(&first);
-    assert!(!warnings().contains("eth1"), "{}", warnings());
+    wait_until_cleared(&agents[0], "link-down");
+    let warnings = cli_json(&agents[0], "status")["warnings"].to_string();
+    assert!(!warnings.contains("eth1"), "{warnings}");
 
     set_link(&first, "eth1 down");
     wait_until_served_by(&second);
@@ -201,14 +203,14 @@ fn a_node_that_answered_before_its_agent_returned_is_not_reported_as_a_foreign_h
     late.stop().unwrap();
 
     let early = lab.start_agent(&elected, member.clone()).unwrap();
-    let blames_foreign_host =
-        |status: &Value| status["warnings"].to_string().contains("hardware address");
+    let blames_foreign_host = |status: &Value| {
+        let mut findings = json_rows(&status["findings"]).iter();
+        findings.any(|finding| finding["id"] == "address-in-use")
+    };
     wait_until("the conflict is reported", || {
         let status = cli_json(&early, "status");
         assert!(!blames_foreign_host(&status), "{status:#}");
-        status["warnings"]
-            .to_string()
-            .contains("no agent there announces it")
+        find_finding(&early, "address-held-by-node").is_some()
     });
     late.restart_with(member.clone()).unwrap();
     wait_until("the late agent is a member", || {

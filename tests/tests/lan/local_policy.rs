@@ -5,9 +5,10 @@ use std::{thread::sleep, time::Duration};
 use naru_lab::{Cluster, PodSpec, Protocol, ServiceSpec};
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, wait_for_stable_owner},
     probe,
-    scene::{NODE_ADDRESS, VIP, assert_contains_all, wait_until},
+    scene::{NODE_ADDRESS, VIP, assert_contains_all, string_field, wait_until},
 };
 
 const POOL: &str = "\
@@ -154,11 +155,12 @@ fn a_service_on_a_nodes_own_address_is_in_trouble_only_without_a_pod_there() {
         assert_contains_all(&text, &["it is a node's own address"]);
     }
     move_pod_to(&cluster, &service, "nuc02");
-    wait_until("all nodes report the missing pod", || {
-        let mut statuses = cluster
-            .agents()
-            .map(|agent| agent.run_cli(&["status"]).unwrap());
-        statuses
-            .all(|status| status.contains("TROUBLE: 192.168.56.101 is the address of node nuc01"))
-    });
+    for agent in cluster.agents() {
+        let finding = wait_for_own_finding(agent, "node-address-unserved", "trouble", NODE_ADDRESS);
+        assert_contains_all(string_field(&finding, "cause"), &["nuc01"]);
+    }
+    move_pod_to(&cluster, &service, "nuc01");
+    for agent in cluster.agents() {
+        wait_until_cleared(agent, "node-address-unserved");
+    }
 }

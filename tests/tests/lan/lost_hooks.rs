@@ -13,9 +13,13 @@ use naru_lab::{NetNs, UPLINK, build_constant_program};
 use serde_json::json;
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, wait_for_stable_owner},
     probe,
-    scene::{Scene, VIP, assert_contains_all, cli_json, json_rows, topology_with_pods, wait_until},
+    scene::{
+        Scene, VIP, assert_contains_all, cli_json, json_rows, string_field, topology_with_pods,
+        wait_until,
+    },
 };
 
 const CLSACT_ARGS: [&str; 2] = ["--tc", "clsact"];
@@ -117,17 +121,19 @@ fn a_node_that_cannot_repair_its_hook_gives_its_address_up_and_says_why() {
     wait_until("the VIP is served", || is_vip_served(client));
     let check = || owner.cli_command(&["status", "--check"]).output().unwrap();
     assert!(!check().status.success());
+    let finding = wait_for_own_finding(owner, "hook-lost", "trouble", UPLINK);
+    assert_contains_all(
+        string_field(&finding, "remedy"),
+        &["tc filter show dev eth0 ingress"],
+    );
     assert_contains_all(
         &cli_json(owner, "status")["troubles"].to_string(),
-        &[
-            "hook-lost",
-            "another TC ingress program ends the chain",
-            "tc filter show dev eth0",
-        ],
+        &["hook-lost"],
     );
 
     node.run_shell(&format!("tc filter del dev {UPLINK} ingress priority 1"))
         .unwrap();
+    wait_until_cleared(owner, "hook-lost");
     wait_until("the node has recovered", || check().status.success());
     wait_until("the VIP is served", || is_vip_served(client));
 }

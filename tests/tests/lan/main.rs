@@ -16,6 +16,7 @@
 mod capture;
 mod cgroup;
 mod cgroup_discovery;
+mod finding_queries;
 mod group;
 mod probe;
 mod scene;

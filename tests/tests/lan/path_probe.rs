@@ -6,9 +6,11 @@ use std::time::Duration;
 use naru_lab::NetNs;
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, wait_for_stable_owner},
     scene::{
-        Scene, URL, VIP, json_rows, string_field, topology_with_pods, wait_until, wait_with_timeout,
+        Scene, URL, VIP, assert_contains_all, json_rows, string_field, topology_with_pods,
+        wait_until, wait_with_timeout,
     },
 };
 
@@ -54,9 +56,7 @@ fn a_firewall_that_drops_client_packets_to_a_pod_is_reported_until_it_is_removed
     assert!(scene.client().get(URL).is_ok());
     for (firewall, culprit) in FIREWALLS {
         install_firewall(scene.node(), firewall);
-        wait_with_timeout(DETECTION_TIMEOUT, "the firewall is reported", || {
-            vip_problem(&scene).is_some()
-        });
+        wait_for_own_finding(&scene.agent, "host-firewall-drops", "trouble", VIP);
         let problem = vip_problem(&scene).unwrap();
         let drops = "this host drops their packets to it, by the ";
         assert!(
@@ -78,6 +78,7 @@ fn a_firewall_that_drops_client_packets_to_a_pod_is_reported_until_it_is_removed
         wait_with_timeout(DETECTION_TIMEOUT, "clients are served again", || {
             vip_problem(&scene).is_none()
         });
+        wait_until_cleared(&scene.agent, "host-firewall-drops");
     }
 }
 
@@ -92,11 +93,12 @@ fn a_vip_whose_replies_leave_through_the_wrong_interface_is_not_announced() {
          route add default via 192.0.2.1 dev other onlink table 100\n\
          rule add iif cni0 lookup 100\n";
     scene.node().run_ip_batch(lines).unwrap();
-    wait_with_timeout(
-        DETECTION_TIMEOUT,
-        "the wrong reply path is reported",
-        || vip_problem(&scene).is_some_and(|problem| problem.contains("leave by interface other")),
-    );
+    // The finding is only a warning once the node has withdrawn the VIP, and `no-owner` is the trouble.
+    let finding = wait_for_own_finding(&scene.agent, "replies-bypass-naru", "warning", VIP);
+    assert_contains_all(string_field(&finding, "remedy"), &["--interface other"]);
+    wait_with_timeout(DETECTION_TIMEOUT, "a trouble names the interface", || {
+        vip_problem(&scene).is_some_and(|problem| problem.contains("interface other"))
+    });
     wait_until("the VIP is withdrawn", || scene.announced_vips().is_empty());
     assert!(
         scene
@@ -110,6 +112,7 @@ fn a_vip_whose_replies_leave_through_the_wrong_interface_is_not_announced() {
     wait_with_timeout(DETECTION_TIMEOUT, "clients are served again", || {
         scene.client().get(URL).is_ok()
     });
+    wait_until_cleared(&scene.agent, "replies-bypass-naru");
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::{
 use naru_lab::{Agent, AgentOptions, IpFamilies, Lab, Process};
 
 use crate::{
+    finding_queries::{wait_for_finding, wait_until_cleared},
     group::GroupBuilder,
     scene::{
         CLIENT_ADDRESS, NODE, NetNs, VIP, assert_contains_all, cli_json, json_rows, naru_binary,
@@ -167,21 +168,15 @@ fn servers_with_the_address_on_their_loopback_see_the_client_and_reply_directly(
             "a reply passed the node: {backend}"
         );
     }
-    let warnings = || cli_json(&agent, "status")["warnings"].to_string();
-    assert_eq!(warnings(), "[]");
+    assert_eq!(cli_json(&agent, "status")["warnings"].to_string(), "[]");
 
     // The lab routes this address through nuc02.
     let behind_router = config.replace(&servers[0].to_string(), "10.244.2.1");
     fs::write(lab.dir().join("naru.yaml"), behind_router).unwrap();
-    wait_until("the agent warns", || warnings() != "[]");
-    assert_contains_all(
-        &warnings(),
-        &[
-            "mode direct",
-            "10.244.2.1 is behind a router",
-            "use mode nat",
-        ],
-    );
+    let finding = wait_for_finding(&agent, "direct-backend-routed", "warning");
+    assert_contains_all(&finding.to_string(), &["10.244.2.1", "mode nat"]);
+    fs::write(lab.dir().join("naru.yaml"), config).unwrap();
+    wait_until_cleared(&agent, "direct-backend-routed");
 }
 
 #[test]

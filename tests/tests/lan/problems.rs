@@ -11,6 +11,7 @@ use std::{
 use naru_lab::{Endpoint, Protocol, ServiceSpec, UPLINK};
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, wait_for_stable_owner},
     probe,
     scene::{self, NODE, Scene, TCP_SERVICE, VIP, json_rows, services, wait_until},
@@ -39,6 +40,7 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
     let (code, text) = check();
     let problem = "TROUBLE: default/nest-datagrams:80 has no backend that takes connections";
     assert!(code == 4 && text.starts_with(problem), "{code}: {text}");
+    wait_for_own_finding(&scene.agent, "no-backend", "trouble", TCP_SERVICE);
     let metric = |row: String| {
         let metrics = scene
             .node()
@@ -62,6 +64,7 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
     }
     scene.set_endpoints(scene.pods());
     assert_eq!(check().0, 0);
+    wait_until_cleared(&scene.agent, "no-backend");
 
     // Take the uplink down, so that no node announces the VIP.
     let link = |state: &str| {
@@ -82,9 +85,11 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
         .map(|problem| &problem["kind"])
         .collect();
     assert_eq!(kinds, ["unanswered"]);
+    wait_for_own_finding(&scene.agent, "no-owner", "trouble", VIP);
     assert!(unanswered(1));
     link("up");
     wait_until("the VIP is announced again", || unanswered(0));
+    wait_until_cleared(&scene.agent, "no-owner");
 }
 
 #[test]
@@ -124,20 +129,18 @@ spec: {{parentRefs: [{{name: edge}}], rules: [{{backendRefs: [{{name: nest-serve
         );
         scene.manifests.write_file("edge.yaml", &objects).unwrap();
     };
-    let wait_for_trouble = |phrase: &str| {
-        wait_until(&format!("the status says `{phrase}`"), || {
-            let (code, text) = run_status(&scene, &["--check"]);
-            code == 4
-                && text
-                    .lines()
-                    .any(|line| line.starts_with("TROUBLE") && line.contains(phrase))
-        });
+    let wait_for_trouble = |id: &str, subject: &str| {
+        let finding = wait_for_own_finding(&scene.agent, id, "trouble", subject);
+        assert_eq!(run_status(&scene, &["--check"]).0, 4);
+        finding
     };
     write_gateway("{value: 'fd00::12'}", "192.168.56.0/24,fd00::/64");
-    wait_for_trouble("default/gateway/edge:web has no IPv6 backend");
+    let finding = wait_for_trouble("no-backend", "default/gateway/edge:web");
+    scene::assert_contains_all(scene::string_field(&finding, "cause"), &["IPv6"]);
     write_gateway("", "192.168.56.0/33");
-    wait_for_trouble("Gateway default/edge");
+    wait_for_trouble("gateway-not-accepted", "Gateway default/edge");
     write_gateway("", "192.168.56.0/24");
+    wait_until_cleared(&scene.agent, "gateway-not-accepted");
     wait_until("the Gateway is served without trouble", || {
         scene.client().get("http://192.168.56.12/").is_ok()
             && run_status(&scene, &["--check"]).0 == 0

@@ -8,33 +8,19 @@ use serde_json::json;
 use crate::{
     agreement::write_gossip_key,
     discovery::{add_default_route, add_second_nic},
+    finding_queries::{
+        extract_clause, extract_quoted_remedy, extract_remedy, wait_for_finding,
+        wait_for_own_finding, wait_until_cleared,
+    },
     probe,
-    scene::{self, NODE, Scene, VIP, json_rows, wait_until, wait_with_timeout},
+    scene::{self, NODE, Scene, VIP, json_rows, wait_until},
 };
 
 impl Scene {
-    /// Waits for a warning that contains `subject`, and extracts its suggested remedy: the words
-    /// after `verb` up to the end of the clause.
-    pub fn extract_remedy(&self, subject: &str, verb: &str) -> Vec<String> {
-        let mut found = None;
-        wait_with_timeout(
-            scene::START_TIMEOUT,
-            &format!("a warning mentions {subject}"),
-            || {
-                let status = self.status();
-                let mut warnings = json_rows(&status["warnings"])
-                    .iter()
-                    .filter_map(|row| row.as_str());
-                found = warnings
-                    .find(|text| text.contains(subject))
-                    .map(str::to_owned);
-                found.is_some()
-            },
-        );
-        let warning = found.unwrap();
-        let (_, rest) = warning.rsplit_once(verb).expect(&warning);
-        let clause = rest.split([',', ';', '(', '`']).next().unwrap();
-        clause.split_whitespace().map(str::to_owned).collect()
+    /// Waits for the warning with this id, and returns the words of its remedy after `verb`.
+    #[track_caller]
+    fn wait_for_remedy(&self, id: &str, verb: &str) -> Vec<String> {
+        extract_remedy(&wait_for_finding(&self.agent, id, "warning"), verb)
     }
 
     fn restart_with_remedy(&mut self, args: &[String]) {
@@ -71,7 +57,7 @@ fn adding_the_interface_flag_that_a_warning_suggests_keeps_the_auto_discovered_i
     lab.netns("client").set_sysctls(&loose).unwrap();
     let mut scene = Scene::start_agent(lab, manifests, &[]);
 
-    let args = scene.extract_remedy("replies leave by interface eth1", "; add ");
+    let args = scene.wait_for_remedy("replies-bypass-naru", "add ");
     scene.restart_with_remedy(&args);
     assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1"]);
     scene.assert_all_pods_serve();
@@ -87,9 +73,9 @@ fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_t
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
     let mut scene = Scene::start_agent(lab, manifests, &all);
 
-    args.extend(scene.extract_remedy("which Naru is not attached to", "; add "));
-    args.extend(scene.extract_remedy("according to the route", "start the agent with "));
-    let subnet = scene.extract_remedy("--snat-address 172.31.0.9", "such a network (");
+    args.extend(scene.wait_for_remedy("backend-unreachable", "add "));
+    args.extend(scene.wait_for_remedy("wrong-node-name", "start the agent with "));
+    let subnet = scene.wait_for_remedy("snat-address-unusable", "such a network (");
     assert_eq!(subnet, ["192.168.56.0/24)"]);
     args.extend(split_args("--snat-address 192.168.56.60"));
     // From now on the client answers ARP for the address, like a router with proxy ARP.
@@ -102,13 +88,19 @@ fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_t
     scene.node().set_sysctls(&off).unwrap();
     scene.restart_with_remedy(&args);
     assert_eq!(scene.attached_interfaces(), [UPLINK, TUNNEL]);
+    for id in [
+        "backend-unreachable",
+        "wrong-node-name",
+        "snat-address-unusable",
+    ] {
+        wait_until_cleared(&scene.agent, id);
+    }
 
-    let command = scene.extract_remedy(
-        "does not forward packets that arrive on flannel.1",
-        "; set ",
-    );
+    let finding = wait_for_own_finding(&scene.agent, "forwarding-off", "warning", TUNNEL);
+    let command = extract_remedy(&finding, "set ");
     scene.node().run_shell(&command.join(" ")).unwrap();
-    args.extend(scene.extract_remedy("is not announced: the host", "start the agent with "));
+    let finding = wait_for_own_finding(&scene.agent, "address-in-use", "trouble", VIP);
+    args.extend(extract_remedy(&finding, "start the agent with "));
     scene.restart_with_remedy(&args);
     wait_until("the address is announced", || {
         scene.announced_vips().contains(&VIP.to_string())
@@ -122,8 +114,13 @@ fn applying_the_fixes_that_warnings_suggest_for_wrong_flags_and_sysctls_clears_t
     scene.cli_text(&format!("drain {}", pod.address));
     let others = scene.pods().iter().filter(|other| other.name != pod.name);
     scene.set_endpoints(others);
-    let command = scene.extract_remedy("is drained", "`naru ");
-    scene.cli_text(&command.join(" "));
+    let finding = wait_for_finding(&scene.agent, "drained-backend-missing", "warning");
+    scene.cli_text(
+        extract_quoted_remedy(&finding)
+            .strip_prefix("naru ")
+            .unwrap(),
+    );
+    wait_until_cleared(&scene.agent, "drained-backend-missing");
     scene.wait_until_no_warnings();
 }
 
@@ -144,8 +141,13 @@ fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_
     lab.netns("client").run_ip_batch(&route).unwrap();
     let mut scene = Scene::start_agent(lab, manifests, &[]);
 
-    let mut args = scene.extract_remedy("waiting for an interface", ", add ");
-    args.extend(scene.extract_remedy("no node announces", "start all agents with "));
+    let mut args = scene.wait_for_remedy("no-uplink", ", add ");
+    let finding = wait_for_own_finding(&scene.agent, "no-owner", "trouble", service.address);
+    // Each node can have another reason, so the cause has the remedy beside each reason.
+    args.extend(extract_clause(
+        scene::string_field(&finding, "cause"),
+        "start all agents with ",
+    ));
     // A bridge has no native XDP. It appears after the start, so the agent keeps running.
     args.extend(split_args("--interface late0"));
     scene.restart_with_remedy(&[&args[..], &split_args("--attach native")].concat());
@@ -153,9 +155,10 @@ fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_
         .node()
         .run_ip_batch("link add late0 up type bridge")
         .unwrap();
-    args.extend(scene.extract_remedy("cannot run XDP programs natively", "; use "));
+    args.extend(scene.wait_for_remedy("attach-failed", "use "));
     scene.restart_with_remedy(&args);
 
+    wait_until_cleared(&scene.agent, "attach-failed");
     assert_eq!(scene.attached_interfaces(), [UPLINK, "late0"]);
     wait_until("the address is announced", || {
         !scene.announced_vips().is_empty()
@@ -175,8 +178,10 @@ fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_
     let key = lab.dir().join("gossip.key");
     write_gossip_key(&key, "no secret, but long enough\n");
     let mut scene = Scene::start_agent(lab, manifests, &[]);
-    let gossip_args = |scene: &Scene, subject: &str| {
-        let mut args = scene.extract_remedy(subject, "with the same ");
+    let gossip_args = |scene: &Scene, phrase: &str| {
+        let finding = wait_for_own_finding(&scene.agent, "dsr-unavailable", "warning", "nuc02");
+        scene::assert_contains_all(&finding.to_string(), &[phrase]);
+        let mut args = extract_remedy(&finding, "with the same ");
         args.push(key.display().to_string());
         args
     };
@@ -188,6 +193,7 @@ fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_
     let options = scene::agent_options(&scene.manifests);
     let _peer = scene.lab.start_agent("nuc02", options.args(args)).unwrap();
 
+    wait_until_cleared(&scene.agent, "dsr-unavailable");
     scene.wait_until_no_warnings();
     let backends = scene.cli_json("backends");
     let modes: BTreeSet<_> = json_rows(&backends)
@@ -230,12 +236,9 @@ fn the_status_names_a_strict_rp_filter_that_drops_clients_and_its_remedy_works()
             &scene.lab.dir().join("curl.log"),
         )
         .unwrap();
-    wait_until("the status names rp_filter", || {
-        scene
-            .cli_text("status")
-            .contains("set sysctl net.ipv4.conf.all.rp_filter=2")
-    });
-    node.set_sysctls(&[("ipv4/conf/all/rp_filter", "2")])
+    let finding = wait_for_own_finding(&scene.agent, "strict-rp-filter", "trouble", UPLINK);
+    node.run_shell(&extract_remedy(&finding, "set ").join(" "))
         .unwrap();
+    wait_until_cleared(&scene.agent, "strict-rp-filter");
     scene.count_responses(2);
 }

@@ -10,6 +10,7 @@ use std::{
 use naru_lab::Lab;
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, PAIR_ADDRESSES, start_members, write_config},
     plain_servers::{ask_nginx, assert_downloads, both_families, format_config, start_nginx},
     scene::{CLIENT_ADDRESS, VIP, assert_contains_all, cli_json, naru_binary, wait_until},
@@ -137,10 +138,11 @@ services: [{{frontend: '{VIP}:80', snat_source: vip, backends: [{backend}]}}]\n"
         "mode dsr",
     ];
     for agent in &agents {
-        let warnings = || cli_json(agent, "status")["warnings"].to_string();
-        wait_until("the agent warns", || warnings().contains(reason[0]));
-        assert_contains_all(&warnings(), &reason);
+        let finding = wait_for_own_finding(agent, "snat-address-unusable", "warning", VIP);
+        assert_contains_all(&finding.to_string(), &reason);
     }
+    write_config(&lab, &format_config("'192.168.56.103:80'"));
+    wait_until_cleared(&agents[0], "snat-address-unusable");
     write_config(
         &lab,
         &format_config("{address: '192.168.56.102:80', node: nuc02}"),

@@ -8,8 +8,12 @@ use nix::{ifaddrs::getifaddrs, sys::socket::bind};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::GroupBuilder,
-    scene::{VIP, assert_connections_alive, cli_json, expose_service, wait_until},
+    scene::{
+        VIP, assert_connections_alive, assert_contains_all, cli_json, expose_service, string_field,
+        wait_until,
+    },
 };
 
 const POOL: &str = "\
@@ -68,7 +72,8 @@ fn a_vip_is_taken_over_when_a_metallb_speaker_on_another_node_stops() {
     let nodes = lab.topology().nodes.iter().map(|node| node.name.clone());
     let mut ranking = naru::election::rank_nodes_by_hash(VIP.into(), nodes).map(|(node, _)| node);
     let (elected, other) = (ranking.next().unwrap(), ranking.next().unwrap());
-    let status = || cli_json(cluster.agent(&elected).unwrap(), "status");
+    let agent = cluster.agent(&elected).unwrap();
+    let status = || cli_json(agent, "status");
     wait_until("all agents know each other", || {
         let members = status()["gossip"]["members"].as_object().cloned();
         members.is_some_and(|members| members.len() == 3)
@@ -96,17 +101,15 @@ fn a_vip_is_taken_over_when_a_metallb_speaker_on_another_node_stops() {
         cluster.manifests(),
         &ServiceSpec::nest_server().with_pool_address(),
     );
-    wait_until("the status names the speaker's node", || {
-        status()["warnings"]
-            .to_string()
-            .contains(&format!("node {other} answers"))
-    });
+    let finding = wait_for_own_finding(agent, "address-held-by-node", "warning", VIP);
+    assert_contains_all(string_field(&finding, "cause"), &[&other]);
     assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [&*other]);
     let open = LongLivedConnections::open(client, (VIP, 80).into(), 10).unwrap();
     assert!(client_uses(&other));
 
     drop(speaker);
     wait_until("the client uses the elected node", || client_uses(&elected));
+    wait_until_cleared(agent, "address-held-by-node");
     assert_connections_alive(&open, &[]);
     assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [&*elected]);
 

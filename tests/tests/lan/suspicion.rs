@@ -6,6 +6,7 @@ use naru_lab::{Agent, Cluster, LongLivedConnections, Topology, UPLINK};
 
 use crate::{
     agreement::write_gossip_key,
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, start_members, wait_for_stable_owner, wait_until_all_members_are_ready},
     scene::{self, URL, VIP, assert_connections_alive, cli_json, json_rows, wait_until},
 };
@@ -137,17 +138,29 @@ fn assert_a_node_that_hears_no_gossip_does_no_harm(node_count: u8) {
                 &format!("{observer} has lost the agent of {suspect}"),
                 || query_verdict(cluster.agent(observer).unwrap(), suspect) == [true, false],
             );
+            wait_for_own_finding(
+                cluster.agent(observer).unwrap(),
+                "node-lost",
+                "warning",
+                suspect,
+            );
         }
         let responders =
             cluster
                 .lab()
                 .probe_arp_responders("client", VIP, Duration::from_millis(1500));
         assert_eq!(responders.unwrap(), [&*owner], "{deaf} is deaf");
+        let standby = cluster.agent(other).unwrap();
+        if deaf == other {
+            wait_for_own_finding(standby, "owner-unheard", "warning", &owner);
+        }
         let by_pod = scene::count_responses(cluster.lab(), URL, 6);
         assert_eq!(by_pod.len(), usize::from(node_count), "{by_pod:?}");
         node.run_shell("nft delete table inet deaf").unwrap();
         wait_until_all_members_are_ready(&cluster);
         assert_eq!(wait_for_stable_owner(&cluster), owner);
+        wait_until_cleared(standby, "node-lost");
+        wait_until_cleared(standby, "owner-unheard");
     }
     assert_connections_alive(&connections, &[]);
 }
@@ -207,12 +220,14 @@ fn gossip_follows_a_new_host_address_and_a_new_key_without_a_restart() {
     };
     replace_key(&second_key, new, 1);
     replace_key(&key, "too short", 1);
-    wait_until("an invalid key is reported", || {
-        cli_json(agents[0], "status")["warnings"]
-            .to_string()
-            .contains("previous keys")
-    });
+    wait_for_own_finding(
+        agents[0],
+        "gossip-key-invalid",
+        "warning",
+        agents[0].node_name(),
+    );
     replace_key(&key, new, 2);
+    wait_until_cleared(agents[0], "gossip-key-invalid");
     fs::remove_file(&second_key).unwrap();
     replace_key(&key, new, 3);
     wait_until_all_members_are_ready(&cluster);

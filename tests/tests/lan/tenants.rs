@@ -5,8 +5,12 @@ use std::net::Ipv4Addr;
 use serde_json::{Value, json};
 
 use crate::{
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     probe,
-    scene::{NODE_ADDRESS, Scene, assert_contains_all, assert_same_pods, json_rows, wait_until},
+    scene::{
+        NODE_ADDRESS, Scene, assert_contains_all, assert_same_pods, json_rows, string_field,
+        wait_until,
+    },
 };
 
 const POD_PORT: u16 = 3000;
@@ -82,6 +86,7 @@ fn an_oversized_service_is_refused_alone_and_a_thousand_maglev_ports_fit() {
     let pods = scene.pods_by_locality(true);
     scene.set_endpoints(&pods);
     assert_same_pods(&scene.tcp_responders(21_000..21_010), &pods);
+    wait_for_own_finding(&scene.agent, "over-limit", "trouble", "aaa/other");
     assert_eq!(scene.status()["troubles"][0]["kind"], "over-limit");
 
     write_other_service(
@@ -93,6 +98,7 @@ fn an_oversized_service_is_refused_alone_and_a_thousand_maglev_ports_fit() {
     wait_until("the smaller Service is admitted", || {
         check(&scene).status.success()
     });
+    wait_until_cleared(&scene.agent, "over-limit");
     let rows = rows_of_other_service(&scene);
     assert_eq!(
         rows.iter()
@@ -127,6 +133,8 @@ fn an_external_ip_takes_only_its_ports_and_only_in_the_allowed_networks() {
         rows_of_other_service(&scene)[0]["frontends"],
         json!(["203.0.113.7:1/tcp"])
     );
-    let warning = format!("aaa/other: external IP {} is not served", victim.address);
-    assert_contains_all(&scene.cli_text("status"), &[&warning]);
+    let finding = wait_for_own_finding(&scene.agent, "service-reduced", "warning", "aaa/other");
+    assert_contains_all(string_field(&finding, "cause"), &[&ips[0]]);
+    write_other_service(&scene, json!({}), 1, &ips[1..]);
+    wait_until_cleared(&scene.agent, "service-reduced");
 }

@@ -104,9 +104,9 @@ fn is_dns_answered(kube: &KubeCluster) -> bool {
 fn check_removal_of_old_rules(kube: &KubeCluster, flush: &str) {
     let (agent, node) = (kube.agent(NODE).unwrap(), kube.lab().netns(NODE));
     let warns = || {
-        agent.run_cli_json(&["status"]).unwrap()["warnings"]
-            .to_string()
-            .contains("kube-proxy's rules are still")
+        let status = agent.run_cli_json(&["status"]).unwrap();
+        let mut findings = status["findings"].as_array().unwrap().iter();
+        findings.any(|finding| finding["id"] == "kube-proxy-rules-left" && finding["node"] == NODE)
     };
     let entries = format!("-p udp --dst-nat -s {NODE_ADDRESS}");
     wait_until("the old rules answer", || is_dns_answered(kube));

@@ -1,0 +1,95 @@
+//! Findings of an agent whose source is an API server. A mock stands in for the real one, which only
+//! the `cluster` tier has.
+
+use std::{
+    io::{self, BufRead, BufReader, Write},
+    net::{TcpListener, TcpStream},
+    thread::sleep,
+    time::Duration,
+};
+
+use naru_lab::{AgentOptions, BackgroundTask, NetNs};
+use serde_json::{Value, json};
+
+use crate::{
+    finding_queries::{
+        extract_quoted_remedy, find_finding, wait_for_own_finding, wait_until_cleared,
+    },
+    group::{GroupBuilder, write_file},
+    scene::{NODE, SMALL_FLOW_TABLE_ARGS, VIP, assert_contains_all, naru_binary, string_field},
+};
+
+const API_SERVER_ADDRESS: &str = "127.0.0.1:6443";
+
+/// Starts an API server that lists one Service, and no object of any other kind. Its watches stay silent.
+fn start_api_server(node: &NetNs, service: Value) -> BackgroundTask<()> {
+    let listener = node.run_inside(|| TcpListener::bind(API_SERVER_ADDRESS));
+    let listener = listener.unwrap().unwrap();
+    listener.set_nonblocking(true).unwrap();
+    BackgroundTask::spawn(node, (), move |shared| {
+        let mut connections = Vec::new();
+        while !shared.is_stop_requested() {
+            match listener.accept() {
+                // The agent may give up a request, and then repeats it.
+                Ok((stream, _)) => connections.extend(answer_request(stream, &service)),
+                Err(_) => sleep(Duration::from_millis(5)),
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Answers one request. Returns the connection, which must stay open if it is a watch.
+fn answer_request(mut stream: TcpStream, service: &Value) -> io::Result<TcpStream> {
+    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let header: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let request = header.first().ok_or(io::ErrorKind::UnexpectedEof)?;
+    write!(stream, "HTTP/1.0 200 OK\r\n")?;
+    if request.contains("watch=true") {
+        write!(stream, "\r\n")?;
+    } else {
+        let items = Vec::from_iter(request.contains("/services?").then_some(service));
+        let body = json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string();
+        write!(stream, "Content-Length: {}\r\n\r\n{body}", body.len())?;
+    }
+    Ok(stream)
+}
+
+#[test]
+fn a_service_without_pods_is_told_of_its_selector_and_rules_of_kube_proxy_are_named_until_flushed()
+{
+    let lab = GroupBuilder::nodes(1).build_hosts();
+    let (node, cgroup) = (lab.netns(NODE), lab.create_cgroup(NODE).unwrap());
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": "default", "name": "web", "resourceVersion": "1"},
+        "spec": {"clusterIP": "10.96.0.80", "externalIPs": [VIP], "selector": {"app": "misspelt"}, "ports": [{"port": 80}]},
+    });
+    let _api_server = start_api_server(node, service);
+    let kubeconfig = json!({
+        "current-context": "lab",
+        "contexts": [{"name": "lab", "context": {"cluster": "lab"}}],
+        "clusters": [{"name": "lab", "cluster": {"server": format!("http://{API_SERVER_ADDRESS}")}}],
+    });
+    let options = AgentOptions::new(naru_binary())
+        .args(SMALL_FLOW_TABLE_ARGS)
+        .args(["--kubernetes", "--replace-kube-proxy=true", "--kubeconfig"])
+        .arg(write_file(&lab, "kubeconfig", &kubeconfig.to_string()))
+        .arg("--cgroup")
+        .arg(cgroup.path());
+    let agent = lab.start_agent(NODE, options).unwrap();
+
+    // Kubernetes writes the EndpointSlices, so the user has none to correct.
+    let finding = wait_for_own_finding(&agent, "no-backend", "trouble", "default/web:80");
+    assert_contains_all(string_field(&finding, "remedy"), &["selector"]);
+    assert!(!finding.to_string().contains("EndpointSlice"), "{finding}");
+
+    assert_eq!(find_finding(&agent, "kube-proxy-rules-left"), None);
+    let rules = "table ip kube-proxy { chain services { ip daddr 10.96.0.80 counter; }; }";
+    node.run_with_stdin("nft", &["-f", "-"], rules).unwrap();
+    let finding = wait_for_own_finding(&agent, "kube-proxy-rules-left", "warning", NODE);
+    node.run_shell(extract_quoted_remedy(&finding)).unwrap();
+    wait_until_cleared(&agent, "kube-proxy-rules-left");
+}
