@@ -12,8 +12,11 @@ use naru_lab::ServiceSpec;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
-use crate::scene::{
-    self, CLIENT_ADDRESS, NODE_ADDRESS, Scene, TCP_SERVICE, json_rows, services, wait_until,
+use crate::{
+    finding_queries::find_finding,
+    scene::{
+        self, CLIENT_ADDRESS, NODE_ADDRESS, Scene, TCP_SERVICE, json_rows, services, wait_until,
+    },
 };
 
 /// Starts an agent with one pod, which is checked every 100 ms, and waits until it is healthy.
@@ -75,7 +78,7 @@ fn a_dead_backend_is_detected_while_silent_endpoints_of_another_service_hold_all
 }
 
 #[test]
-fn a_lack_of_file_descriptors_is_reported_and_does_not_count_against_a_backend() {
+fn a_lack_of_file_descriptors_is_reported_and_does_not_count_against_a_backend_or_a_hook() {
     let scene = start_with_checked_pod(&[]);
     let set_soft_limit = |limit: u32| {
         let command = format!(
@@ -84,18 +87,28 @@ fn a_lack_of_file_descriptors_is_reported_and_does_not_count_against_a_backend()
         );
         scene.node().run_shell(&command).unwrap();
     };
-    let warning = "health checks cannot run on this host";
+    // The agent cannot answer `naru status` without file descriptors.
+    let check_failure = "[check-cannot-run]";
     set_soft_limit(8);
-    wait_until("the failure is logged", || {
-        scene.agent.read_log().contains(warning)
+    wait_until("the checks of the backend and of the hooks fail", || {
+        let log = scene.agent.read_log();
+        let is_hook_failure = |line: &str| line.contains("hooks") && line.contains("[task-failed]");
+        log.contains(check_failure) && log.lines().any(is_hook_failure)
     });
     // More checks fail than `fall` allows.
     sleep(Duration::from_millis(500));
     set_soft_limit(1024);
-    assert!(scene.cli_text("status").contains(warning));
+    assert!(find_finding(&scene.agent, "check-cannot-run").is_some());
     let log = scene.agent.read_log();
     assert!(!log.contains("is unhealthy"), "{log}");
-    assert_eq!(log.matches(warning).count(), 1, "{log}");
+    assert!(!log.contains("were removed"), "{log}");
+    assert_eq!(log.matches(check_failure).count(), 1, "{log}");
+    // A resize may have failed too, and is only repeated after 30 s.
+    wait_until("the hooks are checked again", || {
+        let status = scene.status();
+        let mut findings = json_rows(&status["findings"]).iter();
+        !findings.any(|finding| finding["id"] == "task-failed" && finding["subject"] == "hooks")
+    });
 }
 
 #[test]

@@ -319,8 +319,16 @@ impl Datapath {
         let pin = hook.pin_path(&self.options, self.tc_mechanism());
         let tcx_programs = self.list_tcx_programs(hook)?;
         let predecessors = match self.tc_mechanism() {
-            TcMechanism::Tcx => read_pinned_program_id(&pin)
-                .and_then(|own_id| tcx_programs.iter().position(|id| *id == own_id)),
+            TcMechanism::Tcx => {
+                // A link that cannot be opened, as for lack of file descriptors, may still be attached.
+                let link = open_pinned_link(&pin).map_err(|error| {
+                    DatapathError::from_io_error(&pin)(std::io::Error::other(format_error_chain(
+                        error,
+                    )))
+                })?;
+                let info = link.and_then(|link| FdLink::from(link).info().ok());
+                info.and_then(|info| tcx_programs.iter().position(|id| *id == info.program_id()))
+            }
             TcMechanism::Clsact => {
                 clsact::count_filters_before(&pin, hook.ifindex, hook.direction.attach_type())
                     .map_err(DatapathError::from_io_error(&pin))?
