@@ -44,6 +44,15 @@ pub(crate) struct FlowTableMonitor {
     evicted_connections: RecentLosses,
 }
 
+/// The cumulative counters of the BPF program that show losses.
+#[derive(Default)]
+struct LossCounters {
+    evictions_by_state: BTreeMap<&'static str, u64>,
+    table_full_drops: u64,
+    snat_port_exhaustion_drops: u64,
+    syn_flood_drops: u64,
+}
+
 /// Counts the recent drops or evictions from a cumulative counter. The count returns to 0 once the
 /// counter has been constant for [`LOSS_WARNING_PERIOD`].
 #[derive(Default)]
@@ -61,12 +70,22 @@ impl FlowTableMonitor {
     /// SNAT port ranges.
     pub(crate) async fn poll(&mut self, datapath: &Datapath, image: &MapImage) {
         if let Some(scan) = self.running_scan.take_if(|scan| scan.is_finished()) {
-            let evaluated =
-                async { anyhow::Ok(self.evaluate_scan(&scan.await??, datapath, image)?) };
-            self.findings = evaluated.await.unwrap_or_else(|error| {
-                let cause = format!("the usage of the flow table is unknown: {error}");
-                vec![Finding::new(FindingId::TaskFailed, "flow table", cause)]
-            });
+            let read = async { anyhow::Ok((scan.await??, LossCounters::read(datapath)?)) };
+            match read.await {
+                Ok((mut usage, counters)) => {
+                    usage.max_flows = usage.max_flows.max(datapath.max_flows());
+                    self.evaluate_scan(&usage, &counters, image, Instant::now());
+                    let resize_failure = datapath.last_resize_failure();
+                    self.findings
+                        .extend(resize_failure.map(|error| {
+                            Finding::from_error(FindingId::TaskFailed, "maps", error)
+                        }));
+                }
+                Err(error) => {
+                    let cause = format!("the usage of the flow table is unknown: {error}");
+                    self.findings = vec![Finding::new(FindingId::TaskFailed, "flow table", cause)];
+                }
+            }
         }
         let now = Instant::now();
         if self.running_scan.is_none() && self.next_scan_at.is_none_or(|due| due <= now) {
@@ -83,41 +102,34 @@ impl FlowTableMonitor {
         self.findings.iter().cloned()
     }
 
-    /// Stores the result of a scan, reads the loss counters, and returns the findings.
+    /// Stores the result of a scan, and replaces the findings with those of the scan and the `counters`.
     fn evaluate_scan(
         &mut self,
         usage: &FlowTableUsage,
-        datapath: &Datapath,
+        counters: &LossCounters,
         image: &MapImage,
-    ) -> Result<Vec<Finding>, DatapathError> {
-        let now = Instant::now();
-        let evictions = datapath.flow_eviction_counts_by_state()?;
+        now: Instant,
+    ) {
+        let evictions = &counters.evictions_by_state;
         let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
         let evicted = self.evicted_connections.update(evicted, now);
-        let table_full_drops = datapath.count_packets_with_verdict(Verdict::TableFull)?;
-        let table_full_drops = self.table_full_drops.update(table_full_drops, now);
-        let snat_port_exhaustion_drops =
-            datapath.count_packets_with_verdict(Verdict::PortsExhausted)?;
+        let table_full_drops = self.table_full_drops.update(counters.table_full_drops, now);
         let snat_port_exhaustion_drops = self
             .snat_port_exhaustion_drops
-            .update(snat_port_exhaustion_drops, now);
-        let syn_flood_drops = datapath.count_packets_with_verdict(Verdict::SynFlood)?;
-        let syn_flood_drops = self.syn_flood_drops.update(syn_flood_drops, now);
+            .update(counters.snat_port_exhaustion_drops, now);
+        let syn_flood_drops = self.syn_flood_drops.update(counters.syn_flood_drops, now);
         let status = self.status.insert(FlowTableStatus {
-            max_flows: usage.max_flows.max(datapath.max_flows()),
+            max_flows: usage.max_flows,
             entries: usage.unexpired_flow_count,
             established: usage.established_flow_count,
             evicted_by_state: evictions
-                .into_iter()
-                .map(|(state, count)| (state.to_owned(), count))
+                .iter()
+                .map(|(&state, &count)| (state.to_owned(), count))
                 .collect(),
             fullest_snat_ports: find_fullest_snat_port_pool(usage, image),
         });
 
-        let resize_failure = datapath.last_resize_failure();
-        let resize_failure =
-            resize_failure.map(|error| Finding::from_error(FindingId::TaskFailed, "maps", error));
-        let mut findings = Vec::from_iter(resize_failure);
+        let mut findings = Vec::new();
         let (established, max_flows) = (status.established, status.max_flows);
         let is_table_nearly_full = is_nearly_full(established, max_flows);
         if is_table_nearly_full {
@@ -167,7 +179,19 @@ impl FlowTableMonitor {
                 Finding::about_this_node(id, cause).with_evidence(format!("{count} recently")),
             );
         }
-        Ok(findings)
+        self.findings = findings;
+    }
+}
+
+impl LossCounters {
+    fn read(datapath: &Datapath) -> Result<Self, DatapathError> {
+        Ok(Self {
+            evictions_by_state: datapath.flow_eviction_counts_by_state()?,
+            table_full_drops: datapath.count_packets_with_verdict(Verdict::TableFull)?,
+            snat_port_exhaustion_drops: datapath
+                .count_packets_with_verdict(Verdict::PortsExhausted)?,
+            syn_flood_drops: datapath.count_packets_with_verdict(Verdict::SynFlood)?,
+        })
     }
 }
 
@@ -217,6 +241,45 @@ fn find_fullest_snat_port_pool(usage: &FlowTableUsage, image: &MapImage) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_kind_of_loss_is_a_finding_until_five_minutes_after_the_last() {
+        let (mut monitor, start) = (FlowTableMonitor::default(), Instant::now());
+        let mut scan = |seconds, established_flow_count, counters: &LossCounters| {
+            let usage = FlowTableUsage {
+                max_flows: 100,
+                established_flow_count,
+                ..FlowTableUsage::default()
+            };
+            let now = start + Duration::from_secs(seconds);
+            monitor.evaluate_scan(&usage, counters, &MapImage::default(), now);
+            Vec::from_iter(monitor.list_findings().map(|finding| finding.id()))
+        };
+        let mut counters = LossCounters::default();
+        assert_eq!(scan(0, 0, &counters), []);
+        counters.evictions_by_state.insert("replied", 1);
+        assert_eq!(scan(0, 0, &counters), []);
+
+        counters.table_full_drops = 1;
+        let (nearly_full, full) = (FindingId::FlowTableNearlyFull, FindingId::FlowTableFull);
+        assert_eq!(scan(1, 100, &counters), [nearly_full, full]);
+        counters.evictions_by_state.insert(ESTABLISHED, 1);
+        let mut expected = vec![full, FindingId::ConnectionsEvicted];
+        assert_eq!(scan(2, 0, &counters), expected);
+        counters.snat_port_exhaustion_drops = 1;
+        expected.push(FindingId::SnatPortsExhausted);
+        assert_eq!(scan(3, 0, &counters), expected);
+        counters.syn_flood_drops = 1;
+        expected.push(FindingId::SynFlood);
+        assert_eq!(scan(4, 0, &counters), expected);
+
+        for expired in 0..=4 {
+            assert_eq!(
+                scan(300 + expired as u64, 0, &counters),
+                expected[expired..]
+            );
+        }
+    }
 
     #[test]
     fn losses_add_up_until_a_quiet_period_and_exclude_those_under_an_earlier_agent() {

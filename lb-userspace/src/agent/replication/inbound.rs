@@ -17,13 +17,11 @@ use super::{
     protocol::ReplicaUpdate,
     store::ReplicaStore,
 };
+use crate::findings::Finding;
 
 /// Number of stored flow entries and affinities that an import processes before it checks its time
 /// limit.
 const IMPORT_BATCH: usize = 128;
-
-/// Time for which the store counts as full after a peer's entry last found no room in it.
-const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
 
 /// The flow entries and session affinities received from peers, and the state of writing them into the
 /// BPF maps. The replication thread shares it with the agent, which writes them itself when it gains a
@@ -37,8 +35,6 @@ pub(super) struct InboundReplicas {
     pending_imports: VecDeque<PendingImport>,
     /// Whether an import has changed the maps since [`Self::take_maps_changed_flag`].
     has_import_changed_maps: bool,
-    /// The last time at which the store had no room for a replica.
-    store_overflowed_at: Option<Instant>,
 }
 
 /// A queued job that writes one peer's replicated flow entries for newly gained VIPs into the BPF maps,
@@ -64,7 +60,6 @@ impl InboundReplicas {
             peer_addresses: BTreeMap::new(),
             pending_imports: VecDeque::new(),
             has_import_changed_maps: false,
-            store_overflowed_at: None,
         }
     }
 
@@ -128,9 +123,6 @@ impl InboundReplicas {
         let receipt =
             self.store
                 .apply_updates((peer, session), updates, Instant::now(), random_id());
-        if receipt.has_overflowed {
-            self.store_overflowed_at = Some(Instant::now());
-        }
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
         let replicas = updates.iter().filter_map(|(_, replica)| *replica);
@@ -141,9 +133,8 @@ impl InboundReplicas {
         (!receipt.has_overflowed).then_some(receipt.epoch)
     }
 
-    pub(super) fn has_overflowed_recently(&self) -> bool {
-        self.store_overflowed_at
-            .is_some_and(|time| time.elapsed() < OVERFLOW_WARNING_PERIOD)
+    pub(super) fn report_overflow(&self) -> Option<Finding> {
+        self.store.report_overflow(Instant::now())
     }
 
     fn import_replicas(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {

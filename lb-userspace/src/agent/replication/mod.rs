@@ -38,7 +38,7 @@ use self::{
     worker::{Worker, WorkerInputs, lock_inbound},
 };
 use crate::{
-    findings::{Finding, FindingId},
+    findings::Finding,
     membership::{PeerMessage, PeerSender},
 };
 
@@ -53,7 +53,7 @@ pub(super) struct FlowReplication {
     inbound: Arc<Mutex<InboundReplicas>>,
     worker_inputs: watch::Sender<WorkerInputs>,
     is_flush_complete: watch::Receiver<bool>,
-    stalled_peers: watch::Receiver<BTreeSet<String>>,
+    stalled_peers: watch::Receiver<Vec<Finding>>,
 }
 
 impl FlowReplication {
@@ -70,7 +70,7 @@ impl FlowReplication {
         let inbound = Arc::new(Mutex::new(inbound));
         let (instructions, instructions_rx) = watch::channel(WorkerInputs::default());
         let (flushed_tx, flushed) = watch::channel(false);
-        let (stalled_peers_tx, stalled_peers) = watch::channel(BTreeSet::new());
+        let (stalled_peers_tx, stalled_peers) = watch::channel(Vec::new());
         let exporter = datapath.create_replica_exporter();
         let worker = Worker::new(
             exporter,
@@ -119,19 +119,9 @@ impl FlowReplication {
 
     /// Returns a finding for each reason why connections are not replicated.
     pub(super) fn list_findings(&self) -> Vec<Finding> {
-        let overflow = lock_inbound(&self.inbound).has_overflowed_recently().then(|| {
-            let cause = "the other nodes have more connections than this node can take over, so some \
-                         would break in a failover";
-            Finding::about_this_node(FindingId::ReplicaStoreFull, cause)
-        });
-        let stalled = self.stalled_peers.borrow();
-        let stalled = stalled.iter().map(|peer| {
-            let cause = format!(
-                "node {peer} does not confirm this node's connections, so they would break in a failover"
-            );
-            Finding::new(FindingId::ReplicationStalled, peer, cause)
-        });
-        stalled.chain(overflow).collect()
+        let mut findings = self.stalled_peers.borrow().clone();
+        findings.extend(lock_inbound(&self.inbound).report_overflow());
+        findings
     }
 
     /// Sends the latest entries, and waits briefly until the recipients have them.

@@ -10,16 +10,21 @@ use lb_common::Addr;
 use lb_node::datapath::Replica;
 
 use super::protocol::ReplicaUpdate;
+use crate::findings::{Finding, FindingId};
 
 /// Time without a datagram after which a peer's replicas are dropped. The VIPs of a peer that has
 /// failed have long moved by then.
 const PEER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which the store counts as full after a peer's entry last found no room in it.
+const OVERFLOW_WARNING_PERIOD: Duration = Duration::from_secs(30);
 
 /// The replicas of all peers. They are kept outside the BPF maps until this node owns their VIP.
 pub(super) struct ReplicaStore {
     peers: BTreeMap<String, PeerReplicas>,
     /// The maximum number of replicas of all peers together.
     capacity: usize,
+    /// The last time at which the store had no room for a replica.
+    overflowed_at: Option<Instant>,
 }
 
 struct PeerReplicas {
@@ -51,6 +56,7 @@ impl ReplicaStore {
         Self {
             peers: BTreeMap::new(),
             capacity,
+            overflowed_at: None,
         }
     }
 
@@ -95,10 +101,21 @@ impl ReplicaStore {
                 (Entry::Vacant(_), stored) => has_overflowed |= stored.is_some(),
             }
         }
+        if has_overflowed {
+            self.overflowed_at = Some(now);
+        }
         ApplyUpdatesOutcome {
             epoch: peer.epoch,
             has_overflowed,
         }
+    }
+
+    /// Returns a finding if a replica has recently found no room.
+    pub(super) fn report_overflow(&self, now: Instant) -> Option<Finding> {
+        let cause = "the other nodes have more connections than this node can take over, so some \
+                     would break in a failover";
+        (now < self.overflowed_at? + OVERFLOW_WARNING_PERIOD)
+            .then(|| Finding::about_this_node(FindingId::ReplicaStoreFull, cause))
     }
 
     /// Returns the number of replicas of all peers together.

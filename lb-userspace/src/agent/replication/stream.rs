@@ -11,7 +11,10 @@ use std::{
 use lb_node::datapath::Replica;
 
 use super::protocol::{self, DatagramId, MAX_UPDATE_LEN};
-use crate::membership::MAX_PEER_PAYLOAD_LEN;
+use crate::{
+    findings::{Finding, FindingId},
+    membership::MAX_PEER_PAYLOAD_LEN,
+};
 
 /// Maximum number of unacknowledged datagrams.
 const WINDOW: usize = 32;
@@ -104,10 +107,14 @@ impl OutboundStream {
         self.indices_peer_may_have.iter().copied()
     }
 
-    /// Returns whether the peer has acknowledged nothing for a long time.
-    pub(super) fn is_stalled(&self, now: Instant) -> bool {
-        self.unanswered_since
-            .is_some_and(|since| now >= since + STALL_TIMEOUT)
+    /// Returns a finding if `peer` has acknowledged nothing for a long time.
+    pub(super) fn report_stall(&self, peer: &str, now: Instant) -> Option<Finding> {
+        (now >= self.unanswered_since? + STALL_TIMEOUT).then(|| {
+            let cause = format!(
+                "node {peer} does not confirm this node's connections, so they would break in a failover"
+            );
+            Finding::new(FindingId::ReplicationStalled, peer, cause)
+        })
     }
 
     pub(super) fn on_ack(&mut self, id: DatagramId, epoch: u64, now: Instant) {

@@ -15,7 +15,7 @@ use super::{
     store::ReplicaStore,
     stream::OutboundStream,
 };
-use crate::membership::MAX_PEER_PAYLOAD_LEN;
+use crate::{findings::FindingId, membership::MAX_PEER_PAYLOAD_LEN};
 
 const PEER: &str = "nuc01";
 const VIPS: [&str; 2] = ["192.168.56.11", "fd00::11"];
@@ -243,6 +243,24 @@ fn the_store_is_bounded_and_forgets_a_silent_peer() {
 }
 
 #[test]
+fn a_full_store_is_a_finding_until_30_s_after_the_last_replica_that_found_no_room() {
+    let mut pair = Pair::new(1);
+    let find_id = |pair: &Pair, seconds| {
+        let finding = pair
+            .store
+            .report_overflow(pair.now + Duration::from_secs(seconds));
+        finding.map(|finding| finding.id())
+    };
+    pair.set_entry(0, Some(build_replica(0)));
+    pair.exchange_datagrams(0);
+    assert_eq!(find_id(&pair, 0), None);
+    pair.set_entry(1, Some(build_replica(1)));
+    pair.exchange_datagrams(0);
+    assert_eq!(find_id(&pair, 29), Some(FindingId::ReplicaStoreFull));
+    assert_eq!(find_id(&pair, 30), None);
+}
+
+#[test]
 fn replication_completes_over_a_path_with_a_long_round_trip() {
     let mut pair = Pair::new(1000);
     (0..500).for_each(|number| pair.set_entry(number.into(), Some(build_replica(number))));
@@ -270,10 +288,15 @@ fn replication_completes_over_a_path_with_a_long_round_trip() {
 fn a_stream_is_stalled_only_while_its_peer_acknowledges_nothing() {
     let mut pair = Pair::new(1000);
     pair.set_entry(0, Some(build_replica(0)));
-    for (losses, is_stalled) in [(0, false), (u64::MAX, true), (0, false)] {
+    for (losses, expected) in [
+        (0, None),
+        (u64::MAX, Some(FindingId::ReplicationStalled)),
+        (0, None),
+    ] {
         for _ in 0..70 {
             pair.exchange_datagrams(losses);
         }
-        assert_eq!(pair.stream.is_stalled(pair.now), is_stalled);
+        let finding = pair.stream.report_stall(PEER, pair.now);
+        assert_eq!(finding.map(|finding| finding.id()), expected);
     }
 }

@@ -1,7 +1,7 @@
 //! The replication thread: scans the flow table, sends the changes, and receives those of peers.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -20,7 +20,10 @@ use super::{
     protocol::{self, Datagram},
     stream::OutboundStream,
 };
-use crate::membership::{PeerMessage, PeerSender};
+use crate::{
+    findings::Finding,
+    membership::{PeerMessage, PeerSender},
+};
 
 /// Interval between scans of the flow table. A connection is replicated only once a scan has found it,
 /// so a failover can break the connections that are younger than this.
@@ -60,8 +63,8 @@ pub(super) struct Worker {
     outbox: PeerSender,
     /// Set to true once a requested flush is complete.
     is_flush_complete: watch::Sender<bool>,
-    /// The recipients that do not acknowledge their entries.
-    stalled_peers: watch::Sender<BTreeSet<String>>,
+    /// A finding for each recipient that does not acknowledge its entries.
+    stalled_peers: watch::Sender<Vec<Finding>>,
     inputs: WorkerInputs,
     streams: BTreeMap<String, OutboundStream>,
     next_scan_at: Instant,
@@ -87,7 +90,7 @@ impl Worker {
         inbound: Arc<Mutex<InboundReplicas>>,
         outbox: PeerSender,
         flushed: watch::Sender<bool>,
-        stalled_peers: watch::Sender<BTreeSet<String>>,
+        stalled_peers: watch::Sender<Vec<Finding>>,
     ) -> Self {
         let now = Instant::now();
         Self {
@@ -292,9 +295,8 @@ impl Worker {
         let stalled = self
             .streams
             .iter()
-            .filter(|(_, stream)| stream.is_stalled(now));
-        let stalled: BTreeSet<String> = stalled.map(|(peer, _)| peer.clone()).collect();
-        self.stalled_peers.send_replace(stalled);
+            .filter_map(|(peer, stream)| stream.report_stall(peer, now));
+        self.stalled_peers.send_replace(stalled.collect());
     }
 
     fn clean_up_if_due(&mut self) -> Result<(), DatapathError> {

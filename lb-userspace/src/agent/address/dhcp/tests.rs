@@ -60,3 +60,40 @@ fn a_lease_ends_at_its_expiry_without_an_exchange_unless_another_node_has_extend
     let has_lease = ["valid", "expired", "extended"].map(|client| leases.has_granted_lease(client));
     assert_eq!(has_lease, [true, false, true]);
 }
+
+#[test]
+fn a_failed_renewal_and_a_lost_lease_are_findings_until_the_next_grant() {
+    let (mut leases, record) = (DhcpLeases::default(), build_granted_record(1));
+    let grant = LeaseGrant {
+        lease: record.last_granted_lease.unwrap(),
+        timers: add_managed_lease(&mut leases, "web", record).timers,
+        ignored_offer: None,
+    };
+    let config = DhcpClientConfig {
+        interface: "eth0".to_owned(),
+        pool: lb_model::Pool::default(),
+        requested_ip: None,
+    };
+    let needed_clients = [("web".to_owned(), config)].into();
+    let record_outcome = |leases: &mut DhcpLeases, outcome| {
+        leases.record_exchange_result(("web".to_owned(), outcome));
+        Vec::from_iter(
+            leases
+                .list_findings(&needed_clients)
+                .map(|finding| finding.id()),
+        )
+    };
+    assert_eq!(
+        record_outcome(&mut leases, Err(DhcpError::Timeout)),
+        [FindingId::LeaseNotRenewed]
+    );
+    assert_eq!(record_outcome(&mut leases, Ok(grant)), []);
+
+    let lease = leases.leases_renewed_by_this_node.get_mut("web").unwrap();
+    lease.timers.expires_at = Instant::now();
+    assert_eq!(
+        record_outcome(&mut leases, Err(DhcpError::Timeout)),
+        [FindingId::LeaseLost]
+    );
+    assert_eq!(record_outcome(&mut leases, Ok(grant)), []);
+}

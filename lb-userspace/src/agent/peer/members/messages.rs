@@ -103,3 +103,63 @@ impl GossipState {
         findings
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use lb_model::{DesiredState, Node};
+    use lb_source::ConfigSource;
+
+    use super::*;
+
+    /// Builds the state of `nuc01`, which has just started and has found no peer.
+    fn build_isolated_state() -> GossipState {
+        let mut membership_view = MembershipView::default();
+        membership_view.converged = true;
+        GossipState {
+            node_name: "nuc01".to_owned(),
+            options: None,
+            kubernetes_assigns_addresses: false,
+            agent_started_at: Instant::now(),
+            membership: None,
+            membership_view,
+            view_fetched_at: Instant::now(),
+            known_peers: Default::default(),
+            former_peer_addresses: Default::default(),
+            peer_features: Default::default(),
+            gossip_address_at_start: None,
+            key_file_metadata: Default::default(),
+            key_reload_error: None,
+            peer_address_allocations: Default::default(),
+            is_restarting: false,
+            is_shutting_down: false,
+        }
+    }
+
+    #[test]
+    fn a_configured_node_is_named_from_20_s_after_the_start_until_it_is_heard() {
+        let mut source = ConfigSourceState::new(&ConfigSource::Config("naru.yaml".into()));
+        let nodes = ["nuc01", "nuc02"].map(|name| (name.to_owned(), Node::default()));
+        source.desired_with_network_facts = Some(DesiredState {
+            nodes: nodes.into_iter().collect(),
+            ..DesiredState::default()
+        });
+        let mut gossip = build_isolated_state();
+        assert_eq!(gossip.list_findings(&source), []);
+
+        gossip.agent_started_at -= Duration::from_secs(20);
+        let findings = gossip.list_findings(&source);
+        let found = findings
+            .iter()
+            .map(|finding| (finding.id(), finding.subject()));
+        assert_eq!(
+            Vec::from_iter(found),
+            [(FindingId::NodeNeverHeard, Some("nuc02"))]
+        );
+
+        let address = ([192, 168, 56, 102], 7947).into();
+        gossip.known_peers.insert("nuc02".to_owned(), address);
+        assert_eq!(gossip.list_findings(&source), []);
+    }
+}
