@@ -13,9 +13,9 @@ use crate::{
     finding::{Finding, Kind},
     observations::{ClientLog, Observations, Status, format_time, is_served},
     promises::{
-        ANY_CAUSE, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
-        find_promise, find_takeover_time, find_unsupported, is_blind_spot, is_cut_off_but_heard,
-        is_cut_off_with_client, list_causes, outlives_owner, refuses_vip_as_source,
+        Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
+        find_cause, find_promise, find_takeover_time, find_unsupported, is_blind_spot,
+        is_cut_off_but_heard, is_cut_off_with_client, outlives_owner, refuses_vip_as_source,
     },
 };
 
@@ -114,17 +114,14 @@ impl Observations {
         let statuses = self.statuses.iter();
         let failed =
             statuses.filter(|status| window.contains(&status.asked_at) && !status.has_passed);
-        let problems: BTreeSet<&String> = failed.flat_map(|status| &status.problems).collect();
         let is_before_event = self.event_period().is_none_or(|event| end < event.start);
-        let causes = match is_before_event && !self.is_unsupported() {
-            true => ANY_CAUSE,
-            false => list_causes(self.scenario),
+        let cause = match is_before_event && !self.is_unsupported() {
+            true => Cause::Any,
+            false => find_cause(self.scenario),
         };
-        if !problems
-            .iter()
-            .any(|problem| causes.iter().any(|cause| problem.contains(cause)))
-        {
-            let text = format!("; no status says {causes:?} in time, only {problems:?}");
+        if !failed.clone().any(|status| status.names_cause(cause)) {
+            let problems: BTreeSet<&String> = failed.flat_map(|status| &status.problems).collect();
+            let text = format!("; no status says {cause:?} in time, only {problems:?}");
             return Some(outage.to_finding(Kind::StatusSilent, &text));
         }
         // The status must keep failing for as long as the clients do.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
+use naru::findings::{FindingId, ReportedFinding, Severity};
 use naru_lab::{
     Agent, Process,
     scenario::{
@@ -11,10 +12,12 @@ use naru_lab::{
 };
 use serde_json::Value as Json;
 
-use crate::promises::{SERVED_WITHIN, falls_back_to_nat};
+use crate::promises::{Cause, SERVED_WITHIN, falls_back_to_nat};
 
 /// The number of consecutive served requests that show a client to be served by all backends.
 const REQUESTS_TO_BE_SURE: usize = 8;
+/// The exit status of `naru status --check` if no agent runs.
+const EXIT_NO_AGENT: i32 = 3;
 /// The exit status of `naru status --check` if the agent does not answer.
 const EXIT_AGENT_SILENT: i32 = 5;
 
@@ -46,7 +49,10 @@ pub struct Status {
     pub has_passed: bool,
     /// Whether the agent runs, but has not answered in time.
     pub is_late: bool,
-    /// The problems, or the error if no agent has replied.
+    has_no_agent: bool,
+    /// The node's own findings.
+    findings: Vec<ReportedFinding>,
+    /// The troubles with their ids, or the error if no agent has replied.
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
     pub is_owner: bool,
@@ -135,8 +141,15 @@ impl Status {
         let status: Json = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let list = |field: &str| status[field].as_array().into_iter().flatten();
         let text = |value: &Json| value.as_str().unwrap_or_default().to_owned();
-        let mut problems: Vec<_> = list("troubles")
-            .map(|trouble| text(&trouble["text"]))
+        let findings: Vec<ReportedFinding> = list("findings")
+            .filter(|finding| finding["node"] == status["node"])
+            .map(|finding| serde_json::from_value(finding.clone()).unwrap())
+            .collect();
+        let troubles = findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Trouble);
+        let mut problems: Vec<_> = troubles
+            .map(|trouble| format!("{trouble} [{}]", trouble.id))
             .collect();
         if !output.stderr.is_empty() {
             problems.push(String::from_utf8_lossy(&output.stderr).trim().to_owned());
@@ -144,7 +157,10 @@ impl Status {
         let vip = scenario.vip().to_string();
         let is_expected = |warning: &String| {
             falls_back_to_nat(scenario)
-                && warning.contains("does not answer the probes of mode dsr")
+                && findings.iter().any(|finding| {
+                    finding.id == FindingId::DsrUnavailable.name()
+                        && finding.to_string() == *warning
+                })
         };
         let warnings = list("warnings").map(text);
         Self {
@@ -152,10 +168,33 @@ impl Status {
             asked_at,
             has_passed: output.status.success(),
             is_late: output.status.code() == Some(EXIT_AGENT_SILENT),
+            has_no_agent: output.status.code() == Some(EXIT_NO_AGENT),
             problems,
             warnings: warnings.filter(|warning| !is_expected(warning)).collect(),
             is_owner: list("announced")
                 .any(|address| address["vip"] == *vip && address["state"] == "answering"),
+            findings,
+        }
+    }
+
+    /// Returns whether this status fails for `cause`.
+    pub fn names_cause(&self, cause: Cause) -> bool {
+        let has_trouble = |id: FindingId| {
+            let mut findings = self.findings.iter();
+            findings.any(|finding| finding.id == id.name() && finding.severity == Severity::Trouble)
+        };
+        // A fault for which the node has released the address is only a warning. The trouble is then
+        // `no-owner`, which quotes that fault.
+        let explains_vacancy = |id: FindingId| {
+            let mut findings = self.findings.iter();
+            has_trouble(FindingId::NoOwner) && findings.any(|finding| finding.id == id.name())
+        };
+        match cause {
+            Cause::Any => !self.problems.is_empty(),
+            Cause::NoAgent => self.has_no_agent,
+            Cause::Findings(ids) => ids
+                .iter()
+                .any(|id| has_trouble(*id) || explains_vacancy(*id)),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{fmt::Write, time::Duration};
 
+use naru::findings::FindingId;
 use naru_lab::scenario::{
     Scenario,
     Value::{self, *},
@@ -18,8 +19,17 @@ pub const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 pub const STATUS_DELAY: Duration = Duration::from_secs(5);
 /// The time in which a node gives up mode `dsr` if its probes fail.
 pub const FALLBACK_TIME: Duration = Duration::from_secs(7);
-/// The phrases for an outage whose cause the test does not know.
-pub const ANY_CAUSE: &[&str] = &[""];
+
+/// The way in which a failing `naru status --check` must name the cause of an outage.
+#[derive(Clone, Copy, Debug)]
+pub enum Cause {
+    /// The test does not know the cause.
+    Any,
+    /// No agent runs on the node.
+    NoAgent,
+    /// The status has one of these findings.
+    Findings(&'static [FindingId]),
+}
 
 /// The worst that a client may notice of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,14 +104,14 @@ const PROMISES: &[(Value, [Option<Promise>; 4])] = &[
 pub struct Unsupported {
     /// The combination has one value of each list.
     pub values: &'static [&'static [Value]],
-    /// The phrases of which the status has one.
-    causes: &'static [&'static str],
+    /// The findings of which the status has one.
+    findings: &'static [FindingId],
     reason: &'static str,
 }
 
 pub const UNSUPPORTED: &[Unsupported] = &[Unsupported {
     values: &[&[MacFilter], &[Direct]],
-    causes: &["source MAC address"],
+    findings: &[FindingId::BackendSilent],
     reason: "This mode forwards frames from a MAC address that the node does not have. Use `nat`",
 }];
 
@@ -193,17 +203,35 @@ pub fn falls_back_to_nat(scenario: Scenario) -> bool {
     scenario.has(Dsr) && scenario.has(MacFilter)
 }
 
-/// Returns the phrases with one of which `naru status` names the cause of an outage in a scenario.
-pub fn list_causes(scenario: Scenario) -> &'static [&'static str] {
+/// Returns how `naru status` names the cause of an outage in a scenario.
+pub fn find_cause(scenario: Scenario) -> Cause {
     match (find_unsupported(scenario), scenario.event()) {
-        (Some(unsupported), _) => unsupported.causes,
-        (_, CablePulled) => &["carrier"],
-        (_, OwnerCutOff | SwitchOutage) => &["receives nothing"],
-        (_, FirewallClosed | DataBlocked) => &["firewall", "unhealthy (no answer"],
-        (_, ServerDies) => &["the server runs", "unhealthy"],
-        (_, BackendsDrained) => &["is drained"],
-        (_, Detached | PoweredOff) => &["no naru agent"],
-        _ => ANY_CAUSE,
+        (Some(unsupported), _) => Cause::Findings(unsupported.findings),
+        (_, CablePulled) => Cause::Findings(&[
+            FindingId::LinkDown,
+            FindingId::FloatingLinkDown,
+            FindingId::LinkSilent,
+        ]),
+        (_, OwnerCutOff | SwitchOutage) => Cause::Findings(&[FindingId::LinkSilent]),
+        (_, FirewallClosed | DataBlocked) => Cause::Findings(&[
+            FindingId::HostFirewallDrops,
+            FindingId::DroppedBehindHost,
+            FindingId::BackendRefuses,
+            FindingId::BackendSilent,
+            FindingId::RepliesLost,
+            FindingId::DataUnacknowledged,
+            FindingId::FloatingCheckFails,
+            FindingId::NoBackend,
+        ]),
+        (_, ServerDies) => Cause::Findings(&[
+            FindingId::BackendRefuses,
+            FindingId::BackendSilent,
+            FindingId::FloatingCheckFails,
+            FindingId::NoBackend,
+        ]),
+        (_, BackendsDrained) => Cause::Findings(&[FindingId::NoBackend]),
+        (_, Detached | PoweredOff) => Cause::NoAgent,
+        _ => Cause::Any,
     }
 }
 
