@@ -1,5 +1,6 @@
 //! Checks the project's source rules that the compiler and clippy do not enforce.
 
+mod findings;
 mod imports;
 
 use std::path::Path;
@@ -87,6 +88,10 @@ fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
             "sibling modules must not have cyclic imports",
             imports::find_import_cycles(sources),
         ),
+        (
+            "a test must name each finding",
+            findings::find_untested_findings(sources),
+        ),
     ]
 }
 
@@ -135,12 +140,23 @@ impl SourceFile {
         &self.text[..end]
     }
 
+    fn is_test_file(&self) -> bool {
+        self.path.starts_with("tests/src/")
+            || self.path.contains("/tests/")
+            || self.path.ends_with("/tests.rs")
+    }
+
+    /// Returns the text of the file's tests.
+    fn test_text(&self) -> &str {
+        match self.is_test_file() {
+            true => &self.text,
+            false => &self.text[self.non_test_text().len()..],
+        }
+    }
+
     /// Returns the lines outside tests whose code contains `pattern`.
     fn non_test_lines_containing(&self, pattern: &str) -> Vec<String> {
-        let is_test = self.path.starts_with("tests/src/")
-            || self.path.contains("/tests/")
-            || self.path.ends_with("/tests.rs");
-        if is_test {
+        if self.is_test_file() {
             return Vec::new();
         }
         let non_test = Self {
