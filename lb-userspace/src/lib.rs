@@ -14,6 +14,7 @@ mod connections;
 pub mod control;
 pub mod controller;
 mod descriptors;
+pub mod drain;
 pub mod election;
 pub mod findings;
 pub mod health;

@@ -14,6 +14,18 @@ pub struct ArpNdpResponderKey {
     pub ifindex: u32,
 }
 
+impl ArpNdpResponderKey {
+    /// The interface index of the entry that marks an address as one that no other node can take. Such an
+    /// address is answered for until [`SOLE_CLAIM_GRACE_NS`] after the deadline.
+    ///
+    /// A probe for the address ends that time, because it comes from a node that has become able to take
+    /// it. The program then stores the deadline in the entry's `requests`, so the next renewal undoes that.
+    pub const SOLE_CLAIM_IFINDEX: u32 = 0;
+}
+
+/// The time in nanoseconds for which an address that no other node can take outlives its agent.
+pub const SOLE_CLAIM_GRACE_NS: u64 = 60_000_000_000;
+
 /// ARP and NDP counters of one address on one interface: the value of the `CLAIMS` map, 16 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

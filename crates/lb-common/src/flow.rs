@@ -217,11 +217,16 @@ impl FlowState {
     /// Returns the state after a client packet with `tcp_flags` (0 for UDP), for a flow whose
     /// replies are not tracked, as with DSR. Any packet other than an initial SYN is taken as proof
     /// that the backend has replied. A UDP flow is confirmed only by its second datagram.
+    ///
+    /// The client's FIN stands for the backend's too, which never passes. Every closed connection
+    /// would otherwise count as half-closed, and keep its entry for an hour. The client's ACKs keep
+    /// the entry of a connection that really is half-closed.
     #[inline(always)]
     #[must_use]
     pub const fn after_client_packet_of_one_way_flow(self, tcp_flags: u8) -> Self {
         let replied = is_not_initial_syn(tcp_flags) as u8 * Self::REPLIED.0;
-        Self(self.after_client_packet(tcp_flags).0 | replied)
+        let backend_fin = (tcp_flags & tcp_flag::FIN) * Self::BACKEND_FIN.0;
+        Self(self.after_client_packet(tcp_flags).0 | replied | backend_fin)
     }
 
     #[inline(always)]
@@ -499,6 +504,14 @@ mod tests {
             open,
             "the RST was forged"
         );
+    }
+
+    #[test]
+    fn one_way_flow_is_closed_by_the_clients_fin() {
+        let open = FlowState::NEW.after_client_packet_of_one_way_flow(tcp_flag::ACK);
+        let closed = open.after_client_packet_of_one_way_flow(tcp_flag::FIN | tcp_flag::ACK);
+        assert!(open.is_established() && closed.is_closed());
+        assert_eq!(closed.idle_timeout_ticks(true), 60);
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub mod vlan;
 
 pub use addr::{Addr, Family, Port, Protocol, Tuple};
 pub use backend::{Backend, BackendId, ForwardingMode};
-pub use claim::{ArpNdpCounters, ArpNdpResponderKey};
+pub use claim::{ArpNdpCounters, ArpNdpResponderKey, SOLE_CLAIM_GRACE_NS};
 pub use device::{BridgePort, CachedDevice, Device, SnatSource};
 pub use flow::{Flow, FlowState};
 pub use flow_table::{FlowBucket, FlowTuples, PackedTableEntry, ReplyBucket, ReverseNatData};

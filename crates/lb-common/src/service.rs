@@ -216,7 +216,7 @@ impl AddressRoles {
     pub const ANNOUNCED: Self = Self(1 << 16);
 
     /// A VIP that answers ICMP echo requests, because at least one of its services has a usable
-    /// backend.
+    /// backend, or keeps its addresses without one.
     pub const ANSWERS_PING: Self = Self(1 << 4);
 
     /// Returns whether all flags of `other` are set.

@@ -42,9 +42,9 @@ pub struct BgpPeerConfig {
     pub password: Option<Password>,
     /// Whether the peer may be more than one hop away (eBGP multihop).
     pub multihop: bool,
-    /// Whether graceful restart is enabled, so that the peer keeps the routes while an agent
-    /// restarts (RFC 4724).
-    pub graceful_restart: bool,
+    /// The user's choice of graceful restart (RFC 4724). With `true`, the peer keeps all routes while the
+    /// agent is away. Without a choice, it keeps those that no other node can advertise.
+    pub graceful_restart: Option<bool>,
     /// Whether only routes of the session's own address family are advertised.
     pub advertise_only_session_family: bool,
     /// The BFD settings for this peer. Without BFD, a failed peer is detected when the hold time
@@ -55,6 +55,17 @@ pub struct BgpPeerConfig {
 }
 
 impl BgpPeerConfig {
+    /// Returns the seconds for which the peer is asked to keep the routes after a session has ended
+    /// without a NOTIFICATION, or `None` if graceful restart is not offered. BFD would remove the routes at
+    /// once, so it is offered beside BFD only if the user has asked for that.
+    pub const fn graceful_restart_secs(&self) -> Option<u16> {
+        match (self.graceful_restart, &self.bfd) {
+            (Some(true), _) => Some(120),
+            (None, None) => Some(30),
+            (Some(false), _) | (None, Some(_)) => None,
+        }
+    }
+
     /// Returns the peer's interface name or, without one, its address, for logs and status output.
     pub fn display_address(&self) -> String {
         let address = || self.address.to_string();
@@ -253,7 +264,7 @@ mod tests {
             connect_retry: Duration::from_secs(10),
             password: None,
             multihop: false,
-            graceful_restart: false,
+            graceful_restart: None,
             advertise_only_session_family: false,
             bfd: None,
             node_selectors: Vec::new(),

@@ -48,17 +48,31 @@ impl Default for Endpoint {
     }
 }
 
-/// The readiness of an endpoint, which decides whether it receives new flows.
+/// The readiness of an endpoint. Of the usable endpoints, those whose condition sorts first receive the
+/// new flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EndpointCondition {
     /// The endpoint receives new flows.
     Ready,
-    /// The endpoint is a backup server: it receives new flows only if no endpoint is ready.
-    Backup,
+    /// The endpoint is a backup server: it receives new flows only if no endpoint is ready, and no
+    /// backup with a lower number is usable.
+    Backup(u8),
     /// The endpoint is terminating but still serving. It keeps its existing flows and, as with
     /// kube-proxy, receives new flows only if there is no ready or backup endpoint.
     Draining,
     /// The endpoint is not ready, failed its health check, or its node is unreachable. It keeps its
     /// existing flows and receives no new flows.
     Unhealthy,
+}
+
+impl EndpointCondition {
+    /// Returns a number that sorts like the condition. Gossip depends on it, so it never changes.
+    pub const fn rank_for_new_flows(self) -> u32 {
+        match self {
+            Self::Ready => 0,
+            Self::Backup(order) => 1 + order as u32,
+            Self::Draining => 1_000,
+            Self::Unhealthy => 1_001,
+        }
+    }
 }

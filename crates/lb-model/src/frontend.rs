@@ -96,6 +96,21 @@ impl Frontend {
         at_port(first)..=at_port(last)
     }
 
+    /// Parses a frontend in the form in which it is displayed. Returns `None` for any other text.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (ports, protocol) = text.split_once('/')?;
+        let (addr, last_port) = match ports.split_once('-') {
+            Some((addr, last)) => (addr, Some(last.parse().ok()?)),
+            None => (ports, None),
+        };
+        let mut protocols = (0..=u8::MAX).filter_map(Protocol::from_number);
+        Some(Self {
+            addr: addr.parse().ok()?,
+            protocol: protocols.find(|known| known.name() == protocol)?,
+            last_port,
+        })
+    }
+
     /// Returns whether the two frontends have a port of the same address in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.addr.ip() == other.addr.ip() && self.ports().overlaps(other.ports())

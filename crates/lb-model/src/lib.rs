@@ -24,6 +24,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
+    sync::Arc,
 };
 
 use lb_common::config;
@@ -242,6 +243,10 @@ pub struct NodeFacts {
     /// The endpoints that changed while no Naru agent was running on their node, so that the node's BPF
     /// maps may not have them. They are reached by NAT instead of DSR.
     pub endpoints_unknown_to_their_node: BTreeSet<SocketAddr>,
+    /// The frontends whose packets each peer delivers to a healthy backend of its own, by node name. A
+    /// peer's endpoints of any other frontend are reached by NAT. A peer that does not publish its
+    /// frontends has no entry, and is assumed to have all.
+    pub dsr_frontends_by_peer: BTreeMap<String, Arc<BTreeSet<Frontend>>>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
     /// Whether socket-level load balancing is enabled for the node's own sockets.
@@ -277,9 +282,9 @@ impl NodeFacts {
         sources.flatten().map(|snat| snat.addr)
     }
 
-    /// Whether `other` is equal to `self`, ignoring the set of endpoint addresses that are on this
-    /// node.
-    pub fn eq_ignoring_local_endpoint_ips(&self, other: &Self) -> bool {
+    /// Whether `other` is equal to `self`, ignoring the facts that change with every rollout: which
+    /// endpoints are on this node, and for which frontends each peer has one.
+    pub fn eq_ignoring_endpoint_placement(&self, other: &Self) -> bool {
         let Self {
             node_name,
             maglev_seed,
@@ -293,6 +298,7 @@ impl NodeFacts {
             peers_without_dsr_for_bgp_vips,
             peers_unreachable_by_dsr: peers_without_dsr_path,
             endpoints_unknown_to_their_node,
+            dsr_frontends_by_peer,
             devices,
             socket_lb_enabled,
             vips_can_move_between_nodes,
@@ -308,6 +314,7 @@ impl NodeFacts {
             && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
             && *peers_without_dsr_path == other.peers_unreachable_by_dsr
             && *endpoints_unknown_to_their_node == other.endpoints_unknown_to_their_node
+            && (dsr_frontends_by_peer.keys()).eq(other.dsr_frontends_by_peer.keys())
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
             && *vips_can_move_between_nodes == other.vips_can_move_between_nodes
@@ -330,6 +337,7 @@ impl Default for NodeFacts {
             peers_without_dsr_for_bgp_vips: BTreeSet::new(),
             peers_unreachable_by_dsr: BTreeSet::new(),
             endpoints_unknown_to_their_node: BTreeSet::new(),
+            dsr_frontends_by_peer: BTreeMap::new(),
             devices: BTreeMap::new(),
             socket_lb_enabled: false,
             vips_can_move_between_nodes: false,

@@ -77,6 +77,12 @@ pub struct Service {
     /// The client networks that may use [`Self::frontends`] and
     /// [`Self::ips_of_other_load_balancers`], sorted. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
+    /// Whether the TCP connections of a removed endpoint continue until they end. `None` leaves that to
+    /// the agent's `--gone-flows`.
+    pub lets_removed_endpoints_finish: Option<bool>,
+    /// Whether the addresses of [`Self::frontends`] stay on the LAN without a usable endpoint, so that
+    /// clients are refused at once. Kubernetes' load balancers withdraw such an address.
+    pub keeps_addresses_without_endpoints: bool,
     /// The active health check for the endpoints, if one is configured.
     pub health_check: Option<HealthCheck>,
     /// Kubernetes' `healthCheckNodePort`: the TCP port on which the node reports to upstream load
@@ -225,6 +231,8 @@ impl Service {
             affinity_timeout,
             affinity_group,
             source_ranges,
+            lets_removed_endpoints_finish,
+            keeps_addresses_without_endpoints,
             health_check,
             health_check_node_port,
             endpoints: _,
@@ -250,14 +258,21 @@ impl Service {
             && *affinity_timeout == other.affinity_timeout
             && *affinity_group == other.affinity_group
             && *source_ranges == other.source_ranges
+            && *lets_removed_endpoints_finish == other.lets_removed_endpoints_finish
+            && *keeps_addresses_without_endpoints == other.keeps_addresses_without_endpoints
             && *health_check == other.health_check
             && *health_check_node_port == other.health_check_node_port
     }
 
     /// Returns all frontends that have a fixed address, which excludes the node port.
     pub fn frontends_except_node_port(&self) -> impl Iterator<Item = &Frontend> {
-        let packet_frontends = self.frontends.union(&self.external_ip_frontends);
-        packet_frontends.chain(&self.cluster_ip_frontends)
+        self.load_balancer_and_external_ip_frontends()
+            .chain(&self.cluster_ip_frontends)
+    }
+
+    /// Returns the frontends that clients outside the cluster use, and that are the same on every node.
+    pub fn load_balancer_and_external_ip_frontends(&self) -> impl Iterator<Item = &Frontend> {
+        self.frontends.union(&self.external_ip_frontends)
     }
 
     /// Returns the cluster IP frontends that also serve packets that a router sends to the node. A
@@ -378,6 +393,8 @@ impl Default for Service {
             affinity_timeout: None,
             affinity_group: None,
             source_ranges: Vec::new(),
+            lets_removed_endpoints_finish: None,
+            keeps_addresses_without_endpoints: false,
             health_check: None,
             health_check_node_port: None,
             endpoints: BTreeMap::new(),

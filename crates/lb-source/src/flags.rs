@@ -76,7 +76,8 @@ impl ServiceFlags {
     /// Validates the flags and translates them into the desired state.
     pub fn load(&self) -> LoadResult {
         let backends = self.backends.iter().map(|backend| {
-            let endpoint = standalone::new_endpoint(backend.weight, backend.backup, None);
+            let endpoint =
+                standalone::new_endpoint(backend.weight, backend.backup.then_some(1), None);
             (SourceLocation::CommandLine, backend.addr, endpoint)
         });
         let entry = |vip: &Vip| standalone::ServiceDefinition {
@@ -140,7 +141,7 @@ mod tests {
         let conditions: Vec<_> = endpoints.map(|endpoint| endpoint.condition).collect();
         assert_eq!(
             conditions,
-            [EndpointCondition::Ready, EndpointCondition::Backup]
+            [EndpointCondition::Ready, EndpointCondition::Backup(1)]
         );
     }
 

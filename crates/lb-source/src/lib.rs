@@ -22,6 +22,7 @@ mod object;
 mod reader;
 mod redact;
 mod rules;
+mod saved;
 mod stamp;
 mod standalone;
 pub mod state_file;
@@ -93,7 +94,7 @@ impl ConfigSource {
     /// Loads the source now, after every change, and whenever `reload` is notified, and sends the
     /// results. A Kubernetes source ignores `reload`, because its watches keep it up to date.
     ///
-    /// The last valid versions of manifest objects are kept in `state_dir`, for the next start.
+    /// The last valid version of the source is kept in `state_dir`, for the next start.
     pub fn watch_and_reload(
         self,
         reload: Arc<Notify>,

@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
     time::Instant,
 };
 
@@ -14,6 +15,7 @@ use super::{
     manifest::{
         ChangedFiles, DirectoryListing, ManifestDirectory, WRITE_GRACE_PERIOD, WRITER_IDLE_TIMEOUT,
     },
+    saved::SavedCopies,
     stamp::FileStat,
 };
 
@@ -30,6 +32,8 @@ impl FileSourceReloader {
         match is_manifest_source {
             true => Self::Manifests(Box::new(ManifestDirectory::with_state_dir(path, state_dir))),
             false => Self::Config(Box::new(ConfigFile {
+                saved_copies: state_dir
+                    .map(|dir| Arc::new(SavedCopies::for_path(&path, dir).into())),
                 path,
                 ..ConfigFile::default()
             })),
@@ -46,13 +50,35 @@ impl FileSourceReloader {
         }
     }
 
-    /// Returns a closure that saves the last valid versions of manifest objects for use after a restart, or
+    /// Returns a closure that saves the last valid version of the source for use after a restart, or
     /// `None` if there is nothing to save. The closure blocks on file I/O.
-    pub(super) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() + use<>> {
+    pub(super) fn build_save_task(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
         match self {
-            Self::Manifests(directory) => directory.build_save_objects_task(),
-            Self::Config(_) => None,
+            Self::Manifests(directory) => Some(Box::new(directory.build_save_objects_task()?)),
+            Self::Config(file) => {
+                let (copies, text) = (file.saved_copies.clone()?, file.unsaved_text.take()?);
+                Some(Box::new(move || {
+                    let mut copies = copies.lock().unwrap_or_else(PoisonError::into_inner);
+                    copies.save_text(text);
+                }))
+            }
         }
+    }
+
+    /// Returns the configuration file as an earlier agent saved it, if no version has been valid since.
+    /// Manifests need no such step, because a reload replaces each invalid object. Blocks on file I/O.
+    pub(super) fn restore_saved_config(&mut self) -> Option<LoadedSource> {
+        let Self::Config(file) = self else {
+            return None;
+        };
+        let copies = (file.saved_copies.as_ref()).filter(|_| file.last_valid_contents.is_none())?;
+        let text = copies
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .read_text()?;
+        file.last_valid_contents =
+            config::parse_config(&file.path.display().to_string(), &text).ok();
+        file.last_valid_contents.clone()
     }
 
     /// Returns the time at which the source must be reloaded even without a file system event.
@@ -92,6 +118,9 @@ pub(super) struct ConfigFile {
     /// The file's `stat` data, taken just before the last read.
     stat_at_last_read: Option<FileStat>,
     last_valid_contents: Option<LoadedSource>,
+    saved_copies: Option<Arc<Mutex<SavedCopies>>>,
+    /// The text of `last_valid_contents`, until it is handed to `saved_copies`.
+    unsaved_text: Option<String>,
     /// The file's `stat` data when a reload was last postponed because the file looked
     /// half-written: services were missing from it, or a writer had it open.
     stat_at_deferred_reload: Option<FileStat>,
@@ -114,29 +143,27 @@ impl ConfigFile {
             .stat_at_last_read
             .is_some_and(|stamp| stamp.is_unchanged_for(WRITER_IDLE_TIMEOUT));
         let is_open = !is_idle && is_open_for_writing(&self.path) == Some(true);
-        let result = match &self.last_valid_contents {
-            Some(last) if is_open => Ok(last.clone()),
-            _ => config::load(&self.path),
-        };
-        let (Some(last), Ok(loaded)) = (&self.last_valid_contents, &result) else {
-            self.last_valid_contents = result
-                .as_ref()
-                .ok()
-                .cloned()
-                .or(self.last_valid_contents.take());
-            return result;
-        };
-        let services = &loaded.desired.services;
-        let still_exists = |name: &ServiceName| services.contains_key(name);
-        let lost_services = !last.desired.services.keys().all(still_exists);
-        let is_stable = is_due && self.stat_at_deferred_reload == self.stat_at_last_read;
-        if is_open || lost_services && !is_stable {
-            self.stat_at_deferred_reload = self.stat_at_last_read;
-            self.next_reload_at = Some(now + WRITE_GRACE_PERIOD);
-            return Ok(last.clone());
+        if let Some(last) = self.last_valid_contents.clone().filter(|_| is_open) {
+            self.postpone_reload(now);
+            return Ok(last);
         }
-        self.last_valid_contents = Some(loaded.clone());
-        result
+        let text = config::read_config(&self.path)?;
+        let loaded = config::parse_config(&self.path.display().to_string(), &text)?;
+        let is_stable = is_due && self.stat_at_deferred_reload == self.stat_at_last_read;
+        if let Some(last) = self.last_valid_contents.clone().filter(|_| !is_stable) {
+            let still_exists = |name: &ServiceName| loaded.desired.services.contains_key(name);
+            if !last.desired.services.keys().all(still_exists) {
+                self.postpone_reload(now);
+                return Ok(last);
+            }
+        }
+        (self.last_valid_contents, self.unsaved_text) = (Some(loaded.clone()), Some(text));
+        Ok(loaded)
+    }
+
+    fn postpone_reload(&mut self, now: Instant) {
+        self.stat_at_deferred_reload = self.stat_at_last_read;
+        self.next_reload_at = Some(now + WRITE_GRACE_PERIOD);
     }
 }
 

@@ -435,6 +435,18 @@ pub(crate) fn parse_snat_source(text: &str) -> Result<SnatSourceKind, Validation
     })
 }
 
+/// Parses the fate of the TCP connections of a removed backend. Returns whether they may finish.
+pub(crate) fn parse_gone_flows(text: &str) -> Result<bool, ValidationError> {
+    match text.trim() {
+        "leave" => Ok(true),
+        "reset" => Ok(false),
+        _ => Err(ValidationError::new(
+            format!("`{text}` is not an action for the connections of a removed backend"),
+            "write leave or reset",
+        )),
+    }
+}
+
 /// Validates that `slots` is one of the supported Maglev table sizes.
 pub(crate) fn validate_maglev_table_size(slots: u32) -> Result<u32, ValidationError> {
     if maglev::TABLE_SIZES.contains(&slots) {

@@ -31,13 +31,14 @@ pub(super) struct ServiceDefinition {
     pub(super) backends: Vec<(SourceLocation, SocketAddr, Endpoint)>,
 }
 
-/// Creates an endpoint with the given weight. A `backup` endpoint is used only when no regular
-/// endpoint is available.
-pub(super) fn new_endpoint(weight: u32, backup: bool, node: Option<String>) -> Endpoint {
-    let condition = match backup {
-        true => EndpointCondition::Backup,
-        false => EndpointCondition::Ready,
-    };
+/// Creates an endpoint with the given weight. One with a `backup_order` is used only when no regular
+/// endpoint and no earlier backup is available.
+pub(super) fn new_endpoint(
+    weight: u32,
+    backup_order: Option<u8>,
+    node: Option<String>,
+) -> Endpoint {
+    let condition = backup_order.map_or(EndpointCondition::Ready, EndpointCondition::Backup);
     Endpoint {
         weight,
         condition,

@@ -79,7 +79,9 @@ pub(super) fn spawn_config_source_watcher(
             ConfigSource::Manifests(path) => {
                 watch_files((path, true), state_dir, sender, reload).await;
             }
-            ConfigSource::Config(path) => watch_files((path, false), None, sender, reload).await,
+            ConfigSource::Config(path) => {
+                watch_files((path, false), state_dir, sender, reload).await;
+            }
         }
     });
     receiver
@@ -109,14 +111,23 @@ async fn watch_files(
         }
         changed_files.merge(watches.take_changed_files());
         let load = move |reader: &mut FileSourceReloader| {
-            (reader.reload(&changed_files), reader.next_reload_at())
+            let result = reader.reload(&changed_files);
+            (
+                reader.restore_saved_config(),
+                result,
+                reader.next_reload_at(),
+            )
         };
-        let Some((result, reload_at)) = run_reloader_on_blocking_thread(&mut reader, load).await
+        let Some((restored, result, reload_at)) =
+            run_reloader_on_blocking_thread(&mut reader, load).await
         else {
             return;
         };
         let reload_at = reload_at.map_or_else(|| Instant::now() + NEVER, Instant::from_std);
-        if last.as_ref() != Some(&result) {
+        for result in restored.map(Ok).into_iter().chain([result]) {
+            if last.as_ref() == Some(&result) {
+                continue;
+            }
             last = Some(result.clone());
             let update = SourceUpdate {
                 new_config: result,
@@ -132,7 +143,7 @@ async fn watch_files(
                 && std::mem::take(&mut needs_save)
                 && let Some(save) = reader
                     .as_mut()
-                    .and_then(FileSourceReloader::build_save_objects_task)
+                    .and_then(FileSourceReloader::build_save_task)
             {
                 saves.spawn_blocking(save);
             }

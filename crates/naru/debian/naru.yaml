@@ -13,6 +13,8 @@ services:
       - 10.0.0.11:8080
       # Gets twice as many connections as the first backend. Weight 0 means no new connections.
       - {address: "10.0.0.12:8080", weight: 2}
+    # The connections of a backend that you remove from the list may finish. The default resets them.
+    gone_flows: leave
     # round-robin (default), least-connections, or maglev: consistent hashing of addresses and ports.
     algorithm: maglev
     # A client keeps its backend until it has been idle for this many seconds.
@@ -34,7 +36,7 @@ services:
     frontend: 192.0.2.10:53/udp
     backends: ["10.0.0.53:53", "10.0.0.54:53"]
     # Direct server return: the backend's machine replies directly to the client. It must run Naru
-    # on the same LAN, with the same file. The default is nat: replies return through this machine.
+    # on the same LAN. The default is nat: replies return through this machine.
     #mode: dsr
 
 # For `mode: dsr`: the addresses of the machines that backends refer to with `node:`, as in

@@ -142,10 +142,6 @@ pub fn lookup_flow_of_client_packet(
     }
     let state = flow.state.after_client_packet(headers.tcp_flags);
     flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
-    let is_udp = headers.tuple.protocol == Protocol::Udp as u8;
-    if is_udp && flow.backend != BackendId::POD_IP && flow.idle_ticks(now, false) != 0 {
-        return Ok(SlowPathStep::VerifyUdpBackend.into_intermediate_plan());
-    }
     Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
 }
 
@@ -175,23 +171,6 @@ pub fn resolve_requested_frontend(ctx: Context<'_>, headers: &Headers, scratch: 
     }
     let addr = frontend::resolve_alias_to_frontend_address(&tuple.dst).unwrap_or(&tuple.dst);
     *key = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
-}
-
-/// Checks that the backend of a UDP flow still belongs to its service. If it does not, removes the
-/// flow, so that the packet gets a new backend. This runs once per tick (about a second), after
-/// [`resolve_requested_frontend`].
-#[inline(always)]
-pub fn verify_udp_backend(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
-    let backend_id = scratch.pending_stats.backend;
-    let is_current = frontend::lookup_service_index(&mut scratch.internal_client.frontend)
-        .is_some_and(|service| {
-            slots::find_backend_if_udp_flows_may_stay(service, backend_id).is_some()
-        });
-    if is_current {
-        return Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch));
-    }
-    entry::remove_flow(&headers.tuple, scratch);
-    Ok(SlowPathStep::MatchFrontend.into_intermediate_plan())
 }
 
 /// Resets the scratch memory for a new packet, and returns the current tick.

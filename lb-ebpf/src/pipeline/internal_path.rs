@@ -71,10 +71,6 @@ veth_stage!(
     }
 );
 veth_stage!(
-    verify_udp_backend = naru_veth_verify_udp_backend,
-    |_frame, headers, scratch| lookup::verify_udp_backend(headers, scratch)
-);
-veth_stage!(
     lookup_reply = naru_veth_lookup_reply,
     |_frame, headers, scratch| lookup::lookup_reply_from_backend(headers, scratch)
 );
@@ -205,9 +201,6 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
     let mut plan = lookup_request(ctx)?;
     if plan.next_step == SlowPathStep::LookupReply {
         plan = lookup_reply(ctx)?;
-    } else if plan.next_step == SlowPathStep::VerifyUdpBackend {
-        resolve_requested_frontend(ctx)?;
-        plan = verify_udp_backend(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
         plan = lookup_quoted_flow(ctx)?;
     }

@@ -2,10 +2,10 @@
 //! for the VIPs that this node announces. It stops answering if the agent fails to renew a deadline.
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
-use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, Verdict, checksum};
+use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum};
 
 use crate::{
-    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
+    maps::{ARP_DEADLINE, CLAIMS, DEVICES, is_dry_run},
     packet::{
         frame::{Context, Frame},
         headers::Headers,
@@ -73,7 +73,8 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
     let scratch = Scratch::for_hook(F::HOOK)?;
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
-    check_target_is_announced_here(ctx, scratch, BROADCAST_MAC, Verdict::NotIp)?;
+    let is_probe = ctx.view.load::<u32>(ARP_SENDER_IP_OFFSET) == Some(0);
+    check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp)?;
     frame.pop_priority_tag()?;
     write_arp_reply(frame, scratch)?;
     counters::count_arp_ndp_response(&scratch.arp_ndp_target);
@@ -160,7 +161,8 @@ pub fn plan_ndp_response(
     }
     let [_, a, b, c] = scratch.arp_ndp_target.addr.words()[3].to_ne_bytes();
     let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
-    check_target_is_announced_here(ctx, scratch, multicast_mac, Verdict::NotOurs)?;
+    let is_probe = headers.tuple.src.is_unspecified();
+    check_target_is_announced_here(ctx, scratch, (multicast_mac, is_probe), Verdict::NotOurs)?;
     Ok(SlowPathStep::SendNeighbourAdvertisement.into_plan_with_verdict(Verdict::NdpAnswered))
 }
 
@@ -334,12 +336,12 @@ fn is_unicast_mac(mac: [u8; 6]) -> bool {
 /// This node must announce the target address on this interface, the frame must be addressed to the
 /// interface or to `multicast_mac`, and it must come neither from a VLAN nor from the interface
 /// itself; otherwise the error is `pass_verdict`. Also fails if the agent has not renewed
-/// `ARP_DEADLINE` in time.
+/// `ARP_DEADLINE` in time, unless no other node can take the address.
 #[inline(always)]
 fn check_target_is_announced_here(
     ctx: Context<'_>,
     scratch: &mut Scratch,
-    multicast_mac: [u8; 6],
+    (multicast_mac, is_probe): ([u8; 6], bool),
     pass_verdict: Verdict,
 ) -> Result<(), Verdict> {
     let ArpNdpResponderKey { ifindex, .. } = &mut scratch.arp_ndp_target;
@@ -360,8 +362,22 @@ fn check_target_is_announced_here(
     counters::count_arp_ndp_request(counters);
     // SAFETY: the helper takes no arguments.
     let now = unsafe { bpf_ktime_get_boot_ns() };
-    if ARP_DEADLINE.get(0).is_none_or(|deadline| *deadline <= now) {
-        return Err(Verdict::ClaimExpired);
+    let deadline = *ARP_DEADLINE.get(0).ok_or(Verdict::ClaimExpired)?;
+    if now < deadline {
+        return Ok(());
     }
-    Ok(())
+    let sole_key = ArpNdpResponderKey {
+        addr: scratch.arp_ndp_target.addr.copy_by_words(),
+        ifindex: ArpNdpResponderKey::SOLE_CLAIM_IFINDEX,
+    };
+    let sole_claim = CLAIMS.get_ptr_mut(&sole_key).ok_or(Verdict::ClaimExpired)?;
+    // SAFETY: the pointer is to a map value, and the field is one word.
+    let yielded_after = unsafe { &mut (*sole_claim).requests };
+    if is_probe && !is_dry_run() {
+        *yielded_after = deadline;
+    }
+    match !is_probe && *yielded_after != deadline && now - deadline < SOLE_CLAIM_GRACE_NS {
+        true => Ok(()),
+        false => Err(Verdict::ClaimExpired),
+    }
 }

@@ -20,8 +20,6 @@ pub enum SlowPathStep {
     LookupFlow,
     /// Look up the flow of a packet from a pod or the node, which may be a backend's reply.
     LookupReply,
-    /// Check that the backend of an internal client's UDP flow still belongs to its service.
-    VerifyUdpBackend,
     /// Find the service for a packet from a pod or the node that belongs to no flow.
     MatchFrontend,
     /// Handle a packet addressed directly to a local backend's pod IP, leaving it unchanged if

@@ -79,7 +79,7 @@ impl AppliedState {
         node_facts: &NodeFacts,
     ) -> bool {
         self.node_facts.as_ref().is_some_and(|last| {
-            last.eq_ignoring_local_endpoint_ips(node_facts)
+            last.eq_ignoring_endpoint_placement(node_facts)
                 && effective_desired
                     .diff_if_only_endpoints_changed(&self.desired)
                     .is_some_and(|changes| !changes.is_empty())

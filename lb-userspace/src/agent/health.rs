@@ -2,10 +2,13 @@
 
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     time::{Duration, Instant},
 };
 
+use lb_common::FlowState;
 use lb_model::DesiredState;
+use lb_node::{compile::image::MapImage, datapath::Datapath};
 
 use super::{events::EventLog, persist::PersistedHealth, state_writer::StateStore};
 use crate::{
@@ -21,6 +24,10 @@ const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(5);
 /// Maximum downtime of the agent after which it still fully trusts the saved health states of backends.
 /// After a longer one, a single new check result overrides the saved state.
 const MAX_RESULT_AGE: Duration = Duration::from_secs(60);
+/// The interval at which the samples of clients' attempts are searched for refusals, and the one while no
+/// client has come for a second.
+const REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const IDLE_REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The running backend health checks, and the health state derived from their results.
 pub(super) struct BackendHealth {
@@ -30,6 +37,7 @@ pub(super) struct BackendHealth {
     saved_results_age: SavedHealthFreshness,
     /// The reason why this host last could not run a check, and the time until which that is reported.
     last_failure_to_run_check: Option<(String, Instant)>,
+    next_refusal_poll_at: Instant,
 }
 
 impl BackendHealth {
@@ -45,6 +53,7 @@ impl BackendHealth {
             },
             tracker: HealthTracker::default(),
             last_failure_to_run_check: None,
+            next_refusal_poll_at: Instant::now(),
         }
     }
 
@@ -80,6 +89,51 @@ impl BackendHealth {
         );
         self.checker.sync_tasks(desired_with_network_facts);
         self.save_health_states(store);
+    }
+
+    /// Waits until [`Self::hurry_checks_of_refusing_backends`] is due. Never completes without checks.
+    pub(super) async fn wait_for_refusal_poll(&self) {
+        match self.checker.has_tasks() {
+            true => tokio::time::sleep_until(self.next_refusal_poll_at.into()).await,
+            false => std::future::pending().await,
+        }
+    }
+
+    /// Checks the healthy backends at once that have just refused a client's connection.
+    pub(super) fn hurry_checks_of_refusing_backends(
+        &mut self,
+        datapath: &Datapath,
+        maps: &MapImage,
+    ) {
+        // The monitor reads the same samples, and reports a failure to do so.
+        let attempts = datapath
+            .read_attempts_younger_than(IDLE_REFUSAL_POLL_INTERVAL * 2)
+            .unwrap_or_default();
+        self.next_refusal_poll_at = Instant::now()
+            + match attempts.is_empty() {
+                true => IDLE_REFUSAL_POLL_INTERVAL,
+                false => REFUSAL_POLL_INTERVAL,
+            };
+        let is_refused = |state: FlowState| {
+            state.contains(FlowState::BACKEND_RST) && !state.contains(FlowState::CONFIRMED)
+        };
+        for attempt in attempts
+            .iter()
+            .filter(|attempt| attempt.state.is_some_and(is_refused))
+        {
+            let sample = attempt.sample;
+            if let Some(name) = maps.service_names.get(&sample.service_index)
+                && let Some(backend) = maps.backends.get(&sample.backend.index())
+            {
+                let key = (
+                    name.clone(),
+                    SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
+                );
+                if self.tracker.get(&key).is_some_and(|health| health.healthy) {
+                    self.checker.hurry_checks(&key);
+                }
+            }
+        }
     }
 
     /// Records a batch of health check results. Returns whether any endpoint changed between healthy

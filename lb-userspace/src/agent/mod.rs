@@ -8,7 +8,6 @@
 mod address;
 mod apply;
 mod connection;
-mod drain;
 mod events;
 mod floating;
 mod health;
@@ -243,6 +242,15 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 state.vips.on_event(VipEvent::FloatingCheckEnded(result), &state.node)
             }
             () = state.node.addresses.wait_for_dhcp_result() => state.node.run_address_timers(state.vips.ownership()),
+            audit = state.connections.wait_for_audit() => {
+                state.connections.on_audit(audit, &mut state.node, &state.datapath)
+            }
+            has_changed = state.node.drain_progress.wait_for_count() => {
+                if has_changed {
+                    state.publish_gossip_state();
+                }
+                Outdated::NOTHING
+            }
             Some((request, reply)) = request_rx.recv() => {
                 let (request, outdated) = state.on_request(request, reply);
                 accepted_request = Some(request);
@@ -252,6 +260,11 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 // Take only the queued results, so that a steady stream cannot hold up the loop.
                 let queued = (0..observations.len()).map_while(|_| observations.try_recv().ok());
                 state.on_health_check_results(std::iter::once(first_observation).chain(queued).collect())
+            }
+            () = state.node.backend_health.wait_for_refusal_poll() => {
+                let maps = &state.node.applied.bpf_map_contents;
+                state.node.backend_health.hurry_checks_of_refusing_backends(&state.datapath, maps);
+                Outdated::NOTHING
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {
                 let cleared = state.datapath.disable_flow_lookups_for_drained_slots(&flowless_slots);

@@ -16,8 +16,8 @@ use lb_model::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
-use super::drain::DrainTarget;
 use crate::{
+    drain::{DrainTarget, GroupDrains},
     ipam::{AllocationLedger, DhcpLease},
     membership::ForwardingFeatures,
 };
@@ -33,13 +33,19 @@ const DAMAGED_STATE_FILE: &str = "state.json.damaged";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct PersistedState {
-    /// The backends that an operator has drained with `naru drain`.
+    /// The backends that this node drains, by a `naru drain` for the group or for this node alone.
     #[serde(rename = "drained")]
     pub(super) drained_backends: BTreeSet<DrainTarget>,
+    /// The group's drains that have been applied to `drained_backends`.
+    #[serde(skip_serializing_if = "GroupDrains::is_empty")]
+    pub(super) group_drains: GroupDrains,
     /// The last confirmed state of each health-checked endpoint, so that a restarted agent treats
     /// no unhealthy endpoint as healthy or new.
     #[serde(rename = "health")]
     pub(super) endpoint_health: Vec<PersistedHealth>,
+    /// The endpoints whose connections may finish after their removal, whether configured or removed.
+    #[serde(rename = "finishable", skip_serializing_if = "Vec::is_empty")]
+    pub(super) finishable_endpoints: Vec<FinishableEndpoint>,
     /// The gossip address of each known peer, by node name.
     #[serde(rename = "met")]
     pub(super) known_peers: BTreeMap<String, SocketAddr>,
@@ -72,6 +78,14 @@ pub(super) struct PersistedHealth {
     pub(super) service: ServiceName,
     pub(super) endpoint: SocketAddr,
     pub(super) healthy: bool,
+}
+
+/// An endpoint of a service with `gone_flows: leave`, with the name of its node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct FinishableEndpoint {
+    pub(super) service: ServiceName,
+    pub(super) endpoint: SocketAddr,
+    pub(super) node: Option<String>,
 }
 
 /// Deserializes one top-level field of the state file. Returns the default value if the field is
@@ -112,7 +126,9 @@ impl PersistedState {
         let fields: Map<String, Value> = serde_json::from_slice(&bytes).unwrap_or_default();
         let persisted = Self {
             drained_backends: parse_field_or_default(&fields, "drained"),
+            group_drains: parse_field_or_default(&fields, "group_drains"),
             endpoint_health: parse_field_or_default(&fields, "health"),
+            finishable_endpoints: parse_field_or_default(&fields, "finishable"),
             known_peers: parse_field_or_default(&fields, "met"),
             gue_capable_peers: parse_field_or_default(&fields, "tunnels"),
             peer_features: parse_field_or_default(&fields, "features"),
@@ -172,11 +188,14 @@ mod tests {
         let drained = ["10.0.0.1:80", "10.0.0.2", "default/web-0"];
         let persisted = PersistedState {
             drained_backends: drained.map(|text| text.parse().expect("target")).into(),
+            group_drains: serde_json::from_str(r#"{"10.0.0.2": {"stamp": 1, "drained": true}}"#)
+                .expect("drains"),
             endpoint_health: vec![PersistedHealth {
                 service: ServiceName("-/web:80".to_owned()),
                 endpoint: "10.0.0.1:80".parse().expect("address"),
                 healthy: false,
             }],
+            finishable_endpoints: Vec::new(),
             known_peers: BTreeMap::from([(
                 "nuc02".to_owned(),
                 "192.168.56.102:7947".parse().expect("address"),

@@ -42,7 +42,7 @@ pub(super) struct AgentState {
     pub(super) events: EventLog,
     pub(super) node: LocalNode,
     pub(super) vips: Vips,
-    connections: Connections,
+    pub(super) connections: Connections,
     pub(super) monitor: Monitor,
     /// The steps that have failed since the maps were last reconciled. Each tick repeats the reconcile
     /// while there are any.
@@ -270,6 +270,9 @@ impl AgentState {
         }
         self.connections
             .end_dead_connections(&self.node, &self.vips, &self.datapath);
+        self.connections
+            .audit_flows_if_due(&self.node, &self.datapath);
+        self.node.count_drained_connections_if_due(&self.datapath);
         self.report_new_failures();
     }
 
@@ -355,8 +358,13 @@ impl AgentState {
         findings.extend(self.connections.list_findings());
         findings.extend_from_slice(&self.failures);
         if self.monitor.update_findings(findings, (node, vips)) {
-            vips.publish_gossip_state(node, self.monitor.list_findings_to_gossip());
+            self.publish_gossip_state();
         }
+    }
+
+    pub(super) fn publish_gossip_state(&self) {
+        let findings = self.monitor.list_findings_to_gossip();
+        self.vips.publish_gossip_state(&self.node, findings);
     }
 
     /// Waits briefly for other nodes to take over this node's VIPs, then leaves gossip, closes the BGP
@@ -368,6 +376,7 @@ impl AgentState {
             reason == StopReason::Restart && self.node.options.detect_address_conflicts;
         let owned = self.vips.list_addresses_to_hand_over(is_restarting);
         self.node.peers.begin_leaving(is_restarting);
+        self.vips.record_stop_reason(reason);
         self.reconcile_announcements();
         let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
         while !owned
@@ -386,7 +395,7 @@ impl AgentState {
         }
         self.connections.flush_replicas().await;
         self.node.peers.stop_gossip();
-        self.vips.shut_down(&self.node).await;
+        self.vips.shut_down(&self.node, &mut self.datapath).await;
         self.monitor.shut_down().await;
         if let Some(warning) = self.node.store.writer().wait_until_saved() {
             tracing::warn!("{warning}");

@@ -219,7 +219,7 @@ mod tests {
             connect_retry: Duration::from_secs(10),
             password: None,
             multihop: false,
-            graceful_restart: false,
+            graceful_restart: None,
             advertise_only_session_family: false,
             bfd: None,
             node_selectors: Vec::new(),

@@ -41,9 +41,6 @@ const MAX_UPDATE_OVERHEAD: usize = 192;
 const MAX_PREFIX_LEN: usize = 17;
 /// The LOCAL_PREF sent to iBGP peers if the advertisement does not set one.
 const DEFAULT_LOCAL_PREF: u32 = 100;
-/// The graceful restart time in seconds, for which a peer keeps the routes while the agent
-/// restarts.
-const GRACEFUL_RESTART_SECS: u16 = 120;
 
 /// The negotiated session parameters that determine how routes are encoded in UPDATE messages.
 #[derive(Clone, Copy, Debug)]
@@ -120,7 +117,7 @@ pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) 
             ExtendedNextHopEncodingCapability::new([ipv6_next_hop]),
         ));
     }
-    if peer.graceful_restart {
+    if let Some(restart_secs) = peer.graceful_restart_secs() {
         // Set the Forwarding State bit, because the kernel program keeps forwarding while the agent
         // restarts.
         let preserved = families
@@ -128,7 +125,7 @@ pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) 
             .map(|family| GracefulRestartAddressFamily::new(true, *family));
         let preserved: Vec<_> = preserved.collect();
         capabilities.push(BgpCapability::GracefulRestartCapability(
-            GracefulRestartCapability::new(true, false, GRACEFUL_RESTART_SECS, preserved),
+            GracefulRestartCapability::new(true, false, restart_secs, preserved),
         ));
     }
     let hold = u16::try_from(peer.hold_time.as_secs()).unwrap_or(u16::MAX);

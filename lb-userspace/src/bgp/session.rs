@@ -128,7 +128,9 @@ pub(super) async fn run_with_reconnect(
                 // A NOTIFICATION would make a peer with graceful restart drop the routes.
                 let cease = Notification::new(notification::ADMINISTRATIVE_SHUTDOWN);
                 let Err(end) = outcome else {
-                    let cease = Some(cease).filter(|_| !peer.graceful_restart);
+                    let leaves_routes = peer.graceful_restart_secs().is_some()
+                        && !task.routes_to_advertise.borrow().routes.is_empty();
+                    let cease = Some(cease).filter(|_| !leaves_routes);
                     return task.close_connection(connection, cease).await;
                 };
                 task.record_failure(end.reason);
@@ -295,7 +297,7 @@ impl PeerTask<'_> {
                 () = wait_for_bfd_failure(&mut self.bfd_session), if is_established => {
                     let notification = Notification::new(notification::BFD_DOWN);
                     return Err(SessionEnd {
-                        notification: Some(notification).filter(|_| !peer.graceful_restart),
+                        notification: Some(notification).filter(|_| peer.graceful_restart_secs().is_none()),
                         reason: "the BFD session with the router went down".to_owned(),
                     });
                 }

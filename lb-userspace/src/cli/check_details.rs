@@ -32,6 +32,14 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
             .slow_start
             .map(|time| format!("slow start: {time:?}")),
     );
+    lines.extend(service.lets_removed_endpoints_finish.map(|may_finish| {
+        let fate = if may_finish {
+            "may finish"
+        } else {
+            "are reset"
+        };
+        format!("the connections of a removed backend {fate}")
+    }));
     let policies = [
         ("external", service.external_policy),
         ("internal", service.internal_policy),
@@ -72,7 +80,8 @@ fn describe_backend((address, endpoint): (&SocketAddr, &Endpoint)) -> String {
     let node = endpoint.node.as_ref().map(|node| format!(", node {node}"));
     let condition = match endpoint.condition {
         EndpointCondition::Ready => "",
-        EndpointCondition::Backup => ", backup",
+        EndpointCondition::Backup(1) => ", backup",
+        EndpointCondition::Backup(order) => &format!(", backup in place {order}"),
         EndpointCondition::Draining => ", terminating",
         EndpointCondition::Unhealthy => ", not ready",
     };

@@ -9,6 +9,7 @@ mod connection_test;
 mod controller;
 mod detach;
 mod dirs;
+mod drain;
 mod election_report;
 mod heading;
 mod in_cluster;
@@ -33,7 +34,7 @@ use std::{
 
 use anyhow::Context;
 use clap::{Parser, Subcommand, ValueEnum};
-use clap_complete::{ArgValueCompleter, Shell};
+use clap_complete::Shell;
 use lb_common::Protocol;
 use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
@@ -137,8 +138,9 @@ Examples:
     Services(OutputArgs),
     /// List the backends, with their health, mode and counters
     #[command(after_help = "\
-CONDITION is what the source says, unless a health check failed or the backend is drained. HEALTH is
-the result of Naru's own health check; - means that there is none.
+CONDITION is what the source says, unless a health check failed or the backend is drained. A removed
+backend is listed while its connections may finish. HEALTH is the result of Naru's own health check;
+- means that there is none.
 The counters are those of an address and port. Services with the same backend share them. Replies in
 mode dsr do not pass this node, and are not counted.")]
     Backends(OutputArgs),
@@ -182,26 +184,7 @@ Examples:
         output: OutputArgs,
     },
     /// Send no new flows to a backend; its existing flows continue
-    #[command(after_help = "\
-The backend stays drained until --undo, even if the agent restarts. Run the command again to see
-how many connections the backend still has. Clients with a session affinity keep the backend.
-`naru completions` lets root's shell complete the names of backends.
-
-Examples:
-  naru drain 10.0.0.11:8080    # one port of a server
-  naru drain 10.0.0.11         # all its ports
-  naru drain default/web-0     # a pod; the namespace is optional
-  naru drain 10.0.0.11 --undo")]
-    Drain {
-        /// Address and port, address, or name of a pod
-        #[arg(add = ArgValueCompleter::new(complete::backend_name_completions))]
-        backend: String,
-        /// Put the backend back into service
-        #[arg(long)]
-        undo: bool,
-        #[command(flatten)]
-        output: OutputArgs,
-    },
+    Drain(drain::Args),
     /// Move all addresses off this node, or let them return
     Maintenance(maintenance::Args),
     /// List the latest moves of addresses, and the changes of nodes' and backends' health
@@ -322,11 +305,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Flows { limit, output } => {
             query_agent_and_print_reply(run_dir, &Request::Flows(limit), output.output)
         }
-        Command::Drain {
-            backend,
-            undo,
-            output,
-        } => query_agent_and_print_reply(run_dir, &Request::Drain { backend, undo }, output.output),
+        Command::Drain(args) => drain::run(&args, run_dir),
         Command::Explain {
             client,
             frontend,

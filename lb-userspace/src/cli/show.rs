@@ -566,7 +566,29 @@ fn print_flows(flows: &FlowTableListing) {
     }
 }
 
+/// Says on stderr what `naru drain --wait` waits for, so that stdout has only the result.
+pub(super) fn print_drain_wait(result: &DrainResult) {
+    let connections = result.connections_by_backend.values().sum();
+    let mut awaited = vec![format_count(connections, "connection")];
+    awaited.extend((result.clients_with_affinity > 0).then(|| {
+        let clients = format_count(result.clients_with_affinity as u64, "client");
+        format!("{clients} with a session affinity")
+    }));
+    awaited.extend((result.unconfirmed_nodes.iter()).map(|node| format!("node {node}")));
+    eprintln!("waiting for {}", awaited.join(", "));
+}
+
 fn print_drain_result(result: &DrainResult) {
+    print_drained_backends(result);
+    for node in &result.unconfirmed_nodes {
+        println!("WARNING: node {node} has not confirmed this yet; see `naru status` there");
+    }
+    for node in &result.older_nodes {
+        println!("WARNING: node {node} runs an older version; run this command there too");
+    }
+}
+
+fn print_drained_backends(result: &DrainResult) {
     let backends: Vec<_> = result
         .matching_backends
         .iter()

@@ -89,7 +89,7 @@ const fn find_place_in_older_lists(id: FindingId) -> (ProblemKind, bool) {
             (ProblemKind::Other, false)
         }
         // Set-ups that work can have these, and scripts may expect no warning from them.
-        AddressOutsideSubnets | PinsPrivate => (ProblemKind::Other, false),
+        AddressOutsideSubnets | PinsPrivate | ConfigsDiffer => (ProblemKind::Other, false),
         _ => (ProblemKind::Other, true),
     }
 }

@@ -73,6 +73,18 @@ pub enum Request {
         backend: String,
         /// Whether to put the backend back into service instead of draining it.
         undo: bool,
+        /// Whether the request concerns this node alone, and not its group.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        local: bool,
+    },
+    /// Gets the reply to an earlier [`Request::Drain`] again, with present counts. Changes nothing.
+    DrainProgress {
+        /// The backend of that request.
+        backend: String,
+        /// Whether that request undid a drain.
+        undo: bool,
+        /// Whether that request concerned this node alone.
+        local: bool,
     },
     /// Lists the latest events.
     Events,
@@ -290,7 +302,7 @@ pub struct DrainResult {
     /// drain.
     #[serde(rename = "without")]
     pub services_without_backend: Vec<String>,
-    /// Number of tracked connections of each matching backend.
+    /// Number of open connections of each matching backend, on all nodes that drain it.
     #[serde(default)]
     #[serde(rename = "connections")]
     pub connections_by_backend: BTreeMap<SocketAddr, u64>,
@@ -303,6 +315,12 @@ pub struct DrainResult {
     #[serde(default)]
     #[serde(rename = "uncounted")]
     pub connection_counts_incomplete: bool,
+    /// The other nodes that have not confirmed the request yet. Their connections are not counted.
+    #[serde(default)]
+    pub unconfirmed_nodes: Vec<String>,
+    /// The other nodes that run a release without group drains, and so need the same command.
+    #[serde(default)]
+    pub older_nodes: Vec<String>,
 }
 
 /// The state and ARP/NDP counters of a VIP that this node is set to announce on an interface.

@@ -8,7 +8,8 @@
 //!
 //! Naru adds two rules. Before MetalLB's order applies, a node with an interface in the VIP's subnet
 //! sorts ahead of a node without one, whose announcements may reach no client. And as a fallback, if no
-//! node has a backend, a node that still has open connections is elected.
+//! node has a backend, a node on which the VIP lingers is elected: one that still has open connections,
+//! or whose configuration file keeps the address on the LAN.
 
 mod floating;
 mod vip_group;
@@ -51,8 +52,8 @@ pub struct MemberElectionState {
     /// The VIPs that fail the member's self-test (a probe of its own forwarding path), so that
     /// clients would get no reply through this member.
     pub vips_failing_self_test: BTreeSet<IpAddr>,
-    /// The VIPs for which the member has open connections, but no backend for new ones.
-    pub vips_with_connections_but_no_backend: BTreeSet<IpAddr>,
+    /// The VIPs that the member would announce although it has no backend for new connections.
+    pub lingering_vips: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
     pub announced_vips: BTreeSet<IpAddr>,
     /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
@@ -190,7 +191,7 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
     clear_on_link_vip_counts_if_subnets_ignored(&mut candidates, group, context);
     exclude_degraded_and_held_down_candidates(&mut candidates, context);
     candidates.sort_by_key(|candidate| candidate_sort_key(candidate, group, context.no_preempt));
-    let is_lingering = elect_node_with_open_connections(&mut candidates, group, context);
+    let is_lingering = elect_lingering_node(&mut candidates, group, context);
     let first = candidates
         .first()
         .filter(|candidate| candidate.ineligible_reason.is_none());
@@ -217,7 +218,7 @@ impl MemberElectionState {
             in_maintenance,
             unservable_vips,
             vips_failing_self_test,
-            vips_with_connections_but_no_backend: lingering_vips,
+            lingering_vips,
             announced_vips,
             subnets,
             priority_by_floating_address,
@@ -240,7 +241,7 @@ impl MemberElectionState {
             })
             .chain(unservable_vips.symmetric_difference(&other.unservable_vips))
             .chain(vips_failing_self_test.symmetric_difference(&other.vips_failing_self_test))
-            .chain(lingering_vips.symmetric_difference(&other.vips_with_connections_but_no_backend))
+            .chain(lingering_vips.symmetric_difference(&other.lingering_vips))
             .chain(announced_vips.symmetric_difference(&other.announced_vips));
         Some(changed.copied().collect())
     }
@@ -448,10 +449,10 @@ fn find_ineligible_reason(
     }
 }
 
-/// Elects a node that still has open connections to the VIPs of `group`, if no node can accept new
+/// Elects a node on which the VIPs of `group` linger, if no node can accept new
 /// connections. Prefers the current owner. Moves the elected node to the front of the sorted
 /// `candidates`, and returns whether it elected one.
-fn elect_node_with_open_connections(
+fn elect_lingering_node(
     candidates: &mut [VipOwnerCandidate],
     group: &VipGroup<'_>,
     context: &ElectionContext<'_>,
@@ -468,11 +469,7 @@ fn elect_node_with_open_connections(
         );
         let member = context.members.get(&candidate.node);
         lacks_only_backends
-            && member.is_some_and(|member| {
-                !member
-                    .vips_with_connections_but_no_backend
-                    .is_disjoint(&group.addresses)
-            })
+            && member.is_some_and(|member| !member.lingering_vips.is_disjoint(&group.addresses))
     });
     let Some((index, _)) = lingering.min_by_key(|(_, candidate)| !candidate.is_announcing) else {
         return false;

@@ -199,10 +199,7 @@ fn a_node_with_open_connections_is_elected_only_while_no_node_has_a_backend() {
     let mut members = ready_members("alpha beta gamma");
     for name in ["alpha", "beta"] {
         let member = members.get_mut(name).unwrap();
-        (
-            member.unservable_vips,
-            member.vips_with_connections_but_no_backend,
-        ) = (vips.clone(), vips.clone());
+        (member.unservable_vips, member.lingering_vips) = (vips.clone(), vips.clone());
     }
     assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
     members.get_mut("gamma").unwrap().unservable_vips = vips.clone();
@@ -213,11 +210,7 @@ fn a_node_with_open_connections_is_elected_only_while_no_node_has_a_backend() {
     }
     members.get_mut("alpha").unwrap().in_maintenance = true;
     assert_eq!(elect_winner(&desired, &members), Ok("beta".to_owned()));
-    members
-        .get_mut("beta")
-        .unwrap()
-        .vips_with_connections_but_no_backend
-        .clear();
+    members.get_mut("beta").unwrap().lingering_vips.clear();
     assert_eq!(
         elect_winner(&desired, &members),
         Err(NoVipOwnerReason::NoCandidate)

@@ -253,6 +253,9 @@ findings! {
     GossipKeyInvalid = "gossip-key-invalid", Warning, "node",
         "A changed gossip key cannot be read. The previous keys stay in use.",
         "correct the key file";
+    ConfigsDiffer = "configs-differ", Trouble, "service port",
+        "For 8 s a service has differed between the files of two nodes. A warning unless the owner of its address lacks it.",
+        "copy the same configuration to all nodes";
     DsrUnavailable = "dsr-unavailable", Warning, "node or service port",
         "Backends of a service in mode `dsr` are reached by `nat`.",
         "run Naru with the same gossip key on their nodes";

@@ -26,15 +26,19 @@ pub enum ForwardingFeature {
     /// The node's BPF programs answer the probe datagrams with which peers test that DSR packets reach
     /// it.
     PeerProbes,
+    /// The node publishes the frontends for which it accepts DSR, takes part in the group's drains, and gives
+    /// up a sole claim when it is probed.
+    SharedServices,
 }
 
 impl ForwardingFeature {
     /// The features that do not depend on the agent's flags.
-    const ALL: [Self; 4] = [
+    const ALL: [Self; 5] = [
         Self::Gue,
         Self::BgpDsr,
         Self::GueFromMembers,
         Self::PeerProbes,
+        Self::SharedServices,
     ];
 
     /// Returns the name used in gossip and in `state.json`. Released names never change.
@@ -45,6 +49,7 @@ impl ForwardingFeature {
             Self::DefaultDsr => "default-dsr",
             Self::GueFromMembers => "gue-from-members",
             Self::PeerProbes => "peer-probes",
+            Self::SharedServices => "shared-services",
         }
     }
 }

@@ -3,15 +3,20 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
 
 use chitchat::NodeState;
-use lb_model::InterfacePrefixes;
+use lb_model::{Frontend, InterfacePrefixes};
 use lb_node::net::Mac;
 use serde_json::json;
 
-use super::features::{ForwardingFeature, ForwardingFeatures};
+use super::{
+    features::{ForwardingFeature, ForwardingFeatures},
+    service_digests::{ServiceDigest, ServiceDigests},
+};
 use crate::{
+    drain::{DrainProgress, DrainTarget, GroupDrains},
     election::MemberElectionState,
     findings::ReportedFinding,
     ipam::{DhcpLease, GossipedAllocations},
@@ -40,7 +45,7 @@ const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
 /// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
 /// path). Older releases ignore these keys and may still elect the member.
 const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
-/// Gossip key prefix for VIPs for which the member has open connections but no backend. Older releases
+/// Gossip key prefix for VIPs that the member would announce without a backend. Older releases
 /// ignore these keys, and elect no node for such a VIP.
 const LINGERING_VIP_PREFIX: &str = "lingering/";
 /// Gossip key prefix for the result of the member's self-test (a probe of its own forwarding path)
@@ -69,6 +74,15 @@ const SHARES_FINDINGS_KEY: &str = "findings";
 /// Gossip key prefix for a finding, followed by its position. Positions are reused, so passing findings
 /// leave few deleted keys behind.
 const FINDING_PREFIX: &str = "finding/";
+/// Gossip key prefix for a frontend for which the member accepts DSR. Keys travel in the order of their
+/// names, so a peer that has the member's features has all these keys too.
+const DSR_FRONTEND_PREFIX: &str = "dsr/";
+/// Gossip key prefix for a frontend in the member's files. The value is its [`ServiceDigest`].
+const CONFIG_PREFIX: &str = "config/";
+/// Gossip key that is present if the member publishes its configuration. It travels after those keys.
+const CONFIGURED_KEY: &str = "configured";
+const DRAIN_PREFIX: &str = "drain/";
+const DRAIN_PROGRESS_PREFIX: &str = "draining/";
 
 /// The state that a member publishes to all other members by gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,6 +127,14 @@ pub struct MemberState {
     pub shares_findings: bool,
     /// The member's most important findings.
     pub findings: Vec<ReportedFinding>,
+    /// The frontends whose packets peers may forward to the member by DSR.
+    pub dsr_frontends: Arc<BTreeSet<Frontend>>,
+    /// The member's services, if it reads them from files of its own.
+    pub service_digests: Option<Arc<ServiceDigests>>,
+    /// The drains of the group, as far as the member knows them.
+    pub drains: GroupDrains,
+    /// The connections that the member still has to each drained backend.
+    pub progress_by_drain: BTreeMap<DrainTarget, DrainProgress>,
 }
 
 // === impl MemberState ===
@@ -174,10 +196,7 @@ impl MemberState {
         pairs.extend(
             degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())),
         );
-        let lingering = self
-            .vip_election_state
-            .vips_with_connections_but_no_backend
-            .iter();
+        let lingering = self.vip_election_state.lingering_vips.iter();
         pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
         let vacant = self.vips_unannounced_by_elected_node.iter();
         pairs.extend(vacant.map(|ip| (format!("{VACANT_VIP_PREFIX}{ip}"), String::new())));
@@ -226,6 +245,24 @@ impl MemberState {
                 json!(finding).to_string(),
             );
         }
+        for frontend in self.dsr_frontends.iter() {
+            pairs.insert(format!("{DSR_FRONTEND_PREFIX}{frontend}"), String::new());
+        }
+        if let Some(digests) = &self.service_digests {
+            pairs.insert(CONFIGURED_KEY.to_owned(), String::new());
+            for (frontend, digest) in digests.iter() {
+                pairs.insert(format!("{CONFIG_PREFIX}{frontend}"), digest.to_string());
+            }
+        }
+        for (target, record) in self.drains.iter() {
+            pairs.insert(format!("{DRAIN_PREFIX}{target}"), json!(record).to_string());
+        }
+        for (target, progress) in &self.progress_by_drain {
+            pairs.insert(
+                format!("{DRAIN_PROGRESS_PREFIX}{target}"),
+                json!(progress).to_string(),
+            );
+        }
         let GossipedAllocations {
             of_configured_services,
             of_unconfigured_services,
@@ -268,7 +305,9 @@ impl MemberState {
     pub fn from_key_values<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut state = Self::default();
         state.vip_election_state.starting = true;
-        let mut tunnels = false;
+        let (mut tunnels, mut is_configured) = (false, false);
+        let (mut dsr_frontends, mut service_digests) = (BTreeSet::new(), ServiceDigests::new());
+        let mut drains = BTreeMap::new();
         for (key, value) in pairs {
             let election = &mut state.vip_election_state;
             match key {
@@ -280,6 +319,7 @@ impl MemberState {
                 ANSWERS_PINGS_KEY => state.answers_pings = true,
                 VERSION_KEY => state.version = Some(value.to_owned()),
                 LEGACY_GUE_SUPPORT_KEY => tunnels = true,
+                CONFIGURED_KEY => is_configured = true,
                 SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
                 _ => {
                     if let Some(ip) = key.strip_prefix(ANNOUNCED_VIP_PREFIX) {
@@ -291,9 +331,7 @@ impl MemberState {
                             .vips_failing_self_test
                             .extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
-                        election
-                            .vips_with_connections_but_no_backend
-                            .extend(ip.parse::<IpAddr>().ok());
+                        election.lingering_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(VACANT_VIP_PREFIX) {
                         state
                             .vips_unannounced_by_elected_node
@@ -337,6 +375,16 @@ impl MemberState {
                     {
                         let unwanted = &mut state.address_allocations.of_unconfigured_services;
                         unwanted.insert(name.to_owned(), value.to_owned());
+                    } else if let Some(frontend) = key.strip_prefix(DSR_FRONTEND_PREFIX) {
+                        dsr_frontends.extend(Frontend::parse(frontend));
+                    } else if let Some(frontend) = key.strip_prefix(CONFIG_PREFIX) {
+                        service_digests
+                            .extend(Frontend::parse(frontend).zip(ServiceDigest::parse(value)));
+                    } else if let Some(target) = key.strip_prefix(DRAIN_PREFIX) {
+                        drains.extend(target.parse().ok().zip(serde_json::from_str(value).ok()));
+                    } else if let Some(target) = key.strip_prefix(DRAIN_PROGRESS_PREFIX) {
+                        let progress = serde_json::from_str(value).ok();
+                        (state.progress_by_drain).extend(target.parse().ok().zip(progress));
                     } else if key.starts_with(FINDING_PREFIX) {
                         state.findings.extend(serde_json::from_str(value).ok());
                     } else if let Some(name) = key.strip_prefix(FEATURE_PREFIX) {
@@ -355,6 +403,9 @@ impl MemberState {
                 }
             }
         }
+        state.dsr_frontends = Arc::new(dsr_frontends);
+        state.service_digests = is_configured.then(|| Arc::new(service_digests));
+        state.drains = drains.into();
         if tunnels && state.forwarding_features.is_empty() {
             state.forwarding_features = ForwardingFeatures::implied_by_legacy_gue_gossip_key();
         }
@@ -431,16 +482,16 @@ mod tests {
         ) {
             let floating_entries = priority_by_floating_address.keys().copied().zip(claims.clone()).collect();
             let floating_standings = claims.iter().copied().zip(0..).collect();
-            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, vips_with_connections_but_no_backend: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.vips_with_connections_but_no_backend.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, findings: Vec::new() };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, ..MemberState::default() };
             prop_assert_eq!(round_trip(&state), state);
         }
 
         #[test]
         fn decoding_arbitrary_key_values_does_not_panic(
-            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/|floating/|finding/)?.{0,20}", ".{0,40}"), 0..8)
+            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/|floating/|finding/|dsr/|config/|drain/|draining/)?.{0,20}", ".{0,40}"), 0..8)
         ) {
             MemberState::from_key_values(pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())));
         }

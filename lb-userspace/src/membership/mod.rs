@@ -28,6 +28,7 @@ mod replay;
 mod replica;
 mod roster;
 mod segments;
+mod service_digests;
 #[cfg(test)]
 pub(crate) mod simulated;
 mod socket;
@@ -53,6 +54,7 @@ pub use self::{
     options::{DEFAULT_PORT, LiveSettings, MAX_MEMBERS, MembershipError, Options},
     protocol::{MAX_PEER_PAYLOAD_LEN, PeerMessage},
     readiness::ANNOUNCE_LEASE,
+    service_digests::{ServiceDigest, ServiceDigests, digest_services},
     socket::GossipCounters,
     view::{HostWithSameNodeName, Member, MembershipView},
 };

@@ -10,7 +10,7 @@ use lb_node::{announce::AddressOwnerChange, net::Mac};
 
 use crate::{
     election::{self, ElectionContext, MemberElectionState, VipGroup},
-    membership::{Member, MembershipView},
+    membership::{ForwardingFeature, Member, MembershipView},
 };
 
 /// An empty node list, used until a valid configuration has been loaded.
@@ -75,7 +75,7 @@ pub(crate) struct AnnounceableAddress {
     /// The reason why this node cannot serve the address.
     pub(crate) unservable_reason: Option<String>,
     /// Whether this node has open connections to the address, but no backend for new ones.
-    pub(crate) has_connections_but_no_backend: bool,
+    pub(crate) is_lingering: bool,
     /// Whether this is one of the node's own SNAT addresses, which need no election.
     pub(crate) is_snat_source: bool,
     /// Whether this is a floating address that the host has on an interface.
@@ -248,7 +248,8 @@ impl<'a> OwnershipContext<'a> {
         interfaces: &BTreeSet<u32>,
     ) -> bool {
         let view = self.inputs.view;
-        if self.may_other_host_have_floating_address(ip) {
+        if self.may_other_host_have_floating_address(ip) || self.may_absent_node_have_sole_claim(ip)
+        {
             return true;
         }
         let mut failed_members_with_live_kernel = view.failed_members_with_live_kernel();
@@ -260,6 +261,20 @@ impl<'a> OwnershipContext<'a> {
         let was_probed = |index: &u32| self.inputs.host.gossip_interface == Some(*index);
         failed_members_with_live_kernel.next().is_some()
             || !view.failed_members.is_empty() && !interfaces.iter().all(was_probed)
+    }
+
+    /// Returns whether a node has stopped its agent without handing `ip` over. Its BPF program answers for
+    /// the address until it sees a probe. That of an older release would answer the probe too.
+    fn may_absent_node_have_sole_claim(&self, ip: IpAddr) -> bool {
+        let mut absent = self.inputs.view.absent_member_states.iter();
+        absent.any(|(name, state)| {
+            state.vip_election_state.announced_vips.contains(&ip)
+                && state
+                    .forwarding_features
+                    .contains(ForwardingFeature::SharedServices)
+                && !self.is_live_member(name)
+                && !self.is_node_down(name)
+        })
     }
 
     /// Returns whether another host may have the floating address `ip` on an interface although gossip

@@ -560,6 +560,11 @@ impl Ownership {
         )
     }
 
+    /// Returns whether this agent has discovered its peers once, and has run elections since.
+    pub(crate) const fn has_begun_announcing(&self) -> bool {
+        self.has_begun_announcing
+    }
+
     /// Returns the eligible node that comes next in the election for `ip`.
     pub(crate) fn find_election_runner_up(&self, ip: IpAddr) -> Option<&String> {
         self.address_records

@@ -345,15 +345,15 @@ impl AddressRecord {
         let awaits_next_agent = situation.inputs.local_election_state.leaving
             && self.announcing_interfaces().is_some()
             && matches!(winner, Some(Err(_)));
-        let Some(local) = local.filter(|local| {
-            !local.has_connections_but_no_backend || is_elected || awaits_next_agent
-        }) else {
+        let Some(local) =
+            local.filter(|local| !local.is_lingering || is_elected || awaits_next_agent)
+        else {
             return ineligible("no service on it has a backend that this node can use");
         };
         if situation.is_node_address(ip) {
             return ineligible("it is the address of a node");
         }
-        if local.is_snat_source || local.has_connections_but_no_backend {
+        if local.is_snat_source || local.is_lingering {
             return Ok(local.interfaces.clone());
         }
         let Some(election) = &self.election else {

@@ -1,12 +1,10 @@
 //! The known differences from kube-proxy. Each has a row in `docs/kube-proxy-differences.md`.
 
-use lb_common::Protocol;
-
 use crate::{
     compare::{Difference, Fate, Reach, Source},
     machine::{LAN_SUBNET, Machine, format_subnet},
     scenario::{Frontend, Probe},
-    service::{EndpointState, Port, Service},
+    service::Service,
     worker::{Failure, SocketKind},
 };
 
@@ -16,15 +14,13 @@ pub(crate) struct Finding<'a> {
     /// The Service at the previous step, or the current one at the first step.
     pub(crate) previous: &'a Service,
     pub(crate) service: &'a Service,
-    /// All Services at this step.
-    pub(crate) all_services: &'a [&'a Service],
     pub(crate) difference: Difference,
 }
 
 /// The identifier of a known difference, and the function that recognizes it.
 type AllowedDifference = (&'static str, fn(&Finding<'_>) -> bool);
 
-pub(crate) const ALLOWED_DIFFERENCES: [AllowedDifference; 15] = [
+pub(crate) const ALLOWED_DIFFERENCES: [AllowedDifference; 12] = [
     ("routed-cluster-ip", is_routed_cluster_ip),
     ("node-port-addresses", is_node_port_on_other_address),
     ("no-masquerade", is_masquerade_omitted),
@@ -36,12 +32,6 @@ pub(crate) const ALLOWED_DIFFERENCES: [AllowedDifference; 15] = [
     ("removed-backend", is_removed_backend),
     ("removed-frontend", is_removed_frontend),
     ("source-range-change", is_excluded_by_new_source_ranges),
-    ("shared-backend", is_udp_flow_on_shared_backend),
-    (
-        "shared-terminating",
-        is_udp_flow_leaving_terminating_backend,
-    ),
-    ("udp-local-policy", is_udp_flow_following_new_local_policy),
     ("udp-without-endpoints", is_udp_flow_without_endpoints),
 ];
 
@@ -194,95 +184,6 @@ fn is_excluded_by_new_source_ranges(finding: &Finding<'_>) -> bool {
         && !finding.service.source_ranges.is_empty()
         && !admits_client
         && matches!(finding.find_broken_socket(), Some((_, Failure::Timeout)))
-}
-
-/// Returns every Service that lists a UDP flow's endpoint and target port, with the state there.
-fn find_uses_of_backend<'a>(
-    finding: &Finding<'a>,
-    endpoint: Machine,
-) -> Vec<(&'a Service, EndpointState)> {
-    let target_port = finding.previous.ports[finding.probe.port_index].target_port;
-    let has_target_port = |port: &Port| {
-        port.is_listed && (port.protocol, port.target_port) == (Protocol::Udp, target_port)
-    };
-    let services = finding.all_services.iter().filter(|service| {
-        !service.is_deleted
-            && service.families.contains(&finding.probe.family)
-            && service.ports.iter().any(has_target_port)
-    });
-    services
-        .filter_map(|service| Some((*service, *service.endpoints.get(&endpoint)?)))
-        .collect()
-}
-
-fn is_udp_flow_on_shared_backend(finding: &Finding<'_>) -> bool {
-    let Difference::OpenSocket {
-        endpoint,
-        naru: Fate::Stays,
-        ..
-    } = finding.difference
-    else {
-        return false;
-    };
-    let index = finding.probe.port_index;
-    let (service, port) = (finding.service, &finding.service.ports[index]);
-    let state = service.endpoints.get(&endpoint);
-    let is_still_endpoint = finding.probe.is_frontend_of(service)
-        && state.is_some_and(|state| state.is_serving())
-        && port.target_port == finding.previous.ports[index].target_port;
-    let is_remote = endpoint.node() != finding.probe.client.node();
-    let keeps_flow = |(other, state): (&Service, EndpointState)| {
-        let may_get_no_new_flows =
-            state != EndpointState::Ready || other.is_internal_policy_local && is_remote;
-        state.is_serving() && (may_get_no_new_flows || finding.probe.is_from_other_machine())
-    };
-    finding.probe.socket_kind != SocketKind::Tcp
-        && !is_still_endpoint
-        && find_uses_of_backend(finding, endpoint)
-            .into_iter()
-            .any(keeps_flow)
-}
-
-/// Returns the endpoint of an internal client's UDP flow that only kube-proxy leaves in place.
-fn find_restarted_udp_flow(finding: &Finding<'_>) -> Option<Machine> {
-    let probe = finding.probe;
-    match finding.difference {
-        Difference::OpenSocket {
-            endpoint,
-            kube_proxy: Fate::Stays,
-            naru: Fate::Moves | Fate::Fails(Failure::Timeout),
-        } if probe.socket_kind != SocketKind::Tcp && !probe.is_from_other_machine() => {
-            Some(endpoint)
-        }
-        _ => None,
-    }
-}
-
-fn is_udp_flow_leaving_terminating_backend(finding: &Finding<'_>) -> bool {
-    // A terminating endpoint gets new flows where a Service or its local policy has no ready one.
-    let may_get_new_flows = |(other, state): (&Service, EndpointState)| {
-        let has_local_policy = other.is_external_policy_local || other.is_internal_policy_local;
-        let has_ready = other
-            .endpoints
-            .values()
-            .any(|state| *state == EndpointState::Ready);
-        state == EndpointState::Ready || state.is_serving() && (has_local_policy || !has_ready)
-    };
-    find_restarted_udp_flow(finding).is_some_and(|endpoint| {
-        finding.service.endpoints.get(&endpoint) == Some(&EndpointState::TerminatingServing)
-            && find_uses_of_backend(finding, endpoint)
-                .into_iter()
-                .any(may_get_new_flows)
-            && finding.find_broken_socket().is_none()
-    })
-}
-
-fn is_udp_flow_following_new_local_policy(finding: &Finding<'_>) -> bool {
-    finding.probe.frontend == Frontend::ClusterIp
-        && finding.service.is_internal_policy_local
-        && !finding.previous.is_internal_policy_local
-        && find_restarted_udp_flow(finding)
-            .is_some_and(|endpoint| endpoint.node() != finding.probe.client.node())
 }
 
 fn is_udp_flow_without_endpoints(finding: &Finding<'_>) -> bool {

@@ -37,7 +37,6 @@ struct Observation<'a> {
     probe: &'a Probe,
     previous: &'a Service,
     service: &'a Service,
-    all_services: &'a [&'a Service],
     /// The key under which the workers keep the probe's sockets open.
     key: usize,
     resumed: [Vec<Outcome>; 2],
@@ -48,11 +47,6 @@ struct Observation<'a> {
 
 pub(crate) fn run_batch(clusters: &mut Clusters, scenarios: &[Scenario], tally: &mut Tally) {
     for step in 0..STEPS {
-        let all_services = Vec::from_iter(
-            scenarios
-                .iter()
-                .map(|scenario| &scenario.service_by_step[step]),
-        );
         let mut objects = Vec::new();
         let mut observations = Vec::new();
         for scenario in scenarios {
@@ -67,7 +61,6 @@ pub(crate) fn run_batch(clusters: &mut Clusters, scenarios: &[Scenario], tally: 
                     probe,
                     previous: &scenario.service_by_step[step.saturating_sub(1)],
                     service,
-                    all_services: &all_services,
                     key: observations.len(),
                     resumed: Default::default(),
                     samples: Default::default(),
@@ -210,7 +203,6 @@ impl<'a> Observation<'a> {
             probe: self.probe,
             previous: self.previous,
             service: self.service,
-            all_services: self.all_services,
             difference,
         };
         differences.into_iter().map(add_circumstances).collect()

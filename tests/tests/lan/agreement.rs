@@ -422,7 +422,7 @@ fn a_vip_moves_away_from_a_node_on_which_all_its_backends_are_drained() {
     for pod in nodes.lab.topology().pods_of_app("alpha") {
         cli_json(
             &nodes.agents[&*old_owner],
-            &format!("drain default/{}", pod.name),
+            &format!("drain --local default/{}", pod.name),
         );
     }
     wait_until("another node owns the VIP", || {

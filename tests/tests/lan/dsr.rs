@@ -198,8 +198,7 @@ fn a_new_pod_on_a_node_without_an_agent_is_reached_by_nat_until_the_agent_return
     };
     wait_for_modes(["nat", "dsr"]);
     let mut streams = cluster.connect_to_each_pod();
-    let status = owner.run_cli(&["status"]).unwrap();
-    assert!(status.contains("while its agent was away"), "{status}");
+    crate::finding_queries::wait_for_finding(owner, "dsr-unavailable", "warning");
     absent.restart().unwrap();
     wait_for_modes(["dsr", "dsr"]);
     streams.extend(cluster.connect_to_each_pod());

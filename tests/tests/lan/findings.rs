@@ -127,6 +127,8 @@ fn an_agent_that_has_only_the_maps_of_its_predecessor_fails_the_check_until_its_
         .start_agent(NODE, group::write_config(&lab, &config))
         .unwrap();
     agent.stop().unwrap();
+    // An earlier release has saved no copy of the file.
+    std::fs::remove_dir_all(agent.state_dir().join("last-valid")).unwrap();
     group::write_config(&lab, "services: [");
     agent.restart().unwrap();
     wait_for_finding(&agent, "no-configuration", "trouble");

@@ -1,6 +1,11 @@
 //! Builds a group of nodes, and waits for the states that its tests start from.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, thread};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    thread,
+};
 
 use naru_lab::{
     Agent, AgentOptions, Cluster, ClusterOptions, IpFamilies, Lab, MachineState, PodKind,
@@ -115,10 +120,13 @@ pub fn write_file(lab: &Lab, name: &str, text: &str) -> PathBuf {
 
 /// Writes the configuration file that the hosts share. Returns the options of an agent that reads it.
 pub fn write_config(lab: &Lab, config: &str) -> AgentOptions {
+    agent_options_with_file(&write_file(lab, "naru.yaml", config))
+}
+
+/// Returns the options of an agent that reads this configuration file.
+pub fn agent_options_with_file(file: &Path) -> AgentOptions {
     let options = AgentOptions::new(naru_binary()).args(SMALL_FLOW_TABLE_ARGS);
-    options
-        .arg("--config")
-        .arg(write_file(lab, "naru.yaml", config))
+    options.arg("--config").arg(file)
 }
 
 /// Adds the group's gossip key and these seeds to an agent's options.

@@ -81,6 +81,7 @@ mod problems;
 mod remedies;
 mod reply_path;
 mod routed_cluster_ips;
+mod routine_changes;
 mod self_test;
 mod shared_addresses;
 mod shared_resources;

@@ -195,12 +195,14 @@ fn enabling_gossip_as_the_warnings_suggest_switches_remote_backends_from_nat_to_
 
     wait_until_cleared(&scene.agent, "dsr-unavailable");
     scene.wait_until_no_warnings();
-    let backends = scene.cli_json("backends");
-    let modes: BTreeSet<_> = json_rows(&backends)
-        .iter()
-        .map(|row| row["mode"].as_str())
-        .collect();
-    assert_eq!(modes, [Some("dsr"), Some("local")].into());
+    wait_until(
+        "the peer has applied the service, and is reached by dsr",
+        || {
+            let backends = scene.cli_json("backends");
+            let modes = json_rows(&backends).iter().map(|row| row["mode"].as_str());
+            BTreeSet::from_iter(modes) == [Some("dsr"), Some("local")].into()
+        },
+    );
 }
 
 #[test]

@@ -374,6 +374,37 @@ pub(crate) fn register_tests() {
         assert_unanswered(&mut node);
         assert_eq!(arp_ndp_counters(&node), [(3, 1), (2, 0)]);
     });
+    case("an address that no other node can take is answered for after the deadline, until it is probed").register(|| {
+        let (mut node, lease) = node_with_claimed_vips();
+        let vips = claims_on_interfaces(&["uplink"]).into_keys().collect();
+        node.datapath.set_sole_claims(&vips).unwrap();
+        let arp_probe = ArpFrame {
+            sender_ip: [0; 4],
+            ..arp_request()
+        };
+        let dad = NeighbourSolicitation {
+            src: "::",
+            options: Vec::new(),
+            ..valid_solicitation()
+        };
+        let requests = [arp_request().to_bytes(), valid_solicitation().to_packet().to_bytes()];
+        // A renewal undoes the effect of the probes.
+        for _ in 0..2 {
+            lease.renew(Duration::ZERO).unwrap();
+            node.assert_output(first_hook(), &requests[0], ArpAnswered, &arp_reply(&arp_request(), NODE_MAC));
+            node.assert_output(first_hook(), &requests[1], NdpAnswered, &neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40));
+            for frame in [arp_probe.to_bytes(), dad.to_packet().to_bytes()].iter().chain(&requests) {
+                node.assert_unchanged(first_hook(), frame, ClaimExpired);
+            }
+        }
+        // The next agent inherits only the claims that the program has not given up.
+        let mut node = node.restart_agent();
+        assert!(node.datapath.sole_claims().is_empty());
+        node.datapath.set_sole_claims(&vips).unwrap();
+        let node = node.restart_agent();
+        assert_eq!(*node.datapath.sole_claims(), vips);
+        assert_eq!(node.datapath.arp_ndp_addresses(), claims_on_interfaces(&["uplink"]));
+    });
     case("a VIP claim is per interface, survives a restart and ends on release").register(|| {
         let (mut node, _lease) = node_with_claimed_vips();
         let frame = arp_request().to_bytes();

@@ -124,7 +124,7 @@ pub(crate) fn register_tests() {
                 "a local flow waits for the pod's reply"
             );
             node.assert_verdict(first_hook(), &V4.tcp_to_vip(1, FIN | ACK), ForwardDsr);
-            assert_eq!(node.flow_state(&V4.client_addr(1)), "closing");
+            assert_eq!(node.flow_state(&V4.client_addr(1)), "closed");
             // An ACK without a flow entry is reset.
             node.assert_verdict(first_hook(), &V4.tcp_to_vip(9, ACK), RefusedReset);
             // An ICMP error about a reply goes to the backend that sent the reply.

@@ -289,6 +289,18 @@ impl TestNode {
         self.datapath.apply(&image)
     }
 
+    /// Makes the flows follow the services, as the agent does after a change. Returns the number of
+    /// connections that are reset.
+    pub(crate) fn audit_flows(&mut self) -> usize {
+        let auditor = self
+            .datapath
+            .open_flow_auditor(&self.desired, Default::default())
+            .unwrap();
+        let reset = auditor.correct_stray_flows(auditor.find_stray_flows().unwrap());
+        assert!(auditor.find_stray_flows().unwrap().is_clean());
+        reset.unwrap().len()
+    }
+
     /// Simulates an agent restart by reopening the datapath from its pinned maps.
     pub(crate) fn restart_agent(self) -> Self {
         self.restart_agent_after(|_, _| {})

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
 };
 
 use lb_common::{Backend, BackendId, Family, ForwardingMode, Frontend, Port};
@@ -36,12 +36,37 @@ struct KeptBackend {
     replacement_endpoint: SocketAddr,
 }
 
+/// The addresses of the nodes. Gossip also knows those that no configuration names.
+#[derive(Clone, Copy)]
+pub(super) struct NodeAddresses<'a> {
+    pub(super) configured: &'a BTreeMap<String, Node>,
+    pub(super) on_link: &'a BTreeMap<String, IpAddr>,
+}
+
+impl<'a> NodeAddresses<'a> {
+    fn list_all(self) -> impl Iterator<Item = &'a IpAddr> {
+        let configured = self.configured.values().flat_map(|node| &node.addresses);
+        configured.chain(self.on_link.values())
+    }
+
+    /// Returns the addresses of the node that hosts `endpoint`.
+    fn list_for(
+        self,
+        endpoint: &ResolvedEndpoint<'_>,
+    ) -> impl Iterator<Item = &'a IpAddr> + use<'a> {
+        let name = endpoint.endpoint.node.as_ref();
+        let node = name.and_then(|name| self.configured.get(name));
+        let configured = node.into_iter().flat_map(|node| &node.addresses);
+        configured.chain(name.and_then(|name| self.on_link.get(name)))
+    }
+}
+
 /// Assigns a backend ID to every endpoint, including draining ones. Returns the backends that only
 /// existing flows still need, because new flows reach their endpoint in another way.
 /// Removes the endpoints for which no index is free.
 pub(super) fn assign_backend_ids(
     variants: &mut BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
-    nodes: &BTreeMap<String, Node>,
+    nodes: NodeAddresses<'_>,
     live_state: &LiveMapState,
     shortages: &mut MapEntryShortages,
 ) -> BackendsKeptForOldFlows {
@@ -160,10 +185,10 @@ fn remove_new_endpoints_over_backend_limit(
 fn update_changed_dsr_node_addresses(
     live_table: &BackendTable,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
-    nodes: &BTreeMap<String, Node>,
+    nodes: NodeAddresses<'_>,
 ) -> BackendTable {
     let mut table = live_table.clone();
-    let node_addresses: HashSet<_> = nodes.values().flat_map(|node| &node.addresses).collect();
+    let node_addresses: HashSet<_> = nodes.list_all().collect();
     let has_stale_node_address = |backend: &Backend| {
         backend.liveness != 0
             && backend.mode() == ForwardingMode::Dsr
@@ -179,10 +204,8 @@ fn update_changed_dsr_node_addresses(
                 .for_endpoint(key)
                 .filter(|backend| has_stale_node_address(backend))
             {
-                let node = endpoint.endpoint.node.as_ref();
-                let node = node.and_then(|name| nodes.get(name));
                 let family = backend.dsr_node_addr.family();
-                let mut addresses = node.into_iter().flat_map(|node| &node.addresses);
+                let mut addresses = nodes.list_for(endpoint);
                 if let Some(&address) = addresses.find(|address| Family::of(**address) == family) {
                     table.insert(backend.with_dsr_node_addr(address.into()));
                 }
@@ -282,16 +305,12 @@ impl BackendIdentity {
     fn still_reaches_endpoint(
         &self,
         endpoint: &ResolvedEndpoint<'_>,
-        nodes: &BTreeMap<String, Node>,
+        nodes: NodeAddresses<'_>,
     ) -> bool {
         match self.forwarding_path {
             ForwardingPath::Local => endpoint.is_local(),
             _ if endpoint.is_local() => false,
-            ForwardingPath::Dsr(via) => {
-                let name = endpoint.endpoint.node.as_ref();
-                let node = name.and_then(|name| nodes.get(name));
-                node.is_some_and(|node| node.addresses.contains(&via))
-            }
+            ForwardingPath::Dsr(via) => nodes.list_for(endpoint).any(|address| *address == via),
             ForwardingPath::Nat | ForwardingPath::Direct | ForwardingPath::Dnat => true,
         }
     }
@@ -344,7 +363,7 @@ impl BackendsKeptForOldFlows {
     fn select_from_unused_backends(
         unreferenced: &BTreeMap<BackendIdentity, BackendId>,
         variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
-        nodes: &BTreeMap<String, Node>,
+        nodes: NodeAddresses<'_>,
     ) -> Self {
         let mut superseded = BTreeMap::new();
         if unreferenced.is_empty() {

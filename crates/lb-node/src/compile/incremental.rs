@@ -59,7 +59,7 @@ pub fn compile_incremental(
     compile_with_cache(effective, node_facts, live_state, cache)
 }
 
-/// The services whose endpoints were added, removed or changed, or moved to or from this node.
+/// The services whose endpoints were added, removed or changed, or are reached in another way.
 #[derive(Clone, Default)]
 struct EndpointChange<'a> {
     /// The affected services, each as [previous version, current version].
@@ -93,7 +93,7 @@ impl<'a> EndpointChange<'a> {
         if live_state.keeps_removed_backend_flows || previous.0.nodes != current.0.nodes {
             return None;
         }
-        if !previous.1.eq_ignoring_local_endpoint_ips(current.1) {
+        if !previous.1.eq_ignoring_endpoint_placement(current.1) {
             return None;
         }
         let mut change = Self::default();
@@ -121,6 +121,25 @@ impl<'a> EndpointChange<'a> {
                 let versions = change.services.get(name).copied();
                 let endpoints = service.endpoints.keys().filter(|addr| has_moved(addr));
                 change.add_service(name, versions.unwrap_or([service; 2]), endpoints)?;
+            }
+        }
+        // Both have the same peers.
+        let peers = previous.1.dsr_frontends_by_peer.values();
+        for (before, (peer, after)) in peers.zip(&current.1.dsr_frontends_by_peer) {
+            if before == after {
+                continue;
+            }
+            let switched: BTreeSet<_> = before.symmetric_difference(after).collect();
+            for (name, service) in current.0.services.iter().filter(|(_, service)| {
+                let mut frontends = service.load_balancer_and_external_ip_frontends();
+                frontends.any(|frontend| switched.contains(frontend))
+            }) {
+                let versions = change.services.get(name).copied();
+                let endpoints = service.endpoints.iter();
+                let on_peer =
+                    endpoints.filter(|(_, endpoint)| endpoint.node.as_ref() == Some(peer));
+                let on_peer = on_peer.map(|(addr, _)| addr);
+                change.add_service(name, versions.unwrap_or([service; 2]), on_peer)?;
             }
         }
         Some(change)

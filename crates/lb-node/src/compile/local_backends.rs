@@ -8,6 +8,7 @@ use lb_common::{ForwardingMode, Frontend, LocalBackend};
 use super::{
     frontend_key,
     image::{LiveMapState, MapImage, endpoint_key, reorder_to_fill_btree_nodes},
+    shortage::MAX_LOCAL_BACKENDS,
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -64,15 +65,19 @@ pub(super) fn compile_local_backends(
     entries
 }
 
-/// Copies into `image` the current `LOCAL_BACKENDS` entries of the backends that only existing flows use,
-/// because their replies still need reverse NAT.
-pub(super) fn add_backends_kept_for_old_flows(image: &mut MapImage, live_state: &LiveMapState) {
-    let indices = image.backends_kept_for_old_flows.iter();
-    for backend in indices.filter_map(|index| image.backends.get(index)) {
+/// Copies into `image` the current `LOCAL_BACKENDS` entries of the backends that still exist, although no
+/// new flow from outside reaches them. Their older flows need reverse NAT for as long as they are
+/// forwarded.
+pub(super) fn keep_entries_of_live_backends(image: &mut MapImage, live_state: &LiveMapState) {
+    let backends = image.backends.values();
+    for backend in backends.filter(|backend| backend.mode() == ForwardingMode::Local) {
         let key = endpoint_key(backend);
         let live = live_state.local_backends.get(&key);
-        if let Some(&entry) = live.filter(|entry| entry.backend == backend.id) {
-            image.local_backends.entry(key).or_insert(entry);
+        if let Some(&entry) = live.filter(|entry| entry.backend == backend.id)
+            && !image.local_backends.contains_key(&key)
+            && image.local_backends.len() < MAX_LOCAL_BACKENDS
+        {
+            image.local_backends.insert(key, entry);
         }
     }
 }

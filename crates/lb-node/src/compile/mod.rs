@@ -16,6 +16,7 @@
 
 mod affinity_links;
 mod backends;
+pub mod flow_fate;
 pub mod image;
 mod incremental;
 mod local_backends;
@@ -39,7 +40,7 @@ use lb_common::{
     affinity_link::ServiceBackend,
     config::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_LOCAL_BACKEND_ENTRIES,
-        MAX_PEERS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
+        MAX_PEERS, MAX_SERVICES, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
     },
     service::dsr_lookup_table_index,
 };
@@ -57,7 +58,10 @@ use self::{
     slots::LookupTableBuilder,
     variants::{ServiceFamilyPolicyKey, ServiceVariant, ServiceVariants},
 };
-pub use self::{incremental::compile_incremental, variants::is_on_this_node};
+pub use self::{
+    incremental::compile_incremental,
+    variants::{is_on_this_node, list_frontends_accepting_dsr},
+};
 
 /// Intermediate results that are kept from one computation of the BPF map contents to the next.
 /// They affect only its speed, never its output.
@@ -167,8 +171,11 @@ fn compile_full<'a>(
         variant_by_socket_frontend.retain(|_, variant_key| has_index(variant_key));
     }
     shortage::remove_local_endpoints_over_map_capacity(&mut variants, live_state, &mut shortages);
-    let superseded =
-        backends::assign_backend_ids(&mut variants, &effective.nodes, live_state, &mut shortages);
+    let nodes = backends::NodeAddresses {
+        configured: &effective.nodes,
+        on_link: &node_facts.on_link_peer_addresses,
+    };
+    let superseded = backends::assign_backend_ids(&mut variants, nodes, live_state, &mut shortages);
 
     let mut image = MapImage {
         backends_kept_for_old_flows: superseded.backend_indices(),
@@ -201,7 +208,7 @@ fn compile_full<'a>(
     });
     image.backends = reorder_to_fill_btree_nodes(backends).collect();
     image.local_backends = local_backends::compile_local_backends(&variants, live_state);
-    local_backends::add_backends_kept_for_old_flows(&mut image, live_state);
+    local_backends::keep_entries_of_live_backends(&mut image, live_state);
     for (frontend, variant_key) in service_variant_by_frontend {
         let (index, service) = (
             service_indices[&variant_key],
@@ -356,8 +363,8 @@ fn source_ranges(service: &Service, family: Family) -> impl Iterator<Item = &IpN
 }
 
 /// Builds each service's backend lookup table (Maglev or round robin), and allocates its range in
-/// the shared slot array. Returns, by backend index, whether the backend is in any table and
-/// therefore accepts new flows.
+/// the shared slot array. Returns, by backend index, whether this node chooses the backend for new
+/// flows. The tables for packets from peers do not count for that.
 fn build_backend_lookup_tables(
     image: &mut MapImage,
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
@@ -422,7 +429,7 @@ fn build_backend_lookup_tables(
         for (endpoint, _) in active
             .iter()
             .zip(has_slot)
-            .filter(|(_, has_slot)| *has_slot)
+            .filter(|(_, has_slot)| *has_slot && index < MAX_SERVICES as u32)
         {
             if let Some(accepts) = accepts_new_flows.get_mut(endpoint.backend_id.index() as usize) {
                 *accepts = true;
@@ -527,6 +534,8 @@ fn flag_load_balancer_addresses_as_vips(
                 *usage = usage
                     .with(AddressRoles::ANNOUNCED)
                     .with(AddressRoles::ANSWERS_PING);
+            } else if variant.service.keeps_addresses_without_endpoints {
+                *usage = usage.with(AddressRoles::ANSWERS_PING);
             }
         }
     }

@@ -50,7 +50,8 @@ impl<'a> LookupTableBuilder<'a> {
             return None;
         }
         let service = variant.service;
-        let weights = active.iter().map(|endpoint| endpoint.endpoint.weight);
+        // The table for packets from peers may consist of drained endpoints.
+        let weights = (active.iter()).map(|endpoint| endpoint.endpoint.weight.max(1));
         let schedule = (!service.algorithm.is_hash_based()).then(|| {
             round_robin_schedule(
                 &weights.clone().collect::<Vec<_>>(),
@@ -154,30 +155,25 @@ pub(super) fn find_least_connections_weights<'a>(
 
 /// Returns the endpoints that receive new flows, sorted by address. All have weights above 0.
 ///
-/// If no endpoint is ready, backups are used. Without backups, terminating endpoints that are still
+/// If no endpoint is ready, backups are used, in their order. Without backups, terminating endpoints that are still
 /// serving are used, as with kube-proxy: the last pods of a rollout are better than a refusal.
 /// Under the Local policy, only this node's endpoints are considered.
 pub(super) fn endpoints_for_new_flows<'a>(
     variant: &'a ServiceVariant<'_>,
 ) -> Vec<&'a ResolvedEndpoint<'a>> {
-    let with_condition = |condition: EndpointCondition| -> Vec<_> {
-        variant
-            .eligible_endpoints()
-            .filter(|endpoint| {
-                endpoint.endpoint.condition == condition && endpoint.endpoint.weight > 0
-            })
-            .collect()
-    };
-    let preferred = [
-        EndpointCondition::Ready,
-        EndpointCondition::Backup,
-        EndpointCondition::Draining,
-    ];
-    let active = preferred
-        .into_iter()
-        .map(with_condition)
-        .find(|endpoints| !endpoints.is_empty());
-    active.unwrap_or_default()
+    let best = find_best_usable_condition(variant);
+    let endpoints = variant.eligible_endpoints();
+    endpoints
+        .filter(|endpoint| {
+            endpoint.endpoint.weight > 0 && Some(endpoint.endpoint.condition) == best
+        })
+        .collect()
+}
+
+fn find_best_usable_condition(variant: &ServiceVariant<'_>) -> Option<EndpointCondition> {
+    let endpoints = variant.eligible_endpoints();
+    let usable = endpoints.filter(|endpoint| endpoint.endpoint.is_usable());
+    usable.map(|endpoint| endpoint.endpoint.condition).min()
 }
 
 /// Returns the endpoints of a service with session affinity that would receive new flows if their
@@ -189,16 +185,12 @@ pub(super) fn endpoints_kept_for_affinities<'a>(
     if variant.service.affinity_timeout.is_none() {
         return Vec::new();
     }
-    let uses_backups = !variant.eligible_endpoints().any(|endpoint| {
-        endpoint.endpoint.condition == EndpointCondition::Ready && endpoint.endpoint.weight > 0
-    });
+    let best = find_best_usable_condition(variant);
     let is_drained = |endpoint: &&ResolvedEndpoint<'_>| {
+        let condition = endpoint.endpoint.condition;
         endpoint.endpoint.weight == 0
-            && match endpoint.endpoint.condition {
-                EndpointCondition::Ready => true,
-                EndpointCondition::Backup => uses_backups,
-                EndpointCondition::Draining | EndpointCondition::Unhealthy => false,
-            }
+            && condition < EndpointCondition::Draining
+            && best.is_none_or(|best| condition <= best)
     };
     variant.eligible_endpoints().filter(is_drained).collect()
 }

@@ -413,10 +413,13 @@ impl ServiceVariant<'_> {
             && (all_nodes_agree || !node_facts.vips_can_move_between_nodes)
     }
 
-    /// Returns the endpoints in `active` that serve packets forwarded by peers with DSR, which are
-    /// the local ones. Returns none if the variant does not use DSR.
+    /// Returns the endpoints that serve the packets that peers forward by DSR, or none if the variant
+    /// does not use DSR. `active` are the endpoints that this node would choose itself.
+    ///
+    /// The peer has decided that the flow goes to this node, perhaps with other drains, weights or
+    /// health checks. Any local endpoint is therefore better than a drop.
     pub(super) fn local_endpoints_for_dsr_from_peers<'b>(
-        &self,
+        &'b self,
         active: &[&'b ResolvedEndpoint<'b>],
     ) -> Vec<&'b ResolvedEndpoint<'b>> {
         if self.service.remote_forwarding_mode != ForwardingMode::Dsr
@@ -424,11 +427,24 @@ impl ServiceVariant<'_> {
         {
             return Vec::new();
         }
-        active
-            .iter()
-            .filter(|endpoint| endpoint.is_local())
-            .copied()
-            .collect()
+        let mut chosen = active.to_vec();
+        chosen.retain(|endpoint| endpoint.is_local());
+        if chosen.is_empty() {
+            let local = self.endpoints.iter().filter(|endpoint| endpoint.is_local());
+            let rank = |endpoint: &ResolvedEndpoint<'_>| {
+                let Endpoint {
+                    weight, condition, ..
+                } = *endpoint.endpoint;
+                (
+                    condition == EndpointCondition::Unhealthy,
+                    weight == 0,
+                    condition,
+                )
+            };
+            let best_rank = local.clone().map(rank).min();
+            chosen.extend(local.filter(|endpoint| Some(rank(endpoint)) == best_rank));
+        }
+        chosen
     }
 }
 
@@ -470,11 +486,18 @@ fn select_forwarding_path(
         service.set_by_user.forwarding_mode_is_set
             || !node_facts.peers_without_dsr_for_bgp_vips.contains(*node)
     };
+    let has_applied_service = |node: &&String| {
+        let applied = node_facts.dsr_frontends_by_peer.get(*node);
+        applied.is_none_or(|applied| {
+            list_frontends_in_family_of(service, addr).all(|frontend| applied.contains(frontend))
+        })
+    };
     let node = endpoint
         .node
         .as_ref()
         .filter(|_| uses_dsr && !node_facts.endpoints_unknown_to_their_node.contains(&addr))
         .filter(accepts_dsr)
+        .filter(has_applied_service)
         .filter(|node| !node_facts.peers_unreachable_by_dsr.contains(*node));
     let peer = node.and_then(|node| {
         let on_link_address = node_facts.on_link_peer_addresses.get(node);
@@ -485,6 +508,38 @@ fn select_forwarding_path(
         on_link_address.or_else(tunnel_address)
     });
     peer.map_or(ForwardingPath::Nat, |&via| ForwardingPath::Dsr(via))
+}
+
+/// Returns the frontends whose packets peers may forward to this node by DSR, because it has a healthy
+/// endpoint for them. It is this node's entry in the peers' [`NodeFacts::dsr_frontends_by_peer`].
+pub fn list_frontends_accepting_dsr(
+    effective: &DesiredState,
+    node_facts: &NodeFacts,
+) -> BTreeSet<Frontend> {
+    let services = effective.services.values().filter(|service| {
+        service.remote_forwarding_mode == ForwardingMode::Dsr
+            && service.external_policy == TrafficPolicy::Cluster
+    });
+    let mut frontends = BTreeSet::new();
+    for service in services {
+        for (&addr, endpoint) in &service.endpoints {
+            if endpoint.condition != EndpointCondition::Unhealthy
+                && is_on_this_node(addr, endpoint, node_facts)
+            {
+                frontends.extend(list_frontends_in_family_of(service, addr));
+            }
+        }
+    }
+    frontends
+}
+
+/// Returns the frontends whose packets DSR can take to the endpoint at `addr`.
+fn list_frontends_in_family_of(
+    service: &Service,
+    addr: SocketAddr,
+) -> impl Iterator<Item = &Frontend> {
+    let frontends = service.load_balancer_and_external_ip_frontends();
+    frontends.filter(move |frontend| frontend.addr.is_ipv4() == addr.is_ipv4())
 }
 
 /// Returns whether an endpoint is on this node. If the endpoint has a node name, that name decides.

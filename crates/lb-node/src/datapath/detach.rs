@@ -11,6 +11,7 @@ use super::{
     error::{DatapathError, Result},
     maps::table,
     pin_dir::{LINKS_DIR, is_maps_dir, lock_pin_dir, remove_tree},
+    services::multicast_filters::remove_multicast_filter_entries,
 };
 
 /// Returns whether any link is pinned below `pin_dir`. If so, Naru's programs are attached, whether
@@ -69,6 +70,7 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
     }
     remove_tree(&links, &mut removed)?;
     vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
+    remove_multicast_filter_entries(pin_dir)?;
     for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
         let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();
         if is_maps_dir(&path) {

@@ -44,6 +44,7 @@ pub use self::{
             AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
             ReplicaExporter, ReplicaImporter, ServiceSnapshot,
         },
+        strays::{FlowAudit, FlowAuditor},
         sweep::{FlowGarbageCollector, FlowGcResult},
         translated_sockets::TranslatedSockets,
         usage::{FlowTableUsage, SnatPortPool},

@@ -10,6 +10,7 @@ mod decode;
 mod failover;
 mod kube_error;
 mod sanitize;
+mod saved;
 pub(crate) mod store;
 mod table;
 mod watches;
@@ -28,7 +29,7 @@ use tokio::{
 };
 
 pub use self::kube_error::format_kube_error;
-use self::{store::ObjectStore, watches::StoreChange};
+use self::{saved::SavedClusterObjects, store::ObjectStore, watches::StoreChange};
 use super::{
     ConfigProblem, LoadResult, LoadedSource, MAX_DEBOUNCE, RejectedSource, SourceUpdate,
     gateway::GatewayEvaluation,
@@ -61,8 +62,8 @@ pub struct KubeSource {
     /// A channel whose value is `true` while kube-proxy, and not Naru, serves cluster IPs and node
     /// ports. If there is no channel, Naru always serves them.
     pub coexists_with_kube_proxy: Option<watch::Receiver<bool>>,
-    /// The directory in which the API servers' endpoint addresses are saved for failover. If
-    /// `None`, only the configured address is used.
+    /// The directory in which the API servers' endpoint addresses are saved for failover, and the last
+    /// valid versions of invalid objects. If `None`, only the configured address is used.
     pub state_dir: Option<PathBuf>,
 }
 
@@ -218,12 +219,20 @@ impl KubeSource {
         });
         let mut store = ObjectStore::new(options);
         let mut cache = kubernetes::TranslationCache::default();
+        let mut saved_objects = self.state_dir.as_deref().map(SavedClusterObjects::new);
         let mut last: Option<T> = None;
         let mut detected_at = Instant::now();
         let deadline = detected_at + INITIAL_SYNC_TIMEOUT;
         loop {
             let result = if store.is_synced() {
-                Some(store.translate(&mut cache))
+                if let Some(saved) = &mut saved_objects {
+                    saved.restore_into(&mut store);
+                }
+                let result = store.translate(&mut cache);
+                if let (Some(saved), Ok(_)) = (&mut saved_objects, &result) {
+                    saved.save_from(&store);
+                }
+                Some(result)
             } else if Instant::now() >= deadline {
                 Some(Err(store.incomplete_initial_list_error()))
             } else {

@@ -14,6 +14,7 @@ use k8s_openapi::{
 
 use super::{
     ConfigProblem, LoadResult, LoadedSource, RejectedSource, kubernetes, sanitize,
+    saved::ObjectsByName,
     table::{
         FORBIDDEN, FallbacksByObjectName, InvalidObjectFallback, NOT_FOUND, ObjectTable,
         format_kind_and_name,
@@ -93,6 +94,23 @@ macro_rules! for_each_table {
     };
     ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
         let ObjectStore { $($kind,)* options: _, last_validation: _, rejected_object_names: _ } = $store;
+        $({
+            let $table = $kind;
+            $work;
+        })*
+    }};
+}
+
+/// Evaluates `$work` for each kind whose objects people write, and whose last valid versions are saved.
+macro_rules! for_each_saved_table {
+    ($store:expr, $table:ident => $work:expr) => {
+        for_each_saved_table!(
+            $store, $table => $work,
+            services pools l2_advertisements bgp_peers bgp_advertisements communities bfd_profiles
+        )
+    };
+    ($store:expr, $table:ident => $work:expr, $($kind:ident)*) => {{
+        let ObjectStore { $($kind,)* .. } = $store;
         $({
             let $table = $kind;
             $work;
@@ -181,6 +199,18 @@ impl ObjectStore {
         validation.map_or_else(KubernetesObjects::default, |last| {
             self.objects_with_fallbacks(&last.invalid_object_fallbacks)
         })
+    }
+
+    /// Returns the versions that the last translation has used in place of invalid objects.
+    pub(super) fn export_last_valid_versions(&self) -> ObjectsByName {
+        let mut objects = ObjectsByName::new();
+        for_each_saved_table!(self, table => table.export_last_valid_versions(&mut objects));
+        objects
+    }
+
+    /// Makes `saved` the last valid versions of the stored objects.
+    pub(super) fn restore_last_valid_versions(&mut self, saved: &ObjectsByName) {
+        for_each_saved_table!(self, table => table.restore_last_valid_versions(saved));
     }
 
     /// Records the current version of every object as valid.

@@ -9,7 +9,12 @@ use std::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::{self, Event};
 
-use super::kube_error::{format_kube_error, format_status};
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    kube_error::{format_kube_error, format_status},
+    saved::ObjectsByName,
+};
 use crate::{
     ConfigWarning, SourceLocation,
     object::{KubeObject, ObjectKey, WithOrigin},
@@ -406,6 +411,33 @@ impl<T: KubeObject> ObjectTable<T> {
             self.last_valid_version(name, current)?,
             current,
         ))
+    }
+}
+
+impl<T: KubeObject + Serialize + DeserializeOwned> ObjectTable<T> {
+    /// Adds the last valid version of each rejected object to `objects`. Call it after a validation.
+    pub(super) fn export_last_valid_versions(&self, objects: &mut ObjectsByName) {
+        for (key, version) in &self.last_valid_versions {
+            let json =
+                (version.as_ref()).and_then(|version| serde_json::to_value(&version.object).ok());
+            objects.extend(json.map(|json| (format_kind_and_name::<T>(key), json)));
+        }
+    }
+
+    /// Takes the last valid versions of this kind's objects from `saved`. An object that was deleted and
+    /// created again has another UID, and no earlier version.
+    pub(super) fn restore_last_valid_versions(&mut self, saved: &ObjectsByName) {
+        for (label, json) in saved {
+            if let Some((key, current)) = self.find_by_display_name(label)
+                && let Ok(current_json) = serde_json::to_value(&current.object)
+                && current_json["metadata"]["uid"] == json["metadata"]["uid"]
+                && let Ok(object) = T::deserialize(json)
+            {
+                let origin = current.origin.clone();
+                let version = Arc::new(WithOrigin { origin, object });
+                self.last_valid_versions.insert(key.clone(), Some(version));
+            }
+        }
     }
 }
 

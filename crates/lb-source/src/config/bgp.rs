@@ -35,6 +35,7 @@ struct RouterEntry {
     bfd: bool,
     #[serde(default)]
     multihop: bool,
+    graceful_restart: Option<bool>,
     vrf: Option<String>,
 }
 
@@ -71,6 +72,7 @@ impl BgpSection {
                 password,
                 bfd: router.bfd.then_some(bgp_config::DEFAULT_BFD_PROFILE),
                 multihop: router.multihop,
+                graceful_restart: router.graceful_restart,
                 vrf: router.vrf.clone(),
                 ..bgp_config::peer_with_defaults(address, router.asn.value, self.asn.value)
             };

@@ -17,10 +17,12 @@
 //!       fall: 3
 //!       port: 8081
 //!     mode: dsr                      # optional: direct server return via other naru nodes; or nat
+//!     gone_flows: leave              # optional: the connections of a removed backend may finish
 //!     backends:
 //!       - 10.0.0.11:8080
 //!       - {address: 10.0.0.12:8080, weight: 2, node: nuc02}
 //!       - {address: 10.0.0.13:8080, backup: true}  # used while no other backend is left
+//!       - {address: 10.0.0.14:8080, backup_order: 2}  # used while that one is gone too
 //! floating_addresses:                # optional: addresses that one host at a time has
 //!   - addresses: [192.168.56.12, 'fd00::12']
 //!     interface: eth0                # optional: for addresses outside the host's subnets
@@ -61,7 +63,8 @@ use self::{
     service::{ServiceEntry, parse_service},
 };
 use crate::{
-    Diagnostics, LoadResult, SourceLocation, rules::ValidationError, standalone, text, yaml,
+    Diagnostics, LoadResult, RejectedSource, SourceLocation, rules::ValidationError, standalone,
+    text, yaml,
 };
 
 const SERVICE_EXAMPLE: &str =
@@ -103,23 +106,26 @@ fn suggest_section_syntax(text: &str, line: u64) -> &'static str {
 
 /// Loads and validates the configuration file at `path`.
 pub fn load(path: &Path) -> LoadResult {
-    let file = path.display().to_string();
-    match text::read_text_file(path) {
-        Ok(text) => parse_config(&file, &text),
-        Err(error) => {
-            let mut diagnostics = Diagnostics::default();
-            diagnostics.add_problem(
-                &SourceLocation::whole_file(&file),
-                "",
-                format!("the file cannot be read: {error}"),
-                "name a text file that exists and that naru may read",
-            );
-            diagnostics.into_result(DesiredState::default())
-        }
-    }
+    parse_config(&path.display().to_string(), &read_config(path)?)
 }
 
-fn parse_config(file: &str, text: &str) -> LoadResult {
+pub(crate) fn read_config(path: &Path) -> Result<String, RejectedSource> {
+    text::read_text_file(path).map_err(|error| {
+        let mut diagnostics = Diagnostics::default();
+        diagnostics.add_problem(
+            &SourceLocation::whole_file(&path.display().to_string()),
+            "",
+            format!("the file cannot be read: {error}"),
+            "name a text file that exists and that naru may read",
+        );
+        RejectedSource {
+            problems: diagnostics.problems,
+        }
+    })
+}
+
+/// Parses and translates `text` as a configuration file. `file` is the file name used in diagnostics.
+pub fn parse_config(file: &str, text: &str) -> LoadResult {
     let mut diagnostics = Diagnostics::default();
     let file: Arc<str> = Arc::from(file);
     let parsed: ConfigDocument = match yaml::parse_quoting_input_in_errors(text, 1) {
@@ -218,12 +224,12 @@ mod tests {
         assert_eq!(name.0, "-/web:80");
         assert_eq!(service.algorithm, Algorithm::Maglev);
         let weights: Vec<_> = service.endpoints.values().map(|e| e.weight).collect();
-        assert_eq!(weights, [1, 2, 1]);
-        let backup = service
-            .endpoints
-            .values()
-            .map(|e| e.condition == EndpointCondition::Backup);
-        assert_eq!(backup.collect::<Vec<_>>(), [false, false, true]);
+        assert_eq!(weights, [1, 2, 1, 1]);
+        let conditions = service.endpoints.values().map(|e| e.condition);
+        assert_eq!(
+            Vec::from_iter(conditions.skip(2)),
+            [1, 2].map(EndpointCondition::Backup)
+        );
         let check = service.health_check.as_ref().map(ToString::to_string);
         assert_eq!(
             check.as_deref(),

@@ -2,6 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
+use lb_common::Protocol;
 use lb_model::{Frontend, Service};
 use serde::{
     Deserialize, Deserializer,
@@ -34,6 +35,7 @@ pub(super) struct ServiceEntry {
     #[serde(rename = "mode")]
     forwarding_mode: Option<Spanned<String>>,
     snat_source: Option<Spanned<String>>,
+    gone_flows: Option<Spanned<String>>,
     #[serde(deserialize_with = "list::deserialize")]
     backends: Vec<Spanned<BackendEntry>>,
 }
@@ -47,8 +49,28 @@ struct BackendEntry {
     #[serde(default = "default_backend_weight")]
     weight: u32,
     node: Option<String>,
-    #[serde(default)]
-    backup: bool,
+    backup: Option<bool>,
+    backup_order: Option<u32>,
+}
+
+impl BackendEntry {
+    /// Returns the backend's place among the backups, or `None` if it is no backup.
+    fn parse_backup_order(&self) -> Result<Option<u8>, ValidationError> {
+        match (self.backup, self.backup_order) {
+            (backup, None) => Ok((backup == Some(true)).then_some(1)),
+            (Some(false), Some(_)) => Err(ValidationError::new(
+                "it has a backup_order, but also `backup: false`",
+                "remove one of the two",
+            )),
+            (_, Some(order)) => match u8::try_from(order) {
+                Ok(order @ 1..) => Ok(Some(order)),
+                _ => Err(ValidationError::new(
+                    format!("backup_order {order} is out of range"),
+                    "write 1 for the first backup, 2 for the second, and so on up to 255",
+                )),
+            },
+        }
+    }
 }
 
 fn default_backend_weight() -> u32 {
@@ -72,7 +94,8 @@ impl<'de> Deserialize<'de> for BackendEntry {
                     address: address.to_owned(),
                     weight: 1,
                     node: None,
-                    backup: false,
+                    backup: None,
+                    backup_order: None,
                 })
             }
 
@@ -121,7 +144,10 @@ pub(super) fn parse_service(
         .copied()
         .collect();
     let has_range = frontends.iter().any(Frontend::is_range);
-    let mut parsed = Service::default();
+    let mut parsed = Service {
+        keeps_addresses_without_endpoints: true,
+        ..Service::default()
+    };
     if let Some(field) = &service.algorithm {
         let algorithm = reporter.ok_or_report(field, rules::parse_algorithm(&field.value));
         parsed.algorithm = algorithm.unwrap_or_default();
@@ -132,6 +158,18 @@ pub(super) fn parse_service(
     }
     if let Some(field) = &service.snat_source {
         parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
+    }
+    if let Some(field) = &service.gone_flows {
+        parsed.lets_removed_endpoints_finish =
+            reporter.ok_or_report(field, rules::parse_gone_flows(&field.value));
+        let is_tcp = |frontend: &Frontend| frontend.protocol == Protocol::Tcp;
+        if !frontends.is_empty() && !frontends.iter().any(is_tcp) {
+            let error = ValidationError::new(
+                "gone_flows concerns TCP connections, and the service has no TCP frontend",
+                "remove it",
+            );
+            reporter.ok_or_report(field, Err::<(), _>(error));
+        }
     }
     if let Some(field) = &service.slow_start {
         parsed.slow_start = reporter.ok_or_report(field, rules::parse_slow_start(&field.value));
@@ -173,7 +211,8 @@ pub(super) fn parse_service(
         let addr = parse_backend(&backend.address);
         let (addr, weight) =
             reporter.ok_or_report(entry, addr.and_then(|addr| Ok((addr, weight?))))?;
-        let endpoint = standalone::new_endpoint(weight, backend.backup, backend.node.clone());
+        let backup_order = reporter.ok_or_report(entry, backend.parse_backup_order())?;
+        let endpoint = standalone::new_endpoint(weight, backup_order, backend.node.clone());
         Some((
             SourceLocation::at_line(file, entry.referenced.line()),
             addr,

@@ -17,7 +17,7 @@ pub(super) const PREFIX: &str = "naru.dev/";
 pub(super) const PORT_RANGES: &str = "naru.dev/port-ranges";
 pub(super) const AFFINITY_SCOPE: &str = "naru.dev/affinity-scope";
 /// The Service annotations that Naru reads, each with its description in Markdown.
-pub const ANNOTATIONS: [(&str, &str); 13] = [
+pub const ANNOTATIONS: [(&str, &str); 14] = [
     (
         "naru.dev/algorithm",
         "`round-robin`, `least-connections` or `maglev`: see [algorithms](configuration.md#algorithms). The default is \
@@ -59,6 +59,11 @@ pub const ANNOTATIONS: [(&str, &str); 13] = [
         "the source address that pods see in mode `nat`: `node`, or `vip`, with which connections \
          [survive the loss of a node](ownership.md#connections-when-an-address-moves). The default \
          is that of `--default-snat-source`",
+    ),
+    (
+        "naru.dev/gone-flows",
+        "`leave` lets the TCP connections of a [removed endpoint](failures.md) finish, and `reset` ends them. \
+         The default is that of `--gone-flows`",
     ),
     (
         "naru.dev/health-check",
@@ -153,6 +158,8 @@ pub(super) fn apply_annotations(
             "snat-source" => {
                 rules::parse_snat_source(value).map(|source| service.snat_source = Some(source))
             }
+            "gone-flows" => rules::parse_gone_flows(value)
+                .map(|may_finish| service.lets_removed_endpoints_finish = Some(may_finish)),
             "weights" => parse_weights(value).map(|parsed| weights = parsed),
             _ => Err(ValidationError::new(
                 "naru does not know this annotation",

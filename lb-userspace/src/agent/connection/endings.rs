@@ -83,7 +83,7 @@ pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
 
 /// After `delay`, runs `abort`, which invalidates flow entries and returns their clients. Then makes the
 /// idle ones among them send a segment, which the datapath answers with a reset.
-async fn reset_connections(
+pub(super) async fn reset_connections(
     abort: impl FnOnce() -> Result<Vec<Tuple>, DatapathError> + Send + 'static,
     delay: Duration,
     description: String,

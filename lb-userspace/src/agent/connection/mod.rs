@@ -1,6 +1,7 @@
 //! Keeps connections alive while VIPs move between nodes, and ends those that cannot continue.
 
 mod affinity;
+mod audits;
 mod endings;
 mod snat_neighbours;
 
@@ -12,12 +13,13 @@ use std::{
 
 use anyhow::Context;
 use lb_common::{Addr, AddressRoles};
-use lb_node::datapath::Datapath;
+use lb_node::datapath::{Datapath, FlowAudit};
 use tokio::sync::mpsc;
 
-use self::{affinity::AffinityRenewal, snat_neighbours::SnatVipNeighbours};
+use self::{affinity::AffinityRenewal, audits::FlowAudits, snat_neighbours::SnatVipNeighbours};
 use super::{
     local_node::LocalNode,
+    outdated::Outdated,
     replication::{FlowReplication, RESET_HOLD_PERIOD, ReplicationPlan},
     vip::Vips,
 };
@@ -38,6 +40,7 @@ pub(super) struct Connections {
     replication: Option<FlowReplication>,
     snat_vip_neighbours: SnatVipNeighbours,
     affinity_renewal: AffinityRenewal,
+    audits: FlowAudits,
 }
 
 impl Connections {
@@ -55,6 +58,33 @@ impl Connections {
         if let Some(replication) = &mut self.replication {
             replication.flush_replicas().await;
         }
+    }
+
+    /// Starts a search for the flows whose endpoint has left their service, if one is due.
+    pub(super) fn audit_flows_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
+        self.audits.start_if_due(node, datapath);
+    }
+
+    /// Waits until that search ends. Cancel safe.
+    pub(super) async fn wait_for_audit(&mut self) -> anyhow::Result<FlowAudit> {
+        self.audits.wait_for_search().await
+    }
+
+    /// Corrects the flows that the search has found, and drops the removed endpoints that have finished.
+    pub(super) fn on_audit(
+        &mut self,
+        audit: anyhow::Result<FlowAudit>,
+        node: &mut LocalNode,
+        datapath: &Datapath,
+    ) -> Outdated {
+        let in_use = self.audits.finish_search(audit, node, datapath);
+        Outdated::MAPS.when(in_use.is_some_and(|in_use| {
+            (node.finishing_endpoints).forget_finished(
+                &in_use.endpoints,
+                in_use.searched_at,
+                &mut node.store,
+            )
+        }))
     }
 
     /// Queues an event until the maps and the announcements reflect it.
@@ -208,7 +238,11 @@ impl Connections {
             .replication
             .iter()
             .flat_map(FlowReplication::list_findings);
-        replication.chain(self.affinity_renewal.list_findings())
+        let scans = [
+            self.affinity_renewal.list_findings(),
+            self.audits.list_findings(),
+        ];
+        replication.chain(scans.into_iter().flatten())
     }
 }
 

@@ -8,7 +8,8 @@ use lb_source::ConfigSource;
 
 use super::LocalNode;
 use crate::{
-    agent::{drain::DrainTarget, peer::addresses::NodeNamesByEndpointIp},
+    agent::peer::addresses::NodeNamesByEndpointIp,
+    drain::DrainTarget,
     findings::{Finding, FindingId},
 };
 
@@ -26,6 +27,8 @@ pub(crate) enum BackendState<'a> {
     Unhealthy,
     /// Its node is down.
     Lost,
+    /// It has left the configuration, and its connections may finish.
+    Removed,
     /// `naru drain` has named it in this way.
     Drained(&'a DrainTarget),
 }
@@ -38,6 +41,7 @@ impl BackendState<'_> {
             Self::Draining => "draining",
             Self::Unhealthy => "unhealthy",
             Self::Lost => "lost",
+            Self::Removed => "removed",
             Self::Drained(_) => "drained",
         }
     }
@@ -52,6 +56,9 @@ impl LocalNode {
         (address, endpoint): (SocketAddr, &Endpoint),
         hosts: &NodeNamesByEndpointIp,
     ) -> BackendState<'_> {
+        if self.finishing_endpoints.contains(service, address) {
+            return BackendState::Removed;
+        }
         let mut drained = self.store.state().drained_backends.iter();
         if let Some(target) =
             drained.find(|target| target.matches_endpoint(service, address, endpoint))
@@ -62,16 +69,15 @@ impl LocalNode {
         if node.is_some_and(|node| self.peers.excluded_nodes().contains(node)) {
             return BackendState::Lost;
         }
-        let accepts_new_flows = |endpoint: &Endpoint| {
-            endpoint.condition == EndpointCondition::Ready && endpoint.weight > 0
-        };
+        let goes_first =
+            |other: &Endpoint| other.condition < endpoint.condition && other.weight > 0;
         let has_other_backend = || {
             let service = self.applied.desired.services.get(service);
-            service.is_some_and(|service| service.endpoints.values().any(accepts_new_flows))
+            service.is_some_and(|service| service.endpoints.values().any(goes_first))
         };
         match endpoint.condition {
-            EndpointCondition::Backup if has_other_backend() => BackendState::Backup,
-            EndpointCondition::Ready | EndpointCondition::Backup => BackendState::Ready,
+            EndpointCondition::Backup(_) if has_other_backend() => BackendState::Backup,
+            EndpointCondition::Ready | EndpointCondition::Backup(_) => BackendState::Ready,
             EndpointCondition::Draining => BackendState::Draining,
             EndpointCondition::Unhealthy => BackendState::Unhealthy,
         }

@@ -8,7 +8,7 @@ use lb_node::net::NetworkSnapshot;
 use lb_source::LoadedSource;
 
 use super::LocalNode;
-use crate::{agent::drain, health, ownership::Ownership};
+use crate::{drain, health, ownership::Ownership};
 
 /// Describes, in log messages, the configuration that stays active until a valid one has been
 /// loaded.
@@ -76,6 +76,8 @@ impl LocalNode {
     /// `None` until a valid configuration has been loaded.
     fn compute_effective_desired(&self, attached: &BTreeSet<u32>) -> Option<DesiredState> {
         let mut effective_desired = self.addresses.desired()?.clone();
+        self.finishing_endpoints
+            .add_to_services(&mut effective_desired);
         self.peers
             .excluded_nodes()
             .remove_unready_endpoints(&mut effective_desired);

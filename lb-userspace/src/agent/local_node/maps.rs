@@ -7,9 +7,11 @@ use std::{
 
 use anyhow::Context;
 use lb_node::{
+    compile,
     datapath::Datapath,
     net::{Link, NetError, NetworkSnapshot},
 };
+use lb_source::ConfigSource;
 
 use super::LocalNode;
 use crate::{
@@ -146,6 +148,9 @@ impl LocalNode {
             mtus.min()
                 .filter(|_| self.peers.forwarding().has_tunneled_peers()),
         );
+        if let Some(configured) = self.addresses.desired() {
+            (self.finishing_endpoints).record_endpoints(configured, &node_facts, &mut self.store);
+        }
         let Some(effective_desired) = self.advance_slow_starts(&attached) else {
             self.applied
                 .update_interface_map_entries(&node_facts, datapath)?;
@@ -161,7 +166,15 @@ impl LocalNode {
                 change.lost_snat_addresses =
                     previous_facts.list_snat_addresses_removed_in(&node_facts);
             }
+            let dsr_frontends =
+                compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
             applied.compile_and_apply(effective_desired, node_facts, datapath)?;
+            self.peers.record_dsr_frontends(dsr_frontends);
+        }
+        if let Some(desired) = self.addresses.desired()
+            && !matches!(self.options.config_source, ConfigSource::Cluster(_))
+        {
+            self.peers.record_services_of_own_files(desired);
         }
         self.source.mark_pending_changes_applied();
         Ok(Some(change))

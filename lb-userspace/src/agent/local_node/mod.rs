@@ -10,6 +10,8 @@
 
 mod backends;
 mod desired;
+mod drain_progress;
+mod finishing;
 mod maps;
 mod node_facts;
 mod shared_addresses;
@@ -19,6 +21,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 use lb_node::{datapath::Datapath, net::NetlinkClient};
 
 pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
+use self::{drain_progress::DrainProgressCounter, finishing::FinishingEndpoints};
 use super::{
     Options,
     address::ServiceAddresses,
@@ -43,7 +46,9 @@ pub(super) struct LocalNode {
     pub(super) addresses: ServiceAddresses,
     pub(super) backend_health: BackendHealth,
     slow_starts: SlowStarts,
+    pub(super) finishing_endpoints: FinishingEndpoints,
     pub(super) applied: AppliedState,
+    pub(super) drain_progress: DrainProgressCounter,
 }
 
 impl LocalNode {
@@ -62,7 +67,12 @@ impl LocalNode {
             addresses: ServiceAddresses::new(&options, store.state()),
             backend_health,
             slow_starts: SlowStarts::default(),
+            finishing_endpoints: FinishingEndpoints::new(
+                &store,
+                options.datapath.connection_drain_period,
+            ),
             applied: AppliedState::from_pinned_maps(datapath),
+            drain_progress: DrainProgressCounter::default(),
             store,
             options,
         })
@@ -144,10 +154,14 @@ impl LocalNode {
         findings.extend(self.store.writer().list_findings());
         findings.extend(self.source.list_findings());
         findings.extend(self.host.list_findings());
-        findings.extend(self.peers.list_findings(&self.source));
+        findings.extend(
+            self.peers
+                .list_findings(&self.source, &self.applied.desired),
+        );
         findings.extend(self.addresses.list_findings());
         findings.extend(self.backend_health.list_findings());
         findings.extend(self.applied.list_findings());
+        findings.extend(self.drain_progress.failure.clone());
         findings
     }
 }

@@ -25,6 +25,7 @@ use crate::{
         local_node::LocalNode,
     },
     findings::{Finding, FindingId},
+    membership::ForwardingFeature,
 };
 
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.
@@ -283,7 +284,7 @@ fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut 
         {
             match &endpoint.node {
                 Some(peer) if node.peers.gossip().is_converged() => {
-                    findings.insert(explain_dsr_fallback(node, peer, addr));
+                    findings.extend(explain_dsr_fallback(node, peer, addr));
                 }
                 // BGP only prefers `dsr`, and plain servers are on no node.
                 None if service.set_by_user.forwarding_mode_is_set => {
@@ -302,7 +303,9 @@ fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut 
     }
 }
 
-fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) -> Finding {
+/// Returns the reason why DSR does not reach `peer`. Returns `None` if it does, and the peer only lacks
+/// the service: that ends by itself, or is reported as a difference of the configurations.
+fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) -> Option<Finding> {
     let (gossip, facts) = (
         node.peers.gossip(),
         node.applied.last_compile_inputs().unzip().1,
@@ -333,6 +336,12 @@ fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) 
             format!("node {peer} does not take part in gossip"),
             join_remedy,
         )
+    } else if (node.peers.forwarding())
+        .peer_address_for_forwarding(peer, endpoint.ip())
+        .is_some()
+        && gossip.peer_supports(peer, ForwardingFeature::BgpDsr)
+    {
+        return None;
     } else {
         (
             format!("node {peer} has no address that DSR can forward packets to"),
@@ -341,7 +350,7 @@ fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) 
     };
     let cause =
         format!("{reason}, so the endpoints on node {peer} are reached by nat instead of dsr");
-    Finding::new(FindingId::DsrUnavailable, peer, cause).with_remedy(remedy)
+    Some(Finding::new(FindingId::DsrUnavailable, peer, cause).with_remedy(remedy))
 }
 
 /// Returns the address and port of each backend whose new flows all use NAT.

@@ -7,6 +7,7 @@ pub(super) mod members;
 mod missed_changes;
 mod paths;
 mod reachability;
+mod services;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::{DesiredState, NodeFacts};
+use lb_model::{DesiredState, Frontend, NodeFacts};
 use lb_node::{
     datapath::{ArpResponderDeadline, Datapath},
     net::{Link, NetError, NetworkSnapshot},
@@ -24,7 +25,7 @@ use tokio::sync::mpsc;
 use self::{
     addresses::NodeAddresses, change::MembershipChange, members::GossipState,
     missed_changes::EndpointChangesMissedByPeers, paths::DsrPathMonitor,
-    reachability::ForwardingPeers,
+    reachability::ForwardingPeers, services::GroupServices,
 };
 use super::{
     Options,
@@ -51,6 +52,7 @@ pub(super) struct Peers {
     forwarding: ForwardingPeers,
     dsr_paths: DsrPathMonitor,
     missed_changes: EndpointChangesMissedByPeers,
+    services: GroupServices,
 }
 
 impl Peers {
@@ -65,6 +67,7 @@ impl Peers {
             forwarding: ForwardingPeers::default(),
             dsr_paths: DsrPathMonitor::new(persisted.peers_without_dsr_path.clone()),
             missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
+            services: GroupServices::default(),
         }
     }
 
@@ -90,6 +93,22 @@ impl Peers {
 
     pub(super) const fn missed_changes(&self) -> &EndpointChangesMissedByPeers {
         &self.missed_changes
+    }
+
+    pub(super) const fn services(&self) -> &GroupServices {
+        &self.services
+    }
+
+    /// Records the frontends for which the maps now accept DSR, so that gossip tells the peers.
+    pub(super) fn record_dsr_frontends(&mut self, frontends: BTreeSet<Frontend>) {
+        self.services.record_own_dsr_frontends(frontends);
+    }
+
+    /// Records the services that this node has applied from files, which may differ from its peers'.
+    pub(super) fn record_services_of_own_files(&mut self, desired: &DesiredState) {
+        if !self.gossip.is_standalone() {
+            self.services.record_own_services(desired);
+        }
     }
 
     /// Starts gossip. Returns the channel for messages to and from single peers.
@@ -148,6 +167,8 @@ impl Peers {
         let have_exclusions_changed = self.update_excluded_nodes(links);
         self.gossip.update_known_peers(source);
         let has_forwarding_changed = self.gossip.save_known_peers(store);
+        let have_backends_changed = self.services.record_peer_dsr_frontends(&self.gossip)
+            | self.gossip.merge_gossiped_drains(store);
         let current = &self.gossip.membership_view;
         let select_allocator = |view| self.gossip.select_address_allocator(view, source);
         let change = MembershipChange {
@@ -159,7 +180,7 @@ impl Peers {
             have_allocations_changed: have_allocations_changed
                 || select_allocator(&previous) != select_allocator(current),
         };
-        change.list_outdated_stages()
+        change.list_outdated_stages() | Outdated::MAPS.when(have_backends_changed)
     }
 
     pub(super) fn record_host_addresses(&mut self, snapshot: &NetworkSnapshot) {
@@ -215,6 +236,7 @@ impl Peers {
             .await?;
         self.forwarding.copy_peer_reachability_into(node_facts);
         node_facts.peers_unreachable_by_dsr = self.dsr_paths.failing_peers().clone();
+        node_facts.dsr_frontends_by_peer = self.services.dsr_frontends_by_peer().clone();
         Ok(())
     }
 
@@ -248,6 +270,9 @@ impl Peers {
         datapath: &mut Datapath,
     ) -> Outdated {
         self.gossip.reload_keys();
+        if let Some(desired) = &source.desired_with_network_facts {
+            self.services.compare_files(&self.gossip, desired);
+        }
         let attached = host.links().attached_interfaces();
         self.forwarding
             .refresh_next_hop_neighbours(datapath, &attached, host.netlink())
@@ -313,8 +338,13 @@ impl Peers {
         self.gossip.membership = None;
     }
 
-    pub(super) fn list_findings(&self, source: &ConfigSourceState) -> Vec<Finding> {
+    pub(super) fn list_findings(
+        &self,
+        source: &ConfigSourceState,
+        applied_desired: &DesiredState,
+    ) -> Vec<Finding> {
         let mut findings = self.gossip.list_findings(source);
+        findings.extend(self.services.list_findings(&self.gossip, applied_desired));
         findings.extend(self.forwarding.neighbour_refresh_error.clone());
         findings
     }

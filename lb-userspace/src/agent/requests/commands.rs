@@ -1,18 +1,23 @@
 //! Handles the requests that change the node: `naru drain` and `naru maintenance`.
 
-use std::{collections::BTreeMap, net::SocketAddr};
-
 use anyhow::{Context, bail};
+use k8s_openapi::jiff::Timestamp;
 
-use super::{ReadyOrDeferredReply, to_socket_addr};
+use super::ReadyOrDeferredReply;
 use crate::{
-    agent::{
-        drain::{self, DrainTarget},
-        outdated::Outdated,
-        state::AgentState,
-    },
+    agent::{outdated::Outdated, state::AgentState},
     control::{DrainResult, MaintenanceStatus, Reply},
+    drain::{self, DrainProgress, DrainTarget},
+    membership::ForwardingFeature,
 };
+
+/// The other nodes' part in a drain.
+#[derive(Default)]
+struct PeerReports {
+    progress: Vec<DrainProgress>,
+    unconfirmed_nodes: Vec<String>,
+    older_nodes: Vec<String>,
+}
 
 impl AgentState {
     fn resolve_drain_target(&self, backend: &str, undo: bool) -> anyhow::Result<DrainTarget> {
@@ -26,21 +31,43 @@ impl AgentState {
         )?)?)
     }
 
-    /// Drains a backend, or undrains it if `undo` is set.
-    pub(super) fn record_drain(&mut self, backend: &str, undo: bool) -> anyhow::Result<Outdated> {
+    /// Drains a backend, or undrains it if `undo` is set. That holds for the group unless `is_local`.
+    pub(super) fn record_drain(
+        &mut self,
+        backend: &str,
+        undo: bool,
+        is_local: bool,
+    ) -> anyhow::Result<Outdated> {
         let target = self.resolve_drain_target(backend, undo)?;
         let store = &mut self.node.store;
-        let mut drained = store.state().drained_backends.clone();
-        if undo {
-            for entry in target.entries_to_undrain(&drained)? {
-                drained.remove(&entry);
-            }
+        let saved = store.state();
+        let (mut drains, mut drained) =
+            (saved.group_drains.clone(), saved.drained_backends.clone());
+        let entries = if undo {
+            let in_group = drains.list_drained().filter(|_| !is_local);
+            let in_group = in_group.map(|(target, _)| target);
+            target.entries_to_undrain(&drained.iter().chain(in_group).cloned().collect())?
         } else {
-            drained.insert(target.clone());
+            [target.clone()].into()
+        };
+        for entry in entries {
+            let is_repeated = !undo
+                && drained.contains(&entry)
+                && drains.get(&entry).is_some_and(|record| record.is_drained);
+            if is_local && undo {
+                drained.remove(&entry);
+            } else if is_local {
+                drained.insert(entry);
+            } else if !is_repeated {
+                let now_ms = Timestamp::now().as_millisecond().try_into().unwrap_or(0);
+                drains.record_command((entry, !undo), now_ms, &mut drained);
+            }
         }
-        let has_changed = drained != store.state().drained_backends;
+        let has_changed = drained != saved.drained_backends || drains != saved.group_drains;
         if has_changed {
-            store.edit_and_save(|state| state.drained_backends = drained);
+            store.edit_and_save(|state| {
+                (state.group_drains, state.drained_backends) = (drains, drained);
+            });
             tracing::info!("{}: {target}", if undo { "undrained" } else { "drained" });
         }
         Ok(Outdated::MAPS.when(has_changed))
@@ -51,6 +78,7 @@ impl AgentState {
         &self,
         backend: &str,
         undo: bool,
+        is_local: bool,
     ) -> anyhow::Result<ReadyOrDeferredReply> {
         let (node, target) = (&self.node, self.resolve_drain_target(backend, undo)?);
         if !self.failures.is_empty()
@@ -60,6 +88,9 @@ impl AgentState {
             let failures: Vec<String> = self.failures.iter().map(ToString::to_string).collect();
             bail!("accepted, but not applied yet: {}", failures.join("; "));
         }
+        if !undo && !node.store.state().drained_backends.contains(&target) {
+            bail!("the drain of {target} has been undone meanwhile");
+        }
         let (backends, services_without_backend) =
             drain::list_drained_backends_and_emptied_services(&node.applied.desired, &target);
         let may_miss_connections = node.applied.desired.services.values().any(|service| {
@@ -67,44 +98,60 @@ impl AgentState {
             service.algorithm.is_hash_based()
                 && drained.any(|address| service.endpoints.contains_key(address))
         });
-        let counted = self.include_backends_from_before_port_change(&backends);
-        let (flows, state_writer) = (
-            self.datapath.open_flow_reader(),
-            node.store.writer().clone(),
-        );
-        let affinities = self.datapath.open_session_affinity_handle();
+        let peers = match is_local {
+            true => PeerReports::default(),
+            false => self.collect_peer_reports(&target, undo),
+        };
+        let targets = std::slice::from_ref(&target);
+        let count = node.build_drain_count_task(targets, !is_local, &self.datapath);
+        let state_writer = node.store.writer().clone();
         Ok(ReadyOrDeferredReply::defer_reply(move || {
-            let counts = flows.count_connections_by_backend()?;
-            let count_for = |address| (address, counts.get(&address).copied().unwrap_or_default());
-            let mut connections_by_backend: BTreeMap<_, _> =
-                counted.into_iter().map(count_for).collect();
-            connections_by_backend
-                .retain(|address, count| *count > 0 || backends.contains(address));
+            let mut used = count()?.pop().context("nothing has been counted")?;
+            for progress in peers.progress {
+                for (backend, count) in progress.connections_by_backend {
+                    *used.connections_by_backend.entry(backend).or_default() += count;
+                }
+                // With DSR, two nodes have an affinity for the same client.
+                used.clients_with_affinity =
+                    (used.clients_with_affinity).max(progress.clients_with_affinity);
+            }
             Ok(Reply::Drained(DrainResult {
-                connections_by_backend,
-                clients_with_affinity: affinities.count_clients_of_drained_backends(&backends)?,
+                connections_by_backend: used.connections_by_backend,
+                clients_with_affinity: used.clients_with_affinity,
                 warning: state_writer.wait_until_saved(),
                 connection_counts_incomplete: may_miss_connections,
                 requested_backend: target.to_string(),
                 is_undo: undo,
                 matching_backends: backends,
                 services_without_backend,
+                unconfirmed_nodes: peers.unconfirmed_nodes,
+                older_nodes: peers.older_nodes,
             }))
         }))
     }
 
-    /// Returns `backends`, plus the old backends on the same IP addresses that remain from a change
-    /// between a single port and a port range. Those keep only their existing connections.
-    fn include_backends_from_before_port_change(&self, backends: &[SocketAddr]) -> Vec<SocketAddr> {
-        let image = &self.node.applied.bpf_map_contents;
-        let indices = image.backends_kept_for_old_flows.iter();
-        let kept = indices.filter_map(|index| image.backends.get(index));
-        let kept = kept.map(|backend| to_socket_addr(backend.addr, backend.port));
-        let predecessors = kept.filter(|old| {
-            let mut successors = backends.iter();
-            successors.any(|new| new.ip() == old.ip() && (new.port() == 0) != (old.port() == 0))
-        });
-        backends.iter().copied().chain(predecessors).collect()
+    /// Collects what the members gossip about the latest drain of `target`, or about its undoing.
+    fn collect_peer_reports(&self, target: &DrainTarget, undo: bool) -> PeerReports {
+        let (gossip, drains) = (
+            self.node.peers.gossip(),
+            &self.node.store.state().group_drains,
+        );
+        let mut reports = PeerReports::default();
+        for (name, member) in gossip.other_members() {
+            let progress = member.state.progress_by_drain.get(target);
+            let stamp = drains.get(target).map(|record| record.stamp);
+            if gossip.has_peer_features(name)
+                && !gossip.peer_supports(name, ForwardingFeature::SharedServices)
+            {
+                reports.older_nodes.push(name.clone());
+            } else if let Some(progress) = progress.filter(|progress| Some(progress.stamp) == stamp)
+            {
+                reports.progress.push(progress.clone());
+            } else if !undo || member.state.drains != *drains {
+                reports.unconfirmed_nodes.push(name.clone());
+            }
+        }
+        reports
     }
 
     /// Starts or ends maintenance, in which this node announces no address.

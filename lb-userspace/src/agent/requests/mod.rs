@@ -4,7 +4,7 @@ mod commands;
 mod explain;
 mod status;
 
-use std::net::SocketAddr;
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use lb_common::{Addr, Port};
 use tokio::{sync::oneshot, task::spawn_blocking};
@@ -38,7 +38,11 @@ impl AgentState {
         sender: oneshot::Sender<Reply>,
     ) -> (AcceptedRequest, Outdated) {
         let recorded = match &request {
-            Request::Drain { backend, undo } => self.record_drain(backend, *undo),
+            Request::Drain {
+                backend,
+                undo,
+                local,
+            } => self.record_drain(backend, *undo, *local),
             Request::Maintenance(is_on) => self.record_maintenance(*is_on),
             _ => Ok(Outdated::NOTHING),
         };
@@ -86,10 +90,23 @@ impl AgentState {
             Request::Connections => {
                 let flows = self.datapath.open_flow_reader();
                 return Ok(ReadyOrDeferredReply::defer_reply(move || {
-                    Ok(Reply::Connections(flows.count_connections_by_backend()?))
+                    Ok(Reply::Connections(
+                        flows.count_connections_by_backend(&BTreeSet::new())?,
+                    ))
                 }));
             }
-            Request::Drain { backend, undo } => return self.build_drain_reply(&backend, undo),
+            Request::Drain {
+                backend,
+                undo,
+                local,
+            }
+            | Request::DrainProgress {
+                backend,
+                undo,
+                local,
+            } => {
+                return self.build_drain_reply(&backend, undo, local);
+            }
             Request::Maintenance(_) => return Ok(self.build_maintenance_reply()),
         }))
     }

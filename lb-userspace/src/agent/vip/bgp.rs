@@ -125,13 +125,15 @@ impl BgpAdvertiser {
         gained
     }
 
-    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives. A
-    /// node that is `leaving` withdraws its routes, except from peers with graceful restart.
+    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives.
+    ///
+    /// An agent that stops passes `kept_at_exit`. It withdraws the routes of all other VIPs, unless the user
+    /// has asked for graceful restart.
     pub(crate) fn advertise_routes(
         &mut self,
         desired_with_addresses: &DesiredState,
         node_labels: &Labels,
-        leaving: bool,
+        kept_at_exit: Option<&BTreeSet<IpAddr>>,
         allowed: &BTreeSet<IpAddr>,
     ) {
         let mut next_hops = self.next_hop_candidates.iter();
@@ -164,15 +166,16 @@ impl BgpAdvertiser {
                 });
                 aggregate_by_unserved_vip.extend(unserved);
             }
-            let routes = match leaving && !peer.graceful_restart {
-                true => BTreeMap::new(),
-                false => {
-                    for ip in vips {
-                        advertised.entry(ip).or_default().insert(name.clone());
-                    }
-                    allowed_routes
-                }
+            let (routes, vips) = match kept_at_exit.filter(|_| peer.graceful_restart != Some(true))
+            {
+                None => (allowed_routes, vips),
+                Some(kept) => routes_for_peer(desired_with_addresses, node_labels, name, |ip| {
+                    peer.graceful_restart_secs().is_some() && kept.contains(&ip)
+                }),
             };
+            for ip in vips {
+                advertised.entry(ip).or_default().insert(name.clone());
+            }
             let addresses = match &peer.vrf {
                 None => Some(&self.next_hop_candidates),
                 Some(vrf) => self.next_hop_candidates_by_vrf.get(vrf),
@@ -333,8 +336,8 @@ fn routes_for_peer(
     (routes, vips)
 }
 
-/// Returns the VIPs that are announced only by BGP but that none of `nodes` can advertise, because no
-/// node has both a matching BGPAdvertisement and a matching BGP peer.
+/// Returns the VIPs with a BGPAdvertisement that none of `nodes` can advertise, because no node has a
+/// matching advertisement, a matching BGP peer, and an endpoint if it needs one.
 pub(crate) fn find_vips_without_advertiser(
     desired: &DesiredState,
     groups: &BTreeMap<IpAddr, VipGroup<'_>>,
@@ -364,9 +367,7 @@ pub(crate) fn find_vips_without_advertiser(
                         .any(|service| advertises(node, **ip, service))
             })
         };
-        group.announce_scope.is_empty()
-            && desired.bgp_advertisements_for(**ip).next().is_some()
-            && !has_advertiser()
+        desired.bgp_advertisements_for(**ip).next().is_some() && !has_advertiser()
     });
     unadvertised.map(|(ip, _)| *ip).collect()
 }

@@ -14,7 +14,7 @@ use super::{Vips, eligibility::AnnouncingInterfaces};
 use crate::{
     agent::{local_node::LocalNode, selftest::dry_run},
     election::{MemberElectionState, VipGroup},
-    ownership::{Actions, AnnounceableAddress, Host, Inputs, LocalOwnership, NetworkEvent},
+    ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent},
 };
 
 impl Vips {
@@ -65,29 +65,36 @@ impl Vips {
             served.map(|(addr, roles)| (addr.to_ip(), roles)).collect();
         let desired = node.addresses.desired();
         let mut groups = node.addresses.assigner().build_vip_groups();
-        let without_backend =
-            self.list_vips_with_only_unusable_endpoints(node, &served, announceable, &groups);
-        self.lingering.update(&without_backend, datapath);
+        let lingering = self.find_lingering_vips(node, (&served, announceable), &groups, datapath);
         self.eligibility.vips_cut_off_from_endpoints =
             find_vips_cut_off_from_endpoints(node, &groups);
         let interfaces =
             AnnouncingInterfaces::new(node.host.links(), &node.options.node_name, desired);
         let mut unservable_vips = self.eligibility.find_unservable_vips(&groups, &interfaces);
         let addresses = announceable
-            .union(&self.lingering.vips)
+            .union(&lingering)
             .copied()
             .chain(self.floating.configured_ips());
         let electable = addresses.map(|ip| {
-            (
-                ip,
-                self.build_election_input_for_address(node, ip, &interfaces, groups.get(&ip)),
-            )
+            let address = AnnounceableAddress {
+                is_lingering: lingering.contains(&ip),
+                ..self.build_election_input_for_address(node, ip, &interfaces, groups.get(&ip))
+            };
+            (ip, address)
         });
         let electable: BTreeMap<IpAddr, AnnounceableAddress> = electable.collect();
         self.add_groups_for_vips_left_by_previous_agent(node, &mut groups, electable.keys());
         self.eligibility.vips_declined_due_to_config_mismatch =
             self.find_vips_wrongly_expected_of_this_node(node, &groups);
         unservable_vips.extend(&self.eligibility.vips_declined_due_to_config_mismatch);
+        // The other nodes' files may have backends where this node's file has none.
+        let kept = served
+            .iter()
+            .filter(|(_, roles)| roles.contains(AddressRoles::ANSWERS_PING));
+        unservable_vips.extend(
+            kept.map(|(ip, _)| ip)
+                .filter(|ip| has_no_endpoint(&groups, ip)),
+        );
         if node.store.state().in_maintenance {
             unservable_vips.extend(groups.keys());
         }
@@ -117,7 +124,7 @@ impl Vips {
                 in_maintenance: node.store.state().in_maintenance,
                 unservable_vips,
                 vips_failing_self_test: failing,
-                vips_with_connections_but_no_backend: self.lingering.vips.clone(),
+                lingering_vips: lingering,
                 subnets: Some(node.host.links().attached_subnets()),
                 floating_group_by_address: candidacies
                     .clone()
@@ -142,37 +149,50 @@ impl Vips {
         actions
     }
 
-    /// Returns the VIPs that have endpoints but no usable one, each with whether this node owns it,
-    /// once owned it or never did. `served` has all VIPs in the BPF maps. The result leaves out the
-    /// host's own addresses, for which Naru does not answer ARP.
+    /// Returns the VIPs that this node would announce although it has no usable backend for them: those
+    /// with open connections, and those whose service keeps its addresses. `served` has all VIPs in the
+    /// BPF maps. The result leaves out the host's own addresses, for which Naru does not answer ARP.
     ///
     /// Returns nothing while any gossip member has failed. This node may then be the one that is cut
     /// off, from that member and from the backends, and must not prevent that member from taking the
     /// VIP.
-    fn list_vips_with_only_unusable_endpoints(
-        &self,
+    fn find_lingering_vips(
+        &mut self,
         node: &LocalNode,
-        served: &BTreeMap<IpAddr, AddressRoles>,
-        announceable: &BTreeSet<IpAddr>,
+        (served, announceable): (&BTreeMap<IpAddr, AddressRoles>, &BTreeSet<IpAddr>),
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
-    ) -> Vec<(IpAddr, LocalOwnership)> {
-        if !node
+        datapath: &Datapath,
+    ) -> BTreeSet<IpAddr> {
+        let may_linger = node
             .peers
             .gossip()
             .membership_view
             .failed_members
-            .is_empty()
-        {
-            return Vec::new();
-        }
-        let histories = self.ownership.list_owner_histories();
-        let without_backend = histories.filter(|(ip, _)| {
-            let roles = served.get(ip).filter(|_| !announceable.contains(ip));
-            roles.is_some_and(|roles| !roles.contains(AddressRoles::HOST))
-                && groups.get(ip).is_some_and(VipGroup::has_endpoint)
+            .is_empty();
+        let without_backend = served.iter().filter(|(ip, roles)| {
+            may_linger && !announceable.contains(ip) && !roles.contains(AddressRoles::HOST)
         });
-        without_backend
-            .map(|(ip, history)| (ip, history.local_ownership))
+        let (kept, others): (BTreeMap<&IpAddr, &AddressRoles>, BTreeMap<_, _>) = without_backend
+            .partition(|(ip, roles)| {
+                roles.contains(AddressRoles::ANSWERS_PING)
+                    && !groups.get(ip).is_some_and(VipGroup::is_floating)
+            });
+        let histories = self.ownership.list_owner_histories();
+        let with_endpoints = histories.filter(|(ip, _)| {
+            others.contains_key(ip) && groups.get(ip).is_some_and(VipGroup::has_endpoint)
+        });
+        let tenures = with_endpoints.map(|(ip, history)| (ip, history.local_ownership));
+        self.lingering.update(&Vec::from_iter(tenures), datapath);
+        let may_be_served_elsewhere = |ip: &IpAddr| {
+            node.peers.gossip().other_members().any(|(_, member)| {
+                let state = &member.state.vip_election_state;
+                !(state.starting || state.leaving || state.unservable_vips.contains(ip))
+            })
+        };
+        kept.into_keys()
+            .filter(|ip| !(has_no_endpoint(groups, ip) && may_be_served_elsewhere(ip)))
+            .chain(&self.lingering.vips)
+            .copied()
             .collect()
     }
 
@@ -286,7 +306,7 @@ impl Vips {
             unservable_reason: fault.or_else(|| {
                 is_untested.then(|| "it has not passed this node's self-test".to_owned())
             }),
-            has_connections_but_no_backend: self.lingering.vips.contains(&ip),
+            is_lingering: false,
             is_snat_source: node.options.snat.dedicated_addresses.contains(&ip),
             is_assigned_to_interface: candidacy.is_some()
                 && self.floating.installer.is_address_installed(ip),
@@ -350,4 +370,9 @@ fn find_vips_cut_off_from_endpoints(
         })
     });
     cut_off.map(|(&ip, _)| ip).collect()
+}
+
+/// Returns whether the configuration gives a service's address no endpoint that could take new flows.
+fn has_no_endpoint(groups: &BTreeMap<IpAddr, VipGroup<'_>>, ip: &IpAddr) -> bool {
+    (groups.get(ip)).is_some_and(|group| !group.is_floating() && !group.has_serving_endpoint())
 }

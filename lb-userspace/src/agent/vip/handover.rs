@@ -2,15 +2,47 @@
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use super::{STANDALONE_ARP_GRACE_PERIOD, Vips};
-use crate::{agent::local_node::LocalNode, ownership::LocalOwnership};
+use lb_common::{AddressRoles, SOLE_CLAIM_GRACE_NS};
+use lb_node::{announce::InterfacesByVip, datapath::Datapath};
 
-/// Time for which the BPF program keeps answering ARP and NDP after the agent exits, if gossip is
-/// configured but no other node could take the VIPs. It is short because other nodes may return
-/// before this node's agent does.
-const CLUSTERED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+use super::{STANDALONE_ARP_GRACE_PERIOD, Vips};
+use crate::{
+    agent::local_node::LocalNode, membership::ForwardingFeature, ownership::LocalOwnership,
+};
+
+/// Time for which the BPF program keeps answering ARP and NDP after the agent exits, for the VIPs that no
+/// other node could take, if a node that returns meanwhile would send no probe that ends it.
+const UNPROBED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl Vips {
+    /// Returns the addresses in `claims` that no other node can take, and that must therefore outlive this
+    /// agent. While a new agent discovers its peers, those are the ones of the previous agent, which this
+    /// adds to `claims`.
+    pub(super) fn select_sole_claims(
+        &self,
+        node: &LocalNode,
+        datapath: &Datapath,
+        claims: &mut InterfacesByVip,
+    ) -> BTreeSet<IpAddr> {
+        // A standalone node's deadline is long enough for all addresses.
+        if node.peers.gossip().is_standalone() || !do_peers_probe_before_claiming(node) {
+            return BTreeSet::new();
+        }
+        if !self.ownership.has_begun_announcing() && node.options.announce_vips {
+            let mut inherited = datapath.arp_ndp_addresses();
+            inherited.retain(|ip, _| {
+                datapath.sole_claims().contains(ip) && node.applied.has_role(*ip, AddressRoles::VIP)
+            });
+            claims.extend(inherited);
+        }
+        let can_move = |ip: IpAddr| {
+            let winner = self.ownership.find_election_winner(ip);
+            self.ownership.find_election_runner_up(ip).is_some()
+                || winner.is_some_and(|winner| !node.peers.gossip().is_this_node(winner))
+        };
+        claims.keys().copied().filter(|ip| !can_move(*ip)).collect()
+    }
+
     /// Returns an address that would have no owner or no route if this node gave it up.
     pub(crate) fn find_address_no_other_node_can_take_over(
         &self,
@@ -65,9 +97,10 @@ impl Vips {
     }
 
     /// Closes the BGP sessions, and leaves the remaining addresses to the next agent.
-    pub(crate) async fn shut_down(&mut self, node: &LocalNode) {
-        self.bgp.close_sessions().await;
+    pub(crate) async fn shut_down(&mut self, node: &LocalNode, datapath: &mut Datapath) {
         self.set_arp_responder_deadline_at_exit(node);
+        sync_multicast_filters(datapath);
+        self.bgp.close_sessions().await;
         self.floating.installer.renew_lifetimes_at_exit();
     }
 
@@ -91,15 +124,38 @@ impl Vips {
             // The BPF program holds resets for a while after this deadline, as the VIPs have moved.
             (0, false) => Duration::ZERO,
             (_, true) => STANDALONE_ARP_GRACE_PERIOD,
-            (_, false) => CLUSTERED_ARP_GRACE_PERIOD,
+            // These are sole claims, which outlast the deadline.
+            (_, false) if do_peers_probe_before_claiming(node) => Duration::ZERO,
+            (_, false) => UNPROBED_ARP_GRACE_PERIOD,
         };
         match self.arp_responder_deadline.renew(grace_period) {
             Ok(()) if remaining_vips == 0 => {}
             Ok(()) => tracing::info!(
-                "answering for {remaining_vips} addresses for another {grace_period:?}"
+                "answering for {remaining_vips} addresses for another {:?}",
+                match grace_period {
+                    Duration::ZERO => Duration::from_nanos(SOLE_CLAIM_GRACE_NS),
+                    period => period,
+                }
             ),
             Err(error) => tracing::error!("{error}; this node does not answer for its addresses"),
         }
+    }
+}
+
+/// Returns whether another node would probe for an address that this node's agent has left behind, which
+/// ends a sole claim. Older releases do not.
+fn do_peers_probe_before_claiming(node: &LocalNode) -> bool {
+    let older = (node.peers.gossip()).first_peer_lacking_feature(ForwardingFeature::SharedServices);
+    node.options.detect_address_conflicts && older.is_none()
+}
+
+/// Keeps the cards listening for the solicitations of this node's IPv6 addresses, also without the agent.
+pub(super) fn sync_multicast_filters(datapath: &mut Datapath) {
+    if let Err(error) = datapath.sync_multicast_filters() {
+        tracing::warn!(
+            "changing a multicast filter failed: {error}; an IPv6 address may not be found while the \
+             agent restarts"
+        );
     }
 }
 

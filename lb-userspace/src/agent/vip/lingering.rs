@@ -1,6 +1,6 @@
-//! Finds the *lingering* VIPs: those that have lost their last usable backend on this node, but still
-//! have open connections. Such a VIP must still be announced, or its connections would break when the
-//! clients' ARP and NDP entries for it expire.
+//! Finds the VIPs that linger for their connections: those that have lost their last usable backend on
+//! this node, but still have open connections. Such a VIP must still be announced, or its connections
+//! would break when the clients' ARP and NDP entries for it expire.
 
 use std::{
     collections::BTreeSet,

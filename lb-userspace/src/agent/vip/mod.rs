@@ -44,6 +44,7 @@ use super::{
     local_node::LocalNode,
     outdated::Outdated,
     selftest::path_probe::PathProber,
+    stop_signals::StopReason,
 };
 use crate::{
     findings::ReportedFinding,
@@ -73,6 +74,8 @@ pub(super) struct Vips {
     /// The address of each VIP's previous owner, as the previous agent left it in the maps. Emptied once
     /// a configuration allows resolving these addresses to node names.
     inherited_previous_owners: BTreeMap<IpAddr, IpAddr>,
+    /// The reason for which this agent exits. `None` while it runs.
+    stop_reason: Option<StopReason>,
 }
 
 /// A decision about ownership that is not announced yet.
@@ -126,6 +129,7 @@ impl Vips {
             announcer,
             arp_responder_deadline: datapath.open_arp_deadline_handle(),
             inherited_previous_owners,
+            stop_reason: None,
         }
     }
 
@@ -242,6 +246,7 @@ impl Vips {
 
     /// Runs the self-tests that are due, and the timers of lingering and floating addresses.
     pub(super) async fn on_tick(&mut self, node: &LocalNode, datapath: &mut Datapath) -> Outdated {
+        handover::sync_multicast_filters(datapath);
         let has_received_packets = node.host.silent_interfaces().has_received_packets();
         let changes = [
             self.self_test_next_batch_of_vips(node, datapath),
@@ -367,6 +372,7 @@ impl Vips {
                 .candidacy_by_floating_address
                 .contains_key(ip)
         });
+        let sole_claims = self.select_sole_claims(node, datapath, &mut answerable);
         let claimed = datapath
             .set_arp_ndp_addresses(&answerable)
             .context("claiming addresses");
@@ -379,7 +385,8 @@ impl Vips {
                 &missing.map(|ip| (ip, format!("{error:#}"))).collect(),
             );
         }
-        claimed
+        let marked = datapath.set_sole_claims(&sole_claims);
+        claimed.and(marked.context("marking the addresses that no other node can take"))
     }
 
     fn start_lan_probe(&mut self, node: &LocalNode, probe: ConflictProbe) {
@@ -448,6 +455,10 @@ impl Vips {
             vips_unannounced_by_elected_node: vacant.collect(),
             conflict_rank_by_floating_address: self.floating.ownership_conflict_ranks_by_address(),
             findings,
+            dsr_frontends: node.peers.services().own_dsr_frontends().clone(),
+            service_digests: node.peers.services().own_digests().cloned(),
+            drains: node.store.state().group_drains.clone(),
+            progress_by_drain: node.drain_progress.latest().clone(),
             ..node
                 .addresses
                 .build_member_state((&node.source, &node.store), links)

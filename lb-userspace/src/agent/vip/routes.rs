@@ -7,12 +7,12 @@ use std::{
 };
 
 use lb_common::{Addr, PacketTooBigRelayTargets};
-use lb_model::{Node, TrafficPolicy};
+use lb_model::{DesiredState, Node, TrafficPolicy};
 use lb_node::datapath::{Datapath, DatapathError};
 
 use super::{Vips, bgp};
 use crate::{
-    agent::{Options, local_node::LocalNode},
+    agent::{Options, local_node::LocalNode, stop_signals::StopReason},
     election::{EXCLUDE_LB_LABEL, VipGroup},
     findings::{Finding, FindingId},
     membership::ForwardingFeature,
@@ -51,12 +51,15 @@ impl Vips {
         let labels = node_object
             .map(|node| node.labels.clone())
             .unwrap_or_default();
-        self.bgp.advertise_routes(
-            desired_with_addresses,
-            &labels,
-            node.peers.gossip().is_shutting_down,
-            vips,
-        );
+        let kept_at_exit = (self.stop_reason)
+            .map(|reason| select_routes_to_keep(node, desired_with_addresses, vips, reason));
+        self.bgp
+            .advertise_routes(desired_with_addresses, &labels, kept_at_exit.as_ref(), vips);
+    }
+
+    /// Records that this agent is about to exit, so that it withdraws its routes.
+    pub(crate) const fn record_stop_reason(&mut self, reason: StopReason) {
+        self.stop_reason = Some(reason);
     }
 
     /// Returns the `announceable` VIPs that this node can serve and is allowed to advertise by BGP.
@@ -106,6 +109,31 @@ impl Vips {
     }
 }
 
+/// Returns those of the advertised `vips` whose routes outlive the agent, because no other node can
+/// advertise them. A standalone node cannot know that, and keeps its routes only if it restarts.
+fn select_routes_to_keep(
+    node: &LocalNode,
+    desired: &DesiredState,
+    vips: &BTreeSet<IpAddr>,
+    reason: StopReason,
+) -> BTreeSet<IpAddr> {
+    let (gossip, default_node) = (node.peers.gossip(), Node::default());
+    if gossip.is_standalone() && reason != StopReason::Restart {
+        return BTreeSet::new();
+    }
+    let others = gossip.other_members().filter_map(|(name, member)| {
+        let (state, object) = (
+            &member.state.vip_election_state,
+            desired.nodes.get(name).unwrap_or(&default_node),
+        );
+        let is_active = !(state.starting || state.leaving || state.in_maintenance);
+        (is_active && may_node_advertise(object, &node.options)).then_some((name, object))
+    });
+    let groups = node.addresses.assigner().build_vip_groups();
+    let sole = bgp::find_vips_without_advertiser(desired, &groups, &others.collect());
+    sole.into_iter().filter(|ip| vips.contains(ip)).collect()
+}
+
 fn may_node_advertise(node: &Node, options: &Options) -> bool {
     let is_excluded =
         node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_from_lb_label;
@@ -142,7 +170,8 @@ pub(super) fn list_vips_that_no_node_advertises(node: &LocalNode) -> Vec<(IpAddr
             format!("no node advertises {ip} by BGP"),
         )
     };
-    vips.map(|ip| (ip, report(ip))).collect()
+    let routed_only = vips.filter(|ip| groups[ip].announce_scope.is_empty());
+    routed_only.map(|ip| (ip, report(ip))).collect()
 }
 
 /// Writes into the BPF maps the nodes to which ICMP "packet too big" errors are relayed, for each

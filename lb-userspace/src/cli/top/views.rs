@@ -255,7 +255,7 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
             ],
             severity: match backend.condition.as_str() {
                 "ready" | "backup" => Severity::Normal,
-                "draining" | "drained" => Severity::Warning,
+                "draining" | "drained" | "removed" => Severity::Warning,
                 _ => Severity::Critical,
             },
             detail_text_when_selected: format!(

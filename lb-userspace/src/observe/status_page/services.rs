@@ -204,7 +204,7 @@ pub(super) fn backend_icon(backend: &Backend) -> &'static str {
     match backend.condition.as_str() {
         "ready" => "ready",
         "backup" => "waits",
-        "draining" | "drained" => "leaves",
+        "draining" | "drained" | "removed" => "leaves",
         _ => "fails",
     }
 }

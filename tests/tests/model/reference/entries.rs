@@ -41,10 +41,11 @@ impl ConnectionState {
     }
 
     /// Returns the state after a client's packet on a flow whose replies are not tracked. Any
-    /// packet except an initial SYN implies that the backend has replied.
+    /// packet except an initial SYN implies that the backend has replied, and a FIN that it closes too.
     pub(crate) fn after_client_packet_one_way(self, flags: u8) -> Self {
         let mut state = self.after_client_packet(flags);
         state.replied |= is_not_initial_syn(flags);
+        state.backend_fin |= flags & FIN != 0;
         state
     }
 

@@ -59,7 +59,7 @@ pub(crate) struct Backend {
     pub(crate) is_local: bool,
     /// Whether at least one service that uses the backend considers it healthy.
     pub(crate) is_healthy: bool,
-    /// Whether any slot sends new flows to the backend.
+    /// Whether any slot, other than those for packets from peers, sends new flows to the backend.
     pub(crate) accepts_new_flows: bool,
     /// Whether the backend is drained in a service with session affinity.
     pub(crate) keeps_affinities: bool,
@@ -191,11 +191,14 @@ impl ModelState {
                 addr,
                 is_local: local,
                 is_healthy,
-                accepts_new_flows: image
-                    .lookup_slots_by_table_offset
-                    .values()
-                    .flat_map(|slots| slots.iter())
-                    .any(|slot| slot.current_backend() == backend.id),
+                accepts_new_flows: (image
+                    .lookup_table_by_service
+                    .range(..dsr_lookup_table_index(0)))
+                .filter(|(_, table)| !table.is_empty())
+                .flat_map(|(_, table)| {
+                    &*image.lookup_slots_by_table_offset[&table.first_slot_index()]
+                })
+                .any(|slot| slot.current_backend() == backend.id),
                 keeps_affinities: (image.backends_kept_for_affinities.iter())
                     .any(|member| member.backend == backend.id),
                 dsr_peer,

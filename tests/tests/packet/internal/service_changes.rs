@@ -6,11 +6,13 @@ use crate::prelude::*;
 pub(super) fn register_tests() {
     case("internal flows: a removed backend's TCP connection is reset, and its UDP flow moves")
         .register(check_removed_backend);
-    case("internal flows: a UDP flow leaves a backend that only another service still has")
+    case("internal flows: a flow leaves a backend that only another service still has")
         .register(check_backend_in_other_service);
     case("internal flows: a draining backend keeps its flows").register(check_draining_backend);
     case("internal flows: a connection outlives its service, and the next one is not translated")
         .register(check_removed_service);
+    case("internal flows: a connection outlives the deletion and the return of its service")
+        .register(check_recreated_service);
 }
 
 fn check_removed_backend() {
@@ -38,19 +40,55 @@ fn check_removed_backend() {
 }
 
 fn check_backend_in_other_service() {
-    for addrs in INTERNAL_FAMILIES {
+    for (addrs, transport) in families_and_transports() {
         let [old, new, _] = addrs.family.local_pods;
-        let query = udp(addrs.client_pod, addrs.cluster_ip, b"query");
+        let clients = [
+            (FROM_POD, addrs.client_pod, addrs.cluster_ip),
+            (FROM_NODE, addrs.node_socket, addrs.alias),
+        ];
+        let [from_pod, from_node] =
+            clients.map(|(_, client, to)| transport.packet(client, to, SYN));
         let mut node = addrs.node(&[old]);
-        node.assert_pod_dnat(&query, old);
-        // The program checks the service of a UDP flow once per tick.
-        node.age_flows(1);
-        node.assert_pod_dnat(&query, old);
-        let other = rr_service(&[&format!("{}/udp", addrs.family.third_frontend)], &[old]);
+        node.assert_pod_dnat(&from_pod, old);
+        node.assert_node_forward(&from_node, old);
+        let suffix = if transport == Transport::Tcp {
+            ""
+        } else {
+            "/udp"
+        };
+        let other = rr_service(
+            &[&format!("{}{suffix}", addrs.family.third_frontend)],
+            &[old],
+        );
         node.set_services(&[&addrs.services(&[new])[..], &[other]].concat());
-        node.age_flows(1);
-        node.assert_pod_dnat(&query, new);
-        assert_eq!(node.flow_and_reply_counts(), (1, 1));
+        node.audit_flows();
+        for (hook, client, to) in clients.into_iter().filter(|_| transport == Transport::Tcp) {
+            assert_refused(&mut node, hook, transport, (client, to, ACK));
+        }
+        node.assert_pod_dnat(&from_pod, new);
+        node.assert_node_forward(&from_node, new);
+    }
+}
+
+fn check_recreated_service() {
+    for addrs in INTERNAL_FAMILIES {
+        let (client, frontend) = (addrs.client_pod, addrs.cluster_ip);
+        let [backend, other, _] = addrs.family.local_pods;
+        let mut node = addrs.node(&[backend]);
+        node.assert_pod_dnat(&tcp(client, frontend, SYN), backend);
+        node.assert_reply_to_pod(&tcp(backend, client, SYN | ACK), frontend, client);
+        for services in [
+            Vec::new(),
+            addrs.services(&[]).into(),
+            addrs.services(&[backend]).into(),
+        ] {
+            node.set_services(&services);
+            assert_eq!(node.audit_flows(), 0);
+            node.assert_pod_dnat(&tcp(client, frontend, ACK), backend);
+            node.assert_reply_to_pod(&tcp(backend, client, ACK), frontend, client);
+        }
+        node.set_services(&addrs.services(&[other]));
+        assert_refused(&mut node, FROM_POD, Transport::Tcp, (client, frontend, ACK));
     }
 }
 
@@ -61,7 +99,7 @@ fn check_draining_backend() {
         let mut node = addrs.node(&[old]);
         node.assert_pod_dnat(&transport.packet(client, frontend, SYN), old);
         node.set_services(&addrs.services(&[&format!("{old}!"), new]));
-        node.age_flows(1);
+        node.audit_flows();
         node.assert_pod_dnat(&transport.packet(client, frontend, ACK), old);
         node.assert_pod_dnat(
             &transport.packet(&with_port(client, 40_001), frontend, SYN),

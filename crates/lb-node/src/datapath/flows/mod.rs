@@ -7,6 +7,7 @@ pub(super) mod open_flows;
 pub(super) mod reader;
 pub(super) mod removal;
 pub(super) mod replicas;
+pub(super) mod strays;
 pub(super) mod sweep;
 pub(super) mod translated_sockets;
 pub(super) mod usage;

@@ -57,15 +57,21 @@ impl Datapath {
 
 impl FlowReader {
     /// Counts the open connections of each backend, by backend address. Stateless flows have no
-    /// entry and are not counted.
-    pub fn count_connections_by_backend(&self) -> Result<BTreeMap<SocketAddr, u64>> {
-        let now = current_tick()?;
-        let open = self.flow_tables.iter().map(|stored| stored.flow);
-        let open = open.filter(|flow| !flow.is_expired(now) && !flow.state.is_closed());
-        let mut connections = BTreeMap::new();
-        for flow in open {
-            let backend = self.backends.get(flow.backend.index());
-            if let Some(backend) = backend.filter(|backend| backend.has_id(flow.backend)) {
+    /// entry and are not counted. Neither are the flows that go by DSR to one of the
+    /// `counting_nodes`, which count them themselves.
+    pub fn count_connections_by_backend(
+        &self,
+        counting_nodes: &BTreeSet<IpAddr>,
+    ) -> Result<BTreeMap<SocketAddr, u64>> {
+        let (now, mut connections) = (current_tick()?, BTreeMap::new());
+        let flows = self.flow_tables.iter();
+        for stored in flows.filter(|stored| stored.is_established_client_flow(now)) {
+            let id = stored.flow.backend;
+            if let Some(backend) = self.backends.get(id.index())
+                && backend.has_id(id)
+                && (stored.reply_tuple.is_some()
+                    || !counting_nodes.contains(&backend.dsr_node_addr.to_ip()))
+            {
                 let address = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
                 *connections.entry(address).or_default() += 1;
             }

@@ -110,7 +110,7 @@ impl FlowReader {
     /// Changes or removes a connection's flow entry so that its next segment gets a reset. Returns
     /// false if a packet has changed the entry since it was read, or the new entry could not be
     /// inserted.
-    fn abort_connection(&self, stored: &StoredFlow, now: u32) -> bool {
+    pub(super) fn abort_connection(&self, stored: &StoredFlow, now: u32) -> bool {
         if !self.flow_tables.remove(stored) {
             return false;
         }

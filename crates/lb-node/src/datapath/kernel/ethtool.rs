@@ -35,19 +35,29 @@ pub(crate) struct FeatureState {
     pub(crate) is_changeable: bool,
 }
 
+/// Returns the name of an interface as an ioctl takes it, or `None` if the interface does not exist.
+pub(super) fn find_interface_name(
+    ifindex: u32,
+) -> io::Result<Option<[libc::c_char; libc::IFNAMSIZ]>> {
+    let mut name = [0; libc::IFNAMSIZ];
+    // SAFETY: the buffer has the `IFNAMSIZ` bytes that the function may write.
+    if !unsafe { libc::if_indextoname(ifindex, name.as_mut_ptr()) }.is_null() {
+        return Ok(Some(name));
+    }
+    let error = io::Error::last_os_error();
+    match error.raw_os_error() {
+        Some(libc::ENXIO | libc::ENODEV) => Ok(None),
+        _ => Err(error),
+    }
+}
+
 impl InterfaceFeatures {
     /// Opens the features of an interface in this thread's network namespace. Returns `None` if the
     /// interface does not exist.
     pub(crate) fn open(ifindex: u32) -> io::Result<Option<Self>> {
-        let mut interface = [0; libc::IFNAMSIZ];
-        // SAFETY: the buffer has the `IFNAMSIZ` bytes that the function may write.
-        if unsafe { libc::if_indextoname(ifindex, interface.as_mut_ptr()) }.is_null() {
-            let error = io::Error::last_os_error();
-            return match error.raw_os_error() {
-                Some(libc::ENXIO | libc::ENODEV) => Ok(None),
-                _ => Err(error),
-            };
-        }
+        let Some(interface) = find_interface_name(ifindex)? else {
+            return Ok(None);
+        };
         let mut features = Self {
             socket: UnixDatagram::unbound()?,
             interface,

@@ -5,6 +5,7 @@ pub(super) mod clock;
 pub(super) mod drivers;
 pub(super) mod ethtool;
 pub(super) mod features;
+pub(super) mod multicast;
 pub(super) mod preflight;
 pub(super) mod syscall;
 pub(super) mod tc_mechanism;

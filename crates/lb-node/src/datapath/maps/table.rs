@@ -116,7 +116,7 @@ declare_maps! {
     SOCKET_FRONTENDS: Host.pinned_as("INTERNAL").growing_with_group(Services, config::MAX_SOCKET_FRONTENDS)
         => socket_frontends: HashHandle<Frontend, u32>;
     CLUSTER_IPS: AgentAndDryRun.growing_with_group(Services, config::MAX_SOCKET_FRONTENDS) => cluster_ips: HashHandle<Addr, u8>;
-    ALIASES: Host;
+    ALIASES: Host => aliases: HashHandle<Addr, Addr>;
     NODE_VETH: Host => node_veth: MmapArray;
     NODE_ADDRESSES: Agent => node_addresses: HashHandle<Addr, Addr>;
     POD_VETHS: Agent => pod_veths: HashHandle<u32, PodVeth>;

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -17,6 +18,7 @@ use lb_common::{
 use super::{
     claims, clients,
     drain_window::{DrainTimers, slot_range},
+    multicast_filters::MulticastFilters,
     predecessors::find_previous_services_of_ports,
 };
 use crate::{
@@ -48,6 +50,9 @@ pub(crate) struct CachedMapState {
     pub(crate) lookup_table_by_index: OrdMap<u32, SlotTable>,
     pub(crate) backends: BackendTable,
     pub(super) arp_ndp_responder_keys: BTreeSet<ArpNdpResponderKey>,
+    /// The claimed addresses that no other node can take.
+    pub(super) sole_claims: BTreeSet<IpAddr>,
+    pub(super) multicast_filters: MulticastFilters,
     pub(crate) drain_timers: DrainTimers,
     /// The desired map contents that were last written, against which the next ones can be diffed
     /// cheaply. `None` if the last write was incomplete.
@@ -61,9 +66,12 @@ pub(crate) struct CachedMapState {
 
 impl CachedMapState {
     pub(crate) fn read_from_maps(maps: &Maps, mirrors: &Mirrors) -> Result<Self> {
+        let (arp_ndp_responder_keys, sole_claims) = claims::read_claims(maps)?;
         let mut live = Self {
             address_filter_needs_rebuild: true,
-            arp_ndp_responder_keys: claims::read_arp_ndp_responder_keys(maps)?,
+            multicast_filters: MulticastFilters::from_inherited_claims(&arp_ndp_responder_keys),
+            arp_ndp_responder_keys,
+            sole_claims,
             source_ranges: clients::read_source_ranges(maps)?,
             ..Self::default()
         };

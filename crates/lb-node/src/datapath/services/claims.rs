@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use lb_common::{Addr, ArpNdpCounters, ArpNdpResponderKey, PacketTooBigRelayTargets};
+use lb_common::{
+    Addr, ArpNdpCounters, ArpNdpResponderKey, PacketTooBigRelayTargets, SOLE_CLAIM_GRACE_NS,
+    config::MAX_CLAIMS,
+};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
@@ -24,6 +27,9 @@ use crate::{
     },
 };
 
+/// The share of `CLAIMS` that the marks of sole claims may take.
+const MAX_SOLE_CLAIMS: usize = MAX_CLAIMS / 4;
+
 /// Handle to the deadline until which the BPF program answers ARP and NDP for this node's VIPs. It can be
 /// moved to another thread. If several handles exist, the most recent write wins.
 pub struct ArpResponderDeadline {
@@ -31,11 +37,28 @@ pub struct ArpResponderDeadline {
 }
 
 /// Reads from the `CLAIMS` map the (address, interface) pairs for which the BPF program answers ARP
-/// and NDP.
-pub(super) fn read_arp_ndp_responder_keys(maps: &Maps) -> Result<BTreeSet<ArpNdpResponderKey>> {
-    let keys = maps.claims.map.keys();
-    keys.map(|key| maps.claims.add_map_name_to_error(key))
-        .collect()
+/// and NDP, and the addresses that no other node can take. Removes the marks of sole claims that the
+/// program has given up, because the next renewal of the deadline would revive them.
+pub(super) fn read_claims(maps: &Maps) -> Result<(BTreeSet<ArpNdpResponderKey>, BTreeSet<IpAddr>)> {
+    let mut keys: BTreeSet<ArpNdpResponderKey> = maps
+        .claims
+        .add_map_name_to_error(maps.claims.map.keys().collect())?;
+    let marks = keys.extract_if(.., |key| {
+        key.ifindex == ArpNdpResponderKey::SOLE_CLAIM_IFINDEX
+    });
+    let deadline = maps.arp_deadline.get(0);
+    let overdue = Duration::from(read_boot_time()?).saturating_sub(Duration::from_nanos(deadline));
+    let mut sole_claims = BTreeSet::new();
+    for key in marks {
+        let mark: ArpNdpCounters =
+            (maps.claims).add_map_name_to_error(maps.claims.map.get(&key, 0))?;
+        let has_yielded = mark.requests == deadline;
+        match has_yielded || overdue >= Duration::from_nanos(SOLE_CLAIM_GRACE_NS) {
+            true => maps.claims.remove(&key)?,
+            false => _ = sole_claims.insert(key.addr.to_ip()),
+        }
+    }
+    Ok((keys, sole_claims))
 }
 
 // === impl Datapath ===
@@ -56,7 +79,8 @@ impl Datapath {
             interfaces.map(move |&ifindex| ArpNdpResponderKey { addr, ifindex })
         });
         let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
-        self.ensure_map_capacity(&[(table::CLAIMS, desired.len())])?;
+        let sole_claim_count = self.cached_map_state.sole_claims.len();
+        self.ensure_map_capacity(&[(table::CLAIMS, desired.len() + sole_claim_count)])?;
         let before = self.cached_map_state.arp_ndp_responder_keys.clone();
         for claim in before.difference(&desired) {
             self.maps.claims.remove(claim)?;
@@ -67,6 +91,39 @@ impl Datapath {
             self.cached_map_state.arp_ndp_responder_keys.insert(claim);
         }
         Ok(())
+    }
+
+    /// Marks exactly these addresses as ones that no other node can take, as far as the map has room. The
+    /// BPF program answers for them for another minute after the [`ArpResponderDeadline`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map cannot grow or be written.
+    pub fn set_sole_claims(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
+        let before = self.cached_map_state.sole_claims.clone();
+        let key = |&ip: &IpAddr| ArpNdpResponderKey {
+            addr: ip.into(),
+            ifindex: ArpNdpResponderKey::SOLE_CLAIM_IFINDEX,
+        };
+        for ip in before.difference(addresses) {
+            self.maps.claims.remove(&key(ip))?;
+            self.cached_map_state.sole_claims.remove(ip);
+        }
+        let addresses = addresses.iter().take(MAX_SOLE_CLAIMS);
+        let claim_count = self.cached_map_state.arp_ndp_responder_keys.len();
+        self.ensure_map_capacity(&[(table::CLAIMS, claim_count + addresses.len())])?;
+        for ip in addresses.filter(|ip| !before.contains(ip)) {
+            self.maps
+                .claims
+                .insert(key(ip), ArpNdpCounters::default())?;
+            self.cached_map_state.sole_claims.insert(*ip);
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses that are marked as ones that no other node can take.
+    pub const fn sole_claims(&self) -> &BTreeSet<IpAddr> {
+        &self.cached_map_state.sole_claims
     }
 
     /// Returns the addresses and interfaces for which the BPF program answers ARP and NDP until the

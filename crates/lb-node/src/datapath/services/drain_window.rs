@@ -8,7 +8,7 @@
 //!   window.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     ops::Range,
     sync::{
         Arc,
@@ -19,17 +19,20 @@ use std::{
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, BackendId, ForwardingMode, Frontend, Slot, SlotTable, config::MAX_SERVICES,
+    Addr, BackendId, ForwardingMode, Frontend, Protocol, Slot, SlotTable, config::MAX_SERVICES,
     service::previous_maglev_table_index,
 };
 
 use super::predecessors::PreviousServicesOfPorts;
-use crate::datapath::{
-    Datapath,
-    error::Result,
-    maps::{
-        diff::{MapContentsChange, changed_entries, removed_keys},
-        table::Maps,
+use crate::{
+    compile::image::MapImage,
+    datapath::{
+        Datapath,
+        error::Result,
+        maps::{
+            diff::{MapContentsChange, changed_entries, removed_keys},
+            table::Maps,
+        },
     },
 };
 
@@ -200,6 +203,7 @@ impl Datapath {
             {
                 origin = ExistingFlowsOrigin::PreviousOwner;
             }
+            let members = list_backends_if_udp(image, desired);
             for (slot, &desired) in (table.first_slot_index()..).zip(&**desired) {
                 let live = self.read_lookup_table_slot(slot);
                 let next = match origin {
@@ -220,6 +224,10 @@ impl Datapath {
                         Slot::new(desired.current_backend(), BackendId::NONE)
                             .with_track_all_flows_flag(always_tracked)
                     }
+                };
+                let next = match &members {
+                    Some(members) => forget_previous_backend_unless_in(next, members),
+                    None => next,
                 };
                 if self.maps.slots.set(slot as usize, next.0) {
                     written += 1;
@@ -548,6 +556,28 @@ enum ExistingFlowsOrigin<'a> {
     /// The service's existing flows started under the given Maglev table, which belongs to another
     /// service that served the same ports before.
     Predecessor(&'a PreviousServicesOfPorts, SlotTable),
+}
+
+/// Returns the backends in `slots`, if they serve UDP.
+fn list_backends_if_udp(image: &MapImage, slots: &[Slot]) -> Option<HashSet<BackendId>> {
+    let first = image
+        .backends
+        .get(&slots.first()?.current_backend().index())?;
+    (first.protocol == Protocol::Udp as u8)
+        .then(|| slots.iter().map(|slot| slot.current_backend()).collect())
+}
+
+/// Returns a slot of a UDP service without its previous backend, if that has left the table. A datagram
+/// without a flow entry goes to the previous backend while that accepts the new flows of any service.
+fn forget_previous_backend_unless_in(slot: Slot, members: &HashSet<BackendId>) -> Slot {
+    let previous = slot.previous_backend();
+    if previous.is_none() || members.contains(&previous) {
+        return slot;
+    }
+    match slot.may_have_flows_on_previous_vip_owner() {
+        true => slot.without_drain_state().with_vip_takeover_flag(),
+        false => slot.after_drain_timeout(),
+    }
 }
 
 /// Returns the keys of the timers that started at least `duration` ago.

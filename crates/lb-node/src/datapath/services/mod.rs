@@ -6,6 +6,7 @@ pub(super) mod caches;
 pub(super) mod claims;
 pub(super) mod clients;
 pub(super) mod drain_window;
+pub(super) mod multicast_filters;
 pub(super) mod next_hops;
 pub(super) mod predecessors;
 pub(super) mod reset_holds;

@@ -32,6 +32,11 @@ impl Datapath {
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
     pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
+        self.read_attempts_younger_than(Duration::MAX)
+    }
+
+    /// Returns those of the sampled attempts that began less than `max_age` ago.
+    pub fn read_attempts_younger_than(&self, max_age: Duration) -> Result<Vec<ConnectionAttempt>> {
         let rows = (0..SAMPLE_ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
         let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
         let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
@@ -39,8 +44,11 @@ impl Datapath {
             let units = now.wrapping_sub(time);
             Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
         };
-        let is_current =
-            |sample: &&ConnectionAttemptSample| sample.started_at != 0 && !sample.has_expired(now);
+        let is_current = |sample: &&ConnectionAttemptSample| {
+            sample.started_at != 0
+                && !sample.has_expired(now)
+                && time_since(sample.started_at) < max_age
+        };
         let attempts = rows.iter().flatten().filter(is_current).map(|sample| {
             let stored = flows
                 .get(&sample.tuple)

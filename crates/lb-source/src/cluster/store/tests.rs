@@ -11,6 +11,7 @@ use super::*;
 use crate::{
     LoadedSource,
     cluster::{
+        saved::SavedClusterObjects,
         table::{KeyedObject, WatchResult},
         watches::{to_decoded_object, to_keyed_object},
     },
@@ -107,6 +108,38 @@ fn service_names(loaded: &LoadedSource) -> Vec<String> {
 
 const A: &str = "192.168.56.11";
 const B: &str = "192.168.56.12";
+
+#[test]
+fn a_restarted_agent_knows_the_last_valid_version_unless_the_object_was_created_again() {
+    let state_dir = tempfile::tempdir().unwrap();
+    let run_agent = |versions: &[(&str, &str)]| {
+        let (mut store, mut saved) = (empty_store(), SavedClusterObjects::new(state_dir.path()));
+        let algorithms = versions.iter().map(|(uid, algorithm)| {
+            let mut service = service_json("a", json!({"naru.dev/algorithm": algorithm}), A);
+            service["metadata"]["uid"] = json!(uid);
+            store.services.apply_event(apply_event(service));
+            saved.restore_into(&mut store);
+            let services = translate_store(&mut store).desired.services;
+            saved.save_from(&store);
+            services
+                .values()
+                .next()
+                .map(|service| service.algorithm.name())
+        });
+        algorithms.last().unwrap()
+    };
+    assert_eq!(
+        run_agent(&[("1", "maglev"), ("1", "maglef")]),
+        Some("maglev")
+    );
+    assert_eq!(run_agent(&[("1", "maglef")]), Some("maglev"));
+    assert_eq!(
+        run_agent(&[("1", "maglef")]),
+        Some("maglev"),
+        "a second restart"
+    );
+    assert_eq!(run_agent(&[("2", "maglef")]), None);
+}
 
 #[test]
 fn an_invalid_service_keeps_its_last_valid_version_and_a_new_one_is_not_served() {

@@ -94,8 +94,10 @@ async fn notify_program_runs_once_per_vip_or_service_change_without_shell_expans
     // The service is still down, so this update produces no event.
     hook.state_tx
         .send_replace(build_state(&[1], &[(name, &[])]));
-    hook.state_tx
-        .send_replace(build_state(&[1], &[(name, &[EndpointCondition::Backup])]));
+    hook.state_tx.send_replace(build_state(
+        &[1],
+        &[(name, &[EndpointCondition::Backup(1)])],
+    ));
     wait_until("service-up is delivered", || output().len() == 3).await;
     assert_eq!(output()[2], format!("nuc01 2 service-up {name}"));
     hook.state_tx.send_replace(build_state(&[], &[]));

@@ -9,7 +9,7 @@ use std::{
 use super::GossipState;
 use crate::{
     agent::{source::ConfigSourceState, state_writer::StateStore},
-    membership::ForwardingFeature,
+    membership::{ForwardingFeature, Member},
 };
 
 /// Time after this agent's start during which the other pods of a new DaemonSet are still expected
@@ -193,6 +193,38 @@ impl GossipState {
     pub(crate) fn peer_supports(&self, node: &str, feature: ForwardingFeature) -> bool {
         let features = self.peer_features.get(node);
         features.is_some_and(|features| features.contains(feature))
+    }
+
+    /// Returns whether the features of the peer `node` are known, even if it has none.
+    pub(crate) fn has_peer_features(&self, node: &str) -> bool {
+        self.peer_features.contains_key(node)
+    }
+
+    /// Returns the other members that take part in the group's drains.
+    pub(crate) fn list_members_sharing_services(&self) -> impl Iterator<Item = (&String, &Member)> {
+        let members = self.other_members();
+        members.filter(|(name, _)| self.peer_supports(name, ForwardingFeature::SharedServices))
+    }
+
+    /// Applies the drains that the members know and this node does not. Returns whether there were any.
+    pub(crate) fn merge_gossiped_drains(&self, store: &mut StateStore) -> bool {
+        let saved = store.state();
+        let (mut drains, mut drained) =
+            (saved.group_drains.clone(), saved.drained_backends.clone());
+        for (_, member) in self.other_members() {
+            drains.merge(&member.state.drains, &mut drained);
+        }
+        let has_changed = drains != saved.group_drains || drained != saved.drained_backends;
+        if has_changed {
+            for target in drained.symmetric_difference(&saved.drained_backends) {
+                let prefix = if drained.contains(target) { "" } else { "un" };
+                tracing::info!("{prefix}drained on another node: {target}");
+            }
+            store.edit_and_save(|state| {
+                (state.group_drains, state.drained_backends) = (drains, drained);
+            });
+        }
+        has_changed
     }
 
     /// Returns the name of the first peer, in name order, whose advertised features do not include

@@ -16,9 +16,6 @@ use crate::{
     wire::{FIN, RST, SYN, TCP, Tuple, UDP},
 };
 
-/// The length up to which the program searches a slot table for the backend of a UDP flow.
-const MAX_SEARCHED_SLOTS: usize = 64;
-
 impl ModelState {
     /// Returns the frontend that a client's tuple is addressed to, directly or through an alias, and
     /// the index of its service.
@@ -87,15 +84,9 @@ impl ModelState {
         if is_tcp && !flow.state.replied && self.has_lost_reply_tuple(&tuple) {
             return Err(Verdict::TupleClash.into());
         }
-        let is_first_in_tick = flow.expiry_tick != now + flow.state.idle_timeout_ticks(is_tcp);
         flow.state = flow.state.after_client_packet(packet.tcp_flags());
         flow.expiry_tick = now + flow.state.idle_timeout_ticks(is_tcp);
         self.flows.insert(tuple, flow);
-        let rechecks_service = packet.protocol == UDP && has_backend && is_first_in_tick;
-        if rechecks_service && !self.may_udp_flow_keep_backend(&tuple, flow.backend_id) {
-            self.remove_flow(&tuple);
-            return Ok(None);
-        }
         Ok(Some(self.send_to_internal_backend(&tuple)))
     }
 
@@ -103,17 +94,6 @@ impl ModelState {
     pub(super) fn has_lost_reply_tuple(&self, client: &Tuple) -> bool {
         let reply = self.translate_internal_request(client).reversed();
         !self.replies.contains_key(&reply)
-    }
-
-    /// Returns whether a UDP flow's frontend still leads to its backend, or that backend is draining.
-    fn may_udp_flow_keep_backend(&self, client: &Tuple, backend_id: u32) -> bool {
-        self.lookup_internal_frontend(client)
-            .is_some_and(|(_, service)| {
-                let table = &self.slot_tables[&service];
-                !self.backends[&backend_id].accepts_new_flows
-                    || table.slots.len() > MAX_SEARCHED_SLOTS
-                    || table.contains_backend(backend_id)
-            })
     }
 
     /// Returns the decision that sends a client's packet to the backend of its flow.

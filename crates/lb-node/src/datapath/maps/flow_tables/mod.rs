@@ -198,6 +198,18 @@ impl FlowTables {
         removed
     }
 
+    /// Makes a flow's entry name another backend, unless the entry has changed since it was read. Returns
+    /// whether it did. The flow's translation stays as it is.
+    pub(crate) fn replace_backend(&self, stored: &StoredFlow, backend: BackendId) -> bool {
+        let PackedTableEntry([word0, word1]) = stored.raw_entry;
+        let replaced = Flow {
+            backend,
+            ..stored.flow
+        };
+        let index = stored.flow_table_index;
+        (self.flows).compare_and_swap(index, WORD1, word1, replaced.to_entry(word0).0[1])
+    }
+
     /// Frees the flow table entries that were already locked at the previous call and still are. A lock
     /// is normally held only for an instant, so its holder must have been killed. Replaces
     /// `previously_locked` with the entries that are locked now.

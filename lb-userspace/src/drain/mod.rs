@@ -1,4 +1,7 @@
-//! Implements `naru drain`, with which an operator stops sending new flows to a backend.
+//! Implements `naru drain`, with which an operator stops sending new flows to a backend. Does no
+//! I/O.
+
+mod group;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +14,11 @@ use std::{
 use lb_model::{DesiredState, Endpoint, ServiceName};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
+pub use self::group::{DrainProgress, DrainRecord, GroupDrains};
+
 /// Identifies the backends to drain: by IP address and port, by IP address, or by pod name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum DrainTarget {
+pub enum DrainTarget {
     /// Drains the backend with this IP address and port.
     IpAndPort(SocketAddr),
     /// Drains all backends with this IP address, on any port.
@@ -21,14 +26,16 @@ pub(super) enum DrainTarget {
     /// Drains the pod with this name, in the given namespace or, if none is given, in any
     /// namespace.
     Pod {
+        /// The pod's namespace.
         namespace: Option<String>,
+        /// The pod's name.
         name: String,
     },
 }
 
 /// An error from draining or undraining a backend. Each message suggests a remedy.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DrainError {
+pub(crate) enum DrainError {
     #[error("there is no backend {0}; `naru backends` lists them")]
     UnknownBackend(DrainTarget),
     #[error("{target} may be any of {}; add its namespace", pods.join(", "))]
@@ -45,7 +52,7 @@ pub(super) enum DrainError {
 
 impl DrainTarget {
     /// Returns whether this target matches the given endpoint of `service`.
-    pub(super) fn matches_endpoint(
+    pub(crate) fn matches_endpoint(
         &self,
         service: &ServiceName,
         addr: SocketAddr,
@@ -64,7 +71,7 @@ impl DrainTarget {
     }
 
     /// Returns whether this target matches an endpoint of any service.
-    pub(super) fn matches_any_endpoint(&self, desired: &DesiredState) -> bool {
+    pub(crate) fn matches_any_endpoint(&self, desired: &DesiredState) -> bool {
         all_endpoints(desired)
             .any(|(service, addr, endpoint)| self.matches_endpoint(service, addr, endpoint))
     }
@@ -72,7 +79,7 @@ impl DrainTarget {
     /// Checks that the target matches a backend, and adds the namespace to a bare pod name, so that
     /// a later pod with the same name in another namespace is not drained. Fails if the name is
     /// ambiguous.
-    pub(super) fn validate_and_add_namespace(
+    pub(crate) fn validate_and_add_namespace(
         self,
         desired_with_network_facts: &DesiredState,
     ) -> Result<Self, DrainError> {
@@ -108,7 +115,7 @@ impl DrainTarget {
 
     /// Returns the entries to remove from `drained` in order to undrain this target: the target
     /// itself or, for a pod name without a namespace, all pods with that name.
-    pub(super) fn entries_to_undrain(
+    pub(crate) fn entries_to_undrain(
         &self,
         drained: &BTreeSet<Self>,
     ) -> Result<BTreeSet<Self>, DrainError> {
@@ -137,7 +144,7 @@ impl DrainTarget {
 }
 
 /// Sets the weight of every drained endpoint to 0.
-pub(super) fn set_drained_endpoint_weights_to_zero(
+pub fn set_drained_endpoint_weights_to_zero(
     effective_desired: &mut DesiredState,
     drained: &BTreeSet<DrainTarget>,
 ) {
@@ -166,7 +173,7 @@ pub(super) fn set_drained_endpoint_weights_to_zero(
 
 /// Returns the addresses of the backends that `target` matches, and the names of their services in
 /// which no endpoint takes new flows now.
-pub(super) fn list_drained_backends_and_emptied_services(
+pub(crate) fn list_drained_backends_and_emptied_services(
     applied_desired: &DesiredState,
     target: &DrainTarget,
 ) -> (Vec<SocketAddr>, Vec<String>) {

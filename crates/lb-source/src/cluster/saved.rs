@@ -1,0 +1,48 @@
+//! Saves the last valid versions of the objects that are invalid now. The API server has only their
+//! present versions, so a restarted agent could not learn them.
+
+use std::{collections::BTreeMap, path::Path};
+
+use serde_json::Value;
+
+use super::store::ObjectStore;
+use crate::saved::SavedCopies;
+
+/// Objects as JSON, by `Kind namespace/name`.
+pub(super) type ObjectsByName = BTreeMap<String, Value>;
+
+/// The saved objects of one cluster source. The methods block on file I/O, but only at the start and
+/// when an object becomes invalid or valid.
+pub(super) struct SavedClusterObjects {
+    copies: SavedCopies,
+    /// The objects in the state directory. `None` until they have been restored.
+    saved: Option<ObjectsByName>,
+}
+
+impl SavedClusterObjects {
+    pub(super) fn new(state_dir: &Path) -> Self {
+        Self {
+            copies: SavedCopies::new("the cluster".to_owned(), state_dir),
+            saved: None,
+        }
+    }
+
+    /// Gives `store` the saved versions, once. Call it before the store's first translation.
+    pub(super) fn restore_into(&mut self, store: &mut ObjectStore) {
+        if self.saved.is_none() {
+            let text = self.copies.read_text();
+            let saved = text.and_then(|text| serde_json::from_str(&text).ok());
+            store.restore_last_valid_versions(self.saved.insert(saved.unwrap_or_default()));
+        }
+    }
+
+    /// Saves the versions that `store` uses in place of invalid objects, if they have changed.
+    pub(super) fn save_from(&mut self, store: &ObjectStore) {
+        let in_use = store.export_last_valid_versions();
+        if self.saved.as_ref() != Some(&in_use) {
+            let text = Value::from_iter(in_use.clone()).to_string();
+            self.copies.save_text(text);
+            self.saved = Some(in_use);
+        }
+    }
+}

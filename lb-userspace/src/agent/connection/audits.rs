@@ -1,0 +1,140 @@
+//! Makes the flows follow their services: schedules the searches of the flow table for flows whose
+//! endpoint has left, and their correction.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use lb_common::ForwardingMode;
+use lb_model::ServiceName;
+use lb_node::datapath::{Datapath, DatapathError, FlowAudit, FlowAuditor};
+use tokio::task::JoinSet;
+
+use super::endings;
+use crate::{
+    agent::local_node::LocalNode,
+    findings::{Finding, FindingId},
+};
+
+/// The pause between two searches, as a multiple of the duration of the last one, so that the rollouts of
+/// a large cluster do not occupy a CPU.
+const PAUSE_TO_DURATION_RATIO: u32 = 10;
+/// The pause before a search that no change of the maps has called for.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Runs one search of the flow table at a time, on another thread.
+#[derive(Default)]
+pub(super) struct FlowAudits {
+    running: JoinSet<Result<FlowAudit, DatapathError>>,
+    /// The time at which the maps were written that the last search has seen.
+    audited_version: Option<Instant>,
+    started_at: Option<Instant>,
+    last_duration: Duration,
+    /// Whether the last search has found stray flows. Their correction may have missed some.
+    needs_confirmation: bool,
+    failure: Option<Finding>,
+}
+
+/// The endpoints that a search has found to be still finishing connections.
+pub(crate) struct EndpointsInUse {
+    pub(crate) endpoints: BTreeSet<(ServiceName, SocketAddr)>,
+    pub(crate) searched_at: Instant,
+}
+
+impl FlowAudits {
+    /// Starts a search if the maps have changed, or if flows may have gone astray without that.
+    pub(super) fn start_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
+        let pause = self.last_duration * PAUSE_TO_DURATION_RATIO;
+        let has_passed = |time| self.started_at.is_none_or(|start| start.elapsed() >= time);
+        let is_due = self.audited_version != node.applied.applied_at
+            || has_passed(REPEAT_INTERVAL)
+                && (self.needs_confirmation
+                    || node.finishing_endpoints.may_any_have_finished()
+                    || list_dsr_frontends_missing_on_peers(node).next().is_some());
+        if is_due
+            && has_passed(pause)
+            && self.running.is_empty()
+            && let Some(auditor) = open_auditor(node, datapath)
+        {
+            (self.audited_version, self.started_at) =
+                (node.applied.applied_at, Some(Instant::now()));
+            self.running
+                .spawn_blocking(move || auditor.find_stray_flows());
+        }
+    }
+
+    /// Waits until a search ends. Cancel safe.
+    pub(super) async fn wait_for_search(&mut self) -> anyhow::Result<FlowAudit> {
+        match self.running.join_next().await {
+            Some(joined) => Ok(joined??),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Starts to correct the flows that a search has found.
+    pub(super) fn finish_search(
+        &mut self,
+        searched: anyhow::Result<FlowAudit>,
+        node: &LocalNode,
+        datapath: &Datapath,
+    ) -> Option<EndpointsInUse> {
+        let searched_at = self.started_at?;
+        self.last_duration = searched_at.elapsed();
+        self.needs_confirmation = !searched.as_ref().is_ok_and(FlowAudit::is_clean);
+        self.failure = searched.as_ref().err().map(|error| {
+            let cause = format!("flows may stay on backends that have left their service: {error}");
+            Finding::new(FindingId::TaskFailed, "flows", cause)
+        });
+        let mut audit = searched.ok()?;
+        let endpoints = std::mem::take(&mut audit.finishing_endpoints);
+        if !audit.is_clean()
+            && let Some(auditor) = open_auditor(node, datapath)
+        {
+            let description = "whose backend has left their service".to_owned();
+            let correct = move || auditor.correct_stray_flows(audit);
+            tokio::spawn(endings::reset_connections(
+                correct,
+                Duration::ZERO,
+                description,
+            ));
+        }
+        Some(EndpointsInUse {
+            endpoints,
+            searched_at,
+        })
+    }
+
+    pub(super) fn list_findings(&self) -> Option<Finding> {
+        self.failure.clone()
+    }
+}
+
+/// Returns a handle that judges by the applied services, unless the maps hold others.
+fn open_auditor(node: &LocalNode, datapath: &Datapath) -> Option<FlowAuditor> {
+    let (applied, _) = node.applied.last_compile_inputs()?;
+    let missing = list_dsr_frontends_missing_on_peers(node).filter_map(|(frontend, peer)| {
+        let address =
+            (node.peers.forwarding()).peer_address_for_forwarding(peer, frontend.addr.ip())?;
+        let overlapping = node
+            .peers
+            .services()
+            .list_overlapping_frontends(frontend, peer);
+        Some(((*frontend, address), overlapping))
+    });
+    datapath.open_flow_auditor(applied, missing.collect())
+}
+
+fn list_dsr_frontends_missing_on_peers(
+    node: &LocalNode,
+) -> impl Iterator<Item = &(lb_model::Frontend, String)> {
+    let missing = node.peers.services().list_frontends_missing_on_peers();
+    missing.filter(|(frontend, _)| {
+        node.applied.desired.services.values().any(|service| {
+            let mut frontends = service.load_balancer_and_external_ip_frontends();
+            service.remote_forwarding_mode == ForwardingMode::Dsr
+                && frontends.any(|other| other == frontend)
+        })
+    })
+}
