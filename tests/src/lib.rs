@@ -6,6 +6,8 @@
 mod bird;
 #[cfg(feature = "lab")]
 mod dnsmasq;
+#[cfg(feature = "lab")]
+pub mod operator;
 pub mod start_page;
 pub mod trials;
 pub mod wire;

@@ -69,6 +69,7 @@ mod map_growth;
 mod moving_connections;
 mod netlink;
 mod offload;
+mod operator;
 mod outage_measurement;
 mod path_probe;
 mod plain_cards;

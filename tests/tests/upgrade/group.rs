@@ -212,6 +212,11 @@ pub fn upgrade_and_downgrade(release: Release) {
                 .filter(|vip| elected_owner(*vip, &NODES) == node);
             let arpings: Vec<_> = moving_vips.map(|vip| start_arping(vip).unwrap()).collect();
 
+            if release.may_mistake_restart_for_failure {
+                // docs/upgrading.md asks for this pause.
+                group.agents[node].stop().unwrap();
+                std::thread::sleep(Duration::from_secs(1));
+            }
             group.restart_agent(node, &program);
             match is_upgrade {
                 true => upgraded.insert(node),

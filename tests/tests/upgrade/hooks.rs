@@ -72,7 +72,7 @@ pub fn assert_generic_xdp_removed_without_loss(release: Release) {
     let old = testbed.agent_options(&release.binary_path());
     let mut agent = lab.start_agent(NODE, old).unwrap();
     let vip = testbed.wait_for_targets(&agent, &services)[0].address;
-    assert!(has_generic_xdp());
+    assert_eq!(has_generic_xdp(), release.uses_generic_xdp);
     assert_no_datagram_is_lost(lab, vip, || {
         agent
             .restart_with(testbed.agent_options(&naru_binary()))

@@ -21,6 +21,7 @@ mod group;
 mod hooks;
 mod map_sizes;
 mod node;
+mod operator;
 mod stateless_connections;
 
 use std::path::PathBuf;
@@ -38,6 +39,10 @@ pub struct Release {
     /// Whether this release applies reverse NAT to a pod's replies unless its own programs have seen
     /// the connection go to the pod's address.
     pub translates_unknown_replies: bool,
+    /// Whether this release attaches generic XDP to a card without native XDP.
+    pub uses_generic_xdp: bool,
+    /// Whether this release takes a peer for dead whose new agent appears just as it gives up on the old one.
+    pub may_mistake_restart_for_failure: bool,
 }
 
 impl Release {
@@ -124,6 +129,8 @@ const RELEASE_4B4955E: Release = Release {
     accepts_bgp_dsr: false,
     has_dispatcher: false,
     translates_unknown_replies: true,
+    uses_generic_xdp: true,
+    may_mistake_restart_for_failure: true,
 };
 const RELEASE_DFDE454: Release = Release {
     commit: "dfde454",
@@ -131,6 +138,8 @@ const RELEASE_DFDE454: Release = Release {
     accepts_bgp_dsr: true,
     has_dispatcher: false,
     translates_unknown_replies: true,
+    uses_generic_xdp: true,
+    may_mistake_restart_for_failure: false,
 };
 const RELEASE_93D2F48: Release = Release {
     commit: "93d2f48",
@@ -138,11 +147,19 @@ const RELEASE_93D2F48: Release = Release {
     accepts_bgp_dsr: true,
     has_dispatcher: true,
     translates_unknown_replies: false,
+    uses_generic_xdp: true,
+    may_mistake_restart_for_failure: false,
+};
+const RELEASE_925797C: Release = Release {
+    commit: "925797c",
+    uses_generic_xdp: false,
+    ..RELEASE_93D2F48
 };
 
 test_against!(release_4b4955e, RELEASE_4B4955E);
 test_against!(release_dfde454, RELEASE_DFDE454);
 test_against!(release_93d2f48, RELEASE_93D2F48);
+test_against!(release_925797c, RELEASE_925797C);
 test_against_abi_10!(abi_10_of_4b4955e, RELEASE_4B4955E);
 test_against_abi_10!(abi_10_of_dfde454, RELEASE_DFDE454);
 

@@ -31,6 +31,7 @@ impl TestTier {
         match self {
             Self::Lint => Ok(lint::run_all_checks().into()),
             Self::Unit => CargoTest::for_tier(self)?
+                .with_slow_test_cases(all)
                 .with_test_durations()
                 .run_tests(test_args),
             Self::Packet => CargoTest::for_tier(self)?
