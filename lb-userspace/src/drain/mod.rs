@@ -113,13 +113,9 @@ impl DrainTarget {
         }
     }
 
-    /// Returns the entries to remove from `drained` in order to undrain this target: the target
-    /// itself or, for a pod name without a namespace, all pods with that name.
-    pub(crate) fn entries_to_undrain(
-        &self,
-        drained: &BTreeSet<Self>,
-    ) -> Result<BTreeSet<Self>, DrainError> {
-        let is_match = |entry: &&Self| match (self, entry) {
+    /// Returns whether this target is `entry` or, for a pod name without a namespace, a pod with that name.
+    pub(crate) fn names_entry(&self, entry: &Self) -> bool {
+        match (self, entry) {
             (
                 Self::Pod {
                     namespace: None,
@@ -129,9 +125,17 @@ impl DrainTarget {
                     name: entry_name, ..
                 },
             ) => name == entry_name,
-            (target, entry) => target == *entry,
-        };
-        let matching: BTreeSet<Self> = drained.iter().filter(is_match).cloned().collect();
+            _ => self == entry,
+        }
+    }
+
+    /// Returns the entries to remove from `drained` in order to undrain this target.
+    pub(crate) fn entries_to_undrain(
+        &self,
+        drained: &BTreeSet<Self>,
+    ) -> Result<BTreeSet<Self>, DrainError> {
+        let matching = drained.iter().filter(|entry| self.names_entry(entry));
+        let matching: BTreeSet<Self> = matching.cloned().collect();
         if matching.is_empty() {
             let drained: Vec<_> = drained.iter().map(ToString::to_string).collect();
             return Err(DrainError::NotDrained {

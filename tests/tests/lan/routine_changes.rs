@@ -131,6 +131,8 @@ fn a_drain_holds_for_the_group_wherever_it_is_typed_and_waits_for_the_open_conne
     wait_until("the standby has undone the drain", || {
         cli_json(&standby, "status")["drained"] == json!([])
     });
+    // A script that repeats the command on every host does not fail.
+    standby.run_cli(&["drain", &server, "--undo"]).unwrap();
 }
 
 #[test]
@@ -368,4 +370,30 @@ fn the_card_keeps_accepting_the_solicitations_for_an_ipv6_address_until_naru_is_
     assert!(is_in_filter());
     agent.detach().unwrap();
     assert!(!is_in_filter());
+}
+
+#[test]
+fn a_session_affinity_stays_with_its_server_when_the_mode_changes() {
+    let lab = build_hosts(2, 5);
+    // These servers are on the standby. Round robin would move on to the next one.
+    let backends = [0, 2, 4].map(|index| format_backend(&lab, index, ""));
+    let service = |mode: &str| {
+        format_service(
+            80,
+            &format!("mode: {mode}, session_affinity: 600"),
+            &backends,
+        )
+    };
+    let [owner, _standby] = start_pair(&lab, &service("dsr"));
+    let servers = ["dsr", "nat", "dsr"].map(|mode| {
+        write_own_file(&lab, owner.node_name(), &service(mode));
+        wait_until("the mode is applied", || {
+            cli_json(&owner, "backends")[0]["mode"] == mode
+        });
+        probe::query_pod_name(&mut open_connection(&lab)).unwrap()
+    });
+    assert!(
+        servers.iter().all(|server| *server == servers[0]),
+        "{servers:?}"
+    );
 }

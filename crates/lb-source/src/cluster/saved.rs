@@ -1,15 +1,12 @@
 //! Saves the last valid versions of the objects that are invalid now. The API server has only their
 //! present versions, so a restarted agent could not learn them.
 
-use std::{collections::BTreeMap, path::Path};
+use std::path::Path;
 
 use serde_json::Value;
 
-use super::store::ObjectStore;
+use super::{store::ObjectStore, table::ObjectsByName};
 use crate::saved::SavedCopies;
-
-/// Objects as JSON, by `Kind namespace/name`.
-pub(super) type ObjectsByName = BTreeMap<String, Value>;
 
 /// The saved objects of one cluster source. The methods block on file I/O, but only at the start and
 /// when an object becomes invalid or valid.

@@ -14,10 +14,9 @@ use k8s_openapi::{
 
 use super::{
     ConfigProblem, LoadResult, LoadedSource, RejectedSource, kubernetes, sanitize,
-    saved::ObjectsByName,
     table::{
         FORBIDDEN, FallbacksByObjectName, InvalidObjectFallback, NOT_FOUND, ObjectTable,
-        format_kind_and_name,
+        ObjectsByName, format_kind_and_name,
     },
 };
 use crate::{

@@ -11,14 +11,14 @@ use kube::runtime::watcher::{self, Event};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{
-    kube_error::{format_kube_error, format_status},
-    saved::ObjectsByName,
-};
+use super::kube_error::{format_kube_error, format_status};
 use crate::{
     ConfigWarning, SourceLocation,
     object::{KubeObject, ObjectKey, WithOrigin},
 };
+
+/// Objects as JSON, by `Kind namespace/name`.
+pub(super) type ObjectsByName = BTreeMap<String, serde_json::Value>;
 
 /// The HTTP status returned for a kind whose CRD is not installed.
 pub(super) const NOT_FOUND: u16 = 404;

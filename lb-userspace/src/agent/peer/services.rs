@@ -75,6 +75,13 @@ impl GroupServices {
         by_peer.retain(|name, _| gossip.is_known_peer(name));
         for (name, member) in gossip.other_members() {
             let features = &member.state.forwarding_features;
+            // A new agent joins before it publishes anything, and its programs forward meanwhile.
+            if member.state.vip_election_state.starting
+                && member.state.dsr_frontends.is_empty()
+                && by_peer.contains_key(name)
+            {
+                continue;
+            }
             if features.contains(ForwardingFeature::SharedServices) {
                 by_peer.insert(name.clone(), Arc::clone(&member.state.dsr_frontends));
             } else if !gossip.has_peer_features(name) {

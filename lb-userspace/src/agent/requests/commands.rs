@@ -44,8 +44,11 @@ impl AgentState {
         let (mut drains, mut drained) =
             (saved.group_drains.clone(), saved.drained_backends.clone());
         let entries = if undo {
-            let in_group = drains.list_drained().filter(|_| !is_local);
-            let in_group = in_group.map(|(target, _)| target);
+            // Scripts repeat the command on every node, so an undone drain may be undone again.
+            let in_group = drains.iter().filter(|_| !is_local);
+            let in_group =
+                in_group.filter(|(entry, record)| record.is_drained || target.names_entry(entry));
+            let in_group = in_group.map(|(entry, _)| entry);
             target.entries_to_undrain(&drained.iter().chain(in_group).cloned().collect())?
         } else {
             [target.clone()].into()

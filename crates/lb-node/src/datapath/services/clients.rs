@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use aya::maps::lpm_trie::Key;
 use imbl::{OrdSet, ordset::DiffItem};
-use lb_common::BackendId;
+use lb_common::{Backend, BackendId, SessionAffinityEntry};
 
 use crate::{
     compile::image::SourceRangeKey,
@@ -93,7 +93,7 @@ impl Datapath {
 
     /// Removes session affinity entries whose backend no longer belongs to the service. This
     /// happens if a service index is reused, or if a backend leaves one service but still serves
-    /// others.
+    /// others. An entry whose server has got another backend, for another forwarding mode, follows it.
     ///
     /// Call it after obsolete services have been removed, so that it removes their affinity entries
     /// too. A service index is reused only after a delay, so a new service inherits none of those
@@ -122,16 +122,35 @@ impl Datapath {
             .keys()
             .map(|service| (*service, image.list_backends_of_service(*service)))
             .collect();
-        let mut stale_clients = Vec::new();
+        let server_of = |backend: &Backend| (backend.addr, backend.port.get());
+        let backend_by_server = allowed.iter().flat_map(|(&service, ids)| {
+            let backends = ids.iter().filter_map(|id| image.backends.get(&id.index()));
+            backends.map(move |backend| ((service, server_of(backend)), backend.id))
+        });
+        let backend_by_server: BTreeMap<_, BackendId> = backend_by_server.collect();
+        let mut stale_entries = Vec::new();
         for entry in self.maps.affinity.map.iter() {
             let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;
             let backends = allowed.get(&client.service_index);
             if backends.is_none_or(|backends| !backends.contains(&affinity.backend())) {
-                stale_clients.push(client);
+                stale_entries.push((client, affinity));
             }
         }
-        for client in stale_clients {
-            self.maps.affinity.remove(&client)?;
+        for (client, affinity) in stale_entries {
+            let service = client.service_index;
+            let is_same_service = before.service_names.is_empty()
+                || before.service_names.get(&service) == image.service_names.get(&service);
+            let previous = before.backends.get(&affinity.backend().index());
+            let previous =
+                previous.filter(|backend| is_same_service && backend.has_id(affinity.backend()));
+            match previous.and_then(|backend| backend_by_server.get(&(service, server_of(backend))))
+            {
+                Some(&backend) => {
+                    let entry = SessionAffinityEntry::new(backend, affinity.expires_at_tick());
+                    self.maps.affinity.insert(client, entry)?;
+                }
+                None => self.maps.affinity.remove(&client)?,
+            }
         }
         Ok(())
     }
