@@ -11,8 +11,8 @@ use std::{
 };
 
 use lb_common::{
-    Addr, BackendId, Frontend, Port, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
-    config::MAX_AFFINITY_CLIENTS,
+    Addr, BackendId, Frontend, Port, Protocol, ServiceClient, SessionAffinityEntry, Slot,
+    SlotTable, config::MAX_AFFINITY_CLIENTS,
 };
 
 use crate::{
@@ -113,8 +113,17 @@ impl Datapath {
         old: Slot,
         desired: Slot,
     ) -> Slot {
+        // A connection cannot change its forwarding mode, so it then stays with the old backend. A UDP
+        // flow can, and would leave a backend that takes no new flows.
+        let may_switch = |old: BackendId, new: BackendId| {
+            let [old, new] = [old, new].map(|id| self.cached_map_state.backends.get(id.index()));
+            (old.zip(new)).is_none_or(|(old, new)| {
+                old.mode() == new.mode() || old.protocol == Protocol::Udp as u8
+            })
+        };
         let translate = |id| {
             self.find_same_ip_backend_in_new_service(predecessors, id)
+                .filter(|new| may_switch(id, *new))
                 .unwrap_or(id)
         };
         let mut inherited = Slot::new(
