@@ -110,9 +110,21 @@ fn a_wrong_target_port_is_in_the_condition_and_one_event_of_the_service_until_it
     let get_reason = || get_field(&kube, "service nest-server", ".status.conditions[*].reason");
     assert_eq!(get_reason(), "");
     set_target_port(3001);
-    wait_until("a client is refused", || {
-        kube.lab().client().get(&url).is_err()
+    // A request that fails while the endpoints are being replaced says nothing about the new ones.
+    wait_until("all agents have the new endpoints", || {
+        let agents = kubectl(&kube, "-n naru-system get pods -o name");
+        agents
+            .lines()
+            .filter(|pod| pod.contains("naru-agent"))
+            .all(|pod| {
+                let backends = kubectl(
+                    &kube,
+                    &format!("-n naru-system exec {pod} -- /naru backends"),
+                );
+                backends.matches(":3001").count() == 2
+            })
     });
+    kube.lab().client().get(&url).unwrap_err();
     wait_until("the Service has the condition", || {
         get_reason() == "BackendRefuses"
     });
