@@ -149,7 +149,7 @@ mod tests {
             (self.group).record_command((target, is_drained), now_ms, &mut self.drained);
         }
 
-        fn hear(&mut self, other: &Self) {
+        fn merge_drains_of(&mut self, other: &Self) {
             self.group.merge(&other.group, &mut self.drained);
         }
     }
@@ -158,12 +158,12 @@ mod tests {
     fn undo_wins_on_a_node_whose_clock_is_behind_and_reaches_a_node_that_was_away() {
         let [mut first, mut second, mut away] = [(); 3].map(|()| Node::default());
         first.type_command(1, true, 9_000);
-        second.hear(&first);
-        away.hear(&first);
+        second.merge_drains_of(&first);
+        away.merge_drains_of(&first);
         second.type_command(1, false, 5);
-        first.hear(&second);
-        first.hear(&away);
-        away.hear(&first);
+        first.merge_drains_of(&second);
+        first.merge_drains_of(&away);
+        away.merge_drains_of(&first);
         assert!(first.drained.is_empty() && away.drained.is_empty());
     }
 
@@ -171,9 +171,9 @@ mod tests {
     fn local_undo_outlasts_the_gossip_of_the_same_drain() {
         let [mut first, mut second] = [(); 2].map(|()| Node::default());
         first.type_command(1, true, 1);
-        second.hear(&first);
+        second.merge_drains_of(&first);
         second.drained.clear();
-        second.hear(&first);
+        second.merge_drains_of(&first);
         assert!(second.drained.is_empty());
     }
 
@@ -195,10 +195,10 @@ mod tests {
             for (typed_on, host, is_drained, now_ms, heard_by) in steps {
                 nodes[typed_on].type_command(host, is_drained, now_ms);
                 let speaker = nodes[typed_on].clone();
-                nodes[heard_by].hear(&speaker);
+                nodes[heard_by].merge_drains_of(&speaker);
             }
             for speaker in nodes.clone() {
-                nodes.iter_mut().for_each(|node| node.hear(&speaker));
+                nodes.iter_mut().for_each(|node| node.merge_drains_of(&speaker));
             }
             prop_assert!(nodes.iter().all(|node| node.drained == nodes[0].drained));
         }

@@ -56,7 +56,7 @@ enum Step {
     RemoveHost,
 }
 
-/// What the operator has told each member of the group.
+/// The configuration, drains and maintenance that the operator has given each member of the group.
 #[derive(Clone, Debug)]
 struct Intent {
     members: Vec<MemberIntent>,

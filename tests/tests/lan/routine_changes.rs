@@ -1,4 +1,4 @@
-//! What an operator does in a normal week, on hosts that read a configuration file.
+//! Tests drains, edits, typos and restarts on hosts that read a configuration file.
 
 use std::{
     io::ErrorKind,

@@ -47,7 +47,7 @@ pub struct TrackedFlow {
     pub translated_destination: Option<SocketAddr>,
 }
 
-/// What must happen to a tracked flow.
+/// The action that a flow entry needs after its service has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowFate<'a> {
     /// The entry needs no change. If its backend is gone, the programs end the flow themselves.
@@ -146,7 +146,7 @@ impl AppliedServices {
             // A port range keeps its connections when one of its ports becomes a service.
             let is_in_range = || {
                 let mut ranges = service.frontends_except_node_port();
-                ranges.any(|range| range.is_range() && covers(range, &flow.destination))
+                ranges.any(|range| range.is_range() && covers_destination(range, &flow.destination))
             };
             index != Some(flow.service_index)
                 && (is_from_socket || is_in_range())
@@ -165,7 +165,7 @@ impl AppliedServices {
         flow.translated_destination.is_none()
             && !missing.is_empty()
             && frontends.any(|frontend| {
-                let covers_flow = |frontend| covers(frontend, &flow.destination);
+                let covers_flow = |frontend| covers_destination(frontend, &flow.destination);
                 let overlapping = missing.get(&(*frontend, peer));
                 covers_flow(frontend)
                     && overlapping.is_some_and(|of_peer| !of_peer.iter().any(covers_flow))
@@ -202,7 +202,7 @@ fn is_socket_destination(flow: &TrackedFlow, service: &Service) -> bool {
         && !frontends.any(|frontend| frontend.addr.ip() == flow.destination.addr.to_ip())
 }
 
-fn covers(frontend: &lb_model::Frontend, destination: &Frontend) -> bool {
+fn covers_destination(frontend: &lb_model::Frontend, destination: &Frontend) -> bool {
     frontend.addr.ip() == destination.addr.to_ip()
         && frontend.protocol as u8 == destination.protocol
         && frontend.ports().numbers().contains(&destination.port.get())

@@ -74,7 +74,7 @@ impl FinishingEndpoints {
                 .inspect(|service| update_known_endpoints(known, service, node_facts))
                 .is_some()
         });
-        self.save(store);
+        self.save_if_changed(store);
     }
 
     /// Puts the finishing endpoints back into their services.
@@ -122,7 +122,7 @@ impl FinishingEndpoints {
                     || in_use.contains(&(name.clone(), address))
             });
         }
-        self.save(store)
+        self.save_if_changed(store)
     }
 
     fn list_known(&self) -> impl Iterator<Item = (&ServiceName, SocketAddr, &KnownEndpoint)> {
@@ -135,7 +135,7 @@ impl FinishingEndpoints {
     }
 
     /// Saves the endpoints for the next agent. Returns whether they have changed.
-    fn save(&self, store: &mut StateStore) -> bool {
+    fn save_if_changed(&self, store: &mut StateStore) -> bool {
         let endpoints = self
             .list_known()
             .map(|(name, endpoint, known)| FinishableEndpoint {
