@@ -30,6 +30,7 @@ use lb_common::{
     },
     filter, flow, hook_probe,
     internal::MAX_NODE_ADDRESSES,
+    neighbour::{self, NeighbourReport},
     next_hop, offload,
     port_range::PortRanges,
     stats::{CounterId, PerCpuCounterEntryOwner},
@@ -220,6 +221,10 @@ pub static OFFLOADS: SingleValueArray<StackBypassEntry, { offload::LEN }> = Sing
 /// host's network stack. Each record is the client-to-backend tuple.
 #[btf_map]
 pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf::new();
+/// A ring buffer in which the program reports its next hops, and the senders of the ARP requests and
+/// neighbour solicitations that it answers.
+#[btf_map]
+pub static NEIGHBOUR_REPORTS: RingBuf<NeighbourReport, { neighbour::RING_BYTES }> = RingBuf::new();
 /// The addresses for which the program answers ARP and NDP, per interface, with request and
 /// response counters.
 #[btf_map]

@@ -26,8 +26,8 @@ fn nuc01_facts() -> NodeFacts {
         mac: [0x02, 0, 0, 0, 0, 0x65],
         snat_v4: Some(shared_snat("192.168.56.10")),
         snat_v6: Some(shared_snat("fd00:56::10")),
-        accepts_xdp_redirect: true,
-        is_tunnel: false,
+        has_native_xdp: true,
+        ..DeviceFacts::default()
     };
     NodeFacts {
         node_name: "nuc01".into(),

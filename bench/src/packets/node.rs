@@ -198,7 +198,7 @@ fn node_facts(uplink_ifindex: u32, spec: &NodeSpec) -> NodeFacts {
         snat_v4: snat(Family::V4),
         snat_v6: snat(Family::V6),
         mac: NODE_MAC,
-        accepts_xdp_redirect: spec.card == Card::NativeXdp,
+        has_native_xdp: spec.card == Card::NativeXdp,
         ..DeviceFacts::default()
     };
     let node_addresses = [Family::V4, Family::V6].map(net::node_address);

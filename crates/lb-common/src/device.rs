@@ -12,16 +12,41 @@ pub struct Device {
     pub snat_v4: SnatSource,
     /// SNAT address and port range for IPv6 `nat` flows that leave through this interface.
     pub snat_v6: SnatSource,
-    /// 1 if the interface runs Naru's XDP program in native mode and can therefore be the target of
-    /// an XDP redirect; otherwise 0.
-    pub accepts_xdp_redirect: u32,
+    /// 1 if the interface runs Naru's XDP program in native mode; otherwise 0.
+    pub has_native_xdp: u32,
     /// The interface's MAC address. XDP handles only frames addressed to it, because a flooding
     /// switch also delivers frames meant for other nodes.
     pub mac: [u8; 6],
     /// 1 if the interface is an encapsulating tunnel, whose outer packets the kernel fragments when
     /// they exceed the MTU; otherwise 0.
     pub is_tunnel: u8,
-    pad: u8,
+    /// The exceptions that apply to the interface.
+    pub flags: DeviceFlags,
+}
+
+/// The exceptions that apply to an attached interface. Earlier releases write none, and ignore them.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DeviceFlags(u8);
+
+impl DeviceFlags {
+    /// The driver has native XDP, but cannot send the frames that XDP redirects to it.
+    pub const NO_XDP_REDIRECT: Self = Self(1);
+    /// The interface leads to backends, and to clients that only this node may have a route to. They are
+    /// served like those of a side interface.
+    pub const SIDE: Self = Self(1 << 1);
+
+    /// Returns these flags, with `flag` added if `is_set`.
+    #[must_use]
+    pub const fn with(self, flag: Self, is_set: bool) -> Self {
+        Self(self.0 | (flag.0 * is_set as u8))
+    }
+
+    /// Returns whether `flag` is set.
+    #[inline(always)]
+    pub const fn contains(self, flag: Self) -> bool {
+        self.0 & flag.0 != 0
+    }
 }
 
 /// The interface data that the fast path needs, packed into one word: an entry of the direct-mapped
@@ -46,7 +71,7 @@ impl CachedDevice {
         if mac == 0 || ifindex >> 23 != 0 {
             return Self(0);
         }
-        let native = (device.accepts_xdp_redirect != 0) as u64 * Self::NATIVE_XDP;
+        let native = (device.has_native_xdp != 0) as u64 * Self::NATIVE_XDP;
         Self(mac | native | (ifindex as u64 >> 8) << 49)
     }
 
@@ -177,21 +202,27 @@ impl SnatSource {
 pub const FIRST_EPHEMERAL_PORT: u16 = 1 << 15;
 
 impl Device {
-    /// Creates a non-tunnel device with zeroed padding.
+    /// Creates a device that is no tunnel and has no flags.
     pub const fn new(
         snat_v4: SnatSource,
         snat_v6: SnatSource,
         mac: [u8; 6],
-        xdp_redirect: bool,
+        has_native_xdp: bool,
     ) -> Self {
         Self {
             snat_v4,
             snat_v6,
-            accepts_xdp_redirect: xdp_redirect as u32,
+            has_native_xdp: has_native_xdp as u32,
             mac,
             is_tunnel: 0,
-            pad: 0,
+            flags: DeviceFlags(0),
         }
+    }
+
+    /// Returns whether XDP can redirect a frame to this interface.
+    #[inline(always)]
+    pub const fn accepts_xdp_redirect(&self) -> bool {
+        self.has_native_xdp != 0 && !self.flags.contains(DeviceFlags::NO_XDP_REDIRECT)
     }
 
     /// Returns a copy with the tunnel flag set to `is_tunnel`.
@@ -201,6 +232,12 @@ impl Device {
             is_tunnel: is_tunnel as u8,
             ..self
         }
+    }
+
+    /// Returns a copy with these `flags`.
+    #[must_use]
+    pub const fn with_flags(self, flags: DeviceFlags) -> Self {
+        Self { flags, ..self }
     }
 
     /// Returns the SNAT address and port range for the address family of `dst`.
@@ -263,10 +300,6 @@ const PREVIOUS_OWNER_MARKER: [u8; 3] = *b"nas";
 /// Source MAC prefix (`nat`) of a frame forwarded to a previous owner of the VIP for the second
 /// time. It must not be forwarded again, which prevents loops.
 const PREVIOUS_OWNER_LAST_HOP_MARKER: [u8; 3] = *b"nat";
-
-/// Source MAC prefix (`nau`) of a frame whose first IPv4 fragment has already been sent. The frame
-/// is reinjected on the same node to produce the second fragment.
-pub const SECOND_FRAGMENT_MARKER: [u8; 3] = *b"nau";
 
 /// Returns whether the source MAC address `mac` marks its frame as forwarded by another node with
 /// DSR.

@@ -18,3 +18,6 @@ pub type HookProbeToken = [u32; 2];
 pub const SEEN_AT_EGRESS: u32 = 1;
 /// The bit in a value of `HOOK_PROBES` that TC ingress sets when it sees the probe.
 pub const SEEN_AT_INGRESS: u32 = 2;
+/// The bit in a value of `HOOK_PROBES` that TC ingress sets if the reply to a peer probe ends with its IP
+/// packet, see [`crate::peer_probe::TRAILER`].
+pub const SEEN_WITHOUT_TRAILER: u32 = 4;

@@ -28,6 +28,7 @@ pub mod host_flow;
 pub mod internal;
 pub mod local_backend;
 pub mod maglev;
+pub mod neighbour;
 pub mod next_hop;
 pub mod offload;
 mod open_flows;

@@ -24,3 +24,6 @@ pub const REPLY: [u8; 4] = *b"\0q\0n";
 pub const TOKEN_OFFSET: usize = 4;
 /// The offset of the sender's MAC address in the payload.
 pub const MAC_OFFSET: usize = 12;
+/// The bytes that follow the IP packet in a probe to an on-link peer. A switch keeps them, and so does the
+/// peer. A bridge with `br_netfilter` removes them, which reveals that conntrack sees the frame.
+pub const TRAILER: [u8; 8] = [0; 8];

@@ -24,9 +24,18 @@ pub enum Setting {
     /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only
     /// the others. The word is a [`crate::internal::PodsWithTcPrograms`].
     PodsWithTcPrograms,
+    /// Nonzero if a routing rule or a VRF selects routes by the ingress interface. A FIB lookup must
+    /// then name that interface, even if it fails because forwarding is off there.
+    RulesMatchIngress,
+    /// Nonzero if the frames to on-link peers cross a bridge with `br_netfilter`. DSR then uses GUE for
+    /// them too, because that bridge's conntrack may change a packet that it sees for the second time.
+    EncapsulateOnLink,
+    /// A Bloom filter of the interfaces with [`crate::device::DeviceFlags::SIDE`], which spares all others
+    /// a lookup in `DEVICES`. The bit of an interface is its index modulo 64.
+    SideInterfaces,
 }
 
 impl Setting {
     /// The number of words in the map.
-    pub const COUNT: usize = Self::PodsWithTcPrograms as usize + 1;
+    pub const COUNT: usize = Self::SideInterfaces as usize + 1;
 }

@@ -97,7 +97,7 @@ verdicts! {
     OtherHost = "other_host", Pass, "The frame is addressed to another machine's MAC address, as happens with a flooding switch or a promiscuous interface. The network stack drops it.";
     HostPort = "host_port", Pass, "The VIP is the host's own address or an external IP, and no service uses the destination port. Passed to the network stack.";
     TtlExpired = "ttl_expired", Pass, "The TTL is 1 or less. Passed to the network stack, which answers with ICMP time exceeded. The cause is traceroute or a routing loop.";
-    LeftToTc = "left_to_tc", Pass, "XDP could not send the packet, because the neighbour is not resolved yet or the egress interface has no native XDP. TC ingress forwards it instead. With `--attach generic`, this applies to every packet for an address that Naru uses.";
+    LeftToTc = "left_to_tc", Pass, "XDP could not send the packet, because the neighbour is not resolved yet or the egress interface cannot send XDP frames. TC ingress forwards it instead. With `--attach generic`, this applies to every packet for an address that Naru uses.";
     ForwardLocal = "forward_local", Forward, "Sent to a backend on this node.";
     ForwardNat = "forward_nat", Forward, "Sent to a backend on another machine, with SNAT to an address of this node.";
     ForwardDsr = "forward_dsr", Forward, "Forwarded unchanged to the backend's node, which replies directly to the client (DSR).";
@@ -126,12 +126,12 @@ verdicts! {
     BadUdp = "bad_udp", Drop, "A packet to a VIP has a UDP length below 8 bytes or beyond the end of the packet. The cause is a broken sender or a scan.";
     Short = "short", Drop, "A packet to a VIP has a truncated transport header. The cause is a broken sender or a scan.";
     NoRoute = "no_route", Drop, "This node has no route to the backend, or to the client of a reply. Check `ip route get`.";
-    ForwardingOff = "forwarding_off", Drop, "IP forwarding is disabled on the ingress interface. Set sysctl net.ipv4.conf.INTERFACE.forwarding=1 (IPv6: net.ipv6.conf.all.forwarding=1).";
+    ForwardingOff = "forwarding_off", Drop, "IP forwarding is disabled on the ingress interface, and the route cannot be looked up through lo instead. Set sysctl net.ipv4.conf.INTERFACE.forwarding=1 (IPv6: net.ipv6.conf.all.forwarding=1).";
     NoPeer = "no_peer", Drop, "The backend's node does not answer ARP or neighbour discovery. Check that the node is up and on the LAN of the address in its Node object.";
     NotHere = "not_here", Drop, "Only other nodes have backends of the service that accept new flows. If the service has externalTrafficPolicy Local, send clients to a node with a backend. Otherwise another node forwarded the packet here by DSR just as the last local backend left: a few such packets are normal.";
     NoDevice = "no_device", Drop, "The backend is reached through an interface that Naru is not attached to or that has no address. Add it with --interface.";
     TooBig = "too_big", Refuse, "The packet exceeds the MTU of the next hop. Naru reported this to the sender by ICMP, so that it sends smaller packets. A few for each new path are normal.";
-    Uncut = "uncut", Drop, "The packet exceeds the MTU of the egress interface, and its sender expects routers to fragment it (DF is not set). Naru leaves fragmentation to tunnel interfaces (VXLAN, Geneve). Raise the MTU of the egress interface.";
+    Uncut = "uncut", Drop, "The packet exceeds the MTU of the egress interface and has no DF flag, but Naru cannot fragment it: it is a GRO aggregate, an ICMP error or TCP with an offloaded checksum, or has IP options or a VLAN tag. Raise the MTU of the egress interface.";
     PortsExhausted = "ports_exhausted", Drop, "No source port is free for a connection to the backend. There are too many connections from this node to one backend, or from one client to a local backend through several addresses.";
     TupleClash = "tuple_clash", Drop, "Two CPUs raced to create the same flow, a flood left no space for the flow's reply entry, the flow table was being resized, or a pod's SYN has met its direct connection to the same backend. The client's retry will be served.";
     TableFull = "table_full", Drop, "A new flow was dropped, because its buckets in the flow table hold only active established connections. Raise --max-flows. A few such drops also occur when two CPUs take the same entry. The client will retry.";

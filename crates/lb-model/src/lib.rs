@@ -356,9 +356,12 @@ pub struct DeviceFacts {
     pub snat_v6: Option<Snat>,
     /// The interface's MAC address, or all zeros if it has none.
     pub mac: [u8; 6],
-    /// Whether XDP may redirect to this interface, which requires that it runs Naru's native XDP
-    /// program.
-    pub accepts_xdp_redirect: bool,
+    /// Whether the interface runs Naru's XDP program in its driver.
+    pub has_native_xdp: bool,
+    /// Whether that driver cannot send the frames that XDP redirects to it.
+    pub refuses_xdp_redirect: bool,
+    /// Whether the clients behind the interface are served like those of a side interface.
+    pub is_side_network: bool,
     /// Whether the interface is a tunnel whose outer packets the kernel can fragment (VXLAN,
     /// Geneve).
     pub is_tunnel: bool,

@@ -11,7 +11,7 @@ use etherparse::PacketBuilder;
 use lb_common::{
     device::node_to_node_source_mac,
     hook_probe::HookProbeToken,
-    peer_probe::{REQUEST, SOURCE_PORT},
+    peer_probe::{REQUEST, SOURCE_PORT, TRAILER},
     tunnel,
 };
 
@@ -52,6 +52,7 @@ impl PeerProbeSender {
         datagram
             .write(&mut frame, &build_payload(token, mac))
             .map_err(io::Error::other)?;
+        frame.extend(TRAILER);
         let socket = match self.0.entry(link.index) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {

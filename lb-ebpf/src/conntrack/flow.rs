@@ -197,11 +197,26 @@ pub fn update_flow_state_and_timeout(
     let entry = before
         .with_timeout_restarted(now, state, is_tcp)
         .to_entry(found.entry.0[0]);
-    if is_dry_run() || !table::try_update_entry(&FLOWS, found, entry) {
+    if is_dry_run() {
         return false;
     }
-    open_flows::update_open_flow_count_on_state_change(before.backend, before.state, state);
-    true
+    let is_updated = table::try_update_entry(&FLOWS, found, entry);
+    let (mut old_state, mut new_state) = (before.state, state);
+    if !is_updated {
+        // The other direction of the flow may run on another CPU, and have changed the entry first. Both
+        // FINs must count, or a closed connection would keep its entry for an hour.
+        let flags = state.0 & !before.state.0;
+        if flags == 0 {
+            return false;
+        }
+        let Some(replaced) = table::add_flow_state_flags(found.index, found.entry.0[0], flags)
+        else {
+            return false;
+        };
+        (old_state, new_state) = (replaced, FlowState(replaced.0 | flags));
+    }
+    open_flows::update_open_flow_count_on_state_change(before.backend, old_state, new_state);
+    is_updated
 }
 
 /// Returns the forwarding mode of a flow. A flow that was created with NAT keeps using `nat` even

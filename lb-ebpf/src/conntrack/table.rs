@@ -316,12 +316,24 @@ pub fn try_update_entry<B: BucketLayout>(
     let Some([first, second]) = entry_word_ptrs(table, found.index) else {
         return false;
     };
-    // A failed swap means that another packet wrote an equally good value first, or that the entry
-    // now belongs to another tuple.
+    // A failed swap means that another packet has changed the entry first, or that the entry now
+    // belongs to another tuple.
     if old[1] != new.0[1] && !compare_and_swap(second, old[1], new.0[1]) {
         return false;
     }
     old[0] == new.0[0] || compare_and_swap(first, old[0], new.0[0])
+}
+
+/// Adds `flags` to the present state of the flow at `index`, if the entry still has the fingerprint in
+/// `first_word`. Returns the state that it has replaced.
+#[inline(always)]
+pub fn add_flow_state_flags(index: u32, first_word: u64, flags: u8) -> Option<FlowState> {
+    let [first, _] = entry_word_ptrs(&FLOWS, index)?;
+    // SAFETY: an aligned word in a map value.
+    let old = unsafe { first.read_volatile() };
+    let is_same_flow = (old ^ first_word) & PackedTableEntry::FINGERPRINT_MASK == 0;
+    (is_same_flow && compare_and_swap(first, old, old | u64::from(flags)))
+        .then_some(FlowState(old as u8))
 }
 
 /// Returns whether an entry other than the one at `index` also has the fingerprint of `key`.

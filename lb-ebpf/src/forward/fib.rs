@@ -9,16 +9,17 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, CachedDevice, Device, Family, Hook, Port, Setting, Verdict,
-    device::{hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
+    device::{DeviceFlags, hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
+    internal::LOOPBACK_IFINDEX,
     tunnel::encap_overhead,
 };
 
 use crate::{
-    maps::{BACKENDS, DEVICE_CACHE, DEVICES, is_dry_run, read_setting},
+    forward::{ipv4_fragments, neighbours},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, PEERS, is_dry_run, read_setting},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
-        protocol::IPV4_HEADER_LEN,
         simple,
         view::hide_from_optimiser,
     },
@@ -94,10 +95,18 @@ pub fn lookup_route(
         }
     }
     fib.__bindgen_anon_5.tbid = 0;
-    // SAFETY: the helper gets this program's context and a struct of the stated size.
-    let ret = unsafe { bpf_fib_lookup(ctx.raw, &raw mut *fib, size_of::<FibParams>() as i32, 0) };
-    let fib_result = match ret as u32 {
-        BPF_FIB_LKUP_RET_SUCCESS => FibResult::Resolved,
+    let mut ret = call_fib_helper(ctx, fib);
+    // The helper refuses an interface without forwarding. The agent enables forwarding on the loopback
+    // interface instead, which makes the host no router. The packet is then routed as a proxy's would be.
+    if ret == BPF_FIB_LKUP_RET_FWD_DISABLED && read_setting(Setting::RulesMatchIngress) == 0 {
+        fib.ifindex = LOOPBACK_IFINDEX;
+        ret = call_fib_helper(ctx, fib);
+    }
+    let fib_result = match ret {
+        BPF_FIB_LKUP_RET_SUCCESS => {
+            neighbours::report_next_hop(scratch);
+            FibResult::Resolved
+        }
         BPF_FIB_LKUP_RET_NO_NEIGH => {
             // The kernel reports no MTU in this case. The packet must still be sent, to trigger
             // neighbour resolution.
@@ -112,8 +121,14 @@ pub fn lookup_route(
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Verdict::ForwardingOff),
         _ => return Err(Verdict::NoRoute),
     };
-    trace::trace_egress_interface(fib.ifindex);
+    trace::trace_egress_interface(scratch.fib.ifindex);
     Ok(fib_result)
+}
+
+#[inline(always)]
+fn call_fib_helper(ctx: Context<'_>, fib: &mut FibParams) -> u32 {
+    // SAFETY: the helper gets this program's context and a struct of the stated size.
+    unsafe { bpf_fib_lookup(ctx.raw, fib, size_of::<FibParams>() as i32, 0) as u32 }
 }
 
 /// Returns the entry of the direct-mapped `DEVICE_CACHE` to which `ifindex` maps. The entry may be
@@ -154,6 +169,13 @@ pub fn send_to_next_hop<F: Frame>(frame: &mut F, scratch: &mut Scratch) -> Resul
     frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
 }
 
+/// Returns the MTU that the last FIB lookup has found.
+#[inline(always)]
+fn read_mtu(scratch: &Scratch) -> u16 {
+    // SAFETY: any bit pattern is valid for this union field.
+    unsafe { scratch.fib.__bindgen_anon_1.mtu_result }
+}
+
 /// Returns whether an interface is a tunnel device.
 #[inline(always)]
 pub fn is_tunnel_device(ifindex: u32) -> bool {
@@ -162,7 +184,8 @@ pub fn is_tunnel_device(ifindex: u32) -> bool {
 }
 
 /// Checks the TTL, looks up the route to [`Scratch::route_dst`], and checks that this hook can send
-/// the packet. Returns [`FibResult::ExceedsMtu`] only if the sender should get an ICMP error.
+/// the packet. Returns [`FibResult::ExceedsMtu`] only if the sender should get an ICMP error, and sets
+/// [`Scratch::fragment_mtu`].
 #[inline(always)]
 fn lookup_forwarding_route(
     ctx: Context<'_>,
@@ -172,6 +195,7 @@ fn lookup_forwarding_route(
     if headers.ttl <= 1 {
         return Err(Verdict::TtlExpired);
     }
+    scratch.fragment_mtu = 0;
     let len = ctx.wire_ip_len(headers) as u16;
     let mut fib_result = lookup_route(ctx, headers, scratch, len)?;
     trace::trace_tuple_after_nat(&scratch.translated);
@@ -182,15 +206,19 @@ fn lookup_forwarding_route(
         // A sender that does not set DF ignores ICMP errors about the MTU. The first lookup applied
         // any path MTU that this node has learned. The kernel ignores that when it forwards, and
         // lets a later router fragment. A lookup without a length returns the interface's MTU.
+        scratch.fragment_mtu = read_mtu(scratch).into();
         fib_result = lookup_route(ctx, headers, scratch, 0)?;
-        // SAFETY: any bit pattern is valid for this union field.
-        let interface_mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
-        if fib_result != FibResult::Resolved || len > interface_mtu {
-            // On a tunnel device, the kernel fragments the outer packet.
-            if !is_tunnel_device(scratch.fib.ifindex) {
-                return Err(Verdict::Uncut);
-            }
-            fib_result = FibResult::NeedsTc;
+        if fib_result == FibResult::Resolved && len <= read_mtu(scratch) {
+            scratch.fragment_mtu = 0;
+        } else if is_tunnel_device(scratch.fib.ifindex) {
+            // The kernel fragments the outer packet.
+            (scratch.fragment_mtu, fib_result) = (0, FibResult::NeedsTc);
+        } else if !ipv4_fragments::can_fragment(ctx, headers) {
+            return Err(Verdict::Uncut);
+        } else if fib_result == FibResult::ExceedsMtu {
+            // Without a length, the helper checks the MTU last, after it has resolved the neighbour.
+            neighbours::report_next_hop(scratch);
+            fib_result = FibResult::Resolved;
         }
     }
     if ctx.can_hook_send_via_interface(
@@ -220,7 +248,7 @@ pub fn resolve_next_hop(
     if plan.next_step != SlowPathStep::ForwardDsr {
         return Ok(plan);
     }
-    if is_via_gateway(scratch) {
+    if needs_encapsulation(headers, scratch) {
         scratch.times_forwarded_to_previous_owner = 0;
         return plan_encapsulation(ctx, headers, scratch, plan.verdict);
     }
@@ -234,6 +262,16 @@ pub fn resolve_next_hop(
     }
     scratch.fib.smac = egress_device_to_peer_node(scratch, fib_result)?.dsr_source_mac();
     Ok(plan)
+}
+
+/// Returns whether a packet for the node at [`Scratch::route_dst`] needs the GUE tunnel: that node is behind
+/// a router, or behind a bridge whose conntrack must not see the packet again.
+#[inline(always)]
+fn needs_encapsulation(headers: &Headers, scratch: &Scratch) -> bool {
+    is_via_gateway(scratch)
+        || read_setting(Setting::EncapsulateOnLink) != 0
+            && headers.tuple.family() == scratch.route_dst.family()
+            && PEERS.get_ptr(&scratch.route_dst).is_some()
 }
 
 /// Returns whether the last FIB lookup found that [`Scratch::route_dst`] is behind a gateway rather
@@ -275,8 +313,10 @@ fn plan_encapsulation(
     scratch: &mut Scratch,
     verdict: Verdict,
 ) -> Result<PacketPlan, Verdict> {
-    // SAFETY: any bit pattern is valid for this union field.
-    let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+    let mtu = match scratch.fragment_mtu {
+        0 => read_mtu(scratch),
+        route_mtu => route_mtu as u16,
+    };
     let inner_mtu = mtu.saturating_sub(encap_overhead(scratch.route_dst.family()) as u16);
     if ctx.wire_ip_len(headers) <= inner_mtu.into() {
         return Ok(SlowPathStep::Encapsulate.into_plan_with_verdict(verdict));
@@ -286,10 +326,9 @@ fn plan_encapsulation(
     }
     scratch.fib.__bindgen_anon_1.mtu_result = inner_mtu;
     if !headers.dont_fragment {
-        return match ctx.is_non_gso_skb()
-            && headers.l4_offset() - headers.l3_offset() == IPV4_HEADER_LEN
-        {
-            true => Ok(SlowPathStep::FragmentAndEncapsulate.into_plan_with_verdict(verdict)),
+        scratch.fragment_mtu = inner_mtu.into();
+        return match ipv4_fragments::can_fragment(ctx, headers) {
+            true => Ok(SlowPathStep::Encapsulate.into_plan_with_verdict(verdict)),
             false => Err(Verdict::Uncut),
         };
     }
@@ -308,7 +347,7 @@ pub fn route_to_previous_vip_owner(
     if fib_result == FibResult::ExceedsMtu {
         return Ok(SlowPathStep::SendPacketTooBig.into_plan_with_verdict(Verdict::TooBig));
     }
-    if is_via_gateway(scratch) {
+    if needs_encapsulation(headers, scratch) {
         scratch.times_forwarded_to_previous_owner = 1 + ctx.hop_count_to_previous_vip_owners();
         return plan_encapsulation(ctx, headers, scratch, Verdict::Returned);
     }
@@ -352,8 +391,7 @@ pub fn lookup_route_for_error_to_client(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<(), Verdict> {
-    // SAFETY: any bit pattern is valid for this union field.
-    let mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
+    let mtu = read_mtu(scratch);
     scratch.translated = headers.tuple.reversed();
     scratch.route_dst = headers.tuple.src;
     let fib_result = lookup_route(ctx, headers, scratch, 0)?;
@@ -455,7 +493,7 @@ impl Context<'_> {
         }
         // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
         let device = unsafe { DEVICES.get(self.ifindex) }?;
-        let native = device.accepts_xdp_redirect != 0;
+        let native = device.has_native_xdp != 0;
         // A dry run also predicts what TC would do.
         (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
     }
@@ -468,7 +506,7 @@ impl Context<'_> {
         let device = || unsafe { DEVICES.get(self.ifindex) };
         self.hook == Hook::Xdp
             || !self.has_tc_index_flag(TcIndexFlag::Translated)
-                && device().is_some_and(|device| device.accepts_xdp_redirect == 0)
+                && device().is_some_and(|device| device.has_native_xdp == 0)
     }
 
     /// Returns whether the packet arrived on an interface that Naru uses only to serve clients, such as
@@ -478,6 +516,20 @@ impl Context<'_> {
         self.hook != Hook::Xdp
             && read_interface_mac(self.ifindex).is_none()
             && DEVICES.get_ptr(self.ifindex).is_none()
+    }
+
+    /// Returns whether the packet arrived on a side interface, or on one that would be a side interface if
+    /// it led to no backend.
+    #[inline(always)]
+    pub fn is_from_side_network(&self) -> bool {
+        let has_flag = || {
+            // SAFETY: only one byte is read.
+            unsafe { DEVICES.get(self.ifindex) }
+                .is_some_and(|device| device.flags.contains(DeviceFlags::SIDE))
+        };
+        self.is_on_client_only_interface()
+            || read_setting(Setting::SideInterfaces) >> (self.ifindex % u64::BITS) & 1 != 0
+                && has_flag()
     }
 
     /// Returns whether this hook can send the packet through interface `egress`. If not, the packet
@@ -497,7 +549,7 @@ impl Context<'_> {
         }
         let supports_redirect = || {
             // SAFETY: only one word is read.
-            unsafe { DEVICES.get(egress) }.is_some_and(|device| device.accepts_xdp_redirect != 0)
+            unsafe { DEVICES.get(egress) }.is_some_and(Device::accepts_xdp_redirect)
         };
         resolved && (egress == self.ifindex || supports_redirect())
     }

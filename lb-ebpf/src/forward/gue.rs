@@ -2,8 +2,7 @@
 
 use lb_common::{
     Addr, AddressRoles, Family, Port, Protocol, Setting, Tuple, Verdict,
-    checksum::ChecksumDelta,
-    device::{SECOND_FRAGMENT_MARKER, node_to_node_source_mac},
+    device::node_to_node_source_mac,
     flow::tcp_flag,
     tunnel::{
         PORT, mss_limit_for_family, outer_udp_source_port, previous_vip_owner_hops_from_outer_port,
@@ -16,8 +15,8 @@ use crate::{
         frame::Frame,
         headers::Headers,
         protocol::{
-            ETH_HEADER_LEN, IPV4_HEADER_LEN, TCP_HEADER_LEN, UDP_HEADER_LEN, address_offsets,
-            ethertype_for, ip_header_len,
+            ETH_HEADER_LEN, TCP_HEADER_LEN, UDP_HEADER_LEN, address_offsets, ethertype_for,
+            ip_header_len,
         },
         simple,
     },
@@ -42,61 +41,6 @@ pub fn encap<F: Frame>(frame: &mut F, headers: &Headers, scratch: &Scratch) -> R
     let length = u32::from_ne_bytes([a, b, 0, 0]);
     let ports = u32::from(src_port.network_order()) | u32::from(PORT.network_order()) << 16;
     frame.write_bytes_at(ETH_HEADER_LEN + ip_header_len(family), [ports, length])
-}
-
-/// Splits an IPv4 packet that is too long for the GUE tunnel into two fragments, one per call. The
-/// first call re-injects a marked clone of the packet, and trims the original to the largest first
-/// fragment that fits. When the clone passes through the program, the second call trims it to the
-/// remainder.
-#[inline(always)]
-pub fn fragment_ipv4<F: Frame>(
-    frame: &mut F,
-    headers: &mut Headers,
-    scratch: &Scratch,
-) -> Result<(), Verdict> {
-    // SAFETY: any bit pattern is valid for this union field.
-    let inner_mtu = unsafe { scratch.fib.__bindgen_anon_1.mtu_result };
-    // Fragment offsets are in units of 8 bytes.
-    let first_payload_len = usize::from(inner_mtu).saturating_sub(IPV4_HEADER_LEN) & 0xff8;
-    let src_mac_prefix: [u8; 3] = frame.context().view.load(6).ok_or(Verdict::EmitFailed)?;
-    let is_second = src_mac_prefix == SECOND_FRAGMENT_MARKER;
-    if first_payload_len == 0 {
-        return Err(Verdict::Uncut);
-    }
-    if !is_second {
-        frame.write_bytes_at(6, SECOND_FRAGMENT_MARKER)?;
-    }
-    let original_len = headers.ip_len as usize;
-    frame.trim_to_ipv4_fragment(first_payload_len, is_second)?;
-    let words: [u32; 3] = frame
-        .context()
-        .view
-        .load(ETH_HEADER_LEN)
-        .ok_or(Verdict::EmitFailed)?;
-    let [version, tos, a, b] = words[0].to_ne_bytes();
-    let [c, d, e, f] = words[1].to_ne_bytes();
-    let [ttl, protocol, g, h] = words[2].to_ne_bytes();
-    let old_fragment_field = u16::from_be_bytes([e, f]);
-    let (len, new_fragment_field) = match is_second {
-        true => (
-            original_len.saturating_sub(first_payload_len),
-            old_fragment_field + (first_payload_len / 8) as u16,
-        ),
-        false => (
-            IPV4_HEADER_LEN + first_payload_len,
-            old_fragment_field | 0x2000,
-        ),
-    };
-    let [i, j] = (len as u16).to_be_bytes();
-    let [k, l] = new_fragment_field.to_be_bytes();
-    let delta = ChecksumDelta::NONE
-        .replace_u16(u16::from_ne_bytes([a, b]), u16::from_ne_bytes([i, j]))
-        .replace_u16(u16::from_ne_bytes([e, f]), u16::from_ne_bytes([k, l]));
-    let [g, h] = delta.apply(u16::from_ne_bytes([g, h])).to_ne_bytes();
-    let words = [[version, tos, i, j], [c, d, k, l], [ttl, protocol, g, h]];
-    frame.write_bytes_at(ETH_HEADER_LEN, words.map(u32::from_ne_bytes))?;
-    headers.ip_len = len as u32;
-    Ok(())
 }
 
 /// Clamps the MSS in a local pod's SYN-ACK so that the client's segments fit the GUE tunnel. ECMP

@@ -2,6 +2,8 @@
 
 pub mod fib;
 pub mod gue;
+pub mod ipv4_fragments;
+pub mod neighbours;
 pub mod next_hop_cache;
 pub mod node_veth;
 pub mod offload;

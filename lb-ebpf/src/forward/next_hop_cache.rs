@@ -46,6 +46,7 @@ pub fn resolve_next_hop(
         && let Some(hop) = lookup_nat_backend_next_hop(ctx, headers, scratch.pending_stats.backend)
         && let Some(own_mac) = fib::read_interface_mac(hop.egress_ifindex)
     {
+        scratch.fragment_mtu = 0;
         let fib = &mut scratch.fib;
         (fib.ifindex, fib.dmac, fib.smac) =
             (hop.egress_ifindex, unpack_mac(hop.mac), unpack_mac(own_mac));
@@ -62,6 +63,8 @@ pub fn resolve_next_hop(
         SlowPathStep::ForwardDsr => cache_next_hop(ctx, mode, scratch, 0),
         _ if !fib::is_ethernet_header_resolved(scratch) => {}
         SlowPathStep::RewriteAndForward => cache_next_hop(ctx, mode, scratch, 0),
+        // The fast path takes the next hop of an encapsulated packet for a router.
+        _ if !fib::is_via_gateway(scratch) => {}
         _ => cache_next_hop(ctx, mode, scratch, next_hop::NEEDS_ENCAP),
     }
     Ok(plan)

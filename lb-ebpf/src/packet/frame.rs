@@ -117,11 +117,17 @@ pub trait Frame {
         Ok(())
     }
 
-    /// Cuts an IPv4 packet without options down to one of two fragments: the first `len` payload
-    /// bytes, or the rest if `is_second` is set. For the first fragment, a clone of the frame is
-    /// re-injected at ingress to become the second. The caller must rewrite the IP header.
+    /// Queues a copy of the frame at the ingress of the interface on which it has arrived. XDP cannot do
+    /// this.
     #[inline(always)]
-    fn trim_to_ipv4_fragment(&mut self, _len: usize, _is_second: bool) -> Result<(), Verdict> {
+    fn reinject_clone(&mut self) -> Result<(), Verdict> {
+        Err(Verdict::EmitFailed)
+    }
+
+    /// Inserts `len_diff` bytes behind an IP header without options, or removes them if the number is
+    /// negative. The caller must rewrite the IP header. XDP cannot do this.
+    #[inline(always)]
+    fn adjust_room_after_ip_header(&mut self, _len_diff: i32) -> Result<(), Verdict> {
         Err(Verdict::EmitFailed)
     }
 

@@ -21,8 +21,7 @@ use crate::packet::{
     frame::{Context, Frame, TcIndexFlag, has_transport_header, l4_checksum_offset},
     headers::{Headers, L3_WORDS},
     protocol::{
-        ETH_HEADER_LEN, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, TCP_CHECKSUM_OFFSET, TCP_HEADER_LEN,
-        UDP_HEADER_LEN,
+        ETH_HEADER_LEN, IPV4_TTL_OFFSET, TCP_CHECKSUM_OFFSET, TCP_HEADER_LEN, UDP_HEADER_LEN,
     },
     view::{PacketView, WireValue},
 };
@@ -328,30 +327,19 @@ impl<const EGRESS: bool> Frame for TcFrame<EGRESS> {
     }
 
     #[inline(always)]
-    fn trim_to_ipv4_fragment(&mut self, len: usize, is_second: bool) -> Result<(), Verdict> {
+    fn reinject_clone(&mut self) -> Result<(), Verdict> {
+        let skb = self.skb_ptr();
         // SAFETY: the pointer is this program's context, and no packet view is alive.
-        unsafe {
-            if is_second {
-                let (mode, flags) = (
-                    bpf_adj_room_mode::BPF_ADJ_ROOM_NET,
-                    BPF_F_ADJ_ROOM_FIXED_GSO,
-                );
-                return check_helper_result(bpf_skb_adjust_room(
-                    self.skb_ptr(),
-                    -(len as i32),
-                    mode,
-                    flags.into(),
-                ));
-            }
-            let ifindex = (*self.skb_ptr()).ifindex;
-            check_helper_result(bpf_clone_redirect(
-                self.skb_ptr(),
-                ifindex,
-                BPF_F_INGRESS.into(),
-            ))?;
-            let frame_len = ETH_HEADER_LEN + IPV4_HEADER_LEN + len;
-            check_helper_result(bpf_skb_change_tail(self.skb_ptr(), frame_len as u32, 0))
-        }
+        check_helper_result(unsafe {
+            bpf_clone_redirect(skb, (*skb).ifindex, BPF_F_INGRESS.into())
+        })
+    }
+
+    #[inline(always)]
+    fn adjust_room_after_ip_header(&mut self, len_diff: i32) -> Result<(), Verdict> {
+        let (skb, mode) = (self.skb_ptr(), bpf_adj_room_mode::BPF_ADJ_ROOM_NET);
+        // SAFETY: the helper gets this program's context, and no packet view is alive.
+        check_helper_result(unsafe { bpf_skb_adjust_room(skb, len_diff, mode, 0) })
     }
 
     #[inline(always)]

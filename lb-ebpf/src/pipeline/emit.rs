@@ -25,6 +25,12 @@ pub fn execute_plan<F: Frame>(
     plan: PacketPlan,
     action: &mut i32,
 ) -> Result<Verdict, Verdict> {
+    if F::HOOK == Hook::TcIngress
+        && plan.next_step.sends_to_next_hop()
+        && Scratch::for_hook(F::HOOK)?.fragment_mtu != 0
+    {
+        stage::fragment_ipv4(frame.context())?;
+    }
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
     let is_error_response = matches!(
@@ -68,12 +74,8 @@ pub fn execute_plan<F: Frame>(
             *action = fib::send_to_next_hop(frame, scratch)?;
             return Ok(plan.verdict);
         }
-        SlowPathStep::Encapsulate | SlowPathStep::FragmentAndEncapsulate => {
+        SlowPathStep::Encapsulate => {
             frame.pop_vlan_tags(headers)?;
-            if F::HOOK == Hook::TcIngress && plan.next_step == SlowPathStep::FragmentAndEncapsulate
-            {
-                stage::fragment_ipv4(frame.context())?;
-            }
             stage::encap(frame.context())?;
             *action = fib::send_to_next_hop(frame, scratch)?;
             return Ok(plan.verdict);

@@ -235,6 +235,9 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
     }
     if plan.next_step == SlowPathStep::RewriteAndForward {
         plan = stage::resolve_next_hop(ctx, plan)?;
+        if Scratch::for_hook(HOOK)?.fragment_mtu != 0 {
+            stage::fragment_ipv4(ctx)?;
+        }
     }
     Ok(plan)
 }

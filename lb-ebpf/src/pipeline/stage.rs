@@ -22,7 +22,7 @@ use crate::{
         host_flow::{self, HostPortTranslation},
         snat,
     },
-    forward::{fib, gue, next_hop_cache, offload},
+    forward::{fib, gue, ipv4_fragments, next_hop_cache, offload},
     maps::FAST,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -512,9 +512,9 @@ stage! {
 }
 
 stage! {
-    /// Turns an IPv4 packet into one of two fragments that fit the tunnel.
+    /// Cuts an IPv4 packet down to its next fragment of [`Scratch::fragment_mtu`] bytes.
     fragment_ipv4 -> () = naru_xdp_fragment_ipv4, naru_tc_fragment_ipv4,
-    |frame, headers, scratch| gue::fragment_ipv4(frame, headers, scratch)
+    |frame, headers, scratch| ipv4_fragments::cut_to_next_fragment(frame, headers, scratch.fragment_mtu)
 }
 
 stage! {

@@ -5,6 +5,7 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
 use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum};
 
 use crate::{
+    forward::neighbours,
     maps::{ARP_DEADLINE, CLAIMS, DEVICES, is_dry_run},
     packet::{
         frame::{Context, Frame},
@@ -73,8 +74,12 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
     let scratch = Scratch::for_hook(F::HOOK)?;
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
-    let is_probe = ctx.view.load::<u32>(ARP_SENDER_IP_OFFSET) == Some(0);
+    let sender_ip: u32 = ctx.view.load(ARP_SENDER_IP_OFFSET).ok_or(Verdict::NotIp)?;
+    let is_probe = sender_ip == 0;
     check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp)?;
+    if !is_probe {
+        neighbours::report_sender_of_request(Addr::from_v4_word(sender_ip), scratch);
+    }
     frame.pop_priority_tag()?;
     write_arp_reply(frame, scratch)?;
     counters::count_arp_ndp_response(&scratch.arp_ndp_target);
@@ -163,6 +168,9 @@ pub fn plan_ndp_response(
     let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
     let is_probe = headers.tuple.src.is_unspecified();
     check_target_is_announced_here(ctx, scratch, (multicast_mac, is_probe), Verdict::NotOurs)?;
+    if !is_probe {
+        neighbours::report_sender_of_request(headers.tuple.src.copy_by_words(), scratch);
+    }
     Ok(SlowPathStep::SendNeighbourAdvertisement.into_plan_with_verdict(Verdict::NdpAnswered))
 }
 
@@ -203,6 +211,8 @@ pub fn parse_solicitation(view: PacketView<'_>, headers: &Headers, scratch: &mut
     if !has_valid_icmpv6_checksum(view, headers, len) {
         return false;
     }
+    // The source link-layer address option replaces this.
+    scratch.dst_and_src_macs[0] = view.load(6).unwrap_or_default();
     let Some(has_source_mac) = parse_source_mac_option(view, units, scratch) else {
         return false;
     };
@@ -215,7 +225,8 @@ pub fn parse_solicitation(view: PacketView<'_>, headers: &Headers, scratch: &mut
         scratch.dst_and_src_macs[0] = ALL_NODES_MAC;
         return is_multicast && !has_source_mac;
     }
-    has_source_mac
+    // Only a multicast solicitation must have the option (RFC 4861 section 4.3).
+    (has_source_mac || !is_multicast)
         && is_unicast(src)
         && *src != target
         && is_unicast_mac(scratch.dst_and_src_macs[0])

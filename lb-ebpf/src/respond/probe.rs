@@ -80,8 +80,12 @@ pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
     if kind == peer_probe::REPLY {
         let token: hook_probe::HookProbeToken =
             ctx.view.load(payload + peer_probe::TOKEN_OFFSET)?;
+        let seen = match ctx.frame_len() > ip.ip_packet_end_offset {
+            true => hook_probe::SEEN_AT_INGRESS,
+            false => hook_probe::SEEN_AT_INGRESS | hook_probe::SEEN_WITHOUT_TRAILER,
+        };
         // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
-        unsafe { *HOOK_PROBES.get_ptr_mut(token)? |= hook_probe::SEEN_AT_INGRESS };
+        unsafe { *HOOK_PROBES.get_ptr_mut(token)? |= seen };
         return Some(F::DROP);
     }
     // As for DSR itself, the sender is on this link or is a known peer.

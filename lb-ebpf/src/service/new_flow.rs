@@ -51,7 +51,7 @@ pub fn lookup_flow(
     trace::trace_matched_service(frontend.service_index());
     scratch
         .classification
-        .is_from_non_announcing_client_interface = ctx.is_on_client_only_interface().into();
+        .is_from_non_announcing_client_interface = ctx.is_from_side_network().into();
     // Leave an expiring packet to the stack, which sends the ICMP error. Check this before any
     // state changes.
     if headers.ttl <= 1 {

@@ -53,8 +53,6 @@ pub enum SlowPathStep {
     ForwardToUnresolvedServer,
     /// Encapsulate the packet in GUE and send it to a Naru node behind a router.
     Encapsulate,
-    /// Split an IPv4 packet into two fragments that fit the tunnel, and encapsulate each in GUE.
-    FragmentAndEncapsulate,
     /// Respond with a TCP reset or ICMP port unreachable, because no backend can serve the packet.
     Refuse,
     /// Respond to a neighbour solicitation for a VIP that this node announces.
@@ -75,6 +73,16 @@ impl SlowPathStep {
     #[inline(always)]
     pub const fn needs_next_hop(self) -> bool {
         matches!(self, Self::RewriteAndForward | Self::ForwardDsr)
+    }
+
+    /// Returns whether this final step sends the packet to a next hop that an earlier stage has resolved.
+    #[inline(always)]
+    pub const fn sends_to_next_hop(self) -> bool {
+        self.needs_next_hop()
+            || matches!(
+                self,
+                Self::ForwardToPreviousOwner | Self::ForwardToUnresolvedServer | Self::Encapsulate
+            )
     }
 
     /// Wraps this step in a [`PacketPlan`] for use when more steps will follow. The plan's verdict

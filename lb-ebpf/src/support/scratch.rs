@@ -11,6 +11,7 @@ use aya_ebpf::{
 use lb_common::{
     Addr, AddressRoles, ArpNdpResponderKey, Backend, BackendId, Flow, ForwardingMode, Frontend,
     FrontendMapValue, Hook, NodePortState, Port, SnatSource, Tuple, Verdict, hash,
+    neighbour::{MAX_NEXT_HOP_REPORTS_PER_TICK, NeighbourReport},
 };
 
 use crate::{
@@ -20,7 +21,8 @@ use crate::{
 };
 
 /// The per-packet state that the stages pass to each other. There is one instance per hook and CPU.
-/// Programs of one hook do not nest on a CPU, because they run with softirqs disabled.
+/// Programs of one hook do not nest on a CPU, because they run with softirqs disabled. The agent refuses
+/// the real-time kernels on which that is no protection.
 ///
 /// Values that differ between code paths are stored here as integers, so that the verifier checks
 /// the following code once instead of once per path. Packet offsets do not belong here, because the
@@ -51,6 +53,9 @@ pub struct Scratch {
     /// The number of times that the packet has been passed on to an earlier owner of its VIP. The
     /// GUE source port carries this count to the next node.
     pub times_forwarded_to_previous_owner: u32,
+    /// The size of the IPv4 fragments into which the packet must be cut, or 0 if it is sent whole. The
+    /// stage that resolves the next hop sets it.
+    pub fragment_mtu: u32,
     /// 1 if TC egress has applied reverse NAT to the packet.
     pub rev_nat_applied: u32,
     /// 1 if the packet parsed at TC egress may belong to one of the host's own connections, which
@@ -68,6 +73,11 @@ pub struct Scratch {
     pub neighbour: bpf_redir_neigh,
     /// The state of the stages for pods and the node's own processes.
     pub internal_client: InternalClientPacketState,
+    /// The record for `NEIGHBOUR_REPORTS`, kept here to save stack space.
+    pub neighbour_report: NeighbourReport,
+    /// The low byte of the tick in which a next hop was last reported, by a hash of that next hop. It is
+    /// the only field that is meant to outlast a packet.
+    pub next_hops_reported_at_tick: [u8; MAX_NEXT_HOP_REPORTS_PER_TICK],
 }
 
 /// The facts about a packet that a pod or one of the node's own processes has sent.

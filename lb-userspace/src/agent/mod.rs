@@ -8,8 +8,10 @@
 mod address;
 mod apply;
 mod connection;
+mod default_files;
 mod events;
 mod floating;
+mod gossip_options;
 mod health;
 mod host;
 mod local_node;
@@ -48,6 +50,14 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
+pub use self::{
+    default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
+    gossip_options::GossipOptions,
+    host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
+    options::Options,
+    persist::DEFAULT_STATE_DIR,
+    replication::protocol as replication_protocol,
+};
 use self::{
     floating::{AddressInstaller, FloatingAddresses},
     health::BackendHealth,
@@ -56,13 +66,6 @@ use self::{
     state::AgentState,
     stop_signals::StopSignals,
     vip::VipEvent,
-};
-pub use self::{
-    host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
-    options::Options,
-    peer::gossip_options::GossipOptions,
-    persist::DEFAULT_STATE_DIR,
-    replication::protocol as replication_protocol,
 };
 use crate::{
     control::server::{MAX_CLIENTS, RunDirLock},
@@ -160,6 +163,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     if let Some(offload_requests) = datapath.create_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
+    tokio::spawn(datapath.create_neighbour_updater()?.serve());
     let mut node = LocalNode::new(options, network, backend_health, &datapath)?;
     node.source.has_saved_manifests = has_saved_manifests;
     let is_in_cluster = matches!(node.options.config_source, ConfigSource::Cluster(_));

@@ -11,8 +11,9 @@ use lb_node::{
 use lb_source::ConfigSource;
 
 use super::{
+    default_files::DefaultFiles,
+    gossip_options::GossipOptions,
     host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
-    peer::gossip_options::GossipOptions,
 };
 
 /// The agent's configuration, built from its command line.
@@ -21,6 +22,8 @@ pub struct Options {
     /// The source of service definitions: manifests, a configuration file, flags or a Kubernetes
     /// cluster.
     pub config_source: ConfigSource,
+    /// The files among which the source was found. `None` if the command line names it.
+    pub default_files: Option<DefaultFiles>,
     /// The interfaces that carry VIP traffic, as given by `--interface`. If empty, the agent
     /// discovers them.
     pub interfaces: Vec<InterfaceSelector>,

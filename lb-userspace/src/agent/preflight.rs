@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 use super::{
     Options,
-    host::{attach_mode, attach_turns::XdpAttachTimeSlot, interfaces},
+    host::{attach_mode::HookPolicy, attach_turns::XdpAttachTimeSlot, discovery},
 };
 use crate::{
     membership,
@@ -44,8 +44,14 @@ pub(super) async fn run_preflight_checks(
     network: &NetlinkClient,
     first_outcome: &LoadResult,
 ) -> anyhow::Result<StartupResources> {
-    let snapshot = &network.snapshot().await?;
-    let uplinks = find_uplinks(options, snapshot, network).await?;
+    let snapshot = &mut network.snapshot().await?;
+    datapath::identify_cards(snapshot);
+    let default_route_interfaces = network.default_route_interfaces().await?;
+    let uplinks = discovery::list_uplinks(&options.interfaces, snapshot, &default_route_interfaces);
+    let policy = HookPolicy {
+        requested: options.attach_mode,
+        has_calico: snapshot.has_calico(),
+    };
     if let Some(link) = uplinks.iter().find(|link| link.loopback) {
         anyhow::bail!(
             "{} is the loopback; name the interface that clients reach with --interface",
@@ -70,7 +76,7 @@ pub(super) async fn run_preflight_checks(
         }
         let needs_xdp = |link: &Link| {
             options.attach_mode == AttachMode::Generic
-                || attach_mode::tries_native_xdp(options.attach_mode, link)
+                || options.attach_mode == AttachMode::Native && policy.tries_native_xdp(link)
         };
         if let Some(link) = uplinks
             .iter()
@@ -106,13 +112,14 @@ pub(super) async fn run_preflight_checks(
         None => None,
     };
     let desired = first_outcome.as_ref().ok().map(|loaded| &loaded.desired);
-    let uplink_and_xdp_attach_time_slot = uplinks.iter().find_map(|link| {
+    let mut native_uplinks = uplinks.iter().filter(|link| policy.tries_native_xdp(link));
+    let tries_native_xdp = native_uplinks.clone().next().is_some();
+    let uplink_and_xdp_attach_time_slot = native_uplinks.find_map(|link| {
         let turn = XdpAttachTimeSlot::find_for_link(options, desired, link)?;
         Some((link.name.clone(), turn))
     });
-    let tries_native_xdp = |link: &&Link| attach_mode::tries_native_xdp(options.attach_mode, link);
     Ok(StartupResources {
-        tries_native_xdp: uplinks.iter().any(tries_native_xdp),
+        tries_native_xdp,
         uplink_and_xdp_attach_time_slot,
         metrics_listener: metrics,
         healthz_listener: healthz,
@@ -152,29 +159,4 @@ fn build_gossip_options(
     };
     gossip.check_gossip_address_is_bindable()?;
     Ok(Some(gossip))
-}
-
-/// Returns the client-facing interfaces: first those of the default routes, unless discovery is
-/// disabled, then those matched by `--interface`, sorted by name. CNI overlay devices are omitted
-/// if there are several `--interface` values.
-async fn find_uplinks<'a>(
-    options: &'a Options,
-    snapshot: &'a NetworkSnapshot,
-    network: &NetlinkClient,
-) -> anyhow::Result<Vec<&'a Link>> {
-    let mut links = Vec::new();
-    if interfaces::is_discovery_enabled(&options.interfaces) {
-        let defaults = network.default_route_interfaces().await?;
-        links.extend(
-            defaults
-                .iter()
-                .filter_map(|index| snapshot.links.get(index)),
-        );
-        links.retain(|link: &&Link| !link.is_host_only());
-    }
-    let mut named: Vec<_> = interfaces::matching_links(&options.interfaces, snapshot).collect();
-    named.retain(|link| options.interfaces.len() == 1 || !snapshot.is_pod_overlay(link));
-    named.sort_by_key(|link| &link.name);
-    links.extend(named);
-    Ok(links)
 }

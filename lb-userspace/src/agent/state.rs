@@ -149,12 +149,9 @@ impl AgentState {
     /// Starts gossip and the replication of flows.
     pub(super) async fn join_group(&mut self, settings: membership::Options) -> anyhow::Result<()> {
         let (node, deadline) = (&mut self.node, self.datapath.open_arp_deadline_handle());
-        let joined = node.peers.join_gossip(
-            settings,
-            (&node.options, &node.source),
-            &mut node.host,
-            deadline,
-        );
+        let joined = node
+            .peers
+            .join_gossip(settings, &node.source, &mut node.host, deadline);
         match joined.await? {
             Some(channel) => self.connections.start_replication(channel, &self.datapath),
             None => Ok(()),

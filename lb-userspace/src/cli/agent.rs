@@ -4,7 +4,7 @@ use std::{
     env,
     net::{AddrParseError, IpAddr, SocketAddr},
     ops::RangeInclusive,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
 };
@@ -29,13 +29,15 @@ use lb_source::{
 
 use super::{api_server, dirs::AgentDirs, heading, in_cluster};
 use crate::{
-    agent::{GossipOptions, InterfaceSelector, Options, StaggerAttach},
+    agent::{
+        DEFAULT_CONFIG_DIR, DefaultFiles, GossipOptions, InterfaceSelector, Options, StaggerAttach,
+    },
     membership,
 };
 
 const USAGE: &str = "\
 naru agent --kubernetes [OPTIONS]
-       naru agent (--config <FILE> | --manifests <DIR>) [OPTIONS]
+       naru agent [--config <FILE> | --manifests <DIR>] [OPTIONS]
        naru agent --vip <IP:PORT> --backend <IP:PORT>... [OPTIONS]";
 
 const EXAMPLES: &str = "\
@@ -48,6 +50,8 @@ Examples:
   naru agent --config /etc/naru/naru.yaml \\
       --gossip-key /etc/naru/gossip.key --join 192.168.56.102
 
+Without a source, the agent uses /etc/naru/naru.yaml or /etc/naru/manifests,
+and the key /etc/naru/gossip.key if that exists.
 If the agent stops, the kernel keeps balancing. `naru detach` ends that.
 SIGHUP reloads the files, and RUST_LOG=debug gives a more detailed log.";
 
@@ -118,8 +122,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "IF")]
     #[arg(help_heading = heading::HOST)]
     interface: Vec<InterfaceSelector>,
-    /// The hook for incoming packets: XDP in the driver (native), TC alone (tc), or the best available
-    /// (auto). Tunnels never use native XDP. Generic XDP (generic) is slower than TC
+    /// The hook for incoming packets: XDP in the driver (native), TC alone (tc), or native XDP only on
+    /// known cards with 10 Gbit/s or more (auto). Tunnels never use native XDP. Generic XDP (generic) is slower than TC
     #[arg(long, value_name = "MODE", default_value = "auto")]
     #[arg(help_heading = heading::HOST, hide_short_help = true)]
     attach: AttachMode,
@@ -312,7 +316,8 @@ pub(super) const EXIT_PERMANENT_ERROR: u8 = 78;
 /// The error returned when the command line specifies no configuration source.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "nothing to serve: give --kubernetes, --manifests DIR, --config FILE, or --vip and --backend"
+    "nothing to serve: give --kubernetes, --manifests DIR, --config FILE, or --vip and --backend, \
+     or write {DEFAULT_CONFIG_DIR}/naru.yaml"
 )]
 struct NoConfigSourceError;
 
@@ -322,7 +327,11 @@ pub(super) fn is_permanent_error(error: &anyhow::Error) -> bool {
     let cause = error.downcast_ref();
     let host_unsupported = matches!(
         cause,
-        Some(DatapathError::Privileges { .. } | DatapathError::Kernel { .. })
+        Some(
+            DatapathError::Privileges { .. }
+                | DatapathError::Kernel { .. }
+                | DatapathError::RealTimeKernel { .. }
+        )
     );
     env::var_os("NOTIFY_SOCKET").is_some()
         && (host_unsupported || error.is::<NoConfigSourceError>())
@@ -356,6 +365,7 @@ pub(super) fn run(
 
 impl Args {
     fn into_options(self, dirs: AgentDirs) -> anyhow::Result<Options> {
+        let mut default_files = None;
         let source = match (self.manifests, self.config) {
             (Some(dir), _) => ConfigSource::Manifests(dir),
             (None, Some(file)) => ConfigSource::Config(file),
@@ -370,8 +380,14 @@ impl Args {
                 backends: self.backend,
                 algorithm: self.algorithm,
             }),
-            (None, None) => return Err(NoConfigSourceError.into()),
+            (None, None) => default_files
+                .insert(DefaultFiles::in_directory(Path::new(DEFAULT_CONFIG_DIR)))
+                .find_source(dirs.state_dir())
+                .ok_or(NoConfigSourceError)?,
         };
+        let default_key = default_files
+            .as_ref()
+            .and_then(DefaultFiles::find_gossip_key);
         let node = match self.node_name {
             Some(name) => name,
             None if self.api_server => api_server::find_own_node_name(&source)?,
@@ -388,6 +404,7 @@ impl Args {
         };
         Ok(Options {
             config_source: source,
+            default_files,
             interfaces: self.interface,
             attach_mode,
             stagger_attach: self.stagger_attach,
@@ -404,7 +421,7 @@ impl Args {
             metrics_address: self.metrics,
             healthz_address: self.healthz,
             notify_program: self.notify,
-            gossip: self.gossip_key.map(|key| GossipOptions {
+            gossip: self.gossip_key.or(default_key).map(|key| GossipOptions {
                 key_file: key,
                 local_address: self
                     .gossip_address

@@ -35,14 +35,14 @@ pub(super) fn run(dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Detaches the programs and removes the pins in `pin_dir`, and prints their names. Returns whether
+/// Detaches the programs and removes the pins in `pin_dir`, and prints their number. Returns whether
 /// there were any.
 fn detach_pin_dir(pin_dir: &Path) -> Result<bool, DatapathError> {
     let removed = datapath::detach_and_unpin_all(pin_dir)?;
     if !removed.is_empty() {
-        let (count, names) = (removed.len(), removed.join(", "));
         println!(
-            "removed {count} pins from {}: {names}",
+            "removed {} pins from {}",
+            removed.len(),
             format_path(pin_dir)
         );
     }

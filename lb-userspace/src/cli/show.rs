@@ -143,8 +143,13 @@ fn print_status(status: &Status) {
             table.evicted_by_state.values().sum::<u64>()
         );
     }
-    if let Some(cgroup) = &status.socket_lb_cgroup {
-        println!("sockets: processes in {}", cgroup.display());
+    match &status.socket_lb_cgroup {
+        Some(cgroup) => println!("sockets: processes in {}", cgroup.display()),
+        None if status.service_proxy.is_none() => println!(
+            "sockets: not served, so this host's own processes do not reach the addresses that it \
+             announces; add --cgroup /sys/fs/cgroup"
+        ),
+        None => {}
     }
     if let Some(proxy) = &status.service_proxy {
         let (holder, reason) = (&proxy.active_proxy_name, &proxy.selection_reason);

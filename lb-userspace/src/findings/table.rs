@@ -61,6 +61,9 @@ findings! {
     NoConfiguration = "no-configuration", Trouble, "source",
         "The agent has loaded no valid configuration since it started.",
         "correct the errors of the source";
+    FileUnused = "file-unused", Warning, "file",
+        "The command line names no source, and /etc/naru holds a file or a key that the agent does not use.",
+        "restart the agent";
     ConfigRejected = "config-rejected", Warning, "source",
         "The source, or a manifest in it, is invalid. The last valid version stays in effect.",
         "correct the error; `naru check` tests a file";
@@ -102,7 +105,7 @@ findings! {
         "No interface leads to clients.",
         "add a default route, or name an interface with --interface";
     InterfaceMissing = "interface-missing", Warning, "interface",
-        "An interface that --interface names, or that had the default route, does not exist.",
+        "An interface that --interface names does not exist.",
         "create it, or correct --interface";
     AttachFailed = "attach-failed", Warning, "interfaces",
         "The programs are not attached to an interface, a bridge port or a pod's veth.",
@@ -119,8 +122,11 @@ findings! {
     HookLost = "hook-lost", Trouble, "interface",
         "Packets do not reach Naru's TC programs, and repairs have not helped.",
         "find the other program with `tc monitor` or `bpftool net show`";
+    XdpBesideCalico = "xdp-beside-calico", Warning, "interface",
+        "Naru has an XDP program on a node with Calico, which keeps trying to remove it.",
+        "restart the agent with --attach tc. If Calico has xdpEnabled: false, ignore this";
     ForwardingOff = "forwarding-off", Warning, "interface",
-        "The kernel does not forward the packets of an interface, although backends need that.",
+        "The kernel does not forward the packets of an interface, although containers, guests or routing rules need that.",
         "turn on the sysctl `forwarding` of the interface";
     StrictRpFilter = "strict-rp-filter", Trouble, "interface",
         "Clients fail, and `rp_filter` is strict on one of several interfaces.",

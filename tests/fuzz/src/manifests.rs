@@ -88,8 +88,8 @@ fn test_node_facts() -> NodeFacts {
         mac: [0x02, 0, 0, 0, 0, 0x65],
         snat_v4: Some(shared_snat([192, 168, 56, 10].into())),
         snat_v6: Some(shared_snat([0xfd00, 0x56, 0, 0, 0, 0, 0, 0x10].into())),
-        accepts_xdp_redirect: true,
-        is_tunnel: false,
+        has_native_xdp: true,
+        ..DeviceFacts::default()
     };
     NodeFacts {
         node_name: "nuc01".into(),

@@ -148,7 +148,7 @@ impl Node {
             name: "uplink".into(),
             snat_v4: Some(Snat::on_host_address(self.addr.into(), DEFAULT_SNAT_PORTS)),
             mac: self.mac,
-            accepts_xdp_redirect: true,
+            has_native_xdp: true,
             ..DeviceFacts::default()
         };
         let peers = lan::all_nodes().filter(|(name, _)| name != self.name);

@@ -208,8 +208,8 @@ pub(crate) fn test_node_facts(variant: Variant, ports: &RangeInclusive<u16>) -> 
                 .has_ipv6_snat
                 .then(|| snat_from(device.ipv6_addr.into())),
             mac: device.mac,
-            accepts_xdp_redirect: device.has_native_xdp(variant),
-            is_tunnel: false,
+            has_native_xdp: device.has_native_xdp(variant),
+            ..DeviceFacts::default()
         };
         (ifindex_of(device.name), facts)
     });

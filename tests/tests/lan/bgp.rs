@@ -443,17 +443,27 @@ fn gobgp_learns_the_vips_defined_in_a_configuration_file() {
     let config = lab.dir().join("naru.yaml");
     let text = format!(
         "services: [{{frontend: '10.99.7.0:80', backends: ['{pod}:3000']}}, \
-         {{frontend: '[fd00:99::]:81', backends: ['[{pod_ipv6}]:3000']}}]\n\
+         {{frontend: '[fd00:99::]:81', backends: ['[{pod_ipv6}]:3000']}}, \
+         {{frontend: '10.99.7.5:80', backends: ['{pod}:3000']}}]\n\
          bgp: {{asn: 4200000001, communities: ['65010:7'], \
          routers: [{{address: 192.168.56.1, asn: 65010, password: ferry}}, \
          {{address: 192.168.56.102, asn: 65010}}]}}\n"
     );
     std::fs::write(&config, text).unwrap();
     let args = ["--max-flows", "16384", "--config", config.to_str().unwrap()];
+    // An anycast server has its address on the loopback interface.
+    lab.netns(NODE)
+        .run_ip_batch("address add 10.99.7.5/32 dev lo")
+        .unwrap();
     // The addresses are in no subnet of the node, and it has no default route.
-    let options = AgentOptions::new(naru_binary()).args(["--interface", "eth0"]);
-    let agent = lab.start_agent(NODE, options.args(args)).unwrap();
-    for (family, route) in [("ipv4", "10.99.7.0/32"), ("ipv6", "fd00:99::/128")] {
+    let agent = lab
+        .start_agent(NODE, AgentOptions::new(naru_binary()).args(args))
+        .unwrap();
+    for (family, route) in [
+        ("ipv4", "10.99.7.0/32"),
+        ("ipv4", "10.99.7.5/32"),
+        ("ipv6", "fd00:99::/128"),
+    ] {
         wait_until(&format!("GoBGP has learned {route}"), || {
             let routes = client.run("gobgp", &["global", "rib", "-a", family]);
             routes.is_ok_and(|rib| rib.contains(route) && rib.contains("65010:7"))

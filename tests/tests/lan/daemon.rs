@@ -83,18 +83,14 @@ fn spawn_agent(lab: &Lab, args: &str) -> Child {
 }
 
 #[test]
-fn the_debian_packages_default_arguments_attach_to_the_default_route_interface() {
+fn an_agent_without_further_arguments_attaches_to_the_default_route_interface() {
     let lab = Lab::build(scene::topology_with_pods(1)).unwrap();
     lab.netns(NODE)
         .run_ip_batch("route add default via 192.168.56.1")
         .unwrap();
-    let file = include_str!("../../../crates/naru/debian/naru.env");
-    let mut lines = file.lines();
-    let args = lines.find_map(|line| line.strip_prefix("NARU_ARGS=\"")?.strip_suffix('"'));
     let manifests = lab.dir().join("manifests");
     fs::create_dir(&manifests).unwrap();
-    let manifests = manifests.display().to_string();
-    let args = args.unwrap().replace("/etc/naru/manifests", &manifests);
+    let args = format!("--manifests {}", manifests.display());
     let mut agent = spawn_agent(&lab, &args);
     wait_with_timeout(START_TIMEOUT, "the agent is attached to the uplink", || {
         assert!(agent.try_wait().unwrap().is_none(), "the agent has exited");

@@ -79,6 +79,7 @@ mod port_collisions;
 mod port_ranges;
 mod privileges;
 mod problems;
+mod real_hosts;
 mod remedies;
 mod reply_path;
 mod routed_cluster_ips;

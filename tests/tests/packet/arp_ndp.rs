@@ -249,7 +249,11 @@ pub(crate) fn register_tests() {
         request.options = source_mac_option(OTHER_MAC);
         let out = neighbour_advertisement(OTHER_MAC, CLIENT6, 0x40);
         node.assert_output(first_hook(), &request.to_packet(), NdpAnswered, &out);
-        assert_eq!(arp_ndp_counters(&node)[1], (19, 19));
+        // A unicast solicitation need not have the option.
+        (request.dst, request.dst_mac, request.options) = (VIP6, NODE_MAC, vec![]);
+        let out = neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40);
+        node.assert_output(first_hook(), &request.to_packet(), NdpAnswered, &out);
+        assert_eq!(arp_ndp_counters(&node)[1], (20, 20));
     });
     case("NDP: a DAD probe for a claimed VIP gets an advertisement to all nodes").register(|| {
         let (mut node, _lease) = node_with_claimed_vips();

@@ -73,6 +73,8 @@ pub(crate) fn register_tests() {
     });
     case("flow table: two CPUs racing with a sweep leak no entry and duplicate no flow")
         .register_expensive(race_two_cpus_against_sweep);
+    case("flow table: FINs of both directions count although two CPUs see them at once")
+        .register_expensive(race_fins_on_two_cpus);
     case("flow table: entries locked by a killed agent are freed by sweeps").register(|| {
         let mut node = node_with_small_tables(&[POD]);
         let clients = 0..40;
@@ -254,6 +256,46 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     assert_forwarded(&mut node, active);
 }
 
+/// Makes this thread run on the `number`th of its CPUs. A QEMU guest has one CPU online, and a container
+/// may be confined to any.
+fn pin_thread_to_cpu(number: usize) {
+    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
+    let cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap());
+    let mut set = CpuSet::new();
+    set.set(cpus.cycle().nth(number).unwrap()).unwrap();
+    sched_setaffinity(Pid::from_raw(0), &set).unwrap();
+}
+
+fn race_fins_on_two_cpus() {
+    const FLOWS: u16 = 4000;
+    let mut node = TestNode::with_max_flows(&[rr_service(&[WEB_VIP], &[REMOTE])], 16_384);
+    let (hook, ingress) = (first_hook(), node.ingress_ifindex);
+    let fd = node.datapath.program_fd(hook).unwrap();
+    let fins = (0..FLOWS).map(|n| {
+        let (source, _) = src_and_dst(&node.send_unchecked(&V4.tcp_to_vip(n, SYN)));
+        [V4.tcp_to_vip(n, FIN | ACK), tcp(REMOTE, &source, FIN | ACK)]
+    });
+    let (fins, sent) = (Vec::from_iter(fins), AtomicU32::new(0));
+    let send = |side: usize| {
+        pin_thread_to_cpu(side);
+        for (round, pair) in (1..).zip(&fins) {
+            sent.fetch_add(1, Ordering::AcqRel);
+            while sent.load(Ordering::Acquire) < 2 * round {
+                thread::yield_now();
+            }
+            run_on_this_cpu(hook, &fd, &pair[side], ingress);
+        }
+    };
+    thread::scope(|scope| _ = [0, 1].map(|side| scope.spawn(move || send(side))));
+    let (flows, _) = node
+        .datapath
+        .open_flow_reader()
+        .list_flows(usize::MAX)
+        .unwrap();
+    let closed = flows.iter().filter(|entry| entry.flow.state.is_closed());
+    assert_eq!(closed.count(), usize::from(FLOWS));
+}
+
 fn race_two_cpus_against_sweep() {
     let mut node = node_with_small_tables(&[REMOTE, POD]);
     let hook = first_hook();
@@ -262,15 +304,9 @@ fn race_two_cpus_against_sweep() {
     let records = node.datapath.open_flow_tables();
     let done = AtomicBool::new(false);
     let (sent, translated_replies) = (AtomicU32::new(0), AtomicU32::new(0));
-    // A QEMU guest has one CPU online, and a container may be confined to any.
-    let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap();
-    let cpus = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu).unwrap());
-    let cpus: Vec<usize> = cpus.collect();
     // Both CPUs send the same packets in lockstep, from more clients than the table can hold.
     let send = |cpu: usize| {
-        let mut set = CpuSet::new();
-        set.set(cpus[cpu % cpus.len()]).unwrap();
-        sched_setaffinity(Pid::from_raw(0), &set).unwrap();
+        pin_thread_to_cpu(cpu);
         for n in 0..5_000_u32 {
             sent.fetch_add(1, Ordering::AcqRel);
             while sent.load(Ordering::Acquire) < 2 * (n + 1) {

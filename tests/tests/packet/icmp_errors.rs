@@ -229,7 +229,20 @@ pub(crate) fn register_tests() {
         });
         assert!(sent_while_limited, "refusals were never rate-limited");
         let without_df = udp(CLIENT, WEB_VIP, &[7; 1400]).without_df_flag();
-        node.assert_unchanged(TcIngress, &without_df, Uncut);
+        let first = node.assert_verdict_and_action(
+            TcIngress,
+            &without_df,
+            ForwardNat,
+            HookAction::Redirect,
+        );
+        // The first fragment has the flag "more fragments", and the largest multiple of 8 bytes.
+        assert_eq!(
+            (first.len(), &first[20..22]),
+            (14 + 20 + 1256, &[0x20, 0][..])
+        );
+        let frame = without_df.to_bytes();
+        let tagged = [&frame[..12], &[0x81, 0x00, 0, 0], &frame[12..]].concat();
+        node.assert_verdict(TcIngress, &tagged, Uncut);
     });
     case("packet without DF is forwarded if it exceeds only the path MTU").register(|| {
         // No other case uses this host. The FIB lookup treats a locked MTU like a learned one.

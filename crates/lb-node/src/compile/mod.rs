@@ -42,6 +42,7 @@ use lb_common::{
         MAX_ADDRESSES, MAX_BACKENDS, MAX_DEVICES, MAX_FRONTENDS, MAX_LOCAL_BACKEND_ENTRIES,
         MAX_PEERS, MAX_SERVICES, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
     },
+    device::DeviceFlags,
     service::dsr_lookup_table_index,
 };
 use lb_model::{
@@ -594,13 +595,18 @@ fn build_device_entry(facts: &DeviceFacts) -> Device {
         },
         None => SnatSource::NONE,
     };
-    Device::new(
+    let device = Device::new(
         source(&facts.snat_v4),
         source(&facts.snat_v6),
         facts.mac,
-        facts.accepts_xdp_redirect,
+        facts.has_native_xdp,
     )
-    .with_tunnel_flag(facts.is_tunnel)
+    .with_tunnel_flag(facts.is_tunnel);
+    device.with_flags(
+        DeviceFlags::default()
+            .with(DeviceFlags::NO_XDP_REDIRECT, facts.refuses_xdp_redirect)
+            .with(DeviceFlags::SIDE, facts.is_side_network),
+    )
 }
 
 /// Converts a duration to the ticks of the kernel program (2^30 ns, about a second), rounding up.

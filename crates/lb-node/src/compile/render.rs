@@ -98,7 +98,7 @@ impl fmt::Display for MapImageDisplay<'_> {
                     write!(f, " snat {} {}-{last}", source.addr, source.first_port)?;
                 }
             }
-            f.write_str(if device.accepts_xdp_redirect == 0 {
+            f.write_str(if !device.accepts_xdp_redirect() {
                 "\n"
             } else {
                 " xdp-redirect\n"

@@ -24,6 +24,12 @@ pub enum DatapathError {
     )]
     Kernel { release: String, missing: String },
     #[error(
+        "this real-time kernel ({release}) lets Naru's programs preempt each other, which would send \
+         packets to the wrong hosts; use a kernel without PREEMPT_RT, or one with \
+         CONFIG_PREEMPT_RT_NEEDS_BH_LOCK=y in /boot/config-{release}"
+    )]
+    RealTimeKernel { release: String },
+    #[error(
         "{path} is not on a BPF file system ({reason}); mount one: mount -t bpf bpf /sys/fs/bpf"
     )]
     NoBpffs { path: PathBuf, reason: String },

@@ -16,6 +16,7 @@ pub mod heap;
 mod kernel;
 mod load;
 mod maps;
+mod neighbours;
 mod open;
 mod options;
 mod pin_dir;
@@ -28,6 +29,7 @@ mod upgrade;
 pub use self::{
     attach::{
         cgroup::{API_SERVER_PIN_DIR_SUFFIX, find_cgroup2, has_third_party_connect_programs},
+        hook_probes::PeerProbeReply,
         interfaces::{AttachMode, InterfaceAttachment},
         steer::SkLookupListeners,
         tc::{Direction, HookPosition},
@@ -50,7 +52,8 @@ pub use self::{
         usage::{FlowTableUsage, SnatPortPool},
     },
     kernel::{
-        drivers::DriverWithResetOnXdpAttach,
+        drivers::{DriverWithResetOnXdpAttach, identify_cards},
+        ethtool::disable_lro,
         preflight::{
             BPFFS, PinLifetime, check_bpf_prerequisites, check_socket_lb_prerequisites,
             mount_bpffs_if_missing,
@@ -64,6 +67,7 @@ pub use self::{
         flow_tables::{FlowTables, StoredFlow},
         spec::MapGroup,
     },
+    neighbours::NeighbourUpdater,
     open::Datapath,
     options::{
         DEFAULT_DRAIN_WINDOW, DEFAULT_PIN_DIR, Options, PreloadedPrograms, RemovedBackendPolicy,

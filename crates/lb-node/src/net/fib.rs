@@ -81,6 +81,21 @@ impl NetlinkClient {
         }))
     }
 
+    /// Returns whether a routing rule or a VRF selects routes by the interface on which a packet arrives.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not answer.
+    pub async fn has_rules_matching_ingress(&self) -> Result<bool> {
+        let rules = self.dump_rules().await?;
+        let mut selectors = rules.iter().flat_map(|rule| &rule.attributes);
+        Ok(selectors.any(|selector| {
+            matches!(
+                selector,
+                RuleAttribute::Iifname(_) | RuleAttribute::L3MDev(true)
+            )
+        }))
+    }
+
     /// Returns the unicast route that matches an address (`ip route get fibmatch`).
     async fn lookup_fib_entry(&self, destination: IpAddr) -> Result<Option<RouteMessage>> {
         let answers = self

@@ -16,6 +16,7 @@ mod events;
 mod fib;
 mod floating;
 mod forged_segments;
+mod forwarding;
 pub mod half_open;
 mod mac;
 mod neighbour;
@@ -30,6 +31,7 @@ mod snapshot;
 mod tc_filters;
 mod topology;
 mod vlans;
+mod xdp_features;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -63,6 +65,7 @@ pub use self::{
     events::{NetlinkEvents, NetworkChanges},
     floating::FloatingAddress,
     forged_segments::{provoke_challenge_acks, reset_host_tcp_connections},
+    forwarding::{enable_forwarding_on_loopback, is_forwarding_off, locate_forwarding_sysctl},
     mac::Mac,
     neighbour::NeighbourResolution,
     nftables::has_nftables_rules,
@@ -72,9 +75,12 @@ pub use self::{
     },
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
-    snapshot::{Address, Link, LinkKind, NetworkSnapshot, SnatConfig},
+    snapshot::{Address, Card, Link, LinkKind, NetworkSnapshot, SnatConfig},
     tc_filters::{TcFilter, list_tc_filters},
+    xdp_features::XdpFeatures,
 };
+
+pub(crate) use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour};
 
 use self::{
     blocking_request::send_blocking_request, error::Result, request::RetryingConnection,
@@ -413,37 +419,6 @@ impl NetlinkClient {
             .await?;
         let entries = messages.iter().filter_map(neighbour::parse_entry);
         Ok(entries.filter(predicate).collect())
-    }
-
-    /// Marks the stale neighbour entries with these MAC addresses on these interfaces as used, so
-    /// that the kernel revalidates them. The kernel does not see traffic that XDP sends, so it
-    /// would otherwise never notice that a neighbour's MAC address has changed.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the kernel does not answer or rejects a request. After a rejection, the remaining entries are still marked.
-    pub async fn revalidate_stale_neighbours(
-        &self,
-        macs: &BTreeSet<[u8; 6]>,
-        interfaces: &BTreeSet<u32>,
-    ) -> Result<()> {
-        let is_used = |entry: &neighbour::NeighbourEntry| {
-            let has_used_mac = entry.mac.is_some_and(|mac| macs.contains(&mac));
-            has_used_mac
-                && entry.is_stale
-                && !entry.is_managed_or_static
-                && interfaces.contains(&entry.ifindex_and_ip.0)
-        };
-        let mut outcome = Ok(());
-        for entry in self.dump_neighbours(is_used).await? {
-            let update = self.update_neighbour(entry.ifindex_and_ip, neighbour::with_ntf_use_flag);
-            match update.await {
-                // After one timeout, the remaining requests would time out too.
-                Err(timed_out @ NetError::Timeout { .. }) => return Err(timed_out),
-                answer => outcome = outcome.and(answer),
-            }
-        }
-        outcome
     }
 
     /// Creates or replaces a neighbour entry, with the state and flags that `change` sets.

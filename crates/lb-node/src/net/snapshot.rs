@@ -76,6 +76,20 @@ pub struct Link {
     /// Whether this is a VXLAN device without learning or a default remote, so that its peers are
     /// configured one by one.
     pub is_vxlan_with_static_peers: bool,
+    /// The properties of a network card. Netlink does not report them, so they are empty until
+    /// `identify_cards` has filled them in.
+    pub card: Card,
+}
+
+/// The properties of a network card that decide whether native XDP suits it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Card {
+    /// The name that `ethtool -i` shows.
+    pub driver: String,
+    /// The negotiated speed in Mbit/s, if the link is up and its driver reports one.
+    pub speed_mbps: Option<u32>,
+    /// Whether the driver accepts an MTU under native XDP at which it drops the large frames.
+    pub drops_large_frames_under_xdp: bool,
 }
 
 /// The configured source addresses and ports for `nat` flows.
@@ -329,7 +343,7 @@ impl NetworkSnapshot {
     /// Collects this node's addresses, interfaces and SNAT sources, which are needed to compute the
     /// contents of the BPF maps.
     ///
-    /// `attached` maps each interface that Naru is attached to, to whether XDP may redirect to it.
+    /// `attached` maps each interface that Naru is attached to, to whether it runs native XDP.
     /// Interfaces that no longer exist are skipped. The caller determines `local_endpoints` with
     /// [`super::is_local_endpoint`]. `route_sources` are the preferred sources of the routes to the
     /// backends.
@@ -343,15 +357,16 @@ impl NetworkSnapshot {
     ) -> NodeFacts {
         let devices = attached
             .iter()
-            .filter_map(|(&index, &xdp_redirect)| {
+            .filter_map(|(&index, &has_native_xdp)| {
                 let link = self.links.get(&index)?;
                 let facts = DeviceFacts {
                     name: link.name.clone(),
                     mac: link.mac.map_or([0; 6], |mac| mac.0),
                     snat_v4: self.select_snat_source(index, false, snat, route_sources),
                     snat_v6: self.select_snat_source(index, true, snat, route_sources),
-                    accepts_xdp_redirect: xdp_redirect,
+                    has_native_xdp,
                     is_tunnel: link.kind == LinkKind::UdpTunnel,
+                    ..DeviceFacts::default()
                 };
                 Some((index, facts))
             })

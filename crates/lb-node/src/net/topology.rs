@@ -113,6 +113,46 @@ impl NetworkSnapshot {
         link.is_vxlan_with_static_peers && self.subnets(link.index).next().is_none()
     }
 
+    /// Returns the addresses that the host has only on its loopback or on a dummy interface, as an anycast
+    /// server or a server in mode `direct` has its VIP. Leaves out 127.0.0.0/8 and ::1.
+    pub fn list_addresses_only_on_loopback(&self) -> BTreeSet<IpAddr> {
+        let (mut internal, mut external) = (BTreeSet::new(), BTreeSet::new());
+        for address in &self.addresses {
+            let link = self.links.get(&address.interface);
+            match link.is_some_and(|link| link.loopback || link.kind == LinkKind::Dummy) {
+                true => internal.insert(address.addr),
+                false => external.insert(address.addr),
+            };
+        }
+        internal.retain(|ip| !ip.is_loopback() && !external.contains(ip));
+        internal
+    }
+
+    /// Returns the one interface that has a global address and leads to other machines without a tunnel, if
+    /// there are no others.
+    pub fn find_only_card_with_address(&self) -> Option<&Link> {
+        let addresses = self.addresses.iter().filter(|address| address.global);
+        let addressed: BTreeSet<u32> = addresses.map(|address| address.interface).collect();
+        let links = addressed.iter().filter_map(|index| self.links.get(index));
+        let mut cards = links.filter(|link| !link.is_tunnel() && self.leads_off_host(link, false));
+        cards.next().filter(|_| cards.next().is_none())
+    }
+
+    /// Whether the interface is a port of a bridge, a bond or a team, which receives its packets.
+    pub fn is_port(&self, link: &Link) -> bool {
+        let master = link.master.and_then(|index| self.links.get(&index));
+        master.is_some_and(|master| master.kind != LinkKind::Vrf)
+    }
+
+    /// Whether Calico runs on the host, as its tunnels or the veths of its pods show.
+    pub fn has_calico(&self) -> bool {
+        self.links.values().any(|link| {
+            link.name.ends_with(".calico")
+                || link.name.ends_with(".cali")
+                || link.is_pod_interface_type && link.name.starts_with("cali")
+        })
+    }
+
     /// Whether an address is assigned to the host.
     pub fn has_address(&self, ip: IpAddr) -> bool {
         self.addresses.iter().any(|address| address.addr == ip)

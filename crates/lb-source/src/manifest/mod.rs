@@ -136,6 +136,12 @@ pub(crate) fn is_manifest_name(name: Option<&OsStr>) -> bool {
             .any(|end| name.ends_with(end))
 }
 
+/// Returns whether the directory `dir` holds a manifest. An unreadable directory holds none.
+pub fn has_manifests(dir: &Path) -> bool {
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| is_manifest_name(Some(&entry.file_name())))
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;

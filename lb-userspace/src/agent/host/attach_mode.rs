@@ -1,122 +1,221 @@
-//! Chooses between native XDP and TC for an interface. On some kinds of interface native XDP does
-//! not work correctly even if the driver supports it.
+//! Chooses between native XDP and TC for an interface. Performs no I/O.
+//!
+//! Native XDP costs the host its receive offloads, a reset of the link and the view of tcpdump. It pays
+//! only at packet rates that a slow card cannot reach.
 
 use lb_node::{
-    datapath::{AttachMode, DatapathError},
+    datapath::AttachMode,
     net::{Link, LinkKind},
 };
 
-use super::discovery::InterfaceRole;
+/// The lowest speed at which `--attach auto` takes native XDP, in Mbit/s.
+const MIN_SPEED_FOR_NATIVE_XDP: u32 = 10_000;
 
-/// Returns whether the agent tries native XDP on an interface, given the mode that the operator
-/// `requested`.
-pub(crate) fn tries_native_xdp(requested: AttachMode, link: &Link) -> bool {
-    link.mac.is_some()
-        && matches!(
-            (requested, link.kind),
-            (AttachMode::Auto, LinkKind::Other)
-                | (AttachMode::Native, LinkKind::Other | LinkKind::Veth)
-        )
+/// The first hook that suits an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WantedHook {
+    /// This mode suits it. [`AttachMode::Auto`] is native XDP if the driver accepts the program.
+    Mode(AttachMode),
+    /// The choice depends on the speed, which the link has not negotiated yet.
+    AwaitsSpeed,
+    /// The operator requires native XDP, which would not work for this reason.
+    Impossible(&'static str),
 }
 
-/// Returns the attach mode for an interface, given the mode that the operator `requested`. A
-/// request for native XDP applies only to physical NICs, veths and uplinks.
-///
-/// # Errors
-///
-/// Returns [`DatapathError::NoNativeXdp`] if native XDP is required on a bond, where it would
-/// attach but see no packets.
-pub(crate) fn select_xdp_mode(
-    requested: AttachMode,
-    link: &Link,
-    role: InterfaceRole,
-) -> Result<AttachMode, DatapathError> {
-    let name = &link.name;
-    let is_nic = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
-    let requested = match requested {
-        AttachMode::Generic | AttachMode::Tc => return Ok(requested),
-        _ if link.is_tunnel() => AttachMode::Tc,
-        AttachMode::Native if !is_nic && role != InterfaceRole::Uplink => AttachMode::Auto,
-        requested => requested,
-    };
-    match (requested, link.kind) {
-        // The node is itself a container, as with kind and k3d.
-        (AttachMode::Auto, LinkKind::Veth) => tracing::info!(
-            "{name} is a veth device: using TC alone, because the other end may send \
-             packets with unfinished checksums; --attach native overrides this"
-        ),
-        (AttachMode::Auto, LinkKind::Bond) => tracing::info!(
-            "{name} is a bond: using TC alone, because native XDP would see the ports, \
-             including inactive ones, and not the bond"
-        ),
-        // A bridge has no native XDP, and trying it would verify a program for nothing.
-        (AttachMode::Auto, LinkKind::Bridge) => {}
-        (AttachMode::Native, LinkKind::Bond) => {
-            return Err(DatapathError::NoNativeXdp {
-                interface: name.to_owned(),
-                reason: "it is a bond, and native XDP would see only its ports".to_owned(),
-            });
+/// The properties of the host and the options that all its interfaces share.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HookPolicy {
+    /// The value of `--attach`.
+    pub(crate) requested: AttachMode,
+    /// Whether Calico runs. Its Felix delays every update while it tries to remove a foreign XDP program.
+    pub(crate) has_calico: bool,
+}
+
+impl HookPolicy {
+    /// Returns the hook that suits `link`. A request for native XDP applies only to physical cards, veths
+    /// and uplinks.
+    pub(crate) fn select_hook(self, link: &Link, is_uplink: bool) -> WantedHook {
+        use WantedHook::{AwaitsSpeed, Impossible, Mode};
+        let is_card = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
+        match self.requested {
+            AttachMode::Generic | AttachMode::Tc => Mode(self.requested),
+            _ if link.is_tunnel() => Mode(AttachMode::Tc),
+            AttachMode::Auto if self.has_calico || !link.card.has_fast_xdp_driver() => {
+                Mode(AttachMode::Tc)
+            }
+            AttachMode::Auto => match link.card.speed_mbps {
+                Some(MIN_SPEED_FOR_NATIVE_XDP..) => Mode(AttachMode::Auto),
+                Some(_) => Mode(AttachMode::Tc),
+                None => AwaitsSpeed,
+            },
+            AttachMode::Native if !is_card && !is_uplink => Mode(AttachMode::Tc),
+            AttachMode::Native if link.kind == LinkKind::Bond => {
+                Impossible("it is a bond, and native XDP would see only its ports")
+            }
+            AttachMode::Native if link.card.drops_large_frames_under_xdp => {
+                Impossible("it would drop the large frames that its MTU allows")
+            }
+            AttachMode::Native => Mode(AttachMode::Native),
         }
-        _ => return Ok(requested),
     }
-    Ok(AttachMode::Tc)
+
+    /// Returns whether the agent tries native XDP on the uplink `link`.
+    pub(crate) fn tries_native_xdp(self, link: &Link) -> bool {
+        matches!(link.kind, LinkKind::Other | LinkKind::Veth)
+            && self.select_hook(link, true).tries_native_xdp()
+    }
+}
+
+impl WantedHook {
+    pub(crate) const fn tries_native_xdp(self) -> bool {
+        matches!(self, Self::Mode(AttachMode::Auto | AttachMode::Native))
+    }
+
+    const fn to_mode(self) -> AttachMode {
+        match self {
+            Self::Mode(mode) => mode,
+            Self::AwaitsSpeed | Self::Impossible(_) => AttachMode::Tc,
+        }
+    }
+}
+
+/// The mode in which an interface is attached. It differs from the wanted hook only where following that
+/// would reset a working link for no more than a gain of speed or of convenience.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HookChoice {
+    wanted: WantedHook,
+    pub(crate) mode: AttachMode,
+}
+
+impl HookChoice {
+    /// Makes the choice for an interface that this agent has not attached to yet. `keeps_native_xdp` says
+    /// that the previous agent has left native XDP there, and that removing it may reset the link.
+    pub(crate) const fn new(wanted: WantedHook, keeps_native_xdp: bool) -> Self {
+        let mode = match keeps_native_xdp {
+            true => AttachMode::Auto,
+            false => wanted.to_mode(),
+        };
+        Self { wanted, mode }
+    }
+
+    /// Returns the choice after the host has changed, so that `wanted` suits the interface.
+    pub(crate) fn follow(self, wanted: WantedHook) -> Self {
+        use WantedHook::{AwaitsSpeed, Mode};
+        let mode = match (self.wanted, wanted) {
+            (_, AwaitsSpeed) => return self,
+            (before, _) if before == wanted => self.mode,
+            (AwaitsSpeed, _) if self.mode == AttachMode::Auto => self.mode,
+            (Mode(AttachMode::Tc), Mode(AttachMode::Auto)) => self.mode,
+            _ => wanted.to_mode(),
+        };
+        Self { wanted, mode }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use lb_node::net::Mac;
+    use AttachMode::{Auto, Generic, Native, Tc};
+    use WantedHook::{AwaitsSpeed, Impossible, Mode};
+    use lb_node::net::{Card, Mac};
 
     use super::*;
 
-    fn link_of_kind(kind: LinkKind) -> Link {
+    fn build_link(kind: LinkKind) -> Link {
         Link {
-            name: "bond0".to_owned(),
             mac: Some(Mac([2, 0, 0, 0, 0, 1])),
             kind,
             ..Link::default()
         }
     }
 
-    #[test]
-    fn request_for_native_xdp_is_ignored_on_tunnels_and_on_virtual_interfaces_that_are_not_uplinks()
-    {
-        use AttachMode::{Auto, Native, Tc};
-        let native = |kind, role| select_xdp_mode(Native, &link_of_kind(kind), role).unwrap();
-        assert_eq!(native(LinkKind::UdpTunnel, InterfaceRole::Uplink), Tc);
-        assert_eq!(
-            native(LinkKind::OtherTunnel, InterfaceRole::BackendsOnly),
-            Tc
-        );
-        assert_eq!(native(LinkKind::Bond, InterfaceRole::BackendsOnly), Tc);
-        assert_eq!(native(LinkKind::Stacked, InterfaceRole::ClientSubnet), Auto);
-        assert_eq!(native(LinkKind::Other, InterfaceRole::BackendsOnly), Native);
+    fn build_card(driver: &str, speed_mbps: Option<u32>) -> Link {
+        Link {
+            card: Card {
+                driver: driver.to_owned(),
+                speed_mbps,
+                ..Card::default()
+            },
+            ..build_link(LinkKind::Other)
+        }
+    }
+
+    const fn build_policy(requested: AttachMode) -> HookPolicy {
+        HookPolicy {
+            requested,
+            has_calico: false,
+        }
     }
 
     #[test]
-    fn veths_and_bonds_default_to_tc_and_bonds_reject_native_xdp() {
-        use AttachMode::{Auto, Generic, Native, Tc};
-        let mode_for = |requested, kind| {
-            select_xdp_mode(requested, &link_of_kind(kind), InterfaceRole::Uplink)
-        };
-        for kind in [
-            LinkKind::Other,
-            LinkKind::Veth,
-            LinkKind::Bond,
-            LinkKind::UdpTunnel,
-        ] {
-            assert_eq!(mode_for(Generic, kind).unwrap(), Generic);
-            assert_eq!(mode_for(Tc, kind).unwrap(), Tc);
+    fn auto_takes_native_xdp_only_on_known_fast_cards_without_calico() {
+        let select =
+            |driver, speed| build_policy(Auto).select_hook(&build_card(driver, speed), true);
+        assert_eq!(select("ixgbe", Some(10_000)), Mode(Auto));
+        assert_eq!(select("mlx5_core", Some(100_000)), Mode(Auto));
+        assert_eq!(select("ixgbe", Some(1000)), Mode(Tc));
+        assert_eq!(select("ixgbe", None), AwaitsSpeed);
+        for driver in ["igb", "igc", "virtio_net", "vmxnet3", "ixgbevf", ""] {
+            assert_eq!(select(driver, Some(10_000)), Mode(Tc), "{driver}");
+            assert_eq!(select(driver, None), Mode(Tc), "{driver}");
         }
-        assert_eq!(mode_for(Auto, LinkKind::Other).unwrap(), Auto);
-        assert_eq!(mode_for(Auto, LinkKind::Veth).unwrap(), Tc);
-        assert_eq!(mode_for(Auto, LinkKind::Bridge).unwrap(), Tc);
-        assert_eq!(mode_for(Auto, LinkKind::Bond).unwrap(), Tc);
-        assert_eq!(mode_for(Native, LinkKind::Other).unwrap(), Native);
-        assert_eq!(mode_for(Native, LinkKind::Veth).unwrap(), Native);
-        let error = mode_for(Native, LinkKind::Bond).unwrap_err().to_string();
-        assert!(
-            error.contains("bond0") && error.contains("--attach tc"),
-            "{error}"
+        for kind in [LinkKind::Veth, LinkKind::Bond, LinkKind::Bridge] {
+            assert_eq!(
+                build_policy(Auto).select_hook(&build_link(kind), true),
+                Mode(Tc)
+            );
+        }
+        let beside_calico = HookPolicy {
+            has_calico: true,
+            ..build_policy(Auto)
+        };
+        assert!(!beside_calico.tries_native_xdp(&build_card("ice", Some(25_000))));
+    }
+
+    #[test]
+    fn native_applies_to_cards_and_uplinks_and_is_impossible_where_it_loses_packets() {
+        let select =
+            |kind, is_uplink| build_policy(Native).select_hook(&build_link(kind), is_uplink);
+        assert_eq!(select(LinkKind::UdpTunnel, true), Mode(Tc));
+        assert_eq!(select(LinkKind::Bond, false), Mode(Tc));
+        assert_eq!(select(LinkKind::Stacked, false), Mode(Tc));
+        assert_eq!(select(LinkKind::Other, false), Mode(Native));
+        assert_eq!(select(LinkKind::Veth, true), Mode(Native));
+        assert!(matches!(select(LinkKind::Bond, true), Impossible(_)));
+        let mut jumbo = build_card("virtio_net", None);
+        jumbo.card.drops_large_frames_under_xdp = true;
+        assert!(matches!(
+            build_policy(Native).select_hook(&jumbo, true),
+            Impossible(_)
+        ));
+        for mode in [Generic, Tc] {
+            assert_eq!(build_policy(mode).select_hook(&jumbo, true), Mode(mode));
+        }
+    }
+
+    #[test]
+    fn a_link_is_reset_only_for_its_first_speed_or_because_native_xdp_harms() {
+        let follow = |first, keeps_native_xdp, later: &[WantedHook]| {
+            let choice = HookChoice::new(first, keeps_native_xdp);
+            later
+                .iter()
+                .fold(choice, |choice, wanted| choice.follow(*wanted))
+                .mode
+        };
+        assert_eq!(follow(AwaitsSpeed, false, &[]), Tc);
+        // Attaching resets the link, which then has no speed for a while.
+        assert_eq!(follow(AwaitsSpeed, false, &[Mode(Auto), AwaitsSpeed]), Auto);
+        assert_eq!(follow(Mode(Auto), false, &[Mode(Tc)]), Tc);
+        assert_eq!(
+            follow(Mode(Auto), false, &[Mode(Tc), AwaitsSpeed, Mode(Auto)]),
+            Tc
         );
+        assert_eq!(follow(Mode(Native), false, &[Impossible("")]), Tc);
+        assert_eq!(
+            follow(Mode(Native), false, &[Impossible(""), Mode(Native)]),
+            Native
+        );
+        // An upgrade finds native XDP on a slow card.
+        assert_eq!(follow(Mode(Tc), true, &[Mode(Tc)]), Auto);
+        assert_eq!(follow(AwaitsSpeed, true, &[Mode(Tc), Mode(Tc)]), Auto);
     }
 }

@@ -10,7 +10,6 @@ use std::time::{Duration, SystemTime};
 use lb_model::DesiredState;
 use lb_node::{datapath::DriverWithResetOnXdpAttach, net::Link};
 
-use super::attach_mode;
 use crate::agent::Options;
 
 /// The length of the time slot in which one node attaches native XDP while the others wait.
@@ -53,8 +52,7 @@ impl XdpAttachTimeSlot {
     ) -> Option<Self> {
         // An interface that has programs is being taken over from a previous agent, and waiting
         // would interrupt its traffic.
-        if !attach_mode::tries_native_xdp(options.attach_mode, link)
-            || !link.carrier
+        if !link.carrier
             || options
                 .datapath
                 .has_pinned_tc_ingress_on_interface(link.index)
@@ -62,9 +60,7 @@ impl XdpAttachTimeSlot {
             return None;
         }
         let must_wait = match options.stagger_attach {
-            StaggerAttach::Auto => {
-                DriverWithResetOnXdpAttach::find_for_interface(&link.name).is_some()
-            }
+            StaggerAttach::Auto => DriverWithResetOnXdpAttach::find(&link.card.driver).is_some(),
             StaggerAttach::Always => true,
             StaggerAttach::Never => false,
         };

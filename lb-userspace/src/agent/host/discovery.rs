@@ -1,7 +1,4 @@
-//! Selects the interfaces to attach to, and the role of each. Performs no I/O.
-//!
-//! A discovered interface stays selected for as long as it exists. Routes and backends come and go,
-//! but open connections still need the programs on the interface on which their replies arrive.
+//! Finds the interfaces that Naru needs, and the role of each. Performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,18 +24,18 @@ pub(crate) enum InterfaceRole {
     ClientSubnet,
     /// An L2Advertisement names the interface. Any VIP may be announced on it.
     L2Advertised,
-    /// The interface has or had the default route, or `--interface` names it. Any VIP may be
-    /// announced on it.
+    /// The interface has the default route or stands in for a missing one, or `--interface` names it. Any
+    /// VIP may be announced on it.
     Uplink,
 }
 
 /// The inputs of interface discovery, in addition to the host's links and addresses.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// The interfaces of the default routes.
     pub(crate) default_route_interfaces: &'a [u32],
     pub(crate) backend_routes: &'a BackendRoutes,
-    /// The addresses in this node's Node object, or else its gossip address.
+    /// The addresses in this node's Node object.
     pub(crate) node_addresses: BTreeSet<IpAddr>,
     /// The interfaces that lead to this node's BGP peers.
     pub(crate) interfaces_to_bgp_peers: BTreeSet<u32>,
@@ -60,92 +57,65 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     pub(crate) serves_only_api_server_vip: bool,
 }
 
-/// The interfaces discovered so far, with their roles.
+/// The interfaces that Naru needs, by index, each with its role and the reason for the log.
+pub(super) type Roles = BTreeMap<u32, (InterfaceRole, &'static str)>;
+
+/// Returns the discovered interfaces and those that `--interface` matches.
+pub(super) fn select_interfaces(
+    selectors: &[InterfaceSelector],
+    snapshot: &NetworkSnapshot,
+    inputs: &InterfaceDiscoveryInputs<'_>,
+) -> Roles {
+    let mut discovery = InterfaceDiscovery::default();
+    if interfaces::is_discovery_enabled(selectors) {
+        discovery.discover_interfaces(snapshot, inputs);
+        discovery.discover_interfaces_to_backends(snapshot, inputs, |_| true);
+    } else if inputs.serves_internal_clients {
+        discovery.discover_interfaces_to_backends(snapshot, inputs, Link::is_tunnel);
+    }
+    for link in interfaces::matching_links(selectors, snapshot) {
+        let has_clients = !snapshot.is_pod_overlay(link)
+            || selectors.len() == 1
+            || inputs.default_route_interfaces.contains(&link.index)
+            || inputs
+                .interfaces_in_l2_advertisements
+                .contains(link.name.as_str());
+        let role = match has_clients {
+            true => InterfaceRole::Uplink,
+            false => InterfaceRole::BackendsOnly,
+        };
+        discovery.ensure_interface_has_role(link, role, "--interface names it");
+    }
+    discovery.roles_by_ifindex
+}
+
+/// Returns the uplinks in order of preference: first those of the default routes, unless discovery is
+/// disabled, then those that `--interface` matches, sorted by name. Pod overlays are omitted if there are
+/// several values of `--interface`.
+pub(crate) fn list_uplinks<'a>(
+    selectors: &'a [InterfaceSelector],
+    snapshot: &'a NetworkSnapshot,
+    default_route_interfaces: &[u32],
+) -> Vec<&'a Link> {
+    let defaults = default_route_interfaces.iter();
+    let mut links: Vec<_> = defaults
+        .filter_map(|index| snapshot.links.get(index))
+        .collect();
+    links.retain(|link| interfaces::is_discovery_enabled(selectors) && !link.is_host_only());
+    let mut named: Vec<_> = interfaces::matching_links(selectors, snapshot).collect();
+    named.retain(|link| selectors.len() == 1 || !snapshot.is_pod_overlay(link));
+    named.sort_by_key(|link| &link.name);
+    links.extend(named);
+    links
+}
+
+/// The interfaces discovered so far in one snapshot.
 #[derive(Debug, Default)]
-pub(crate) struct InterfaceDiscovery {
-    roles_by_ifindex: BTreeMap<u32, InterfaceRole>,
-    /// The name of the interface that most recently had the default route.
-    last_default_route_interface: Option<String>,
+struct InterfaceDiscovery {
+    roles_by_ifindex: Roles,
 }
 
 impl InterfaceDiscovery {
-    /// Adopts the interfaces that were `attached` before the agent restarted, so that a restart
-    /// detaches none of them. Those on which VIPs were `announced` are treated as uplinks, even if
-    /// the default route is missing.
-    pub(crate) fn adopt_interfaces_from_previous_run(
-        &mut self,
-        attached: &BTreeSet<u32>,
-        announced: &BTreeSet<u32>,
-        snapshot: &NetworkSnapshot,
-    ) {
-        for link in attached
-            .iter()
-            .filter_map(|index| snapshot.links.get(index))
-        {
-            if announced.contains(&link.index) && !snapshot.is_pod_overlay(link) {
-                self.ensure_interface_has_role(
-                    link,
-                    InterfaceRole::Uplink,
-                    "the previous agent announced on it",
-                );
-            } else if snapshot.leads_off_host(link, true) {
-                self.ensure_interface_has_role(
-                    link,
-                    InterfaceRole::BackendsOnly,
-                    "the previous agent was attached",
-                );
-            }
-        }
-    }
-
-    /// Returns the interfaces to attach the BPF programs to, by index, each with the reason
-    /// (uplink, client subnet, backends only …): the discovered interfaces and those matched by
-    /// `--interface`.
-    pub(crate) fn select_interfaces(
-        &mut self,
-        selectors: &[InterfaceSelector],
-        snapshot: &NetworkSnapshot,
-        inputs: &InterfaceDiscoveryInputs<'_>,
-    ) -> BTreeMap<u32, InterfaceRole> {
-        self.roles_by_ifindex
-            .retain(|index, _| snapshot.links.contains_key(index));
-        if interfaces::is_discovery_enabled(selectors) {
-            self.discover_interfaces(snapshot, inputs);
-            self.discover_interfaces_to_backends(snapshot, inputs, |_| true);
-        } else if inputs.serves_internal_clients {
-            self.discover_interfaces_to_backends(snapshot, inputs, Link::is_tunnel);
-        }
-        let mut roles = self.roles_by_ifindex.clone();
-        for link in interfaces::matching_links(selectors, snapshot) {
-            let has_clients = !snapshot.is_pod_overlay(link)
-                || selectors.len() == 1
-                || inputs.default_route_interfaces.contains(&link.index)
-                || inputs
-                    .interfaces_in_l2_advertisements
-                    .contains(link.name.as_str());
-            if has_clients {
-                roles.insert(link.index, InterfaceRole::Uplink);
-            } else {
-                roles
-                    .entry(link.index)
-                    .or_insert(InterfaceRole::BackendsOnly);
-            }
-        }
-        roles
-    }
-
-    /// Returns the name of the default route's interface if that interface was deleted and no other
-    /// uplink replaces it.
-    pub(crate) fn missing_default_route_interface(&self) -> Option<&str> {
-        let replaced = self
-            .roles_by_ifindex
-            .values()
-            .any(|role| *role == InterfaceRole::Uplink);
-        self.last_default_route_interface
-            .as_deref()
-            .filter(|_| !replaced)
-    }
-
     fn discover_interfaces(
         &mut self,
         snapshot: &NetworkSnapshot,
@@ -155,23 +125,23 @@ impl InterfaceDiscovery {
             let link = snapshot.links.get(index);
             link.filter(|link| !link.is_host_only())
         };
-        for link in inputs
-            .default_route_interfaces
-            .iter()
-            .rev()
-            .filter_map(link_at)
-        {
+        for link in inputs.default_route_interfaces.iter().filter_map(link_at) {
             self.ensure_interface_has_role(link, InterfaceRole::Uplink, "it has the default route");
-            self.last_default_route_interface = Some(link.name.clone());
+        }
+        // A default route comes and goes with a DHCP lease or a routing daemon.
+        let lacks_default_route = self.roles_by_ifindex.is_empty();
+        if let Some(card) = snapshot
+            .find_only_card_with_address()
+            .filter(|_| lacks_default_route)
+        {
+            self.ensure_interface_has_role(
+                card,
+                InterfaceRole::Uplink,
+                "it is the only card in use",
+            );
         }
         for link in snapshot.links.values().filter(|link| !link.is_host_only()) {
-            if self.missing_default_route_interface() == Some(&link.name) {
-                self.ensure_interface_has_role(
-                    link,
-                    InterfaceRole::Uplink,
-                    "it had the default route",
-                );
-            } else if inputs
+            if inputs
                 .interfaces_in_l2_advertisements
                 .contains(link.name.as_str())
             {
@@ -205,11 +175,11 @@ impl InterfaceDiscovery {
             if inputs.node_addresses.contains(&address.addr)
                 && let Some(link) = link_at(&address.interface)
             {
-                self.ensure_interface_has_role(
-                    link,
-                    InterfaceRole::ClientSubnet,
-                    "it has the node's address",
-                );
+                let role = match lacks_default_route && !link.is_tunnel() {
+                    true => InterfaceRole::Uplink,
+                    false => InterfaceRole::ClientSubnet,
+                };
+                self.ensure_interface_has_role(link, role, "it has the node's address");
             }
         }
         for link in inputs.interfaces_to_bgp_peers.iter().filter_map(link_at) {
@@ -279,7 +249,7 @@ impl InterfaceDiscovery {
         let facing_clients = self
             .roles_by_ifindex
             .iter()
-            .filter(|(_, role)| **role >= InterfaceRole::ClientSubnet);
+            .filter(|(_, (role, _))| *role >= InterfaceRole::ClientSubnet);
         let mut covered: Vec<IpNet> = facing_clients
             .flat_map(|(index, _)| snapshot.subnets(*index))
             .collect();
@@ -312,10 +282,15 @@ impl InterfaceDiscovery {
 
     /// Selects `link` for attachment with `role`, unless it already has a role that allows more
     /// VIPs to be announced on it. `reason` is for the log.
-    fn ensure_interface_has_role(&mut self, link: &Link, role: InterfaceRole, reason: &str) {
-        if self.roles_by_ifindex.get(&link.index) < Some(&role) {
-            tracing::info!("using interface {}: {reason}", link.name);
-            self.roles_by_ifindex.insert(link.index, role);
+    fn ensure_interface_has_role(
+        &mut self,
+        link: &Link,
+        role: InterfaceRole,
+        reason: &'static str,
+    ) {
+        let known = self.roles_by_ifindex.get(&link.index);
+        if known.is_none_or(|(known_role, _)| *known_role < role) {
+            self.roles_by_ifindex.insert(link.index, (role, reason));
         }
     }
 }

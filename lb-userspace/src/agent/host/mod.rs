@@ -6,10 +6,12 @@ pub(super) mod backend_routes;
 mod bridge_ports;
 mod conntrack;
 pub(super) mod discovery;
+pub(super) mod forwarding;
 mod hooks;
 pub(super) mod interfaces;
 pub(super) mod links;
 mod netlink_cache;
+mod plan;
 mod pods;
 mod selection;
 mod side_interfaces;
@@ -31,6 +33,7 @@ pub(super) use self::selection::SelectionInputs;
 use self::{
     backend_routes::BackendRoutes,
     bridge_ports::BridgePorts,
+    forwarding::RouteLookups,
     hooks::HookMonitor,
     links::{AttachFailure, HostInterfaces},
     netlink_cache::NetlinkCache,
@@ -49,6 +52,7 @@ pub(super) struct HostNetwork {
     bridge_ports: BridgePorts,
     hook_monitor: HookMonitor,
     silent_interfaces: SilentInterfaceMonitor,
+    route_lookups: RouteLookups,
     conntrack_findings: Vec<Finding>,
 }
 
@@ -62,6 +66,7 @@ impl HostNetwork {
             bridge_ports: BridgePorts::default(),
             hook_monitor: HookMonitor::default(),
             silent_interfaces: SilentInterfaceMonitor::default(),
+            route_lookups: RouteLookups::default(),
             conntrack_findings: Vec::new(),
         }
     }
@@ -84,6 +89,10 @@ impl HostNetwork {
 
     pub(super) const fn bridge_ports(&self) -> &BridgePorts {
         &self.bridge_ports
+    }
+
+    pub(super) const fn route_lookups(&self) -> &RouteLookups {
+        &self.route_lookups
     }
 
     /// Returns the pods' veths by name, each with the reason why it cannot bypass the host's stack.
@@ -207,6 +216,22 @@ impl HostNetwork {
         Ok(())
     }
 
+    /// Lets the program look up routes for the packets of interfaces without forwarding, where that is safe.
+    pub(super) async fn prepare_route_lookups(
+        &mut self,
+        datapath: &Datapath,
+    ) -> Result<(), NetError> {
+        let rules_match_ingress = match self.cache.rules_match_ingress {
+            Some(cached) => cached,
+            None => self.netlink.has_rules_matching_ingress().await?,
+        };
+        self.cache.rules_match_ingress = Some(rules_match_ingress);
+        datapath.set_rules_match_ingress(rules_match_ingress);
+        self.route_lookups
+            .enable(&self.links, &self.cache.backend_routes, rules_match_ingress);
+        Ok(())
+    }
+
     /// Asks the kernel to keep these neighbours resolved. `is_due` repeats an unchanged request.
     pub(super) async fn keep_neighbours_resolved(
         &mut self,
@@ -257,7 +282,10 @@ impl HostNetwork {
         self.pod_veths
             .report_veth_coverage_to_socket_programs(datapath);
         Outdated::MAPS.when(
-            have_hooks_changed || has_scan_failed || self.bridge_ports.is_any_port_awaiting_attach,
+            self.links.refresh_xdp_redirect_targets()
+                || have_hooks_changed
+                || has_scan_failed
+                || self.bridge_ports.is_any_port_awaiting_attach,
         )
     }
 

@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use lb_node::net::{NetError, NetlinkClient, NetworkSnapshot, RouteCache};
+use lb_node::{
+    datapath::identify_cards,
+    net::{NetError, NetlinkClient, NetworkSnapshot, RouteCache},
+};
 
 use super::backend_routes::BackendRoutes;
 
@@ -20,6 +23,8 @@ pub(crate) struct NetlinkCache {
     pub(crate) routes_to_endpoints_without_node_name: RouteCache,
     /// The interfaces of the default routes.
     default_route_interfaces: Option<Vec<u32>>,
+    /// Whether a routing rule or a VRF selects routes by the ingress interface.
+    pub(crate) rules_match_ingress: Option<bool>,
     /// The routes to backends that may be on other machines.
     pub(crate) backend_routes: BackendRoutes,
     /// The routes to the other nodes and to BGP peers.
@@ -71,7 +76,11 @@ impl NetlinkCache {
     ) -> Result<Arc<NetworkSnapshot>, NetError> {
         let snapshot = match self.links_and_addresses.take() {
             Some(cached) => cached,
-            None => Arc::new(network.snapshot().await?),
+            None => {
+                let mut snapshot = network.snapshot().await?;
+                identify_cards(&mut snapshot);
+                Arc::new(snapshot)
+            }
         };
         self.links_and_addresses = Some(Arc::clone(&snapshot));
         Ok(snapshot)

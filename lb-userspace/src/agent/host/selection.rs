@@ -1,10 +1,7 @@
 //! Selects the interfaces to attach to. That precedes each write of the maps, so the interface that
 //! leads to a new backend is attached before that backend gets a connection.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
 use lb_model::{DesiredState, Node, Pool};
@@ -15,7 +12,7 @@ use lb_node::{
 };
 use lb_source::ConfigSource;
 
-use super::{HostNetwork, discovery::InterfaceDiscoveryInputs, interfaces};
+use super::{HostNetwork, discovery::InterfaceDiscoveryInputs, plan::PlanOptions};
 use crate::agent::{Options, apply::list_announceable_vips};
 
 /// The services, peers and options that decide which interfaces Naru needs.
@@ -25,8 +22,6 @@ pub(crate) struct SelectionInputs<'a> {
     pub(crate) desired_with_addresses: Option<&'a DesiredState>,
     pub(crate) maps: &'a MapImage,
     pub(crate) datapath: &'a Datapath,
-    /// This node's gossip address, with the interface on whose subnet it is.
-    pub(crate) gossip_address: Option<(IpAddr, Option<u32>)>,
 }
 
 impl HostNetwork {
@@ -42,20 +37,8 @@ impl HostNetwork {
         // Side interfaces have no entry, and must not get a role for having been attached.
         let devices = &inputs.maps.devices;
         inherited.retain(|index| devices.is_empty() || devices.contains_key(index));
-        if interfaces::is_discovery_enabled(&inputs.options.interfaces) {
-            let mut announced = BTreeSet::new();
-            if self
-                .cache
-                .default_route_interfaces(&self.netlink)
-                .await?
-                .is_empty()
-            {
-                announced.extend(inputs.datapath.arp_ndp_addresses().into_values().flatten());
-            }
-            self.links
-                .discovery
-                .adopt_interfaces_from_previous_run(&inherited, &announced, snapshot);
-        }
+        self.links
+            .adopt_interfaces_of_previous_agent(&inherited, snapshot);
         for (&index, device) in &inputs.maps.devices {
             for source in [device.snat_v4, device.snat_v6] {
                 self.links
@@ -77,7 +60,7 @@ impl HostNetwork {
                 inputs.options.attach_mode,
                 AttachMode::Auto | AttachMode::Native
             ) && inherited.contains(&index)
-                && device.is_some_and(|device| device.accepts_xdp_redirect != 0)
+                && device.is_some_and(|device| device.has_native_xdp != 0)
         };
         Ok(initial
             .into_iter()
@@ -164,22 +147,11 @@ impl HostNetwork {
             .iter()
             .flat_map(|desired| desired.pools.values());
 
-        // Without configured addresses, the other nodes forward connections to the gossip address.
-        let mut node_addresses = node.addresses.clone();
-        if node_addresses.is_empty()
-            && let Some((address, Some(index))) = inputs.gossip_address
-            && snapshot
-                .links
-                .get(&index)
-                .is_some_and(|link| !link.is_tunnel())
-        {
-            node_addresses.insert(address);
-        }
         let defaults = netlink_cache.default_route_interfaces(network).await?;
         let discovery_inputs = InterfaceDiscoveryInputs {
             default_route_interfaces: &defaults,
             backend_routes: &netlink_cache.backend_routes,
-            node_addresses,
+            node_addresses: node.addresses.clone(),
             interfaces_to_bgp_peers: bgp_interfaces,
             interfaces_in_l2_advertisements: advertised.collect(),
             interfaces_of_floating_addresses: floating
@@ -191,11 +163,12 @@ impl HostNetwork {
                 || matches!(inputs.options.config_source, ConfigSource::Cluster(_)),
             serves_only_api_server_vip: inputs.datapath.serves_api_server(),
         };
-        self.links.select_interfaces_to_attach(
-            &inputs.options.interfaces,
-            snapshot,
-            &discovery_inputs,
-        );
+        let options = PlanOptions {
+            selectors: &inputs.options.interfaces,
+            attach_mode: inputs.options.attach_mode,
+            gossip: inputs.options.gossip.as_ref(),
+        };
+        self.links.update_plan(options, snapshot, discovery_inputs);
         Ok(())
     }
 }

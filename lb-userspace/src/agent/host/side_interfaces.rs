@@ -11,14 +11,11 @@ use lb_node::net::{Link, LinkKind, NetworkSnapshot};
 
 use super::backend_routes::BackendRoutes;
 
-/// Returns the indices of the interfaces that may have clients behind them, such as a VPN, and are not
-/// already `selected` for other reasons. With `may_have_containers`, this includes the bridges of
-/// containers. It then also includes a veth with a subnet, which serves as the NIC if this host is
-/// itself a container.
-pub(super) fn select_non_announcing_client_interfaces(
+/// Returns the indices of the interfaces that may have clients behind them, such as a VPN. With
+/// `may_have_containers`, this includes the bridges of containers. It then also includes a veth with a
+/// subnet, which serves as the NIC if this host is itself a container.
+pub(super) fn list_interfaces_to_possible_clients(
     snapshot: &NetworkSnapshot,
-    selected: &BTreeSet<u32>,
-    backends: &BackendRoutes,
     may_have_containers: bool,
 ) -> BTreeSet<u32> {
     let mut candidates: BTreeSet<u32> = snapshot.list_non_pod_interfaces_with_address().collect();
@@ -32,6 +29,18 @@ pub(super) fn select_non_announcing_client_interfaces(
         let cards = veths.filter(|veth| snapshot.leads_off_host(veth, false));
         candidates.extend(cards.map(|card| card.index));
     }
+    candidates
+}
+
+/// Returns those of [`list_interfaces_to_possible_clients`] that are not already `selected` for other
+/// reasons.
+pub(super) fn select_non_announcing_client_interfaces(
+    snapshot: &NetworkSnapshot,
+    selected: &BTreeSet<u32>,
+    backends: &BackendRoutes,
+    may_have_containers: bool,
+) -> BTreeSet<u32> {
+    let candidates = list_interfaces_to_possible_clients(snapshot, may_have_containers);
     // The programs of the parent serve the clients of a VLAN already.
     let is_served = |link: &Link| {
         let parent = link.parent.filter(|_| link.vlan_id.is_some());

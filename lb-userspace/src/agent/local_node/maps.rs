@@ -38,7 +38,6 @@ impl LocalNode {
             desired_with_addresses: self.addresses.desired(),
             maps: &self.applied.bpf_map_contents,
             datapath,
-            gossip_address: self.peers.gossip().find_local_address(),
         };
         (&mut self.host, inputs)
     }
@@ -114,7 +113,7 @@ impl LocalNode {
         }
         self.host.attach_to_pod_veths(config, datapath).await?;
         self.peers
-            .follow_links(snapshot, (self.host.links(), previous_links), &self.source);
+            .follow_links(snapshot, (self.host.links(), previous_links));
         Ok(())
     }
 
@@ -144,10 +143,8 @@ impl LocalNode {
             .iter()
             .filter(|index| self.host.links().is_client_facing(**index));
         let mtus = client_facing.filter_map(|index| Some(snapshot.links.get(index)?.mtu));
-        datapath.set_mss_clamp(
-            mtus.min()
-                .filter(|_| self.peers.forwarding().has_tunneled_peers()),
-        );
+        self.peers.configure_tunnel(mtus.min(), datapath);
+        self.host.prepare_route_lookups(datapath).await?;
         if let Some(configured) = self.addresses.desired() {
             (self.finishing_endpoints).record_endpoints(configured, &node_facts, &mut self.store);
         }

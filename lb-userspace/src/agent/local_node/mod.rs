@@ -153,6 +153,10 @@ impl LocalNode {
         let mut findings = self.report_missing_backends();
         findings.extend(self.store.writer().list_findings());
         findings.extend(self.source.list_findings());
+        if let Some(files) = &self.options.default_files {
+            let has_gossip = self.options.gossip.is_some();
+            findings.extend(files.report_unused(&self.options.config_source, has_gossip));
+        }
         findings.extend(self.host.list_findings());
         findings.extend(
             self.peers

@@ -73,7 +73,7 @@ impl LocalNode {
             .collect();
         self.host
             .links()
-            .add_fallback_snat_addresses(&mut node_facts, options);
+            .complete_device_facts(&mut node_facts, options);
         let local = (&ethernet_interfaces, &snapshot.host_addresses());
         self.peers
             .discover_forwarding_paths(&self.source, local, &mut self.host, &mut node_facts)

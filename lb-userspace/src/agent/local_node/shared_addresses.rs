@@ -5,8 +5,9 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use lb_common::AddressRoles;
 use lb_model::describe_unusable_snat_source;
-use lb_node::net::{LinkKind, NetworkSnapshot};
+use lb_node::net::NetworkSnapshot;
 
 use super::LocalNode;
 use crate::findings::{Finding, FindingId};
@@ -19,15 +20,7 @@ impl LocalNode {
         &self,
         snapshot: &NetworkSnapshot,
     ) -> BTreeSet<IpAddr> {
-        let (mut internal, mut external) = (BTreeSet::new(), BTreeSet::new());
-        for address in &snapshot.addresses {
-            let link = snapshot.links.get(&address.interface);
-            match link.is_some_and(|link| link.loopback || link.kind == LinkKind::Dummy) {
-                true => internal.insert(address.addr),
-                false => external.insert(address.addr),
-            };
-        }
-        internal.retain(|ip| !ip.is_loopback() && !external.contains(ip));
+        let internal = snapshot.list_addresses_only_on_loopback();
         let desired = self.addresses.desired();
         let Some(desired) = desired.filter(|_| !internal.is_empty()) else {
             return BTreeSet::new();
@@ -37,6 +30,19 @@ impl LocalNode {
         let frontends = direct.flat_map(|service| &service.frontends);
         let vips = frontends.map(|frontend| frontend.addr.ip());
         vips.filter(|ip| internal.contains(ip)).collect()
+    }
+
+    /// Returns the VIPs that this host has on its loopback or on a dummy interface, as an anycast server does,
+    /// and that have a usable backend. BGP may advertise them. They stay addresses of the host, so the
+    /// kernel keeps their other ports.
+    pub(crate) fn list_anycast_vips(&self) -> impl Iterator<Item = IpAddr> {
+        let desired = self.addresses.desired();
+        let addresses = self.host.links().addresses_only_on_loopback.iter().copied();
+        addresses.filter(move |ip| {
+            desired.is_some_and(|desired| desired.bgp_advertisements_for(*ip).next().is_some())
+                && self.applied.has_role(*ip, AddressRoles::VIP)
+                && self.applied.vip_has_usable_backend(*ip)
+        })
     }
 
     /// Returns the floating addresses that must not be used as a SNAT source, because a backend of

@@ -13,7 +13,7 @@ use lb_common::{Backend, Family, ForwardingMode};
 use lb_model::DesiredState;
 use lb_node::{
     compile::image::MapImage,
-    net::{Link, NetworkSnapshot, is_local_endpoint},
+    net::{Link, NetworkSnapshot, is_local_endpoint, locate_forwarding_sysctl},
 };
 use lb_source::ConfigSource;
 
@@ -21,7 +21,12 @@ use super::scale_interval_to_services;
 use crate::{
     agent::{
         Options,
-        host::{backend_routes::BackendRoutes, interfaces, links::HostInterfaces},
+        host::{
+            backend_routes::BackendRoutes,
+            forwarding::{LOOPBACK, RouteLookups},
+            interfaces,
+            links::HostInterfaces,
+        },
         local_node::LocalNode,
     },
     findings::{Finding, FindingId},
@@ -97,7 +102,8 @@ fn find_misconfigurations(
     let (options, links, desired) = (&node.options, node.host.links(), &node.applied.desired);
     let mut findings = BTreeSet::from_iter(node.report_refused_snat_sources());
     let image = &keep_only_backends_needing_forwarding(&node.applied.bpf_map_contents, desired);
-    check_ip_forwarding(sysctls, image, snapshot, &mut findings);
+    let host = (snapshot, node.host.route_lookups());
+    check_ip_forwarding(sysctls, image, host, &mut findings);
     check_snat_addresses(options, links, snapshot, &mut findings);
     findings
         .extend(check_ipvs_strict_arp(sysctls, links, snapshot).filter(|_| options.announce_vips));
@@ -107,7 +113,9 @@ fn find_misconfigurations(
     let routes = (links, node.host.backend_routes());
     check_backend_routes(options, image, desired, snapshot, routes, &mut findings);
     let mut selected = links.interfaces_selected_for_attachment();
-    if links.missing_interfaces.is_empty() && !selected.any(|index| links.is_client_facing(index)) {
+    if links.plan().missing_interfaces.is_empty()
+        && !selected.any(|index| links.is_client_facing(index))
+    {
         findings.insert(report_missing_uplink(options, snapshot));
     }
     findings
@@ -163,45 +171,58 @@ fn report_missing_uplink(options: &Options, snapshot: &NetworkSnapshot) -> Findi
     finding.with_remedy(format!("if clients are behind {name}, add {arguments}"))
 }
 
-/// Reports each attached interface on which IP forwarding is disabled although some backends need
-/// it.
+/// Reports each attached interface on which IP forwarding is disabled although some backends need it. Those
+/// are the backends that the host's stack forwards packets to, and remote ones if the program cannot look up
+/// their routes otherwise.
 fn check_ip_forwarding(
     sysctls: &mut SysctlSnapshot,
     image: &MapImage,
-    snapshot: &NetworkSnapshot,
+    (snapshot, route_lookups): (&NetworkSnapshot, &RouteLookups),
     findings: &mut BTreeSet<Finding>,
 ) {
     let host_addresses = snapshot.host_addresses();
-    let needs_forwarding = |family: &Family| {
-        let mut addresses = image.backends.values().map(|backend| backend.addr);
-        addresses.any(|addr| addr.family() == *family && !host_addresses.contains(&addr.to_ip()))
-    };
-    for family in [Family::V4, Family::V6]
-        .into_iter()
-        .filter(needs_forwarding)
-    {
-        let directory = family.name().to_lowercase();
-        for Link { name, .. } in image
+    for family in [Family::V4, Family::V6] {
+        let mut backends: Vec<&Backend> = image.backends.values().collect();
+        backends.retain(|Backend { addr, .. }| {
+            addr.family() == family && !host_addresses.contains(&addr.to_ip())
+        });
+        if backends.is_empty() {
+            continue;
+        }
+        // A change of this sysctl must cause a reconcile, which turns it on again.
+        sysctls.read_and_record(locate_forwarding_sysctl(family, LOOPBACK));
+        let behind_stack = backends
+            .iter()
+            .find(|backend| backend.mode() == ForwardingMode::Local);
+        let consequence = match (route_lookups.find_obstacle(family), behind_stack) {
+            (Some(obstacle), _) => Some(format!(
+                "only backends on this host are reached ({obstacle})"
+            )),
+            (None, Some(backend)) => {
+                Some(format!("they do not reach the backend {}", backend.addr))
+            }
+            (None, None) => None,
+        };
+        let links = image
             .devices
             .keys()
-            .filter_map(|index| snapshot.links.get(index))
-        {
-            let path = format!("/proc/sys/net/{directory}/conf/{name}/forwarding");
-            if sysctls.read_and_record(path).as_deref() != Some("0") {
+            .filter_map(|index| snapshot.links.get(index));
+        for Link { name, .. } in links {
+            let value = sysctls.read_and_record(locate_forwarding_sysctl(family, name));
+            let (Some("0"), Some(consequence)) = (value.as_deref(), &consequence) else {
                 continue;
-            }
+            };
             let key = match family {
                 // sysctl(8) writes the dot in `flannel.1` as a slash.
-                Family::V4 => name.replace('.', "/"),
+                Family::V4 => format!("ipv4.conf.{}", name.replace('.', "/")),
                 // IPv6 forwarding depends on the global sysctl, which also sets the value of every
                 // interface.
-                Family::V6 => "all".to_owned(),
+                Family::V6 => "ipv6.conf.all".to_owned(),
             };
             let cause = format!(
-                "the kernel does not forward packets that arrive on {name}, so only backends on this host \
-                 are reached"
+                "the kernel does not forward packets that arrive on {name}, so {consequence}"
             );
-            let remedy = format!("set sysctl net.{directory}.conf.{key}.forwarding=1");
+            let remedy = format!("set sysctl net.{key}.forwarding=1");
             findings
                 .insert(Finding::new(FindingId::ForwardingOff, name, cause).with_remedy(remedy));
         }

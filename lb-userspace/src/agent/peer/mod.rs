@@ -2,7 +2,6 @@
 
 pub(super) mod addresses;
 mod change;
-pub(super) mod gossip_options;
 pub(super) mod members;
 mod missed_changes;
 mod paths;
@@ -65,7 +64,10 @@ impl Peers {
             addresses: NodeAddresses::default(),
             excluded_nodes: ExcludedNodes::default(),
             forwarding: ForwardingPeers::default(),
-            dsr_paths: DsrPathMonitor::new(persisted.peers_without_dsr_path.clone()),
+            dsr_paths: DsrPathMonitor::new(
+                persisted.peers_without_dsr_path.clone(),
+                persisted.is_behind_netfilter_bridge,
+            ),
             missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
             services: GroupServices::default(),
         }
@@ -115,23 +117,16 @@ impl Peers {
     pub(super) async fn join_gossip(
         &mut self,
         mut settings: membership::Options,
-        (options, source): (&Options, &ConfigSourceState),
+        source: &ConfigSourceState,
         host: &mut HostNetwork,
         arp_deadline: ArpResponderDeadline,
     ) -> anyhow::Result<Option<(PeerSender, mpsc::Receiver<PeerMessage>)>> {
-        host.invalidate_cache();
-        let snapshot = host.snapshot().await?;
-        let uplinks = host.links().list_uplinks(&snapshot);
+        let (snapshot, planned) = (host.snapshot().await?, host.links().plan().gossip_address);
         // The host may have got another address since the preflight checks.
-        if !snapshot.has_address(settings.gossip_address.ip())
-            && let Some(gossip) = &options.gossip
-            && let Some(address) = gossip.select_address(None, &snapshot, &uplinks)
-        {
-            settings.gossip_address = address;
-        }
+        settings.gossip_address = planned.unwrap_or(settings.gossip_address);
         self.gossip.start_gossip(settings, arp_deadline)?;
         self.gossip
-            .update_local_address_and_subnets(&snapshot, &uplinks, source);
+            .update_local_address_and_subnets(&snapshot, planned);
         self.gossip.update_seeds(source);
         let membership = self.gossip.membership.as_mut();
         Ok(membership.and_then(|membership| membership.take_peer_message_channel()))
@@ -193,13 +188,9 @@ impl Peers {
         &mut self,
         snapshot: &NetworkSnapshot,
         (links, previous_links): (&HostInterfaces, &BTreeMap<u32, Link>),
-        source: &ConfigSourceState,
     ) {
-        self.gossip.update_local_address_and_subnets(
-            snapshot,
-            &links.list_uplinks(snapshot),
-            source,
-        );
+        self.gossip
+            .update_local_address_and_subnets(snapshot, links.plan().gossip_address);
         if self.gossip.membership_view.is_isolated() && links.has_regained_carrier(previous_links) {
             self.gossip.pause_announcing_to_discover_peers();
         }
@@ -240,6 +231,14 @@ impl Peers {
         Ok(())
     }
 
+    /// Tells the datapath whether packets for on-link peers need the GUE tunnel, and makes TCP segments fit
+    /// into it if any peer does. `mtu` is the smallest of the interfaces that face clients.
+    pub(super) fn configure_tunnel(&self, mtu: Option<u32>, datapath: &Datapath) {
+        let is_bridged = self.dsr_paths.is_behind_netfilter_bridge();
+        datapath.set_on_link_encapsulation(is_bridged);
+        datapath.set_mss_clamp(mtu.filter(|_| is_bridged || self.forwarding.has_tunneled_peers()));
+    }
+
     /// Stores in `node_facts` the endpoints whose nodes do not know them, because their agents are away.
     pub(super) fn record_missed_changes(
         &mut self,
@@ -273,10 +272,6 @@ impl Peers {
         if let Some(desired) = &source.desired_with_network_facts {
             self.services.compare_files(&self.gossip, desired);
         }
-        let attached = host.links().attached_interfaces();
-        self.forwarding
-            .refresh_next_hop_neighbours(datapath, &attached, host.netlink())
-            .await;
         // The reconcile repeats a failed request, and reports its error.
         let has_request_failed = host
             .keep_neighbours_resolved(self.list_neighbours(), true)
@@ -295,8 +290,8 @@ impl Peers {
         )
     }
 
-    /// Probes whether packets forwarded by DSR reach each peer. Returns whether a peer has begun or
-    /// ceased to answer.
+    /// Probes whether packets forwarded by DSR reach each peer. Returns whether the way to forward
+    /// them has changed.
     async fn probe_dsr_paths(
         &mut self,
         host: &HostNetwork,
@@ -315,9 +310,14 @@ impl Peers {
                 .peer_supports(name, ForwardingFeature::PeerProbes)
         });
         let failing = self.dsr_paths.failing_peers();
-        let has_changed = *failing != store.state().peers_without_dsr_path;
+        let (is_bridged, saved) = (self.dsr_paths.is_behind_netfilter_bridge(), store.state());
+        let has_changed = *failing != saved.peers_without_dsr_path
+            || is_bridged != saved.is_behind_netfilter_bridge;
         if has_changed {
-            store.edit_and_save(|state| state.peers_without_dsr_path.clone_from(failing));
+            store.edit_and_save(|state| {
+                state.peers_without_dsr_path.clone_from(failing);
+                state.is_behind_netfilter_bridge = is_bridged;
+            });
         }
         has_changed
     }
@@ -345,7 +345,6 @@ impl Peers {
     ) -> Vec<Finding> {
         let mut findings = self.gossip.list_findings(source);
         findings.extend(self.services.list_findings(&self.gossip, applied_desired));
-        findings.extend(self.forwarding.neighbour_refresh_error.clone());
         findings
     }
 }

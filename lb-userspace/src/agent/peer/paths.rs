@@ -9,7 +9,7 @@ use std::{
 
 use lb_common::hook_probe::HookProbeToken;
 use lb_node::{
-    datapath::Datapath,
+    datapath::{Datapath, PeerProbeReply},
     net::{Link, Mac, NetlinkClient},
     peer_probe::{PeerProbeSender, send_routed_probe},
 };
@@ -24,6 +24,12 @@ const MISSES_BEFORE_USING_OWN_MAC: u8 = 2;
 /// instead. It leaves enough time for gossip to report first that the peer has failed, or has been
 /// downgraded to a release that does not answer probes.
 const MISSES_BEFORE_NAT_FALLBACK: u8 = 4;
+/// Number of consecutive replies without their trailer after which a bridge with `br_netfilter` counts as
+/// being on the path. A peer's own bridge removes it while the peer's agent attaches to the ports.
+const TRIMMED_REPLIES_BEFORE_ENCAPSULATION: u8 = 2;
+/// Number of consecutive intact replies after which that bridge counts as gone. The tunnel also works
+/// without it, and container engines turn `br_netfilter` on and off.
+const INTACT_REPLIES_BEFORE_PLAIN_DSR: u8 = 30;
 
 /// The addresses and the interface with which the DSR path to a peer is probed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +47,8 @@ pub(crate) struct DsrPathMonitor {
     /// The names of the peers that packets forwarded by DSR do not reach. A peer stays in this set
     /// across outages and restarts, until it answers a probe.
     peers_unreachable_by_dsr: BTreeSet<String>,
+    /// Whether the frames to all on-link peers cross a bridge with `br_netfilter`.
+    is_behind_netfilter_bridge: bool,
     sender: PeerProbeSender,
     tick: u64,
 }
@@ -54,12 +62,25 @@ struct ProbedPeer {
     probed_at_tick: u64,
     consecutive_lost_probe_count: u8,
     has_answered: bool,
+    /// Whether the last reply has kept its trailer, and the number of consecutive replies that agree.
+    trailer_streak: (bool, u8),
+}
+
+impl ProbedPeer {
+    fn record_reply(&mut self, PeerProbeReply { has_trailer }: PeerProbeReply) {
+        (self.consecutive_lost_probe_count, self.has_answered) = (0, true);
+        self.trailer_streak = match self.trailer_streak {
+            (before, count) if before == has_trailer => (has_trailer, count.saturating_add(1)),
+            _ => (has_trailer, 1),
+        };
+    }
 }
 
 impl DsrPathMonitor {
-    /// Creates a monitor that begins with the `failing` peers of the previous agent.
-    pub(crate) fn new(failing: BTreeSet<String>) -> Self {
+    /// Creates a monitor that begins with the results of the previous agent.
+    pub(crate) fn new(failing: BTreeSet<String>, is_behind_netfilter_bridge: bool) -> Self {
         Self {
+            is_behind_netfilter_bridge,
             peers_unreachable_by_dsr: failing,
             ..Self::default()
         }
@@ -87,11 +108,11 @@ impl DsrPathMonitor {
             match peer
                 .pending_probe
                 .take()
-                .map(|token| datapath.finish_peer_probe_and_check_reply(token))
+                .map(|token| datapath.finish_peer_probe(token))
                 .transpose()?
             {
-                Some(true) => (peer.consecutive_lost_probe_count, peer.has_answered) = (0, true),
-                Some(false) => {
+                Some(Some(reply)) => peer.record_reply(reply),
+                Some(None) => {
                     (peer.consecutive_lost_probe_count, peer.mac) =
                         (peer.consecutive_lost_probe_count.saturating_add(1), None);
                 }
@@ -125,7 +146,40 @@ impl DsrPathMonitor {
         {
             datapath.set_own_source_mac_for_forwarding(is_filtered);
         }
+        self.detect_netfilter_bridge();
         self.send_probes(&paths, datapath, netlink).await
+    }
+
+    /// Concludes from the replies of the on-link peers whether this node's own frames cross a bridge with
+    /// `br_netfilter`. If only some replies are trimmed, such a bridge is in front of those peers, and sees
+    /// a packet only once.
+    fn detect_netfilter_bridge(&mut self) {
+        let peers = self.peers.values();
+        let answering = peers.filter(|peer| peer.is_on_link && peer.has_answered);
+        let streaks: Vec<_> = answering.map(|peer| peer.trailer_streak).collect();
+        let was_bridged = self.is_behind_netfilter_bridge;
+        self.is_behind_netfilter_bridge = match was_bridged {
+            true => !(streaks.iter())
+                .any(|streak| matches!(streak, (true, INTACT_REPLIES_BEFORE_PLAIN_DSR..))),
+            false => {
+                !streaks.is_empty()
+                    && (streaks.iter()).all(|streak| {
+                        matches!(streak, (false, TRIMMED_REPLIES_BEFORE_ENCAPSULATION..))
+                    })
+            }
+        };
+        match (was_bridged, self.is_behind_netfilter_bridge) {
+            (false, true) => tracing::info!(
+                "frames to the other nodes cross a bridge with br_netfilter, so dsr uses the GUE tunnel"
+            ),
+            (true, false) => tracing::info!("dsr no longer needs the GUE tunnel on this link"),
+            _ => {}
+        }
+    }
+
+    /// Returns whether the frames to all on-link peers cross a bridge with `br_netfilter`.
+    pub(crate) const fn is_behind_netfilter_bridge(&self) -> bool {
+        self.is_behind_netfilter_bridge
     }
 
     async fn send_probes(
@@ -172,7 +226,7 @@ impl DsrPathMonitor {
                 Ok(()) => peer.pending_probe = Some(token),
                 Err(error) => {
                     tracing::debug!("probing the path to {}: {error}", addresses.1);
-                    datapath.finish_peer_probe_and_check_reply(token)?;
+                    datapath.finish_peer_probe(token)?;
                 }
             }
         }

@@ -4,26 +4,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    time::{Duration, Instant},
 };
 
 use lb_common::ForwardingMode;
 use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
-use lb_node::{
-    datapath::Datapath,
-    net::{NetError, NetlinkClient, RouteKind},
-};
+use lb_node::net::{NetError, RouteKind};
 
 use super::{members::GossipState, paths::DsrPathToPeer};
 use crate::{
     agent::host::{HostNetwork, links::HostInterfaces},
-    findings::{Finding, FindingId},
     membership::ForwardingFeature,
 };
-
-/// Interval at which the datapath's next hops are marked as used in the kernel's neighbour table.
-/// An entry becomes stale after about 30 seconds.
-const NEIGHBOUR_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The other nodes that run Naru and can receive forwarded packets, directly on a shared link or
 /// through a GUE tunnel.
@@ -37,11 +28,6 @@ pub(crate) struct ForwardingPeers {
     /// The GUE tunnel endpoints of each peer, by node name: a map from the peer's address to the
     /// local source address.
     pub(crate) gue_tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// The time at which the datapath's next hops were last marked as used in the kernel's
-    /// neighbour table.
-    neighbours_refreshed_at: Option<Instant>,
-    /// The error of the last refresh of the neighbour entries, if it failed.
-    pub(super) neighbour_refresh_error: Option<Finding>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -206,33 +192,6 @@ impl ForwardingPeers {
         (self.on_link_peers, self.gue_tunnels) = (on_link_peers, tunnels);
         self.peers_lacking_dsr_for_bgp_vips = without_bgp_dsr;
         Ok(())
-    }
-
-    /// Periodically marks the datapath's next hops as used, so that the kernel revalidates their
-    /// neighbour entries. The BPF programs bypass the stack, so the kernel does not see that
-    /// traffic.
-    pub(crate) async fn refresh_next_hop_neighbours(
-        &mut self,
-        datapath: &Datapath,
-        interfaces: &BTreeSet<u32>,
-        network: &NetlinkClient,
-    ) {
-        if self
-            .neighbours_refreshed_at
-            .is_some_and(|refreshed_at| refreshed_at.elapsed() < NEIGHBOUR_REFRESH_INTERVAL)
-        {
-            return;
-        }
-        self.neighbours_refreshed_at = Some(Instant::now());
-        let next_hop_macs = datapath.cached_next_hop_macs();
-        let result = network
-            .revalidate_stale_neighbours(&next_hop_macs, interfaces)
-            .await;
-        self.neighbour_refresh_error = result.err().map(|error| {
-            let cause =
-                format!("nodes whose hardware address changes may not be found again: {error}");
-            Finding::from_error(FindingId::TaskFailed, "neighbours", cause)
-        });
     }
 
     /// Returns the interface index and address of the on-link peers whose neighbour entries the

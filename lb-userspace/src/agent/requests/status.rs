@@ -56,7 +56,7 @@ impl AgentState {
                 .values()
                 .cloned()
                 .collect(),
-            missing_interfaces: self.node.host.links().missing_interfaces.clone(),
+            missing_interfaces: self.node.host.links().plan().missing_interfaces.clone(),
             socket_lb_cgroup: self.node.options.socket_lb_cgroup.clone(),
             service_proxy: (self.node.options.kube_proxy_detector.as_ref())
                 .map(|handle| handle.status.borrow().clone()),

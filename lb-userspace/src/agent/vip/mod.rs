@@ -261,9 +261,11 @@ impl Vips {
     /// Decides which addresses this node owns and advertises. The maps must be up to date.
     pub(super) fn decide(&mut self, node: &LocalNode, datapath: &mut Datapath) -> Decision {
         let announceable = self.list_announceable(&node.applied, datapath);
-        self.run_address_self_tests(node, datapath, &announceable);
+        let mut routable = announceable.clone();
+        routable.extend(node.list_anycast_vips());
+        self.run_address_self_tests(node, datapath, &routable);
         let mut actions = self.run_ownership_state_machine(node, datapath, &announceable);
-        let routed_vips = self.vips_to_advertise_by_bgp(node, &announceable);
+        let routed_vips = self.vips_to_advertise_by_bgp(node, &routable);
         self.set_previous_owners_of_new_bgp_vips(node, &routed_vips, &mut actions.gained_addresses);
         if node.addresses.desired().is_some() {
             self.resolve_inherited_previous_owners(node);

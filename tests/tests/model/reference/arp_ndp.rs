@@ -68,8 +68,9 @@ pub(super) fn build_neighbour_advertisement(
     if !total.is_multiple_of(0xffff) || !is_for_device || !(to_group || to_target) {
         return None;
     }
-    let source_mac = find_source_mac_option(&message[24..])?;
     let is_dad_probe = packet.src == Ipv6Addr::UNSPECIFIED;
+    let frame_source = input.frame[6..12].try_into().ok().filter(|_| !to_group);
+    let source_mac = find_source_mac_option(&message[24..])?.or(frame_source);
     let (dst_mac, dst, flags) = match (is_dad_probe, source_mac) {
         (true, None) if to_group => (
             [0x33, 0x33, 0, 0, 0, 1],

@@ -1,11 +1,14 @@
-//! Models fragment tracking: non-first fragments use the ports of the first fragment.
+//! Models fragment tracking, by which non-first fragments use the ports of the first fragment, and the
+//! fragmentation of packets that exceed the MTU.
+
+use lb_common::Verdict;
 
 use super::{
     ModelState,
     entries::{FRAGMENT_TIMEOUT_TICKS, FragmentPorts},
     parse::{FragmentPosition, Packet, Payload},
 };
-use crate::wire::Tuple;
+use crate::wire::{TCP, Tuple, UDP, pseudo_header_sum, read_be16, sum, write_be16};
 
 /// Copies the ports of the first fragment into a non-first fragment. Returns false if the first
 /// fragment was not seen or its entry has expired. A first fragment replaces an entry with its IP ID.
@@ -50,4 +53,53 @@ fn fragment_key(packet: &Packet) -> Tuple {
         dport: (packet.fragment_id >> 16) as u16,
         ..packet.tuple()
     }
+}
+
+/// Returns the fragment of at most `mtu` bytes that one program run sends, with its parsed headers. Without
+/// an MTU, that is the whole frame. The reserved flag marks a clone, whose header checksum is replaced by
+/// the offset of its fragment.
+pub(super) fn cut_to_next_fragment(
+    frame: &[u8],
+    packet: &Packet,
+    mtu: Option<usize>,
+) -> Result<(Vec<u8>, Packet), Verdict> {
+    let mut packet = packet.clone();
+    let Some(mtu) = mtu else {
+        return Ok((frame.to_vec(), packet));
+    };
+    let (mut output, payload) = (frame[..34].to_vec(), &frame[34..packet.end_offset]);
+    let flags = read_be16(frame, 20);
+    let offset =
+        usize::from(flags >> 15) * usize::from(u16::from_ne_bytes([frame[24], frame[25]]) & !7);
+    let rest = payload
+        .get(offset..)
+        .filter(|rest| !rest.is_empty())
+        .ok_or(Verdict::Uncut)?;
+    let len = rest.len().min((mtu - 20) & !7);
+    output.extend(&rest[..len]);
+    let unfinished = pseudo_header_sum(packet.src, packet.dst, packet.protocol, payload.len());
+    let has_unfinished_checksum = |field| {
+        let is_whole = offset == 0 && packet.fragment == FragmentPosition::Unfragmented;
+        is_whole && u32::from(read_be16(payload, field)) % 0xffff == unfinished % 0xffff
+    };
+    match packet.protocol {
+        UDP if has_unfinished_checksum(6) => write_be16(&mut output, 40, 0),
+        TCP if has_unfinished_checksum(16) => return Err(Verdict::Uncut),
+        _ => {}
+    }
+    let more_fragments = u16::from(len < rest.len()) << 13;
+    write_be16(&mut output, 16, 20 + len as u16);
+    write_be16(
+        &mut output,
+        20,
+        ((flags & 0x7fff) + offset as u16 / 8) | more_fragments,
+    );
+    write_be16(&mut output, 24, 0);
+    let checksum = 0xffff - ((sum(&output[14..34]) - 1) % 0xffff + 1);
+    write_be16(&mut output, 24, checksum as u16);
+    packet.end_offset = output.len();
+    if offset != 0 {
+        packet.fragment = FragmentPosition::NonFirst;
+    }
+    Ok((output, packet))
 }

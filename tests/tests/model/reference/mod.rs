@@ -108,6 +108,22 @@ enum Plan {
 struct NextHop {
     device: &'static Device,
     mac: [u8; 6],
+    /// Whether the packet exceeds the interface's MTU.
+    needs_fragments: bool,
+}
+
+impl Plan {
+    /// Returns the size of the fragments into which the packet is cut, if it is.
+    fn find_fragment_mtu(&self) -> Option<usize> {
+        match self {
+            Self::RewriteAndForward(_, next_hop)
+            | Self::ForwardDsr(next_hop)
+            | Self::ForwardToPreviousOwner(next_hop) => {
+                next_hop.needs_fragments.then_some(next_hop.device.mtu)
+            }
+            _ => None,
+        }
+    }
 }
 
 impl Input<'_> {
@@ -175,13 +191,20 @@ pub(crate) fn process_frame(
             });
         }
     };
-    let counted_bytes = packet.end_offset;
+    let mut counted_bytes = packet.end_offset;
     let decision = match input.hook {
         Hook::TcEgress => decide_egress(state, input, &mut packet),
         _ => decide_ingress(state, input, &mut packet, program_flows),
     };
     let result = decision.and_then(|(verdict, plan)| {
         let next_hop = route_response(input, &packet, &plan)?;
+        let (frame, packet) =
+            fragments::cut_to_next_fragment(frame, &packet, plan.find_fragment_mtu())?;
+        counted_bytes = packet.end_offset;
+        let input = &Input {
+            frame: &frame,
+            ..*input
+        };
         Ok((verdict, emit::execute_plan(input, &packet, plan, next_hop)?))
     });
     match result {

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use lb_common::{Hook, Verdict};
 
 use super::{
-    Decision, EarlyExit, Input, ModelState, NextHop, Plan, entries::Origin, parse::Packet,
+    Decision, EarlyExit, Input, ModelState, NextHop, Plan,
+    entries::Origin,
+    parse::{Packet, Payload},
     snat::unspecified_address,
 };
 use crate::{
@@ -104,6 +106,7 @@ pub(super) fn route_response(
     Ok(Some(NextHop {
         device: route.device,
         mac: route.next_hop_mac.unwrap_or_default(),
+        needs_fragments: false,
     }))
 }
 
@@ -120,12 +123,12 @@ fn plan_forward(
     let route = route_or_verdict(input.device, &lookup_tuple)?;
     let xdp = input.hook == Hook::Xdp;
     let fits_mtu = packet.end_offset - packet.l3_offset <= route.device.mtu;
-    if !fits_mtu && !xdp {
-        return if packet.dont_fragment {
-            Ok((Verdict::TooBig, Plan::SendPacketTooBig(route.device.mtu)))
-        } else {
-            Err(Verdict::Uncut.into())
-        };
+    if !fits_mtu && !xdp && packet.dont_fragment {
+        return Ok((Verdict::TooBig, Plan::SendPacketTooBig(route.device.mtu)));
+    }
+    let has_ports = matches!(packet.payload, Payload::Transport { .. });
+    if !(fits_mtu || xdp || has_ports && packet.l4_offset == 34) {
+        return Err(Verdict::Uncut.into());
     }
     let same_interface = route.device.name == input.device.name;
     let xdp_can_send = same_interface || route.device.has_native_xdp(input.variant);
@@ -137,8 +140,12 @@ fn plan_forward(
     if xdp && (!fits_mtu || !xdp_can_send || packet.l3_offset != 14) {
         return Err(Verdict::LeftToTc.into());
     }
-    let device = route.device;
-    Ok((verdict, make_plan(NextHop { device, mac })))
+    let next_hop = NextHop {
+        device: route.device,
+        mac,
+        needs_fragments: !fits_mtu,
+    };
+    Ok((verdict, make_plan(next_hop)))
 }
 
 pub(super) fn route_or_verdict(ingress: &Device, tuple: &Tuple) -> Result<node::Route, EarlyExit> {

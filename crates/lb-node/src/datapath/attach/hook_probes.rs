@@ -1,10 +1,19 @@
 //! Registers and evaluates hook probes: frames that the agent sends to check that packets reach its TC
 //! programs. A random token identifies each probe, see [`lb_common::hook_probe`].
 
-use lb_common::hook_probe::{HookProbeToken, SEEN_AT_EGRESS, SEEN_AT_INGRESS};
+use lb_common::hook_probe::{
+    HookProbeToken, SEEN_AT_EGRESS, SEEN_AT_INGRESS, SEEN_WITHOUT_TRAILER,
+};
 
 use super::tc::Direction;
 use crate::datapath::{Datapath, error::Result, maps::flow_tables::random_secret};
+
+/// The reply of another node's programs to a peer probe.
+#[derive(Clone, Copy, Debug)]
+pub struct PeerProbeReply {
+    /// Whether the frame still had the [`lb_common::peer_probe::TRAILER`] of an on-link probe.
+    pub has_trailer: bool,
+}
 
 impl Datapath {
     /// Registers and returns a random token for the payload of a probe packet. The TC programs record
@@ -31,10 +40,12 @@ impl Datapath {
         Ok(missed.map(|(_, direction)| direction))
     }
 
-    /// Unregisters the token of a probe that was sent to another node, and returns whether that node's
-    /// reply has arrived.
-    pub fn finish_peer_probe_and_check_reply(&mut self, token: HookProbeToken) -> Result<bool> {
-        Ok(self.remove_probe_and_read_seen_hooks(token)? & SEEN_AT_INGRESS != 0)
+    /// Unregisters the token of a probe that was sent to another node, and returns that node's reply if
+    /// it has arrived.
+    pub fn finish_peer_probe(&mut self, token: HookProbeToken) -> Result<Option<PeerProbeReply>> {
+        let seen = self.remove_probe_and_read_seen_hooks(token)?;
+        let has_trailer = seen & SEEN_WITHOUT_TRAILER == 0;
+        Ok((seen & SEEN_AT_INGRESS != 0).then_some(PeerProbeReply { has_trailer }))
     }
 
     fn remove_probe_and_read_seen_hooks(&mut self, token: HookProbeToken) -> Result<u32> {

@@ -25,7 +25,11 @@ use super::{
 use crate::datapath::{
     Datapath,
     error::{DatapathError, Result},
-    kernel::{drivers::DriverWithResetOnXdpAttach, syscall, tc_mechanism::TcMechanism},
+    kernel::{
+        drivers::{DriverWithResetOnXdpAttach, read_driver_name},
+        syscall,
+        tc_mechanism::TcMechanism,
+    },
     load::{XDP, load_error, load_xdp_program},
     options::Options,
     pin_dir::{LINKS_DIR, list_pins},
@@ -40,8 +44,8 @@ pub(crate) const GENERIC_XDP_LINK: &str = "xdp-generic";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum AttachMode {
-    /// Use native XDP if the driver supports it and delivers packets as they are on the wire;
-    /// otherwise use TC alone.
+    /// Use native XDP on known cards with 10 Gbit/s or more, unless Calico runs; otherwise use TC
+    /// alone.
     #[default]
     Auto,
     /// Run XDP in each network card's driver, and fail if a driver does not support it. Tunnels
@@ -97,7 +101,8 @@ impl InterfaceAttachment {
         }
     }
 
-    fn has_xdp(&self) -> bool {
+    /// Returns whether the interface has an XDP program of this agent.
+    pub fn has_xdp(&self) -> bool {
         !self.is_l3 && !self.is_tc_only
     }
 }
@@ -135,7 +140,7 @@ impl Datapath {
 
     /// Attaches the programs to an interface, or replaces those of a previous agent without losing
     /// a packet. The program for replies is attached first. `mode` is `None` for a layer 3
-    /// interface, which gets no XDP program.
+    /// interface, which gets no XDP program. [`AttachMode::Auto`] tries native XDP on any driver.
     pub fn attach(
         &mut self,
         interface: &str,
@@ -218,9 +223,14 @@ impl Datapath {
         Ok(pins.map(|(index, _)| index).collect())
     }
 
+    /// Returns whether this agent or an earlier one has attached native XDP to an interface.
+    pub fn has_native_xdp(&self, ifindex: u32) -> bool {
+        self.xdp_pin_path(ifindex, true).exists()
+    }
+
     pub(crate) fn list_interfaces_without_native_xdp(&self) -> Result<BTreeSet<u32>> {
         let mut interfaces = self.attached_interfaces()?;
-        interfaces.retain(|index| !self.xdp_pin_path(*index, true).exists());
+        interfaces.retain(|index| !self.has_native_xdp(*index));
         Ok(interfaces)
     }
 
@@ -290,6 +300,9 @@ impl Datapath {
                         "{interface}: its driver has no native XDP ({reason}); using TC alone"
                     );
                 }
+                Err(DatapathError::XdpAlreadyAttached { .. }) if mode == AttachMode::Auto => {
+                    tracing::info!("{interface}: another XDP program is attached; using TC alone");
+                }
                 attached => return attached.map(|()| AttachMode::Native),
             }
         }
@@ -317,7 +330,7 @@ impl Datapath {
         let program = load_xdp_program(&mut self.ebpf, true)?.fd();
         let mut dispatcher =
             dispatcher_pins.install_tail_call_target(program.map_err(load_error(XDP))?)?;
-        let driver = DriverWithResetOnXdpAttach::find_for_interface(interface);
+        let driver = DriverWithResetOnXdpAttach::find(&read_driver_name(ifindex));
         let dispatcher_id = dispatcher.info().map_err(load_error(XDP))?.id();
         if read_linked_program_id(interface, &pin)?.is_some_and(|id| id != dispatcher_id) {
             let action = "replacing the driver's XDP program with the dispatcher";

@@ -43,6 +43,7 @@ pub enum PinLifetime {
 pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<PinLifetime> {
     check_privileges()?;
     check_kernel()?;
+    check_softirqs_are_serialised()?;
     ensure_bpffs_mounted(pin_dir)
 }
 
@@ -80,6 +81,29 @@ fn check_kernel() -> Result<()> {
         return Ok(());
     }
     fail_for_missing_features(missing.join(", "))
+}
+
+/// Refuses a kernel on which one run of a program can preempt another on the same CPU. Both would use that
+/// CPU's scratch memory, and mix up their packets.
+fn check_softirqs_are_serialised() -> Result<()> {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let release = read("/proc/sys/kernel/osrelease").trim().to_owned();
+    let read_config = || read(&format!("/boot/config-{release}"));
+    match can_preempt_softirqs(&release, &read("/proc/sys/kernel/version"), read_config) {
+        true => Err(DatapathError::RealTimeKernel { release }),
+        false => Ok(()),
+    }
+}
+
+/// Returns whether a task that has disabled softirqs can be preempted by another that does. With
+/// `PREEMPT_RT`, a per-CPU lock has prevented that until Linux 6.18 made the lock optional. No probe can
+/// tell, because the preemption is rare.
+fn can_preempt_softirqs(release: &str, version: &str, read_config: impl Fn() -> String) -> bool {
+    let numbers = release.split(|c: char| !c.is_ascii_digit());
+    let numbers: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
+    version.split_whitespace().any(|word| word == "PREEMPT_RT")
+        && numbers.as_slice() >= [6, 18].as_slice()
+        && !(read_config().lines()).any(|line| line == "CONFIG_PREEMPT_RT_NEEDS_BH_LOCK=y")
 }
 
 /// Checks that the kernel has the features that socket-level load balancing needs.
@@ -152,4 +176,27 @@ fn read_namespace(process: &str, kind: &str) -> Option<PathBuf> {
 
 fn is_bpffs(path: &Path) -> nix::Result<bool> {
     Ok(statfs::statfs(path)?.filesystem_type() == statfs::BPF_FS_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_real_time_kernels_without_the_softirq_lock_are_refused() {
+        let (real_time, dynamic) = ("#1 SMP PREEMPT_RT Debian", "#1 SMP PREEMPT_DYNAMIC Debian");
+        let locked = "CONFIG_PREEMPT_RT=y\nCONFIG_PREEMPT_RT_NEEDS_BH_LOCK=y\n";
+        let unlocked = "# CONFIG_PREEMPT_RT_NEEDS_BH_LOCK is not set\n";
+        for (release, version, config, is_refused) in [
+            ("6.18.5+deb14-rt-amd64", real_time, unlocked, true),
+            ("7.0.0-rt1", real_time, "", true),
+            ("7.0.0-rt1", real_time, locked, false),
+            ("6.12.90+deb13-rt-amd64", real_time, "", false),
+            ("6.1.0-59-rt-amd64", real_time, "", false),
+            ("7.0.0", dynamic, "", false),
+        ] {
+            let can_preempt = can_preempt_softirqs(release, version, || config.to_owned());
+            assert_eq!(can_preempt, is_refused, "{release} {version} {config}");
+        }
+    }
 }

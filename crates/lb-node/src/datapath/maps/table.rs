@@ -107,10 +107,11 @@ declare_maps! {
     TETHER: Agent;
 
     // Next hops and host bypass
-    BACKEND_NEXT_HOPS: AgentAndDryRun => backend_next_hops: MmapArray;
-    CLIENT_NEXT_HOPS: Agent => client_next_hops: MmapArray;
+    BACKEND_NEXT_HOPS: AgentAndDryRun;
+    CLIENT_NEXT_HOPS: Agent;
     OFFLOADS: AgentAndDryRun => offloads: MmapArray;
     BYPASS_REQUESTS: Agent;
+    NEIGHBOUR_REPORTS: Agent;
 
     // Internal clients
     SOCKET_FRONTENDS: Host.pinned_as("INTERNAL").growing_with_group(Services, config::MAX_SOCKET_FRONTENDS)

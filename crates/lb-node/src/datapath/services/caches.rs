@@ -3,8 +3,8 @@
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, Setting, filter,
-    flow, frontend_cache::FrontendCacheKey,
+    Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, Setting,
+    device::DeviceFlags, filter, flow, frontend_cache::FrontendCacheKey,
 };
 
 use crate::{
@@ -89,10 +89,14 @@ impl Datapath {
 
     /// Rebuilds the fast path's device cache from the current devices.
     pub(crate) fn rebuild_device_cache(&mut self) {
-        let mut words = [0; CachedDevice::LEN];
+        let (mut words, mut side_interfaces) = ([0; CachedDevice::LEN], 0);
         for (&ifindex, device) in &self.mirrored_maps.devices.entries {
             words[ifindex as usize % CachedDevice::LEN] = CachedDevice::new(ifindex, device).0;
+            let is_side = device.flags.contains(DeviceFlags::SIDE);
+            side_interfaces |= u64::from(is_side) << (ifindex % u64::BITS);
         }
+        self.maps
+            .write_setting(Setting::SideInterfaces, side_interfaces);
         self.maps.device_cache.copy_from_slice(&words);
     }
 
@@ -140,7 +144,7 @@ pub(crate) fn snat_cache_offset_and_words(addr: &Addr) -> (usize, [u64; 2]) {
 /// Returns whether any interface lacks native XDP. On such an interface, TC ingress must handle
 /// packets sent to a backend's own address.
 fn any_device_lacks_native_xdp<'a>(mut devices: impl Iterator<Item = &'a Device>) -> bool {
-    devices.any(|device| device.accepts_xdp_redirect == 0)
+    devices.any(|device| device.has_native_xdp == 0)
 }
 
 /// Returns the bits to set in the fast path's Bloom filter of addresses, as word index and mask, so

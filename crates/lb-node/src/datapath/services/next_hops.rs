@@ -1,17 +1,8 @@
-//! Configures how the BPF programs route packets, and reads their next-hop caches.
+//! Configures how the BPF programs route packets.
 
-use std::collections::BTreeSet;
-
-use lb_common::{Setting, config::MAX_BACKENDS, next_hop, tunnel};
+use lb_common::{Setting, tunnel};
 
 use crate::datapath::Datapath;
-
-/// Size of an entry of the backend next-hop cache (`BACKEND_NEXT_HOPS`) in 64-bit words. The first
-/// word holds the MAC address.
-pub(super) const BACKEND_HOP_WORDS: usize = 2;
-/// Size of an entry of the client next-hop cache (`CLIENT_NEXT_HOPS`) in 64-bit words. The first
-/// word holds the MAC address.
-pub(super) const CLIENT_HOP_WORDS: usize = 3;
 
 impl Datapath {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
@@ -35,20 +26,16 @@ impl Datapath {
             .write_setting(Setting::OwnSourceMac, is_needed.into());
     }
 
-    /// Returns the MAC addresses in the next-hop caches for backends and clients, including expired
-    /// entries. The BPF programs bypass the neighbour subsystem, so the kernel does not otherwise
-    /// learn that these neighbours are in use.
-    pub fn cached_next_hop_macs(&self) -> BTreeSet<[u8; 6]> {
-        let backends = (0..MAX_BACKENDS)
-            .map(|index| self.maps.backend_next_hops.get(index * BACKEND_HOP_WORDS));
-        let clients = (0..next_hop::CLIENT_CACHE_LEN)
-            .map(|index| self.maps.client_next_hops.get(index * CLIENT_HOP_WORDS));
-        let words = backends.chain(clients).filter(|word| *word != 0);
-        words
-            .map(|word| {
-                let [a, b, c, d, e, f, ..] = (word & !next_hop::NEEDS_ENCAP).to_le_bytes();
-                [a, b, c, d, e, f]
-            })
-            .collect()
+    /// Sets whether packets for on-link peers are encapsulated in GUE too.
+    pub fn set_on_link_encapsulation(&self, is_needed: bool) {
+        self.maps
+            .write_setting(Setting::EncapsulateOnLink, is_needed.into());
+    }
+
+    /// Sets whether routing rules or VRFs select routes by the ingress interface. Packets are then
+    /// forwarded only from the interfaces that have forwarding enabled.
+    pub fn set_rules_match_ingress(&self, has_such_rules: bool) {
+        self.maps
+            .write_setting(Setting::RulesMatchIngress, has_such_rules.into());
     }
 }

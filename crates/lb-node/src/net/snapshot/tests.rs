@@ -88,7 +88,7 @@ fn node_facts_omit_attached_interfaces_that_no_longer_exist() {
     let uplink = DeviceFacts {
         name: "eth0".to_owned(),
         snat_v4: Some(Snat::on_host_address(ip("192.168.56.1"), 1_024..=65_535)),
-        accepts_xdp_redirect: true,
+        has_native_xdp: true,
         ..DeviceFacts::default()
     };
     assert_eq!(node_facts.devices, [(2, uplink)].into());

@@ -10,16 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::{
-    announce::LocalSubnet,
-    datapath::ArpResponderDeadline,
-    net::{Link, NetworkSnapshot},
-};
+use lb_node::{announce::LocalSubnet, datapath::ArpResponderDeadline, net::NetworkSnapshot};
 use lb_source::ConfigSource;
 
-use super::gossip_options::{GossipOptions, KeyFileMetadata};
 use crate::{
-    agent::{Options, persist::PersistedState, source::ConfigSourceState},
+    agent::{
+        Options,
+        gossip_options::{GossipOptions, KeyFileMetadata},
+        persist::PersistedState,
+    },
     ipam::PeerAllocations,
     membership::{
         self, ANNOUNCE_LEASE, ForwardingFeatures, Member, MemberState, Membership, MembershipError,
@@ -155,40 +154,20 @@ impl GossipState {
         };
     }
 
-    /// Passes the host's subnets to the gossip thread, and moves gossip to another address if the
-    /// host has lost the current one, or if its InternalIP has changed.
+    /// Passes the host's subnets to the gossip thread, and moves gossip to the `planned` address if there
+    /// is one.
     pub(crate) fn update_local_address_and_subnets(
         &self,
         snapshot: &NetworkSnapshot,
-        uplinks: &[&Link],
-        source_state: &ConfigSourceState,
+        planned: Option<SocketAddr>,
     ) {
-        let (Some(membership), Some(options)) = (&self.membership, &self.options) else {
+        let Some(membership) = &self.membership else {
             return;
         };
         let subnets = LocalSubnet::list_in_snapshot(snapshot);
         membership.update_setting(|settings| &mut settings.local_subnets, subnets);
-        let this_node = source_state
-            .nodes()
-            .find(|(name, _)| self.is_this_node(name));
-        let internal_ip = this_node.and_then(|(_, node)| node.addresses.first().copied());
         let current = membership.live_settings().gossip_address;
-        let selected = options.select_address(internal_ip, snapshot, uplinks);
-        // Peers are known to reach the address of the start, so return to it as soon as possible.
-        let preferred = [
-            options.local_address.or(internal_ip),
-            self.gossip_address_at_start,
-            Some(current.ip()),
-        ];
-        let mut candidates = preferred
-            .into_iter()
-            .chain([selected.map(|address| address.ip())])
-            .flatten();
-        // An address of the other family would not reach the peers.
-        let best =
-            candidates.find(|ip| ip.is_ipv4() == current.is_ipv4() && snapshot.has_address(*ip));
-        if let Some(ip) = best.filter(|ip| *ip != current.ip()) {
-            let address = SocketAddr::new(ip, current.port());
+        if let Some(address) = planned.filter(|address| *address != current) {
             tracing::info!("gossip moves from {} to {}", current.ip(), address.ip());
             membership.update_setting(|settings| &mut settings.gossip_address, address);
         }

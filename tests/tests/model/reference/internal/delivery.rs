@@ -7,7 +7,7 @@ use crate::{
     reference::{
         EarlyExit, HookAction, Input, ModelState, Outcome, Plan, emit,
         entries::Origin,
-        fragments::store_fragment_ports,
+        fragments::{cut_to_next_fragment, store_fragment_ports},
         parse::{Packet, Payload},
         plan_refusal,
         rewrite::{self, ExpectedFrame, address_to_node_veth},
@@ -111,12 +111,16 @@ pub(super) fn deliver(
     if matches!(rewrite, Rewrite::QuotedPacket(_)) {
         outer = outer.reversed();
     }
+    let mut fragment_mtu = None;
     if delivery == Delivery::Forward {
         let forwarded = plan_nat_forward(input, packet, outer, Verdict::ForwardNat)?;
         if forwarded.0 == Verdict::TooBig {
             return respond(input, packet, forwarded);
         }
+        fragment_mtu = forwarded.1.find_fragment_mtu();
     }
+    let (frame, packet) = &cut_to_next_fragment(input.frame, packet, fragment_mtu)?;
+    let input = &Input { frame, ..*input };
     let ttl = packet.ttl - u8::from(delivery == Delivery::Forward);
     let mut output = match (rewrite, packet.payload) {
         (Rewrite::QuotedPacket(quoted), Payload::IcmpError(quote)) => {

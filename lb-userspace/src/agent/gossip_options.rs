@@ -94,7 +94,7 @@ impl GossipOptions {
 }
 
 /// Returns an address of the first uplink that has one. Without an uplink, returns an address only
-/// if exactly one NIC has one, because a wrong guess among several would persist.
+/// if exactly one NIC has one, because the peers may not reach the others.
 fn find_uplink_address(snapshot: &NetworkSnapshot, uplinks: &[&Link]) -> Option<IpAddr> {
     let address_of = |link: &Link| {
         let v4 = snapshot.preferred_source_address(link.index, false);
@@ -103,8 +103,5 @@ fn find_uplink_address(snapshot: &NetworkSnapshot, uplinks: &[&Link]) -> Option<
     if !uplinks.is_empty() {
         return uplinks.iter().copied().find_map(address_of);
     }
-    let links = snapshot.links.values();
-    let nics = links.filter(|link| !link.is_tunnel() && snapshot.leads_off_host(link, false));
-    let mut addresses = nics.filter_map(address_of);
-    addresses.next().filter(|_| addresses.next().is_none())
+    snapshot.find_only_card_with_address().and_then(address_of)
 }

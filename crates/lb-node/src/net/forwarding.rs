@@ -1,0 +1,85 @@
+//! Lets the BPF program route packets on a host that is no router.
+//!
+//! `bpf_fib_lookup` refuses an ingress interface without forwarding, so the program then names the loopback
+//! interface. Forwarding there changes nothing else, because the kernel has routed every packet before it
+//! reaches that interface.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use lb_common::{Family, internal::LOOPBACK_IFINDEX};
+use rtnetlink::{
+    LinkUnspec,
+    packet_core::{NLM_F_ACK, NLM_F_REQUEST},
+    packet_route::{
+        RouteNetlinkMessage,
+        link::{AfSpecInet, AfSpecUnspec, InetDevConf, LinkAttribute},
+    },
+    sys::protocols::NETLINK_ROUTE,
+};
+
+use super::blocking_request::send_blocking_request;
+
+const IPV6_SYSCTL_DIR: &str = "/proc/sys/net/ipv6/conf";
+
+/// Returns the path of the sysctl that turns forwarding on for the packets that arrive on `interface`.
+pub fn locate_forwarding_sysctl(family: Family, interface: &str) -> String {
+    let directory = family.name().to_lowercase();
+    format!("/proc/sys/net/{directory}/conf/{interface}/forwarding")
+}
+
+/// Returns whether `interface` has this address family, and does not forward its packets.
+pub fn is_forwarding_off(family: Family, interface: &str) -> bool {
+    has_value(Path::new(&locate_forwarding_sysctl(family, interface)), "0")
+}
+
+/// Turns forwarding on for the loopback interface alone.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects the request, or for IPv6 if the sysctls are read-only.
+pub fn enable_forwarding_on_loopback(family: Family) -> io::Result<()> {
+    if family == Family::V6 {
+        return enable_ipv6_forwarding_on_loopback();
+    }
+    // Netlink works in a container too, whose sysctls are read-only.
+    let mut settings = InetDevConf::default();
+    settings.forwarding = 1;
+    let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
+    let link = LinkUnspec::new_with_index(LOOPBACK_IFINDEX)
+        .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings]));
+    let request = RouteNetlinkMessage::SetLink(link.build());
+    send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request).map(drop)
+}
+
+/// Writes the sysctl. The kernel then deletes the routes that router advertisements have given to any
+/// interface, unless its `accept_ra` is 2. The interfaces therefore have that value for a moment.
+fn enable_ipv6_forwarding_on_loopback() -> io::Result<()> {
+    let mut accepting: Vec<PathBuf> = Vec::new();
+    for entry in fs::read_dir(IPV6_SYSCTL_DIR)? {
+        let dir = entry?.path();
+        let is_interface = !dir.ends_with("all") && !dir.ends_with("default");
+        let path = dir.join("accept_ra");
+        accepting.extend((is_interface && has_value(&path, "1")).then_some(path));
+    }
+    let write_all = |value| {
+        let mut result = Ok(());
+        for path in &accepting {
+            match fs::write(path, value) {
+                // The interface has gone meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                written => result = result.and(written),
+            }
+        }
+        result
+    };
+    let enabled =
+        write_all("2").and_then(|()| fs::write(locate_forwarding_sysctl(Family::V6, "lo"), "1"));
+    enabled.and(write_all("1"))
+}
+
+fn has_value(sysctl: &Path, value: &str) -> bool {
+    fs::read_to_string(sysctl).is_ok_and(|text| text.trim() == value)
+}

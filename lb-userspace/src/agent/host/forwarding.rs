@@ -1,0 +1,100 @@
+//! Prepares the host for the BPF program's route lookups where IP forwarding is off, so that backends on
+//! other machines work as they do behind a proxy.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use lb_common::Family;
+use lb_node::{
+    datapath::disable_lro,
+    net::{self, Link, RouteKind},
+};
+
+use super::{backend_routes::BackendRoutes, links::HostInterfaces};
+
+/// The name of the interface that the program names in place of one without forwarding.
+pub(crate) const LOOPBACK: &str = "lo";
+
+/// The state of the route lookups for packets that arrive on an interface without forwarding.
+#[derive(Default)]
+pub(crate) struct RouteLookups {
+    /// The reason why they fail, for each address family in which they do.
+    obstacles: BTreeMap<Family, String>,
+    /// The interfaces on which large receive offload has been checked.
+    checked_for_lro: BTreeSet<u32>,
+}
+
+impl RouteLookups {
+    /// Enables the lookups in the families of the frontends. `rules_match_ingress` forbids that, because
+    /// the packets would escape the rules or the VRF of their interface.
+    pub(super) fn enable(
+        &mut self,
+        links: &HostInterfaces,
+        routes: &BackendRoutes,
+        rules_match_ingress: bool,
+    ) {
+        self.obstacles.clear();
+        // IPv4 addresses sort first.
+        let frontends = [routes.frontend_ips.first(), routes.frontend_ips.last()];
+        let families =
+            BTreeSet::from_iter(frontends.into_iter().flatten().map(|ip| Family::of(*ip)));
+        let mut groups = routes.backends_grouped_by_route.iter();
+        let has_remote_backends = groups.any(|group| group.route.kind == RouteKind::Unicast);
+        let plan = links.plan();
+        for family in families {
+            let indices = plan.interfaces.keys().chain(&plan.side_interfaces);
+            let mut refusing: Vec<&Link> = indices
+                .filter_map(|index| links.by_index.get(index))
+                .collect();
+            refusing.retain(|link| net::is_forwarding_off(family, &link.name));
+            if refusing.is_empty() {
+                continue;
+            }
+            if let Err(obstacle) = enable_on_loopback(family, rules_match_ingress) {
+                self.obstacles.insert(family, obstacle);
+            } else if has_remote_backends {
+                for link in refusing {
+                    self.disable_lro_once(link);
+                }
+            }
+        }
+    }
+
+    /// Returns the reason why packets of `family` need forwarding on their own interface to reach another
+    /// machine, if they do.
+    pub(crate) fn find_obstacle(&self, family: Family) -> Option<&str> {
+        self.obstacles.get(&family).map(String::as_str)
+    }
+
+    fn disable_lro_once(&mut self, link: &Link) {
+        let name = &link.name;
+        for index in [Some(link.index), link.parent].into_iter().flatten() {
+            match self
+                .checked_for_lro
+                .insert(index)
+                .then(|| disable_lro(index))
+            {
+                None | Some(Ok(false)) => {}
+                Some(Ok(true)) => tracing::info!("{name}: turned LRO off, as forwarding would"),
+                Some(Err(error)) => tracing::warn!(
+                    "{name}: turning LRO off failed: {error}; run `ethtool -K {name} lro off`"
+                ),
+            }
+        }
+    }
+}
+
+fn enable_on_loopback(family: Family, rules_match_ingress: bool) -> Result<(), String> {
+    if rules_match_ingress {
+        return Err("routing rules or VRFs depend on the incoming interface".to_owned());
+    }
+    if net::is_forwarding_off(family, LOOPBACK) {
+        net::enable_forwarding_on_loopback(family).map_err(|error| {
+            format!("turning it on for {LOOPBACK} in its place failed: {error}")
+        })?;
+        tracing::info!(
+            "turned {} forwarding on for {LOOPBACK}, which lets Naru look up routes and makes the host no router",
+            family.name()
+        );
+    }
+    Ok(())
+}
