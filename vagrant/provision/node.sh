@@ -27,12 +27,6 @@ install_package() {
     dpkg --force-confold --install "$deb" || apt-get install --yes --quiet "$deb"
 }
 
-# Naru forwards packets to other nodes, and the kernel's stack forwards the first packet to each.
-forward_packets() {
-    echo "net.ipv4.conf.$LAN.forwarding = 1" >/etc/sysctl.d/60-naru.conf
-    sysctl --quiet --load /etc/sysctl.d/60-naru.conf
-}
-
 configure() {
     local args="--interface $LAN"
     [[ $CLUSTER == none ]] || args+=" --interface flannel.1 --cgroup /sys/fs/cgroup"
@@ -54,7 +48,6 @@ start() {
 }
 
 install_package
-forward_packets
 configure
 case $CLUSTER in
 none) bash "$PROVISION/server.sh" ;;

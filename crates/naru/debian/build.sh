@@ -21,7 +21,8 @@ add_completions() {
 
 install -D "$program" "$root/usr/bin/naru"
 add_file $debian/naru.service usr/lib/systemd/system/naru.service
-add_file $debian/naru.env etc/naru/naru.env
+# naru.env is no conffile, which dpkg would replace with a changed default. postinst creates it once.
+add_file $debian/naru.env usr/share/naru/naru.env
 add_file $debian/manifests-README etc/naru/manifests/README
 add_file $debian/copyright $doc/copyright
 add_file $debian/naru.yaml $doc/examples/naru.yaml

@@ -1,7 +1,6 @@
 # Services without Kubernetes. To use this file:
 #   cp /usr/share/doc/naru/examples/naru.yaml /etc/naru/naru.yaml     and edit it
 #   naru check /etc/naru/naru.yaml
-#   NARU_ARGS="--config /etc/naru/naru.yaml"                          in /etc/naru/naru.env
 #   systemctl restart naru
 # The agent applies later changes to this file automatically.
 services:

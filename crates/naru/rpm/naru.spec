@@ -18,13 +18,15 @@ LAN. Forwarding continues while the agent is restarted or upgraded.
 
 %install
 cp -a '%{payload}/.' '%{buildroot}'
+touch '%{buildroot}/etc/naru/naru.env'
 
 %files
 %defattr(-,root,root)
 /usr/bin/naru
 /usr/lib/systemd/system/naru.service
 %dir /etc/naru
-%config(noreplace) /etc/naru/naru.env
+%ghost %attr(644,root,root) %config(noreplace) /etc/naru/naru.env
+/usr/share/naru
 /etc/naru/manifests
 %doc /usr/share/doc/naru
 %doc /usr/share/man/man8/*
@@ -33,6 +35,8 @@ cp -a '%{payload}/.' '%{buildroot}'
 /usr/share/zsh/site-functions/_naru
 
 %post
+# An upgrade keeps the agent's arguments.
+[ -e /etc/naru/naru.env ] || cp /usr/share/naru/naru.env /etc/naru/
 # The unit is not enabled, because it needs a configuration first.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload

@@ -8,6 +8,7 @@ use naru_tests::start_page::{CLIENT, WORKSTATION, parse_steps};
 use crate::scene::{naru_binary, wait_until};
 
 const BOOT_SCRIPT: &str = include_str!("start_pages.sh");
+const DEFAULT_ARGUMENTS: &str = include_str!("../../../crates/naru/debian/naru.env");
 /// The search path on a host. Its `/usr/local/bin` holds the stand-ins of [`BOOT_SCRIPT`].
 const PATH: &str = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -27,7 +28,10 @@ impl<'a> Host<'a> {
         fs::create_dir(&dir).unwrap();
         let namespaces = ["--mount-proc", "--uts", "--pid", "--fork", "--kill-child"];
         let shell = ["env", PATH, "sh", "-ec", BOOT_SCRIPT, "sh"];
-        let arguments = [name, dir.to_str().unwrap(), naru.to_str().unwrap()];
+        let cgroup = lab.create_cgroup(name).unwrap();
+        let [dir_text, naru, cgroup] =
+            [&dir, &naru, cgroup.path()].map(|path| path.to_str().unwrap());
+        let arguments = [name, dir_text, naru, cgroup, DEFAULT_ARGUMENTS];
         let arguments = [&namespaces[..], &shell, &arguments].concat();
         let log = dir.with_extension("log");
         let unshare = netns.spawn_process("unshare", &arguments, &log).unwrap();
@@ -42,7 +46,7 @@ impl<'a> Host<'a> {
         let pid = self.unshare.pid().unwrap();
         let target = format!("--target={pid}");
         let pid_namespace = format!("--pid=/proc/{pid}/ns/pid_for_children");
-        let script = format!("cd /mnt/root\n{script}");
+        let script = format!("echo $$ >/sys/fs/cgroup/system/cgroup.procs\ncd /mnt/root\n{script}");
         let namespaces = [&target, "--mount", "--uts", &pid_namespace];
         let arguments = [&namespaces[..], &["env", PATH, "sh", "-ec", &script]].concat();
         self.lab.netns(self.name).run("nsenter", &arguments)
@@ -85,4 +89,29 @@ fn commands_for_two_hosts_keep_the_site_up_without_one_of_them() {
     for step in steps.iter().filter(|step| step.machines != [WORKSTATION]) {
         step.run(|machine, script| run_on_machine(&hosts, machine, script));
     }
+}
+
+#[test]
+fn a_file_that_is_written_after_the_start_is_reported_until_the_agent_restarts() {
+    let lab = Lab::build(Topology::with_node_count(1)).unwrap();
+    let host = Host::boot(&lab, "nuc01");
+    let is_reported = || {
+        host.run_script("naru status")
+            .unwrap()
+            .contains("file-unused")
+    };
+    host.run_script("apt-get install; systemctl enable --now naru")
+        .unwrap();
+    assert!(!is_reported());
+    let config = "services: [{frontend: '192.168.56.11:80', backends: ['192.168.56.101:8080']}]";
+    host.run_script(&format!("echo \"{config}\" >/etc/naru/naru.yaml"))
+        .unwrap();
+    wait_until("the file is reported", is_reported);
+    let restart = "systemctl stop naru; while kill -0 $(cat /run/naru.pid); do sleep 0.1; done
+                   systemctl enable --now naru";
+    let status = host.run_script(restart).unwrap();
+    assert!(
+        status.contains("/etc/naru/naru.yaml") && !is_reported(),
+        "{status}"
+    );
 }

@@ -1,6 +1,8 @@
-# Turns new mount, UTS and PID namespaces into a host with its own /etc, /run and BPF file system, and keeps it alive.
+# Turns new mount, UTS and PID namespaces into a host with its own /etc, /run, cgroup and BPF file system, and keeps it alive.
 # Shell scripts stand in for the build, sudo, apt and systemd. The tier `vm` has the real apt and systemd.
-name=$1 dir=$2 naru=$3
+name=$1 dir=$2 naru=$3 cgroup=$4 arguments=$5
+# The host's own cgroup hides the machine's, to which no test may attach.
+mount --bind "$cgroup" /sys/fs/cgroup
 hostname "$name"
 mount -t tmpfs tmpfs "$dir"
 cd "$dir"
@@ -15,6 +17,7 @@ mount --rbind "$dir" /mnt
 cd /mnt/root
 for private in /run /srv /tmp /usr/local/bin /var/lib; do mount -t tmpfs tmpfs $private; done
 echo MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY= >gossip.key
+echo "$arguments" >naru.env
 
 add_program() {
     { echo '#!/bin/sh -e'; cat; } >"/usr/local/bin/$1"
@@ -22,7 +25,7 @@ add_program() {
 }
 add_program cargo </dev/null
 echo 'exec "$@"' | add_program sudo
-echo 'mkdir /etc/naru; ln -s /mnt/root/target/release/naru /usr/local/bin/' | add_program apt-get
+echo 'mkdir -p /etc/naru/manifests; cp /mnt/root/naru.env /etc/naru/; ln -s /mnt/root/target/release/naru /usr/local/bin/' | add_program apt-get
 add_program systemd-run <<'END'
 unit=${1#--unit=}
 shift
