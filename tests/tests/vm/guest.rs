@@ -18,7 +18,11 @@ use crate::hub::HubPort;
 
 /// The systemd units that are masked to speed up booting. Each takes a second or more while all VMs
 /// boot at once. udev is not needed, because the initramfs loads the drivers.
-const MASKED_UNITS: [&str; 8] = [
+const MASKED_UNITS: [&str; 12] = [
+    "apparmor.service",
+    "containerd.service",
+    "docker.service",
+    "docker.socket",
     "systemd-udev-trigger.service",
     "systemd-binfmt.service",
     "getty.target",
@@ -67,7 +71,7 @@ fn path_from_env(variable: &str) -> PathBuf {
 impl Guest {
     /// Starts a VM. The CPU is emulated, so that the test behaves the same on every host. The first
     /// NIC is isolated and has the same address in every VM, like Vagrant's NAT interface. The
-    /// second NIC is on the LAN.
+    /// second NIC is on the LAN, and its model differs between the nodes.
     pub(crate) fn start(machine: &Machine, number: usize, hub_port: &HubPort, dir: &Path) -> Self {
         let console = path_from_env("NARU_VM_LOGS").join(format!("{}.log", machine.name));
         let qemu_log = File::create(console.with_extension("qemu.log")).expect("QEMU's log");
@@ -75,9 +79,17 @@ impl Guest {
         let control = dir.join(format!("control{number}"));
         // `--pdeathsig` kills QEMU when this process exits, for whatever reason.
         let mut qemu = Command::new("setpriv");
+        let qemu_with_igb = env::var_os("NARU_VM_QEMU_WITH_IGB");
+        let card = match (number, &qemu_with_igb) {
+            (0, _) => "e1000e",
+            (1, Some(_)) => "igb",
+            _ => "virtio-net-pci",
+        };
+        qemu.args(["--pdeathsig", "KILL"]);
+        qemu.arg(qemu_with_igb.unwrap_or_else(|| "qemu-system-x86_64".into()));
         let mut add_args = |words: &str| _ = qemu.args(words.split(' '));
-        add_args("--pdeathsig KILL qemu-system-x86_64 -nodefaults -no-user-config -display none");
-        add_args("-machine q35 -cpu max -smp 1 -m 512");
+        add_args("-nodefaults -no-user-config -display none");
+        add_args("-machine q35 -cpu max -smp 1 -m 768");
         // Limit the translation cache to 256 MiB, instead of the default 1 GiB for each VM.
         add_args("-accel tcg,tb-size=256");
         add_args("-netdev user,id=out,restrict=on -device virtio-net-pci,netdev=out,romfile=");
@@ -85,9 +97,7 @@ impl Guest {
         add_args(&format!(
             "-netdev dgram,id=lan,local.type=unix,local.path={vm_socket},remote.type=unix,remote.path={hub_socket}"
         ));
-        add_args(&format!(
-            "-device virtio-net-pci,netdev=lan,mac={mac},romfile="
-        ));
+        add_args(&format!("-device {card},netdev=lan,mac={mac},romfile="));
         add_args("-device virtio-serial-pci -device virtserialport,chardev=control,nr=1");
         qemu.arg("-append").arg(kernel_command_line());
         // With `snapshot=on`, the VM's disk writes go to a temporary file that is discarded.
@@ -176,6 +186,32 @@ impl Guest {
         output
     }
 
+    /// Runs a script of several lines in root's home directory, and returns its standard output.
+    pub(crate) fn run_script(&self, script: &str) -> Result<String, String> {
+        match self.run(&format!(
+            "cd /root && bash -ec {} 2>/tmp/errors",
+            quote_lines(script)
+        )) {
+            (0, output) => Ok(output),
+            (_, output) => Err(format!("{output}\n{}", self.sh("cat /tmp/errors"))),
+        }
+    }
+
+    /// Writes a file in the VM.
+    pub(crate) fn write_file(&self, path: &str, text: &str) {
+        self.sh(&format!("printf %s {} >{path}", quote_lines(text)));
+    }
+
+    /// Reboots the VM, and waits until it accepts commands. Its interfaces are then down.
+    pub(crate) fn reboot(&self) {
+        let read_boot_id = || self.sh("cat /proc/sys/kernel/random/boot_id");
+        let boot_id = read_boot_id();
+        // Delay the reboot, or the command's response could be lost.
+        self.sh("systemd-run --on-active=1 systemctl reboot");
+        self.wait_for_boot();
+        assert_ne!(read_boot_id(), boot_id);
+    }
+
     /// Repeats a shell command until it succeeds, and returns its output. Panics after `timeout`.
     pub(crate) fn wait_for(&self, description: &str, timeout: Duration, command: &str) -> String {
         let waited = retry_until_ok(timeout, || match self.run(command) {
@@ -224,6 +260,12 @@ impl Guest {
         }
         text
     }
+}
+
+/// Quotes `text` for bash as one line, which is all that the command channel takes.
+fn quote_lines(text: &str) -> String {
+    let escaped: String = text.bytes().map(|byte| format!("\\x{byte:02x}")).collect();
+    format!("$'{escaped}'")
 }
 
 /// Returns the kernel command line of the VMs.

@@ -8,9 +8,11 @@
 //!   nuc03 .103 ─┘                   the three nodes, where each answers with its name
 //! ```
 //!
-//! The cases depend on each other and run in order. Case 11 kills a VM, and case 12 boots new ones.
+//! The cases depend on each other and run in order. Case 11 kills a VM, and case 12 boots new ones for the rest.
+//! nuc01 has the card e1000e, nuc02 igb if QEMU has it, and the others virtio.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
+mod cards;
 mod floating;
 mod guest;
 mod hub;
@@ -33,14 +35,14 @@ use crate::{
 /// A test case: its name and its function.
 type Case = (&'static str, fn() -> Result<(), Failed>);
 
-const CASES: [Case; 12] = [
+const CASES: [Case; 16] = [
     (
         "1 the Vagrant scripts provision three nodes and a client",
         scripts_provision_all_machines,
     ),
     (
-        "2 requests to the VIP reach all nodes round robin, through native XDP",
-        requests_are_balanced_by_native_xdp,
+        "2 requests to the VIP reach all nodes round robin, at TC by default",
+        requests_are_balanced_at_tc,
     ),
     (
         "3 the systemd service has only the privileges that it needs",
@@ -82,6 +84,22 @@ const CASES: [Case; 12] = [
         "12 the commands of the start page for two hosts work as written",
         start_page::commands_for_two_hosts_work_as_written,
     ),
+    (
+        "13 a node whose DHCP lease comes after IPv6 at a reboot joins its group",
+        start_page::node_joins_its_group_after_a_late_lease,
+    ),
+    (
+        "14 e1000e, igb and virtio forward large transfers with their default offloads",
+        cards::cards_forward_with_their_default_offloads,
+    ),
+    (
+        "15 native XDP forwards on igb and virtio, and the default leaves it without a reset of the link",
+        cards::native_xdp_forwards_and_is_left_safely,
+    ),
+    (
+        "16 the manual's line for Docker works as written",
+        start_page::line_for_docker_works_as_written,
+    ),
 ];
 
 /// The time allowed for a VIP failover. It is generous because the VMs are emulated and share two
@@ -100,7 +118,7 @@ fn main() -> ExitCode {
         .map(|(name, case)| trials::timed_trial(name, case))
         .into();
     let code = trials::run_trials(&arguments, trials);
-    vm_testbed::shut_down_testbed();
+    vm_testbed::shut_down_testbeds();
     code
 }
 
@@ -120,7 +138,7 @@ fn scripts_provision_all_machines() -> Result<(), Failed> {
     Ok(())
 }
 
-fn requests_are_balanced_by_native_xdp() -> Result<(), Failed> {
+fn requests_are_balanced_at_tc() -> Result<(), Failed> {
     let testbed = shared_testbed();
     let nodes = testbed.nodes.iter();
     let even_shares = nodes.map(|node| (node.machine.name.as_str(), 4)).collect();
@@ -137,12 +155,12 @@ fn requests_are_balanced_by_native_xdp() -> Result<(), Failed> {
     let status = owner.naru_json("status");
     let attachment = &status["attachments"][0];
     assert_eq!(attachment["interface"], "eth1", "{status:#}");
-    assert_eq!(attachment["native"], true, "{status:#}");
+    assert_eq!(attachment["tc_only"], true, "{status:#}");
     assert_eq!(status["warnings"], serde_json::json!([]), "{status:#}");
     let verdicts = status["verdicts"].as_array().expect("verdicts");
     let mut verdicts = verdicts.iter();
-    let sent =
-        verdicts.find(|counter| counter["hook"] == "xdp" && counter["verdict"] == "forward_nat");
+    let sent = verdicts
+        .find(|counter| counter["hook"] == "tc-ingress" && counter["verdict"] == "forward_nat");
     // Eight connections were forwarded to other nodes, each with at least two packets.
     let sent = sent.and_then(|count| count["packets"].as_u64());
     assert!(sent.is_some_and(|sent| sent >= 16), "{status:#}");

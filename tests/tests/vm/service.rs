@@ -67,7 +67,8 @@ pub(crate) fn systemd_reloads_agent_and_reports_failed_start() -> Result<(), Fai
     node.sh("naru status");
 
     let dir = "/run/systemd/system/naru.service.d";
-    let invalid_override = "[Service]\\nExecStart=\\nExecStart=/usr/bin/naru agent\\n";
+    let invalid_override =
+        "[Service]\\nExecStart=\\nExecStart=/usr/bin/naru agent --no-such-option\\n";
     node.sh(&format!(
         "mkdir -p {dir} && printf '{invalid_override}' >{dir}/wrong.conf && systemctl daemon-reload"
     ));
@@ -118,11 +119,7 @@ pub(crate) fn drain_survives_reboot() -> Result<(), Failed> {
     // Use a node that does not own the VIP. The last case tests failover.
     let node = non_owner_node(testbed);
     let drained = drain_other_node(testbed, node, &[node]);
-    let boot_id = node.sh("cat /proc/sys/kernel/random/boot_id");
-    // Delay the reboot, or the command's response could be lost.
-    node.sh("systemd-run --on-active=1 systemctl reboot");
-    node.wait_for_boot();
-    assert_ne!(node.sh("cat /proc/sys/kernel/random/boot_id"), boot_id);
+    node.reboot();
     testbed.configure_hostname_and_addresses(node);
     node.wait_for("the agent answers", REBOOT_TIMEOUT, "naru status");
     let backend = backend_address(testbed, drained);

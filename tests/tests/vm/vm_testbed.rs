@@ -52,9 +52,21 @@ pub(crate) fn shared_testbed() -> &'static VmTestbed {
     TESTBED.get_or_init(VmTestbed::boot_and_provision)
 }
 
+/// Returns the testbed of machines that were not provisioned. The first call boots them, in place of those
+/// of [`shared_testbed`], which would compete for the CPUs.
+pub(crate) fn plain_testbed() -> &'static VmTestbed {
+    PLAIN_TESTBED.get_or_init(|| {
+        shut_down_testbeds();
+        VmTestbed::boot()
+    })
+}
+
 /// Kills all VMs and removes their sockets.
-pub(crate) fn shut_down_testbed() {
-    if let Some(testbed) = TESTBED.get() {
+pub(crate) fn shut_down_testbeds() {
+    for testbed in [&TESTBED, &PLAIN_TESTBED]
+        .into_iter()
+        .filter_map(OnceLock::get)
+    {
         for guest in testbed.guests() {
             guest.kill();
         }
@@ -64,12 +76,13 @@ pub(crate) fn shut_down_testbed() {
 }
 
 static TESTBED: OnceLock<VmTestbed> = OnceLock::new();
+static PLAIN_TESTBED: OnceLock<VmTestbed> = OnceLock::new();
 
 // === impl VmTestbed ===
 
 impl VmTestbed {
     /// Boots the VMs, and gives them their names and addresses. Naru is not installed on them.
-    pub(crate) fn boot() -> Self {
+    fn boot() -> Self {
         let started = Instant::now();
         let layout = Testbed::new(&Topology::three_nodes_five_pods());
         // Use a short path under /tmp, because a Unix socket path is limited to 107 bytes.
@@ -116,13 +129,7 @@ impl VmTestbed {
                 });
             }
         });
-        let hex: String = PROBE_SCRIPT
-            .bytes()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        testbed.client.sh(&format!(
-            "python3 -c \"open('/tmp/probe.py', 'wb').write(bytes.fromhex('{hex}'))\""
-        ));
+        testbed.client.write_file("/tmp/probe.py", PROBE_SCRIPT);
         testbed
     }
 

@@ -77,7 +77,7 @@ impl TestTier {
             Self::Upgrade => 900,
             Self::Fuzz => 300,
             Self::Kernel => 350,
-            Self::Vm => 900,
+            Self::Vm => 1500,
             Self::Fresh => 3600,
         })
     }
@@ -97,7 +97,7 @@ impl TestTier {
             Self::Differential => &[Task::Build, Task::Lab, Task::ControlPlane],
             Self::Fuzz => &[Task::Build, Task::Fuzz],
             Self::Kernel => &[Task::Build, Task::Kernel],
-            Self::Vm => &[Task::Build, Task::Package, Task::Vm],
+            Self::Vm => &[Task::Build, Task::Package, Task::Image, Task::Vm],
             Self::Fresh => &[Task::Build, Task::Lab, Task::Fresh],
         }
     }

@@ -23,6 +23,13 @@ use crate::{
 const ARM64_ROOTFS_PACKAGES: &str =
     "busybox-static iproute2 libbpf1 libbsd0 libc6 libcap2 libelf1 libmd0 libmnl0 zlib1g";
 
+const QEMU_PACKAGES: [&str; 4] = [
+    "qemu-system-x86",
+    "qemu-system-common",
+    "qemu-system-data",
+    "seabios",
+];
+
 /// The on-disk cache of unpacked kernels.
 pub(in crate::test) struct KernelCache {
     root: PathBuf,
@@ -115,6 +122,21 @@ impl KernelCache {
     pub(super) fn ensure_busybox(&self) -> Result<PathBuf> {
         let userland = self.ensure_userland(Arch::Amd64, "busybox-static")?;
         Ok(userland.join("bin/busybox"))
+    }
+
+    /// Returns the program `qemu-system-x86_64` of Debian 12's backports, and downloads it if necessary. It
+    /// needs the libraries of Debian 12.
+    pub(in crate::test) fn ensure_backported_qemu(&self) -> Result<PathBuf> {
+        let dir = self.root.join("qemu");
+        if !dir.exists() {
+            let packages = QEMU_PACKAGES.map(|name| format!("{name}/bookworm-backports"));
+            // `ensure_kernel` has fetched the package lists.
+            files::rename(
+                &self.download_and_extract(Arch::Amd64, "QEMU", &packages)?,
+                &dir,
+            )?;
+        }
+        Ok(dir.join("usr/bin/qemu-system-x86_64"))
     }
 
     /// Returns the directory with the files of these space-separated packages of Debian 12.

@@ -11,10 +11,10 @@ use anyhow::{Context, Result};
 use crate::{files, host, setup::run_with_progress};
 
 /// The packages to preinstall. The first line is the part of a Vagrant box that the provisioning
-/// scripts need; the guests have no internet access to install it. The second line is for the IPIP
-/// and IPVS tests.
+/// scripts need; the guests have no internet access to install it. The second line is for the tests of
+/// IPIP, IPVS, drivers and Docker.
 const PACKAGES: &str = "systemd,systemd-sysv,udev,kmod,iproute2,procps,python3,curl,\
-                        busybox,iptables,iputils-arping,ipvsadm";
+                        busybox,iptables,iputils-arping,ipvsadm,ethtool,docker.io,apparmor";
 /// The options for mmdebstrap, which uses a user namespace unless it runs as root.
 const MMDEBSTRAP_OPTIONS: [&str; 6] = [
     "--variant=apt",
@@ -27,7 +27,7 @@ const MMDEBSTRAP_OPTIONS: [&str; 6] = [
 ];
 const SUITE: &str = "bookworm";
 /// The size of the disk. The image is sparse, so unused space takes no room on the host.
-const DISK_SIZE: &str = "1500M";
+const DISK_SIZE: &str = "2G";
 
 /// Returns the path of the disk image. Builds the image unless the cache has one that was built
 /// with the current settings.

@@ -27,9 +27,11 @@ use crate::{arch::Arch, files, host, package};
 
 /// The kernel modules for the disk, the shared directories, the command channel and the NICs. The
 /// initramfs must load them, because nothing else in the guests loads drivers.
-const MODULES: [&str; 7] = [
+const MODULES: [&str; 9] = [
     "virtio_pci",
     "virtio_net",
+    "e1000e",
+    "igb",
     "virtio_blk",
     "ext4",
     "9pnet_virtio",
@@ -46,9 +48,15 @@ pub(super) fn run_vm_tier(test_args: &[String]) -> Result<TestResults> {
     let package = package::build_package(Arch::Amd64, crate::image::UNPUBLISHED_REPOSITORY)?;
     let dir = host::target_dir().join("xtask/vm");
     let shared = create_shared_dir(&dir, &package)?;
+    let container_image = crate::image::build_default_image()?.write_archive()?;
+    files::copy(&container_image, &shared.join("naru.tar"))?;
+    let qemu = find_qemu_with_igb(&cache);
     let initramfs = build_initramfs(&dir, &kernel)?;
 
     let mut test = CargoTest::for_tier(TestTier::Vm)?;
+    if let Some(qemu) = qemu {
+        test.set_env("NARU_VM_QEMU_WITH_IGB", qemu);
+    }
     test.set_env("NARU_VM_KERNEL", kernel.image_path())
         .set_env("NARU_VM_MODULES", kernel.modules_dir())
         .set_env("NARU_VM_RAMDISK", initramfs)
@@ -58,6 +66,27 @@ pub(super) fn run_vm_tier(test_args: &[String]) -> Result<TestResults> {
     let mut results = test.run_tests(test_args)?;
     results.counts += checks;
     Ok(results)
+}
+
+/// Returns a QEMU that emulates Intel's card `igb`: the host's, or else the one of Debian 12's backports. The
+/// tests use another card if neither does.
+fn find_qemu_with_igb(cache: &KernelCache) -> Option<PathBuf> {
+    let has_igb = |qemu: &PathBuf| {
+        let devices = host::capture_stdout(&qemu.to_string_lossy(), &["-device", "help"]);
+        devices.is_some_and(|devices| devices.contains("name \"igb\""))
+    };
+    let backport = || {
+        let downloaded = cache.ensure_backported_qemu();
+        downloaded
+            .inspect_err(|error| eprintln!("  {error:#}"))
+            .ok()
+    };
+    let installed = host::find_executable("qemu-system-x86_64").filter(has_igb);
+    let qemu = installed.or_else(|| backport().filter(has_igb));
+    if qemu.is_none() {
+        println!("  no QEMU with the card igb runs here, so that driver is not tested");
+    }
+    qemu
 }
 
 /// Assembles the directory that the guests see as /vagrant, with the same layout as in the
