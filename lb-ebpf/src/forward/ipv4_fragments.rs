@@ -61,6 +61,9 @@ pub fn cut_to_next_fragment<F: Frame>(
         frame.write_bytes_at(ETH_HEADER_LEN + 10, (offset + len) as u16)?;
         frame.reinject_clone()?;
     }
+    // The tail goes first. The cuts leave the transport header in front of the data, and before Linux
+    // 6.13 `bpf_skb_change_tail` refuses such a packet.
+    frame.resize(0, PAYLOAD_OFFSET + offset + len)?;
     for cut in 0..MAX_CUTS {
         let cut_len = offset.saturating_sub(cut * MAX_CUT_LEN).min(MAX_CUT_LEN);
         if cut_len != 0 {
@@ -68,7 +71,6 @@ pub fn cut_to_next_fragment<F: Frame>(
             headers.fragment_kind = FragmentKind::Later;
         }
     }
-    frame.resize(0, PAYLOAD_OFFSET + len)?;
     headers.ip_len = (IPV4_HEADER_LEN + len) as u32;
     frame.write_bytes_at(ETH_HEADER_LEN + 2, (headers.ip_len as u16).to_be())?;
     frame.write_bytes_at(ETH_HEADER_LEN + 6, fragment_flags.to_be())?;

@@ -28,11 +28,15 @@ impl DefaultFiles {
     }
 
     /// Returns the configuration file if it exists, and otherwise the directory of manifests. Manifests that
-    /// an earlier agent has served come first, so that a stray file does not end their services.
+    /// an earlier agent has served come first, so that a stray file does not end their services. Nor does
+    /// an empty directory end the services of a file that is missing for a moment.
     pub fn find_source(&self, state_dir: &Path) -> Option<ConfigSource> {
-        let are_manifests_in_use = manifest::has_manifests(&self.manifests)
-            && manifest::has_saved_versions(&self.manifests, state_dir);
-        match self.config.exists() && !are_manifests_in_use {
+        let was_served = |source| manifest::has_saved_versions(source, state_dir);
+        let uses_file = match manifest::has_manifests(&self.manifests) {
+            true => self.config.exists() && !was_served(&self.manifests),
+            false => self.config.exists() || was_served(&self.config),
+        };
+        match uses_file {
             true => Some(ConfigSource::Config(self.config.clone())),
             false => {
                 (self.manifests.is_dir()).then(|| ConfigSource::Manifests(self.manifests.clone()))

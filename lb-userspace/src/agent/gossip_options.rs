@@ -72,12 +72,13 @@ impl GossipOptions {
         internal_ip: Option<IpAddr>,
         snapshot: &NetworkSnapshot,
         uplinks: &[&Link],
+        are_uplinks_named: bool,
     ) -> Option<SocketAddr> {
         let ip = self
             .local_address
             .or(internal_ip.filter(|ip| snapshot.has_address(*ip)))
             .or_else(|| self.find_address_on_link_of_seed(snapshot))
-            .or_else(|| find_uplink_address(snapshot, uplinks))
+            .or_else(|| find_uplink_address(snapshot, uplinks, are_uplinks_named))
             .or(internal_ip)?;
         Some(SocketAddr::new(ip, self.port))
     }
@@ -94,14 +95,26 @@ impl GossipOptions {
 }
 
 /// Returns an address of the first uplink that has one. Without an uplink, returns an address only
-/// if exactly one NIC has one, because the peers may not reach the others.
-fn find_uplink_address(snapshot: &NetworkSnapshot, uplinks: &[&Link]) -> Option<IpAddr> {
+/// if exactly one NIC has one, because the peers may not reach the others. A tunnel that the user has not
+/// named comes last, because a VPN that takes the default route does not lead to the peers.
+fn find_uplink_address(
+    snapshot: &NetworkSnapshot,
+    uplinks: &[&Link],
+    are_uplinks_named: bool,
+) -> Option<IpAddr> {
     let address_of = |link: &Link| {
         let v4 = snapshot.preferred_source_address(link.index, false);
         v4.or_else(|| snapshot.preferred_source_address(link.index, true))
     };
-    if !uplinks.is_empty() {
-        return uplinks.iter().copied().find_map(address_of);
-    }
-    snapshot.find_only_card_with_address().and_then(address_of)
+    let (vpns, others): (Vec<&Link>, Vec<&Link>) = uplinks
+        .iter()
+        .partition(|link| link.is_tunnel() && !are_uplinks_named);
+    let only_card = snapshot
+        .find_only_card_with_address()
+        .filter(|_| others.is_empty());
+    others
+        .into_iter()
+        .chain(only_card)
+        .chain(vpns)
+        .find_map(address_of)
 }

@@ -115,7 +115,7 @@ pub(super) async fn run_preflight_checks(
     let mut native_uplinks = uplinks.iter().filter(|link| policy.tries_native_xdp(link));
     let tries_native_xdp = native_uplinks.clone().next().is_some();
     let uplink_and_xdp_attach_time_slot = native_uplinks.find_map(|link| {
-        let turn = XdpAttachTimeSlot::find_for_link(options, desired, link)?;
+        let turn = XdpAttachTimeSlot::find_for_first_attachment(options, desired, link)?;
         Some((link.name.clone(), turn))
     });
     Ok(StartupResources {
@@ -149,7 +149,12 @@ fn build_gossip_options(
     let gossip = membership::Options {
         node_name: options.node_name.clone(),
         gossip_address: gossip
-            .select_address(internal_ip, snapshot, uplinks)
+            .select_address(
+                internal_ip,
+                snapshot,
+                uplinks,
+                !options.interfaces.is_empty(),
+            )
             .context("cannot tell which address to gossip from; give --gossip-address")?,
         keys,
         heartbeat_interval: gossip.heartbeat_interval,

@@ -67,10 +67,18 @@ pub(crate) fn agent_on_nic(network: &TestNetwork, args: &[&str]) -> AgentGuard {
 }
 
 /// Returns an agent that is attached to every test device and the cgroup, and serves all test VIPs.
+/// The NICs get native XDP.
 pub(crate) fn agent_on_all_devices(network: &TestNetwork) -> AgentGuard {
     fs::write(CONFIG_FILE, paths::agent_config_yaml()).unwrap();
     fs::create_dir_all(CGROUP).unwrap();
-    let mut args = vec!["--config", CONFIG_FILE, "--cgroup", CGROUP];
+    let mut args = vec![
+        "--config",
+        CONFIG_FILE,
+        "--cgroup",
+        CGROUP,
+        "--attach",
+        "native",
+    ];
     let all_vlans = network::vlan_name("*");
     for name in [
         &network.uplink,

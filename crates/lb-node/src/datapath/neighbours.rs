@@ -22,6 +22,7 @@ use crate::net::{self, Mac};
 /// The pause after a batch of reports, per neighbour in it. It limits the work that a flood of ARP requests
 /// can cause, because the program drops the reports that do not fit into the ring buffer.
 const PAUSE_PER_NEIGHBOUR: Duration = Duration::from_millis(1);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(100);
 
 /// Updates the kernel's neighbour table as the stack would have, had it seen the packets that the BPF
 /// program sends and the requests that it answers.
@@ -49,25 +50,32 @@ impl NeighbourUpdater {
     /// Applies the reports as they arrive.
     pub async fn serve(mut self) {
         let mut last_error = String::new();
-        while let Ok(mut ready) = self.reports.readable_mut().await {
-            let (reports, is_drained) = read_reports(ready.get_inner_mut());
-            if is_drained {
-                ready.clear_ready();
-            }
-            let pause = PAUSE_PER_NEIGHBOUR * reports.len() as u32;
-            // The kernel may hold a request for seconds, while it reconfigures a card.
-            let applied = tokio::task::spawn_blocking(move || apply_reports(&reports)).await;
-            if let Ok(Err(error)) = applied
-                && last_error != error.to_string()
-            {
+        loop {
+            let Err(error) = self.apply_next_batch().await else {
+                continue;
+            };
+            if last_error != error.to_string() {
                 last_error = error.to_string();
                 tracing::warn!(
                     "updating the neighbour table failed: {error}; a machine whose MAC address \
                      changes may get no packets"
                 );
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         }
+    }
+
+    async fn apply_next_batch(&mut self) -> io::Result<()> {
+        let mut ready = self.reports.readable_mut().await?;
+        let (reports, is_drained) = read_reports(ready.get_inner_mut());
+        if is_drained {
+            ready.clear_ready();
+        }
+        let pause = PAUSE_PER_NEIGHBOUR * reports.len() as u32;
+        // The kernel may hold a request for seconds, while it reconfigures a card.
+        let applied = tokio::task::spawn_blocking(move || apply_reports(&reports)).await;
+        tokio::time::sleep(pause).await;
+        applied?
     }
 }
 

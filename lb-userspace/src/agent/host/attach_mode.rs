@@ -20,6 +20,9 @@ pub(crate) enum WantedHook {
     AwaitsSpeed,
     /// The operator requires native XDP, which would not work for this reason.
     Impossible(&'static str),
+    /// The operator requires native XDP, which would harm the host for this reason until a setting changes.
+    /// TC serves meanwhile.
+    Harmful(&'static str),
 }
 
 /// The properties of the host and the options that all its interfaces share.
@@ -32,11 +35,10 @@ pub(crate) struct HookPolicy {
 }
 
 impl HookPolicy {
-    /// Returns the hook that suits `link`. A request for native XDP applies only to physical cards, veths
-    /// and uplinks.
-    pub(crate) fn select_hook(self, link: &Link, is_uplink: bool) -> WantedHook {
-        use WantedHook::{AwaitsSpeed, Impossible, Mode};
-        let is_card = matches!(link.kind, LinkKind::Other | LinkKind::Veth);
+    /// Returns the hook that suits `link`. A request for native XDP applies to physical cards and veths. It
+    /// applies to any other link only if that `must_fulfil_request`, and then fails.
+    pub(crate) fn select_hook(self, link: &Link, must_fulfil_request: bool) -> WantedHook {
+        use WantedHook::{AwaitsSpeed, Harmful, Impossible, Mode};
         match self.requested {
             AttachMode::Generic | AttachMode::Tc => Mode(self.requested),
             _ if link.is_tunnel() => Mode(AttachMode::Tc),
@@ -48,12 +50,12 @@ impl HookPolicy {
                 Some(_) => Mode(AttachMode::Tc),
                 None => AwaitsSpeed,
             },
-            AttachMode::Native if !is_card && !is_uplink => Mode(AttachMode::Tc),
+            AttachMode::Native if !is_card(link) && !must_fulfil_request => Mode(AttachMode::Tc),
             AttachMode::Native if link.kind == LinkKind::Bond => {
                 Impossible("it is a bond, and native XDP would see only its ports")
             }
             AttachMode::Native if link.card.drops_large_frames_under_xdp => {
-                Impossible("it would drop the large frames that its MTU allows")
+                Harmful("it would drop the large frames that its MTU allows")
             }
             AttachMode::Native => Mode(AttachMode::Native),
         }
@@ -61,9 +63,13 @@ impl HookPolicy {
 
     /// Returns whether the agent tries native XDP on the uplink `link`.
     pub(crate) fn tries_native_xdp(self, link: &Link) -> bool {
-        matches!(link.kind, LinkKind::Other | LinkKind::Veth)
-            && self.select_hook(link, true).tries_native_xdp()
+        is_card(link) && self.select_hook(link, true).tries_native_xdp()
     }
+}
+
+/// Returns whether `link` is of a kind whose driver may have native XDP.
+pub(crate) const fn is_card(link: &Link) -> bool {
+    matches!(link.kind, LinkKind::Other | LinkKind::Veth)
 }
 
 impl WantedHook {
@@ -74,7 +80,7 @@ impl WantedHook {
     const fn to_mode(self) -> AttachMode {
         match self {
             Self::Mode(mode) => mode,
-            Self::AwaitsSpeed | Self::Impossible(_) => AttachMode::Tc,
+            Self::AwaitsSpeed | Self::Impossible(_) | Self::Harmful(_) => AttachMode::Tc,
         }
     }
 }
@@ -115,7 +121,7 @@ impl HookChoice {
 #[cfg(test)]
 mod tests {
     use AttachMode::{Auto, Generic, Native, Tc};
-    use WantedHook::{AwaitsSpeed, Impossible, Mode};
+    use WantedHook::{AwaitsSpeed, Harmful, Impossible, Mode};
     use lb_node::net::{Card, Mac};
 
     use super::*;
@@ -185,7 +191,7 @@ mod tests {
         jumbo.card.drops_large_frames_under_xdp = true;
         assert!(matches!(
             build_policy(Native).select_hook(&jumbo, true),
-            Impossible(_)
+            Harmful(_)
         ));
         for mode in [Generic, Tc] {
             assert_eq!(build_policy(mode).select_hook(&jumbo, true), Mode(mode));
@@ -209,9 +215,9 @@ mod tests {
             follow(Mode(Auto), false, &[Mode(Tc), AwaitsSpeed, Mode(Auto)]),
             Tc
         );
-        assert_eq!(follow(Mode(Native), false, &[Impossible("")]), Tc);
+        assert_eq!(follow(Mode(Native), false, &[Harmful("")]), Tc);
         assert_eq!(
-            follow(Mode(Native), false, &[Impossible(""), Mode(Native)]),
+            follow(Mode(Native), false, &[Harmful(""), Mode(Native)]),
             Native
         );
         // An upgrade finds native XDP on a slow card.

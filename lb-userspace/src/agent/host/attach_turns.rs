@@ -42,6 +42,19 @@ pub(crate) struct XdpAttachTimeSlot {
 }
 
 impl XdpAttachTimeSlot {
+    /// Returns the time slot of [`Self::find_for_link`], unless the interface has the programs of a previous
+    /// agent. Waiting would then interrupt its traffic.
+    pub(crate) fn find_for_first_attachment(
+        options: &Options,
+        desired: Option<&DesiredState>,
+        link: &Link,
+    ) -> Option<Self> {
+        let is_inherited = options
+            .datapath
+            .has_pinned_tc_ingress_on_interface(link.index);
+        Self::find_for_link(options, desired, link).filter(|_| !is_inherited)
+    }
+
     /// Returns the time slot that this node must await before it attaches native XDP to `link`, so that
     /// the nodes do not reset their links at once. Returns `None` if no wait is needed: attaching does
     /// not disturb the link, or there are no other nodes.
@@ -50,13 +63,7 @@ impl XdpAttachTimeSlot {
         desired: Option<&DesiredState>,
         link: &Link,
     ) -> Option<Self> {
-        // An interface that has programs is being taken over from a previous agent, and waiting
-        // would interrupt its traffic.
-        if !link.carrier
-            || options
-                .datapath
-                .has_pinned_tc_ingress_on_interface(link.index)
-        {
+        if !link.carrier {
             return None;
         }
         let must_wait = match options.stagger_attach {

@@ -1,7 +1,10 @@
 //! Prepares the host for the BPF program's route lookups where IP forwarding is off, so that backends on
 //! other machines work as they do behind a proxy.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use lb_common::Family;
 use lb_node::{
@@ -24,19 +27,21 @@ pub(crate) struct RouteLookups {
 }
 
 impl RouteLookups {
-    /// Enables the lookups in the families of the frontends. `rules_match_ingress` forbids that, because
-    /// the packets would escape the rules or the VRF of their interface.
+    /// Enables the lookups in the families of the frontends and of the on-link `peers`, which get the
+    /// packets of both families by DSR. `rules_match_ingress` forbids that, because the packets would
+    /// escape the rules or the VRF of their interface.
     pub(super) fn enable(
         &mut self,
         links: &HostInterfaces,
         routes: &BackendRoutes,
+        peers: &BTreeMap<String, IpAddr>,
         rules_match_ingress: bool,
     ) {
         self.obstacles.clear();
         // IPv4 addresses sort first.
         let frontends = [routes.frontend_ips.first(), routes.frontend_ips.last()];
-        let families =
-            BTreeSet::from_iter(frontends.into_iter().flatten().map(|ip| Family::of(*ip)));
+        let addresses = frontends.into_iter().flatten().chain(peers.values());
+        let families = BTreeSet::from_iter(addresses.map(|ip| Family::of(*ip)));
         let mut groups = routes.backends_grouped_by_route.iter();
         let has_remote_backends = groups.any(|group| group.route.kind == RouteKind::Unicast);
         let plan = links.plan();

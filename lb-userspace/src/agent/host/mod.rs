@@ -24,6 +24,7 @@ use std::{
 };
 
 use lb_common::AddressRoles;
+use lb_model::NodeFacts;
 use lb_node::{
     datapath::Datapath,
     net::{Link, NetError, NetlinkClient, NetworkSnapshot, Route, is_local_endpoint},
@@ -219,6 +220,7 @@ impl HostNetwork {
     /// Lets the program look up routes for the packets of interfaces without forwarding, where that is safe.
     pub(super) async fn prepare_route_lookups(
         &mut self,
+        node_facts: &NodeFacts,
         datapath: &Datapath,
     ) -> Result<(), NetError> {
         let rules_match_ingress = match self.cache.rules_match_ingress {
@@ -227,8 +229,12 @@ impl HostNetwork {
         };
         self.cache.rules_match_ingress = Some(rules_match_ingress);
         datapath.set_rules_match_ingress(rules_match_ingress);
-        self.route_lookups
-            .enable(&self.links, &self.cache.backend_routes, rules_match_ingress);
+        self.route_lookups.enable(
+            &self.links,
+            &self.cache.backend_routes,
+            &node_facts.on_link_peer_addresses,
+            rules_match_ingress,
+        );
         Ok(())
     }
 

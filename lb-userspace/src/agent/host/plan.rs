@@ -15,7 +15,7 @@ use lb_node::{
 };
 
 use super::{
-    attach_mode::{HookPolicy, WantedHook},
+    attach_mode::{HookPolicy, WantedHook, is_card},
     discovery::{self, InterfaceDiscoveryInputs, InterfaceRole, Roles},
     interfaces::{InterfaceSelector, is_discovery_enabled},
     side_interfaces,
@@ -87,8 +87,12 @@ pub(crate) fn plan_host(
     let selectors = options.selectors;
     let gossip_address = options.gossip.and_then(|gossip| {
         let uplinks = discovery::list_uplinks(selectors, snapshot, inputs.default_route_interfaces);
-        let address =
-            gossip.select_address(inputs.node_addresses.first().copied(), snapshot, &uplinks);
+        let address = gossip.select_address(
+            inputs.node_addresses.first().copied(),
+            snapshot,
+            &uplinks,
+            !selectors.is_empty(),
+        );
         address.filter(|address| snapshot.has_address(address.ip()))
     });
     // Without configured addresses, the other nodes forward connections to the gossip address.
@@ -113,28 +117,38 @@ pub(crate) fn plan_host(
         requested: options.attach_mode,
         has_calico: snapshot.has_calico(),
     };
+    // A request for native XDP must take effect on an uplink. A bond or a VLAN beside a card uses TC.
+    let mut uplinks = roles
+        .iter()
+        .filter(|(_, (role, _))| *role == InterfaceRole::Uplink);
+    let has_card_as_uplink =
+        uplinks.any(|(index, _)| snapshot.links.get(index).is_some_and(is_card));
     let interfaces = roles.iter().filter_map(|(&index, &(role, reason))| {
         let planned = PlannedInterface {
             role,
             reason,
-            hook: policy.select_hook(snapshot.links.get(&index)?, role == InterfaceRole::Uplink),
+            hook: policy.select_hook(
+                snapshot.links.get(&index)?,
+                role == InterfaceRole::Uplink && !has_card_as_uplink,
+            ),
             is_side_network: role == InterfaceRole::BackendsOnly && side_networks.contains(&index),
         };
         Some((index, planned))
     });
-    let side_interfaces = has_side_interfaces.then(|| {
-        side_interfaces::select_non_announcing_client_interfaces(
+    let side_interfaces = match has_side_interfaces {
+        false => BTreeSet::new(),
+        true => side_interfaces::select_non_announcing_client_interfaces(
             snapshot,
             &roles.keys().copied().collect(),
             inputs.backend_routes,
             !inputs.has_pods,
-        )
-    });
+        ),
+    };
     let named = selectors.iter().filter_map(InterfaceSelector::exact_name);
     let missing = named.filter(|name| snapshot.link_named(name).is_err());
     HostPlan {
         interfaces: interfaces.collect(),
-        side_interfaces: side_interfaces.unwrap_or_default(),
+        side_interfaces,
         subnets: list_subnets(snapshot, &roles, &inputs.dhcp_leased_prefixes),
         missing_interfaces: missing.map(str::to_owned).collect(),
         gossip_address,

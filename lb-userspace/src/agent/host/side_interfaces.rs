@@ -32,8 +32,7 @@ pub(super) fn list_interfaces_to_possible_clients(
     candidates
 }
 
-/// Returns those of [`list_interfaces_to_possible_clients`] that are not already `selected` for other
-/// reasons.
+/// Returns the interfaces that may lead to clients, and that are not already `selected` for other reasons.
 pub(super) fn select_non_announcing_client_interfaces(
     snapshot: &NetworkSnapshot,
     selected: &BTreeSet<u32>,

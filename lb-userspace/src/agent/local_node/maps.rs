@@ -144,7 +144,9 @@ impl LocalNode {
             .filter(|index| self.host.links().is_client_facing(**index));
         let mtus = client_facing.filter_map(|index| Some(snapshot.links.get(index)?.mtu));
         self.peers.configure_tunnel(mtus.min(), datapath);
-        self.host.prepare_route_lookups(datapath).await?;
+        self.host
+            .prepare_route_lookups(&node_facts, datapath)
+            .await?;
         if let Some(configured) = self.addresses.desired() {
             (self.finishing_endpoints).record_endpoints(configured, &node_facts, &mut self.store);
         }

@@ -183,8 +183,12 @@ fn check_ip_forwarding(
     let host_addresses = snapshot.host_addresses();
     for family in [Family::V4, Family::V6] {
         let mut backends: Vec<&Backend> = image.backends.values().collect();
-        backends.retain(|Backend { addr, .. }| {
-            addr.family() == family && !host_addresses.contains(&addr.to_ip())
+        backends.retain(|backend| {
+            let routed_to = match backend.mode() {
+                ForwardingMode::Dsr => backend.dsr_node_addr,
+                _ => backend.addr,
+            };
+            routed_to.family() == family && !host_addresses.contains(&routed_to.to_ip())
         });
         if backends.is_empty() {
             continue;

@@ -113,17 +113,18 @@ impl HostInterfaces {
             message: error.to_string(),
             is_fatal: planned.role == InterfaceRole::Uplink,
         };
-        let is_possible = match planned.hook {
-            WantedHook::Impossible(reason) => Err(to_failure(DatapathError::NoNativeXdp {
-                interface: link.name.clone(),
-                reason: reason.to_owned(),
-            })),
+        let refuse_native_xdp = |reason: &str| DatapathError::NoNativeXdp {
+            interface: link.name.clone(),
+            reason: reason.to_owned(),
+        };
+        let request_outcome = match planned.hook {
+            WantedHook::Impossible(reason) => return Err(to_failure(refuse_native_xdp(reason))),
+            WantedHook::Harmful(reason) => Err(AttachFailure::non_fatal(refuse_native_xdp(reason))),
             _ => Ok(()),
         };
         let previous = self.hook_choices.get(&link.index).copied();
         let choice = match previous {
             Some(previous) => previous.follow(planned.hook),
-            None if is_possible.is_err() => return is_possible,
             None => {
                 let keeps_native_xdp = options.attach_mode == AttachMode::Auto
                     && link.kind == LinkKind::Other
@@ -132,19 +133,23 @@ impl HostInterfaces {
                 HookChoice::new(planned.hook, keeps_native_xdp)
             }
         };
-        self.hook_choices.insert(link.index, choice);
-        if previous.is_some_and(|previous| previous.mode != choice.mode) {
-            self.bpf_attachments.remove(&link.name);
+        let is_attached = self.bpf_attachments.contains_key(&link.name);
+        if is_attached && previous.is_none_or(|previous| previous.mode == choice.mode) {
+            self.hook_choices.insert(link.index, choice);
+            return request_outcome;
         }
-        if self.bpf_attachments.contains_key(&link.name) {
-            return is_possible;
-        }
-        let turn = XdpAttachTimeSlot::find_for_link(options, desired, link);
+        // TC keeps serving an attached interface until its turn.
+        let turn = match is_attached {
+            true => XdpAttachTimeSlot::find_for_link(options, desired, link),
+            false => XdpAttachTimeSlot::find_for_first_attachment(options, desired, link),
+        };
         if let Some(turn) =
             turn.filter(|turn| planned.hook.tries_native_xdp() && !turn.may_attach_now())
         {
             return Err(AttachFailure::non_fatal(turn.describe_wait(&link.name)));
         }
+        self.hook_choices.insert(link.index, choice);
+        self.bpf_attachments.remove(&link.name);
         let mut outcome = self.attach_interface(choice.mode, datapath, link);
         if matches!(outcome, Err(DatapathError::XdpAlreadyAttached { .. })) && !link.has_xdp_program
         {
@@ -155,7 +160,7 @@ impl HostInterfaces {
                 snapshot,
             );
         }
-        outcome.map_err(to_failure).and(is_possible)
+        outcome.map_err(to_failure).and(request_outcome)
     }
 
     /// Finds the interfaces with native XDP that can send redirected frames. Returns whether they have
