@@ -132,8 +132,17 @@ fn a_failed_start_explains_the_cause_and_leaves_nothing_attached_or_pinned() {
 
     // A failure during attachment leaves nothing behind either, although the uplink was attached
     // first.
-    let bridge = ["--interface", "cni0", "--attach", "native"];
-    assert_fails_cleanly(&bridge, &["cni0", "driver"]);
+    lab.netns(NODE)
+        .run_ip_batch("link add taken0 up type veth")
+        .unwrap();
+    lab.attach_xdp_pass(NODE, "taken0").unwrap();
+    let second_card = ["--interface", "taken0", "--attach", "native"];
+    assert_fails_cleanly(&second_card, &["taken0", "another XDP program"]);
+    assert_agent_fails(
+        &lab,
+        &["--interface", "cni0", "--attach", "native"],
+        &["cni0", "driver"],
+    );
     let shown = lab.netns(NODE).run_shell("ip -details link show eth0");
     assert!(!shown.unwrap().contains("xdp"));
     lab.attach_xdp_pass(NODE, UPLINK).unwrap();

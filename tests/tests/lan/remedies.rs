@@ -130,8 +130,14 @@ fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_
     for service in scene::services() {
         manifests.remove_service(&service.name).unwrap();
     }
-    // There is no default route, the VIP is in none of the node's subnets, and a label excludes the
-    // node from load balancing.
+    // There are two cards and no default route, the VIP is in none of the node's subnets, and a label
+    // excludes the node from load balancing.
+    let second_card = format!(
+        "link add eth1 up type veth peer name eth1 netns {}\naddress add 10.9.0.1/24 dev eth1",
+        lab.netns("nuc02").name()
+    );
+    lab.netns(NODE).run_ip_batch(&second_card).unwrap();
+    lab.netns("nuc02").run_ip_batch("link set eth1 up").unwrap();
     let service = ServiceSpec::new("nest-server", Ipv4Addr::new(172, 30, 0, 1), 80, 3000);
     scene::expose_service(&lab, &manifests, &service);
     let excluded = "{apiVersion: v1, kind: Node, metadata: {name: nuc01, labels: \
@@ -148,18 +154,23 @@ fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_
         scene::string_field(&finding, "cause"),
         "start all agents with ",
     ));
-    // A bridge has no native XDP. It appears after the start, so the agent keeps running.
+    // The card has another XDP program. It appears after the start, so the agent keeps running.
     args.extend(split_args("--interface late0"));
     scene.restart_with_remedy(&[&args[..], &split_args("--attach native")].concat());
     scene
         .node()
-        .run_ip_batch("link add late0 up type bridge")
+        .run_ip_batch("link add early0 type veth")
         .unwrap();
-    args.extend(scene.wait_for_remedy("attach-failed", "use "));
+    scene.lab.attach_xdp_pass(NODE, "early0").unwrap();
+    scene
+        .node()
+        .run_ip_batch("link set early0 name late0 up")
+        .unwrap();
+    args.extend(scene.wait_for_remedy("attach-failed", "beside it with "));
     scene.restart_with_remedy(&args);
 
     wait_until_cleared(&scene.agent, "attach-failed");
-    assert_eq!(scene.attached_interfaces(), [UPLINK, "late0"]);
+    assert_eq!(scene.attached_interfaces(), [UPLINK, "eth1", "late0"]);
     wait_until("the address is announced", || {
         !scene.announced_vips().is_empty()
     });

@@ -155,6 +155,17 @@ fn a_client_whose_mac_address_changes_is_resolved_again() {
         .unwrap();
     let change_mac = format!("link set dev {UPLINK} address 02:00:00:00:77:01\n");
     client.run_ip_batch(&change_mac).unwrap();
+    // An ARP request for the VIP would tell the node the new address.
+    let node_mac = scene
+        .node()
+        .mac_address(UPLINK)
+        .unwrap()
+        .map(|byte| format!("{byte:02x}"));
+    let known_vip = format!(
+        "neighbour replace {VIP} dev {UPLINK} lladdr {}\n",
+        node_mac.join(":")
+    );
+    client.run_ip_batch(&known_vip).unwrap();
     let stale_entry = format!(
         "neighbour replace {CLIENT_ADDRESS} dev {UPLINK} lladdr {} nud stale\n",
         old_mac.join(":")
