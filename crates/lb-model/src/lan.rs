@@ -162,6 +162,9 @@ pub struct AddressRequest {
     pub requested_pool: Option<String>,
     /// The addresses in the Service's `status.loadBalancer`, as read from the source.
     pub status_addresses: Vec<IpAddr>,
+    /// The addresses that the Service has lost by changes of the pools, oldest first. It returns to the
+    /// oldest that it can have again. Only the controller knows them.
+    pub former_addresses: Vec<IpAddr>,
     /// The families that the Service needs addresses in, primary family first. Empty means one
     /// address of either family, preferably IPv4.
     pub families: Vec<Family>,

@@ -45,8 +45,9 @@ pub(super) struct Args {
     /// installed by MetalLB or Helm are not changed
     #[arg(long)]
     install_crds: bool,
-    /// Create or update the IPAddressPool `naru` with these ranges or networks, and an L2Advertisement
-    /// for it, in the namespace of the Lease; a list with commas [env: NARU_ADDRESSES]
+    /// Create the IPAddressPool `naru` with these ranges or networks, and an L2Advertisement for it, in
+    /// the namespace of the Lease; a list with commas. An edit of the pool lasts until this value changes
+    /// [env: NARU_ADDRESSES]
     #[arg(long, value_name = "RANGE", value_delimiter = ',', env = "NARU_ADDRESSES", hide_env = true,
           value_parser = metallb::validate_range)]
     addresses: Vec<String>,

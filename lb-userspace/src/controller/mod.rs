@@ -11,6 +11,7 @@ mod agent_reports;
 mod cache;
 mod coexistence;
 mod conditions;
+mod former_addresses;
 mod gateways;
 mod lease;
 mod plan;
@@ -225,6 +226,8 @@ impl LeaderState {
         desired
             .dynamic_addresses
             .clone_from(&agent_reports.prefixes_and_dhcp_leases);
+        let now = Timestamp::now();
+        plan::add_former_addresses(&mut desired, services(), now);
         self.other_controller_write_tracker
             .record_service_statuses(services(), &mut self.allocation_ledger);
         let assignment = ipam::assign_pool_addresses(
@@ -266,14 +269,14 @@ impl LeaderState {
             &mut pools,
             Instant::now(),
         );
-        let mut writes = plan::plan_service_status_writes(services(), &assignment);
+        let mut writes = plan::plan_service_status_writes(services(), &assignment, now);
         let postponed = self
             .other_controller_write_tracker
             .postpone_writes_in_backoff(&mut writes, &mut events, Instant::now());
         let (written, mut failures) = writer.patch_services(writes).await;
         self.other_controller_write_tracker
             .record_writes(&written, Instant::now());
-        let (problems, now) = (&agent_reports.service_problems, Timestamp::now());
+        let problems = &agent_reports.service_problems;
         let conditions = services()
             .filter_map(|service| conditions::plan_condition_write(service, problems, now));
         failures.extend(writer.patch_services(conditions.collect()).await.1);

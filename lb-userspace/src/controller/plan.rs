@@ -12,10 +12,11 @@ use std::{
 use k8s_openapi::{
     api::core::v1::{LoadBalancerIngress, ObjectReference, Service},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
+    jiff::Timestamp,
 };
 use kube::Resource;
 use lb_common::Family;
-use lb_model::LoadBalancerName;
+use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::{
     ConfigWarning,
     cluster::ClusterSnapshot,
@@ -27,6 +28,7 @@ use lb_source::{
 };
 use serde_json::{Value, json};
 
+use super::former_addresses;
 use crate::ipam::{self, AddressAssignment, AllocationError, PoolUsage};
 
 /// The `ipMode` of each ingress entry. With `VIP`, kube-proxy or its replacement handles pods'
@@ -90,25 +92,60 @@ pub(super) fn addresses_of_unmanaged_services<'a>(
     addresses.collect()
 }
 
+/// Adds the former addresses in the Services' status to their requests.
+pub(super) fn add_former_addresses<'a>(
+    desired: &mut DesiredState,
+    services: impl Iterator<Item = &'a Service>,
+    now: Timestamp,
+) {
+    for service in services {
+        let former = former_addresses::read_former_addresses(service, now);
+        if !former.is_empty()
+            && let Some(request) = desired
+                .address_requests
+                .get_mut(&namespaced_name(&service.metadata))
+        {
+            request.former_addresses = former;
+        }
+    }
+}
+
 /// Returns the patches that bring the Services' status and pool annotation in line with the
-/// assignment.
+/// assignment. While no pool exists, as during a reinstallation, Services keep their status.
 pub(super) fn plan_service_status_writes<'a>(
     services: impl Iterator<Item = &'a Service>,
     assignment: &AddressAssignment,
+    now: Timestamp,
 ) -> Vec<StatusWrite> {
+    let has_pools = !assignment.desired_state_with_addresses.pools.is_empty();
     let writes = services.filter_map(|service| {
         let name = namespaced_name(&service.metadata);
-        if assignment
+        if let Some(request) = assignment
             .desired_state_with_addresses
             .address_requests
-            .contains_key(&name)
+            .get(&name)
         {
             let allocated = assignment.addresses.get(&name);
             let pool = assignment
                 .ledger
                 .get(&name)
                 .map(|entry| entry.pool.as_str());
-            return plan_service_status_write(service, allocated.zip(pool));
+            // The pools have taken nothing from a Service that requests another one, or whose address is
+            // from another controller.
+            let is_loss_to_pools = match pool_name_from_annotation(service) {
+                Some(held) => request
+                    .requested_pool
+                    .as_ref()
+                    .is_none_or(|requested| requested == held),
+                None => request.status_addresses.is_empty(),
+            };
+            let former = assignment
+                .former_addresses
+                .get(&name)
+                .filter(|_| is_loss_to_pools);
+            let former = former.map_or(&[][..], Vec::as_slice);
+            let write = plan_service_status_write(service, allocated.zip(pool), former, now);
+            return write.filter(|_| has_pools);
         }
         // Clear only Services that are no longer LoadBalancers. A LoadBalancer of another class
         // belongs to another controller.
@@ -116,17 +153,19 @@ pub(super) fn plan_service_status_writes<'a>(
         let type_changed =
             service_type != Some("LoadBalancer") && pool_name_from_annotation(service).is_some();
         type_changed
-            .then(|| plan_service_status_write(service, None))
+            .then(|| plan_service_status_write(service, None, &[], now))
             .flatten()
     });
     writes.collect()
 }
 
-/// Returns the patch that stores a Service's allocated addresses and pool, or clears them. Returns
-/// `None` if no change is needed.
+/// Returns the patch that stores a Service's allocated addresses, its pool and its `former` addresses, or
+/// clears them. Returns `None` if no change is needed.
 fn plan_service_status_write(
     service: &Service,
     allocated: Option<(&BTreeSet<IpAddr>, &str)>,
+    former: &[IpAddr],
+    now: Timestamp,
 ) -> Option<StatusWrite> {
     let ingress = allocated.map_or_else(Vec::new, |(addresses, _)| {
         build_load_balancer_ingress(service, addresses)
@@ -139,8 +178,15 @@ fn plan_service_status_write(
     // depend on it.
     let unchanged =
         current.len() == ingress.len() && ingress.iter().all(|entry| current.contains(entry));
-    if is_foreign || unchanged && pool_name_from_annotation(service) == pool {
+    let gets_substitute = current.is_empty() && !ingress.is_empty();
+    let conditions = former_addresses::plan_conditions(service, former, gets_substitute, now);
+    if is_foreign || unchanged && pool_name_from_annotation(service) == pool && conditions.is_none()
+    {
         return None;
+    }
+    let mut status = json!({});
+    if let Some(conditions) = conditions {
+        status["conditions"] = json!(conditions);
     }
     let ips = |entries: &[LoadBalancerIngress]| -> BTreeSet<String> {
         entries
@@ -157,6 +203,7 @@ fn plan_service_status_write(
     });
     let ingress = if unchanged { current.to_vec() } else { ingress };
     let ingress = Some(ingress).filter(|entries| !entries.is_empty());
+    status["loadBalancer"] = json!({ "ingress": ingress });
     let metadata = &service.metadata;
     Some(StatusWrite {
         namespace: metadata.namespace.clone().unwrap_or_default(),
@@ -166,7 +213,7 @@ fn plan_service_status_write(
                 "resourceVersion": metadata.resource_version,
                 "annotations": { ALLOCATED_FROM_POOL: pool },
             },
-            "status": { "loadBalancer": { "ingress": ingress } },
+            "status": status,
         }),
         event_on_success: event,
     })

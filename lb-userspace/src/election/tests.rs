@@ -279,6 +279,7 @@ fn desired_with_pool(
         requested_addresses: Vec::new(),
         requested_pool: None,
         status_addresses: Vec::new(),
+        former_addresses: Vec::new(),
         families: Vec::new(),
         prefer_dual_stack: false,
         ip_sharing_key: None,

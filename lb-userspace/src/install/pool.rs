@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use kube::{
-    Api,
-    api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams},
+    Api, ResourceExt,
+    api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams},
 };
 use lb_source::cluster::{KubeSource, format_kube_error};
 use serde_json::json;
@@ -16,13 +16,15 @@ use tokio::time::{Instant, sleep};
 /// The name of the IPAddressPool and of its L2Advertisement. `deploy/controller-rbac.yaml` refers to
 /// the same name.
 const NAME: &str = "naru";
+/// The annotation with the value of `--addresses` for which an object was last applied.
+const APPLIED_VALUE_ANNOTATION: &str = "naru.dev/addresses";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which failures to create the pool are not logged, because the CustomResourceDefinitions
 /// may still be being installed.
 const WARNING_DELAY: Duration = Duration::from_secs(20);
 
-/// Creates or updates an IPAddressPool with `addresses`, and an L2Advertisement for it. Retries until
-/// both have succeeded. The default namespace is that of the client.
+/// Creates an IPAddressPool with `addresses` and an L2Advertisement for it, or updates those that were made
+/// for other addresses. Retries until both have succeeded. The default namespace is that of the client.
 pub(crate) async fn create_or_update_address_pool(
     cluster: KubeSource,
     namespace: Option<String>,
@@ -30,7 +32,6 @@ pub(crate) async fn create_or_update_address_pool(
 ) -> anyhow::Result<()> {
     let client = cluster.client().await?;
     let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
-    let params = PatchParams::apply("naru-controller").force();
     let (started_at, mut reported) = (Instant::now(), None);
     for (kind, spec) in [
         ("L2Advertisement", json!({ "ipAddressPools": [NAME] })),
@@ -38,8 +39,11 @@ pub(crate) async fn create_or_update_address_pool(
     ] {
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("metallb.io", "v1beta1", kind));
         let api = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, &resource);
-        let object = DynamicObject::new(NAME, &resource).data(json!({ "spec": spec }));
-        while let Err(error) = api.patch(NAME, &params, &Patch::Apply(&object)).await {
+        let mut object = DynamicObject::new(NAME, &resource).data(json!({ "spec": spec }));
+        object
+            .annotations_mut()
+            .insert(APPLIED_VALUE_ANNOTATION.to_owned(), addresses.join(","));
+        while let Err(error) = apply_unless_made_for_same_value(&api, kind, &object).await {
             let error = format_kube_error(&error);
             if started_at.elapsed() > WARNING_DELAY && reported.as_ref() != Some(&error) {
                 tracing::warn!(
@@ -50,7 +54,32 @@ pub(crate) async fn create_or_update_address_pool(
             }
             sleep(RETRY_INTERVAL).await;
         }
-        tracing::info!("applied {kind} {namespace}/{NAME}");
     }
+    Ok(())
+}
+
+/// Applies `object`, unless the existing one was made for the same value of `--addresses`. That one may
+/// have been edited since, and Services may have addresses from the edit.
+async fn apply_unless_made_for_same_value(
+    api: &Api<DynamicObject>,
+    kind: &str,
+    object: &DynamicObject,
+) -> kube::Result<()> {
+    let read_value =
+        |object: &DynamicObject| object.annotations().get(APPLIED_VALUE_ANNOTATION).cloned();
+    // The controller's role may list these kinds, but not get them.
+    let existing = api
+        .list(&ListParams::default().fields(&format!("metadata.name={NAME}")))
+        .await?;
+    if existing
+        .iter()
+        .any(|existing| read_value(existing) == read_value(object))
+    {
+        tracing::info!("{kind} {NAME} stays as it is, with any edits, until --addresses changes");
+        return Ok(());
+    }
+    let params = PatchParams::apply("naru-controller").force();
+    api.patch(NAME, &params, &Patch::Apply(object)).await?;
+    tracing::info!("applied {kind} {NAME}");
     Ok(())
 }

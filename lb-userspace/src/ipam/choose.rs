@@ -89,6 +89,24 @@ impl<'a> AddressSelector<'a> {
         }
     }
 
+    /// Returns whether the pools forbid the Service to have `ip`, as opposed to its own request or another
+    /// user of the address.
+    pub(super) fn is_forbidden_by_pools(
+        &self,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+        ip: IpAddr,
+        in_use: &AddressesInUse<'_>,
+    ) -> bool {
+        matches!(
+            self.validate_address(name, request, ip, in_use),
+            Err(AllocationError::NotInPool(_)
+                | AllocationError::BuggyIpExcluded { .. }
+                | AllocationError::PoolMismatch { .. }
+                | AllocationError::ExcludedFromPool(_))
+        )
+    }
+
     /// Checks that a Service may use `ip`, given the pool's rules and the addresses in use. Returns
     /// the name of the address's pool.
     fn validate_address(
@@ -439,7 +457,7 @@ impl<'a> AddressSelector<'a> {
         }
         let mut reclaimable = ranges
             .iter()
-            .flat_map(|range| in_use.addresses_reserved_only_as_external_ips(range));
+            .flat_map(|range| in_use.list_weakly_reserved_addresses(range));
         reclaimable.find(|&ip| {
             !(pool.avoid_buggy_ips && ends_in_0_or_255(ip))
                 && in_use.error_if_ip_is_own_endpoint(request, ip).is_none()

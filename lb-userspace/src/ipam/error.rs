@@ -177,6 +177,9 @@ pub enum AllocationError {
     /// The configuration defines no address pool.
     #[error("no pool is defined any more")]
     NoPoolsDefined,
+    /// The Service returns to this address, which it had lost by a change of the pools.
+    #[error("it gets its former address {0} back")]
+    FormerAddressRegained(IpAddr),
     /// The Service now requests different addresses from those that it has.
     #[error("it requests other addresses")]
     RequestChanged,

@@ -1,7 +1,7 @@
 //! Tracks the addresses that are in use, and decides whether Services may share an address.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, SocketAddr},
 };
 
@@ -21,9 +21,9 @@ pub(super) struct AddressesInUse<'a> {
     /// The addresses that automatic allocation skips, such as node addresses and external and
     /// cluster IPs.
     reserved: BTreeSet<IpAddr>,
-    /// The addresses that automatic allocation skips only because a Service lists them in `externalIPs`.
-    /// They may still be allocated when a pool has no other free address.
-    reserved_only_as_external_ips: BTreeSet<IpAddr>,
+    /// The addresses that automatic allocation skips only because a Service lists them in `externalIPs`,
+    /// or waits to get them back. They may still be allocated when a pool has no other free address.
+    weakly_reserved: BTreeSet<IpAddr>,
 }
 
 impl<'a> AddressesInUse<'a> {
@@ -38,7 +38,10 @@ impl<'a> AddressesInUse<'a> {
             })
             .collect();
         let mut reserved = Self::addresses_assigned_elsewhere(desired);
+        let requests = desired.address_requests.values();
+        let former = requests.flat_map(|request| &request.former_addresses);
         let reclaimable: BTreeSet<_> = Self::external_ips(desired)
+            .chain(former.copied())
             .filter(|ip| !reserved.contains(ip))
             .collect();
         reserved.extend(&reclaimable);
@@ -47,7 +50,7 @@ impl<'a> AddressesInUse<'a> {
             services_by_address: BTreeMap::new(),
             cluster_ip_frontends,
             reserved,
-            reserved_only_as_external_ips: reclaimable,
+            weakly_reserved: reclaimable,
         }
     }
 
@@ -85,15 +88,13 @@ impl<'a> AddressesInUse<'a> {
     }
 
     /// Iterates over the unallocated addresses in `range` that are reserved only because a Service
-    /// lists them as external IPs. They are allocated when no other address is left, so that no user
+    /// lists them as external IPs, or has had them. They are allocated when no other address is left, so that no user
     /// can exhaust a pool by listing its addresses.
-    pub(super) fn addresses_reserved_only_as_external_ips(
+    pub(super) fn list_weakly_reserved_addresses(
         &self,
         range: &AddressRange,
     ) -> impl Iterator<Item = IpAddr> {
-        let addresses = self
-            .reserved_only_as_external_ips
-            .range(range.first..=range.last);
+        let addresses = self.weakly_reserved.range(range.first..=range.last);
         addresses.copied().filter(|ip| !self.is_allocated(*ip))
     }
 
@@ -104,6 +105,15 @@ impl<'a> AddressesInUse<'a> {
     ) {
         for ip in addresses {
             self.services_by_address.entry(*ip).or_default().push(name);
+        }
+    }
+
+    pub(super) fn mark_released(&mut self, name: &LoadBalancerName, ip: IpAddr) {
+        if let Entry::Occupied(mut holders) = self.services_by_address.entry(ip) {
+            holders.get_mut().retain(|holder| *holder != name);
+            if holders.get().is_empty() {
+                holders.remove();
+            }
         }
     }
 
@@ -137,6 +147,11 @@ impl<'a> AddressesInUse<'a> {
     pub(super) fn has_allocation_in(&self, range: &AddressRange) -> bool {
         let mut allocated = self.services_by_address.range(range.first..=range.last);
         allocated.next().is_some()
+    }
+
+    /// Returns whether `ip` belongs to a node, to another host or to another controller.
+    pub(super) fn is_assigned_elsewhere(&self, ip: IpAddr) -> bool {
+        self.is_reserved(ip) && !self.weakly_reserved.contains(&ip)
     }
 
     /// Returns whether automatic allocation must skip `ip`.

@@ -6,7 +6,8 @@
 //! releases addresses; the other nodes use its ledger. In Kubernetes the controller is the
 //! allocator, and all nodes use the addresses that it writes to the Services' status.
 //!
-//! A Service keeps its addresses for as long as they remain valid for it.
+//! A Service keeps its addresses for as long as they remain valid for it, unless it can return to one that
+//! a change of the pools has taken from it.
 
 mod choose;
 mod dhcp;
@@ -87,6 +88,8 @@ pub struct AddressAssignment {
     /// The addresses of each LoadBalancer Service. Every such Service is either here or in
     /// `errors`, except for Services that request no address while no pool exists.
     pub addresses: BTreeMap<LoadBalancerName, BTreeSet<IpAddr>>,
+    /// The new [`lb_model::AddressRequest::former_addresses`] of each Service that has any.
+    pub former_addresses: BTreeMap<LoadBalancerName, Vec<IpAddr>>,
     /// The record of all address allocations after this run, to pass to the next allocation run.
     pub ledger: AllocationLedger,
     /// The Services that have no address, each with the reason.

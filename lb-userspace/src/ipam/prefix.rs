@@ -44,6 +44,7 @@ pub(super) fn strip_dynamic_ipv6_prefixes(desired: &DesiredState) -> Cow<'_, Des
                 .status_addresses
                 .iter()
                 .chain(&request.requested_addresses)
+                .chain(&request.former_addresses)
                 .any(IpAddr::is_ipv6)
         },
         |_, request| {
@@ -51,6 +52,7 @@ pub(super) fn strip_dynamic_ipv6_prefixes(desired: &DesiredState) -> Cow<'_, Des
                 .status_addresses
                 .iter_mut()
                 .chain(&mut request.requested_addresses)
+                .chain(&mut request.former_addresses)
             {
                 *ip = find_ipv6_suffix_and_pool(desired, *ip).map_or(*ip, |(suffix, _)| suffix);
             }

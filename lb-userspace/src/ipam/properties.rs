@@ -70,6 +70,7 @@ fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequ
                     .collect(),
                 requested_pool: None,
                 status_addresses: Vec::new(),
+                former_addresses: Vec::new(),
                 families,
                 prefer_dual_stack: one_family_will_do,
                 ip_sharing_key: sharing_key,

@@ -6,6 +6,7 @@ use std::{
     net::IpAddr,
 };
 
+use lb_common::Family;
 use lb_model::{AddressRequest, DesiredState, Frontend, LoadBalancerName, Service, ServiceName};
 
 use super::{
@@ -16,6 +17,9 @@ use super::{
     in_use::{AddressesInUse, has_ip_sharing_key, serialize_ip_sharing_settings},
     prefix,
 };
+
+/// The number of former addresses that are kept for a Service. The oldest stay, because people know those.
+const MAX_FORMER_ADDRESSES: usize = 16;
 
 /// Performs one allocation run. This is the implementation of
 /// [`assign_pool_addresses`](super::assign_pool_addresses()).
@@ -40,7 +44,7 @@ pub(super) fn run_allocation(
         run.use_addresses_from_service_status();
     } else if desired.pools.is_empty() {
         if allocates {
-            run.release_all_allocations();
+            run.release_addresses_of_deleted_services();
         }
         run.use_addresses_from_frontends();
     } else {
@@ -228,7 +232,7 @@ impl<'a> AllocationRun<'a> {
     }
 
     /// Allocates addresses to the Services that have none. Addresses in a Service's status come
-    /// first, then explicit requests, then previously released addresses, then automatic
+    /// first, then explicit requests, then former and previously released addresses, then automatic
     /// allocation. Within each phase, Services are processed in name order.
     fn allocate_new_addresses(&mut self) {
         for phase in [
@@ -237,6 +241,9 @@ impl<'a> AllocationRun<'a> {
             AllocationPhase::PreviouslyReleased,
             AllocationPhase::Automatic,
         ] {
+            if phase == AllocationPhase::PreviouslyReleased {
+                self.return_to_former_addresses();
+            }
             if phase == AllocationPhase::Automatic {
                 // The earlier phases may have restored only one address of a dual-stack pair.
                 self.allocate_missing_dual_stack_addresses();
@@ -247,6 +254,105 @@ impl<'a> AllocationRun<'a> {
                 }
             }
         }
+    }
+
+    /// Moves each Service to its oldest former address that it may have. A move frees an address to which
+    /// another Service may return, so this repeats until none moves.
+    fn return_to_former_addresses(&mut self) {
+        let mut has_moved = true;
+        while std::mem::take(&mut has_moved) {
+            for (name, request) in self.desired.address_requests.iter() {
+                for &ip in &request.former_addresses {
+                    has_moved |= self.try_return_to_address(name, request, ip);
+                }
+            }
+        }
+    }
+
+    /// Replaces the Service's address of the same family by `ip`, unless it has that or an older one already.
+    fn try_return_to_address(
+        &mut self,
+        name: &'a LoadBalancerName,
+        request: &AddressRequest,
+        ip: IpAddr,
+    ) -> bool {
+        let mut addresses = self.addresses.get(name).cloned().unwrap_or_default();
+        let substitute = addresses
+            .iter()
+            .copied()
+            .find(|held| Family::of(*held) == Family::of(ip));
+        let (selector, in_use) = (&self.address_selector, &self.addresses_in_use);
+        let mut up_to_substitute = request
+            .former_addresses
+            .iter()
+            .take_while(|former| Some(**former) != substitute);
+        if !up_to_substitute.any(|former| *former == ip)
+            || in_use.is_assigned_elsewhere(ip)
+            || selector
+                .reclaim_previous_addresses(name, request, &[ip].into(), in_use)
+                .is_err()
+        {
+            return false;
+        }
+        addresses.retain(|held| Some(*held) != substitute);
+        addresses.insert(ip);
+        let Ok(choice) = selector.retain_valid_addresses(name, request, &addresses, in_use) else {
+            return false;
+        };
+        if let Some(substitute) = substitute {
+            self.addresses_in_use.mark_released(name, substitute);
+            // The selector remembers which addresses are in use.
+            self.address_selector = AddressSelector::new(self.desired);
+            self.record_change(
+                name,
+                [substitute].into(),
+                Some(AllocationError::FormerAddressRegained(ip)),
+            );
+        }
+        self.record_change(name, [ip].into(), None);
+        self.addresses_in_use.mark_allocated(name, &[ip].into());
+        self.addresses.insert(name.clone(), choice.0.clone());
+        let settings = serialize_ip_sharing_settings(request);
+        self.ledger
+            .record_allocation(name, choice, settings, self.allocator.has_quorum());
+        true
+    }
+
+    /// Returns the former addresses of each Service after this run. An address in its status that the pools
+    /// forbid is added. One that it has regained goes, with the later ones of that family.
+    fn list_former_addresses(&self) -> BTreeMap<LoadBalancerName, Vec<IpAddr>> {
+        let requests = self.desired.address_requests.iter();
+        let automatic = requests.filter(|(_, request)| request.requested_addresses.is_empty());
+        let lists = automatic.map(|(name, request)| {
+            let mut former = request.former_addresses.clone();
+            former.extend(request.status_addresses.iter().filter(|ip| {
+                !request.former_addresses.contains(ip)
+                    && self.address_selector.is_forbidden_by_pools(
+                        name,
+                        request,
+                        **ip,
+                        &self.addresses_in_use,
+                    )
+            }));
+            for held in self.addresses.get(name).into_iter().flatten() {
+                let position = former
+                    .iter()
+                    .position(|ip| ip == held)
+                    .unwrap_or(former.len());
+                let later = former.split_off(position);
+                former.extend(
+                    later
+                        .into_iter()
+                        .filter(|ip| Family::of(*ip) != Family::of(*held)),
+                );
+            }
+            former.truncate(MAX_FORMER_ADDRESSES);
+            (name, former)
+        });
+        lists
+            .filter(|(_, former)| !former.is_empty())
+            .map(|(name, former)| (name.clone(), former))
+            .collect()
     }
 
     fn allocate_service_addresses_in_phase(
@@ -374,18 +480,16 @@ impl<'a> AllocationRun<'a> {
         });
     }
 
-    /// Releases all active allocations. Called when no pool is defined.
-    fn release_all_allocations(&mut self) {
+    /// Releases the allocations of the Services that are gone. The others stay while no pool is defined,
+    /// because that is a mistake or a step of a reinstallation.
+    fn release_addresses_of_deleted_services(&mut self) {
         let active = self.ledger.active_entries().into_iter();
-        let active: Vec<_> = active
+        let deleted: Vec<_> = active
+            .filter(|(name, _)| !self.desired.address_requests.contains_key(*name))
             .map(|(name, entry)| (name.clone(), entry.clone()))
             .collect();
-        for (name, entry) in active {
-            let reason = match self.desired.address_requests.contains_key(&name) {
-                true => AllocationError::NoPoolsDefined,
-                false => AllocationError::ServiceDeleted,
-            };
-            self.release_if_this_node_allocates(&name, &entry, reason);
+        for (name, entry) in deleted {
+            self.release_if_this_node_allocates(&name, &entry, AllocationError::ServiceDeleted);
         }
     }
 
@@ -463,6 +567,10 @@ impl<'a> AllocationRun<'a> {
             ))
         });
         let mut second_family_errors = second_family_errors.collect();
+        let former_addresses = match self.allocator.is_this_process() {
+            true => self.list_former_addresses(),
+            false => BTreeMap::new(),
+        };
         let served = self
             .expand_ipv6_suffixes_to_addresses(desired_with_prefixes, &mut second_family_errors);
         let served_ips = served
@@ -509,6 +617,7 @@ impl<'a> AllocationRun<'a> {
             dual_stack_errors: second_family_errors,
             desired_state_with_addresses: desired,
             addresses: self.addresses,
+            former_addresses,
             ledger: self.ledger,
             errors: self.errors,
             conflicting_frontends: displaced,

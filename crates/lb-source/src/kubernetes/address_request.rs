@@ -89,6 +89,7 @@ pub(super) fn parse_load_balancer_ip_request(
         requested_addresses: requested,
         requested_pool: pool,
         status_addresses: assigned,
+        former_addresses: Vec::new(),
         families: Vec::new(),
         prefer_dual_stack: spec.ip_family_policy.as_deref() == Some("PreferDualStack"),
         ip_sharing_key: value(SHARING_ANNOTATION),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::jiff::Timestamp;
 use lb_source::{
     SourceLocation,
     kubernetes::{KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin},
@@ -87,9 +88,11 @@ impl FakeCluster {
             allocate_only_from_pools: true,
             ..TranslateOptions::default()
         };
-        let loaded =
+        let mut loaded =
             kubernetes::translate(objects, &options, &mut TranslationCache::default()).unwrap();
         let services = || services.iter().map(|service| &service.object);
+        let now = Timestamp::now();
+        plan::add_former_addresses(&mut loaded.desired, services(), now);
         self.tracker
             .record_service_statuses(services(), &mut self.ledger);
         let assignment = ipam::assign_pool_addresses(
@@ -97,7 +100,7 @@ impl FakeCluster {
             &self.ledger,
             AllocatorIdentity::Standalone,
         );
-        let mut writes = plan::plan_service_status_writes(services(), &assignment);
+        let mut writes = plan::plan_service_status_writes(services(), &assignment, now);
         self.ledger = assignment.ledger;
         self.tracker
             .postpone_writes_in_backoff(&mut writes, &mut self.events, self.now);

@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::ipam::{AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 
+mod pool_mistakes;
+
 fn cluster_object<T: serde::de::DeserializeOwned>(value: Value) -> Arc<WithOrigin<T>> {
     Arc::new(WithOrigin {
         origin: SourceLocation::Cluster,
@@ -74,6 +76,7 @@ fn planned_writes(all_services: &[Service], pools: &[Value]) -> Vec<StatusWrite>
     plan_service_status_writes(
         all_services.iter(),
         &initial_assignment(all_services, pools),
+        Timestamp::now(),
     )
 }
 
@@ -153,8 +156,9 @@ fn failed_allocation_clears_the_status_and_publishes_one_event() {
         json["metadata"]["annotations"] = json!({ ALLOCATED_FROM_POOL: "gone" });
     });
     let all_services = [stale];
-    let assignment = initial_assignment(&all_services, &[]);
-    let writes = plan_service_status_writes(all_services.iter(), &assignment);
+    assert_eq!(planned_writes(&all_services, &[]), []);
+    let assignment = initial_assignment(&all_services, &[pool_json("2001:db8::/120")]);
+    let writes = plan_service_status_writes(all_services.iter(), &assignment, Timestamp::now());
     let cleared = apply_patch(&all_services[0], &writes[0]);
     assert_eq!(pool_name_from_annotation(&cleared), None);
     assert_eq!(cleared.status.unwrap().load_balancer.unwrap().ingress, None);
@@ -166,7 +170,7 @@ fn failed_allocation_clears_the_status_and_publishes_one_event() {
     let events = allocation_failure_events(all_services.iter(), &errors, &BTreeMap::new());
     assert_eq!(events.len(), 1);
     assert!(
-        events[0].is_warning && events[0].note.contains("no pool is defined"),
+        events[0].is_warning && events[0].note.contains("IPv4"),
         "{events:?}"
     );
     assert_eq!(
@@ -276,7 +280,7 @@ fn addresses_allocated_by_other_controllers_are_not_reused_or_cleared() {
         &AllocationLedger::default(),
         AllocatorIdentity::Standalone,
     );
-    let writes = plan_service_status_writes(all_services.iter(), &assigned);
+    let writes = plan_service_status_writes(all_services.iter(), &assigned, Timestamp::now());
     assert_eq!(writes.len(), 1, "{writes:?}");
     assert!(writes[0].name == "cc" && writes[0].patch.to_string().contains("192.0.2.9"));
     // An explicit request for the address fails too. But a Service that already has it in its

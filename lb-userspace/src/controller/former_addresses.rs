@@ -1,0 +1,72 @@
+//! Keeps the addresses that a Service has lost by changes of the pools in a condition of that Service. Does
+//! no I/O.
+//!
+//! A Service's status outlives the controller and its namespace, and GitOps tools do not compare it.
+
+use std::net::IpAddr;
+
+use k8s_openapi::{
+    api::core::v1::Service,
+    apimachinery::pkg::apis::meta::v1::{Condition, Time},
+    jiff::{SignedDuration, Timestamp},
+};
+use lb_source::kubernetes;
+
+const CONDITION_TYPE: &str = "naru.dev/FormerAddresses";
+/// The start of the condition's message, which the addresses follow.
+const MESSAGE_START: &str = "returns to the first of these that a pool offers again: ";
+/// The time after which a Service stays with the address that it has got instead. People have taken that
+/// address into use by then.
+const RETURN_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+fn list_conditions(service: &Service) -> impl Iterator<Item = &Condition> {
+    service
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten()
+}
+
+fn find_condition(service: &Service) -> Option<&Condition> {
+    list_conditions(service).find(|condition| condition.type_ == CONDITION_TYPE)
+}
+
+/// Returns the former addresses to which a Service may still return, oldest first.
+pub(super) fn read_former_addresses(service: &Service, now: Timestamp) -> Vec<IpAddr> {
+    let condition = find_condition(service).filter(|condition| {
+        kubernetes::load_balancer_ingress(service).is_empty()
+            || now.duration_since(condition.last_transition_time.0) < RETURN_PERIOD
+    });
+    let list = condition.and_then(|condition| condition.message.strip_prefix(MESSAGE_START));
+    list.unwrap_or_default()
+        .split(", ")
+        .filter_map(|ip| ip.parse().ok())
+        .collect()
+}
+
+/// Returns all conditions of a Service that has the `former` addresses, or `None` if they need no change.
+/// `gets_substitute` starts the period in which it may return.
+pub(super) fn plan_conditions(
+    service: &Service,
+    former: &[IpAddr],
+    gets_substitute: bool,
+    now: Timestamp,
+) -> Option<Vec<Condition>> {
+    let list: Vec<String> = former.iter().map(IpAddr::to_string).collect();
+    let message = (!former.is_empty()).then(|| format!("{MESSAGE_START}{}", list.join(", ")));
+    if find_condition(service).map(|condition| &condition.message) == message.as_ref()
+        && !(gets_substitute && message.is_some())
+    {
+        return None;
+    }
+    let others = list_conditions(service).filter(|condition| condition.type_ != CONDITION_TYPE);
+    let own = message.map(|message| Condition {
+        type_: CONDITION_TYPE.to_owned(),
+        status: "True".to_owned(),
+        reason: "PoolsChanged".to_owned(),
+        message,
+        last_transition_time: Time(now),
+        observed_generation: None,
+    });
+    Some(others.cloned().chain(own).collect())
+}
