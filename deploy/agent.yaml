@@ -8,6 +8,8 @@ metadata:
 spec:
   selector:
     matchLabels: {app: naru-agent}
+  # An agent that fails just after its start stops the rollout too.
+  minReadySeconds: 3
   updateStrategy:
     # The kernel program keeps forwarding while an agent is replaced.
     rollingUpdate: {maxUnavailable: 1}
@@ -36,10 +38,21 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            # Leaves the packets of Services to kube-proxy, as MetalLB does (docs/metallb.md).
+            # - {name: NARU_DEFAULT_MODE, value: announce}
             # Only for a first start without kube-proxy, if the API server has an unusual port
             # (docs/kube-proxy.md).
             # - {name: KUBERNETES_SERVICE_HOST, value: 192.168.56.101}
             # - {name: KUBERNETES_SERVICE_PORT, value: "443"}
+          # A rollout goes on once the agent has applied the configuration. Nothing makes the pod unready
+          # later, and the kubelet never restarts an agent that waits for the API server.
+          startupProbe:
+            exec:
+              command: [/naru, status, --ready]
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 1000000
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -81,7 +81,7 @@ impl HostStackConnection {
     }
 }
 
-/// Tells whether a frontend is a node port and whether it is being drained: the value of the
+/// Tells whether a frontend is a node port and whether it is left to kube-proxy: the value of the
 /// `NODE_PORTS` map (key: [`crate::Frontend`]).
 ///
 /// Other nodes do not know this node's node port frontends, so their flows never use `dsr` mode.
@@ -94,8 +94,8 @@ impl NodePortState {
     pub const NONE: Self = Self(0);
     /// Naru serves the node port.
     pub const SERVED: Self = Self(1);
-    /// The node port is being handed over to kube-proxy: Naru keeps forwarding its existing flows, and
-    /// leaves new ones to kube-proxy.
+    /// kube-proxy has taken the node port over, or the frontend is in mode `announce`. Naru keeps
+    /// forwarding its existing flows, and passes all other packets to the host's stack.
     pub const DRAINING: Self = Self(2);
 }
 

@@ -202,7 +202,8 @@ impl AddressRoles {
     /// to it may therefore be a backend's reply.
     pub const VIP_SNAT_REPLIES: Self = Self(1 << 7);
     /// A VIP that a Service lists only as an external IP, and not as a load balancer address. It may
-    /// belong to a pod or another machine, so Naru intercepts only the ports of services on it.
+    /// belong to a pod or another machine, so Naru intercepts only the ports of services on it. A VIP in
+    /// mode `announce` has this flag too, because kube-proxy needs its fragments and ICMP errors.
     pub const EXTERNAL_IP: Self = Self(1 << 8);
     /// A cluster IP that is served for packets that a router sends to this node. It also has
     /// [`Self::VIP`] and [`Self::EXTERNAL_IP`], so Naru intercepts only the ports of services on it.

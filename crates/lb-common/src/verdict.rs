@@ -95,7 +95,7 @@ verdicts! {
     BadHeader = "bad_header", Pass, "The IP header has a wrong version or a header length below 20 bytes. Passed to the network stack, which drops it. A steady rate indicates a broken sender.";
     BadLength = "bad_length", Pass, "The length in the IP header is larger than the frame or smaller than the header itself. Passed to the network stack, which drops it. A steady rate indicates a broken sender.";
     OtherHost = "other_host", Pass, "The frame is addressed to another machine's MAC address, as happens with a flooding switch or a promiscuous interface. The network stack drops it.";
-    HostPort = "host_port", Pass, "The VIP is the host's own address or an external IP, and no service uses the destination port. Passed to the network stack.";
+    HostPort = "host_port", Pass, "The VIP is the host's own address or an external IP, and no service uses the destination port, or the service has mode `announce`. Passed to the network stack.";
     TtlExpired = "ttl_expired", Pass, "The TTL is 1 or less. Passed to the network stack, which answers with ICMP time exceeded. The cause is traceroute or a routing loop.";
     LeftToTc = "left_to_tc", Pass, "XDP could not send the packet, because the neighbour is not resolved yet or the egress interface cannot send XDP frames. TC ingress forwards it instead. With `--attach generic`, this applies to every packet for an address that Naru uses.";
     ForwardLocal = "forward_local", Forward, "Sent to a backend on this node.";

@@ -119,7 +119,7 @@ impl DesiredState {
         }
         let services = self.services.iter();
         let advertised: BTreeSet<ServiceName> = services
-            .filter(|(_, service)| self.is_advertised_by_bgp(service))
+            .filter(|(_, service)| !service.is_announced_only && self.is_advertised_by_bgp(service))
             .map(|(name, _)| name.clone())
             .collect();
         let ecmp_settings = |service: &Service| {

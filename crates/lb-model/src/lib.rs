@@ -4,6 +4,7 @@
 //! do not know where a service came from. This module does no I/O and uses no kernel types.
 #![forbid(unsafe_code)]
 
+mod announce_mode;
 mod bgp;
 mod dynamic_addresses;
 mod endpoint;
@@ -30,6 +31,7 @@ use std::{
 use lb_common::config;
 
 pub use self::{
+    announce_mode::UnmetAnnounceSettings,
     bgp::{
         BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, InvalidPassword, Password,
         PeerAsn, RouteAttributes,

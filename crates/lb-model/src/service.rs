@@ -52,6 +52,11 @@ pub struct Service {
     /// applies only to nodes in [`NodeFacts::on_link_peer_addresses`] or
     /// [`NodeFacts::tunnel_addresses_by_peer`].
     pub remote_forwarding_mode: ForwardingMode,
+    /// Whether the service is in mode `announce`: new connections to its load balancer addresses and
+    /// external IPs pass to the host's stack, where kube-proxy or its replacement serves them.
+    pub is_announced_only: bool,
+    /// Whether the service is a listener of a Gateway, which no other proxy knows.
+    pub is_gateway_listener: bool,
     /// Whether the endpoints without a node name are plain servers: machines that run no Naru and see
     /// the client's address. If [`Self::remote_forwarding_mode`] is DSR, they have the VIP configured
     /// and reply directly to the client. Otherwise this node is their gateway, and translates only the
@@ -132,6 +137,8 @@ impl SnatSourceKind {
 pub struct ServiceDefaults {
     /// The default of [`Service::remote_forwarding_mode`].
     pub forwarding_mode: ForwardingMode,
+    /// The default of [`Service::is_announced_only`].
+    pub is_announced_only: bool,
     /// The default of [`Service::snat_source`].
     pub snat_source: SnatSourceKind,
     /// The default of [`HealthCheck::close_connections_when_unhealthy`].
@@ -160,7 +167,7 @@ impl DesiredState {
         let changes = self.services.iter().filter_map(|(name, service)| {
             let current = (service.remote_forwarding_mode, service.snat_source);
             let (mut mode, mut snat_source) = current;
-            if service.frontends.is_empty() {
+            if service.frontends.is_empty() || service.is_announced_only {
                 return None;
             } else if !self.bgp_peers.is_empty() && self.is_advertised_by_bgp(service) {
                 snat_source = None;
@@ -223,6 +230,8 @@ impl Service {
             maglev_slots,
             max_round_robin_slots,
             remote_forwarding_mode,
+            is_announced_only,
+            is_gateway_listener,
             has_external_servers_without_snat,
             snat_source,
             set_by_user,
@@ -250,6 +259,8 @@ impl Service {
             && *maglev_slots == other.maglev_slots
             && *max_round_robin_slots == other.max_round_robin_slots
             && *remote_forwarding_mode == other.remote_forwarding_mode
+            && *is_announced_only == other.is_announced_only
+            && *is_gateway_listener == other.is_gateway_listener
             && *has_external_servers_without_snat == other.has_external_servers_without_snat
             && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
@@ -385,6 +396,8 @@ impl Default for Service {
             maglev_slots: maglev::DEFAULT_SLOTS,
             max_round_robin_slots: DEFAULT_MAX_ROUND_ROBIN_SLOTS,
             remote_forwarding_mode: ForwardingMode::Nat,
+            is_announced_only: false,
+            is_gateway_listener: false,
             has_external_servers_without_snat: false,
             snat_source: None,
             set_by_user: ExplicitlySetOptions::default(),

@@ -1,6 +1,7 @@
 # The addresses for Services of type LoadBalancer: a range or a network, or a list of them, such as
 # 192.168.56.11-192.168.56.13. The controller puts them into the IPAddressPool `naru`, and all nodes may
-# announce them. The pool stays if this value is removed. If empty, create your own pools.
+# announce them. An edit of the pool lasts until this value changes, and the pool stays if it is removed.
+# If empty, create your own pools.
 addresses: []
 
 # The image (docs/install.md). A name under .invalid cannot be pulled: name your own registry, or import
@@ -35,7 +36,7 @@ interfaces: []
 
 # The defaults of LoadBalancer Services without the annotations naru.dev/mode and naru.dev/snat-source.
 # With mode dsr, or with the source vip, connections survive the loss of a node (docs/forwarding.md).
-# nat or dsr.
+# nat, dsr, or announce, which leaves the packets to kube-proxy as MetalLB does (docs/metallb.md).
 defaultMode: nat
 # node or vip.
 defaultSnatSource: node
@@ -46,9 +47,8 @@ loadBalancerClass: ""
 
 # The shared key that authenticates gossip between nodes.
 gossip:
-  # The name of a Secret with a field `key`. If empty, the chart creates naru-gossip once, and
-  # upgrades keep it. Set this if the chart is rendered without access to the cluster (helm
-  # template, Argo CD), because it cannot look up the existing key there.
+  # The name of a Secret with a field `key`. If empty, the first agent generates the key into the
+  # Secret naru-gossip, and upgrades keep it.
   existingSecret: ""
 
 # Whether to install the CRDs of pools and advertisements: true, false or auto. `auto` skips CRDs

@@ -126,7 +126,7 @@ pub fn classify_ingress(
                         return Err(Verdict::SourceDenied);
                     }
                     scratch.classification.frontend = entry;
-                    if usage.contains(AddressRoles::HOST)
+                    if usage.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP))
                         // SAFETY: the value is one word, so it cannot be torn.
                         && let Some(node_port) = unsafe { NODE_PORTS.get(&*frontend) }
                     {

@@ -340,7 +340,8 @@ pub fn select_slot(
         {
             return Err(Verdict::RefusalSuppressed);
         }
-        if is_mid_connection && roles.contains(AddressRoles::HOST) {
+        let is_left_to_proxy = classification.node_port == NodePortState::DRAINING;
+        if is_mid_connection && (roles.contains(AddressRoles::HOST) || is_left_to_proxy) {
             // Conntrack may know the connection. If it does not, the stack sends the reset.
             return Err(Verdict::HostPort);
         }

@@ -15,6 +15,7 @@ mod gossip_options;
 mod health;
 mod host;
 mod local_node;
+mod memory_limit;
 mod monitor;
 mod options;
 mod outdated;
@@ -134,6 +135,12 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     if prepared.tries_native_xdp {
         datapath_options.preloaded_programs = datapath::PreloadedPrograms::WithXdp;
     }
+    let memory_finding =
+        memory_limit::fit_into_own_cgroup(&mut datapath_options, options.is_max_flows_set);
+    // The kernel may kill the agent before it reports its findings.
+    if let Some(finding) = &memory_finding {
+        tracing::warn!("{finding}");
+    }
     let mut datapath = Datapath::open(object, datapath_options)?;
     // A node without an uplink can serve nothing, so it waits before it joins the others. Any other
     // interface that must wait is attached by a later reconcile.
@@ -168,6 +175,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     node.source.has_saved_manifests = has_saved_manifests;
     let is_in_cluster = matches!(node.options.config_source, ConfigSource::Cluster(_));
     let mut state = AgentState::new(node, floating, announcer, (datapath, pin_lifetime));
+    state.monitor.memory_limit_finding = memory_finding;
     while let Err(error) = state.start_datapath(first_outcome.clone()).await {
         if is_netlink_timeout(&error) && !stop_signals.has_arrived() {
             tracing::warn!("{error:#}; trying again");

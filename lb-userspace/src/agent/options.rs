@@ -75,6 +75,8 @@ pub struct Options {
     pub notify_program: Option<PathBuf>,
     /// The settings of the services that do not choose their own.
     pub service_defaults: ServiceDefaults,
+    /// Whether the user has chosen the size of the flow table, which a memory limit then does not reduce.
+    pub is_max_flows_set: bool,
     /// The source addresses and ports for SNAT of flows to backends on other nodes.
     pub snat: SnatConfig,
     /// Options for loading and pinning the BPF programs and maps.

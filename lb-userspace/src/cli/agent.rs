@@ -246,11 +246,11 @@ pub(super) struct Args {
     ignore_exclude_lb: bool,
     /// Number of entries in the flow table, at about 370 bytes each. If the table is full, a new
     /// flow evicts an idle or unestablished one, or else is dropped. A restart with another value
-    /// keeps the connections
-    #[arg(long, value_name = "N", default_value_t = config::DEFAULT_MAX_FLOWS as u32,
+    /// keeps the connections [default: 262144, or fewer to fit a memory limit]
+    #[arg(long, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
-    max_flows: u32,
+    max_flows: Option<u32>,
     /// Save memory: start with a small flow table, and let it grow to --max-flows with need. New
     /// flows are dropped for a moment when it grows
     #[arg(long, conflicts_with = "preallocate_maps")]
@@ -265,14 +265,22 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", default_value_t = config::DEFAULT_HALF_OPEN_LIMIT)]
     #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     half_open_limit: u32,
-    /// Reach backends on other nodes by nat or dsr
+    /// Reach backends by nat or dsr, or only announce
     ///
     /// This applies to services with a virtual IP that do not choose a mode. dsr takes effect once
-    /// all nodes have it
-    #[arg(long, value_name = "MODE", default_value = "nat", value_parser = parse_default_mode,
-          requires_if("dsr", "gossip_key"))]
+    /// all nodes have it. announce leaves the packets of Kubernetes Services to kube-proxy [env:
+    /// NARU_DEFAULT_MODE]
+    #[arg(
+        long,
+        value_name = "MODE",
+        default_value = "nat",
+        hide_possible_values = true,
+        env = "NARU_DEFAULT_MODE",
+        hide_env = true,
+        requires_if("dsr", "gossip_key")
+    )]
     #[arg(help_heading = heading::FORWARDING)]
-    default_mode: ForwardingMode,
+    default_mode: DefaultMode,
     /// Source address of flows in mode nat, for services that do not choose one: node, or vip, with
     /// which connections survive the loss of the node that owns the virtual IP
     #[arg(long, value_name = "SOURCE", default_value = "node", value_parser = parse_snat_source)]
@@ -307,6 +315,14 @@ pub(super) struct Args {
     #[arg(long)]
     #[arg(help_heading = heading::MONITORING, hide_short_help = true)]
     log_packets: bool,
+}
+
+/// The values of `--default-mode`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum DefaultMode {
+    Nat,
+    Dsr,
+    Announce,
 }
 
 /// The exit status for errors that a restart cannot fix (see [`is_permanent_error`]): `EX_CONFIG`
@@ -385,6 +401,15 @@ impl Args {
                 .find_source(dirs.state_dir())
                 .ok_or(NoConfigSourceError)?,
         };
+        anyhow::ensure!(
+            self.default_mode != DefaultMode::Announce
+                || matches!(
+                    source,
+                    ConfigSource::Cluster(_) | ConfigSource::Manifests(_)
+                ),
+            "--default-mode announce leaves the packets to kube-proxy, which knows only Kubernetes Services; \
+             write nat or dsr"
+        );
         let default_key = default_files
             .as_ref()
             .and_then(DefaultFiles::find_gossip_key);
@@ -436,18 +461,23 @@ impl Args {
             preemption_hold_down: self.no_preempt.then_some(self.hold_down),
             ignore_exclude_from_lb_label: self.ignore_exclude_lb,
             service_defaults: ServiceDefaults {
-                forwarding_mode: self.default_mode,
+                forwarding_mode: match self.default_mode {
+                    DefaultMode::Dsr => ForwardingMode::Dsr,
+                    DefaultMode::Nat | DefaultMode::Announce => ForwardingMode::Nat,
+                },
+                is_announced_only: self.default_mode == DefaultMode::Announce,
                 snat_source: self.default_snat_source,
                 // The manifests of earlier releases rely on this, and do not have the field.
                 close_connections_when_unhealthy: self.api_server,
             },
+            is_max_flows_set: self.max_flows.is_some(),
             snat: SnatConfig {
                 dedicated_addresses: self.snat_address,
                 ports_on_host_address: self.snat_ports,
             },
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir().to_owned(),
-                max_flows: self.max_flows,
+                max_flows: self.max_flows.unwrap_or(config::DEFAULT_MAX_FLOWS as u32),
                 preallocated_map_groups: match (self.preallocate_maps, self.grow_flow_table) {
                     (true, _) => datapath::MapGroup::ALL.into(),
                     (false, false) => [datapath::MapGroup::Flows].into(),
@@ -464,8 +494,10 @@ impl Args {
                 serves_internal_clients: self.cgroup.is_some() && !self.api_server,
                 serves_api_server: self.api_server,
                 log_packets: self.log_packets,
+                keeps_line_info: self.log_packets,
                 has_fast_path: true,
                 preloaded_programs: datapath::PreloadedPrograms::WithoutXdp,
+                ..datapath::Options::default()
             },
         })
     }
@@ -473,13 +505,6 @@ impl Args {
 
 fn parse_algorithm(text: &str) -> Result<Algorithm, String> {
     Algorithm::from_name(text).ok_or_else(|| Algorithm::UNKNOWN_NAME_HINT.to_owned())
-}
-
-fn parse_default_mode(text: &str) -> Result<ForwardingMode, &'static str> {
-    let mut modes = [ForwardingMode::Nat, ForwardingMode::Dsr].into_iter();
-    modes
-        .find(|mode| mode.name() == text)
-        .ok_or("write nat or dsr")
 }
 
 fn parse_snat_source(text: &str) -> Result<SnatSourceKind, &'static str> {

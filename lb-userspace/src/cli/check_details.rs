@@ -54,6 +54,13 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
             join_with_commas(&service.source_ranges)
         ));
     }
+    let unused = service.list_annotations_needing_datapath();
+    if service.is_announced_only && !unused.is_empty() {
+        lines.push(format!(
+            "without effect in this mode: {}",
+            unused.join(", ")
+        ));
+    }
     lines.extend(service.health_check.iter().map(describe_health_check));
     lines.extend(service.endpoints.iter().map(describe_backend));
     lines
@@ -64,6 +71,7 @@ fn describe_mode(service: &Service) -> &'static str {
         service.remote_forwarding_mode,
         service.has_external_servers_without_snat,
     ) {
+        _ if service.is_announced_only => "announce",
         (ForwardingMode::Dsr, true) => "direct",
         (ForwardingMode::Dsr, false) => "dsr",
         (_, true) => "dnat",

@@ -10,7 +10,7 @@ use crate::{
         Reply, Request, Status,
         client::{self, ClientError},
     },
-    findings::Severity,
+    findings::{FindingId, Severity},
 };
 
 /// Time to wait for the agent's reply, chosen so that a hung agent is reported within two seconds.
@@ -36,6 +36,10 @@ pub(super) struct Args {
     /// With --check, also exit with status 4 for the troubles of the other nodes
     #[arg(long, requires = "check")]
     group: bool,
+    /// Print only what keeps this agent from replacing the previous one, and exit with status 4 then: it has
+    /// applied no configuration, or its memory limit is too low. For the probe of a pod
+    #[arg(long, conflicts_with_all = ["check", "output"])]
+    ready: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -46,6 +50,9 @@ pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
             Ok(reply) => reply,
             Err(error) => return report_request_error(error, args.check, dirs),
         };
+    if let (true, Reply::Status(status)) = (args.ready, &reply) {
+        return Ok(report_readiness(status));
+    }
     show::print_reply(&reply, args.output.output)?;
     let has_trouble = |status: &Status| {
         status.list_findings().iter().any(|finding| {
@@ -59,6 +66,25 @@ pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
         }
         _ => Ok(ExitCode::SUCCESS),
     }
+}
+
+/// Prints the findings for which a rollout must not go on to the next node. None of them concerns a single
+/// Service, because any user can break one.
+fn report_readiness(status: &Status) -> ExitCode {
+    let blocking = [
+        FindingId::NoConfiguration,
+        FindingId::ReconcileFailed,
+        FindingId::MemoryLimitLow,
+    ]
+    .map(FindingId::name);
+    let mut exit_code = ExitCode::SUCCESS;
+    for finding in status.list_findings().iter() {
+        if finding.node == status.node_name && blocking.contains(&finding.id.as_str()) {
+            output::print_error(&anyhow::anyhow!("{finding}"));
+            exit_code = ExitCode::from(EXIT_PROBLEM);
+        }
+    }
+    exit_code
 }
 
 /// Reports a failed status request. If the agent is stopped or hung, adds whether the kernel

@@ -526,7 +526,7 @@ pub struct Backend {
     /// The node that the backend runs on, if the configuration source names it or the backend has
     /// the address of another node.
     pub node: Option<String>,
-    /// The forwarding mode: `local`, `nat` or `dsr`.
+    /// The forwarding mode: `local`, `nat`, `dsr` or `announce`.
     #[serde(rename = "mode")]
     pub forwarding_mode: String,
     /// The backend's relative share of new flows.

@@ -137,6 +137,12 @@ findings! {
     KubeProxyRulesLeft = "kube-proxy-rules-left", Warning, "node",
         "Naru has replaced kube-proxy, whose netfilter rules are still there.",
         "reboot the node";
+    NoServiceProxy = "no-service-proxy", Warning, "node",
+        "A Service has mode `announce`, but no other service proxy runs on this node. If Naru replaces kube-proxy there, it forwards the packets itself.",
+        "run kube-proxy on this node and the agent with --replace-kube-proxy=auto, or choose mode nat or dsr";
+    AnnotationNeedsForwarding = "annotation-needs-forwarding", Warning, "service port",
+        "A Service in mode `announce` has an annotation that only Naru's own forwarding can honour.",
+        "remove the annotation, or set naru.dev/mode to nat or dsr";
     ConntrackLimitLow = "conntrack-limit-low", Warning, "node",
         "The agent cannot raise a limit of conntrack to kube-proxy's value.",
         "set that sysctl on the host";
@@ -219,6 +225,12 @@ findings! {
         "A service that BGP advertises asks for mode `nat` or an algorithm without a hash.",
         "leave that choice out";
 
+    FilterBypassed = "filter-bypassed", Warning, "chain",
+        "A chain of the host's firewall drops some clients, but Naru forwards their packets past it, or translates them before it.",
+        "put the allowed clients into the service's source ranges";
+    AliasesDropped = "aliases-dropped", Warning, "network",
+        "The host's firewall drops the UDP packets that its processes send to the aliases of services.",
+        "let it accept outgoing packets to that network";
     HostFirewallDrops = "host-firewall-drops", Trouble, "address",
         "This host drops the path probes to a backend, or their replies. A hint if clients have been served since.",
         "let its firewall accept them";
@@ -294,6 +306,12 @@ findings! {
         "In the last 5 min, half-open connections have piled up, and SYNs were dropped.",
         "look for a flood or for backends that do not answer, or raise --half-open-limit";
 
+    MemoryLimitLow = "memory-limit-low", Warning, "node",
+        "The agent's memory limit is too low for a start after a reboot. `naru status --ready` fails.",
+        "raise the limit";
+    FlowTableReduced = "flow-table-reduced", Hint, "node",
+        "The flow table is smaller than by default, so that it fits the agent's memory limit.",
+        "raise the limit if this node has more connections";
     PinsPrivate = "pins-private", Warning, "node",
         "The agent has mounted a BPF file system that ends with its container.",
         "give the container the host's, as with `-v /sys/fs/bpf:/sys/fs/bpf`";

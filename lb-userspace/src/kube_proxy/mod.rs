@@ -17,6 +17,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::ListParams};
+use lb_model::ServiceName;
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
     state_file,
@@ -41,6 +42,7 @@ const DETECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which Pods are listed while kube-proxy's Pod exists but its process is not
 /// running.
 const POD_LIST_INTERVAL: Duration = Duration::from_secs(3);
+const ABSENCE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const API_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of the request for the API server's version. It is short, because every proxy detection
 /// that finds kube-proxy repeats this request until it has succeeded once.
@@ -78,6 +80,9 @@ pub struct ServiceProxyStatus {
     /// A human-readable explanation of why this proxy is the active one.
     #[serde(rename = "reason")]
     pub selection_reason: String,
+    /// Whether that proxy is another one than Naru, and does not seem to run.
+    #[serde(rename = "absent", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_absent: bool,
 }
 
 impl ServiceProxyStatus {
@@ -97,6 +102,24 @@ pub struct ServiceProxyHandle {
 }
 
 impl ServiceProxyHandle {
+    /// Returns a finding if no other proxy runs on this node to serve `service`, which asks for mode
+    /// `announce`.
+    pub(crate) fn report_missing_proxy(&self, service: &ServiceName) -> Option<Finding> {
+        let status = self.status.borrow();
+        let effect = match status.is_served_by_naru() {
+            true => {
+                "Naru is this node's service proxy, and forwards its packets past the host's filter rules"
+            }
+            false if status.is_absent => "no service proxy that Naru knows runs on this node",
+            false => return None,
+        };
+        let cause = format!(
+            "{service} has mode announce, but {effect} ({})",
+            status.selection_reason
+        );
+        Some(Finding::about_this_node(FindingId::NoServiceProxy, cause))
+    }
+
     /// Returns a finding if Naru has replaced kube-proxy on this node, but kube-proxy's netfilter rules
     /// are still installed. These rules are no longer updated, yet they still apply to packets that
     /// Naru has not already translated, and may send them to pods that are gone.
@@ -107,7 +130,7 @@ impl ServiceProxyHandle {
         let remedy = KUBE_PROXY_CHAINS
             .iter()
             .find_map(|(table, chain, remedy)| {
-                let found = lb_node::net::has_nftables_rules(table, chain);
+                let found = lb_node::net::nftables::has_rules(table, chain);
                 let found = found.inspect_err(|error| tracing::debug!("listing {chain}: {error}"));
                 found.ok()?.then_some(remedy)
             })?;
@@ -155,6 +178,7 @@ pub(crate) async fn start_service_proxy_selection(
         replace_kube_proxy: mode,
         active_proxy_name: active_proxy.name().to_owned(),
         selection_reason: reason,
+        is_absent: false,
     };
     if mode != ReplaceKubeProxyMode::Auto {
         delete_persisted_proxy(&file);
@@ -164,7 +188,17 @@ pub(crate) async fn start_service_proxy_selection(
         };
         cluster.coexists_with_kube_proxy =
             Some(watch::channel(active_proxy != ServiceProxy::Naru).1);
-        return watch::channel(describe(active_proxy, reason.to_owned())).1;
+        let (status, receiver) = watch::channel(describe(active_proxy, reason.to_owned()));
+        if mode == ReplaceKubeProxyMode::False {
+            let detector = ServiceProxyDetector::new(
+                node.cgroup,
+                node.pin_dir,
+                node.agent_listen_ports,
+                false,
+            );
+            tokio::spawn(watch_for_absent_proxy(detector, status));
+        }
+        return receiver;
     }
     let stored = state_file::load::<PersistedServiceProxy>(&file).map(|stored| stored.active_proxy);
     let resumes = node.naru_bpf_programs_attached && stored == Some(ServiceProxy::Naru);
@@ -203,7 +237,11 @@ pub(crate) async fn start_service_proxy_selection(
                 .check_for_other_proxy(role.active_proxy == ServiceProxy::Naru)
                 .await;
             let reason = role.update_active_proxy(&observation, Instant::now());
-            status.send_replace(describe(role.active_proxy, reason));
+            status.send_replace(ServiceProxyStatus {
+                is_absent: role.active_proxy != ServiceProxy::Naru
+                    && !matches!(observation, OtherProxyState::Running(_)),
+                ..describe(role.active_proxy, reason)
+            });
             if matches!(
                 observation,
                 OtherProxyState::PodScheduled(_) | OtherProxyState::Unknown
@@ -213,6 +251,22 @@ pub(crate) async fn start_service_proxy_selection(
         }
     });
     receiver
+}
+
+/// Keeps [`ServiceProxyStatus::is_absent`] up to date on a node where Naru never replaces the proxy.
+async fn watch_for_absent_proxy(
+    mut detector: ServiceProxyDetector,
+    status: watch::Sender<ServiceProxyStatus>,
+) {
+    while let Ok((detected, returned)) =
+        spawn_blocking(move || (detector.detect(false), detector)).await
+    {
+        detector = returned;
+        status.send_if_modified(|status| {
+            std::mem::replace(&mut status.is_absent, detected.is_none()) != detected.is_none()
+        });
+        sleep(ABSENCE_CHECK_INTERVAL).await;
+    }
 }
 
 async fn persist_active_proxy(file: PathBuf, served_by: ServiceProxy) {

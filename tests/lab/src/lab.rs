@@ -184,6 +184,12 @@ impl Lab {
         limits.create_launcher(&self.id.cgroup_name(&format!("{name}-container")))
     }
 
+    /// Returns a command prefix that runs a program in a cgroup with this memory limit.
+    pub fn create_memory_launcher(&self, limit_mib: u64) -> Result<Vec<String>> {
+        let name = self.id.cgroup_name(&format!("memory-{limit_mib}"));
+        crate::container_limits::create_memory_launcher(&name, limit_mib)
+    }
+
     /// Creates a node's cgroup in every hierarchy, as a kubelet requires.
     pub(crate) fn create_kubelet_cgroup(&self, node: &str) -> Result<Cgroup> {
         Cgroup::create_in_all_hierarchies(&self.id.cgroup_name(node))

@@ -15,6 +15,7 @@ mod first_install;
 mod image;
 mod kube_proxy;
 mod lifecycle;
+mod mistakes;
 mod monitoring;
 
 /// The Prometheus operator's resources that the chart can create, as plural name and kind.
@@ -109,8 +110,7 @@ fn helm_chart_and_kustomize_render_the_same_objects() {
     let mut rendered = env.parse_objects(&chart);
     let single = fs::read_to_string(deploy_path("single/naru.yaml")).unwrap();
     assert_eq!(env.parse_objects(&single), expected);
-    // Helm neither creates nor deletes the namespace. The chart generates the gossip key and
-    // installs the CRDs itself.
+    // Helm neither creates nor deletes the namespace. The chart installs the CRDs itself.
     rendered.retain(|name, _| !name.ends_with(" naru-test"));
     for name in [
         "Namespace naru-system",
@@ -122,9 +122,12 @@ fn helm_chart_and_kustomize_render_the_same_objects() {
     }
     expected.extend(env.parse_objects(&fs::read_to_string(deploy_path("crds.yaml")).unwrap()));
     let secret = rendered.remove("Secret naru-gossip").unwrap();
-    let key = secret["data"]["key"].as_str().unwrap();
-    // The 32-byte key is base64-encoded twice: once as a key file, and once as Secret data.
-    assert_eq!(key.len(), 60, "{key}");
+    assert_eq!(secret["data"], Value::Null);
+    assert_eq!(
+        env.render_chart(""),
+        chart,
+        "a GitOps tool would see a difference"
+    );
     for (name, object) in &expected {
         assert_eq!(rendered.get(name), Some(object), "{name}");
     }
@@ -253,8 +256,22 @@ fn helm_upgrade_and_reinstall_preserve_the_gossip_key_and_pools() {
     let env = DeployEnv::new();
     env.run_helm(&["install", "naru", "--create-namespace"], "")
         .unwrap();
-    let key = env.gossip_key();
-    assert_eq!(key.len(), 60, "{key}");
+    // The first agent would write the key.
+    let key = "YWdlbnQ=";
+    let patch = format!(r#"{{"data":{{"key":"{key}"}}}}"#);
+    env.run_client(
+        &[
+            "kubectl",
+            "patch",
+            "-n",
+            NAMESPACE,
+            "secret/naru-gossip",
+            "-p",
+            &patch,
+        ],
+        "",
+    )
+    .unwrap();
     let pool_crd = "crd ipaddresspools.metallb.io";
     let path = r".metadata.labels.app\.kubernetes\.io/managed-by";
     assert_eq!(env.get_field(pool_crd, path), "Helm");
@@ -266,6 +283,14 @@ fn helm_upgrade_and_reinstall_preserve_the_gossip_key_and_pools() {
         .run_helm(&["upgrade", "naru"], "controller: {replicas: 3}")
         .unwrap();
     assert!(output.contains("--set addresses="), "{output}");
+    assert_eq!(env.gossip_key(), key);
+    env.run_client(
+        &["helm", "rollback", "naru", "1", "--namespace", NAMESPACE],
+        "",
+    )
+    .unwrap();
+    env.run_helm(&["upgrade", "naru"], "controller: {replicas: 3}")
+        .unwrap();
     assert_eq!(env.gossip_key(), key);
     let replicas = env.get_field("deployment naru-controller", ".spec.replicas");
     assert_eq!(replicas, "3");
@@ -307,6 +332,38 @@ fn helm_upgrade_and_reinstall_preserve_the_gossip_key_and_pools() {
     assert_eq!(env.get_field(status_crd, path), "Helm");
     env.run_helm(&["upgrade", "naru"], "").unwrap();
     assert_eq!(env.get_field(pool_crd, ".kind"), "CustomResourceDefinition");
+}
+
+#[test]
+fn helm_upgrade_keeps_the_gossip_key_that_a_released_chart_has_generated() {
+    let env = DeployEnv::new();
+    let (chart, root) = (env.lab.dir().join("released"), deploy_path(".."));
+    let unpack = format!(
+        "mkdir {0} && git -C {root} archive 925797c deploy | tar -x -C {0}",
+        chart.display()
+    );
+    env.control_plane_netns().run_shell(&unpack).unwrap();
+    let chart = chart.join("deploy/helm/naru").display().to_string();
+    env.run_client(
+        &[
+            "helm",
+            "install",
+            "naru",
+            &chart,
+            "--namespace",
+            NAMESPACE,
+            "--create-namespace",
+        ],
+        "",
+    )
+    .unwrap();
+    let key = env.gossip_key();
+    // The 32-byte key is base64-encoded twice: once as a key file, and once as Secret data.
+    assert_eq!(key.len(), 60, "{key}");
+    for _ in 0..2 {
+        env.run_helm(&["upgrade", "naru"], "").unwrap();
+        assert_eq!(env.gossip_key(), key);
+    }
 }
 
 /// Returns a schemaless CustomResourceDefinition for a resource of the Prometheus operator.

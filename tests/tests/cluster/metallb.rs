@@ -19,6 +19,8 @@ use crate::harness::{
     wait_for_rollout, wait_until,
 };
 
+mod two_steps;
+
 const POOLS: &str = "
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool

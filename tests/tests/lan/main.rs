@@ -16,6 +16,7 @@
 mod capture;
 mod cgroup;
 mod cgroup_discovery;
+mod filter_rules;
 mod finding_queries;
 mod group;
 mod probe;
@@ -23,6 +24,7 @@ mod scene;
 
 mod agent_restart;
 mod agreement;
+mod announce_mode;
 mod announcer;
 mod announcing;
 mod api_server_address;
@@ -66,6 +68,7 @@ mod local_policy;
 mod lost_hooks;
 mod manifest_changes;
 mod map_growth;
+mod memory_limit;
 mod moving_connections;
 mod netlink;
 mod offload;

@@ -37,7 +37,7 @@ pub struct MapImage {
     /// The backends with weight 0 of the services with session affinity. They are in no slot table, but
     /// still get the new flows of clients that already have an affinity to them.
     pub backends_kept_for_affinities: OrdSet<ServiceBackend>,
-    /// The `NODE_PORTS` map: the frontends that are node ports.
+    /// The `NODE_PORTS` map: the frontends that are node ports, or are in mode `announce`.
     pub node_ports: OrdMap<Frontend, NodePortState>,
     /// The `SOCKET_FRONTENDS` map: the service index of each frontend that the node's own sockets
     /// can connect to.

@@ -224,11 +224,15 @@ fn compile_full<'a>(
         if node_port != NodePortState::NONE {
             image.node_ports.insert(frontend_key(&frontend), node_port);
         }
+        let is_only_announced = service.is_only_announced_at(&frontend);
         let has_source_ranges = is_load_balancer_frontend
+            && !is_only_announced
             && source_ranges(service, variant_key.family).next().is_some();
-        // Only the slow path keeps a cluster IP from using DSR. The flag for replies selects it.
-        let needs_slow_path = service.remote_forwarding_mode == ForwardingMode::Dsr
-            && service.is_externally_served_cluster_ip(&frontend);
+        // Only the slow path knows `NODE_PORTS`, and keeps a cluster IP from using DSR. The flag for replies
+        // selects it.
+        let needs_slow_path = is_only_announced
+            || service.remote_forwarding_mode == ForwardingMode::Dsr
+                && service.is_externally_served_cluster_ip(&frontend);
         image.frontends.insert(
             frontend_key(&frontend),
             FrontendMapValue::new(index, has_source_ranges)
@@ -277,6 +281,19 @@ fn compile_full<'a>(
         flag_load_balancer_addresses_as_vips(&mut addresses, variant, has_backend);
         flag_vips_as_snat_sources(&mut addresses, variant, live_state);
         flag_routed_cluster_ips(&mut addresses, variant.service);
+    }
+    // This comes last, because a service that Naru forwards may share the address.
+    for variant in variants
+        .values()
+        .filter(|variant| variant.service.is_announced_only)
+    {
+        for frontend in variant
+            .external_frontends
+            .intersection(&variant.service.frontends)
+        {
+            let roles = addresses.entry(frontend.addr.ip().into()).or_default();
+            *roles = roles.with(AddressRoles::EXTERNAL_IP);
+        }
     }
     image.addresses = reorder_to_fill_btree_nodes(addresses).collect();
     let frontends = image.frontends.iter().map(|(frontend, entry)| {

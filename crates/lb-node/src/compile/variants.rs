@@ -340,10 +340,12 @@ fn build_service_variant<'a>(
     }
 }
 
-/// Returns whether `frontend` is the service's node port and, if so, whether Naru serves it or only
-/// forwards its existing flows because kube-proxy has taken it over.
+/// Returns whether `frontend` is the service's node port, and whether Naru only forwards its existing flows
+/// because kube-proxy serves it.
 pub(super) fn node_port_state_of_frontend(service: &Service, frontend: &Frontend) -> NodePortState {
-    if service.frontends.contains(frontend)
+    if service.is_only_announced_at(frontend) {
+        NodePortState::DRAINING
+    } else if service.frontends.contains(frontend)
         || service.external_ip_frontends.contains(frontend)
         || service.is_externally_served_cluster_ip(frontend)
     {

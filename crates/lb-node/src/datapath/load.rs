@@ -50,10 +50,6 @@ pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// Name of the `sk_lookup` program.
 pub(super) const SK_LOOKUP_PROGRAM: &str = "naru_steer";
 
-/// The maximum number of threads that load programs in parallel. More would not help, because only this
-/// many programs take long to verify.
-const MAX_LOADER_THREADS: usize = 6;
-
 /// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
 pub(super) fn load_xdp_program(ebpf: &mut Ebpf, native: bool) -> Result<&mut Xdp> {
     let name = if native { XDP } else { XDP_GENERIC };
@@ -114,6 +110,14 @@ pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {
     btf::add_arg_ctx_btf_tags(object).ok_or(DatapathError::MissingFromObject { what })
 }
 
+fn omit_line_info_unless(is_kept: bool, mut object: Vec<u8>) -> Result<Vec<u8>> {
+    if !is_kept {
+        let what = "line information".to_owned();
+        btf::omit_line_info(&mut object).ok_or(DatapathError::MissingFromObject { what })?;
+    }
+    Ok(object)
+}
+
 /// Loads the BPF object twice, without verifying any program: once for real traffic, and once for dry
 /// runs of test packets. Returns them in that order. Maps that are not pinned yet are created with
 /// `capacities`, and pinned at the path that `find_pin` returns for them.
@@ -123,7 +127,7 @@ pub(super) fn load_live_and_dry_run_objects(
     capacities: &MapCapacities,
     find_pin: impl Fn(&MapSpec) -> PathBuf,
 ) -> Result<(Ebpf, Ebpf)> {
-    let object = &adapt_object_to_kernel(object)?;
+    let object = &omit_line_info_unless(options.keeps_line_info, adapt_object_to_kernel(object)?)?;
     let slot_count = u64::from(capacities.get(&table::SLOTS));
     create_slots_map(&find_pin(&table::SLOTS), capacities.get(&table::SLOTS))?;
     let fast = u8::from(options.has_fast_path && !options.log_packets);
@@ -225,6 +229,7 @@ pub(super) fn load_programs(
     ebpf: &mut Ebpf,
     dry_run_ebpf: &mut Ebpf,
     names: &[impl AsRef<str>],
+    max_threads: usize,
 ) -> Result<()> {
     let position = |name: &str| names.iter().position(|wanted| wanted.as_ref() == name);
     let programs = ebpf.programs_mut();
@@ -240,7 +245,7 @@ pub(super) fn load_programs(
     };
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
-        let others = (1..threads.min(MAX_LOADER_THREADS)).map(|_| scope.spawn(load_queued));
+        let others = (1..threads.min(max_threads)).map(|_| scope.spawn(load_queued));
         let others: Vec<_> = others.collect();
         others.into_iter().fold(load_queued(), |result, other| {
             result.and(other.join().unwrap_or_else(|panic| resume_unwind(panic)))
@@ -266,7 +271,8 @@ pub(super) fn load_program(name: &str, program: &mut Program) -> Result<()> {
 /// Checks that each map below `pin_dir` has the key size, value size and capacity that `object`
 /// declares, because aya reuses pinned maps without checking them. A map that grows may be smaller.
 pub(super) fn check_pinned_maps(object: &[u8], pin_dir: &Path) -> Result<()> {
-    let object = aya_obj::Object::parse(object).map_err(|error| DatapathError::Load {
+    let object = omit_line_info_unless(false, object.to_vec())?;
+    let object = aya_obj::Object::parse(&object).map_err(|error| DatapathError::Load {
         program: "object".into(),
         reason: format_error_chain(&error),
     })?;

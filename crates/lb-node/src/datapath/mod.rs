@@ -62,6 +62,7 @@ pub use self::{
     },
     load::adapt_object_to_kernel,
     maps::{
+        capacity::count_possible_cpus,
         diff::MapWriteCounts,
         dirs::maps_dir,
         flow_tables::{FlowTables, StoredFlow},

@@ -8,6 +8,7 @@ use lb_model::format_error_chain;
 use super::{
     attach::{socket::SOCKET_PROGRAMS, tc::TcHook},
     error::{DatapathError, Result},
+    heap,
     load::{
         TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
         load_live_and_dry_run_objects, load_programs,
@@ -98,6 +99,8 @@ impl Datapath {
         let (mut ebpf, mut dry_run_ebpf) = loaded?;
         move_max_capacity_maps_to_older_abi_dir(pin_dir, &capacities)?;
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
+        // The verifier needs its memory next.
+        heap::trim_heap();
         // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];
         if options.preloaded_programs == PreloadedPrograms::WithXdp {
@@ -108,7 +111,12 @@ impl Datapath {
             programs.extend(SOCKET_PROGRAMS);
         }
         if options.preloaded_programs != PreloadedPrograms::None {
-            load_programs(&mut ebpf, &mut dry_run_ebpf, &programs)?;
+            load_programs(
+                &mut ebpf,
+                &mut dry_run_ebpf,
+                &programs,
+                options.max_loader_threads,
+            )?;
         }
         let maps = MapSet::open(find_pin)?;
         // The secret keeps clients from predicting their flows' buckets.

@@ -52,6 +52,10 @@ pub struct Options {
     pub serves_api_server: bool,
     /// Whether to log every packet that belongs to a service, for debugging.
     pub log_packets: bool,
+    /// Whether the verifier's log and `bpftool` show the programs' source lines, which takes memory.
+    pub keeps_line_info: bool,
+    /// The number of threads that may load programs in parallel. Each needs the verifier's memory.
+    pub max_loader_threads: usize,
     /// Whether the programs have their fast path. Tests turn it off to compare the two paths.
     pub has_fast_path: bool,
     /// The programs that are verified at the start, in parallel. Any other is verified when it is first
@@ -107,6 +111,9 @@ impl Default for Options {
             serves_internal_clients: false,
             serves_api_server: false,
             log_packets: false,
+            keeps_line_info: true,
+            // More would not help, because only this many programs take long to verify.
+            max_loader_threads: 6,
             has_fast_path: true,
             preloaded_programs: PreloadedPrograms::WithXdp,
         }

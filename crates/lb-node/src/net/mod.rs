@@ -20,7 +20,7 @@ mod forwarding;
 pub mod half_open;
 mod mac;
 mod neighbour;
-mod nftables;
+pub mod nftables;
 mod node_veth;
 mod request;
 mod route;
@@ -68,7 +68,6 @@ pub use self::{
     forwarding::{enable_forwarding_on_loopback, is_forwarding_off, locate_forwarding_sysctl},
     mac::Mac,
     neighbour::NeighbourResolution,
-    nftables::has_nftables_rules,
     node_veth::{
         FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
         find_node_veth, install_frontend_alias_and_hairpin_routes,

@@ -21,14 +21,12 @@ use std::{
 
 use lb_common::{Addr, FlowState, Port, Protocol, Tuple};
 
-pub use self::{
-    firewall::DroppingRule,
-    repeat::{RepeatOutcome, RepeatedAttempt, RepeatedPacket, repeat_attempts},
-};
+pub use self::repeat::{RepeatOutcome, RepeatedAttempt, RepeatedPacket, repeat_attempts};
 use self::{
     packet::{ProbeSegment, ProbeSender},
     tap::ProbeCapture,
 };
+pub use crate::net::nftables::DroppingRule;
 use crate::{
     datapath::FlowTables,
     net::{Mac, half_open::open_half_open_socket},

@@ -42,7 +42,8 @@ pub const ANNOTATIONS: [(&str, &str); 14] = [
         "naru.dev/mode",
         "how packets reach pods on other nodes: `nat` or `dsr`. The default is that of \
          `--default-mode`, and `dsr` for addresses that are advertised by BGP. `direct` and `dnat` are \
-         for [plain servers](forwarding.md): endpoints without a `nodeName`",
+         for [plain servers](forwarding.md): endpoints without a `nodeName`. `announce` \
+         [leaves the packets to kube-proxy](metallb.md#mode-announce)",
     ),
     (
         PORT_RANGES,
@@ -152,7 +153,7 @@ pub(super) fn apply_annotations(
             "health-check" => {
                 health::parse_health_check(value).map(|check| service.health_check = Some(check))
             }
-            "mode" => rules::set_forwarding_mode(service, value),
+            "mode" => set_mode(service, value),
             // These concern the ports as a whole, and are not part of the template.
             _ if key == PORT_RANGES || key == AFFINITY_SCOPE => Ok(()),
             "snat-source" => {
@@ -186,6 +187,24 @@ pub(super) fn warn_of_unused_maglev_slots(
     if has_slots && !may_use_maglev {
         reporter.warn("naru.dev/maglev-slots has no effect without `naru.dev/algorithm: maglev`");
     }
+}
+
+/// Sets a forwarding mode, or mode `announce`, which only a Kubernetes Service can have.
+fn set_mode(service: &mut Service, value: &str) -> Result<(), ValidationError> {
+    if value.trim() == "announce" {
+        service.is_announced_only = true;
+        service.set_by_user.forwarding_mode_is_set = true;
+        return Ok(());
+    }
+    rules::set_forwarding_mode(service, value).map_err(|error| {
+        ValidationError::new(
+            error.message,
+            format!(
+                "{}, or announce to leave the packets to kube-proxy",
+                error.remedy
+            ),
+        )
+    })
 }
 
 fn parse_maglev_slots(value: &str) -> Result<u32, ValidationError> {

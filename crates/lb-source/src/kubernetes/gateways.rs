@@ -177,6 +177,7 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
     };
     let mut template = lb_model::Service {
         created_at: gateway.created_at,
+        is_gateway_listener: true,
         ..lb_model::Service::default()
     };
     let (mut minor, mut fatal) = (Diagnostics::default(), Diagnostics::default());
@@ -199,6 +200,12 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
     // Errors below are fatal: ignoring them would admit all clients or allocate an unintended
     // address.
     let reporter = &mut fatal.reporter_for(&gateway.object.origin, "");
+    if template.is_announced_only {
+        reporter.add_problem(
+            "mode announce leaves the packets to kube-proxy, which knows no Gateway",
+            "use a Service of type LoadBalancer",
+        );
+    }
     policies::apply_service_traffic_settings(&as_service, &spec, &mut template, reporter);
     let mut request =
         address_request::parse_load_balancer_ip_request(&as_service, &spec, true, reporter);

@@ -9,6 +9,8 @@ metadata:
 spec:
   selector:
     matchLabels: {app: naru-agent}
+  # An agent that fails just after its start stops the rollout too.
+  minReadySeconds: 3
   updateStrategy:
     # The kernel program keeps forwarding while an agent is replaced.
     rollingUpdate: {maxUnavailable: 1}
@@ -68,8 +70,8 @@ spec:
             {{- if .Values.routedClusterIPs }}
             - --routed-cluster-ips
             {{- end }}
-            {{- if eq (.Values.defaultMode | default "nat") "dsr" }}
-            - --default-mode=dsr
+            {{- if ne (.Values.defaultMode | default "nat") "nat" }}
+            - --default-mode={{ .Values.defaultMode }}
             {{- end }}
             {{- if eq (.Values.defaultSnatSource | default "node") "vip" }}
             - --default-snat-source=vip
@@ -97,6 +99,15 @@ spec:
             - {name: metrics, containerPort: {{ .port }}}
             {{- end }}
             {{- end }}
+          # A rollout goes on once the agent has applied the configuration. Nothing makes the pod unready
+          # later, and the kubelet never restarts an agent that waits for the API server.
+          startupProbe:
+            exec:
+              command: [/naru, status, --ready{{ range regexFindAll "--(run|state)-dir[= ][^ ]+" (join " " .Values.agent.args) -1 }}, {{ replace " " "=" . | quote }}{{ end }}]
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 1000000
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -8,7 +8,13 @@ metadata:
   name: naru-gossip
   namespace: {{ .Release.Namespace }}
   labels: {{- include "naru.labels" . | nindent 4 }}
+{{- $key := dig "data" "key" "" $there }}
+{{- /* The key of an earlier chart stays in the release, because Helm would otherwise delete it. */}}
+{{- if and $key (not (dig "metadata" "annotations" "naru.dev/key-from" "" $there)) }}
 data:
-  key: {{ dig "data" "key" (randBytes 32 | b64enc) $there }}
+  key: {{ $key }}
+{{- else }}
+  annotations: {naru.dev/key-from: agents}
+{{- end }}
 {{- end }}
 {{- end }}

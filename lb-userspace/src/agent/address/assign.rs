@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use lb_common::ForwardingMode;
 use lb_model::{
     AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
+    UnmetAnnounceSettings,
 };
 use lb_node::admission::Admission;
 
@@ -42,10 +43,12 @@ pub(crate) struct AddressAssigner {
     services_with_vips: ServiceSubset,
     /// The DHCP clients that the assigned Services need, by client name.
     pub(crate) dhcp_clients: BTreeMap<String, DhcpClientConfig>,
-    /// The desired state and the defaults of the last assignment, cached for incremental updates.
+    /// The desired state and the defaults of the last assignment, and whether another service proxy ran,
+    /// cached for incremental updates.
     /// Set only if no other node takes part in allocation: this node is standalone, or Kubernetes
     /// provides the addresses.
-    last_assignment_input: Option<(DesiredState, ServiceDefaults)>,
+    last_assignment_input: Option<(DesiredState, (ServiceDefaults, bool))>,
+    unmet_announce_settings: UnmetAnnounceSettings,
     /// A node that keeps `--default-mode dsr` from taking effect, because it lacks that flag.
     peer_without_dsr_as_default_mode: Option<String>,
     /// Whether this node leaves the allocation of new Service addresses to another node, as decided
@@ -61,6 +64,7 @@ impl AddressAssigner {
             services_with_vips: ServiceSubset::with_predicate(election::has_vips),
             dhcp_clients: BTreeMap::new(),
             last_assignment_input: None,
+            unmet_announce_settings: UnmetAnnounceSettings::default(),
             peer_without_dsr_as_default_mode: None,
             is_waiting_for_allocating_node: false,
         }
@@ -107,6 +111,8 @@ impl AddressAssigner {
             return;
         };
         let defaults = self.select_service_defaults(options.service_defaults, gossip);
+        let proxy = options.kube_proxy_detector.as_ref();
+        let has_other_proxy = proxy.is_none_or(|proxy| !proxy.status.borrow().is_served_by_naru());
         let merged_ledger =
             gossip.merge_local_and_peer_allocations(&store.state().address_allocations);
         let allocator = gossip.select_address_allocator(&gossip.membership_view, source_state);
@@ -116,7 +122,7 @@ impl AddressAssigner {
         );
         if let Some(assignment) = &mut self.latest_assignment
             && let Some((previous_input, previous_defaults)) = &mut self.last_assignment_input
-            && *previous_defaults == defaults
+            && *previous_defaults == (defaults, has_other_proxy)
             && has_sole_allocator
             && assignment.ledger == merged_ledger
             && assignment.try_update_endpoints(previous_input, desired_with_network_facts)
@@ -129,14 +135,19 @@ impl AddressAssigner {
         self.is_waiting_for_allocating_node = matches!(allocator, AllocatorIdentity::OtherNode(_));
         let mut assignment =
             ipam::assign_pool_addresses(desired_with_network_facts, &merged_ledger, allocator);
-        self.last_assignment_input =
-            has_sole_allocator.then(|| (desired_with_network_facts.clone(), defaults));
+        self.last_assignment_input = has_sole_allocator.then(|| {
+            (
+                desired_with_network_facts.clone(),
+                (defaults, has_other_proxy),
+            )
+        });
         for change in &assignment.changes {
             tracing::info!("{change}");
         }
-        assignment
-            .desired_state_with_addresses
-            .apply_service_defaults(defaults);
+        let assigned = &mut assignment.desired_state_with_addresses;
+        self.unmet_announce_settings =
+            assigned.apply_announce_mode(defaults.is_announced_only, has_other_proxy);
+        assigned.apply_service_defaults(defaults);
         if options.serve_routed_cluster_ips {
             assignment
                 .desired_state_with_addresses
@@ -182,6 +193,11 @@ impl AddressAssigner {
         defaults
     }
 
+    /// Returns a service that asks for mode `announce`, if any does.
+    pub(crate) const fn find_service_asking_for_proxy(&self) -> Option<&ServiceName> {
+        self.unmet_announce_settings.first_requester.as_ref()
+    }
+
     /// Returns the findings about Services that lack an address, or that do not fit into the maps.
     pub(crate) fn list_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
@@ -213,6 +229,17 @@ impl AddressAssigner {
                 "node {node} runs without --default-mode dsr, so the default mode stays nat"
             );
             findings.push(Finding::new(FindingId::DefaultModeDiffers, node, cause));
+        }
+        for (name, annotations) in &self.unmet_announce_settings.unused_annotations {
+            let cause = format!(
+                "{name} has mode announce, so kube-proxy serves it without {}",
+                annotations.join(", ")
+            );
+            findings.push(Finding::new(
+                FindingId::AnnotationNeedsForwarding,
+                name,
+                cause,
+            ));
         }
         for (name, message) in self.map_capacity_admission.list_refusals() {
             findings.push(Finding::from_error(FindingId::OverLimit, name, message));

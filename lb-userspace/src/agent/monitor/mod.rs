@@ -2,6 +2,7 @@
 //! the notify program, and health ports. Nothing here changes what the node forwards or announces.
 
 mod attempts;
+mod filter_rules;
 mod flow_table;
 mod health_node_port;
 mod health_ports;
@@ -22,10 +23,10 @@ use lb_source::ConfigSource;
 use tokio::net::TcpListener;
 
 use self::{
-    attempts::ConnectionAttemptMonitor, flow_table::FlowTableMonitor,
-    health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder, healthz::HealthzServer,
-    kubernetes_status::KubernetesReporter, misconfigurations::MisconfigurationCheck,
-    notify::NotifyHook,
+    attempts::ConnectionAttemptMonitor, filter_rules::FilterRuleCheck,
+    flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
+    health_ports::HealthPortBinder, healthz::HealthzServer, kubernetes_status::KubernetesReporter,
+    misconfigurations::MisconfigurationCheck, notify::NotifyHook,
 };
 use super::{
     Options,
@@ -54,8 +55,11 @@ pub(super) struct Monitor {
     gossiped_findings: Vec<ReportedFinding>,
     misconfigurations: MisconfigurationCheck,
     attempts: ConnectionAttemptMonitor,
+    filter_rules: FilterRuleCheck,
     flow_table: FlowTableMonitor,
     pin_lifetime: PinLifetime,
+    /// The effect of the memory limit that the agent has started with, if it has one.
+    pub(super) memory_limit_finding: Option<Finding>,
     health_check_node_ports: HealthCheckNodePorts,
     /// Serves `/healthz` and `/livez` in place of kube-proxy.
     healthz_server: HealthzServer,
@@ -88,8 +92,10 @@ impl Monitor {
             gossiped_findings: Vec::new(),
             misconfigurations: MisconfigurationCheck::default(),
             attempts: ConnectionAttemptMonitor::default(),
+            filter_rules: FilterRuleCheck::default(),
             flow_table: FlowTableMonitor::default(),
             pin_lifetime,
+            memory_limit_finding: None,
             health_check_node_ports: HealthCheckNodePorts::new(
                 port_binder,
                 healthz_server.subscribe_to_heartbeats(),
@@ -162,7 +168,7 @@ impl Monitor {
         }
     }
 
-    /// Polls the flow table, the clients' attempts and the sysctls. `snapshot` has the host's network,
+    /// Polls the flow table, the clients' attempts, the filter rules and the sysctls. `snapshot` has the host's network,
     /// unless that could not be read.
     pub(super) async fn on_tick(
         &mut self,
@@ -174,6 +180,8 @@ impl Monitor {
         self.healthz_server
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
         self.flow_table.poll(datapath, maps).await;
+        self.filter_rules
+            .poll(node, scale_interval_to_services(node));
         if let Err(error) = self.attempts.poll((node, vips), datapath).await {
             tracing::warn!("watching whether clients are served: {error}");
         }
@@ -230,6 +238,13 @@ impl Monitor {
             .chain(unreached::report_unused_routes(vips, &self.attempts))
             .chain((self.pin_lifetime == PinLifetime::MountNamespace).then(report_private_pins))
             .chain(proxy.and_then(ServiceProxyHandle::report_leftover_kube_proxy_rules))
+            .chain(
+                proxy
+                    .zip(node.addresses.assigner().find_service_asking_for_proxy())
+                    .and_then(|(proxy, service)| proxy.report_missing_proxy(service)),
+            )
+            .chain(self.filter_rules.list_findings())
+            .chain(self.memory_limit_finding.clone())
             .chain(log_writer::report_lost_lines())
             .collect();
         self.findings_updated_at = Instant::now();

@@ -218,7 +218,10 @@ impl AgentState {
                     address,
                     name: endpoint.name.clone(),
                     node: hosts.node_of(address, endpoint).cloned(),
-                    forwarding_mode: entry.mode_name().to_owned(),
+                    forwarding_mode: match service.is_announced_only {
+                        true => "announce".to_owned(),
+                        false => entry.mode_name().to_owned(),
+                    },
                     weight: endpoint.weight,
                     condition: self
                         .node

@@ -37,6 +37,15 @@ struct VipDryRunStatus {
     failure_reason: Option<String>,
 }
 
+/// The addresses of a test packet, and its expected path.
+#[derive(Clone, Copy)]
+struct PlannedTest {
+    frontend: Frontend,
+    client: SocketAddr,
+    /// Whether the packet must pass to the host's stack, instead of being forwarded to a backend.
+    is_left_to_proxy: bool,
+}
+
 /// Builds test packets for VIPs and runs them through a copy of the BPF program, without sending
 /// them.
 pub(crate) struct TestPacketRunner<'a> {
@@ -173,7 +182,7 @@ impl<'a> TestPacketRunner<'a> {
     fn build_test_packets(
         &self,
         addresses: &[IpAddr],
-    ) -> Option<BTreeMap<IpAddr, Vec<(Frontend, SocketAddr)>>> {
+    ) -> Option<BTreeMap<IpAddr, Vec<PlannedTest>>> {
         let vips: BTreeSet<&IpAddr> = addresses.iter().collect();
         let mut packets: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
         let services = &self.desired_with_addresses?.services;
@@ -191,10 +200,11 @@ impl<'a> TestPacketRunner<'a> {
                         ports.map(|port| Frontend::new((ip, port).into(), frontend.protocol));
                     let destination =
                         destinations.find(|port| port == frontend || !frontends.contains(port));
-                    let packet = (
-                        destination.unwrap_or(*frontend),
-                        select_test_client_address(service, ip),
-                    );
+                    let packet = PlannedTest {
+                        frontend: destination.unwrap_or(*frontend),
+                        client: select_test_client_address(service, ip),
+                        is_left_to_proxy: service.is_announced_only,
+                    };
                     packets.entry(ip).or_default().push(packet);
                 }
             }
@@ -204,11 +214,16 @@ impl<'a> TestPacketRunner<'a> {
 
     /// Succeeds if any of these packets is forwarded to a backend from any client-facing interface.
     /// Otherwise returns the reason for the last failure.
-    fn run_test_packets(&mut self, packets: &[(Frontend, SocketAddr)]) -> Result<(), String> {
+    fn run_test_packets(&mut self, packets: &[PlannedTest]) -> Result<(), String> {
         let mut reason = self.bpf_hook_failure_reason.clone().unwrap_or_else(|| {
             "no service has it, or Naru is attached to no interface with clients".to_owned()
         });
-        for &(frontend, client) in packets {
+        for &PlannedTest {
+            frontend,
+            client,
+            is_left_to_proxy,
+        } in packets
+        {
             for &(ifindex, mac) in &self.client_interfaces {
                 let test_packet = TestPacket {
                     client,
@@ -219,7 +234,8 @@ impl<'a> TestPacketRunner<'a> {
                 };
                 match self.datapath.dry_run_packet(&test_packet) {
                     Ok(explanation)
-                        if explanation.backend.is_some() && is_forwarded(explanation.verdict) =>
+                        if explanation.backend.is_some() && is_forwarded(explanation.verdict)
+                            || is_left_to_proxy && explanation.verdict == Verdict::HostPort =>
                     {
                         return Ok(());
                     }

@@ -254,6 +254,8 @@ impl Vips {
             self.start_path_probes_if_due(node, datapath).await,
             self.floating.record_tick(has_received_packets),
             self.announcer.has_address_conflicts(),
+            // BGP sessions change without an event, and a hold of resets must be renewed.
+            routes::has_routed_service_of_proxy(node),
         ];
         Outdated::ANNOUNCEMENTS.when(changes.contains(&true))
     }
@@ -270,6 +272,7 @@ impl Vips {
         if node.addresses.desired().is_some() {
             self.resolve_inherited_previous_owners(node);
         }
+        self.protect_routed_connections_of_proxy(node, &mut actions);
         Decision {
             actions,
             routed_vips,

@@ -80,6 +80,7 @@ impl Vips {
             frontend.filter(|frontend| {
                 frontend.protocol == Protocol::Tcp
                     && service.has_usable_endpoint()
+                    && !service.is_announced_only
                     && reply_returns_here
             })
         })?;

@@ -16,6 +16,7 @@ use crate::{
     election::{EXCLUDE_LB_LABEL, VipGroup},
     findings::{Finding, FindingId},
     membership::ForwardingFeature,
+    ownership::Actions,
 };
 
 impl Vips {
@@ -38,6 +39,70 @@ impl Vips {
                 self.ownership
                     .set_previous_owner(ip, established_peer.clone());
             }
+        }
+    }
+
+    /// Keeps the proxy's connections alive for the BGP addresses in mode `announce`. Only the conntrack of one
+    /// node knows such a connection, but a router sends it to another one whenever its next hops change.
+    ///
+    /// Each node forwards unknown connections to the next in a ring. A packet is forwarded at most twice, so
+    /// that finds every connection among three nodes. In a larger group, the other packets are dropped while a
+    /// session is down, and their retransmissions succeed once the route is back.
+    pub(super) fn protect_routed_connections_of_proxy(
+        &mut self,
+        node: &LocalNode,
+        actions: &mut Actions,
+    ) {
+        let Some(desired) = node
+            .addresses
+            .desired()
+            .filter(|_| has_routed_service_of_proxy(node))
+        else {
+            return;
+        };
+        let (gossip, this_node) = (node.peers.gossip(), &node.options.node_name);
+        let is_session_down = self
+            .bgp
+            .session_statuses()
+            .iter()
+            .any(|session| !session.established)
+            || gossip
+                .list_findings_of_peers()
+                .any(|finding| finding.id == FindingId::BgpSessionDown.name());
+        let (earlier, later): (Vec<&String>, Vec<&String>) = gossip
+            .known_peers
+            .keys()
+            .partition(|name| *name < this_node);
+        let is_announced_only = |name| {
+            desired
+                .services
+                .get(name)
+                .is_some_and(|service| service.is_announced_only)
+        };
+        for (vip, group) in &node.addresses.assigner().build_vip_groups() {
+            if !group.announce_scope.is_empty()
+                || !group
+                    .service_names
+                    .iter()
+                    .any(|name| is_announced_only(*name))
+            {
+                continue;
+            }
+            let successor = later.iter().chain(&earlier).find(|name| {
+                !gossip.is_node_down(name)
+                    && group.may_node_advertise_over_bgp(name)
+                    && node
+                        .peers
+                        .forwarding()
+                        .peer_address_for_forwarding(name, *vip)
+                        .is_some()
+            });
+            if let Some(&successor) = successor {
+                self.ownership.set_previous_owner(*vip, successor.clone());
+            }
+            actions
+                .addresses_to_suppress_tcp_resets_for
+                .extend(is_session_down.then_some(*vip));
         }
     }
 
@@ -107,6 +172,18 @@ impl Vips {
             .filter(should_advertise)
             .collect()
     }
+}
+
+/// Returns whether BGP is in use, and a service asks for mode `announce`.
+pub(super) fn has_routed_service_of_proxy(node: &LocalNode) -> bool {
+    node.addresses
+        .assigner()
+        .find_service_asking_for_proxy()
+        .is_some()
+        && node
+            .addresses
+            .desired()
+            .is_some_and(|desired| !desired.bgp_peers.is_empty())
 }
 
 /// Returns those of the advertised `vips` whose routes outlive the agent, because no other node can

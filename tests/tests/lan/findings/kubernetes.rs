@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{AgentOptions, BackgroundTask, NetNs};
+use naru_lab::{AgentOptions, BackgroundTask, Lab, NetNs};
 use serde_json::{Value, json};
 
 use crate::{
@@ -56,6 +56,52 @@ fn answer_request(mut stream: TcpStream, service: &Value) -> io::Result<TcpStrea
     Ok(stream)
 }
 
+fn build_options(lab: &Lab, replace_kube_proxy: &str) -> AgentOptions {
+    let kubeconfig = json!({
+        "current-context": "lab",
+        "contexts": [{"name": "lab", "context": {"cluster": "lab"}}],
+        "clusters": [{"name": "lab", "cluster": {"server": format!("http://{API_SERVER_ADDRESS}")}}],
+    });
+    AgentOptions::new(naru_binary())
+        .args(SMALL_FLOW_TABLE_ARGS)
+        .args([
+            "--kubernetes",
+            "--replace-kube-proxy",
+            replace_kube_proxy,
+            "--kubeconfig",
+        ])
+        .arg(write_file(lab, "kubeconfig", &kubeconfig.to_string()))
+}
+
+#[test]
+fn mode_announce_is_reported_on_a_node_without_another_service_proxy() {
+    let lab = GroupBuilder::nodes(1).build_hosts();
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": "default", "name": "web", "resourceVersion": "1"},
+        "spec": {"clusterIP": "10.96.0.80", "externalIPs": [VIP], "ports": [{"port": 80}]},
+    });
+    let _api_server = start_api_server(lab.netns(NODE), service);
+    let announcing = |replaces| build_options(&lab, replaces).env("NARU_DEFAULT_MODE", "announce");
+    let mut agent = lab.start_agent(NODE, announcing("true")).unwrap();
+    let finding = wait_for_own_finding(&agent, "no-service-proxy", "warning", NODE);
+    assert_contains_all(
+        string_field(&finding, "cause"),
+        &["default/web:80", "forwards"],
+    );
+    // A Service without a backend is no reason to hold a rollout up.
+    agent.run_cli(&["status", "--ready"]).unwrap();
+
+    agent.restart_with(announcing("false")).unwrap();
+    wait_for_own_finding(&agent, "no-service-proxy", "warning", NODE);
+    let _kube_proxys_port = lab
+        .netns(NODE)
+        .run_inside(|| TcpListener::bind("127.0.0.1:10249"))
+        .unwrap();
+    wait_until_cleared(&agent, "no-service-proxy");
+}
+
 #[test]
 fn a_service_without_pods_is_told_of_its_selector_and_rules_of_kube_proxy_are_named_until_flushed()
 {
@@ -68,15 +114,7 @@ fn a_service_without_pods_is_told_of_its_selector_and_rules_of_kube_proxy_are_na
         "spec": {"clusterIP": "10.96.0.80", "externalIPs": [VIP], "selector": {"app": "misspelt"}, "ports": [{"port": 80}]},
     });
     let _api_server = start_api_server(node, service);
-    let kubeconfig = json!({
-        "current-context": "lab",
-        "contexts": [{"name": "lab", "context": {"cluster": "lab"}}],
-        "clusters": [{"name": "lab", "cluster": {"server": format!("http://{API_SERVER_ADDRESS}")}}],
-    });
-    let options = AgentOptions::new(naru_binary())
-        .args(SMALL_FLOW_TABLE_ARGS)
-        .args(["--kubernetes", "--replace-kube-proxy=true", "--kubeconfig"])
-        .arg(write_file(&lab, "kubeconfig", &kubeconfig.to_string()))
+    let options = build_options(&lab, "true")
         .arg("--cgroup")
         .arg(cgroup.path());
     let agent = lab.start_agent(NODE, options).unwrap();

@@ -63,6 +63,22 @@ pub(crate) fn add_arg_ctx_btf_tags(object: &[u8]) -> Option<Vec<u8>> {
     Some(object)
 }
 
+/// Empties the table of source lines in an ELF object. aya gives each function a buffer for the whole table,
+/// which would be two thirds of the memory of a start. Returns `None` if the object has no such table.
+pub(crate) fn omit_line_info(object: &mut [u8]) -> Option<()> {
+    /// The offset of `line_info_len` in `struct btf_ext_header`.
+    const LINE_INFO_LEN_OFFSET: usize = 20;
+    let (start, _) = ElfFile64::<Le>::parse(&*object)
+        .ok()?
+        .section_by_name(".BTF.ext")?
+        .file_range()?;
+    object
+        .get_mut(start as usize + LINE_INFO_LEN_OFFSET..)?
+        .get_mut(..4)?
+        .fill(0);
+    Some(())
+}
+
 /// Returns a copy of `btf` in which each function's context argument has the tag `arg:ctx`.
 pub(super) fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
     let words = btf

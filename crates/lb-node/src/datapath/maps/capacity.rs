@@ -26,6 +26,11 @@ use crate::datapath::error::{DatapathError, Result};
 /// up to 128 free entries, so a small map would evict entries while it is still almost empty.
 const MAX_CPUS_FOR_SMALL_LRU_MAPS: usize = 16;
 
+/// Returns the number of CPUs for which the kernel allocates the per-CPU maps.
+pub fn count_possible_cpus() -> u64 {
+    aya::util::nr_cpus().map_or(1, |count| count as u64)
+}
+
 impl MapGroup {
     /// Every group of BPF maps that grow together.
     pub const ALL: [Self; 5] = [

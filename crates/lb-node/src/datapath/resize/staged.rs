@@ -81,7 +81,12 @@ impl ResizePlan {
         }
         // The first pass comes before the verification, during which a full LRU map loses entries.
         copies.copy_all_changes(false)?;
-        load_programs(&mut ebpf, &mut dry_run_ebpf, &self.program_names)?;
+        load_programs(
+            &mut ebpf,
+            &mut dry_run_ebpf,
+            &self.program_names,
+            self.options.max_loader_threads,
+        )?;
         copies.copy_all_changes(false)?;
         Ok(StagedDatapath {
             capacities: self.new_capacities,

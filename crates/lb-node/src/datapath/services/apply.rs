@@ -439,6 +439,13 @@ impl Datapath {
             before,
             desired: image,
         } = change;
+        let ends_announce_mode = removed_keys(&before.node_ports, &image.node_ports)
+            .iter()
+            .any(|frontend| image.frontends.contains_key(frontend));
+        if ends_announce_mode {
+            // The fast path must look for the proxy's connections, which TC egress has tracked.
+            self.maps.adoptions.set(0, self.maps.adoptions.get(0) + 1);
+        }
         if before.frontends == image.frontends && before.port_ranges == image.port_ranges {
             return self.write_frontends_and_addresses(change, applied);
         }
@@ -448,7 +455,7 @@ impl Datapath {
             .any(is_new)
             || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
         let takes_over_from_netfilter =
-            adds_frontends && self.import_existing_host_connections(image);
+            (adds_frontends || ends_announce_mode) && self.import_existing_host_connections(image);
         self.rebuild_frontend_cache(Some(change.desired));
         let stored = self.write_frontends_and_addresses(change, applied);
         // Rebuild the cache even after a failure, so that it matches the frontends that were

@@ -1,0 +1,17 @@
+//! Reads the host's nftables, which includes the rules of iptables-nft, and predicts what they do with a
+//! new connection.
+
+mod attributes;
+mod client;
+mod matching;
+mod names;
+mod ruleset;
+mod trace;
+
+pub(crate) use self::client::{list_base_chains, list_rules};
+pub use self::{
+    client::{has_rules, read_generation},
+    matching::{FilterStage, NewConnection},
+    names::{ChainName, DroppingRule},
+    trace::{FilterTrace, FilterTracer},
+};

@@ -1,0 +1,239 @@
+//! The chains and rules of nftables, decoded from netlink. The numbers are those of
+//! linux/netfilter/nf_tables.h.
+
+use super::{
+    attributes::{Attributes, parse_string},
+    names::{ChainName, TableFamily},
+};
+
+/// A chain that a netfilter hook calls.
+#[derive(Clone, Debug)]
+pub(crate) struct BaseChain {
+    pub(crate) name: ChainName,
+    pub(super) hook: u32,
+    pub(super) priority: i32,
+    /// The interfaces of a chain at the ingress hook.
+    pub(super) devices: Vec<String>,
+    pub(super) is_nat: bool,
+    pub(crate) has_drop_policy: bool,
+    /// The number of packets that the policy has handled, if the chain counts them.
+    pub(crate) packet_count: Option<u64>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Rule {
+    pub(crate) chain: ChainName,
+    pub(crate) handle: u64,
+    pub(super) expressions: Vec<Expression>,
+}
+
+/// An expression of a rule. Registers are left out, because nft and iptables test a value right after
+/// they have loaded it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Expression {
+    LoadPayload {
+        base: u32,
+        offset: usize,
+        len: usize,
+    },
+    LoadMeta {
+        key: u32,
+    },
+    LoadConntrack {
+        key: u32,
+    },
+    Bitwise {
+        mask: Vec<u8>,
+        xor: Vec<u8>,
+    },
+    Compare {
+        operator: u32,
+        value: Vec<u8>,
+    },
+    Range {
+        is_inverted: bool,
+        first: Vec<u8>,
+        last: Vec<u8>,
+    },
+    Lookup {
+        is_inverted: bool,
+        set: String,
+    },
+    /// A lookup that yields the verdict.
+    VerdictMap {
+        set: String,
+    },
+    /// A match of iptables, with its own structure.
+    XtMatch {
+        name: String,
+        revision: u32,
+        info: Vec<u8>,
+    },
+    /// A limit on packets, bytes or connections.
+    Limit,
+    Counter {
+        packets: u64,
+    },
+    Verdict(Verdict),
+    /// A statement that does not decide the packet's way, such as `log`.
+    SideEffect,
+    /// Any other expression, such as a FIB lookup.
+    Unknown,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Drop,
+    Accept,
+    Jump(String),
+    Goto(String),
+    Return,
+}
+
+impl BaseChain {
+    /// Decodes a `NFT_MSG_NEWCHAIN`. Returns `None` for a chain without a hook.
+    pub(super) fn parse(family: TableFamily, chain: Attributes<'_>) -> Option<Self> {
+        const TABLE: u16 = 1;
+        const NAME: u16 = 3;
+        const HOOK: u16 = 4;
+        const POLICY: u16 = 5;
+        const TYPE: u16 = 7;
+        const COUNTERS: u16 = 8;
+        const HOOK_NUMBER: u16 = 1;
+        const HOOK_PRIORITY: u16 = 2;
+        const HOOK_DEVICE: u16 = 3;
+        const HOOK_DEVICES: u16 = 4;
+        let hook = chain.get_nested(HOOK);
+        let devices = hook
+            .get_nested(HOOK_DEVICES)
+            .iter()
+            .map(|(_, name)| parse_string(name));
+        Some(Self {
+            hook: hook.get_u32(HOOK_NUMBER)?,
+            priority: hook.get_u32(HOOK_PRIORITY)?.cast_signed(),
+            devices: devices.chain(hook.get_string(HOOK_DEVICE)).collect(),
+            name: ChainName {
+                family,
+                table: chain.get_string(TABLE)?,
+                name: chain.get_string(NAME)?,
+            },
+            is_nat: chain.get_string(TYPE).is_some_and(|kind| kind == "nat"),
+            has_drop_policy: chain.get_u32(POLICY) == Some(NF_DROP.cast_unsigned()),
+            packet_count: chain.get_nested(COUNTERS).get_u64(COUNTER_PACKETS),
+        })
+    }
+}
+
+const COUNTER_PACKETS: u16 = 2;
+const NF_DROP: i32 = 0;
+
+impl Rule {
+    /// Decodes a `NFT_MSG_NEWRULE`.
+    pub(super) fn parse(family: TableFamily, rule: Attributes<'_>) -> Option<Self> {
+        const TABLE: u16 = 1;
+        const CHAIN: u16 = 2;
+        const HANDLE: u16 = 3;
+        const EXPRESSIONS: u16 = 4;
+        let expressions = rule.get_nested(EXPRESSIONS).iter();
+        let expressions = expressions
+            .map(|(_, bytes)| parse_expression(Attributes(bytes)).unwrap_or(Expression::Unknown));
+        Some(Self {
+            chain: ChainName {
+                family,
+                table: rule.get_string(TABLE)?,
+                name: rule.get_string(CHAIN)?,
+            },
+            handle: rule.get_u64(HANDLE)?,
+            expressions: expressions.collect(),
+        })
+    }
+
+    pub(crate) fn drops_packets(&self) -> bool {
+        self.expressions
+            .contains(&Expression::Verdict(Verdict::Drop))
+    }
+
+    /// Returns the value of the rule's counter, if it has one.
+    pub(crate) fn count_packets(&self) -> Option<u64> {
+        self.expressions
+            .iter()
+            .find_map(|expression| match expression {
+                Expression::Counter { packets } => Some(*packets),
+                _ => None,
+            })
+    }
+}
+
+/// Decodes an expression. Its attributes are numbered as in the kernel's `enum nft_NAME_attributes`.
+fn parse_expression(expression: Attributes<'_>) -> Option<Expression> {
+    const NAME: u16 = 1;
+    const DATA: u16 = 2;
+    let data = expression.get_nested(DATA);
+    let get_value = |kind| Some(data.get_nested(kind).get_bytes(1)?.to_vec());
+    // These three load into the register of attribute 1, and without it they write to the packet.
+    let is_load = data.get_u32(1).is_some();
+    Some(match expression.get_string(NAME)?.as_str() {
+        "payload" if is_load => Expression::LoadPayload {
+            base: data.get_u32(2)?,
+            offset: data.get_u32(3)? as usize,
+            len: data.get_u32(4)? as usize,
+        },
+        "meta" if is_load => Expression::LoadMeta {
+            key: data.get_u32(2)?,
+        },
+        "ct" if is_load => Expression::LoadConntrack {
+            key: data.get_u32(2)?,
+        },
+        "bitwise" => Expression::Bitwise {
+            mask: get_value(4)?,
+            xor: get_value(5)?,
+        },
+        "cmp" => Expression::Compare {
+            operator: data.get_u32(2)?,
+            value: get_value(3)?,
+        },
+        "range" => Expression::Range {
+            is_inverted: data.get_u32(2)? != 0,
+            first: get_value(3)?,
+            last: get_value(4)?,
+        },
+        // A lookup with a destination register reads a map, and register 0 holds the verdict.
+        "lookup" if data.get_u32(3) == Some(0) => Expression::VerdictMap {
+            set: data.get_string(1)?,
+        },
+        "lookup" if data.get_u32(3).is_none() => Expression::Lookup {
+            is_inverted: data.get_u32(5).is_some_and(|flags| flags != 0),
+            set: data.get_string(1)?,
+        },
+        "match" => Expression::XtMatch {
+            name: data.get_string(1)?,
+            revision: data.get_u32(2)?,
+            info: data.get_bytes(3)?.to_vec(),
+        },
+        "limit" | "quota" | "connlimit" | "dynset" => Expression::Limit,
+        "counter" => Expression::Counter {
+            packets: data.get_u64(COUNTER_PACKETS)?,
+        },
+        "reject" => Expression::Verdict(Verdict::Drop),
+        "target" if data.get_string(1)? == "REJECT" => Expression::Verdict(Verdict::Drop),
+        "immediate" => parse_verdict(data.get_nested(2).get_nested(2))
+            .map_or(Expression::SideEffect, Expression::Verdict),
+        "payload" | "meta" | "ct" | "target" | "log" | "notrack" | "objref" | "last" => {
+            Expression::SideEffect
+        }
+        _ => return None,
+    })
+}
+
+pub(super) fn parse_verdict(verdict: Attributes<'_>) -> Option<Verdict> {
+    const CODE: u16 = 1;
+    const CHAIN: u16 = 2;
+    Some(match verdict.get_u32(CODE)?.cast_signed() {
+        NF_DROP => Verdict::Drop,
+        1 => Verdict::Accept,
+        -3 => Verdict::Jump(verdict.get_string(CHAIN)?),
+        -4 => Verdict::Goto(verdict.get_string(CHAIN)?),
+        -5 => Verdict::Return,
+        _ => return None,
+    })
+}

@@ -1,0 +1,197 @@
+//! Tests that no connection breaks on the way from MetalLB to announcing, to forwarding, and back, in layer 2
+//! and with BGP.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    thread::sleep,
+    time::Duration,
+};
+
+use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, LongLivedConnections};
+use naru_tests::Bird;
+
+use super::{
+    create_service, is_announced_by, nodes_in_election_order, start_metallb, stop_metallb,
+};
+use crate::harness::{
+    NODES, assert_no_request_failed, default_options, kubectl, start_load, wait_for_rollout,
+    wait_until,
+};
+
+/// Two addresses in layer 2, and one that BGP advertises.
+const VIPS: [&str; 3] = ["192.168.56.20", "192.168.56.21", "10.99.7.1"];
+
+const CONFIGURATION: &str = "
+{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: lan, namespace: metallb-system}, spec: {addresses: [192.168.56.20/30]}}
+---
+{apiVersion: metallb.io/v1beta1, kind: L2Advertisement, metadata: {name: lan, namespace: metallb-system}, spec: {ipAddressPools: [lan]}}
+---
+{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, metadata: {name: routed, namespace: metallb-system}, spec: {addresses: [10.99.7.0/30]}}
+---
+{apiVersion: metallb.io/v1beta1, kind: BGPAdvertisement, metadata: {name: routed, namespace: metallb-system}, spec: {ipAddressPools: [routed]}}
+---
+{apiVersion: metallb.io/v1beta2, kind: BGPPeer, metadata: {name: router, namespace: metallb-system}, spec: {myASN: 64512, peerASN: 64513, peerAddress: 192.168.56.1}}
+";
+
+/// Starts BIRD on the client, which then spreads its connections over the nodes by their ports.
+fn start_router(kube: &KubeCluster) -> Bird<'_> {
+    let client = kube.lab().netns("client");
+    client
+        .set_sysctls(&[("ipv4/fib_multipath_hash_policy", "1")])
+        .unwrap();
+    let sessions = kube.lab().topology().nodes.iter().map(|node| {
+        format!(
+            "protocol bgp {} {{ local 192.168.56.1 as 64513; neighbor {} as 64512; passive on; ipv4 {{ import all; export none; }}; }}\n",
+            node.name, node.address
+        )
+    });
+    let start = "router id 192.168.56.1; protocol device {} protocol kernel { ipv4 { export all; }; merge paths on; }\n";
+    Bird::start(
+        kube.lab(),
+        &(start.to_owned() + &sessions.collect::<String>()),
+    )
+}
+
+/// The connections that each step has opened, and that must stay open.
+struct HeldConnections<'a> {
+    kube: &'a KubeCluster,
+    by_step: Vec<(String, LongLivedConnections)>,
+}
+
+impl HeldConnections<'_> {
+    /// Asserts that all earlier connections have survived `step`, and opens more.
+    fn check_and_add(&mut self, step: &str) {
+        // A connection that has lost its way is reset or stalls within this time.
+        sleep(Duration::from_secs(3));
+        for (origin, connections) in &self.by_step {
+            wait_until(&format!("{step}: data arrives on {origin}"), || {
+                connections.snapshot().iter().all(|connection| {
+                    assert_eq!(
+                        connection.close_reason, None,
+                        "{step} has broken a connection to {origin}"
+                    );
+                    connection.is_alive(Duration::from_secs(1))
+                })
+            });
+        }
+        for vip in VIPS {
+            let opened = LongLivedConnections::open(
+                self.kube.lab().netns("client"),
+                SocketAddr::new(vip.parse().unwrap(), 80),
+                12,
+            );
+            self.by_step
+                .push((format!("{vip} after {step}"), opened.unwrap()));
+        }
+    }
+}
+
+fn query_agent(kube: &KubeCluster, node: &str, command: &str) -> String {
+    kube.agent(node)
+        .unwrap()
+        .run_cli_json(&[command])
+        .unwrap()
+        .to_string()
+}
+
+fn set_mode_of_all_services(kube: &KubeCluster, mode: &str) {
+    kubectl(
+        kube,
+        &format!("annotate services --all --overwrite naru.dev/mode={mode}"),
+    );
+    wait_until("all agents have the mode", || {
+        NODES.iter().all(|node| {
+            query_agent(kube, node, "backends").contains("announce") == (mode == "announce")
+        })
+    });
+}
+
+#[test]
+fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
+    let kube = &KubeCluster::start(KubeOptions {
+        kube_proxy: KubeProxyMode::Iptables,
+        installs_naru: false,
+        agent_args: vec!["--default-mode=announce".to_owned()],
+        ..default_options()
+    })
+    .unwrap();
+    let router = start_router(kube);
+    // Naru elects a node without a speaker for the first address, so that one moves.
+    let first_vip: IpAddr = VIPS[0].parse().unwrap();
+    let without_speaker = nodes_in_election_order(first_vip).remove(0);
+    start_metallb(kube, &without_speaker);
+    wait_until("MetalLB's webhook answers", || {
+        kube.apply_yaml(CONFIGURATION).is_ok()
+    });
+    kubectl(
+        kube,
+        "create deployment web --image=nest-server --replicas=3 --port=3000",
+    );
+    wait_for_rollout(kube, "web");
+    for (number, vip) in VIPS.iter().enumerate() {
+        create_service(
+            kube,
+            &format!("web{number}"),
+            &format!("metallb.io/loadBalancerIPs: {vip}"),
+            "selector: {app: web}",
+        );
+    }
+    let urls = VIPS.map(|vip| format!("http://{vip}/"));
+    let count_routes = || router.run_birdc("show route").matches("unicast").count();
+    wait_until("MetalLB serves", || {
+        count_routes() == 2 && urls.iter().all(|url| kube.lab().client().get(url).is_ok())
+    });
+    let mut held = HeldConnections {
+        kube,
+        by_step: Vec::new(),
+    };
+    held.check_and_add("MetalLB's start");
+
+    let loads = urls.each_ref().map(|url| start_load(kube, url));
+    kube.install_naru().unwrap();
+    kubectl(
+        kube,
+        "-n naru-system rollout status daemonset/naru-agent --timeout=200s",
+    );
+    wait_until("the third node has a session", || count_routes() == 3);
+    held.check_and_add("Naru's installation");
+
+    let keep_speakers_off = r#"{"spec":{"template":{"spec":{"nodeSelector":{"speaker":"on"}}}}}"#;
+    kubectl(kube, "label nodes --all speaker=on");
+    kubectl(
+        kube,
+        r#"-n metallb-system patch daemonset speaker -p {"spec":{"updateStrategy":{"type":"OnDelete"}}}"#,
+    );
+    kubectl(
+        kube,
+        &format!("-n metallb-system patch daemonset speaker -p {keep_speakers_off}"),
+    );
+    for node in NODES {
+        kubectl(kube, &format!("label node {node} speaker-"));
+        wait_until("Naru has the node's session", || {
+            query_agent(kube, node, "bgp").contains(r#""established":true"#)
+        });
+        held.check_and_add(&format!("the end of the speaker on {node}"));
+    }
+    stop_metallb(kube);
+    wait_until("the address has moved", || {
+        is_announced_by(kube, &without_speaker, first_vip)
+    });
+    held.check_and_add("MetalLB's removal");
+
+    for mode in ["dsr", "announce"] {
+        set_mode_of_all_services(kube, mode);
+        held.check_and_add(&format!("mode {mode}"));
+        for node in NODES {
+            let status = query_agent(kube, node, "status");
+            assert!(
+                !status.contains("filter-bypassed") && !status.contains("no-service-proxy"),
+                "{status}"
+            );
+        }
+    }
+    held.check_and_add("the last step");
+    for (vip, load) in VIPS.iter().zip(loads) {
+        assert_no_request_failed(kube, &format!("metallb-in-two-steps-{vip}"), load);
+    }
+}

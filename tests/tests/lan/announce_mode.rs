@@ -1,0 +1,127 @@
+//! Mode `announce`, with DNAT rules in place of kube-proxy. The tier `cluster` has the real one, and MetalLB.
+
+use std::time::Duration;
+
+use naru_lab::{Algorithm, LoadOptions, ServiceSpec, Topology};
+
+use crate::{
+    finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
+    probe,
+    scene::{
+        self, NATIVE_XDP_ARGS, NODE, Scene, TCP_SERVICE, URL, VIP, assert_connections_alive,
+        assert_contains_all, cli_json, json_rows, string_field, wait_until,
+    },
+};
+
+/// Starts a scene whose agent announces by default, and whose host sends all clients to one remote pod.
+fn start_beside_proxy(args: &[&str]) -> Scene {
+    let scene = Scene::with_topology(
+        Topology::three_nodes_five_pods(),
+        &[&["--default-mode", "announce"], args].concat(),
+    );
+    let pod = scene.first_pod(false);
+    let rules = format!(
+        "for protocol in tcp udp; do
+           iptables -t nat -A PREROUTING -d {VIP} -p $protocol --dport 80 -j DNAT --to {}:{}
+         done
+         iptables -t nat -A POSTROUTING -m conntrack --ctstate DNAT -j MASQUERADE",
+        pod.address, pod.port
+    );
+    scene.node().run_shell(&rules).unwrap();
+    wait_until("the address is announced", || {
+        scene.lab.client().get(URL).is_ok()
+    });
+    scene
+}
+
+fn set_mode(scene: &Scene, service: ServiceSpec, mode: &str) {
+    scene
+        .manifests
+        .write_service(&service.with_annotation("naru.dev/mode", mode))
+        .unwrap();
+    wait_until("the agent has the mode", || {
+        let backends = cli_json(&scene.agent, "backends");
+        let mut of_service = json_rows(&backends)
+            .iter()
+            .filter(|row| row["service"] == TCP_SERVICE);
+        of_service.all(|row| (row["mode"] == "announce") == (mode == "announce"))
+    });
+}
+
+#[test]
+fn connections_survive_both_changes_between_announcing_and_forwarding() {
+    for (args, algorithm) in [
+        (&[][..], Algorithm::RoundRobin),
+        (&NATIVE_XDP_ARGS, Algorithm::Maglev),
+    ] {
+        let scene = start_beside_proxy(args);
+        assert_eq!(scene.count_responses(10).len(), 1);
+        let load = scene.lab.client().start_load(URL, LoadOptions::default());
+        let mut held = vec![scene.hold_connections(5)];
+        let mut idle = vec![scene.connect()];
+        for (mode, pod_count) in [("nat", 5), ("announce", 1), ("nat", 5)] {
+            set_mode(
+                &scene,
+                ServiceSpec::nest_server().with_algorithm(algorithm),
+                mode,
+            );
+            assert_eq!(scene.count_responses(60).len(), pod_count, "{mode}");
+            held.push(scene.hold_connections(5));
+            idle.push(scene.connect());
+            for connections in &held {
+                assert_connections_alive(connections, &[]);
+            }
+        }
+        probe::assert_echoes(idle, 100);
+        let requests = load.stop().unwrap();
+        assert_eq!(requests.failed, 0, "{:?}", requests.failures);
+    }
+}
+
+#[test]
+fn the_hosts_firewall_sees_every_packet_and_settings_without_effect_are_named() {
+    let scene = start_beside_proxy(&[]);
+    let (client, frontend) = (scene.lab.netns("client"), probe::socket_addr(VIP, 80));
+    probe::echo_datagram(client, 20_000, frontend, 4000, Duration::from_secs(5)).unwrap();
+    client.run_shell(&format!("ping -c 1 -W 5 {VIP}")).unwrap();
+
+    let deny = format!("PREROUTING -d {VIP} -j DROP");
+    scene
+        .node()
+        .run_shell(&format!("iptables -t mangle -A {deny}"))
+        .unwrap();
+    let impatient = scene.lab.client().with_timeout(Duration::from_millis(300));
+    assert!((0..5).all(|_| impatient.get(URL).is_err()));
+
+    let weighted = ServiceSpec::nest_server().with_annotation("naru.dev/slow-start", "5s");
+    set_mode(&scene, weighted.clone(), "announce");
+    let finding = wait_for_finding(&scene.agent, "annotation-needs-forwarding", "warning");
+    assert_contains_all(
+        string_field(&finding, "cause"),
+        &[TCP_SERVICE, "naru.dev/slow-start"],
+    );
+    assert_eq!(find_finding(&scene.agent, "filter-bypassed"), None);
+
+    set_mode(&scene, weighted, "nat");
+    wait_until_cleared(&scene.agent, "annotation-needs-forwarding");
+    wait_for_finding(&scene.agent, "filter-bypassed", "warning");
+    set_mode(&scene, ServiceSpec::nest_server(), "announce");
+    wait_until_cleared(&scene.agent, "filter-bypassed");
+
+    let without_services = [
+        "agent",
+        "--default-mode",
+        "announce",
+        "--vip",
+        "192.168.56.12:80",
+        "--backend",
+        "192.168.56.102:80",
+    ];
+    let output = scene::naru_command(&scene.lab, NODE, &without_services)
+        .output()
+        .unwrap();
+    assert_contains_all(
+        &String::from_utf8_lossy(&output.stderr),
+        &["only Kubernetes Services"],
+    );
+}
