@@ -76,8 +76,23 @@ fn list_bypassed_chains(scene: &Scene) -> Vec<String> {
 
 #[test]
 fn each_chain_that_filters_clients_is_named_and_stock_rules_are_not() {
+    assert_only_users_chains_are_named(false);
+}
+
+#[test]
+fn the_chains_of_iptables_legacy_are_named_too() {
+    assert_only_users_chains_are_named(true);
+}
+
+fn assert_only_users_chains_are_named(is_legacy: bool) {
     let scene = Scene::new();
+    let (program, prefix) = if is_legacy {
+        ("iptables-legacy ", "ip legacy-")
+    } else {
+        ("iptables ", "ip ")
+    };
     let run = |script: &str| {
+        let script = script.replace("iptables ", program);
         scene
             .node()
             .run_shell(&format!("set -e\n{script}"))
@@ -85,33 +100,30 @@ fn each_chain_that_filters_clients_is_named_and_stock_rules_are_not() {
     };
     run(STOCK_RULES);
     run("nft add table inet mine");
-    let mut expected = Vec::new();
     for (number, (table, rule)) in USERS_RULES.into_iter().enumerate() {
         let chain = format!("users{number}");
-        if let Some(name) = table.strip_prefix("ip ") {
-            let caller = if name == "filter" {
-                "DOCKER-USER"
-            } else {
-                "PREROUTING"
-            };
-            run(&format!(
-                "iptables -t {name} -N {chain}; iptables -t {name} -I {caller} -j {chain}"
-            ));
-        }
-        // The first rule on a packet's way hides the others, so each is tried alone.
-        run(&rule.replace("users", &chain));
-        expected = vec![format!("{table} {chain}")];
-        wait_until(rule, || list_bypassed_chains(&scene) == expected);
-        let removal = if table == "inet mine" {
-            "delete"
-        } else {
-            "flush"
+        let removal = match table.strip_prefix("ip ") {
+            Some(name) => {
+                let caller = if name == "filter" {
+                    "DOCKER-USER"
+                } else {
+                    "PREROUTING"
+                };
+                run(&format!(
+                    "iptables -t {name} -N {chain}; iptables -t {name} -I {caller} -j {chain}"
+                ));
+                format!("iptables -t {name} -F {chain}")
+            }
+            None if is_legacy => continue,
+            None => format!("nft flush chain {table} {chain}; nft delete chain {table} {chain}"),
         };
-        run(&format!(
-            "nft flush chain {table} {chain}; nft {removal} chain {table} {chain}"
-        ));
+        // The first rule on a packet's path hides the others, so each is tried alone.
+        run(&rule.replace("users", &chain));
+        let expected = [format!("{table} {chain}").replace("ip ", prefix)];
+        wait_until(rule, || list_bypassed_chains(&scene) == expected);
+        run(&removal);
     }
-    wait_until(&format!("{expected:?} is cleared"), || {
+    wait_until("no chain is named", || {
         list_bypassed_chains(&scene).is_empty()
     });
 }

@@ -59,6 +59,7 @@ pub use self::{
             mount_bpffs_if_missing,
         },
         tc_mechanism::{RequestedTcMechanism, TcMechanism},
+        xtables::read_legacy_tables,
     },
     load::adapt_object_to_kernel,
     maps::{

@@ -17,6 +17,7 @@ use lb_common::{
 use lb_model::{Frontend, ServiceName};
 use lb_node::{
     compile::is_on_this_node,
+    datapath::read_legacy_tables,
     net::nftables::{self, ChainName, FilterStage, FilterTrace, FilterTracer, NewConnection},
 };
 use lb_source::ConfigSource;
@@ -34,8 +35,8 @@ const IDLE_FACTOR: u32 = 30;
 /// Checks the rules in the background, whenever they or the services have changed.
 #[derive(Default)]
 pub(super) struct FilterRuleCheck {
-    /// The generation of the ruleset and the inputs of the last check.
-    checked: Option<(u32, Inputs)>,
+    /// The generation of nftables, if the kernel has that, and the inputs of the last check.
+    checked: Option<(Option<u32>, Inputs)>,
     started_at: Option<Instant>,
     last_duration: Duration,
     running: Option<oneshot::Receiver<Self>>,
@@ -90,13 +91,16 @@ impl FilterRuleCheck {
         );
         tokio::task::spawn_blocking(move || {
             let started_at = Instant::now();
-            let outcome = nftables::read_generation().and_then(|generation| {
-                let current = (generation, inputs);
-                let is_unchanged = previous.as_ref() == Some(&current);
-                let findings = if is_unchanged {
-                    findings
-                } else {
-                    check_rules(&current.1)?
+            let outcome = read_legacy_tables().and_then(|legacy_tables| {
+                let current = (nftables::read_generation().ok(), inputs);
+                // iptables-legacy has no generation.
+                let findings = match legacy_tables.is_empty() && previous.as_ref() == Some(&current)
+                {
+                    true => findings,
+                    false => check_rules(
+                        FilterTracer::open(current.0.is_some(), &legacy_tables)?,
+                        &current.1,
+                    )?,
                 };
                 Ok(Self {
                     checked: Some(current),
@@ -108,7 +112,7 @@ impl FilterRuleCheck {
             });
             match outcome {
                 Ok(done) => drop(sender.send(done)),
-                // The kernel has no nftables, or a chain has gone while it was read.
+                // The rules have changed while they were read.
                 Err(error) => tracing::debug!("reading the host's filter rules: {error}"),
             }
         });
@@ -174,8 +178,7 @@ fn collect_inputs(node: &LocalNode) -> Inputs {
 }
 
 /// Returns a finding for each chain that does not work as it would with kube-proxy.
-fn check_rules(inputs: &Inputs) -> io::Result<Vec<Finding>> {
-    let mut tracer = FilterTracer::open()?;
+fn check_rules(mut tracer: FilterTracer, inputs: &Inputs) -> io::Result<Vec<Finding>> {
     let mut cause_by_chain = BTreeMap::new();
     for interface in &inputs.interfaces {
         for frontend in &inputs.frontends {

@@ -9,3 +9,4 @@ pub(super) mod multicast;
 pub(super) mod preflight;
 pub(super) mod syscall;
 pub(super) mod tc_mechanism;
+pub(super) mod xtables;

@@ -1,8 +1,9 @@
-//! Reads the host's nftables, which includes the rules of iptables-nft, and predicts what they do with a
-//! new connection.
+//! Reads the host's nftables, which includes the rules of iptables-nft, and predicts what they and those of
+//! iptables-legacy do with a new connection.
 
 mod attributes;
 mod client;
+mod legacy;
 mod matching;
 mod names;
 mod ruleset;
@@ -11,6 +12,7 @@ mod trace;
 pub(crate) use self::client::{list_base_chains, list_rules};
 pub use self::{
     client::{has_rules, read_generation},
+    legacy::LegacyTable,
     matching::{FilterStage, NewConnection},
     names::{ChainName, DroppingRule},
     trace::{FilterTrace, FilterTracer},

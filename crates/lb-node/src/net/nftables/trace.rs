@@ -8,6 +8,7 @@ use std::{
 
 use super::{
     client::{self, SetElement},
+    legacy::LegacyTable,
     matching::{Clients, FilterStage, NewConnection},
     names::{ChainName, DroppingRule, TableFamily},
     ruleset::{BaseChain, Rule, Verdict},
@@ -39,6 +40,7 @@ impl FilterTrace {
 
 /// A view of the host's rules. It reads the rules of only those chains that a connection reaches, because
 /// kube-proxy may have written a hundred thousand others.
+#[derive(Default)]
 pub struct FilterTracer {
     base_chains: Vec<BaseChain>,
     rules_by_chain: BTreeMap<ChainName, Rc<[Rule]>>,
@@ -46,19 +48,27 @@ pub struct FilterTracer {
 }
 
 impl FilterTracer {
-    /// Lists the chains that the hooks call.
+    /// Lists the chains that the hooks call: those of `legacy_tables`, and those of nftables if the kernel
+    /// `has_nftables`.
     ///
     /// # Errors
     ///
-    /// Fails on a kernel without nftables.
-    pub fn open() -> io::Result<Self> {
-        let mut base_chains = client::list_base_chains()?;
-        base_chains.retain(|chain| !chain.is_nat);
-        Ok(Self {
-            base_chains,
-            rules_by_chain: BTreeMap::new(),
-            elements_by_set_and_key: BTreeMap::new(),
-        })
+    /// Fails if the chains cannot be read.
+    pub fn open(has_nftables: bool, legacy_tables: &[LegacyTable]) -> io::Result<Self> {
+        let mut tracer = Self::default();
+        if has_nftables {
+            tracer.base_chains = client::list_base_chains()?;
+            tracer.base_chains.retain(|chain| !chain.is_nat);
+        }
+        for (base_chains, rules_by_chain) in legacy_tables.iter().map(LegacyTable::convert) {
+            tracer.base_chains.extend(base_chains);
+            tracer.rules_by_chain.extend(
+                rules_by_chain
+                    .into_iter()
+                    .map(|(chain, rules)| (chain, rules.into())),
+            );
+        }
+        Ok(tracer)
     }
 
     /// Follows `connection` through all chains of its stage.

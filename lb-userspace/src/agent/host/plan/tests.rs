@@ -75,7 +75,7 @@ impl Host {
                 link.card.drops_large_frames_under_xdp = mtu > 3500 && index == ETH1;
             }),
             Change::SetSpeed(index, speed) => {
-                edit(index, &|link| link.card.speed_mbps = Some(speed))
+                edit(index, &|link| link.card.speed_mbps = Some(speed));
             }
             Change::CreateOrDeleteLink(index) if links.remove(&index).is_none() => {
                 links.insert(index, build_link(index));
