@@ -64,9 +64,11 @@ pub(crate) fn line_for_docker_works_as_written() -> Result<(), Failed> {
         .filter_map(|block| block.strip_prefix("sh\n"));
     let commands = blocks.find(|block| block.contains("docker run"));
     // Removing the package leaves its files in /etc/naru. The units of Docker are masked for a quick boot.
+    // Docker's overlayfs needs file types in directory entries, which the disk image lacks.
     host.run_script(
         "dpkg --remove naru; ip link set eth1 mtu 1500; rm -rf /var/lib/naru
          mkdir -p target/image; cp /vagrant/naru.tar target/image/
+         mkdir -p /var/lib/docker; mount -t tmpfs docker /var/lib/docker
          systemd-run --unit=engine dockerd",
     )?;
     host.wait_for("Docker runs", START_TIMEOUT, "docker info");

@@ -72,8 +72,9 @@ pub(super) fn run_vm_tier(test_args: &[String]) -> Result<TestResults> {
 /// tests use another card if neither does.
 fn find_qemu_with_igb(cache: &KernelCache) -> Option<PathBuf> {
     let has_igb = |qemu: &PathBuf| {
-        let devices = host::capture_stdout(&qemu.to_string_lossy(), &["-device", "help"]);
-        devices.is_some_and(|devices| devices.contains("name \"igb\""))
+        // Listing all devices would load the modules of the host's QEMU, which abort another version.
+        let help = host::capture_stdout(&qemu.to_string_lossy(), &["-device", "igb,help"]);
+        help.is_some_and(|help| help.starts_with("igb options"))
     };
     let backport = || {
         let downloaded = cache.ensure_backported_qemu();
