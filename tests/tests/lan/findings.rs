@@ -212,8 +212,9 @@ fn the_rule_that_the_status_prints_opens_a_firewall_that_drops_the_backends_port
          services: [{{frontend: '{VIP}:80', mode: dsr, backends: ['192.168.56.101:8080', '192.168.56.102:8080']}}]"
     );
     let options = group::write_config(&lab, &config);
-    let agents = group::start_members(&lab, options, ["192.168.56.101", "192.168.56.102"]);
-    for agent in &agents {
+    let addresses = ["192.168.56.101", "192.168.56.102"];
+    let agents = group::start_members(&lab, options, addresses);
+    for (agent, address) in agents.iter().zip(addresses) {
         let mut finding = None;
         wait_with_timeout(
             3 * scene::WAIT_TIMEOUT,
@@ -228,9 +229,11 @@ fn the_rule_that_the_status_prints_opens_a_firewall_that_drops_the_backends_port
                 finding.is_some()
             },
         );
-        lab.netns(agent.node_name())
-            .run_shell(extract_quoted_remedy(&finding.unwrap()))
-            .unwrap();
+        let finding = finding.unwrap();
+        let command = extract_quoted_remedy(&finding);
+        let rule = format!("-d {address} -p tcp --dport 8080 -j ACCEPT");
+        assert!(command.ends_with(&rule), "{finding}");
+        lab.netns(agent.node_name()).run_shell(command).unwrap();
     }
     wait_until("clients are served", || {
         (0..10).all(|_| is_served(&lab, VIP))
