@@ -3,6 +3,7 @@
 # standalone HTTP server, depending on CLUSTER. Idempotent.
 #
 #   ADDRESS         this node's address on the host-only network
+#   AGENT_ARGS      further arguments of the agent, if any
 #   CLUSTER         none, k3s or kubeadm
 #   CONTROL_PLANE   the address of the node that runs the API server
 #   PODS            the pod CIDR
@@ -28,7 +29,7 @@ install_package() {
 }
 
 configure() {
-    local args="--interface $LAN"
+    local args="--interface $LAN${AGENT_ARGS:+ $AGENT_ARGS}"
     [[ $CLUSTER == none ]] || args+=" --interface flannel.1 --cgroup /sys/fs/cgroup"
     install -m 0600 "$SHARED/gossip.key" /etc/naru/gossip.key
     args+=" --gossip-key /etc/naru/gossip.key"

@@ -22,6 +22,9 @@ use crate::{guest::Guest, hub};
 const PROBE_SCRIPT: &str = include_str!("probe.py");
 /// The timeout of one request, in seconds. It allows for a VM that is not scheduled for a while.
 const REQUEST_TIMEOUT_SECS: u32 = 5;
+/// The agents' heartbeat, scaled to the emulation. An emulated CPU is about 20 times slower than a real one, so
+/// a busy guest misses three default heartbeats, and its peers would rightly take its VIP.
+const HEARTBEAT_INTERVAL: &str = "1s";
 /// The number of VIP moves that a restart of the owner's agent may cause: to another node and back.
 const MAX_VIP_MOVES: usize = 2;
 /// The file in the client VM that logs the results of background requests.
@@ -158,7 +161,7 @@ impl VmTestbed {
         let control_plane = &self.layout.machines[0];
         guest.sh(&format!(
             "ADDRESS={address} CLUSTER=none CONTROL_PLANE={} PODS={} VIP={} \
-             bash /vagrant/provision/{script}",
+             AGENT_ARGS='--heartbeat-interval {HEARTBEAT_INTERVAL}' bash /vagrant/provision/{script}",
             control_plane.address, self.layout.pod_cidr, self.layout.vip
         ))
     }
