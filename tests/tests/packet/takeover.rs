@@ -92,6 +92,26 @@ pub(crate) fn register_tests() {
                 RefusedReset,
             );
         });
+    case("takeover: the previous owner keeps its connections when Maglev replaces round robin")
+        .register(|| {
+            for family in FAMILIES {
+                let mut node = TestNode::with_shared_vips(&[with_dsr(rr_service(
+                    &[family.vip],
+                    &family.remote_pods,
+                ))]);
+                node.take_over_from(PREVIOUS_OWNER);
+                let own_backend = node.send_and_get_backend(&family.tcp_to_vip(1, SYN));
+                node.set_services(&family.maglev_services(&family.remote_pods));
+                for _ in 0..2 {
+                    assert_sent_to_previous_owner(&mut node, &family, 0);
+                    assert_eq!(
+                        node.send_and_get_backend(&family.tcp_to_vip(1, ACK)),
+                        own_backend
+                    );
+                    node.end_drain_window();
+                }
+            }
+        });
     case("takeover: old connections stay on the previous owner, new ones stay local").register(
         || {
             for family in FAMILIES {

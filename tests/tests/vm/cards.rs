@@ -14,8 +14,12 @@ fn read_driver(node: &Guest) -> String {
     node.sh("ethtool -i eth1 | sed -n 's/^driver: //p'")
 }
 
+/// Returns whether the card on the LAN has native XDP. Without a default route, the agent also uses eth0.
 fn has_native_xdp(node: &Guest) -> bool {
-    node.naru_json("status")["attachments"][0]["native"] == true
+    let status = node.naru_json("status");
+    let mut attachments = status["attachments"].as_array().expect("a list").iter();
+    let card = attachments.find(|attachment| attachment["interface"] == "eth1");
+    card.expect("eth1 is attached")["native"] == true
 }
 
 fn restart_agent(node: &Guest, arguments: &str) {

@@ -32,16 +32,20 @@ fn a_bad_update_stops_at_the_first_node_and_nothing_else_makes_an_agent_unready(
     kube.apply_yaml(broken).unwrap();
     wait_for_rollout_of(kube, AGENTS);
 
-    for (update, explanation) in [
-        ("env NARU_DEFAULT_MODE=typo", "invalid value 'typo'"),
+    for (field, update, explanation) in [
+        ("env", "NARU_DEFAULT_MODE=typo", "invalid value 'typo'"),
         (
-            "resources -c agent --requests=memory=32Mi --limits=memory=64Mi",
+            "resources",
+            "-c agent --requests=memory=32Mi --limits=memory=64Mi",
             "raise the limit to",
         ),
     ] {
-        kubectl(kube, &format!("set {update} {AGENTS}"));
+        kubectl(kube, &format!("set {field} {AGENTS} {update}"));
         wait_until(explanation, || {
-            kubectl(kube, "-n naru-system describe pods -l app=naru-agent").contains(explanation)
+            // The command fails if a pod goes away while it runs.
+            let pods =
+                kube.kubectl("-n naru-system describe pods -l app=naru-agent --show-events=true");
+            pods.is_ok_and(|pods| pods.contains(explanation))
         });
         assert!(
             kube.kubectl(&format!("rollout status {AGENTS} --timeout=15s"))

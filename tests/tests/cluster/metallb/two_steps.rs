@@ -148,13 +148,17 @@ fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
     held.check_and_add("MetalLB's start");
 
     let loads = urls.each_ref().map(|url| start_load(kube, url));
+    // A new next hop moves connections between all nodes, so it has to wait until all agents run.
+    router.run_birdc(&format!("disable {without_speaker}"));
     kube.install_naru().unwrap();
     kubectl(
         kube,
         "-n naru-system rollout status daemonset/naru-agent --timeout=200s",
     );
-    wait_until("the third node has a session", || count_routes() == 3);
     held.check_and_add("Naru's installation");
+    router.run_birdc(&format!("enable {without_speaker}"));
+    wait_until("the third node has a session", || count_routes() == 3);
+    held.check_and_add("the third next hop");
 
     let keep_speakers_off = r#"{"spec":{"template":{"spec":{"nodeSelector":{"speaker":"on"}}}}}"#;
     kubectl(kube, "label nodes --all speaker=on");

@@ -197,8 +197,11 @@ impl Datapath {
                     None => ExistingFlowsOrigin::RoundRobinTable,
                 };
             }
-            if matches!(origin, ExistingFlowsOrigin::NoStatelessFlows)
-                && with_previous_owner.contains(&index)
+            // Round robin sends unknown connections to the previous owner, and so must the hash that follows it.
+            if matches!(
+                origin,
+                ExistingFlowsOrigin::NoStatelessFlows | ExistingFlowsOrigin::RoundRobinTable
+            ) && with_previous_owner.contains(&index)
                 && allows_stateless_flows(*table)
             {
                 origin = ExistingFlowsOrigin::PreviousOwner;
@@ -545,8 +548,8 @@ enum ExistingFlowsOrigin<'a> {
     /// The service has no untracked flows to preserve: it had no lookup table, or its kind of table
     /// tracks all flows.
     NoStatelessFlows,
-    /// Any existing flows of the service started on the node that held one of its VIPs before this
-    /// node.
+    /// The service's existing flows without a flow entry started on the node that held one of its VIPs
+    /// before this node.
     PreviousOwner,
     /// The service's existing flows started under round-robin balancing, so they all have flow
     /// table entries.
