@@ -329,11 +329,18 @@ pub fn try_update_entry<B: BucketLayout>(
 #[inline(always)]
 pub fn add_flow_state_flags(index: u32, first_word: u64, flags: u8) -> Option<FlowState> {
     let [first, _] = entry_word_ptrs(&FLOWS, index)?;
-    // SAFETY: an aligned word in a map value.
-    let old = unsafe { first.read_volatile() };
-    let is_same_flow = (old ^ first_word) & PackedTableEntry::FINGERPRINT_MASK == 0;
-    (is_same_flow && compare_and_swap(first, old, old | u64::from(flags)))
-        .then_some(FlowState(old as u8))
+    // The other direction may be between its two swaps, and so win the first attempt.
+    for _ in 0..2 {
+        // SAFETY: an aligned word in a map value.
+        let old = unsafe { first.read_volatile() };
+        if (old ^ first_word) & PackedTableEntry::FINGERPRINT_MASK != 0 {
+            break;
+        }
+        if compare_and_swap(first, old, old | u64::from(flags)) {
+            return Some(FlowState(old as u8));
+        }
+    }
+    None
 }
 
 /// Returns whether an entry other than the one at `index` also has the fingerprint of `key`.

@@ -292,8 +292,9 @@ fn race_fins_on_two_cpus() {
         .open_flow_reader()
         .list_flows(usize::MAX)
         .unwrap();
-    let closed = flows.iter().filter(|entry| entry.flow.state.is_closed());
-    assert_eq!(closed.count(), usize::from(FLOWS));
+    // On a busy host the first closed flows have expired by now. One that lost a FIN stays for an hour.
+    let is_closed = Vec::from_iter(flows.iter().map(|entry| entry.flow.state.is_closed()));
+    assert!(is_closed.contains(&true) && !is_closed.contains(&false));
 }
 
 fn race_two_cpus_against_sweep() {
