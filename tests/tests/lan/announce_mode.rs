@@ -1,11 +1,14 @@
 //! Mode `announce`, with DNAT rules in place of kube-proxy. The tier `cluster` has the real one, and MetalLB.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
-use naru_lab::{Algorithm, LoadOptions, ServiceSpec, Topology};
+use naru_lab::{
+    Algorithm, LoadOptions, LongLivedConnections, NetNs, ServiceSpec, Topology, UPLINK,
+};
 
 use crate::{
     finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
+    group::{self, GroupBuilder},
     probe,
     scene::{
         self, NATIVE_XDP_ARGS, NODE, Scene, TCP_SERVICE, URL, VIP, assert_connections_alive,
@@ -20,18 +23,21 @@ fn start_beside_proxy(args: &[&str]) -> Scene {
         &[&["--default-mode", "announce"], args].concat(),
     );
     let pod = scene.first_pod(false);
-    let rules = format!(
-        "for protocol in tcp udp; do
-           iptables -t nat -A PREROUTING -d {VIP} -p $protocol --dport 80 -j DNAT --to {}:{}
-         done
-         iptables -t nat -A POSTROUTING -m conntrack --ctstate DNAT -j MASQUERADE",
-        pod.address, pod.port
-    );
-    scene.node().run_shell(&rules).unwrap();
+    imitate_proxy(scene.node(), (pod.address, pod.port).into());
     wait_until("the address is announced", || {
         scene.lab.client().get(URL).is_ok()
     });
     scene
+}
+
+fn imitate_proxy(node: &NetNs, pod: SocketAddr) {
+    let rules = format!(
+        "for protocol in tcp udp; do
+           iptables -t nat -A PREROUTING -d {VIP} -p $protocol --dport 80 -j DNAT --to {pod}
+         done
+         iptables -t nat -A POSTROUTING -m conntrack --ctstate DNAT -j MASQUERADE"
+    );
+    node.run_shell(&rules).unwrap();
 }
 
 fn set_mode(scene: &Scene, service: ServiceSpec, mode: &str) {
@@ -75,6 +81,36 @@ fn connections_survive_both_changes_between_announcing_and_forwarding() {
         probe::assert_echoes(idle, 100);
         let requests = load.stop().unwrap();
         assert_eq!(requests.failed, 0, "{:?}", requests.failures);
+    }
+}
+
+/// MetalLB's speaker turns the clients to its own node with each gratuitous ARP, also if Naru has elected another.
+#[test]
+fn connections_survive_when_clients_turn_to_a_node_that_never_had_the_address() {
+    // A starting agent that owns the address for a moment would have a previous owner.
+    let cluster = GroupBuilder::tutorial()
+        .with_services([])
+        .with_agent_args(["--default-mode", "announce"])
+        .start();
+    let (lab, client) = (cluster.lab(), cluster.lab().netns("client"));
+    let pod = &lab.topology().pods[0];
+    for node in group::other_nodes(&cluster, "") {
+        imitate_proxy(lab.netns(&node), (pod.address, pod.port).into());
+    }
+    let (manifests, service) = (cluster.manifests(), ServiceSpec::nest_server());
+    manifests.write_endpoints(&service, [pod]).unwrap();
+    manifests.write_service(&service).unwrap();
+    let owner = group::wait_for_stable_owner(&cluster);
+    let held = LongLivedConnections::open(client, probe::socket_addr(VIP, 80), 5).unwrap();
+    for node in group::other_nodes(&cluster, &owner) {
+        let mac = lab.netns(&node).mac_address(UPLINK).unwrap();
+        let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+        let line = format!("neigh replace {VIP} lladdr {mac} dev {UPLINK} nud permanent");
+        client.run_ip_batch(&line).unwrap();
+        // The first data may have been on its way already, and its acknowledgement goes to the other node.
+        for _ in 0..4 {
+            assert_connections_alive(&held, &[]);
+        }
     }
 }
 

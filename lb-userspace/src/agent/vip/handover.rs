@@ -75,6 +75,36 @@ impl Vips {
         moving.map(|(ip, _)| ip)
     }
 
+    /// Makes this node forward unknown connections to the owner of each address in mode `announce` that it has
+    /// never owned. MetalLB's speaker on this node may answer for the address too, and then turns the clients
+    /// here in the middle of a connection that only the owner's conntrack knows.
+    pub(super) fn send_unknown_connections_of_proxy_to_owners(&mut self, node: &LocalNode) {
+        if node
+            .addresses
+            .assigner()
+            .find_service_asking_for_proxy()
+            .is_none()
+        {
+            return;
+        }
+        let services = node.applied.desired.services.values();
+        let frontends = services
+            .filter(|service| service.is_announced_only)
+            .flat_map(|service| &service.frontends);
+        let vips = BTreeSet::from_iter(frontends.map(|frontend| frontend.addr.ip()));
+        let histories = self
+            .ownership
+            .list_owner_histories()
+            .filter(|(ip, history)| {
+                history.local_ownership == LocalOwnership::Never && vips.contains(ip)
+            });
+        let owners =
+            histories.filter_map(|(ip, history)| Some((ip, history.remote_owner.clone()?)));
+        for (ip, owner) in Vec::from_iter(owners) {
+            self.ownership.set_previous_owner(ip, owner);
+        }
+    }
+
     /// Returns the addresses that a stopping agent hands over. One that restarts keeps the floating ones.
     pub(crate) fn list_addresses_to_hand_over(&self, is_restarting: bool) -> BTreeSet<IpAddr> {
         let owned = self.ownership.announced_addresses().keys().copied();

@@ -273,6 +273,7 @@ impl Vips {
             self.resolve_inherited_previous_owners(node);
         }
         self.protect_routed_connections_of_proxy(node, &mut actions);
+        self.send_unknown_connections_of_proxy_to_owners(node);
         Decision {
             actions,
             routed_vips,
