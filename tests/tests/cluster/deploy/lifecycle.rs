@@ -95,6 +95,12 @@ fn restarts_keep_bpf_programs_attached_and_uninstall_detaches_them_but_keeps_add
     let old_pids = agent_pids(kube);
     kubectl(kube, &format!("rollout restart {AGENTS}"));
     wait_for_new_agents(kube, old_pids);
+    // For up to 30 s after its start, the API server denies the deletion because it has not discovered the
+    // pool CRD yet.
+    wait_until("the admission policy sees the pool", || {
+        let deletion = kube.kubectl("delete namespace naru-system --dry-run=server");
+        deletion.is_err_and(|error| error.to_string().contains("holds address"))
+    });
     let error = kube.kubectl(&format!("delete -k {overlay}")).unwrap_err();
     assert!(error.to_string().contains("holds address"), "{error}");
     assert_uninstalled_with_pools_kept(kube);
