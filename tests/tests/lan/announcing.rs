@@ -209,3 +209,25 @@ fn arp_is_answered_on_a_new_interface_that_matches_the_interface_pattern() {
     });
     assert_eq!(count_rows("announced", "eth9"), 0);
 }
+
+#[test]
+fn an_idle_node_checks_its_link_without_broadcasts() {
+    let scene = Scene::with_apps(&["web"], 1, "", &[]);
+    let [node, client] =
+        [NODE, "client"].map(|name| scene.lab.topology().machine_address(name).unwrap());
+    scene
+        .node()
+        .run_shell(&format!("ping -c1 -W2 {client}"))
+        .unwrap();
+    let capture = Capture::start(scene.lab.netns("client"));
+    let list_requests = || {
+        let mut frames = capture.arp_frames();
+        frames.retain(|frame| frame.sender_ip == node);
+        frames
+    };
+    let goal = "the node has asked its neighbour three times";
+    scene::wait_with_timeout(scene::START_TIMEOUT, goal, || list_requests().len() >= 3);
+    let requests = list_requests();
+    let is_unicast = |frame: &ArpFrame| frame.destination_mac != [0xff; 6];
+    assert!(requests.iter().all(is_unicast), "{requests:?}");
+}

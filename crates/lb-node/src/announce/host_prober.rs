@@ -146,6 +146,12 @@ impl HostProber {
             .map(drop)
     }
 
+    /// Makes the probes for `host` unicast to `mac`, unless a reply has shown another MAC address.
+    pub fn suggest_mac_address(&mut self, host: IpAddr, mac: Mac) {
+        let known_mac = self.mac_by_probed_host.entry(host).or_default();
+        known_mac.get_or_insert(mac);
+    }
+
     /// Forgets the MAC address of `host`, so that the next probe finds a replaced network card.
     pub fn forget_mac_address(&mut self, host: IpAddr) {
         self.mac_by_probed_host.remove(&host);

@@ -17,7 +17,7 @@ use std::{
 
 use lb_node::{
     announce::{HostProber, LocalSubnet},
-    net::{self, Link, LinkKind, NetlinkClient, NetworkSnapshot},
+    net::{self, Link, LinkKind, Mac, NetlinkClient, NetworkSnapshot},
 };
 
 use crate::findings::{Finding, FindingId};
@@ -116,8 +116,12 @@ impl SilentInterfaceMonitor {
                 .retain(|neighbour| !responders.contains(neighbour));
             if reception.neighbours.is_empty() && !is_cut_off {
                 reception.ticks_with_probes_sent = 0;
-                reception.neighbours =
+                let neighbours =
                     list_neighbours_other_than_nodes(link.index, netlink, &nodes()).await?;
+                for (neighbour, mac) in &neighbours {
+                    self.prober.suggest_mac_address(*neighbour, *mac);
+                }
+                reception.neighbours = neighbours.into_iter().map(|(ip, _)| ip).collect();
                 self.prober
                     .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
                 reception
@@ -133,9 +137,6 @@ impl SilentInterfaceMonitor {
             }
             reception.probe_neighbours(&mut self.prober, is_cut_off);
             self.activity_by_interface.insert(link.index, reception);
-        }
-        for neighbour in responders {
-            self.prober.forget_mac_address(neighbour);
         }
         self.update_outages(!live_peers.is_empty());
         Ok(())
@@ -218,20 +219,20 @@ fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result
     counts.map(|count| Ok(count?.unwrap_or_default())).sum()
 }
 
-/// Returns the IP addresses of the resolved neighbours on `interface`, except those that have the same
+/// Returns the addresses of the resolved neighbours on `interface`, except those that have the same
 /// MAC address as one of the IP addresses in `nodes`.
 async fn list_neighbours_other_than_nodes(
     interface: u32,
     netlink: &NetlinkClient,
     nodes: &BTreeSet<IpAddr>,
-) -> anyhow::Result<Vec<IpAddr>> {
+) -> anyhow::Result<Vec<(IpAddr, Mac)>> {
     let neighbours = netlink.resolved_neighbours(&[interface].into()).await?;
     let of_nodes = neighbours.iter().filter(|(_, ip, _)| nodes.contains(ip));
     let node_macs: BTreeSet<_> = of_nodes.map(|(.., mac)| mac).collect();
     let others = neighbours
         .iter()
         .filter(|(.., mac)| !node_macs.contains(mac));
-    Ok(others.map(|(_, ip, _)| *ip).collect())
+    Ok(others.map(|(_, ip, mac)| (*ip, *mac)).collect())
 }
 
 impl InterfaceActivity {
@@ -247,10 +248,15 @@ impl InterfaceActivity {
     }
 
     /// Sends ARP or NDP probes to the next few neighbours. `is_cut_off` says that no physical port has a
-    /// carrier, which counts as unanswered probes.
+    /// carrier, which counts as unanswered probes. The probes are unicast until none is answered, so that
+    /// an idle node does not wake up every host on the LAN.
     fn probe_neighbours(&mut self, prober: &mut HostProber, is_cut_off: bool) {
         let count = self.neighbours.len().min(PROBES_PER_TICK);
         for neighbour in &self.neighbours[..count] {
+            // The last probe may have gone to a card that has been replaced.
+            if self.ticks_with_probes_sent > 0 {
+                prober.forget_mac_address(*neighbour);
+            }
             if let Err(error) = prober.send_probe(*neighbour, None) {
                 tracing::debug!("probing {neighbour} on {}: {error}", self.name);
             }
