@@ -17,7 +17,7 @@ use lb_common::{
     SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry,
     TrafficCounters, Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
-    attempt::{self, BackendAttemptSamples},
+    attempt::{self, BackendAttemptSamples, SampleRowSummary},
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
         HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
@@ -300,10 +300,10 @@ pub static SETTINGS: Array<u64, { Setting::COUNT }, MMAPABLE> = Array::new();
 /// agent which clients get no answer.
 #[btf_map]
 pub static ATTEMPTS: Array<BackendAttemptSamples, { attempt::SAMPLE_ROW_COUNT }> = Array::new();
-/// The time at which a connection attempt was last sampled in each entry of [`ATTEMPTS`]. It limits the
-/// sampling rate.
+/// A summary of each entry of [`ATTEMPTS`]. It limits the sampling rate, and keeps other packets from
+/// reading the samples.
 #[btf_map]
-pub static SAMPLE_TIMES: SingleValueArray<u32, { attempt::SAMPLE_ROW_COUNT }> =
+pub static SAMPLE_SUMMARIES: SingleValueArray<SampleRowSummary, { attempt::SAMPLE_ROW_COUNT }> =
     SingleValueArray::new();
 /// The growth of each service's half-open flows in the current tick.
 #[btf_map]

@@ -3,18 +3,18 @@
 //! A client that retransmits its SYN or its first data segment has received no answer. This holds for
 //! any forwarding mode, source address and return path. The BPF program samples a few attempts for each
 //! backend, and counts their retransmissions. At a high connection rate most attempts are not sampled,
-//! and cost only a read of the time of their backend's last sample.
+//! and cost only a read of their backend's [`SampleRowSummary`].
 
 use crate::{BackendId, FlowState, Port, Tuple};
 
-/// Number of entries in the maps `ATTEMPTS` and `SAMPLE_TIMES`. Backends whose indices are equal modulo
+/// Number of entries in the maps `ATTEMPTS` and `SAMPLE_SUMMARIES`. Backends whose indices are equal modulo
 /// this number share a row.
 pub const SAMPLE_ROW_COUNT: usize = 64;
 const SAMPLES_PER_ROW: u32 = 32;
 /// The minimum time between two connection attempts that are sampled for one backend (one row of
 /// `ATTEMPTS`). Without it, a busy backend would fill its row at once, and then go unwatched until the
 /// samples expire.
-pub const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SAMPLES_PER_ROW;
+const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SAMPLES_PER_ROW;
 /// The time for which a sampled connection attempt cannot be replaced by another, in units of about a
 /// millisecond. It is long enough to see two retransmissions of a SYN.
 const SAMPLE_LIFETIME: u32 = 6000;
@@ -28,6 +28,35 @@ const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 
 /// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
 pub type BackendAttemptSamples = [ConnectionAttemptSample; SAMPLES_PER_ROW as usize];
+
+/// What a packet must know about a row of `ATTEMPTS` to leave it alone: an entry of the map
+/// `SAMPLE_SUMMARIES`. All summaries take 36 cache lines, and the samples 2,048.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SampleRowSummary {
+    /// The time of the row's latest sample.
+    pub last_sampled_at: u32,
+    /// The [`hash_segment_to_tag`] of each sample's first data.
+    pub tags: [u8; SAMPLES_PER_ROW as usize],
+}
+
+impl SampleRowSummary {
+    /// Returns whether the row may take another sample at time `now`.
+    #[inline(always)]
+    pub const fn is_sample_due(&self, now: u32) -> bool {
+        now.wrapping_sub(self.last_sampled_at) >= SAMPLE_INTERVAL
+    }
+}
+
+/// Hashes the fields that [`ConnectionAttemptSample::matches_segment`] compares into one byte.
+#[inline(always)]
+pub const fn hash_segment_to_tag(tuple: &Tuple, sequence_number: u32) -> u8 {
+    // 2³² divided by the golden ratio, which carries every bit of the input into the top byte.
+    const MULTIPLIER: u32 = 0x9e37_79b1;
+    let [.., source] = tuple.src.words();
+    let fields = sequence_number ^ source ^ tuple.src_port.get() as u32;
+    (fields.wrapping_mul(MULTIPLIER) >> 24) as u8
+}
 
 /// A sampled attempt of a client to open a TCP connection or UDP flow, with the counts of its
 /// retransmissions.
@@ -89,6 +118,17 @@ impl ConnectionAttemptSample {
         now.wrapping_sub(self.started_at) >= SAMPLE_LIFETIME
     }
 
+    /// Returns whether a TCP segment of `tuple`, whose data starts at `sequence_number`, may be the SYN or
+    /// the first data of this attempt. The sequence number alone would match every connection of a client
+    /// that always starts with the same one, as packet generators and some floods do.
+    #[inline(always)]
+    pub const fn matches_segment(&self, tuple: &Tuple, sequence_number: u32) -> bool {
+        let ([.., sampled_source], [.., source]) = (self.tuple.src.words(), tuple.src.words());
+        self.first_data_sequence_number == sequence_number
+            && self.tuple.src_port.get() == tuple.src_port.get()
+            && sampled_source == source
+    }
+
     /// Counts a SYN or the first data segment at time `now` as a retransmission, unless the last
     /// recorded packet was less than about 0.5 s ago.
     #[inline(always)]
@@ -106,6 +146,44 @@ impl ConnectionAttemptSample {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Addr;
+
+    #[test]
+    fn other_connections_with_the_same_sequence_number_do_not_match_a_sample() {
+        let build_tuple = |host, port| {
+            let (client, vip) = (Addr::from_v4_word(host), Addr::from_v4_word(9));
+            Tuple::new(client, Port::new(port), vip, Port::new(80), 6)
+        };
+        let sample = ConnectionAttemptSample {
+            tuple: build_tuple(1, 40_000),
+            first_data_sequence_number: 1,
+            ..ConnectionAttemptSample::default()
+        };
+        let segments = [
+            (1, 40_000, 1),
+            (1, 40_000, 2),
+            (1, 40_064, 1),
+            (2, 40_000, 1),
+        ];
+        let matches = segments.map(|(host, port, sequence_number)| {
+            sample.matches_segment(&build_tuple(host, port), sequence_number)
+        });
+        assert_eq!(matches, [true, false, false, false]);
+    }
+
+    #[test]
+    fn few_connections_of_a_client_with_one_sequence_number_share_a_tag() {
+        let tag_of_port = |port| {
+            let (client, vip) = (Addr::from_v4_word(1), Addr::from_v4_word(9));
+            hash_segment_to_tag(
+                &Tuple::new(client, Port::new(port), vip, Port::new(80), 6),
+                1,
+            )
+        };
+        let ports_of_one_sample = (32_768..=u16::MAX).step_by(2 * SAMPLES_PER_ROW as usize);
+        let sharing = ports_of_one_sample.filter(|port| tag_of_port(*port) == tag_of_port(32_768));
+        assert!(sharing.count() <= 4);
+    }
 
     #[test]
     fn a_sample_holds_its_slot_for_some_seconds_also_when_its_clock_wraps() {

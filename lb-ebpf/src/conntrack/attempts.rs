@@ -4,13 +4,13 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
-    Backend, BackendId, FlowState, Port,
-    attempt::{self, ConnectionAttemptSample, TIME_UNIT_BITS},
+    Backend, BackendId, FlowState, Port, Tuple,
+    attempt::{self, ConnectionAttemptSample, SampleRowSummary, TIME_UNIT_BITS},
     path_probe,
 };
 
 use crate::{
-    maps::{ATTEMPTS, SAMPLE_TIMES, is_dry_run},
+    maps::{ATTEMPTS, SAMPLE_SUMMARIES, is_dry_run},
     packet::{frame::Context, headers::Headers, protocol, simple::FastPathPacket},
     support::{
         block,
@@ -30,29 +30,28 @@ pub fn needs_slow_path_for_attempt_sampling(
     packet: &FastPathPacket,
     backend: &Backend,
 ) -> bool {
-    let is_syn = packet.is_initial_syn();
-    (is_syn || backend.is_external_server_without_snat() && packet.is_tcp())
-        && find_connection_attempt_sample(backend.id, packet.tuple.src_port).is_some_and(|sample| {
-            let now = read_clock_for_attempt_samples();
-            if sample.has_expired(now) {
-                return is_syn && is_sample_due(backend.id, now);
-            }
-            sample.first_data_sequence_number
-                == read_sequence_number(ctx, packet.l4_offset).wrapping_add(is_syn.into())
-        })
+    let (is_syn, client_port) = (packet.is_initial_syn(), packet.tuple.src_port);
+    if !(is_syn || backend.is_external_server_without_snat() && packet.is_tcp()) {
+        return false;
+    }
+    let sequence_number = read_sequence_number(ctx, packet.l4_offset).wrapping_add(is_syn.into());
+    let now = read_clock_for_attempt_samples();
+    match find_sample_of_segment(backend.id, &packet.tuple, sequence_number) {
+        Some(sample) => is_syn || !sample.has_expired(now),
+        None => is_syn && find_replaceable_sample(backend.id, client_port, now).is_some(),
+    }
 }
 
-/// Returns whether a TCP segment has the sequence number of a sampled connection's first data, so that
-/// it may be a retransmission that the slow path must count.
+/// Returns whether a TCP segment starts at the first data of a sampled connection, so that it may be a
+/// retransmission that the slow path must count.
 #[inline(always)]
 pub fn may_be_sampled_data_retransmission(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     backend: BackendId,
 ) -> bool {
-    find_connection_attempt_sample(backend, packet.tuple.src_port).is_some_and(|sample| {
-        sample.first_data_sequence_number == read_sequence_number(ctx, packet.l4_offset)
-    })
+    let sequence_number = read_sequence_number(ctx, packet.l4_offset);
+    find_sample_of_segment(backend, &packet.tuple, sequence_number).is_some()
 }
 
 /// Records a client's first packet as a sampled connection attempt if a sample is due, or counts the
@@ -72,39 +71,38 @@ pub fn sample_connection_attempt(
     {
         return;
     }
-    let Some(sample) = find_connection_attempt_sample(stats.backend, client_port) else {
-        return;
-    };
     let is_syn = headers.is_initial_syn();
     let sequence_number =
         read_sequence_number(ctx, headers.l4_offset()).wrapping_add(is_syn.into());
-    let is_sampled = headers.is_tcp()
-        && sample.first_data_sequence_number == sequence_number
-        && sample.tuple.src_port == client_port;
-    if is_sampled && !is_syn {
-        sample.state = FlowState::CONFIRMED;
+    if is_syn || starts_flow && !headers.is_tcp() {
+        let now = read_clock_for_attempt_samples();
+        let tag = attempt::hash_segment_to_tag(&headers.tuple, sequence_number);
+        if let Some(sample) = reserve_sample(stats.backend, client_port, tag, now) {
+            *sample = ConnectionAttemptSample {
+                tuple: headers.tuple.copy_by_words(),
+                service_index: stats.service_index,
+                backend: stats.backend,
+                first_data_sequence_number: sequence_number,
+                started_at: now,
+                last_sent_at: now,
+                syn_retransmissions: 0,
+                delayed_or_resent_first_data_count: 0,
+                state: FlowState::NEW,
+                is_from_socket_lb: 0,
+            };
+            return;
+        }
     }
-    let is_start = is_syn || starts_flow && !headers.is_tcp();
-    let has_data = headers.end_offset() > headers.l4_offset() + usize::from(headers.l4_header_len);
-    if !(is_start || is_sampled && has_data) {
-        return;
-    }
-    let now = read_clock_for_attempt_samples();
-    if is_start && try_reserve_sample(sample, stats.backend, now) {
-        *sample = ConnectionAttemptSample {
-            tuple: headers.tuple.copy_by_words(),
-            service_index: stats.service_index,
-            backend: stats.backend,
-            first_data_sequence_number: sequence_number,
-            started_at: now,
-            last_sent_at: now,
-            syn_retransmissions: 0,
-            delayed_or_resent_first_data_count: 0,
-            state: FlowState::NEW,
-            is_from_socket_lb: 0,
-        };
-    } else if is_sampled {
-        sample.count_retransmission_if_late(is_syn, now);
+    if headers.is_tcp()
+        && let Some(sample) = find_sample_of_segment(stats.backend, &headers.tuple, sequence_number)
+    {
+        if !is_syn {
+            sample.state = FlowState::CONFIRMED;
+        }
+        if is_syn || headers.end_offset() > headers.l4_offset() + usize::from(headers.l4_header_len)
+        {
+            sample.count_retransmission_if_late(is_syn, read_clock_for_attempt_samples());
+        }
     }
 }
 
@@ -116,24 +114,61 @@ pub fn read_clock_for_attempt_samples() -> u32 {
     (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32
 }
 
-/// Returns whether a new connection attempt may overwrite `sample`: that sample has expired, and the
-/// backend is due for another. If so, records `now` as the time of the backend's latest sample.
+/// Returns the sample that a new connection attempt may overwrite, if there is one, and notes the attempt
+/// with its `tag` in the backend's summary.
 #[inline(always)]
-pub fn try_reserve_sample(sample: &ConnectionAttemptSample, backend: BackendId, now: u32) -> bool {
-    let is_free = is_sample_due(backend, now) && sample.has_expired(now);
-    if is_free
-        && let Some(time) = block::element_ptr(&SAMPLE_TIMES, attempt::attempts_map_index(backend))
+pub fn reserve_sample(
+    backend: BackendId,
+    client_port: Port,
+    tag: u8,
+    now: u32,
+) -> Option<&'static mut ConnectionAttemptSample> {
+    let sample = find_replaceable_sample(backend, client_port, now)?;
+    let summary = find_row_summary(backend)?;
+    summary.last_sampled_at = now;
+    *summary
+        .tags
+        .get_mut(attempt::sample_index_for_client_port(client_port))? = tag;
+    Some(sample)
+}
+
+/// Returns the sample to which this backend and client port map, if the backend is due for another
+/// sample and this one has expired.
+#[inline(always)]
+fn find_replaceable_sample(
+    backend: BackendId,
+    client_port: Port,
+    now: u32,
+) -> Option<&'static mut ConnectionAttemptSample> {
+    find_row_summary(backend)?
+        .is_sample_due(now)
+        .then_some(())?;
+    find_connection_attempt_sample(backend, client_port).filter(|sample| sample.has_expired(now))
+}
+
+/// Returns the sample of the connection whose first data starts at `sequence_number`, if it has one.
+#[inline(always)]
+fn find_sample_of_segment(
+    backend: BackendId,
+    tuple: &Tuple,
+    sequence_number: u32,
+) -> Option<&'static mut ConnectionAttemptSample> {
+    let index = attempt::sample_index_for_client_port(tuple.src_port);
+    if *find_row_summary(backend)?.tags.get(index)?
+        != attempt::hash_segment_to_tag(tuple, sequence_number)
     {
-        // SAFETY: the pointer is to one word of a map value. CPUs that race take a sample each.
-        unsafe { time.write_volatile(now) };
+        return None;
     }
-    is_free
+    find_connection_attempt_sample(backend, tuple.src_port)
+        .filter(|sample| sample.matches_segment(tuple, sequence_number))
 }
 
 #[inline(always)]
-fn is_sample_due(backend: BackendId, now: u32) -> bool {
-    block::read_element(&SAMPLE_TIMES, attempt::attempts_map_index(backend))
-        .is_some_and(|latest| now.wrapping_sub(latest) >= attempt::SAMPLE_INTERVAL)
+fn find_row_summary(backend: BackendId) -> Option<&'static mut SampleRowSummary> {
+    let summary = block::element_ptr(&SAMPLE_SUMMARIES, attempt::attempts_map_index(backend))?;
+    // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race take a sample
+    // each.
+    Some(unsafe { &mut *summary })
 }
 
 /// Returns the entry in `ATTEMPTS` to which this backend and client port map. It may hold the sample of

@@ -48,9 +48,9 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
 #[inline(always)]
 fn start_connection_attempt_sample(ctx: &SockOpsContext) -> Option<()> {
     let (peer, client_port) = (lookup_connect_translation(ctx)?, read_client_port(ctx));
-    let sample = attempts::find_connection_attempt_sample(peer.backend, client_port)?;
     let now = attempts::read_clock_for_attempt_samples();
-    attempts::try_reserve_sample(sample, peer.backend, now).then_some(())?;
+    // No packet looks for the sample of a socket, so any tag will do.
+    let sample = attempts::reserve_sample(peer.backend, client_port, 0, now)?;
     let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
     let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
     ctx.set_cb_flags(callbacks as i32).ok()?;

@@ -135,7 +135,7 @@ declare_maps! {
     CPU_TRAFFIC: Host => cpu_traffic: PerCpuHandle<TrafficCounters>;
     TRAFFIC_OWNERS: Host => traffic_owners: MmapArray;
     ATTEMPTS: Agent => attempts: ArrayHandle<BackendAttemptSamples>;
-    SAMPLE_TIMES: Agent;
+    SAMPLE_SUMMARIES: Agent;
     TRACE: AgentAndDryRun => trace: ArrayHandle<DryRunTrace>;
     AYA_LOGS: Agent;
 
