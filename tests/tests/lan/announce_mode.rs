@@ -86,7 +86,7 @@ fn connections_survive_both_changes_between_announcing_and_forwarding() {
 
 /// MetalLB's speaker turns the clients to its own node with each gratuitous ARP, also if Naru has elected another.
 #[test]
-fn connections_survive_when_clients_turn_to_a_node_that_never_had_the_address() {
+fn connections_survive_when_clients_turn_to_a_node_that_is_not_the_owner() {
     // A starting agent that owns the address for a moment would have a previous owner.
     let cluster = GroupBuilder::tutorial()
         .with_services([])
@@ -102,16 +102,36 @@ fn connections_survive_when_clients_turn_to_a_node_that_never_had_the_address() 
     manifests.write_service(&service).unwrap();
     let owner = group::wait_for_stable_owner(&cluster);
     let held = LongLivedConnections::open(client, probe::socket_addr(VIP, 80), 5).unwrap();
-    for node in group::other_nodes(&cluster, &owner) {
-        let mac = lab.netns(&node).mac_address(UPLINK).unwrap();
+    let turn_client_to = |node: &str| {
+        let mac = lab.netns(node).mac_address(UPLINK).unwrap();
         let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
         let line = format!("neigh replace {VIP} lladdr {mac} dev {UPLINK} nud permanent");
         client.run_ip_batch(&line).unwrap();
+    };
+    for node in group::other_nodes(&cluster, &owner) {
+        turn_client_to(&node);
         // The first data may have been on its way already, and its acknowledgement goes to the other node.
         for _ in 0..4 {
             assert_connections_alive(&held, &[]);
         }
     }
+
+    // The agent beside the speaker may also have started first, and have handed the address over.
+    turn_client_to(&owner);
+    cluster
+        .agent(&owner)
+        .unwrap()
+        .run_cli(&["maintenance", "on"])
+        .unwrap();
+    let next_owner = group::wait_for_stable_owner(&cluster);
+    assert_ne!(next_owner, owner);
+    let load = lab.client().start_load(URL, LoadOptions::default());
+    for node in [&next_owner, &owner].into_iter().cycle().take(200) {
+        turn_client_to(node);
+    }
+    let requests = load.stop().unwrap();
+    assert_eq!(requests.failed, 0, "{:?}", requests.failures);
+    assert_connections_alive(&held, &[]);
 }
 
 #[test]

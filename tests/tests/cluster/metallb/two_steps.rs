@@ -127,7 +127,13 @@ fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
         kube,
         "create deployment web --image=nest-server --replicas=3 --port=3000",
     );
+    // Without a request, a pod gets no CPU time for seconds while the agents of all nodes load programs on the
+    // lab's few cores.
+    kubectl(kube, "set resources deployment web --requests=cpu=200m");
     wait_for_rollout(kube, "web");
+    wait_until("the first pods are gone", || {
+        kubectl(kube, "get pods -o name").lines().count() == 3
+    });
     for (number, vip) in VIPS.iter().enumerate() {
         create_service(
             kube,
