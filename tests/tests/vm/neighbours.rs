@@ -79,7 +79,15 @@ pub(crate) fn vip_on_kube_ipvs0_is_announced_by_one_node() -> Result<(), Failed>
         wait_for_even_shares(testbed, node, CLUSTER_IP);
     }
     // A restarting agent must not treat the VIP on kube-ipvs0 as an address conflict either.
-    testbed.vip_owner().sh("systemctl restart naru");
+    let owner = testbed.vip_owner();
+    owner.sh("systemctl restart naru");
+    // While the address moves back, no node answers for a moment.
+    let is_answered_by_owner = format!("arping -b -c 1 -I eth1 {vip} | grep -i {}", owner.mac);
+    (testbed.client).wait_for(
+        "the address is back",
+        CONVERGENCE_TIMEOUT,
+        &is_answered_by_owner,
+    );
     testbed.client.sh("ip neighbour flush dev eth1");
     wait_for_even_shares(testbed, &testbed.client, &vip);
 
