@@ -1,5 +1,5 @@
-//! Reports how many instructions the verifier processed for each BPF program. This shows how much
-//! the programs can still grow.
+//! Reports how many instructions the verifier processed for each BPF program, and how many maps it
+//! uses. This shows how much the programs can still grow.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ const VERIFIER_LIMIT: u32 = 1_000_000;
 /// differently.
 const FAILURE_THRESHOLD: u32 = VERIFIER_LIMIT / 10 * 9;
 
-/// Prints `verifier: NAME COUNT` for each program, which `cargo xtask` compares with
+/// Prints `verifier: NAME INSTRUCTIONS MAPS` for each program, which `cargo xtask` compares with
 /// `tests/verifier.txt`. The kernel truncates program names to 15 characters.
 pub(crate) fn programs_stay_below_instruction_limit() -> Result<(), Failed> {
     // An agent on all devices and the cgroup loads every program.
     let _agent = node_agent::agent_on_all_devices(crate::test_network());
-    let mut counts = BTreeMap::<String, u32>::new();
+    let mut counts = BTreeMap::<String, (u32, usize)>::new();
     for program in aya::programs::loaded_programs() {
         let program = program?;
         let name = program.name_as_str().unwrap_or_default();
@@ -26,19 +26,22 @@ pub(crate) fn programs_stay_below_instruction_limit() -> Result<(), Failed> {
             let count = program
                 .verified_instruction_count()
                 .ok_or("the kernel does not report the verified instruction count")?;
-            // A program and its dry-run copy have the same name; keep the larger count.
+            let maps = program
+                .map_ids()?
+                .ok_or("the kernel does not report the maps")?;
+            // A program and its dry-run copy have the same name; keep the larger counts.
             let largest = counts.entry(name.to_owned()).or_default();
-            *largest = count.max(*largest);
+            *largest = (count.max(largest.0), maps.len().max(largest.1));
         }
     }
     // End the line on which the test harness has printed the test's name.
     println!();
-    for (name, count) in &counts {
-        println!("verifier: {name} {count}");
+    for (name, (instructions, maps)) in &counts {
+        println!("verifier: {name} {instructions} {maps}");
     }
     assert!(counts.len() > 4, "{counts:?}");
     assert!(
-        counts.values().all(|&count| count < FAILURE_THRESHOLD),
+        counts.values().all(|&(count, _)| count < FAILURE_THRESHOLD),
         "{counts:?}"
     );
     Ok(())

@@ -1,25 +1,33 @@
 //! Reads, writes and compares `tests/verifier.txt`, the committed baseline of how many instructions
-//! the verifier processes for each eBPF program on each kernel series.
+//! the verifier processes for each eBPF program on each kernel series, and of how many maps it uses.
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use anyhow::{Context, Result};
 
 use crate::{files, host};
 
-/// The number of instructions that the verifier processed, keyed by program name.
-pub(super) type InstructionCounts = BTreeMap<String, u32>;
-/// The expected instruction counts, keyed by the name of the kernel series.
-pub(super) type VerifierBaseline = BTreeMap<String, InstructionCounts>;
+/// What a program uses of the verifier's limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ProgramSize {
+    instructions: u32,
+    maps: u32,
+}
+
+/// The sizes of the programs, keyed by program name.
+pub(super) type ProgramSizes = BTreeMap<String, ProgramSize>;
+/// The expected sizes, keyed by the name of the kernel series.
+pub(super) type VerifierBaseline = BTreeMap<String, ProgramSizes>;
 
 /// The percentage by which an instruction count may differ from the baseline.
 const TOLERANCE_PERCENT: u32 = 20;
 
 const FILE_HEADER: &str = "\
-# Instructions that the verifier walks for each program, by series of kernels; its limit
-# for one program is 1000000. `cargo xtask test kernel` fails where a count differs by
-# more than 20 % from what stands here, or comes near the limit. After a change that is
-# meant to cost that much, `cargo xtask verifier` writes this file anew.
+# Instructions that the verifier walks for each program, and the maps that the program uses,
+# by series of kernels. The limits for one program are 1000000 and 64. `cargo xtask test kernel`
+# fails where the maps differ from what stands here, and where the instructions differ by more
+# than 20 % or come near the limit. After a change that is meant to cost that much,
+# `cargo xtask verifier` writes this file anew.
 ";
 
 /// Returns the path of the committed baseline file.
@@ -37,13 +45,12 @@ fn parse_baseline(text: &str) -> Result<VerifierBaseline> {
     let mut baseline = VerifierBaseline::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let words = line.split_once(' ');
-        let entry = words
-            .and_then(|(series, rest)| Some((series, parse_program_and_instruction_count(rest)?)));
-        let (series, (program, count)) = entry.with_context(|| {
-            format!("`{line}` is not SERIES PROGRAM COUNT; run `cargo xtask verifier`")
+        let entry = words.and_then(|(series, rest)| Some((series, parse_program_size(rest)?)));
+        let (series, (program, size)) = entry.with_context(|| {
+            format!("`{line}` is not SERIES PROGRAM INSTRUCTIONS MAPS; run `cargo xtask verifier`")
         })?;
-        let counts = baseline.entry(series.to_owned()).or_default();
-        counts.insert(program, count);
+        let sizes = baseline.entry(series.to_owned()).or_default();
+        sizes.insert(program, size);
     }
     Ok(baseline)
 }
@@ -54,49 +61,72 @@ pub(super) fn write_baseline(baseline: &VerifierBaseline) -> Result<()> {
 
 fn format_baseline(baseline: &VerifierBaseline) -> String {
     let mut text = FILE_HEADER.to_owned();
-    for (series, counts) in baseline {
-        for (program, count) in counts {
-            text += &format!("{series:<8}{program:<18}{count:>8}\n");
+    for (series, sizes) in baseline {
+        for (program, ProgramSize { instructions, maps }) in sizes {
+            text += &format!("{series:<8}{program:<18}{instructions:>8}{maps:>4}\n");
         }
     }
     text
 }
 
-/// Parses `PROGRAM COUNT`, the format used both in the baseline file and in a guest's output.
-pub(super) fn parse_program_and_instruction_count(text: &str) -> Option<(String, u32)> {
-    let (program, count) = text.trim().split_once(' ')?;
-    Some((program.to_owned(), count.trim().parse().ok()?))
+/// Parses `PROGRAM INSTRUCTIONS MAPS`, the format used both in the baseline file and in a guest's output.
+pub(super) fn parse_program_size(text: &str) -> Option<(String, ProgramSize)> {
+    let [program, instructions, maps] = Vec::from_iter(text.split_whitespace())[..] else {
+        return None;
+    };
+    let size = ProgramSize {
+        instructions: instructions.parse().ok()?,
+        maps: maps.parse().ok()?,
+    };
+    Some((program.to_owned(), size))
 }
 
 /// Returns a message for each program that is missing, new, or outside the tolerance compared with
 /// `expected`.
-pub(super) fn describe_differences(
-    counts: &InstructionCounts,
-    expected: &InstructionCounts,
-) -> Vec<String> {
+pub(super) fn describe_differences(sizes: &ProgramSizes, expected: &ProgramSizes) -> Vec<String> {
     let missing = expected
         .keys()
-        .filter(|program| !counts.contains_key(*program));
+        .filter(|program| !sizes.contains_key(*program));
     let missing = missing.map(|program| format!("{program} is in the baseline but was not loaded"));
-    let differing = counts.iter().filter_map(|(program, &count)| {
-        let measured = format!("{program} has {count} instructions");
-        match expected.get(program) {
-            None => Some(format!("{measured} but is not in the baseline")),
-            Some(&old) if count.abs_diff(old) * 100 > old * TOLERANCE_PERCENT => {
-                Some(format!("{measured}, but {old} in the baseline"))
-            }
-            Some(_) => None,
-        }
-    });
+    let differing = sizes
+        .iter()
+        .filter_map(|(program, size)| match expected.get(program) {
+            None => Some(format!("{program} has {size} but is not in the baseline")),
+            Some(old) if size.is_close_to(*old) => None,
+            Some(old) => Some(format!("{program} has {size}, but {old} in the baseline")),
+        });
     missing.chain(differing).collect()
+}
+
+impl ProgramSize {
+    const fn is_close_to(self, old: Self) -> bool {
+        let difference = self.instructions.abs_diff(old.instructions);
+        self.maps == old.maps && difference * 100 <= old.instructions * TOLERANCE_PERCENT
+    }
+}
+
+impl fmt::Display for ProgramSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} instructions and {} maps",
+            self.instructions, self.maps
+        )
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn single_count(program: &str, count: u32) -> InstructionCounts {
-        InstructionCounts::from([(program.to_owned(), count)])
+    fn single_count(program: &str, instructions: u32) -> ProgramSizes {
+        ProgramSizes::from([(
+            program.to_owned(),
+            ProgramSize {
+                instructions,
+                maps: 60,
+            },
+        )])
     }
 
     #[test]
@@ -109,8 +139,8 @@ mod tests {
             parse_baseline(&format_baseline(&baseline)).unwrap(),
             baseline
         );
-        assert!(parse_baseline("6.1 naru_xdp").is_err());
-        assert!(parse_baseline("6.1 naru_xdp many").is_err());
+        assert!(parse_baseline("6.1 naru_xdp 1").is_err());
+        assert!(parse_baseline("6.1 naru_xdp many 60").is_err());
     }
 
     #[test]
@@ -125,6 +155,15 @@ mod tests {
                 "{count}: {differences:?}"
             );
         }
+    }
+
+    #[test]
+    fn one_more_map_differs_from_the_baseline() {
+        let grown = ProgramSizes::from_iter(parse_program_size("a 1 61"));
+        assert_eq!(
+            describe_differences(&grown, &single_count("a", 1)),
+            ["a has 1 instructions and 61 maps, but 1 instructions and 60 maps in the baseline"]
+        );
     }
 
     #[test]

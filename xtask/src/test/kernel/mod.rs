@@ -19,7 +19,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use self::{baseline::InstructionCounts, guest::GuestJob};
+use self::{baseline::ProgramSizes, guest::GuestJob};
 use super::{
     cargo_test::{ALL_CASES_ENV_VAR, build_test_binaries, build_tier_binaries},
     debian::{
@@ -37,7 +37,7 @@ use crate::{
 
 pub(crate) const HELP: &str = "\
 Boots each x86-64 kernel of the tier `kernel`, loads the programs, and writes the verifier's instruction
-counts to tests/verifier.txt, for you to review and commit.
+counts and the numbers of maps to tests/verifier.txt, for you to review and commit.
 
 NARU_KERNELS=6.1,newest-arm64 chooses the kernels of `cargo xtask test kernel`.
 NARU_POSSIBLE_CPUS=128 sets the number of possible CPUs of its x86-64 guests.";
@@ -68,8 +68,8 @@ struct KernelTestResult {
     label: String,
     results: TestResults,
     elapsed: Duration,
-    /// The number of instructions that the verifier processed for each program.
-    verifier_instruction_counts: InstructionCounts,
+    /// The instructions that the verifier processed for each program, and its maps.
+    program_sizes: ProgramSizes,
 }
 
 /// Returns the reason why this machine cannot run the tier even with all prerequisites installed,
@@ -137,9 +137,9 @@ pub(super) fn run_kernel_tier(
         .filter(|result| result.series.arch == Arch::Amd64)
     {
         // A filtered run may have skipped the verifier test.
-        if test_args.is_empty() || !result.verifier_instruction_counts.is_empty() {
+        if test_args.is_empty() || !result.program_sizes.is_empty() {
             let expected = baseline.get(result.series.name);
-            result.check_verifier_instruction_counts(expected.unwrap_or(&InstructionCounts::new()));
+            result.check_program_sizes(expected.unwrap_or(&ProgramSizes::new()));
         }
     }
     Ok(summarize_kernel_results(kernel_results))
@@ -186,10 +186,7 @@ pub(crate) fn update_verifier_baseline() -> Result<ExitCode> {
         .iter()
         .filter(|result| result.results.counts.failed == 0)
     {
-        baseline.insert(
-            result.series.name.to_owned(),
-            result.verifier_instruction_counts.clone(),
-        );
+        baseline.insert(result.series.name.to_owned(), result.program_sizes.clone());
     }
     let total = summarize_kernel_results(kernel_results);
     baseline::write_baseline(&baseline)?;
@@ -265,7 +262,7 @@ impl KernelTestResult {
             label: series.name.to_owned(),
             results: TestCounts::ONE_FAILED.into(),
             elapsed: Duration::ZERO,
-            verifier_instruction_counts: InstructionCounts::new(),
+            program_sizes: ProgramSizes::new(),
         }
     }
 
@@ -283,21 +280,20 @@ impl KernelTestResult {
         let guest_result = guest::run_job_in_qemu_guest(kernel, &job, &mut |line| {
             println!("{series:<13}| {line}");
             parser.parse_line(line);
-            let program_count = line
+            let program_size = line
                 .strip_prefix("verifier: ")
-                .and_then(baseline::parse_program_and_instruction_count);
-            self.verifier_instruction_counts.extend(program_count);
+                .and_then(baseline::parse_program_size);
+            self.program_sizes.extend(program_size);
         });
         self.results = parser.finish(guest_result.is_ok());
         self.elapsed = started.elapsed();
         guest_result
     }
 
-    /// Compares the verifier's instruction counts with the committed baseline, and records the
+    /// Compares the programs' instructions and maps with the committed baseline, and records the
     /// comparison as one more test.
-    fn check_verifier_instruction_counts(&mut self, expected: &InstructionCounts) {
-        let differences =
-            baseline::describe_differences(&self.verifier_instruction_counts, expected);
+    fn check_program_sizes(&mut self, expected: &ProgramSizes) {
+        let differences = baseline::describe_differences(&self.program_sizes, expected);
         if differences.is_empty() {
             self.results.counts.passed += 1;
             return;
