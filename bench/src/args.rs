@@ -26,6 +26,17 @@ Examples:
   cargo xtask bench forward --part established --family 4,6 \\
     --size 64,1400 --flows 4194304")]
     Forward(ForwardArgs),
+    /// Compare the CPU time per packet with that of another commit
+    #[command(after_help = "\
+Runs the benchmark `forward` of this checkout and of COMMIT in alternating turns. Each turn divides by its
+own baseline, such as XDP_TX. Fails if this checkout is over 5 % slower in a table. COMMIT is built once,
+into ~/.cache/naru. Needs root, or sudo.
+
+Examples:
+  # Before committing a change of the packet path
+  cargo xtask bench compare HEAD
+  cargo xtask bench compare 925797c --turns 6 -- --part first --only maglev-dsr")]
+    Compare(CompareArgs),
     /// Measure connections and requests per second, compared with other load balancers and with
     /// plain routing
     #[command(after_help = "\
@@ -84,6 +95,18 @@ Examples:
   cargo xtask bench cluster
   cargo xtask bench cluster --services 100,1000 --rounds 1")]
     Cluster(ClusterArgs),
+    /// Measure outages, new Services and memory in a cluster with real kubelets, compared with MetalLB
+    #[command(after_help = "\
+Starts three nodes with kube-proxy, once with Naru and once with MetalLB in layer 2 mode, both at their
+defaults. Times new Services, reads a node's memory, and watches an address while its owner's agent is
+killed, the DaemonSet is rolled out, and the owner loses power. The first run builds Kubernetes and MetalLB.
+Needs root, or sudo.
+
+Examples:
+  # About 15 minutes
+  cargo xtask bench metallb
+  cargo xtask bench metallb --rounds 1 --only Naru")]
+    Metallb(MetallbArgs),
     /// Measure the cost of many services and the effect of a SYN flood
     #[command(after_help = "\
 packets: CPU time per packet to one of ten services, with up to 10,000 services configured.
@@ -193,9 +216,9 @@ pub(crate) struct ServiceAndBackendCounts {
 pub(crate) struct ForwardArgs {
     /// Run only these parts of the benchmark
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "tc,established,first,flood")]
+    #[arg(default_value = "tc,established,first,flood,cores")]
     pub(crate) part: Vec<ForwardPart>,
-    /// For `--part established` and `tc`: flow counts to measure, each a power of two from 1024
+    /// For `--part established`, `tc` and `cores`: flow counts to measure, each a power of two from 1024
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "1024,65536,1048576",
           default_value_if("quick", "true", "1024"), value_parser = parse_flow_count)]
     pub(crate) flows: Vec<u32>,
@@ -222,6 +245,23 @@ pub(crate) struct ForwardArgs {
     pub(crate) common: CommonArgs,
 }
 
+/// Arguments of the `compare` benchmark.
+#[derive(Args)]
+pub(crate) struct CompareArgs {
+    /// The commit to compare with
+    pub(crate) commit: String,
+    /// How often each commit runs
+    #[arg(long, value_name = "N", default_value_t = 4,
+          value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) turns: u16,
+    /// The `naru-bench` of that commit
+    #[arg(long, hide = true, env = "NARU_OTHER_BENCH")]
+    pub(crate) other_bench: Option<PathBuf>,
+    /// Arguments of `forward`, in place of a selection of Naru's main paths
+    #[arg(last = true, value_name = "ARGS")]
+    pub(crate) forward_args: Vec<String>,
+}
+
 /// The parts of the `forward` benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ForwardPart {
@@ -234,6 +274,8 @@ pub(crate) enum ForwardPart {
     First,
     /// SYNs from spoofed sources, whether they are forwarded or dropped
     Flood,
+    /// Established flows and first packets of one Service, on one core and on two at once
+    Cores,
 }
 
 /// The state of the flow table into which first packets insert their flows.
@@ -381,6 +423,23 @@ pub(crate) struct ClusterArgs {
     /// Directory with the programs of Kubernetes
     #[arg(long, hide = true, default_value = ".")]
     pub(crate) control_plane: PathBuf,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+/// Arguments of the `metallb` benchmark.
+#[derive(Args)]
+pub(crate) struct MetallbArgs {
+    /// How often each event happens to each balancer
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(default_value_t = 3, default_value_if("quick", "true", "1"))]
+    pub(crate) rounds: u16,
+    /// Directory with the programs of Kubernetes and MetalLB
+    #[arg(long, hide = true, default_value = ".")]
+    pub(crate) control_plane: PathBuf,
+    /// Archive of Naru's container image
+    #[arg(long, hide = true, default_value = "naru.tar")]
+    pub(crate) image: PathBuf,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
 }

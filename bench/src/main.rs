@@ -7,6 +7,7 @@
 
 mod args;
 mod card;
+mod compare;
 mod connect;
 mod cores;
 mod failover;
@@ -16,6 +17,7 @@ mod kubeproxy;
 mod lan;
 mod layout;
 mod maps;
+mod metallb;
 mod packets;
 mod plot;
 mod report;
@@ -33,7 +35,7 @@ use anyhow::{Context, Result};
 use clap::Parser;
 
 use crate::{
-    args::Bench,
+    args::{Bench, CommonArgs},
     report::{Measurement, Report},
 };
 
@@ -62,6 +64,9 @@ fn run_benchmarks(bench: Bench) -> Result<bool> {
         Bench::All(_) => ["forward", "connect", "update", "scale"]
             .map(parse_args_for_benchmark)
             .into(),
+        Bench::Compare(args) => {
+            return compare::run_benchmark(&args)?.print_and_save_results(&CommonArgs::default());
+        }
         Bench::HttpClient(args) => return connect::client::serve_batches(&args).map(|()| true),
         Bench::HttpServer => return connect::server::serve_requests().map(|()| true),
         single => vec![single],
@@ -105,12 +110,17 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
         Bench::Cluster(args) => Measurement::new("cluster", &args.common, || {
             update::cluster::run_benchmark(args)
         }),
+        Bench::Metallb(args) => {
+            Measurement::new("metallb", &args.common, || metallb::run_benchmark(args))
+        }
         Bench::Scale(args) => return scale::list_measurements(args),
         Bench::Gossip(args) => {
             Measurement::new("gossip", &args.common, || gossip::run_benchmark(args))
         }
         Bench::Failover(args) => return failover::list_measurements(args),
-        Bench::All(_) | Bench::HttpClient(_) | Bench::HttpServer => return Vec::new(),
+        Bench::All(_) | Bench::Compare(_) | Bench::HttpClient(_) | Bench::HttpServer => {
+            return Vec::new();
+        }
     };
     vec![single]
 }
@@ -129,13 +139,13 @@ fn parse_args_for_benchmark(name: &str) -> Bench {
     .bench
 }
 
-/// Returns the path of the `naru` binary that was built together with this program.
+/// Returns the path of the static `naru` of the packages, which `cargo xtask bench` has built.
 fn naru_binary_path() -> Result<PathBuf> {
-    let current_exe = env::current_exe().context("the running program")?;
-    Ok(current_exe.with_file_name("naru"))
+    let path = env::var_os("NARU_BIN").map(PathBuf::from);
+    path.context("NARU_BIN is not set: run this as `cargo xtask bench`")
 }
 
-/// Returns the binary that `--naru` names, or else the one that was built with this program.
+/// Returns the binary that `--naru` names, or else that of the packages.
 fn select_naru_binary(option: Option<&Path>) -> Result<PathBuf> {
     match option {
         Some(path) => path

@@ -357,7 +357,7 @@ fn replace_between_markers(page: &str, name: &str, text: &str) -> Result<String>
 /// Returns the `cargo xtask bench` command line that reproduces this run, without the options that
 /// name paths of this machine.
 fn reproduction_command() -> String {
-    const PATH_OPTIONS: [&str; 3] = ["--control-plane", "--docs", "--naru"];
+    const PATH_OPTIONS: [&str; 4] = ["--control-plane", "--docs", "--image", "--naru"];
     let mut words = vec!["cargo xtask bench".to_owned()];
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {

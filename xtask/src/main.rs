@@ -12,6 +12,7 @@ mod host;
 mod image;
 mod lab;
 mod package;
+mod past_commits;
 mod release;
 mod run;
 mod setup;

@@ -109,7 +109,7 @@ pub struct CapturedFrame {
 }
 
 /// Selects the frames that the benchmark's sink captures in addition to counting them: the value of
-/// the `WATCH` map, 16 bytes.
+/// the `WATCH` map, 20 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CaptureConfig {
@@ -121,6 +121,8 @@ pub struct CaptureConfig {
     pub flow_mask: u32,
     /// 1 if the arriving frames are replies, in which the client's port is the destination port.
     pub frames_are_replies: u32,
+    /// The first index of the part of the `SEEN` map that this CPU fills.
+    pub first_index: u32,
 }
 
 impl CaptureConfig {
@@ -136,6 +138,6 @@ impl CaptureConfig {
     /// order.
     #[inline(always)]
     pub const fn next_capture_index(&self) -> u32 {
-        self.frames_captured.wrapping_mul(ODD_MULTIPLIER) & self.flow_mask
+        self.first_index + (self.frames_captured.wrapping_mul(ODD_MULTIPLIER) & self.flow_mask)
     }
 }

@@ -39,14 +39,15 @@ const IPV6: u16 = 0x86dd_u16.to_be();
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
+/// The frames that each CPU generates.
 #[btf_map]
-static PLAN: Array<GeneratorConfig, 1> = Array::new();
+static PLAN: PerCpuArray<GeneratorConfig, 1> = PerCpuArray::new();
 /// Number of TCP frames that have reached the sink, per CPU.
 #[btf_map]
 static ARRIVED: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// Number of frames still to be generated. At 0, the circulating frames are dropped.
+/// Number of frames that each CPU still has to generate. At 0, its circulating frames are dropped.
 #[btf_map]
-static LEFT: Array<u32, 1> = Array::new();
+static LEFT: PerCpuArray<u32, 1> = PerCpuArray::new();
 /// Index of the interface through which frames are sent to the program under test.
 #[btf_map]
 static ENTRY: Array<u32, 1> = Array::new();
@@ -59,9 +60,9 @@ static FLOOD_DEVICES: DevMap<2> = DevMap::new();
 /// The nanoseconds of each lap, indexed by the number of laps that remained after it. While a lap
 /// is being timed, its element holds the start time.
 #[btf_map]
-static TIMES: Array<[u64; MAX_TIMED_LAPS], 1> = Array::new();
+static TIMES: PerCpuArray<[u64; MAX_TIMED_LAPS], 1> = PerCpuArray::new();
 #[btf_map]
-static WATCH: Array<CaptureConfig, 1> = Array::new();
+static WATCH: PerCpuArray<CaptureConfig, 1> = PerCpuArray::new();
 /// Addresses and ports of the frames that reached the sink, one entry per flow.
 #[btf_map]
 static SEEN: Array<CapturedFrame, 1> = Array::new();
@@ -79,7 +80,7 @@ fn bench_flood(ctx: XdpContext) -> u32 {
 /// Times only the gap between two laps, in which the candidate processes the copies.
 #[inline(always)]
 fn generate_flood_frame(view: PacketView<'_>) -> Option<u32> {
-    // SAFETY: the benchmark runs on one CPU.
+    // SAFETY: a flood runs on one CPU.
     let remaining = unsafe { &mut *FLOOD_LEFT.get_ptr_mut(0)? };
     if *remaining == 0 {
         return None;
@@ -98,14 +99,14 @@ fn generate_flood_frame(view: PacketView<'_>) -> Option<u32> {
 /// Starts timing the lap after which `laps_left` remain.
 #[inline(always)]
 fn start_lap_timer(laps_left: u32) -> Option<()> {
-    // SAFETY: the benchmark runs on one CPU, and the helper takes no arguments.
+    // SAFETY: the value is per-CPU, and the helper takes no arguments.
     unsafe { (*TIMES.get_ptr_mut(0)?)[lap_index(laps_left)] = bpf_ktime_get_ns() };
     Some(())
 }
 
 #[inline(always)]
 fn stop_lap_timer(laps_left: u32) -> Option<()> {
-    // SAFETY: the benchmark runs on one CPU.
+    // SAFETY: the value is per-CPU.
     let time = unsafe { &mut (*TIMES.get_ptr_mut(0)?)[lap_index(laps_left)] };
     // SAFETY: the helper takes no arguments.
     *time = unsafe { bpf_ktime_get_ns() }.wrapping_sub(*time);
@@ -171,7 +172,7 @@ fn count_and_recycle_frame(ctx: &XdpContext, may_use_xdp_tx: bool) -> Option<u32
         _ => return None,
     }
     let remaining = LEFT.get_ptr_mut(0)?;
-    // SAFETY: the benchmark runs on one CPU.
+    // SAFETY: the value is per-CPU.
     let remaining = unsafe { &mut *remaining };
     if *remaining == 0 {
         return None;
@@ -195,7 +196,7 @@ fn count_and_recycle_frame(ctx: &XdpContext, may_use_xdp_tx: bool) -> Option<u32
 #[inline(always)]
 fn capture_frame(view: PacketView<'_>, [source, destination, tcp]: [usize; 3]) -> Option<()> {
     let watch = WATCH.get_ptr_mut(0)?;
-    // SAFETY: the benchmark runs on one CPU, and userspace writes the value only between runs.
+    // SAFETY: the value is per-CPU, and userspace writes the value only between runs.
     let watch = unsafe { &mut *watch };
     let entry = match watch.mode {
         CaptureConfig::ALL_FRAMES => SEEN.get_ptr_mut(watch.next_capture_index())?,
@@ -208,7 +209,7 @@ fn capture_frame(view: PacketView<'_>, [source, destination, tcp]: [usize; 3]) -
         port: view.load(tcp + 2 * (watch.frames_are_replies as usize & 1))?,
         valid: 1,
     };
-    // SAFETY: the benchmark runs on one CPU.
+    // SAFETY: each CPU has its own entries of `SEEN`, and only one CPU captures into `LAST`.
     unsafe { *entry = seen };
     watch.frames_captured = watch.frames_captured.wrapping_add(1);
     Some(())
@@ -217,7 +218,7 @@ fn capture_frame(view: PacketView<'_>, [source, destination, tcp]: [usize; 3]) -
 #[inline(always)]
 fn generate_frame(view: PacketView<'_>) -> Option<()> {
     let plan = PLAN.get_ptr_mut(0)?;
-    // SAFETY: the benchmark runs on one CPU, and userspace writes the plan only between runs.
+    // SAFETY: the value is per-CPU, and userspace writes the plan only between runs.
     let plan = unsafe { &mut *plan };
     let flow_number = if plan.flow_order == GeneratorConfig::RANDOM {
         // SAFETY: the helper takes no arguments.

@@ -10,6 +10,7 @@ mod table;
 mod takeover;
 mod testbed;
 
+pub(crate) use self::{table::add_median_and_worst, testbed::wait_for_stable_vip_owner};
 use crate::args::{FailoverArgs, FailoverPart};
 use crate::report::Measurement;
 

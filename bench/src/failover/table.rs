@@ -158,7 +158,7 @@ pub(super) fn add_columns(row: Row, trials: &[TrialResult], columns: &[Column]) 
 }
 
 /// Adds the median and the worst of `numbers` to the table, and all of them to the JSON output.
-pub(super) fn add_median_and_worst(
+pub(crate) fn add_median_and_worst(
     row: Row,
     heading: &str,
     json_key: &str,

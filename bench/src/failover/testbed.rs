@@ -114,7 +114,7 @@ pub(super) fn start_cluster(node_count: u8, options: &ClusterOptions) -> anyhow:
 
 /// Waits until several consecutive checks find the same single owner of the VIP. Returns that
 /// node's name.
-pub(super) fn wait_for_stable_vip_owner(lab: &Lab, vip: Ipv4Addr) -> anyhow::Result<String> {
+pub(crate) fn wait_for_stable_vip_owner(lab: &Lab, vip: Ipv4Addr) -> anyhow::Result<String> {
     let client = &lab.topology().clients[0].name;
     let start = Instant::now();
     let mut last_owners: Vec<String> = Vec::new();

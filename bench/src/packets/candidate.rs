@@ -5,7 +5,7 @@ use lb_common::{Algorithm, Family, ForwardingMode, config::DEFAULT_MAX_FLOWS};
 
 use super::{
     frames::{FrameSpec, PacketDestinations, Segment},
-    generator::{FrameGenerator, REDIRECTING_SINK_PROGRAM, SINK_PROGRAM, STUB_PASS, STUB_TX},
+    generator::{FrameGenerator, Lane, REDIRECTING_SINK_PROGRAM, SINK_PROGRAM, STUB_PASS, STUB_TX},
     net::{
         self, CLIENT_SUBNET, DEFAULT_BACKEND_COUNT, LOCAL_POD_SUBNET, NON_SERVICE_POD_SUBNET,
         POD_PORT, REMOTE_POD_SUBNET, SERVICE_PORT, Subnet, count_backends_with_traffic,
@@ -51,6 +51,16 @@ pub(crate) struct ForwarderConfig {
     /// Maximum number of established flows whose packets are measured.
     pub(crate) max_established_flows: u32,
     pub(crate) cores: Cores,
+    pub(crate) core_use: CoreUse,
+}
+
+/// The cores on which a candidate can forward frames.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CoreUse {
+    /// One core at a time, because the interfaces have one queue.
+    One,
+    /// Two cores at once, as behind a card that spreads flows over its queues.
+    Two,
 }
 
 /// A forwarding implementation under test, with its network namespace and frame generator.
@@ -82,13 +92,21 @@ impl ForwarderUnderTest {
             size,
             max_established_flows,
             cores,
+            core_use,
         } = config;
         let pods = match kind {
             ForwarderKind::Naru(_, ForwardingMode::Local) => count_backends_with_traffic(size),
             _ => DEFAULT_BACKEND_COUNT,
         };
-        let namespace = NodeNamespace::create_and_enter(pods)?;
-        let mut generator = FrameGenerator::load(max_established_flows.max(HANDSHAKES_PER_BATCH))?;
+        // A veth selects the queue for an XDP frame by the number of the core.
+        let (queues, lanes) = match core_use {
+            CoreUse::One => (1, 0),
+            CoreUse::Two => (cores.measured + 1, 2),
+        };
+        let namespace = NodeNamespace::create_and_enter(pods, queues)?;
+        let mut generator =
+            FrameGenerator::load(max_established_flows.max(2 * HANDSHAKES_PER_BATCH))?;
+        generator.create_lane_entrances(lanes)?;
         let [uplink_peer, pods_peer] = namespace.veth_peer_ifindices;
         let uplink_sink = match card {
             Card::NativeXdp => SINK_PROGRAM,
@@ -146,7 +164,7 @@ impl ForwarderUnderTest {
             let first = self.established_flows;
             let select_flows = |frames: FrameSpec| frames.with_sequential_flows(1 << 31, first);
             self.time_syns(select_flows)?;
-            self.complete_handshakes(select_flows)?;
+            self.complete_handshakes(HANDSHAKES_PER_BATCH, select_flows)?;
             self.established_flows += HANDSHAKES_PER_BATCH;
         }
         self.established_flows = self.established_flows.max(flows);
@@ -207,22 +225,68 @@ impl ForwarderUnderTest {
         let first = self.take_flow_numbers(HANDSHAKES_PER_BATCH);
         let select_flows = |frames: FrameSpec| frames.with_scattered_flows(first);
         let time = self.run_on_measured_core(|this| this.time_syns(select_flows))?;
-        self.check_flows_reach_backends(HANDSHAKES_PER_BATCH)?;
-        if !self.kind.tracks_flows() {
-            return Ok(time);
-        }
-        self.complete_handshakes(select_flows)?;
-        let resets = select_flows(self.client_frames(MIN_FRAME_SIZE, Segment::Reset)?);
-        self.circulate(TrafficDirection::Forward, &resets, HANDSHAKES_PER_BATCH)?;
-        match &self.naru_datapath {
-            _ if keeps_entries => {}
-            Some(naru) => {
-                let numbers = (0..HANDSHAKES_PER_BATCH).map(|offset| first.wrapping_add(offset));
-                naru.remove_flows(numbers.map(|number| resets.client_tuple(self.family, number)))?;
-            }
-            None => run_with_stdin("conntrack", &["-F"], "")?,
-        }
+        self.close_new_flows((first, HANDSHAKES_PER_BATCH), keeps_entries)?;
         Ok(time)
+    }
+
+    /// Takes a sample of the packets of `flows` established flows on `cores`. Each core has its own half
+    /// of the flows, also if it runs alone. Returns the nanoseconds that a core takes per packet.
+    pub(crate) fn time_established_flows_on(&mut self, cores: &[usize], flows: u32) -> Result<f64> {
+        let (acks, half) = (self.client_frames(MIN_FRAME_SIZE, Segment::Ack)?, flows / 2);
+        let first = self.take_flow_numbers(MAX_WARM_UP_PACKETS);
+        let warm_up = build_lanes(cores, |number| {
+            acks.with_sequential_flows(half, first)
+                .with_flow_offset(number * half)
+        });
+        self.circulate_in_lanes(&warm_up, half.min(MAX_WARM_UP_PACKETS))?;
+        let timed = build_lanes(cores, |number| {
+            acks.with_random_flows(half).with_flow_offset(number * half)
+        });
+        self.circulate_in_lanes(&timed, PACKETS_PER_SAMPLE)
+    }
+
+    /// Opens a batch of connections on each of `cores`, and removes them again. Returns the nanoseconds
+    /// that a core takes per SYN.
+    pub(crate) fn time_first_packets_on(&mut self, cores: &[usize]) -> Result<f64> {
+        let count = HANDSHAKES_PER_BATCH * cores.len() as u32;
+        let first = self.take_flow_numbers(count);
+        let syns = self.client_frames(MIN_FRAME_SIZE, Segment::Syn)?;
+        let lanes = build_lanes(cores, |number| {
+            syns.with_scattered_flows(first.wrapping_add(number * HANDSHAKES_PER_BATCH))
+        });
+        self.generator.capture_lanes(&lanes, HANDSHAKES_PER_BATCH)?;
+        let time = self.circulate_in_lanes(&lanes, HANDSHAKES_PER_BATCH)?;
+        self.generator
+            .set_capture_mode(CaptureConfig::COUNT_ONLY, count, false)?;
+        self.close_new_flows((first, count), false)?;
+        Ok(time)
+    }
+
+    fn circulate_in_lanes(&mut self, lanes: &[Lane], count: u32) -> Result<f64> {
+        self.namespace.enter()?;
+        let [uplink_peer, _] = self.namespace.veth_peer_ifindices;
+        self.generator.time_lanes(lanes, uplink_peer, count)
+    }
+
+    /// Checks the captured SYNs of `count` scattered flows from number `first`, completes their handshakes
+    /// and resets them. Their entries are then removed, unless `keeps_entries` is set.
+    fn close_new_flows(&mut self, (first, count): (u32, u32), keeps_entries: bool) -> Result<()> {
+        self.check_flows_reach_backends(count)?;
+        if !self.kind.tracks_flows() {
+            return Ok(());
+        }
+        let select_flows = |frames: FrameSpec| frames.with_scattered_flows(first);
+        self.complete_handshakes(count, select_flows)?;
+        let resets = select_flows(self.client_frames(MIN_FRAME_SIZE, Segment::Reset)?);
+        self.circulate(TrafficDirection::Forward, &resets, count)?;
+        match &self.naru_datapath {
+            _ if keeps_entries => Ok(()),
+            Some(naru) => {
+                let numbers = (0..count).map(|offset| first.wrapping_add(offset));
+                naru.remove_flows(numbers.map(|number| resets.client_tuple(self.family, number)))
+            }
+            None => run_with_stdin("conntrack", &["-F"], ""),
+        }
     }
 
     /// Fills Naru's flow table with reset connections. Conntrack's table is left as it is, because
@@ -292,15 +356,19 @@ impl ForwarderUnderTest {
         self.circulate_and_capture(&syns, HANDSHAKES_PER_BATCH)
     }
 
-    /// Sends the SYN-ACKs and ACKs that follow [`Self::time_syns`].
-    fn complete_handshakes(&mut self, select_flows: impl Fn(FrameSpec) -> FrameSpec) -> Result<()> {
+    /// Sends the SYN-ACKs and ACKs that follow `count` captured SYNs.
+    fn complete_handshakes(
+        &mut self,
+        count: u32,
+        select_flows: impl Fn(FrameSpec) -> FrameSpec,
+    ) -> Result<()> {
         if self.kind.forwards_replies() {
             let replies = self.reply_frames(MIN_FRAME_SIZE, Segment::SynAck)?;
-            let replies = replies.with_sequential_flows(HANDSHAKES_PER_BATCH, 0);
-            self.circulate(TrafficDirection::Reply, &replies, HANDSHAKES_PER_BATCH)?;
+            let replies = replies.with_sequential_flows(count, 0);
+            self.circulate(TrafficDirection::Reply, &replies, count)?;
         }
         let acks = select_flows(self.client_frames(MIN_FRAME_SIZE, Segment::Ack)?);
-        self.circulate(TrafficDirection::Forward, &acks, HANDSHAKES_PER_BATCH)?;
+        self.circulate(TrafficDirection::Forward, &acks, count)?;
         Ok(())
     }
 
@@ -388,6 +456,15 @@ impl ForwarderUnderTest {
         let from = (from.first_pod_address(family), port);
         FrameSpec::reply_packets(family, frame_size, from, to, segment)
     }
+}
+
+/// Returns a lane for each of `cores`. `select_frames` gets the number of the lane.
+fn build_lanes(cores: &[usize], select_frames: impl Fn(u32) -> FrameSpec) -> Vec<Lane> {
+    let lanes = cores.iter().zip(0..).map(|(&core, number)| Lane {
+        core,
+        frames: select_frames(number),
+    });
+    lanes.collect()
 }
 
 /// Installs the candidate's netfilter rules, if it has any, in the calling thread's network

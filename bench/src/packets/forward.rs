@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use lb_common::{Algorithm, Family, ForwardingMode};
 
 use super::{
-    candidate::{ForwarderUnderTest, TrafficDirection},
+    candidate::{CoreUse, ForwarderUnderTest, TrafficDirection},
     lineup::{Samples, take_samples, with_candidates},
     net::DEFAULT_BACKEND_COUNT,
 };
@@ -19,9 +19,10 @@ use crate::{
 };
 
 /// The candidates in the order of the tables. The first is the baseline.
-const CANDIDATES: [ForwarderKind; 9] = [
+const CANDIDATES: [ForwarderKind; 10] = [
     ForwarderKind::XdpTx,
     ForwarderKind::DEFAULT_REMOTE,
+    ForwarderKind::NftablesMasquerade,
     ForwarderKind::DEFAULT_LOCAL,
     ForwarderKind::Nftables,
     ForwarderKind::Iptables,
@@ -78,7 +79,7 @@ fn run_part(args: &ForwardArgs, max_flows: u32, measure: MeasurePart) -> Result<
     for family in list_families(args) {
         with_candidates(
             &selected,
-            Card::NativeXdp,
+            (Card::NativeXdp, CoreUse::One),
             family,
             max_flows,
             |candidates| measure(args, family, candidates, &mut report),
@@ -184,7 +185,7 @@ fn measure_first_packets(
         if let Some(ratio) = find_ratio(
             &samples,
             ForwarderKind::DEFAULT_REMOTE,
-            ForwarderKind::Nftables,
+            ForwarderKind::NftablesMasquerade,
         ) {
             let subject = format!("{title}, × nftables");
             report.check_at_most(&subject, ratio, MAX_FIRST_PACKET_TO_NFTABLES);
@@ -248,6 +249,11 @@ fn add_table(report: &mut Report, title: &str, samples: &[Samples], max_ratio_to
     for Samples { kind, times, .. } in samples {
         let ratio_to = |baseline| find_ratio(samples, *kind, baseline);
         let to_kernel = ratio_to(ForwarderKind::KernelForwarding).filter(|_| kind.has_local_pods());
+        // Each candidate is compared with the rules that serve pods in the same place.
+        let nftables = match kind.has_local_pods() {
+            true => ForwarderKind::Nftables,
+            false => ForwarderKind::NftablesMasquerade,
+        };
         let row = Row::new(title, kind.name())
             .with_number("ns", "ns", median(times).round())
             .with_json_value("rounds", times.len())
@@ -256,11 +262,7 @@ fn add_table(report: &mut Report, title: &str, samples: &[Samples], max_ratio_to
                 "ratio_to_xdp_tx",
                 ratio_to(ForwarderKind::XdpTx),
             )
-            .with_ratio(
-                "× nftables",
-                "ratio_to_nftables",
-                ratio_to(ForwarderKind::Nftables),
-            )
+            .with_ratio("× nftables", "ratio_to_nftables", ratio_to(nftables))
             .with_ratio("× kernel-forwarding", "ratio_to_kernel", to_kernel);
         report.rows.push(row);
     }
@@ -300,7 +302,7 @@ pub(super) fn read_conntrack_max() -> Result<u32> {
     text.trim().parse().context(path)
 }
 
-const fn family_name(family: Family) -> &'static str {
+pub(super) const fn family_name(family: Family) -> &'static str {
     match family {
         Family::V4 => "IPv4",
         Family::V6 => "IPv6",
@@ -308,7 +310,7 @@ const fn family_name(family: Family) -> &'static str {
 }
 
 /// Formats a flow count with a binary suffix, such as `64k` or `1M`.
-fn format_flow_count(flows: u32) -> String {
+pub(super) fn format_flow_count(flows: u32) -> String {
     match flows {
         0..0x10_0000 => format!("{}k", flows >> 10),
         _ => format!("{}M", flows >> 20),

@@ -114,6 +114,13 @@ impl FrameSpec {
         self
     }
 
+    /// Adds `offset` to the number of each flow. It must be a multiple of the number of flows.
+    pub(crate) const fn with_flow_offset(mut self, offset: u32) -> Self {
+        self.generator_config.first_source += offset / GeneratorConfig::PORTS_PER_ADDRESS;
+        self.generator_config.first_port += offset % GeneratorConfig::PORTS_PER_ADDRESS;
+        self
+    }
+
     /// Returns the tuple of the client packets of flow `number`.
     pub(crate) fn client_tuple(&self, family: Family, number: u32) -> Tuple {
         let (source, destination, port) = self.generator_config.flow_endpoints(number);

@@ -2,14 +2,16 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
-    thread::sleep,
+    panic::resume_unwind,
+    sync::atomic::{AtomicUsize, Ordering::SeqCst},
+    thread::{self, sleep},
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use aya::{
-    Ebpf, EbpfLoader,
-    maps::{Array, DevMap, MapData, PerCpuArray},
+    Ebpf, EbpfLoader, Pod,
+    maps::{Array, DevMap, MapData, PerCpuArray, PerCpuValues},
     programs::{SchedClassifier, TcAttachType, Xdp, XdpMode, tc},
 };
 use lb_common::Family;
@@ -20,6 +22,7 @@ use nix::{
 
 use super::{frames::FrameSpec, net, netns::run_with_stdin};
 use crate::{
+    cores::pin_this_thread,
     layout::{
         CaptureConfig, CapturedFrame, FLOOD_FRAMES_IN_FLIGHT, FRAMES_IN_FLIGHT, GeneratorConfig,
         MAX_TIMED_LAPS,
@@ -58,18 +61,24 @@ pub(crate) const STUB_TX: &str = "bench_tx";
 /// Name of the stub XDP program that only returns `XDP_PASS`.
 pub(crate) const STUB_PASS: &str = "bench_pass";
 
+/// The frames that circulate on one core, beside those of other cores.
+pub(crate) struct Lane {
+    pub(crate) core: usize,
+    pub(crate) frames: FrameSpec,
+}
+
 /// The loaded eBPF frame generator and its maps. It writes frames, runs a candidate on them and
 /// counts the frames that arrive.
 pub(crate) struct FrameGenerator {
     ebpf: Ebpf,
-    config: Array<MapData, GeneratorConfig>,
+    config: PerCpuArray<MapData, GeneratorConfig>,
     arrived_frame_count: PerCpuArray<MapData, u64>,
-    frames_left_to_send: Array<MapData, u32>,
+    frames_left_to_send: PerCpuArray<MapData, u32>,
     tx_ifindex: Array<MapData, u32>,
     flood_frames_left: Array<MapData, u32>,
     flood_devices: DevMap<MapData>,
-    lap_times: Array<MapData, [u64; MAX_TIMED_LAPS]>,
-    capture_config: Array<MapData, CaptureConfig>,
+    lap_times: PerCpuArray<MapData, [u64; MAX_TIMED_LAPS]>,
+    capture_config: PerCpuArray<MapData, CaptureConfig>,
     captured_frames: Array<MapData, CapturedFrame>,
     last_captured_frame: Array<MapData, CapturedFrame>,
 }
@@ -95,14 +104,14 @@ impl FrameGenerator {
         }
         let mut take_map = |name: &'static str| ebpf.take_map(name).context(name);
         Ok(Self {
-            config: Array::try_from(take_map("PLAN")?)?,
+            config: PerCpuArray::try_from(take_map("PLAN")?)?,
             arrived_frame_count: PerCpuArray::try_from(take_map("ARRIVED")?)?,
-            frames_left_to_send: Array::try_from(take_map("LEFT")?)?,
+            frames_left_to_send: PerCpuArray::try_from(take_map("LEFT")?)?,
             tx_ifindex: Array::try_from(take_map("ENTRY")?)?,
             flood_frames_left: Array::try_from(take_map("FLOOD_LEFT")?)?,
             flood_devices: DevMap::try_from(take_map("FLOOD_DEVICES")?)?,
-            lap_times: Array::try_from(take_map("TIMES")?)?,
-            capture_config: Array::try_from(take_map("WATCH")?)?,
+            lap_times: PerCpuArray::try_from(take_map("TIMES")?)?,
+            capture_config: PerCpuArray::try_from(take_map("WATCH")?)?,
             captured_frames: Array::try_from(take_map("SEEN")?)?,
             last_captured_frame: Array::try_from(take_map("LAST")?)?,
             ebpf,
@@ -140,12 +149,59 @@ impl FrameGenerator {
         tx_ifindex: u32,
         count: u32,
     ) -> Result<f64> {
-        self.config.set(0, frames.generator_config, 0)?;
-        self.tx_ifindex.set(0, tx_ifindex, 0)?;
-        let before = self.count_arrived_frames()?;
-        self.frames_left_to_send.set(0, count, 0)?;
+        set_for_each_cpu(&mut self.config, |_| frames.generator_config)?;
         let uplink = [net::node_address(family), net::router_address(family)];
-        send_initial_frames(uplink, frames.frame_len, FRAMES_IN_FLIGHT)?;
+        let seed = Seed::prepare(uplink, frames.frame_len, FRAMES_IN_FLIGHT)?;
+        self.time_circulation(tx_ifindex, (1, count), || seed.send())
+    }
+
+    /// Creates the veth pairs through which `count` lanes get their first frames, in the calling
+    /// thread's network namespace. On a shared pair, one core could take the frames of both lanes.
+    pub(crate) fn create_lane_entrances(&mut self, count: usize) -> Result<()> {
+        for number in 0..count {
+            let name = format!("lane{number}");
+            self.create_seeded_veth_pair(&name, list_lane_addresses(number), SINK_PROGRAM)?;
+        }
+        Ok(())
+    }
+
+    /// Circulates `count` frames in each of the `lanes` at the same time. Interface `tx_ifindex` needs
+    /// a queue for each core. Returns the nanoseconds that a core takes per frame.
+    pub(crate) fn time_lanes(
+        &mut self,
+        lanes: &[Lane],
+        tx_ifindex: u32,
+        count: u32,
+    ) -> Result<f64> {
+        let first = lanes.first().context("no lane")?;
+        set_for_each_cpu(&mut self.config, |cpu| {
+            let lane = lanes.iter().find(|lane| lane.core == cpu);
+            lane.unwrap_or(first).frames.generator_config
+        })?;
+        let seeds = lanes.iter().enumerate().map(|(number, lane)| {
+            let addresses = list_lane_addresses(number);
+            let seed = Seed::prepare(addresses, lane.frames.frame_len, FRAMES_IN_FLIGHT)?;
+            Ok((lane.core, seed))
+        });
+        let seeds = seeds.collect::<Result<Vec<_>>>()?;
+        self.time_circulation(tx_ifindex, (lanes.len() as u32, count), || {
+            send_seeds_at_once(&seeds)
+        })
+    }
+
+    /// Lets `start` send the first frames, and waits until `count_per_core` frames have arrived on each
+    /// of `cores` cores. Returns the nanoseconds that a core takes per frame.
+    fn time_circulation(
+        &mut self,
+        tx_ifindex: u32,
+        (cores, count_per_core): (u32, u32),
+        start: impl FnOnce() -> Result<()>,
+    ) -> Result<f64> {
+        self.tx_ifindex.set(0, tx_ifindex, 0)?;
+        self.clear_lap_times()?;
+        let (before, count) = (self.count_arrived_frames()?, cores * count_per_core);
+        set_for_each_cpu(&mut self.frames_left_to_send, |_| count_per_core)?;
+        start()?;
         let (mut arrived, mut last_progress) = (0, Instant::now());
         while arrived < u64::from(count) && last_progress.elapsed() < STALL_TIMEOUT {
             let total = self.count_arrived_frames()? - before;
@@ -156,31 +212,40 @@ impl FrameGenerator {
                 sleep(POLL_INTERVAL);
             }
         }
-        self.frames_left_to_send.set(0, 0, 0)?;
+        set_for_each_cpu(&mut self.frames_left_to_send, |_| 0)?;
         // Tolerate 1 % loss: the kernel may drop frames for an unresolved neighbour or a full
         // queue.
         let enough = u64::from(count) - u64::from(count) / 100;
         ensure!(arrived >= enough, "{arrived} of {count} frames arrived");
-        self.read_time_per_frame(count, FRAMES_IN_FLIGHT)
+        self.read_time_per_frame(count_per_core, FRAMES_IN_FLIGHT)
     }
 
     /// Creates the veth pair for floods in the calling thread's network namespace. Their frames will
     /// be sent through interface `tx_ifindex`.
     pub(crate) fn create_flood_loop(&mut self, tx_ifindex: u32) -> Result<()> {
-        let [near, far] = FLOOD_LOOP;
-        let script = format!(
-            "link add flood type veth peer name flood-far
-             link set flood addrgenmode none up
-             link set flood-far addrgenmode none up
-             address add {near}/30 dev flood
-             neigh add {far} lladdr 02:00:00:00:00:02 dev flood nud permanent\n"
-        );
-        run_with_stdin("ip", &["-batch", "-"], &script)?;
-        self.attach_xdp(FLOOD_PROGRAM, if_nametoindex("flood-far")?)?;
+        self.create_seeded_veth_pair("flood", FLOOD_LOOP, FLOOD_PROGRAM)?;
         self.flood_devices.set(0, tx_ifindex, None, 0)?;
         Ok(self
             .flood_devices
             .set(1, if_nametoindex("flood")?, None, 0)?)
+    }
+
+    /// Creates a veth pair on which datagrams from the address `near` to `far` reach `program`.
+    fn create_seeded_veth_pair(
+        &mut self,
+        name: &str,
+        [near, far]: [IpAddr; 2],
+        program: &'static str,
+    ) -> Result<()> {
+        let script = format!(
+            "link add {name} type veth peer name {name}-far
+             link set {name} addrgenmode none up
+             link set {name}-far addrgenmode none up
+             address add {near}/30 dev {name}
+             neigh add {far} lladdr 02:00:00:00:00:02 dev {name} nud permanent\n"
+        );
+        run_with_stdin("ip", &["-batch", "-"], &script)?;
+        self.attach_xdp(program, if_nametoindex(format!("{name}-far").as_str())?)
     }
 
     /// Sends `count` frames, rounded down to whole laps, whether or not they arrive anywhere. Returns
@@ -188,10 +253,11 @@ impl FrameGenerator {
     ///
     /// The kernel polls every queue once per lap, so that none overflows.
     pub(crate) fn send_flood(&mut self, frames: &FrameSpec, count: u32) -> Result<f64> {
-        self.config.set(0, frames.generator_config, 0)?;
+        set_for_each_cpu(&mut self.config, |_| frames.generator_config)?;
+        self.clear_lap_times()?;
         let mut left = count - count % FLOOD_FRAMES_IN_FLIGHT;
         self.flood_frames_left.set(0, left, 0)?;
-        send_initial_frames(FLOOD_LOOP, frames.frame_len, FLOOD_FRAMES_IN_FLIGHT)?;
+        Seed::prepare(FLOOD_LOOP, frames.frame_len, FLOOD_FRAMES_IN_FLIGHT)?.send()?;
         let mut last_progress = Instant::now();
         while left > 0 {
             ensure!(
@@ -207,13 +273,20 @@ impl FrameGenerator {
         self.read_time_per_frame(count, FLOOD_FRAMES_IN_FLIGHT)
     }
 
+    fn clear_lap_times(&mut self) -> Result<()> {
+        set_for_each_cpu(&mut self.lap_times, |_| [0; MAX_TIMED_LAPS])
+    }
+
     /// Returns the median time per frame in the last laps of a run of `count` frames. A lap takes
     /// microseconds, so the median is CPU time: it leaves out the laps that were interrupted.
     fn read_time_per_frame(&self, count: u32, frames_per_lap: u32) -> Result<f64> {
         let laps = ((count / frames_per_lap) as usize).min(MAX_TIMED_LAPS);
-        // The timer of the last lap is never stopped.
-        let times = self.lap_times.get(&0, 0)?;
-        let times = Vec::from_iter(times.iter().take(laps).skip(1).map(|time| *time as f64));
+        let times_by_cpu = self.lap_times.get(&0, 0)?;
+        // The timer of the last lap is never stopped, and a CPU without frames has only zeros.
+        let times = times_by_cpu
+            .iter()
+            .flat_map(|times| times.iter().take(laps).skip(1));
+        let times = Vec::from_iter(times.filter(|time| **time != 0).map(|time| *time as f64));
         Ok(median(&times) / f64::from(frames_per_lap))
     }
 
@@ -231,8 +304,22 @@ impl FrameGenerator {
             frames_captured: 0,
             flow_mask: flows - 1,
             frames_are_replies: replies.into(),
+            first_index: 0,
         };
-        Ok(self.capture_config.set(0, config, 0)?)
+        set_for_each_cpu(&mut self.capture_config, |_| config)
+    }
+
+    /// Makes the receiving XDP program record `flows` requests of each lane, one lane after the other.
+    pub(crate) fn capture_lanes(&mut self, lanes: &[Lane], flows: u32) -> Result<()> {
+        set_for_each_cpu(&mut self.capture_config, |cpu| {
+            let number = lanes.iter().position(|lane| lane.core == cpu);
+            CaptureConfig {
+                mode: CaptureConfig::ALL_FRAMES,
+                flow_mask: flows - 1,
+                first_index: number.unwrap_or_default() as u32 * flows,
+                ..CaptureConfig::default()
+            }
+        })
     }
 
     /// Returns the last frame that the generator's receiving XDP program recorded. Fails if it
@@ -253,20 +340,62 @@ impl FrameGenerator {
     }
 }
 
-/// Sends the UDP datagrams that become the first circulating frames to a veth's peer. Each
-/// has the length of a frame. A single GSO send emits them all; otherwise the first frame would
-/// already saturate this core.
-fn send_initial_frames([from, to]: [IpAddr; 2], frame_len: usize, count: u32) -> Result<()> {
-    let family = if from.is_ipv4() {
-        Family::V4
-    } else {
-        Family::V6
+fn set_for_each_cpu<T: Pod>(
+    map: &mut PerCpuArray<MapData, T>,
+    value_for_cpu: impl Fn(usize) -> T,
+) -> Result<()> {
+    let cpus = aya::util::nr_cpus().map_err(|(path, error)| anyhow!("{path}: {error}"))?;
+    let values = PerCpuValues::try_from(Vec::from_iter((0..cpus).map(value_for_cpu)))?;
+    Ok(map.set(0, values, 0)?)
+}
+
+/// Returns the addresses of the veth pair through which lane `number` gets its first frames.
+fn list_lane_addresses(number: usize) -> [IpAddr; 2] {
+    [1, 2].map(|host| Ipv4Addr::new(198, 51, 100, 4 * number as u8 + host).into())
+}
+
+/// Sends each seed from its core. The threads spin until all are ready, because a lane would finish
+/// much of its work while another thread wakes up.
+fn send_seeds_at_once(seeds: &[(usize, Seed)]) -> Result<()> {
+    let ready_threads = AtomicUsize::new(0);
+    let send = |(core, seed): &(usize, Seed)| {
+        let pinned = pin_this_thread(*core);
+        ready_threads.fetch_add(1, SeqCst);
+        while ready_threads.load(SeqCst) < seeds.len() {
+            thread::yield_now();
+        }
+        pinned.and_then(|()| seed.send())
     };
-    let payload = frame_len - net::transport_header_offset(family) - 8;
-    let socket = UdpSocket::bind(SocketAddr::new(from, 0)).context("binding a UDP socket")?;
-    setsockopt(&socket, UdpGsoSegment, &payload.try_into()?).context("setting UDP_SEGMENT")?;
-    let to = SocketAddr::new(to, DISCARD_PORT);
-    let sent = socket.send_to(&vec![0; payload * count as usize], to);
-    sent.context("sending the seed datagrams")?;
-    Ok(())
+    thread::scope(|scope| {
+        let threads = Vec::from_iter(seeds.iter().map(|seed| scope.spawn(|| send(seed))));
+        let mut outcomes = threads.into_iter().map(thread::ScopedJoinHandle::join);
+        outcomes.try_for_each(|outcome| outcome.unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+/// The UDP datagrams that become the first circulating frames. Each has the length of a frame. A single
+/// GSO send emits them all; otherwise the first frame would already saturate the core.
+struct Seed {
+    socket: UdpSocket,
+    destination: SocketAddr,
+    payloads: Vec<u8>,
+}
+
+impl Seed {
+    fn prepare([from, to]: [IpAddr; 2], frame_len: usize, count: u32) -> Result<Self> {
+        let payload_len = frame_len - net::transport_header_offset(Family::of(from)) - 8;
+        let socket = UdpSocket::bind(SocketAddr::new(from, 0)).context("binding a UDP socket")?;
+        setsockopt(&socket, UdpGsoSegment, &payload_len.try_into()?)
+            .context("setting UDP_SEGMENT")?;
+        Ok(Self {
+            socket,
+            destination: SocketAddr::new(to, DISCARD_PORT),
+            payloads: vec![0; payload_len * count as usize],
+        })
+    }
+
+    fn send(&self) -> Result<()> {
+        let sent = self.socket.send_to(&self.payloads, self.destination);
+        sent.map(drop).context("sending the seed datagrams")
+    }
 }

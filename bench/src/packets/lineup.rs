@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use lb_common::Family;
 
 use super::{
-    candidate::{ForwarderConfig, ForwarderUnderTest},
+    candidate::{CoreUse, ForwarderConfig, ForwarderUnderTest},
     node,
 };
 use crate::{
@@ -26,7 +26,7 @@ pub(super) struct Samples {
 /// of its own, which changes its core and its network namespace.
 pub(super) fn with_candidates(
     kinds_and_sizes: &[(ForwarderKind, ServiceAndBackendCounts)],
-    card: Card,
+    (card, core_use): (Card, CoreUse),
     family: Family,
     max_established_flows: u32,
     work: impl FnOnce(&mut [ForwarderUnderTest]) -> Result<()> + Send,
@@ -42,6 +42,7 @@ pub(super) fn with_candidates(
             size,
             max_established_flows,
             cores,
+            core_use,
         };
         ForwarderUnderTest::new(kind, config).context(name)
     };

@@ -12,6 +12,7 @@ mod netns;
 mod node;
 pub(crate) mod services;
 mod tc;
+mod two_cores;
 
 use crate::{
     args::{ForwardArgs, ForwardPart},
@@ -25,6 +26,7 @@ pub(crate) fn list_measurements(args: &ForwardArgs) -> Vec<Measurement<'_>> {
             ForwardPart::Tc => ("forward-tc", tc::run_benchmark),
             ForwardPart::Established => ("forward", forward::run_established),
             ForwardPart::First => ("first-packets", forward::run_first_packets),
+            ForwardPart::Cores => ("two-cores", two_cores::run_benchmark),
             ForwardPart::Flood => ("flood-packets", forward::run_flood_packets),
         };
         Measurement::new(name, &args.common, move || run(args))

@@ -64,16 +64,16 @@ const SYSCTLS: [(&str, &str); 11] = [
 ];
 
 impl NodeNamespace {
-    /// Creates a network namespace with neighbour entries for `pod_count` pods, and moves the
-    /// calling thread into it.
-    pub(crate) fn create_and_enter(pod_count: u32) -> Result<Self> {
+    /// Creates a network namespace with neighbour entries for `pod_count` pods and `queues` queues on
+    /// each veth, and moves the calling thread into it.
+    pub(crate) fn create_and_enter(pod_count: u32, queues: usize) -> Result<Self> {
         unshare(CloneFlags::CLONE_NEWNET)
             .context("cannot create a network namespace; run as root")?;
         for (name, value) in SYSCTLS {
             let path = format!("/proc/sys/{name}");
             fs::write(&path, value).context(path)?;
         }
-        run_with_stdin("ip", &["-batch", "-"], &ip_batch_script(pod_count))?;
+        run_with_stdin("ip", &["-batch", "-"], &ip_batch_script(pod_count, queues))?;
         let path = "/proc/thread-self/ns/net";
         let index = |name: &str| if_nametoindex(name).with_context(|| name.to_owned());
         Ok(Self {
@@ -103,13 +103,14 @@ impl NodeNamespace {
 
 /// Returns the `ip -batch` script that creates the namespace's veth pairs, addresses, neighbours
 /// and routes.
-fn ip_batch_script(pod_count: u32) -> String {
+fn ip_batch_script(pod_count: u32, queues: usize) -> String {
     let format_mac = |mac: [u8; 6]| mac.map(|byte| format!("{byte:02x}")).join(":");
     let (mac, peer_mac) = (format_mac(NODE_MAC), format_mac(NEIGHBOUR_MAC));
+    let queues = format!("numrxqueues {queues} numtxqueues {queues}");
     let mut script = "link set lo up\n".to_owned();
     for (device, veth_peer) in [(UPLINK, "far"), ("pods", "pods-far")] {
         script += &format!(
-            "link add {device} address {mac} type veth peer name {veth_peer} address {peer_mac}
+            "link add {device} address {mac} {queues} type veth peer name {veth_peer} address {peer_mac} {queues}
              link set {device} addrgenmode none up
              link set {veth_peer} addrgenmode none up\n"
         );

@@ -64,6 +64,8 @@ impl NaruNode {
                 pin_dir: pin_dir.clone(),
                 max_flows: spec.max_flows,
                 connection_drain_period: Duration::ZERO,
+                // The package and the DaemonSet give `--cgroup`, which keeps more code in the programs.
+                serves_internal_clients: true,
                 ..Options::default()
             },
         )?;

@@ -5,7 +5,7 @@ use anyhow::Result;
 use lb_common::{Algorithm, Family, ForwardingMode};
 
 use super::{
-    candidate::{ForwarderUnderTest, TrafficDirection},
+    candidate::{CoreUse, ForwarderUnderTest, TrafficDirection},
     lineup::{Samples, take_samples, with_candidates},
 };
 use crate::{
@@ -31,9 +31,13 @@ pub(crate) fn run_benchmark(args: &ScaleArgs) -> Result<Report> {
     for kind in CANDIDATES {
         if name_matches_all_filters(&args.common.only, &kind.name()) {
             let sizes = Vec::from_iter(args.sizes.iter().map(|size| (kind, *size)));
-            with_candidates(&sizes, Card::NativeXdp, Family::V4, FLOWS, |candidates| {
-                measure_sizes(args, candidates, &mut report)
-            })?;
+            with_candidates(
+                &sizes,
+                (Card::NativeXdp, CoreUse::One),
+                Family::V4,
+                FLOWS,
+                |candidates| measure_sizes(args, candidates, &mut report),
+            )?;
         }
     }
     Ok(report)

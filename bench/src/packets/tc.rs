@@ -4,7 +4,7 @@ use anyhow::Result;
 use lb_common::Family;
 
 use super::{
-    candidate::ForwarderUnderTest,
+    candidate::{CoreUse, ForwarderUnderTest},
     forward::{
         ONE_SERVICE, find_ratio, list_families, read_conntrack_max, sample_established_flows,
         sample_first_packets,
@@ -85,9 +85,13 @@ pub(super) fn run_benchmark(args: &ForwardArgs) -> Result<Report> {
         kinds.retain(|kind| *kind == scenario.lower_bound || is_selected(kind));
         let kinds = Vec::from_iter(kinds.into_iter().map(|kind| (kind, ONE_SERVICE)));
         for family in list_families(args) {
-            with_candidates(&kinds, Card::Ordinary, family, max_flows, |candidates| {
-                scenario.measure(args, family, &flow_counts, candidates, &mut report)
-            })?;
+            with_candidates(
+                &kinds,
+                (Card::Ordinary, CoreUse::One),
+                family,
+                max_flows,
+                |candidates| scenario.measure(args, family, &flow_counts, candidates, &mut report),
+            )?;
         }
     }
     Ok(report)

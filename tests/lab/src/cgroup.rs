@@ -86,6 +86,15 @@ impl Cgroup {
         Ok(Duration::from_micros(micros))
     }
 
+    /// Returns the PID of a process in this cgroup or below it whose command line starts with `words`.
+    pub fn find_process(&self, words: &[&str]) -> Option<u32> {
+        let start = words.join("\0") + "\0";
+        self.list_pids().into_iter().find(|pid| {
+            let line = fs::read_to_string(format!("/proc/{pid}/cmdline"));
+            line.is_ok_and(|line| line.starts_with(&start))
+        })
+    }
+
     /// Returns the PIDs of all processes in this cgroup and its descendants.
     pub(crate) fn list_pids(&self) -> Vec<u32> {
         let mut pids = Vec::new();

@@ -8,7 +8,6 @@ pub(crate) mod fuzz;
 pub(crate) mod kernel;
 pub(crate) mod lint;
 mod registry;
-mod releases;
 mod result_cache;
 mod results;
 mod retry;

@@ -6,12 +6,15 @@ use anyhow::Result;
 
 use super::{
     cargo_test::CargoTest,
-    cluster, fresh, fuzz, kernel, lint, releases,
+    cluster, fresh, fuzz, kernel, lint,
     results::TestResults,
     tier::{TestScope, TestTier},
     vm,
 };
-use crate::host::{self, count_cores};
+use crate::{
+    host::{self, count_cores},
+    past_commits,
+};
 
 const SCENARIOS_VARIABLE: &str = "NARU_SCENARIOS";
 
@@ -58,8 +61,10 @@ impl TestTier {
                 let mut run = CargoTest::for_tier(self)?
                     .with_root_privileges()
                     .with_test_durations();
-                run.set_binary_dir(&bin_dir)
-                    .set_env("NARU_RELEASES", releases::ensure_past_release_binaries()?);
+                run.set_binary_dir(&bin_dir).set_env(
+                    "NARU_RELEASES",
+                    past_commits::ensure_past_release_binaries()?,
+                );
                 // Runs the tests serially: starting agents saturates the CPUs, which would delay
                 // another test's gossip.
                 run.run_tests(&[&["--test-threads=1".to_owned()], test_args].concat())

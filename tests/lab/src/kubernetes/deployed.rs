@@ -79,11 +79,7 @@ impl DeployedAgent {
 
     /// Returns the agent's PID on the host, or `None` if the agent is not running.
     pub fn pid(&self) -> Option<u32> {
-        let mut pids = self.cgroup.list_pids().into_iter();
-        pids.find(|pid| {
-            let line = fs::read_to_string(format!("/proc/{pid}/cmdline"));
-            line.is_ok_and(|cmdline| cmdline.starts_with("/naru\0agent\0"))
-        })
+        self.cgroup.find_process(&["/naru", "agent"])
     }
 
     /// Sends SIGTERM to the agent, and waits until the kubelet has restarted it and it responds.

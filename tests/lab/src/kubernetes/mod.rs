@@ -239,7 +239,7 @@ impl KubeCluster {
         self.agent(node)?.detach()
     }
 
-    /// Powers a node on, and waits until the node, its agent and the pod network are ready.
+    /// Powers a node on, and waits until the node, the pod network and any agent of Naru are ready.
     pub fn power_on(&self, node: &str) -> Result<()> {
         let machine = get_for_node(&self.nodes, node)?;
         let first = &self.lab.topology().nodes[0].name;
@@ -252,7 +252,10 @@ impl KubeCluster {
         self.lab.replug_cable(node)?;
         machine.start()?;
         self.wait_for_node_ready(machine)?;
-        self.agent(node)?.wait_ready(WAIT_TIMEOUT)?;
+        let daemon_set = format!("-n {NAMESPACE} get daemonset naru-agent --ignore-not-found");
+        if !self.kubectl(&daemon_set)?.trim().is_empty() {
+            self.agent(node)?.wait_ready(WAIT_TIMEOUT)?;
+        }
         self.wait_for_pod_network()
     }
 

@@ -1,4 +1,4 @@
-//! Builds the released versions of `naru` from the git history, for the tier `upgrade`.
+//! Builds programs of earlier commits from the git history, for the tier `upgrade` and for `bench compare`.
 
 use std::{
     env,
@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use ebpf_toolchain::{LIBRARY_SOURCE_DIR, Linker, Toolchain};
 
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
 /// The commits of the released versions. `tests/tests/upgrade/main.rs` has the same list.
 const RELEASE_COMMITS: [&str; 4] = ["4b4955e", "dfde454", "93d2f48", "925797c"];
 
-/// The workspace's current `dev` profile settings. Releases are built with them, because cargo
+/// The workspace's current `dev` profile settings. Earlier commits are built with them, because cargo
 /// reuses a compiled dependency only if the settings match.
 const DEV_PROFILE_SETTINGS: [&str; 3] = [
     "profile.dev.debug=false",
@@ -31,28 +31,51 @@ const WORKSPACE_PACKAGE_PREFIXES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", 
 
 /// Returns a directory that contains `COMMIT/naru` for each release. Builds the releases that are
 /// not cached.
-pub(super) fn ensure_past_release_binaries() -> Result<PathBuf> {
-    let cache = host::cache_dir()?.join("releases");
+pub(crate) fn ensure_past_release_binaries() -> Result<PathBuf> {
     for commit in RELEASE_COMMITS {
-        let binary = cache.join(commit).join("naru");
-        if !binary.is_file() {
-            build_release(commit, &binary)
-                .with_context(|| format!("cannot build release {commit}"))?;
-        }
+        ensure_program_of_commit(commit, "naru")?;
     }
-    Ok(cache)
+    find_cache_dir()
 }
 
-fn build_release(commit: &str, binary: &Path) -> Result<()> {
-    println!("building release {commit}, once");
-    // Builds outside the workspace, so that its Cargo.toml and .cargo do not apply to the release.
+/// Returns the path of a debug build of `program` at `revision`. Builds it unless it is cached.
+pub(crate) fn ensure_program_of_revision(revision: &str, program: &str) -> Result<PathBuf> {
+    let mut git = Command::new("git");
+    git.current_dir(host::workspace_root());
+    git.args(["rev-parse", "--verify", "--quiet", "--end-of-options"]);
+    let output = git.arg(format!("{revision}^{{commit}}")).output();
+    let output = output.context("cannot run git")?;
+    ensure!(
+        output.status.success(),
+        "{revision} is no commit of this repository; a shallow clone needs `git fetch --unshallow`"
+    );
+    ensure_program_of_commit(String::from_utf8_lossy(&output.stdout).trim(), program)
+}
+
+fn find_cache_dir() -> Result<PathBuf> {
+    Ok(host::cache_dir()?.join("releases"))
+}
+
+fn ensure_program_of_commit(commit: &str, program: &str) -> Result<PathBuf> {
+    let binary = find_cache_dir()?.join(commit).join(program);
+    if !binary.is_file() {
+        build_program(commit, &binary)
+            .with_context(|| format!("cannot build {program} of commit {commit}"))?;
+    }
+    Ok(binary)
+}
+
+fn build_program(commit: &str, binary: &Path) -> Result<()> {
+    let program = files::file_name(binary);
+    println!("building {program} of commit {commit}, once");
+    // Builds outside the workspace, so that its Cargo.toml and .cargo do not apply to the commit.
     let scratch = binary.with_file_name(format!("build-{}", std::process::id()));
-    let built =
-        build_in_scratch_dir(commit, &scratch).and_then(|built| files::rename(&built, binary));
+    let built = build_in_scratch_dir(commit, &program, &scratch)
+        .and_then(|built| files::rename(&built, binary));
     built.and(files::remove_dir_all(&scratch))
 }
 
-fn build_in_scratch_dir(commit: &str, scratch: &Path) -> Result<PathBuf> {
+fn build_in_scratch_dir(commit: &str, program: &str, scratch: &Path) -> Result<PathBuf> {
     files::create_dir_all(scratch)?;
     let archive = scratch.join("source.tar");
     let mut git = Command::new("git");
@@ -71,7 +94,7 @@ fn build_in_scratch_dir(commit: &str, scratch: &Path) -> Result<PathBuf> {
     let mut cargo = host::cargo_command("build");
     cargo.current_dir(scratch).env("CARGO_TARGET_DIR", &target);
     cargo.env("CARGO_INCREMENTAL", "0");
-    cargo.args(["--locked", "--workspace", "--bin", "naru"]);
+    cargo.args(["--locked", "--workspace", "--bin", program]);
     cargo.args(
         DEV_PROFILE_SETTINGS
             .iter()
@@ -80,7 +103,7 @@ fn build_in_scratch_dir(commit: &str, scratch: &Path) -> Result<PathBuf> {
     cargo.env("NARU_EBPF_TOOLCHAIN", "nightly");
     cargo.env("PATH", imitate_nightly_toolchain(&scratch.join("nightly"))?);
     host::run_command(&mut cargo)?;
-    Ok(target.join("debug/naru"))
+    Ok(target.join("debug").join(program))
 }
 
 /// Presents the pinned toolchain in `dir` as the nightly that the releases up to 925797c ask rustup
@@ -116,7 +139,7 @@ fn imitate_nightly_toolchain(dir: &Path) -> Result<OsString> {
 /// Copies the compiled third-party dependencies into a new target directory.
 ///
 /// The target directory cannot be shared: cargo gives workspace packages the same file names in
-/// every checkout, and would mistake the current code for the release's.
+/// every checkout, and would mistake the current code for the other commit's.
 fn copy_dependencies(from: &Path, to: &Path) -> Result<()> {
     for dir in [".fingerprint", "build", "deps"] {
         let (source, destination) = (from.join("debug").join(dir), to.join("debug").join(dir));
