@@ -34,7 +34,7 @@ into ~/.cache/naru. Needs root, or sudo.
 
 Examples:
   # Before committing a change of the packet path
-  cargo xtask bench compare HEAD
+  cargo xtask bench compare main
   cargo xtask bench compare 925797c --turns 6 -- --part first --only maglev-dsr")]
     Compare(CompareArgs),
     /// Measure connections and requests per second, compared with other load balancers and with
