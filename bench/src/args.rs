@@ -29,8 +29,8 @@ Examples:
     /// Compare the CPU time per packet with that of another commit
     #[command(after_help = "\
 Runs the benchmark `forward` of this checkout and of COMMIT in alternating turns. Each turn divides by its
-own baseline, such as XDP_TX. Fails if this checkout is over 5 % slower in a table. COMMIT is built once,
-into ~/.cache/naru. Needs root, or sudo.
+own baseline, such as XDP_TX. Fails if a whole interval shows this checkout over 5 % slower. COMMIT is
+built once, into ~/.cache/naru. Needs root, or sudo.
 
 Examples:
   # Before committing a change of the packet path

@@ -79,7 +79,7 @@ impl Balancer {
         }
     }
 
-    const fn controller(self) -> &'static str {
+    const fn controller_deployment(self) -> &'static str {
         match self {
             Self::Naru => "naru-controller",
             Self::Metallb => "controller",
@@ -203,14 +203,14 @@ impl Cluster {
     /// Reads the memory of the agent on a node that announces a VIP.
     pub(super) fn read_node_memory(&self) -> Result<ContainerMemory> {
         let (_, owner) = self.find_vip_away_from_stable_node()?;
-        ContainerMemory::read(self.find_agent(&owner)?)
+        ContainerMemory::read_for_pid(self.find_agent(&owner)?)
     }
 
     /// Measures what clients see of `event`, and then waits until the cluster is whole again.
     pub(super) fn measure_outage(&self, event: Event) -> Result<Outage> {
         let (vip, owner) = self.find_vip_away_from_stable_node()?;
         let frontend = SocketAddrV4::new(vip, SERVICE_PORT);
-        let outage = Outage::observe(self.kube.lab(), frontend, || match event {
+        let outage = Outage::measure_during_event(self.kube.lab(), frontend, || match event {
             Event::AgentKilled => self.kill_agent(&owner),
             Event::Upgrade => self
                 .run_rollout_command("restart")
@@ -272,7 +272,7 @@ impl Cluster {
 
 /// Moves a controller away from the nodes that lose power, and waits for its rollout.
 fn pin_controller_to_stable_node(kube: &KubeCluster, balancer: Balancer) -> Result<()> {
-    let (namespace, deployment) = (balancer.namespace(), balancer.controller());
+    let (namespace, deployment) = (balancer.namespace(), balancer.controller_deployment());
     let patch = json!({"spec": {"template": {"spec": {"nodeName": STABLE_NODE}}}});
     kube.kubectl(&format!(
         "-n {namespace} patch deployment {deployment} -p {patch}"

@@ -14,7 +14,7 @@ pub(super) struct ContainerMemory {
 }
 
 impl ContainerMemory {
-    pub(super) fn read(pid: u32) -> Result<Self> {
+    pub(super) fn read_for_pid(pid: u32) -> Result<Self> {
         Ok(Self {
             process_mib: sum_resident_kib(&read_file(&format!("/proc/{pid}/smaps"))?) * 1024.0
                 / MIB,

@@ -23,7 +23,7 @@ const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(300);
 /// The time after an event at which an outage counts as endless.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What clients have seen of one event.
+/// The time for which a VIP has not answered requests and ARP during one event.
 pub(super) struct Outage {
     /// The longest time between two answers to a client that knows the VIP's MAC address, or `u64::MAX`
     /// if answers never resumed.
@@ -34,7 +34,7 @@ pub(super) struct Outage {
 
 impl Outage {
     /// Runs `event`, and goes on watching `frontend` until it has served both clients for a while.
-    pub(super) fn observe(
+    pub(super) fn measure_during_event(
         lab: &Lab,
         frontend: SocketAddrV4,
         event: impl FnOnce() -> Result<()>,

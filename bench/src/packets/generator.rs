@@ -151,8 +151,8 @@ impl FrameGenerator {
     ) -> Result<f64> {
         set_for_each_cpu(&mut self.config, |_| frames.generator_config)?;
         let uplink = [net::node_address(family), net::router_address(family)];
-        let seed = Seed::prepare(uplink, frames.frame_len, FRAMES_IN_FLIGHT)?;
-        self.time_circulation(tx_ifindex, (1, count), || seed.send())
+        let seed = Seed::bind_socket(uplink, frames.frame_len, FRAMES_IN_FLIGHT)?;
+        self.time_circulation(tx_ifindex, (1, count), || seed.send_datagrams())
     }
 
     /// Creates the veth pairs through which `count` lanes get their first frames, in the calling
@@ -180,7 +180,7 @@ impl FrameGenerator {
         })?;
         let seeds = lanes.iter().enumerate().map(|(number, lane)| {
             let addresses = list_lane_addresses(number);
-            let seed = Seed::prepare(addresses, lane.frames.frame_len, FRAMES_IN_FLIGHT)?;
+            let seed = Seed::bind_socket(addresses, lane.frames.frame_len, FRAMES_IN_FLIGHT)?;
             Ok((lane.core, seed))
         });
         let seeds = seeds.collect::<Result<Vec<_>>>()?;
@@ -257,7 +257,8 @@ impl FrameGenerator {
         self.clear_lap_times()?;
         let mut left = count - count % FLOOD_FRAMES_IN_FLIGHT;
         self.flood_frames_left.set(0, left, 0)?;
-        Seed::prepare(FLOOD_LOOP, frames.frame_len, FLOOD_FRAMES_IN_FLIGHT)?.send()?;
+        Seed::bind_socket(FLOOD_LOOP, frames.frame_len, FLOOD_FRAMES_IN_FLIGHT)?
+            .send_datagrams()?;
         let mut last_progress = Instant::now();
         while left > 0 {
             ensure!(
@@ -364,7 +365,7 @@ fn send_seeds_at_once(seeds: &[(usize, Seed)]) -> Result<()> {
         while ready_threads.load(SeqCst) < seeds.len() {
             thread::yield_now();
         }
-        pinned.and_then(|()| seed.send())
+        pinned.and_then(|()| seed.send_datagrams())
     };
     thread::scope(|scope| {
         let threads = Vec::from_iter(seeds.iter().map(|seed| scope.spawn(|| send(seed))));
@@ -382,7 +383,7 @@ struct Seed {
 }
 
 impl Seed {
-    fn prepare([from, to]: [IpAddr; 2], frame_len: usize, count: u32) -> Result<Self> {
+    fn bind_socket([from, to]: [IpAddr; 2], frame_len: usize, count: u32) -> Result<Self> {
         let payload_len = frame_len - net::transport_header_offset(Family::of(from)) - 8;
         let socket = UdpSocket::bind(SocketAddr::new(from, 0)).context("binding a UDP socket")?;
         setsockopt(&socket, UdpGsoSegment, &payload_len.try_into()?)
@@ -394,7 +395,7 @@ impl Seed {
         })
     }
 
-    fn send(&self) -> Result<()> {
+    fn send_datagrams(&self) -> Result<()> {
         let sent = self.socket.send_to(&self.payloads, self.destination);
         sent.map(drop).context("sending the seed datagrams")
     }

@@ -29,8 +29,8 @@ const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 /// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
 pub type BackendAttemptSamples = [ConnectionAttemptSample; SAMPLES_PER_ROW as usize];
 
-/// What a packet must know about a row of `ATTEMPTS` to leave it alone: an entry of the map
-/// `SAMPLE_SUMMARIES`. All summaries take 36 cache lines, and the samples 2,048.
+/// The time and the tags of the samples in a row of `ATTEMPTS`: an entry of the map `SAMPLE_SUMMARIES`.
+/// It spares most packets a read of the samples, which take 2,048 cache lines where all summaries take 36.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SampleRowSummary {

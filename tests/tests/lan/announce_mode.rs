@@ -130,6 +130,11 @@ fn connections_survive_when_clients_turn_to_a_node_that_is_not_the_owner() {
         turn_client_to(node);
     }
     let requests = load.stop().unwrap();
+    assert!(
+        requests.succeeded > 20,
+        "only {} requests",
+        requests.succeeded
+    );
     assert_eq!(requests.failed, 0, "{:?}", requests.failures);
     assert_connections_alive(&held, &[]);
 }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 use crate::{files, host};
 
-/// What a program uses of the verifier's limits.
+/// The number of instructions that the verifier processes for a program, and the number of its maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ProgramSize {
     instructions: u32,
