@@ -1,4 +1,6 @@
 //! Backend ids, forwarding modes and the values of the `BACKENDS` map.
+//!
+//! An id has 30 bits, so that a slot holds two backends and is read and written as one word.
 
 use crate::{Addr, Port, bits::BitField};
 

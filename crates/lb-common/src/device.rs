@@ -1,5 +1,9 @@
 //! Map values for the interfaces that Naru is attached to, and the source MAC markers that identify
 //! frames forwarded between nodes.
+//!
+//! A list of the peers' MAC addresses could differ between nodes and cause forwarding loops. One in
+//! four million random MAC addresses has the DSR marker by chance. Its frames are delivered on this
+//! node or dropped.
 
 use crate::{Addr, Family};
 

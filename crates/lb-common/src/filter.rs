@@ -1,5 +1,8 @@
 //! The address filter: a Bloom filter with one hash function that lets each hook skip map lookups
 //! for unrelated addresses. It is small enough for the L1 cache.
+//!
+//! The agent adds new addresses at once. It removes unused ones only once a second, because that
+//! visits all endpoints.
 
 use crate::{Addr, Hook, hash::addr_hash};
 

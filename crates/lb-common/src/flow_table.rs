@@ -7,6 +7,8 @@
 //! the backend's tuple, is one line of fingerprints followed by one line for each entry. A BPF hash
 //! map would cost several dependent misses: one for the bucket, and one for each chained element
 //! whose key is compared.
+//!
+//! An entry has only the 16 bytes that a client's packet needs. The tuples are in `FLOW_TUPLES`.
 
 use crate::{BackendId, Tuple, hash};
 

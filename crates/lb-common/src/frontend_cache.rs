@@ -1,5 +1,8 @@
 //! A direct-mapped cache of the `FRONTENDS` map, which finds most frontends with a single array
 //! access.
+//!
+//! Hash map lookups would take about a third of a packet's time. On some CPUs each return in a
+//! helper goes through a thunk that costs several nanoseconds, and a lookup returns four times.
 
 use crate::{Frontend, FrontendMapValue, hash::addr_and_number_hash};
 

@@ -5,6 +5,10 @@
 //! socket programs replace the frontend's address with a substitute address, its *alias*. Aliases are
 //! routed to the loopback interface, whose traffic every firewall admits. A BPF program on that
 //! interface redirects the packets to the node veth.
+//!
+//! The frontend's own address is not sure to lead to a TC program: a node port is a local address,
+//! nobody answers the node's ARP request for its own VIP, and kube-proxy's leftover rules catch
+//! cluster IPs. An alias stands for an address and not for a backend, so a socket needs no state.
 
 use crate::{Addr, Family, bits::BitField, hash};
 

@@ -9,6 +9,9 @@
 //! ```text
 //! kind (4) │ token (8) │ the sender's own MAC address (6)
 //! ```
+//!
+//! Gossip cannot replace these probes. It proves neither that the peer's programs are attached nor
+//! that the switch passes the source MAC address of DSR.
 
 /// The UDP source port of both the probes that test the DSR path to another node and their replies.
 /// Because a reply does not swap the ports, its tuple is not the reverse of its probe's, and no flow

@@ -9,6 +9,9 @@
 //!
 //! Initially, the counters with the lowest IDs own the per-CPU entries. The agent reassigns an entry
 //! when a competing counter is much busier than its owner.
+//!
+//! The programs never reassign an entry, because a reader could then see a count twice or not at
+//! all. Two busy counters that select the same entry leave one of them in the shared map.
 
 use crate::{FlowState, config};
 

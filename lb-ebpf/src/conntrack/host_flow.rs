@@ -3,6 +3,12 @@
 //! TC egress sees a connection after the socket layer or netfilter has chosen its source port. If a
 //! `nat` flow already uses that tuple, the connection gets another port here, and TC ingress
 //! restores the original one.
+//!
+//! XDP cannot restore the port: the restored tuple equals the reply tuple of a `nat` flow, so the
+//! packet needs a tag for later hooks, and XDP metadata does not reach TC with every driver.
+//!
+//! The conntrack kfuncs would avoid this table, but aya 0.14 cannot call them, and a host without
+//! stateful rules tracks nothing.
 
 use lb_common::{
     AddressRoles, Flow, FlowState, Frontend, Hook, HostStackConnection, Port, Tuple, Verdict,

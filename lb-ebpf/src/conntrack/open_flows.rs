@@ -1,4 +1,8 @@
 //! Counts the open flows of the backends that the algorithm `least-connections` selects.
+//!
+//! The program counts, and not the agent, because requests often last milliseconds. Weights from a
+//! periodic scan would send a burst to whichever backend was idle at the last one. The agent only
+//! corrects the counts for rare events, such as evictions.
 
 use lb_common::{BackendId, FlowState, OpenFlowCounters};
 

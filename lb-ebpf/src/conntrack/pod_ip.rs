@@ -1,5 +1,9 @@
 //! Tracking of TCP connections made directly to a local backend's pod IP, so that a flow through a
 //! frontend does not reach the backend with the same tuple.
+//!
+//! Of two connections that collide, the later gets a source port below 32768, which clients rarely
+//! use. A client port normally maps to the same translated port each time, so that the pod accepts
+//! a new connection while the last one is in TIME_WAIT.
 
 use lb_common::Tuple;
 

@@ -1,4 +1,6 @@
 //! The next-hop cache, which lets packets reuse the results of recent FIB lookups.
+//!
+//! Two FIB lookups would be most of the cost of a packet in mode `dsr`.
 
 use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{

@@ -1,5 +1,9 @@
 //! Host bypass: packets to and from local pods skip the host stack if the stack has recently
 //! forwarded a packet of the same flow. Packets with SYN, FIN or RST always go through the stack.
+//!
+//! About once a second, one packet in each direction goes through the stack. A changed rule, route
+//! or pod thus takes effect without the agent's help. Those packets are outside conntrack's window,
+//! so the agent sets `IP_CT_TCP_FLAG_BE_LIBERAL` before the first packet bypasses the stack.
 
 use aya_ebpf::helpers::generated::bpf_redirect_peer;
 use lb_common::{

@@ -5,6 +5,9 @@
 //! connection. Naru therefore records a segment that neither it nor kube-proxy has translated, and
 //! answers the retransmission of that segment with a reset. It waits for the retransmission because
 //! kube-proxy's rules also skip a single segment that conntrack regards as invalid.
+//!
+//! This needs a route to the cluster IP, such as the default route. For a VIP that this node
+//! announces, the reset comes after a few seconds, when the node's ARP requests for it have failed.
 
 use lb_common::{Family, Protocol, Tuple};
 

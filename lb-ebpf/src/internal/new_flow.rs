@@ -1,5 +1,11 @@
 //! Stages that create the flow entry for a new connection from a pod or one of the node's own processes
 //! to a service.
+//!
+//! The direct connections of pods are not tracked, because that would cost an entry for every
+//! connection in the cluster. One of them can collide with a connection to a service that has the
+//! same source port and backend. If the direct one comes second, it gets another port. If it came
+//! first, its backend answers the new SYN with a challenge ACK, of which Linux sends two a second,
+//! and the retransmitted SYN gets another port.
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, FrontendMapValue,

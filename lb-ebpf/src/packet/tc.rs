@@ -1,5 +1,7 @@
 //! Packet operations at TC. Bytes and checksums are changed through kernel helpers, because the
 //! device may still have to complete a packet's checksum (`CHECKSUM_PARTIAL`).
+//!
+//! L3 interfaces use TC alone, because XDP would see their packets without a link header.
 
 use aya_ebpf::{
     EbpfContext,

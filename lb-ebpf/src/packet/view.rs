@@ -1,6 +1,9 @@
 //! Bounds-checked access to packet bytes. This is the only module that creates packet pointers, and
 //! it holds the compiler barriers that the verifier needs. The `fuzz` crate replaces it with a
 //! version for the host.
+//!
+//! Callers must load and check fields one by one. If several `Option`s are tested together, LLVM
+//! merges them into one register that holds either a pointer or null, which the verifier rejects.
 
 /// A bounds-checked view of the linear part of a frame, starting at the link header.
 ///

@@ -8,6 +8,12 @@
 //! firewall drops as invalid. Those packets are therefore redirected straight from port to port (a
 //! *shortcut*), past conntrack. This applies to the replies to a request that this node has forwarded
 //! by DSR, and to the requests of a VM or container on the bridge whose backend is on this host.
+//!
+//! The shortcut covers the 4,096 latest flows. conntrack's window check is turned off for those
+//! that have crossed the bridge before.
+//!
+//! Translating on the bridge and injecting the packet again would reset its conntrack state. But
+//! kube-proxy's rules would still see it first, and conntrack would have reassembled its fragments.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::Tuple;

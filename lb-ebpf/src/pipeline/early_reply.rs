@@ -3,6 +3,8 @@
 //!
 //! The stack would forward such a segment untranslated, and perhaps masquerade it. The client would
 //! answer with a reset, which ends the connection at the server.
+//!
+//! The hold lasts two to three seconds after the node has gained an address.
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use lb_common::{

@@ -7,6 +7,9 @@
 //! by [`apply_pending_rewrite_or_encap`] instead, because the fast path has no BPF stack space left for
 //! them: those whose checksum the kernel must adjust, such as GRO packets, and those that need
 //! encapsulation.
+//!
+//! A new flow has no fast path of its own. Backend selection, affinity and port allocation would
+//! exist twice, and most of their time goes into cache misses that a second path would have too.
 
 use aya_ebpf::{bindings::xdp_action, helpers::generated::bpf_redirect, programs::TcContext};
 use lb_common::{

@@ -1,5 +1,9 @@
 //! Per-CPU scratch memory for one program run. Holds the state that would not fit on BPF's 512-byte
 //! stack.
+//!
+//! Linux 6.1 adds up the frames of a call chain, each rounded up to 32 bytes. Closures compile to
+//! functions, so the main path has none. Scratch memory also shortens verification: the verifier
+//! does not track values in a map, so paths that differ only in those are verified once.
 
 use core::mem::offset_of;
 

@@ -4,6 +4,8 @@
 //! OPEN and UPDATE messages are encoded by `netgauze-bgp-pkt`. That project's parser rejects address
 //! families that it does not know, and its speaker has no API to advertise routes. This module
 //! therefore has its own parser and its own speaker, which only opens outgoing connections.
+//!
+//! The alternative `zettabgp` panics on truncated attributes, and no crate implements BFD.
 
 pub mod bfd;
 mod counters;

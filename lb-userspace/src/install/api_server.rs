@@ -4,6 +4,10 @@
 //! file is an annotation, which the kubelet mounts through the downward API. As its gossip key, it uses
 //! the key that signs ServiceAccount tokens, which all control-plane nodes share. Gossip uses that key
 //! only for HMACs, which do not reveal it.
+//!
+//! The agent uses TC alone, because XDP, the pods' veths and the node veth belong to the DaemonSet.
+//! The two agents' programs neither take nor hide each other's packets, so their order on a hook
+//! does not matter.
 
 use std::net::SocketAddr;
 

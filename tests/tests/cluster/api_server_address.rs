@@ -1,5 +1,9 @@
 //! Three API servers behind the address of `naru api-server-manifest`, with kubelets that know only
 //! that address, and with the DaemonSet on the same nodes.
+//!
+//! Under loops of `kubectl get` and open watches, the test cuts a server off from etcd, kills a
+//! server, and switches off the owner. Watches and later requests must end within a second after
+//! the checks have noticed. kubectl itself pauses for a second before it repeats a reset request.
 
 use std::{
     fs,

@@ -1,4 +1,7 @@
 //! Runs the upstream Gateway API conformance suite.
+//!
+//! The suite waits for its HTTP Gateways in every profile, so the run gives them the annotation
+//! `gateway-api/skip-this-for-readiness`.
 
 use std::{
     env,

@@ -4,6 +4,10 @@
 //! The dry-run program follows a packet only until the network stack takes over. A path probe
 //! covers the whole path. It enters through the interface that clients use and passes the host's
 //! firewall to the backend. The reply is followed to the point where it would leave for the client.
+//!
+//! A probe is sent with a private EtherType, and TC egress redirects it to ingress. It has a source
+//! port from 1 to 9, and replies to these ports do not leave the node. It completes no handshake,
+//! because some servers block a client that connects and sends nothing.
 
 mod firewall;
 mod packet;

@@ -1,5 +1,10 @@
 //! Repeats a client's failed attempt with well-formed packets, to tell a failing service from a client
 //! that only seems to fail.
+//!
+//! A failed SYN is repeated as a SYN, which has the node's own address in mode `direct`. Failed
+//! first data becomes a SYN with 64 bytes of data. For an ACK that a router may have dropped, the
+//! node sends a SYN and an ACK from its own address to the BGP peer. A DNS server is asked for the
+//! root's name servers, and an NTP server for the time.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},

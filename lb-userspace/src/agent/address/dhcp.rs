@@ -1,6 +1,10 @@
 //! DHCP leases for Service addresses. One node manages each lease: the node that announces the
 //! address, or else the first node by name. Only that node renews or releases the lease, and the
 //! others learn the result by gossip.
+//!
+//! While no node announces the address, the answer to a renewal could not arrive, so the lease is
+//! confirmed by broadcast, as after a reboot. A Service that requests an address first releases a
+//! lease that no Service uses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,6 +3,9 @@
 //! Unlike the results of backend health checks, these are not saved across restarts. After a restart, a
 //! host that still has a floating address counts as healthy until a check has failed `fall` times. Any
 //! other host must first pass the checks again.
+//!
+//! While no host has the address, one pass is enough for a check that has not failed. A check keeps
+//! its results when checks or addresses are reordered, added or removed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,6 +2,9 @@
 //!
 //! They share the election, the conflict detection and the gratuitous announcements with the VIPs
 //! of services. The host's stack answers ARP and NDP for them, and receives their packets.
+//!
+//! The BPF program does not answer for them: an address must work for as long as the host has it,
+//! and an IPv6 gateway must advertise itself as a router.
 
 mod checks;
 mod installer;

@@ -2,6 +2,10 @@
 //!
 //! Native XDP costs the host its receive offloads, a reset of the link and the view of tcpdump. It pays
 //! only at packet rates that a slow card cannot reach.
+//!
+//! A bond gets no native XDP. The program would run in the drivers of its ports, with their
+//! interface indices, and also see frames that the bond drops. A veth gets it only on request,
+//! because its packets may have partial checksums, which XDP cannot detect.
 
 use lb_node::{
     datapath::AttachMode,

@@ -4,6 +4,10 @@
 //! once when a DaemonSet starts, or when a new backend is reached through a further interface. So each
 //! node attaches only in its own slot of wall-clock time. This needs no communication, because the
 //! nodes may not have discovered each other yet.
+//!
+//! The turns are dealt out in the order of the node names. For its uplink, the agent waits before
+//! it serves anything. For any other interface it keeps running, and the backends behind that
+//! interface get no connections meanwhile. A single node and a link without a carrier do not wait.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,5 +1,8 @@
 //! The other Naru nodes that packets can be forwarded to by DSR, either directly at layer 2 or
 //! encapsulated in GUE.
+//!
+//! XDP can send only to a resolved neighbour, and `bpf_redirect_neigh` overwrites the source MAC
+//! address. The agent therefore has the kernel keep the peers resolved (`NTF_EXT_MANAGED`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

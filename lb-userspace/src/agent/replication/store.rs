@@ -1,5 +1,8 @@
 //! The receiving side of flow replication: keeps in memory the flow entries and session affinities
 //! (replicas) that each peer has sent.
+//!
+//! Replicas stay out of the maps until this node owns their VIP, because a stale reply entry would
+//! capture another connection's replies.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},

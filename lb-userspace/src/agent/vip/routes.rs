@@ -1,5 +1,8 @@
 //! Decides which VIPs this node advertises by BGP, and prepares for the connections that routers then
 //! spread over the nodes.
+//!
+//! A node that joins an ECMP group does not know how the slots have changed before. For one drain
+//! window it therefore forwards unknown connections to an established node (`PREVIOUS_OWNERS`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

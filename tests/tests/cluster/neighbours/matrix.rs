@@ -1,5 +1,8 @@
 //! The connectivity matrix: pairs of a client and a Service address, each with the result that
 //! Kubernetes specifies.
+//!
+//! The large datagrams go last. They make a node learn a lower path MTU to its peers, after which
+//! its large TCP transfers to its own node port can stall in kube-proxy, also without Naru.
 
 use std::{
     collections::BTreeSet,

@@ -8,6 +8,8 @@
 //!
 //! Every later version reuses the pinned dispatchers, so the names of the pins are an external
 //! format.
+//!
+//! `freplace` cannot exchange one extension for another atomically, so packets would miss both.
 
 use std::{
     fs, io,

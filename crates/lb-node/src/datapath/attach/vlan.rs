@@ -3,6 +3,10 @@
 //! A card with `rx-vlan-offload` removes the tag before native XDP runs, so the program would take
 //! a tagged frame for an untagged one and answer it untagged. The offload is therefore off while
 //! native XDP is attached.
+//!
+//! That includes cards without a VLAN device: a trunk delivers tagged frames anyway, and the device
+//! may be in another network namespace. The kfunc that reads a stripped tag would need Linux 6.8, a
+//! driver that implements it, and a program bound to one device.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,6 +2,9 @@
 //!
 //! That takes two steps, each with a snapshot of its own. The search also finds flows that are younger
 //! than its snapshot, and so seem to have a foreign backend. The correction judges them again.
+//!
+//! The agent does this, because the programs would have to look up the flow's service for every
+//! packet. A search of the memory-mapped table costs the packets nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

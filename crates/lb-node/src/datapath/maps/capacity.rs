@@ -2,6 +2,9 @@
 //!
 //! Each such map has only two sizes, an initial and a maximum one, because every resize is expensive:
 //! all programs must pass the verifier again. The maps of a [`MapGroup`] grow together.
+//!
+//! A map of maps would let the agent swap a table in one step, but every lookup of every packet
+//! would pay for the indirection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
