@@ -1,10 +1,11 @@
 //! Netlink requests that wait for their answer, for callers outside the async runtime.
 
-use std::io;
+use std::{io, ops::ControlFlow};
 
 use rtnetlink::{
     packet_core::{
-        NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+        ErrorBuffer, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
+        NetlinkMessage, NetlinkPayload, NetlinkSerializable,
     },
     sys::{Socket, SocketAddr},
 };
@@ -19,6 +20,25 @@ pub(super) fn send_blocking_request<M>(
 where
     M: NetlinkSerializable + NetlinkDeserializable + Into<NetlinkPayload<M>>,
 {
+    let mut answers = Vec::new();
+    for_each_answer(protocol, flags, message, |answer| {
+        let answer = NetlinkMessage::deserialize(answer.into_inner()).map_err(io::Error::other)?;
+        if let NetlinkPayload::InnerMessage(answer) = answer.payload {
+            answers.push(answer);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(answers)
+}
+
+/// Sends `message` as [`send_blocking_request`] does, and calls `visit` with each undecoded response
+/// until it breaks.
+pub(super) fn for_each_answer<M: NetlinkSerializable + Into<NetlinkPayload<M>>>(
+    protocol: isize,
+    flags: u16,
+    message: M,
+    mut visit: impl FnMut(NetlinkBuffer<&[u8]>) -> io::Result<ControlFlow<()>>,
+) -> io::Result<()> {
     let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     let mut header = NetlinkHeader::default();
@@ -28,21 +48,22 @@ where
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
     socket.send(&bytes, 0)?;
-    let mut answers = Vec::new();
     loop {
         let (bytes, _) = socket.recv_from_full()?;
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
-            let answer = NetlinkMessage::<M>::deserialize(rest)
-                .map_err(|error| io::Error::other(error.to_string()))?;
-            let length = (answer.header.length as usize).next_multiple_of(4).max(4);
+            let answer = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+            let length = (answer.length() as usize).next_multiple_of(4).max(4);
             rest = rest.get(length..).unwrap_or_default();
-            match answer.payload {
-                NetlinkPayload::InnerMessage(answer) => answers.push(answer),
-                NetlinkPayload::Done(_) => return Ok(answers),
-                NetlinkPayload::Error(error) if error.code.is_none() => return Ok(answers),
-                NetlinkPayload::Error(error) => return Err(error.to_io()),
-                _ => {}
+            if answer.message_type() == NLMSG_ERROR {
+                let error = ErrorBuffer::new_checked(answer.payload()).map_err(io::Error::other)?;
+                // An acknowledgement is an error message without a code.
+                return error.code().map_or(Ok(()), |code| {
+                    Err(io::Error::from_raw_os_error(-code.get()))
+                });
+            }
+            if answer.message_type() == NLMSG_DONE || visit(answer)?.is_break() {
+                return Ok(());
             }
         }
     }

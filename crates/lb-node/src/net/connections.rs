@@ -1,39 +1,41 @@
 //! The connections that the kernel's stack has open: conntrack entries and connected sockets.
 
-use std::{collections::BTreeSet, io, net::IpAddr};
+use std::{collections::BTreeSet, io, net::IpAddr, ops::ControlFlow};
 
 use lb_common::{Port, Protocol, Tuple};
+use netlink_packet_netfilter::{NetfilterProtoFamily, conntrack::ConntrackMessage};
 use netlink_packet_sock_diag::{
     AF_INET, AF_INET6, SockDiagMessage,
     inet::{ExtensionFlags, InetRequest, SocketId, StateFlags},
 };
 use rtnetlink::{
-    packet_core::{
-        ErrorBuffer, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
-        NlasIterator,
-    },
-    sys::{
-        Socket, SocketAddr as NetlinkAddr,
-        protocols::{NETLINK_NETFILTER, NETLINK_SOCK_DIAG},
-    },
+    packet_core::{NLM_F_DUMP, NLM_F_REQUEST},
+    sys::protocols::NETLINK_SOCK_DIAG,
 };
 
 use super::{
     blocking_request::send_blocking_request,
-    conntrack::{
-        CTA_IP_DST, CTA_IP_SRC, CTA_PROTO_DST_PORT, CTA_PROTO_NUM, CTA_PROTO_SRC_PORT, CTA_TIMEOUT,
-        CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_PROTO, CTA_TUPLE_REPLY,
-        relax_conntrack_window_checks_and_timeout, remove_conntrack_entry,
-    },
+    conntrack::{relax_conntrack_window_checks_and_timeout, remove_conntrack_entry},
     conntrack_limits::is_conntrack_in_use,
+    netfilter::{Attributes, send_netfilter_request},
 };
 
 /// Conntrack's longest timeout for a connection that is not established, in seconds.
 const MAX_UNESTABLISHED_TIMEOUT_SECS: u32 = 300;
 
-// From linux/netfilter/nfnetlink.h and nfnetlink_conntrack.h.
-const IPCTNL_MSG_CT_GET: u16 = 1 << 8 | 1;
-const NFGENMSG_LEN: usize = 4;
+// From linux/netfilter/nfnetlink_conntrack.h.
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_TIMEOUT: u16 = 7;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+/// The attributes of the source address, for IPv4 and IPv6.
+const CTA_IP_SRC: [u16; 2] = [1, 3];
+/// The attributes of the destination address, for IPv4 and IPv6.
+const CTA_IP_DST: [u16; 2] = [2, 4];
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
 
 /// A connection of the kernel's network stack, identified by the tuple of each direction before any
 /// NAT.
@@ -57,36 +59,14 @@ pub fn for_each_conntrack_entry(mut visit: impl FnMut(Connection)) -> io::Result
     if !is_conntrack_in_use()? {
         return Ok(());
     }
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.connect(&NetlinkAddr::new(0, 0))?;
-    // An nfgenmsg of zeros asks for both families.
-    let mut request = [0; 16 + NFGENMSG_LEN];
-    let length = request.len() as u32;
-    let mut header = NetlinkBuffer::new(&mut request[..]);
-    header.set_length(length);
-    header.set_message_type(IPCTNL_MSG_CT_GET);
-    header.set_flags(NLM_F_REQUEST | NLM_F_DUMP);
-    socket.send(&request, 0)?;
-    loop {
-        let (datagram, _) = socket.recv_from_full()?;
-        let mut rest = datagram.as_slice();
-        while !rest.is_empty() {
-            let message = NetlinkBuffer::new_checked(&rest).map_err(io::Error::other)?;
-            match message.message_type() {
-                NLMSG_DONE => return Ok(()),
-                NLMSG_ERROR => {
-                    let error = ErrorBuffer::new_checked(message.payload());
-                    let code = error.map_err(io::Error::other)?.code();
-                    return Err(io::Error::from_raw_os_error(code.map_or(0, |c| -c.get())));
-                }
-                _ => parse_conntrack_entry(message.payload())
-                    .into_iter()
-                    .for_each(&mut visit),
-            }
-            let length = (message.length() as usize).next_multiple_of(4);
-            rest = rest.get(length..).unwrap_or_default();
+    let request = ConntrackMessage::Get(Vec::new());
+    let all_families = NetfilterProtoFamily::Unspec;
+    send_netfilter_request(request, NLM_F_DUMP, all_families, |_, entry| {
+        if let Some(connection) = parse_conntrack_entry(entry) {
+            visit(connection);
         }
-    }
+        ControlFlow::Continue(())
+    })
 }
 
 /// Relaxes conntrack's window checks and timeouts for the TCP connections to `vips` that have crossed a
@@ -185,31 +165,27 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
     Ok(())
 }
 
-/// Parses a conntrack entry in place, because a busy node has hundreds of thousands.
-fn parse_conntrack_entry(payload: &[u8]) -> Option<Connection> {
-    let attributes = payload.get(NFGENMSG_LEN..)?;
-    let timeout =
-        find_attribute(attributes, &[CTA_TIMEOUT]).and_then(|value| value.try_into().ok());
+fn parse_conntrack_entry(entry: Attributes<'_>) -> Option<Connection> {
+    let timeout = entry.get_u32(CTA_TIMEOUT);
     Some(Connection {
-        original: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_ORIG])?)?,
-        reply: parse_tuple(find_attribute(attributes, &[CTA_TUPLE_REPLY])?)?,
+        original: parse_tuple(entry.get_nested(CTA_TUPLE_ORIG))?,
+        reply: parse_tuple(entry.get_nested(CTA_TUPLE_REPLY))?,
         // An entry that is offloaded to a flowtable has no timeout.
-        established: timeout
-            .is_none_or(|seconds| u32::from_be_bytes(seconds) > MAX_UNESTABLISHED_TIMEOUT_SECS),
+        established: timeout.is_none_or(|seconds| seconds > MAX_UNESTABLISHED_TIMEOUT_SECS),
     })
 }
 
-fn parse_tuple(attributes: &[u8]) -> Option<Tuple> {
-    let network = find_attribute(attributes, &[CTA_TUPLE_IP])?;
-    let transport = find_attribute(attributes, &[CTA_TUPLE_PROTO])?;
+fn parse_tuple(tuple: Attributes<'_>) -> Option<Tuple> {
+    let network = tuple.get_nested(CTA_TUPLE_IP);
+    let transport = tuple.get_nested(CTA_TUPLE_PROTO);
     let address = |kinds: &[u16]| {
-        let octets = find_attribute(network, kinds)?;
+        let (_, octets) = network.iter().find(|(kind, _)| kinds.contains(kind))?;
         let v4 = <[u8; 4]>::try_from(octets).map(IpAddr::from);
         v4.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from))
             .ok()
     };
     let port = |kind| {
-        let octets = find_attribute(transport, &[kind])?.try_into().ok()?;
+        let octets = transport.get_bytes(kind)?.try_into().ok()?;
         Some(Port::new(u16::from_be_bytes(octets)))
     };
     Some(Tuple::new(
@@ -217,14 +193,6 @@ fn parse_tuple(attributes: &[u8]) -> Option<Tuple> {
         port(CTA_PROTO_SRC_PORT)?,
         address(&CTA_IP_DST)?.into(),
         port(CTA_PROTO_DST_PORT)?,
-        *find_attribute(transport, &[CTA_PROTO_NUM])?.first()?,
+        *transport.get_bytes(CTA_PROTO_NUM)?.first()?,
     ))
-}
-
-/// Returns the value of the first netlink attribute whose type is in `kinds`.
-fn find_attribute<'a>(attributes: &'a [u8], kinds: &[u16]) -> Option<&'a [u8]> {
-    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
-    let attribute = attributes.find(|attribute| kinds.contains(&attribute.kind()))?;
-    let length = usize::from(attribute.length());
-    attribute.into_inner().get(4..length)
 }

@@ -1,44 +1,23 @@
 //! Creates, adjusts and removes conntrack entries for connections whose packets partly bypass
 //! conntrack.
 
-use std::{io, net::IpAddr, time::Duration};
+use std::{io, ops::ControlFlow, time::Duration};
 
-use lb_common::{Addr, Family, Protocol, Tuple};
-use netlink_packet_sock_diag::{AF_INET, AF_INET6};
-use rtnetlink::{
-    packet_core::{
-        ErrorBuffer, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkBuffer,
+use lb_common::{Family, Protocol, Tuple};
+use netlink_packet_netfilter::{
+    NetfilterProtoFamily,
+    conntrack::{
+        ConntrackAttribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Status,
+        TCPFlags, Tuple as TuplePart,
     },
-    sys::{Socket, SocketAddr as NetlinkAddr, protocols::NETLINK_NETFILTER},
+};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_CREATE};
+
+use super::{
+    conntrack_limits::{is_conntrack_in_use, raise_unacknowledged_timeout},
+    netfilter::send_netfilter_request,
 };
 
-use super::conntrack_limits::{is_conntrack_in_use, raise_unacknowledged_timeout};
-
-// From linux/netfilter/nfnetlink_conntrack.h. The high byte of a message type is
-// `NFNL_SUBSYS_CTNETLINK`.
-const IPCTNL_MSG_CT_NEW: u16 = 1 << 8;
-const IPCTNL_MSG_CT_DELETE: u16 = 1 << 8 | 2;
-pub(super) const CTA_TUPLE_ORIG: u16 = 1;
-pub(super) const CTA_TUPLE_REPLY: u16 = 2;
-const CTA_STATUS: u16 = 3;
-const CTA_PROTOINFO: u16 = 4;
-pub(super) const CTA_TIMEOUT: u16 = 7;
-pub(super) const CTA_TUPLE_IP: u16 = 1;
-pub(super) const CTA_TUPLE_PROTO: u16 = 2;
-/// The attributes of the source address, for IPv4 and IPv6.
-pub(super) const CTA_IP_SRC: [u16; 2] = [1, 3];
-/// The attributes of the destination address, for IPv4 and IPv6.
-pub(super) const CTA_IP_DST: [u16; 2] = [2, 4];
-pub(super) const CTA_PROTO_NUM: u16 = 1;
-pub(super) const CTA_PROTO_SRC_PORT: u16 = 2;
-pub(super) const CTA_PROTO_DST_PORT: u16 = 3;
-const CTA_PROTOINFO_TCP: u16 = 1;
-const CTA_PROTOINFO_TCP_STATE: u16 = 1;
-const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
-const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
-
-/// The status bits `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
-const ESTABLISHED_STATUS: u32 = 2 | 4 | 8;
 const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 /// A `nf_ct_tcp_flags` value that sets `IP_CT_TCP_FLAG_BE_LIBERAL`: the flags byte, then the mask
 /// byte.
@@ -57,10 +36,10 @@ pub fn relax_conntrack_window_checks_and_timeout(request: &Tuple) -> io::Result<
     }
     raise_unacknowledged_timeout()?;
     ignore_missing_entry(send_request(
-        IPCTNL_MSG_CT_NEW,
+        ConntrackMessage::New,
         0,
         request,
-        &encode_tcp_be_liberal_attribute(None),
+        &[build_tcp_be_liberal_attribute(None)?],
     ))
 }
 
@@ -77,18 +56,17 @@ pub fn insert_conntrack_entry(request: &Tuple, timeout: Duration) -> io::Result<
         return Ok(());
     }
     let seconds = u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX);
-    let mut attributes = encode_tuple(CTA_TUPLE_REPLY, &request.reversed());
-    attributes.extend(encode_attribute(
-        CTA_STATUS,
-        &ESTABLISHED_STATUS.to_be_bytes(),
-    ));
-    attributes.extend(encode_attribute(CTA_TIMEOUT, &seconds.to_be_bytes()));
+    let mut attributes = vec![
+        ConntrackAttribute::CtaTupleReply(build_tuple_parts(&request.reversed())),
+        ConntrackAttribute::CtaStatus(Status::SeenReply | Status::Assured | Status::Confirmed),
+        ConntrackAttribute::CtaTimeout(seconds),
+    ];
     if request.protocol == Protocol::Tcp as u8 {
-        attributes.extend(encode_tcp_be_liberal_attribute(Some(
-            TCP_CONNTRACK_ESTABLISHED,
-        )));
+        let state = Some(TCP_CONNTRACK_ESTABLISHED);
+        attributes.push(build_tcp_be_liberal_attribute(state)?);
     }
-    let create_or_update = || send_request(IPCTNL_MSG_CT_NEW, NLM_F_CREATE, request, &attributes);
+    let create_or_update =
+        || send_request(ConntrackMessage::New, NLM_F_CREATE, request, &attributes);
     match create_or_update() {
         // A reply has already been masqueraded.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -101,7 +79,7 @@ pub fn insert_conntrack_entry(request: &Tuple, timeout: Duration) -> io::Result<
 
 /// Removes the entry whose first packet had the tuple `original`, if there is one.
 pub(super) fn remove_conntrack_entry(original: &Tuple) -> io::Result<()> {
-    ignore_missing_entry(send_request(IPCTNL_MSG_CT_DELETE, 0, original, &[]))
+    ignore_missing_entry(send_request(ConntrackMessage::Delete, 0, original, &[]))
 }
 
 fn ignore_missing_entry(result: io::Result<()>) -> io::Result<()> {
@@ -113,73 +91,44 @@ fn ignore_missing_entry(result: io::Result<()>) -> io::Result<()> {
 
 /// Sends a message about the entry with the tuple `original`, and waits for the acknowledgement.
 fn send_request(
-    message_type: u16,
+    build_message: fn(Vec<ConntrackAttribute>) -> ConntrackMessage,
     flags: u16,
     original: &Tuple,
-    attributes: &[u8],
+    attributes: &[ConntrackAttribute],
 ) -> io::Result<()> {
     let family = match original.family() {
-        Family::V4 => AF_INET,
-        Family::V6 => AF_INET6,
+        Family::V4 => NetfilterProtoFamily::IPv4,
+        Family::V6 => NetfilterProtoFamily::IPv6,
     };
-    let (netlink_header, nfgenmsg) = ([0; 16], [family, 0, 0, 0]);
-    let original = encode_tuple(CTA_TUPLE_ORIG, original);
-    let mut message = [&netlink_header[..], &nfgenmsg, &original, attributes].concat();
-    let length = message.len() as u32;
-    let mut header = NetlinkBuffer::new(&mut message[..]);
-    header.set_length(length);
-    header.set_message_type(message_type);
-    header.set_flags(NLM_F_REQUEST | NLM_F_ACK | flags);
-    let socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.connect(&NetlinkAddr::new(0, 0))?;
-    socket.send(&message, 0)?;
-    let (bytes, _) = socket.recv_from_full()?;
-    let answer = NetlinkBuffer::new_checked(&bytes).map_err(io::Error::other)?;
-    let error = ErrorBuffer::new_checked(answer.payload()).map_err(io::Error::other)?;
-    error.code().map_or(Ok(()), |code| {
-        Err(io::Error::from_raw_os_error(-code.get()))
+    let original = ConntrackAttribute::CtaTupleOrig(build_tuple_parts(original));
+    let message = build_message([&[original], attributes].concat());
+    send_netfilter_request(message, NLM_F_ACK | flags, family, |_, _| {
+        ControlFlow::Continue(())
     })
 }
 
-fn encode_tuple(kind: u16, tuple: &Tuple) -> Vec<u8> {
-    let encode_address = |[ipv4_kind, ipv6_kind]: [u16; 2], addr: Addr| match addr.to_ip() {
-        IpAddr::V4(ip) => encode_attribute(ipv4_kind, &ip.octets()),
-        IpAddr::V6(ip) => encode_attribute(ipv6_kind, &ip.octets()),
-    };
-    let addresses = [
-        encode_address(CTA_IP_SRC, tuple.src),
-        encode_address(CTA_IP_DST, tuple.dst),
+fn build_tuple_parts(tuple: &Tuple) -> Vec<TuplePart> {
+    let addresses = vec![
+        IPTuple::SourceAddress(tuple.src.to_ip()),
+        IPTuple::DestinationAddress(tuple.dst.to_ip()),
     ];
-    let ports = [
-        encode_attribute(CTA_PROTO_NUM, &[tuple.protocol]),
-        encode_attribute(CTA_PROTO_SRC_PORT, &tuple.src_port.get().to_be_bytes()),
-        encode_attribute(CTA_PROTO_DST_PORT, &tuple.dst_port.get().to_be_bytes()),
+    let ports = vec![
+        ProtoTuple::Protocol(tuple.protocol.into()),
+        ProtoTuple::SourcePort(tuple.src_port.get()),
+        ProtoTuple::DestinationPort(tuple.dst_port.get()),
     ];
-    let parts = [
-        encode_nested(CTA_TUPLE_IP, &addresses),
-        encode_nested(CTA_TUPLE_PROTO, &ports),
-    ];
-    encode_nested(kind, &parts)
+    vec![TuplePart::Ip(addresses), TuplePart::Proto(ports)]
 }
 
-/// Encodes the attribute that turns off the window checks, and sets the TCP `state` if there is one.
-fn encode_tcp_be_liberal_attribute(state: Option<u8>) -> Vec<u8> {
+/// Builds the attribute that turns off the window checks, and sets the TCP `state` if there is one.
+fn build_tcp_be_liberal_attribute(state: Option<u8>) -> io::Result<ConntrackAttribute> {
+    // `TCPFlags` has no other constructor.
+    let flags = TCPFlags::parse(&BE_LIBERAL_FLAGS).map_err(io::Error::other)?;
     let mut fields = vec![
-        encode_attribute(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &BE_LIBERAL_FLAGS),
-        encode_attribute(CTA_PROTOINFO_TCP_FLAGS_REPLY, &BE_LIBERAL_FLAGS),
+        ProtoInfoTCP::OriginalFlags(flags.clone()),
+        ProtoInfoTCP::ReplyFlags(flags),
     ];
-    fields.extend(state.map(|state| encode_attribute(CTA_PROTOINFO_TCP_STATE, &[state])));
-    encode_nested(CTA_PROTOINFO, &[encode_nested(CTA_PROTOINFO_TCP, &fields)])
-}
-
-fn encode_nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    encode_attribute(kind | NLA_F_NESTED, &attributes.concat())
-}
-
-pub(super) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let mut bytes = (4 + value.len() as u16).to_ne_bytes().to_vec();
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(value);
-    bytes.resize(bytes.len().next_multiple_of(4), 0);
-    bytes
+    fields.extend(state.map(ProtoInfoTCP::State));
+    let tcp = ProtoInfo::TCP(fields);
+    Ok(ConntrackAttribute::CtaProtoInfo(vec![tcp]))
 }

@@ -20,6 +20,7 @@ mod forwarding;
 pub mod half_open;
 mod mac;
 mod neighbour;
+mod netfilter;
 pub mod nftables;
 mod node_veth;
 mod request;

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{
-    attributes::parse_string,
     names::{ChainName, TableFamily},
     ruleset::{BaseChain, Expression, Rule, Verdict},
 };
+use crate::net::netfilter::parse_string;
 
 /// The names of the built-in chains, by hook.
 const HOOK_NAMES: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];

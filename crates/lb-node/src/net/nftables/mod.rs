@@ -1,7 +1,6 @@
 //! Reads the host's nftables, which includes the rules of iptables-nft, and predicts what they and those of
 //! iptables-legacy do with a new connection.
 
-mod attributes;
 mod client;
 mod legacy;
 mod matching;

@@ -1,10 +1,8 @@
 //! The chains and rules of nftables, decoded from netlink. The numbers are those of
 //! linux/netfilter/nf_tables.h.
 
-use super::{
-    attributes::{Attributes, parse_string},
-    names::{ChainName, TableFamily},
-};
+use super::names::{ChainName, TableFamily};
+use crate::net::netfilter::{Attributes, parse_string};
 
 /// A chain that a netfilter hook calls.
 #[derive(Clone, Debug)]
