@@ -14,6 +14,7 @@ use crate::{
     },
     forward::offload,
     internal::lookup,
+    maps::FAST,
     packet::{
         frame::{Context, Frame},
         headers::{Headers, PayloadKind},
@@ -99,7 +100,8 @@ extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
 
 /// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `may_need_nat`. If it
 /// may, stores its parsed headers for the later stages. If not, caches that result for the connection's
-/// next packets, unless `must_not_cache` returns true.
+/// next packets, unless `must_not_cache` returns true. Leaves every packet to the slow path if the fast
+/// path is off.
 #[inline(always)]
 fn classify_pod_packet<'a>(
     ctx: Context<'a>,
@@ -107,6 +109,9 @@ fn classify_pod_packet<'a>(
     may_need_nat: impl Fn(Context<'a>, &FastPathPacket) -> bool,
     must_not_cache: impl Fn(Context<'a>, &FastPathPacket) -> bool,
 ) -> PodFastPathOutcome {
+    if FAST.load() == 0 {
+        return PodFastPathOutcome::Unparsed;
+    }
     let network = simple::parse_ip_header(ctx);
     let Some(packet) = network.and_then(|network| simple::parse_l4_header(ctx.view, &network))
     else {
