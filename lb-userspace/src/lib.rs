@@ -14,16 +14,17 @@ mod connections;
 pub mod control;
 pub mod controller;
 mod descriptors;
-pub mod drain;
-pub mod election;
-pub mod findings;
 pub mod health;
 mod install;
-pub mod ipam;
 pub mod k8s;
 pub mod kube_proxy;
 mod log_writer;
 pub mod membership;
 pub mod observe;
-mod ownership;
 mod thread_priority;
+
+#[cfg(test)]
+mod tests {
+    mod ownership;
+    mod service_digests;
+}

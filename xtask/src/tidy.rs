@@ -1,5 +1,6 @@
 //! Checks the project's source rules that the compiler and clippy do not enforce.
 
+mod dependencies;
 mod findings;
 mod imports;
 
@@ -27,18 +28,24 @@ struct SourceFile {
     text: String,
 }
 
-/// Checks all Rust source files under `root`, and returns one result per rule.
+/// Checks all Rust source files and the dependencies under `root`, and returns one result per rule.
 pub(crate) fn check_workspace(root: &Path) -> Result<Vec<LintRuleViolations>> {
     let mut sources = Vec::new();
     collect_source_files(root, root, &mut sources)?;
     sources.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(check_source_lint_rules(&sources))
+    let mut rules = check_source_lint_rules(&sources);
+    rules.push((
+        "lb-group must depend on neither tokio nor aya",
+        dependencies::find_io_dependencies(root, "lb-group")?,
+    ));
+    Ok(rules)
 }
 
 fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
     let is_agent_file = |path: &str| {
         let crates = [
             "lb-userspace/",
+            "crates/lb-group/",
             "crates/lb-model/",
             "crates/lb-source/",
             "crates/lb-node/",

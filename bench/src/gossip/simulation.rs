@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use lb_group::member::MembershipView;
 use naru::membership::{
-    DEFAULT_PORT, GossipKey, GossipKeys, MAX_MEMBERS, Membership, MembershipError, MembershipView,
-    Options,
+    DEFAULT_PORT, GossipKey, GossipKeys, MAX_MEMBERS, Membership, MembershipError, Options,
 };
 use nix::time::{ClockId, clock_gettime};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};

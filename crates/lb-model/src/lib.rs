@@ -5,7 +5,9 @@
 #![forbid(unsafe_code)]
 
 mod announce_mode;
+mod announcement;
 mod bgp;
+mod dhcp;
 mod dynamic_addresses;
 mod endpoint;
 mod endpoint_counts;
@@ -16,6 +18,7 @@ mod frontend;
 mod health_check;
 mod lan;
 mod limits;
+mod mac;
 mod persistent_map;
 mod service;
 mod service_subset;
@@ -32,10 +35,12 @@ use lb_common::config;
 
 pub use self::{
     announce_mode::UnmetAnnounceSettings,
+    announcement::{AddressOwnerChange, InterfacesByVip},
     bgp::{
         BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, InvalidPassword, Password,
         PeerAsn, RouteAttributes,
     },
+    dhcp::{GrantedLease, derive_client_mac},
     dynamic_addresses::{
         DynamicAddresses, InterfacePrefixes, ipv6_slash64_prefix, is_ipv6_with_zero_prefix,
         with_ipv6_prefix,
@@ -55,6 +60,7 @@ pub use self::{
         MAX_BACKENDS_PER_SERVICE, MAX_FRONTENDS_PER_SERVICE, MAX_SLOTS_PER_SERVICE,
         MAX_SOURCE_RANGES_PER_SERVICE, ServiceSize,
     },
+    mac::Mac,
     persistent_map::PersistentMap,
     service::*,
     service_subset::ServiceSubset,

@@ -5,11 +5,9 @@ use std::{io, net::Ipv4Addr};
 
 use etherparse::{IpNumber, PacketBuilder};
 use lb_common::hook_probe::{HookProbeToken, IP_PROTOCOL};
+use lb_model::Mac;
 
-use crate::{
-    announce::LinkSocket,
-    net::{Link, Mac},
-};
+use crate::{announce::LinkSocket, net::Link};
 
 /// Sends the frames that check whether packets reach Naru's TC programs on one interface.
 pub struct HookProbeSender(LinkSocket);

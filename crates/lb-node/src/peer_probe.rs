@@ -14,11 +14,9 @@ use lb_common::{
     peer_probe::{REQUEST, SOURCE_PORT, TRAILER},
     tunnel,
 };
+use lb_model::Mac;
 
-use crate::{
-    announce::LinkSocket,
-    net::{Link, Mac},
-};
+use crate::{announce::LinkSocket, net::Link};
 
 const HOP_LIMIT: u8 = 64;
 

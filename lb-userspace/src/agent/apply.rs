@@ -7,6 +7,7 @@ use std::{
 };
 
 use lb_common::{Addr, AddressRoles};
+use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, NodeFacts};
 use lb_node::{
     compile::{
@@ -15,8 +16,6 @@ use lb_node::{
     },
     datapath::{Datapath, DatapathError, heap},
 };
-
-use crate::findings::{Finding, FindingId};
 
 /// Bounds of the delay before the agent tries again to write the services for which the BPF maps had no
 /// room. The first retry comes when recently freed map entries may be reused, and the delay then

@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use lb_group::findings::{Finding, FindingId};
 use lb_source::{ConfigSource, manifest};
-
-use crate::findings::{Finding, FindingId};
 
 /// The directory in which the package expects the agent's files.
 pub const DEFAULT_CONFIG_DIR: &str = "/etc/naru";

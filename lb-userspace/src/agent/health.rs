@@ -7,13 +7,13 @@ use std::{
 };
 
 use lb_common::FlowState;
+use lb_group::findings::{Finding, FindingId};
 use lb_model::DesiredState;
 use lb_node::{compile::image::MapImage, datapath::Datapath};
 
 use super::{events::EventLog, persist::PersistedHealth, state_writer::StateStore};
 use crate::{
     control::EventKind,
-    findings::{Finding, FindingId},
     health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness},
 };
 

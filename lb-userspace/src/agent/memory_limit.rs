@@ -6,9 +6,8 @@
 use std::{fs, path::Path};
 
 use lb_common::config::INITIAL_FLOWS;
+use lb_group::findings::{Finding, FindingId};
 use lb_node::datapath::{self, MapGroup};
-
-use crate::findings::{Finding, FindingId};
 
 const MIB: u64 = 1 << 20;
 /// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.

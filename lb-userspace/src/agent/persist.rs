@@ -12,15 +12,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use lb_group::{
+    drain::{DrainTarget, GroupDrains},
+    ipam::{AllocationLedger, DhcpLease},
+    member::ForwardingFeatures,
+};
 use lb_model::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
-
-use crate::{
-    drain::{DrainTarget, GroupDrains},
-    ipam::{AllocationLedger, DhcpLease},
-    membership::ForwardingFeatures,
-};
 
 /// The default state directory, whose contents survive a reboot.
 pub const DEFAULT_STATE_DIR: &str = "/var/lib/naru";
@@ -173,11 +172,11 @@ impl PersistedState {
 
 #[cfg(test)]
 mod tests {
+    use lb_group::ipam::{self, AllocatorIdentity};
     use lb_model::LoadBalancerName;
     use lb_source::manifest;
 
     use super::*;
-    use crate::ipam::{self, AllocatorIdentity};
 
     #[test]
     fn state_file_round_trips_and_a_damaged_file_is_reported_and_preserved() {

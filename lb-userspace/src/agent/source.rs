@@ -2,16 +2,13 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, EndpointCounts, Node};
 use lb_source::{ConfigSource, LoadedSource};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
-use crate::{
-    control::ConfigSourceStatus,
-    findings::{Finding, FindingId},
-    observe::metrics,
-};
+use crate::{control::ConfigSourceStatus, observe::metrics};
 
 /// The latest valid configuration from the source (files, flags or Kubernetes), with its
 /// diagnostics and reconcile timing.

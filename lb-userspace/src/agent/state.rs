@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use lb_group::findings::{Finding, FindingId};
 use lb_node::{
     announce::Announcer,
     datapath::{Datapath, PinLifetime, heap},
@@ -24,12 +25,7 @@ use super::{
     stop_signals::StopReason,
     vip::Vips,
 };
-use crate::{
-    connections::Event,
-    findings::{Finding, FindingId},
-    health::CheckResult,
-    membership,
-};
+use crate::{connections::Event, health::CheckResult, membership};
 
 /// Time for which reconciles must keep failing before that is a trouble.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);

@@ -8,9 +8,9 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_group::findings::{Finding, FindingId};
 
 use super::persist::PersistedState;
-use crate::findings::{Finding, FindingId};
 
 /// Time after which an unfinished write of the state file is reported as hanging. Callers wait at most
 /// this long for the file to be saved.

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use lb_group::ipam::{self, AddressAssignment, AllocationLedger, AllocatorIdentity};
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_node::admission::Admission;
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
@@ -11,7 +12,6 @@ use super::check_details::{
     describe_bgp_peer, describe_floating_group, describe_service, format_community,
     join_with_commas,
 };
-use crate::ipam::{self, AddressAssignment, AllocationLedger, AllocatorIdentity};
 
 /// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]

@@ -3,15 +3,15 @@
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, process::ExitCode};
 
+use lb_group::{
+    election::{self, ElectionContext, MemberElectionState, VipGroup},
+    ipam::{self, AllocationLedger, AllocatorIdentity},
+};
 use lb_model::DesiredState;
 use lb_source::ConfigSource;
 
 use super::{OutputArgs, query_agent_and_print_reply, show};
-use crate::{
-    control::{ElectionReport, Reply, Request},
-    election::{self, ElectionContext, MemberElectionState, VipGroup},
-    ipam::{self, AllocationLedger, AllocatorIdentity},
-};
+use crate::control::{ElectionReport, Reply, Request};
 
 const EXAMPLES: &str = "\
 The order is MetalLB's. Nodes that the L2Advertisements prefer come first. Among equals, the lowest

@@ -7,13 +7,11 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
 use lb_source::{ConfigSource, metallb::convert as metallb, text};
 
 use super::{OutputFormat, show};
-use crate::{
-    control::{AddressPoolReport, Reply},
-    ipam::{self, AllocationLedger, AllocatorIdentity},
-};
+use crate::control::{AddressPoolReport, Reply};
 
 /// Converts a legacy MetalLB ConfigMap into custom resources and prints them. Reads standard input
 /// if `file` is `-`.

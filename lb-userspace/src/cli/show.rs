@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::jiff::Timestamp;
+use lb_group::{
+    findings::Severity,
+    ipam::{AddressCount, PoolUsage},
+};
 
 use super::{
     OutputFormat, election_report,
@@ -16,8 +20,6 @@ use crate::{
         GossipStatus, HealthCheckStatus, MaintenanceStatus, PacketTrace, Reply, Service, Status,
         TrafficCounters,
     },
-    findings::Severity,
-    ipam::{AddressCount, PoolUsage},
     observe::dashboard::format::{format_config_source_state, format_count, format_duration},
 };
 

@@ -2,15 +2,13 @@
 
 use std::{process::ExitCode, time::Duration};
 
+use lb_group::findings::{FindingId, Severity};
 use lb_node::datapath;
 
 use super::{OutputArgs, dirs::AgentDirs, output, show};
-use crate::{
-    control::{
-        Reply, Request, Status,
-        client::{self, ClientError},
-    },
-    findings::{FindingId, Severity},
+use crate::control::{
+    Reply, Request, Status,
+    client::{self, ClientError},
 };
 
 /// Time to wait for the agent's reply, chosen so that a hung agent is reported within two seconds.

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A wrong decision breaks a healthy connection, so each rule waits until a failure is certain. The
-//! simulation in `ownership/tests` runs the rules with the real failure detector.
+//! simulation in `src/tests/ownership` runs the rules with the real failure detector.
 
 mod dead_nodes;
 mod failed_backends;
@@ -17,6 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::ownership::Ownership;
 use lb_model::DesiredState;
 use lb_node::{
     compile::image::MapImage,
@@ -24,7 +25,7 @@ use lb_node::{
 };
 
 use self::{dead_nodes::DeadNodeRules, failed_backends::FailedBackendRules};
-use crate::{health::EndpointKey, membership::ExcludedNodes, ownership::Ownership};
+use crate::{health::EndpointKey, membership::ExcludedNodes};
 
 /// The state of the node, as the maps and the announcements have it.
 pub(crate) struct Inputs<'a> {

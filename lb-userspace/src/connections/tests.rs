@@ -1,10 +1,10 @@
-//! Tests the rules that need no group. `ownership/tests` runs the others.
+//! Tests the rules that need no group. `src/tests/ownership` runs the others.
 
 use lb_common::Protocol;
+use lb_group::{member::MembershipView, ownership::Settings};
 use lb_model::{Endpoint, EndpointCondition, Frontend, HealthCheck, Service, ServiceName};
 
 use super::*;
-use crate::{membership::MembershipView, ownership::Settings};
 
 const FAILED: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)), 53);
 const HEALTHY: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2)), 53);
@@ -125,8 +125,10 @@ fn udp_flows_leave_a_dead_backend_that_another_service_keeps_as_its_last() {
         ),
         ("b/keeps:53", build_udp_service(&[(FAILED, "dead", Ready)])),
     ]);
-    let mut view = MembershipView::default();
-    view.converged = true;
+    let mut view = MembershipView {
+        converged: true,
+        ..MembershipView::default()
+    };
     view.down_since_by_node
         .insert("dead".to_owned(), bench.start);
     bench

@@ -2,9 +2,8 @@
 
 use std::{borrow::Cow, collections::BTreeSet};
 
+use lb_group::findings::{FindingId, ReportedFinding, Severity};
 use serde::{Deserialize, Serialize};
-
-use crate::findings::{FindingId, ReportedFinding, Severity};
 
 /// The findings of a node and of its group.
 #[derive(Debug, Serialize, Deserialize)]

@@ -18,6 +18,10 @@ use std::{
 };
 
 use lb_common::Protocol;
+use lb_group::{
+    findings::ReportedFinding,
+    ipam::{self, AddressAssignment, PoolUsage},
+};
 use lb_model::{LoadBalancerName, ServiceName};
 use lb_node::datapath::InterfaceAttachment;
 use serde::{Deserialize, Serialize};
@@ -29,11 +33,7 @@ pub use self::{
         ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
     },
 };
-use crate::{
-    bgp::SessionStatus,
-    findings::ReportedFinding,
-    ipam::{self, AddressAssignment, PoolUsage},
-};
+use crate::bgp::SessionStatus;
 
 /// Default directory of the control socket and the agent's lock file. A reboot clears it.
 pub const DEFAULT_RUN_DIR: &str = "/run/naru";

@@ -5,11 +5,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use serde::{Deserialize, Serialize};
-
-use crate::election::{
+use lb_group::election::{
     self, ElectionOutcome, IneligibleReason, MemberElectionState, NoVipOwnerReason, VipGroup,
 };
+use serde::{Deserialize, Serialize};
 
 /// The election result for one VIP, as shown by `naru owner`.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,9 +1,8 @@
 //! Caches the last assignment of pool addresses to Services, so that changes to endpoints alone do not
 //! cause a full reconcile.
 
+use lb_group::ipam::AddressAssignment;
 use lb_source::cluster::ClusterSnapshot;
-
-use crate::ipam::AddressAssignment;
 
 /// An address assignment and the cluster snapshot from which it was computed.
 pub(super) struct CachedAddressAssignment {
@@ -45,6 +44,7 @@ impl CachedAddressAssignment {
 mod tests {
     use std::{net::SocketAddr, sync::Arc};
 
+    use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
     use lb_model::{Endpoint, EndpointCondition};
     use lb_source::{
         ConfigWarning, SourceLocation,
@@ -53,7 +53,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::ipam::{self, AllocationLedger, AllocatorIdentity};
 
     fn example_snapshot() -> ClusterSnapshot {
         fn cluster_objects<T: serde::de::DeserializeOwned>(

@@ -17,12 +17,12 @@ use std::{
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use kube::Resource;
+use lb_group::ipam::{AllocationEntry, AllocationLedger};
 use lb_model::LoadBalancerName;
 use lb_source::{kubernetes, metallb::types::IpAddressPool};
 use serde_json::Value;
 
 use super::plan::{PlannedEvent, StatusWrite, namespaced_name};
-use crate::ipam::{AllocationEntry, AllocationLedger};
 
 /// The delay before the next write to a Service after another controller has reverted two writes.
 /// It doubles with each further revert.

@@ -6,6 +6,7 @@ use kube::{
     Api, Client,
     api::{DynamicObject, Patch, PatchParams},
 };
+use lb_group::ipam::AddressAssignment;
 use lb_model::LoadBalancerName;
 use lb_source::{
     cluster::format_kube_error,
@@ -13,10 +14,7 @@ use lb_source::{
 };
 
 use super::write::MAX_CONCURRENT_WRITES;
-use crate::{
-    ipam::AddressAssignment,
-    k8s::errors::{is_conflict, is_not_found},
-};
+use crate::k8s::errors::{is_conflict, is_not_found};
 
 /// Patches the status of each GatewayClass, Gateway and route that is out of date. Returns an error
 /// message for each failed patch.

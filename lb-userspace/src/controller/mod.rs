@@ -26,6 +26,7 @@ use std::{
 use anyhow::Context;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
+use lb_group::ipam::{self, AllocationError, AllocationLedger, AllocatorIdentity};
 use lb_model::LoadBalancerName;
 use lb_source::{
     ConfigWarning, LoadResult,
@@ -45,10 +46,7 @@ use self::{
     plan::PlannedEvent,
     write::ApiWriter,
 };
-use crate::{
-    ipam::{self, AllocationError, AllocationLedger, AllocatorIdentity},
-    observe::metrics::{self, ControllerMetrics},
-};
+use crate::observe::metrics::{self, ControllerMetrics};
 
 /// The name of the Kubernetes Lease for leader election.
 const LEASE_NAME: &str = "naru-controller";

@@ -16,6 +16,7 @@ use k8s_openapi::{
 };
 use kube::Resource;
 use lb_common::Family;
+use lb_group::ipam::{self, AddressAssignment, AllocationError, PoolUsage};
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::{
     ConfigWarning,
@@ -29,7 +30,6 @@ use lb_source::{
 use serde_json::{Value, json};
 
 use super::former_addresses;
-use crate::ipam::{self, AddressAssignment, AllocationError, PoolUsage};
 
 /// The `ipMode` of each ingress entry. With `VIP`, kube-proxy or its replacement handles pods'
 /// traffic to the address on the node itself.

@@ -17,6 +17,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::ListParams};
+use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
@@ -34,7 +35,6 @@ use self::{
     detect::ServiceProxyDetector,
     role::{OtherProxyState, ServiceProxy, ServiceProxySelection},
 };
-use crate::findings::{Finding, FindingId};
 
 /// The file in the state directory that stores which proxy last served this node.
 const STATE_FILE: &str = "service-proxy.json";

@@ -5,9 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::member::MembershipView;
 use lb_model::{DesiredState, Endpoint, EndpointCondition};
-
-use super::MembershipView;
 
 /// The shortest outage that can be a reboot.
 const MIN_REBOOT_TIME: Duration = Duration::from_secs(2);

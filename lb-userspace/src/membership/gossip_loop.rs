@@ -4,19 +4,18 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
+use lb_group::member::{MemberState, MembershipView};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep_until},
 };
 
 use super::{
-    member_state::MemberState,
     options::{LiveSettings, MembershipError, Options},
     pace::FAST_INTERVAL,
     protocol::{BoundSocketAndMemberId, PeerMessage, Protocol},
     readiness::{AgentHeartbeatAndRequests, AnnounceReadiness, ElectionOverrides},
     socket::GossipCounters,
-    view::MembershipView,
 };
 
 /// Interval between attempts to bind a new address, which may still be tentative.

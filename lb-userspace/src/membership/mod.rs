@@ -16,10 +16,8 @@
 
 mod detector;
 mod exclusion;
-mod features;
 mod gossip_loop;
 mod key;
-mod member_state;
 mod options;
 mod pace;
 mod protocol;
@@ -28,11 +26,9 @@ mod replay;
 mod replica;
 mod roster;
 mod segments;
-mod service_digests;
 #[cfg(test)]
 pub(crate) mod simulated;
 mod socket;
-mod view;
 pub mod wire;
 
 use std::{
@@ -41,25 +37,22 @@ use std::{
     thread::{self, JoinHandle},
 };
 
+use lb_group::member::{ForwardingFeatures, MemberState, MembershipView};
 use tokio::{
     runtime,
     sync::{mpsc, watch},
 };
 
 pub(crate) use self::exclusion::ExcludedNodes;
+use self::{
+    gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
+};
 pub use self::{
-    features::{ForwardingFeature, ForwardingFeatures},
     key::{GossipKey, GossipKeys, KeyError},
-    member_state::MemberState,
     options::{DEFAULT_PORT, LiveSettings, MAX_MEMBERS, MembershipError, Options},
     protocol::{MAX_PEER_PAYLOAD_LEN, PeerMessage},
     readiness::ANNOUNCE_LEASE,
-    service_digests::{ServiceDigest, ServiceDigests, digest_services},
     socket::GossipCounters,
-    view::{HostWithSameNodeName, Member, MembershipView},
-};
-use self::{
-    gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
 };
 
 /// Number of [`PeerMessage`]s that can wait in each direction.

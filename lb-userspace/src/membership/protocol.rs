@@ -10,19 +10,18 @@ use std::{
 };
 
 use chitchat::ChitchatId;
+use lb_group::member::{Member, MemberState, MembershipView};
 use lb_node::announce::HostProber;
 use rand::seq::IteratorRandom;
 use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     detector::{FailureDetector, PeerStatus, ProbeOrFailureReport},
-    member_state::MemberState,
     options::{LiveSettings, MembershipError, Options},
     pace::GossipRoundSchedule,
     replica::{self, ChitchatInstance},
     roster::{Roster, RosterChange},
     socket::{self, AuthenticatedMessage, Freshness, GossipCounters, GossipSocket},
-    view::{Member, MembershipView},
     wire::{FailureDetectorMessage, Message, PingResponder},
 };
 
@@ -541,7 +540,7 @@ impl Protocol {
     /// Writes this node's state to chitchat. If it has changed, gossips with several peers at once.
     pub(super) async fn publish_local_state(&mut self, state: &MemberState) {
         let write = |chitchat: &mut chitchat::Chitchat| {
-            state.write_to_gossip_state(chitchat.self_node_state())
+            replica::write_member_state(state, chitchat.self_node_state())
         };
         if self.chitchat_instance.with_state(write).await {
             self.has_unread_chitchat_changes = true;

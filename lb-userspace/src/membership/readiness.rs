@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
+use lb_group::election::MemberElectionState;
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
-
-use crate::election::MemberElectionState;
 
 /// The time for which the kernel program keeps answering ARP and NDP for VIPs after the gossip thread
 /// last renewed its permission. It is shorter than the timeout after which peers declare an agent

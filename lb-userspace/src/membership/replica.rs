@@ -21,9 +21,10 @@ use anyhow::Context;
 use async_trait::async_trait;
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, ChitchatMessage, FailureDetectorConfig,
-    spawn_chitchat,
+    NodeState, spawn_chitchat,
     transport::{Socket, Transport},
 };
+use lb_group::member::MemberState;
 use nix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot};
 
@@ -191,4 +192,24 @@ impl Socket for ChannelSocket {
         self.pending_completion_signal = Some(processed);
         Ok(message)
     }
+}
+
+/// Writes `state` into this node's own chitchat node state. Returns whether anything
+/// changed.
+pub(super) fn write_member_state(state: &MemberState, node_state: &mut NodeState) -> bool {
+    let pairs = state.to_key_values();
+    let old_version = node_state.max_version();
+    let stale_keys: Vec<String> = node_state
+        .key_values()
+        .map(|(key, _)| key.to_owned())
+        .filter(|key| !pairs.contains_key(key))
+        .collect();
+    for key in stale_keys {
+        node_state.delete(&key);
+    }
+    // chitchat ignores a value that is unchanged.
+    for (key, value) in pairs {
+        node_state.set(key, value);
+    }
+    node_state.max_version() != old_version
 }

@@ -14,13 +14,12 @@ use std::{
 };
 
 use chitchat::{Chitchat, ChitchatId};
-use lb_node::net::Mac;
+use lb_group::member::{HostWithSameNodeName, Member, MemberState, MembershipView};
+use lb_model::Mac;
 use tokio::time::Instant;
 
 use super::{
     detector::{FailureDetector, PeerStatus, PingReason},
-    member_state::MemberState,
-    view::{HostWithSameNodeName, Member, MembershipView},
     wire::{IncarnationHash, PingResponder},
 };
 

@@ -9,10 +9,11 @@ use std::{
 };
 
 use chitchat::ChitchatId;
+use lb_group::member::{MemberState, MembershipView};
 use tokio::time::Instant;
 
 use super::{
-    ANNOUNCE_LEASE, MemberState, MembershipView,
+    ANNOUNCE_LEASE,
     detector::{FailureDetector, PingReason, ProbeOrFailureReport},
     pace::GossipRoundSchedule,
     readiness::{AgentHeartbeatAndRequests, AnnounceReadiness, ElectionOverrides},

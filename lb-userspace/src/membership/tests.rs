@@ -11,9 +11,9 @@ use chitchat::{
     Serializable, spawn_chitchat,
     transport::{Socket, Transport},
 };
+use lb_group::election::MemberElectionState;
 
 use super::*;
-use crate::election::MemberElectionState;
 
 const SECRET: &[u8] = b"a key for the tests of gossip";
 

@@ -10,6 +10,7 @@ mod objects;
 use std::{collections::BTreeMap, fs, net::SocketAddr, path::Path, time::Duration};
 
 use lb_common::{AddressRoles, Frontend};
+use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
 use lb_model::NodeFacts;
 use lb_node::{
     admission::Admission,
@@ -19,7 +20,6 @@ use lb_node::{
     },
 };
 use lb_source::{ConfigSource, LoadResult, SourceUpdate};
-use naru::ipam::{self, AllocationLedger, AllocatorIdentity};
 use proptest::{
     prelude::*,
     strategy::ValueTree,

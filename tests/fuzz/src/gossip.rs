@@ -3,13 +3,10 @@
 
 use std::time::Duration;
 
+use lb_group::{ipam::PeerAllocations, member::MemberState};
 use naru::{
     agent::replication_protocol::{self as replication, Datagram},
-    ipam::PeerAllocations,
-    membership::{
-        MemberState,
-        wire::{Envelope, Message, encode_message},
-    },
+    membership::wire::{Envelope, Message, encode_message},
 };
 
 /// Decodes `bytes` as a gossip datagram, as a member's state and as a datagram of flow replication.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
+use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
 use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_node::compile::{
     compile,
@@ -10,7 +11,6 @@ use lb_node::compile::{
     render::MapImageDisplay,
 };
 use lb_source::manifest;
-use naru::ipam::{self, AllocationLedger, AllocatorIdentity};
 
 /// Parses `bytes` as a manifest, allocates addresses and compiles the result. Ignores input that is
 /// not UTF-8.

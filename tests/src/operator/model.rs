@@ -14,13 +14,13 @@ use std::{
 use lb_common::{
     Backend, FlowOrigin, ForwardingMode, Frontend, Port, Protocol, service::dsr_lookup_table_index,
 };
+use lb_group::drain::{self, DrainTarget, GroupDrains};
 use lb_model::{DesiredState, NodeFacts};
 use lb_node::compile::{
     self, CompileCache,
     flow_fate::{AppliedServices, FlowFate, TrackedFlow},
     image::{BackendTable, LiveMapState, MapImage},
 };
-use naru::drain::{self, DrainTarget, GroupDrains};
 
 use super::{
     Intent, Sequence, Step, VIP,

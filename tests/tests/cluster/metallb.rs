@@ -47,7 +47,7 @@ fn create_service(kube: &KubeCluster, name: &str, annotations: &str, spec: &str)
 }
 
 fn nodes_in_election_order(ip: IpAddr) -> Vec<String> {
-    let ranking = naru::election::rank_nodes_by_hash(ip, NODES.map(String::from));
+    let ranking = lb_group::election::rank_nodes_by_hash(ip, NODES.map(String::from));
     ranking.map(|(node, _)| node).collect()
 }
 

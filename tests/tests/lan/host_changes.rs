@@ -30,7 +30,7 @@ fn configure_service(lab: &Lab, vip: Ipv4Addr, backends: &[&str]) -> AgentOption
 /// Returns the lab's nodes in the order of their hashes for `vip`.
 fn rank_nodes<const N: usize>(lab: &Lab, vip: Ipv4Addr) -> [String; N] {
     let nodes = lab.topology().nodes.iter().map(|node| node.name.clone());
-    let ranking = naru::election::rank_nodes_by_hash(vip.into(), nodes).map(|(node, _)| node);
+    let ranking = lb_group::election::rank_nodes_by_hash(vip.into(), nodes).map(|(node, _)| node);
     Vec::from_iter(ranking).try_into().unwrap()
 }
 

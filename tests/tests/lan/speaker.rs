@@ -70,7 +70,8 @@ fn a_vip_is_taken_over_when_a_metallb_speaker_on_another_node_stops() {
     let cluster = GroupBuilder::tutorial().with_services([]).start();
     let (lab, client) = (cluster.lab(), cluster.lab().netns("client"));
     let nodes = lab.topology().nodes.iter().map(|node| node.name.clone());
-    let mut ranking = naru::election::rank_nodes_by_hash(VIP.into(), nodes).map(|(node, _)| node);
+    let mut ranking =
+        lb_group::election::rank_nodes_by_hash(VIP.into(), nodes).map(|(node, _)| node);
     let (elected, other) = (ranking.next().unwrap(), ranking.next().unwrap());
     let agent = cluster.agent(&elected).unwrap();
     let status = || cli_json(agent, "status");

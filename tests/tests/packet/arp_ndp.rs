@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr, thread::sleep, time::Duration};
 
-use lb_node::{announce::InterfacesByVip, datapath::ArpResponderDeadline};
+use lb_model::InterfacesByVip;
+use lb_node::datapath::ArpResponderDeadline;
 use naru_tests::wire::ArpFrame;
 
 use crate::{

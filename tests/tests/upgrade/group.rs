@@ -183,7 +183,7 @@ fn target_vip(target: &Target) -> Ipv4Addr {
 
 fn elected_owner(vip: Ipv4Addr, nodes: &[&str]) -> String {
     let nodes = nodes.iter().map(ToString::to_string);
-    let mut ranking = naru::election::rank_nodes_by_hash(vip.into(), nodes);
+    let mut ranking = lb_group::election::rank_nodes_by_hash(vip.into(), nodes);
     ranking.next().unwrap().0
 }
 

@@ -6,11 +6,11 @@
 use std::{collections::BTreeMap, env, fs};
 
 use clap::{Arg, Command, CommandFactory};
+use lb_group::findings::FindingId;
 use lb_source::kubernetes::ANNOTATIONS;
 use naru::{
     cli::Cli,
     control::{Reply, Request, server::PendingRequest},
-    findings::FindingId,
     observe::metrics::{self, AgentMetrics, ControllerMetrics},
 };
 use serde_json::{from_value, json};

@@ -3,12 +3,13 @@
 use super::{SourceFile, has_word};
 
 /// The table is read as text, because `xtask` must build before the agent does.
-const TABLE_PATH: &str = "lb-userspace/src/findings/table.rs";
+const TABLE_PATH: &str = "crates/lb-group/src/findings/table.rs";
 
 /// Returns one line for each finding that no test names, as `"the-id"` or as `FindingId::TheId`.
 pub(super) fn find_untested_findings(sources: &[SourceFile]) -> Vec<String> {
     let of_product = sources.iter().filter(|source| {
-        source.path.starts_with("tests/") || source.path.starts_with("lb-userspace/")
+        let dirs = ["tests/", "lb-userspace/", "crates/lb-group/"];
+        dirs.iter().any(|dir| source.path.starts_with(dir))
     });
     let lines = of_product.flat_map(|source| source.test_text().lines());
     let lines: Vec<&str> = lines
@@ -39,7 +40,7 @@ fn parse_rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use naru::findings::FindingId;
+    use lb_group::findings::FindingId;
 
     use super::*;
     use crate::{files, host};

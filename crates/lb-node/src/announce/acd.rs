@@ -8,13 +8,11 @@ use std::{
     time::Duration,
 };
 
+use lb_model::{InterfacesByVip, Mac};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{
-    InterfacesByVip, discovery::NeighbourProtocol, prober::ArpNdpProber,
-    supervisor::check_announceable,
-};
-use crate::net::{Link, Mac};
+use super::{discovery::NeighbourProtocol, prober::ArpNdpProber, supervisor::check_announceable};
+use crate::net::Link;
 
 /// The number of ARP or NDP conflict probes that are sent for each address. There are several because a
 /// frame may be lost.

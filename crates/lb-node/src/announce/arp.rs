@@ -3,9 +3,8 @@
 use std::net::Ipv4Addr;
 
 use etherparse::{ArpEthIpv4Packet, ArpOperation, ArpPacket, EtherType, Ethernet2Header};
+use lb_model::Mac;
 use socket2::SockFilter;
-
-use crate::net::Mac;
 
 /// A socket filter that accepts only ARP replies.
 pub(super) const REPLY_FILTER: [SockFilter; 4] = [

@@ -7,10 +7,11 @@
 use std::net::IpAddr;
 
 use etherparse::EtherType;
+use lb_model::Mac;
 use socket2::SockFilter;
 
 use super::{SkipReason, arp, ndp};
-use crate::net::{Link, Mac};
+use crate::net::Link;
 
 /// A protocol that resolves an IP address to a MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

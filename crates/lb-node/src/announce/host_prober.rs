@@ -10,13 +10,14 @@ use std::{
 use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, Ipv4Header};
 use ipnet::IpNet;
 use lb_common::Family;
+use lb_model::Mac;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{
     discovery::{NeighbourProtocol, build_resolution_request},
     socket::LinkSocket,
 };
-use crate::net::{Mac, NetworkSnapshot};
+use crate::net::NetworkSnapshot;
 
 /// The identifier of the echo requests, which tells their replies from those of other programs.
 const ECHO_HEADER: IcmpEchoHeader = IcmpEchoHeader {

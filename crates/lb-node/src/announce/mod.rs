@@ -35,6 +35,7 @@ use std::{
 };
 
 use lb_common::ArpNdpCounters;
+use lb_model::{InterfacesByVip, Mac};
 use tokio::{sync::watch, task::JoinHandle};
 
 pub(crate) use self::socket::LinkSocket;
@@ -42,14 +43,10 @@ use self::status::AnnounceStatusTable;
 pub use self::{
     acd::probe_for_conflicts,
     host_prober::{HostProber, LocalSubnet},
-    monitor::{AddressOwnerChange, AddressOwnerMonitor},
+    monitor::AddressOwnerMonitor,
     status::{AnnounceState, AnnounceStatus, SkipReason},
 };
-use crate::net::{Link, Mac, NetError, NetlinkClient};
-
-/// The VIPs that this node answers ARP or NDP for, each with the indices of the interfaces to
-/// answer on.
-pub type InterfacesByVip = BTreeMap<IpAddr, BTreeSet<u32>>;
+use crate::net::{Link, NetError, NetlinkClient};
 
 /// The kernel program's counts of ARP and NDP requests and responses, by (VIP, interface index).
 pub type ArpNdpCountersByVip = BTreeMap<(IpAddr, u32), ArpNdpCounters>;

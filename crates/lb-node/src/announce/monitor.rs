@@ -11,10 +11,11 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use lb_model::{AddressOwnerChange, Mac};
 use tokio::time::{Instant, sleep_until};
 
 use super::{discovery::NeighbourProtocol, prober::ArpNdpProber, supervisor::check_announceable};
-use crate::net::{Link, Mac};
+use crate::net::Link;
 
 /// The time between two probes for an address.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,15 +26,6 @@ const MAX_UNANSWERED_PROBES: u8 = 4;
 /// host that owns the address is restarting. A slow host answers nothing for up to a second while its
 /// agent creates the BPF maps and loads the programs.
 const MAX_UNANSWERED_PROBES_IN_RESTART: u8 = 30;
-
-/// The result of polling, by ARP or NDP, a host that has stopped answering for an address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressOwnerChange {
-    /// No host answers for the address any more.
-    Released,
-    /// The previous owner has stopped answering, and another host answers instead.
-    Moved,
-}
 
 /// Polls other hosts by ARP or NDP, to detect when they stop answering for an address.
 #[derive(Default)]

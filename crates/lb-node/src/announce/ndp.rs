@@ -6,9 +6,8 @@
 use std::net::Ipv6Addr;
 
 use etherparse::{EtherType, Ethernet2Header, Icmpv6Type, IpNumber, Ipv6Header};
+use lb_model::Mac;
 use socket2::SockFilter;
-
-use crate::net::Mac;
 
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;

@@ -5,6 +5,7 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
+use lb_model::Mac;
 use nix::ifaddrs::getifaddrs;
 
 use super::{
@@ -12,7 +13,7 @@ use super::{
     ndp,
     socket::LinkSocket,
 };
-use crate::net::{Link, Mac};
+use crate::net::Link;
 
 /// The receive buffer size, which is larger than any ARP or NDP frame of interest.
 const FRAME_BUFFER_LEN: usize = 512;

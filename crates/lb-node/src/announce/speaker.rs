@@ -10,10 +10,11 @@ use std::{
     time::Duration,
 };
 
+use lb_model::{InterfacesByVip, Mac};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    AnnouncerSharedState, InterfacesByVip,
+    AnnouncerSharedState,
     burst::AnnouncementBurst,
     discovery::{NeighbourProtocol, build_announcement},
     groups::MulticastGroups,
@@ -21,7 +22,6 @@ use super::{
     socket::LinkSocket,
     status::VipAnnounceCounters,
 };
-use crate::net::Mac;
 
 /// The receive buffer size. An ARP frame has 42 bytes and an NDP frame few more. Longer frames are
 /// truncated.

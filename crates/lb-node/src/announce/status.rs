@@ -10,10 +10,11 @@ use std::{
 };
 
 use lb_common::ArpNdpCounters;
+use lb_model::{InterfacesByVip, Mac};
 use serde::Serialize;
 
-use super::{InterfacesByVip, discovery::NeighbourProtocol};
-use crate::net::{Link, Mac};
+use super::discovery::NeighbourProtocol;
+use crate::net::Link;
 
 /// The announcement status of one VIP on one interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -9,18 +9,19 @@ use std::{
     time::Duration,
 };
 
+use lb_model::{InterfacesByVip, Mac};
 use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep_until},
 };
 
 use super::{
-    AnnouncerSharedState, InterfacesByVip,
+    AnnouncerSharedState,
     discovery::NeighbourProtocol,
     speaker::InterfaceAnnouncer,
     status::{AnnounceState, SkipReason},
 };
-use crate::net::{Link, Mac, NetlinkClient, NetlinkEvents, NetworkChanges};
+use crate::net::{Link, NetlinkClient, NetlinkEvents, NetworkChanges};
 
 /// The delay before retrying after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

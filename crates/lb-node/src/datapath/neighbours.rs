@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, io, ptr, time::Duration};
 
 use aya::maps::{MapData, RingBuf};
 use lb_common::neighbour::{NeighbourReport, RING_BYTES};
-use lb_model::format_error_chain;
+use lb_model::{Mac, format_error_chain};
 use tokio::io::unix::AsyncFd;
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     maps::{dirs, handles::NamedMap, table},
     open::Datapath,
 };
-use crate::net::{self, Mac};
+use crate::net;
 
 /// The pause after a batch of reports, per neighbour in it. It limits the work that a flood of ARP requests
 /// can cause, because the program drops the reports that do not fit into the ring buffer.

@@ -13,9 +13,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_model::GrantedLease;
+
 use super::{
     error::DhcpError,
-    lease::{GrantedLease, LeaseTimers},
+    lease::LeaseTimers,
     message::{ACK, DISCOVER, NAK, OFFER, REQUEST, Reply, Request},
 };
 

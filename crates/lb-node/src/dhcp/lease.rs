@@ -1,32 +1,12 @@
 //! A granted lease, and the times at which the client extends it (RFC 2131 section 4.4.5).
 
-use std::{
-    net::Ipv4Addr,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// The minimum and maximum delay before another attempt to extend a lease.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// The minimum time that a node gets to renew a DHCP lease that it takes over from another agent, even if
 /// the lease has expired by this node's clock.
 const MIN_INHERITED_LEASE_TIME: Duration = Duration::from_secs(10);
-
-/// A lease that a DHCP server has granted.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
-)]
-pub struct GrantedLease {
-    /// The leased address.
-    pub address: Ipv4Addr,
-    /// The address of the DHCP server that granted the lease.
-    pub server: Ipv4Addr,
-    /// The lease time, in seconds.
-    #[serde(rename = "seconds")]
-    pub lease_secs: u32,
-    /// The time until the lease should be renewed (T1), in seconds.
-    #[serde(rename = "renewal")]
-    pub renew_after_secs: u32,
-}
 
 /// The deadlines of a lease on the monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use std::{
 };
 
 use etherparse::{EtherType, IpNumber, NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
-use lb_common::hash::bytes_hash;
+use lb_model::{GrantedLease, Mac, derive_client_mac};
 use nix::libc::{ETH_P_ALL, IPPROTO_RAW};
 use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::time::timeout_at;
@@ -24,17 +24,14 @@ use tokio::time::timeout_at;
 pub use self::{
     error::DhcpError,
     exchange::{ExchangeOutcome, LeaseGoal, LeaseGrant},
-    lease::{GrantedLease, LeaseTimers},
+    lease::LeaseTimers,
     message::Reply,
 };
 use self::{
     exchange::{Action, Exchange},
     message::{DECLINE, RELEASE, Request},
 };
-use crate::{
-    announce::LinkSocket,
-    net::{Link, Mac},
-};
+use crate::{announce::LinkSocket, net::Link};
 
 const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
@@ -68,14 +65,6 @@ pub struct DhcpClient {
     interface_mac: Mac,
     client_mac: Mac,
     host_name: String,
-}
-
-/// Derives the client's hardware address and client ID from its name, so that they are the same on
-/// every node. Many servers identify clients by the hardware address alone.
-pub fn derive_client_mac(name: &str) -> Mac {
-    let [a, b, c, d, e, ..] = bytes_hash(name.as_bytes(), 0).to_be_bytes();
-    // The first byte marks the address as locally administered.
-    Mac([2, a, b, c, d, e])
 }
 
 impl DhcpClient {

@@ -105,8 +105,9 @@ fn find_interface_receiving_untagged_frames<'a>(
 
 #[cfg(test)]
 mod tests {
+    use lb_model::Mac;
+
     use super::*;
-    use crate::net::Mac;
 
     const BRIDGE: u32 = 1;
     const VLAN_10: u32 = 2;

@@ -18,7 +18,6 @@ mod floating;
 mod forged_segments;
 mod forwarding;
 pub mod half_open;
-mod mac;
 mod neighbour;
 mod netfilter;
 pub mod nftables;
@@ -41,6 +40,7 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_model::Mac;
 use rtnetlink::{
     IpVersion, NeighbourAddRequest,
     packet_core::{NLM_F_ACK, NLM_F_REQUEST},
@@ -54,6 +54,7 @@ use rtnetlink::{
     sys::protocols::NETLINK_ROUTE,
 };
 
+pub(crate) use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour};
 pub use self::{
     abort::abort_sockets,
     connections::{
@@ -67,7 +68,6 @@ pub use self::{
     floating::FloatingAddress,
     forged_segments::{provoke_challenge_acks, reset_host_tcp_connections},
     forwarding::{enable_forwarding_on_loopback, is_forwarding_off, locate_forwarding_sysctl},
-    mac::Mac,
     neighbour::NeighbourResolution,
     node_veth::{
         FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
@@ -79,9 +79,6 @@ pub use self::{
     tc_filters::{TcFilter, list_tc_filters},
     xdp_features::XdpFeatures,
 };
-
-pub(crate) use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour};
-
 use self::{
     blocking_request::send_blocking_request, error::Result, request::RetryingConnection,
     route_lookup::RouteLookupSocket, route_watch::RouteWatch,

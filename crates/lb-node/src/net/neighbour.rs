@@ -2,6 +2,7 @@
 
 use std::{io, net::IpAddr};
 
+use lb_model::Mac;
 use nix::libc::{ENODEV, ENOENT};
 use rtnetlink::{
     NeighbourAddRequest,
@@ -16,7 +17,7 @@ use rtnetlink::{
     sys::protocols::NETLINK_ROUTE,
 };
 
-use super::{blocking_request::send_blocking_request, mac::Mac};
+use super::blocking_request::send_blocking_request;
 
 /// The state of address resolution for a neighbour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{DeviceFacts, InterfacePrefixes, NodeFacts, Snat, ipv6_slash64_prefix};
+use lb_model::{DeviceFacts, InterfacePrefixes, Mac, NodeFacts, Snat, ipv6_slash64_prefix};
 use rtnetlink::packet_route::{
     address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope},
     link::{
@@ -17,7 +17,7 @@ use rtnetlink::packet_route::{
     },
 };
 
-use super::{Mac, NetError, Result};
+use super::{NetError, Result};
 
 /// The links and addresses of this network namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -161,8 +161,10 @@ impl NetworkSnapshot {
 
 #[cfg(test)]
 mod tests {
+    use lb_model::Mac;
+
     use super::*;
-    use crate::net::{Address, Mac};
+    use crate::net::Address;
 
     const INDEX: u32 = 7;
 

@@ -24,6 +24,7 @@ use std::{
 };
 
 use lb_common::{Addr, FlowState, Port, Protocol, Tuple};
+use lb_model::Mac;
 
 pub use self::repeat::{RepeatOutcome, RepeatedAttempt, RepeatedPacket, repeat_attempts};
 use self::{
@@ -31,10 +32,7 @@ use self::{
     tap::ProbeCapture,
 };
 pub use crate::net::nftables::DroppingRule;
-use crate::{
-    datapath::FlowTables,
-    net::{Mac, half_open::open_half_open_socket},
-};
+use crate::{datapath::FlowTables, net::half_open::open_half_open_socket};
 
 /// The time to wait for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(400);

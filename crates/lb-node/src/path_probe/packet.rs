@@ -4,9 +4,10 @@ use std::{io, net::IpAddr};
 
 use etherparse::{PacketBuilder, TcpHeader};
 use lb_common::path_probe::ETHER_TYPE;
+use lb_model::Mac;
 
 use super::PathProbe;
-use crate::{announce::LinkSocket, net::Mac};
+use crate::announce::LinkSocket;
 
 /// The initial sequence number of a probe's SYN.
 const INITIAL_SEQUENCE_NUMBER: u32 = 0x6e61_7275;

@@ -14,13 +14,14 @@ use std::{
 };
 
 use lb_common::{BackendId, FlowState, Protocol, Tuple};
+use lb_model::Mac;
 
 use super::{
     POLL_INTERVAL, PathProbe, REPLY_TIMEOUT,
     packet::{ProbeSegment, ProbeSender},
     tap::ProbeCapture,
 };
-use crate::{datapath::FlowTables, net::Mac};
+use crate::datapath::FlowTables;
 
 /// The step of an attempt that is repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,6 +9,12 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::ForwardingMode;
+use lb_group::{
+    election::{self, VipGroup},
+    findings::{Finding, FindingId},
+    ipam::{self, AddressAssignment, AllocatorIdentity, DhcpClientConfig},
+    member::ForwardingFeature,
+};
 use lb_model::{
     AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
     UnmetAnnounceSettings,
@@ -20,10 +26,6 @@ use crate::{
         Options, peer::members::GossipState, source::ConfigSourceState, state_writer::StateStore,
     },
     control::{AddressPoolReport, Service},
-    election::{self, VipGroup},
-    findings::{Finding, FindingId},
-    ipam::{self, AddressAssignment, AllocatorIdentity, DhcpClientConfig},
-    membership::ForwardingFeature,
 };
 
 /// Time for which a Service may wait for an address before that is a trouble. The controller, another

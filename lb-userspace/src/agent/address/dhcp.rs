@@ -12,18 +12,15 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use lb_model::DesiredState;
-use lb_node::dhcp::{
-    DhcpClient, DhcpError, ExchangeOutcome, GrantedLease, LeaseGoal, LeaseGrant, LeaseTimers,
-    derive_client_mac,
-};
-use tokio::task::JoinSet;
-
-use crate::{
-    agent::{host::links::HostInterfaces, peer::members::GossipState},
+use lb_group::{
     findings::{Finding, FindingId},
     ipam::{DhcpClientConfig, DhcpLease},
 };
+use lb_model::{DesiredState, GrantedLease, derive_client_mac};
+use lb_node::dhcp::{DhcpClient, DhcpError, ExchangeOutcome, LeaseGoal, LeaseGrant, LeaseTimers};
+use tokio::task::JoinSet;
+
+use crate::agent::{host::links::HostInterfaces, peer::members::GossipState};
 
 /// Maximum number of concurrent DHCP exchanges. Each one uses a socket.
 const MAX_CONCURRENT_EXCHANGES: usize = 16;

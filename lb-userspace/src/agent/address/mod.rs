@@ -8,6 +8,9 @@ mod unusable;
 use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::Addr;
+use lb_group::{
+    findings::Finding, ipam::GossipedAllocations, member::MemberState, ownership::Ownership,
+};
 use lb_model::{DesiredState, DynamicAddresses, InterfacePrefixes, LoadBalancerName};
 use lb_node::{compile::image::MapImage, net::NetworkSnapshot};
 
@@ -18,9 +21,6 @@ use self::{
 use super::{
     Options, host::links::HostInterfaces, outdated::Outdated, peer::members::GossipState,
     persist::PersistedState, source::ConfigSourceState, state_writer::StateStore,
-};
-use crate::{
-    findings::Finding, ipam::GossipedAllocations, membership::MemberState, ownership::Ownership,
 };
 
 /// The addresses of the Services, and the facts about the network from which they are chosen.

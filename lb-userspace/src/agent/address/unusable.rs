@@ -6,10 +6,11 @@ use std::{
     net::IpAddr,
 };
 
+use lb_group::ownership::Ownership;
 use lb_model::DesiredState;
 use lb_node::net::NetworkSnapshot;
 
-use crate::{agent::peer::members::GossipState, ownership::Ownership};
+use crate::agent::peer::members::GossipState;
 
 /// The addresses that no Service may get because of this host's interfaces: the host's own, and the
 /// network and broadcast addresses of its subnets.

@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use lb_group::findings::{Finding, FindingId};
 use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::{JoinHandle, spawn_blocking};
-
-use crate::findings::{Finding, FindingId};
 
 /// The minimum interval between renewals, as a multiple of the duration of the last one. A renewal
 /// scans the flow table, so a short affinity timeout on a large table could otherwise occupy a CPU.

@@ -8,15 +8,13 @@ use std::{
 };
 
 use lb_common::ForwardingMode;
+use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
 use lb_node::datapath::{Datapath, DatapathError, FlowAudit, FlowAuditor};
 use tokio::task::JoinSet;
 
 use super::endings;
-use crate::{
-    agent::local_node::LocalNode,
-    findings::{Finding, FindingId},
-};
+use crate::agent::local_node::LocalNode;
 
 /// The pause between two searches, as a multiple of the duration of the last one, so that the rollouts of
 /// a large cluster do not occupy a CPU.

@@ -13,6 +13,10 @@ use std::{
 
 use anyhow::Context;
 use lb_common::{Addr, AddressRoles};
+use lb_group::{
+    findings::Finding,
+    ownership::{Actions, LocalOwnership},
+};
 use lb_node::datapath::{Datapath, FlowAudit};
 use tokio::sync::mpsc;
 
@@ -25,9 +29,7 @@ use super::{
 };
 use crate::{
     connections::{ConnectionRules, Event, Inputs},
-    findings::Finding,
     membership::{PeerMessage, PeerSender},
-    ownership::{Actions, LocalOwnership},
 };
 
 /// The agent's care for open connections.

@@ -13,12 +13,10 @@ use std::{
     time::Instant,
 };
 
+use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, Endpoint, FloatingAddressGroup, HealthCheck, Service, ServiceName};
 
-use crate::{
-    findings::{Finding, FindingId},
-    health::{CheckError, CheckResult, EndpointHealth, HealthChecker},
-};
+use crate::health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 
 /// The running checks of all floating groups, and their results.
 pub(crate) struct FloatingAddressHealthChecks {

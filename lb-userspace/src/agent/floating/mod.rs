@@ -17,9 +17,9 @@ use std::{
     sync::Arc,
 };
 
-use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup};
+use lb_group::findings::{Finding, FindingId};
+use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup, InterfacesByVip};
 use lb_node::{
-    announce::InterfacesByVip,
     datapath::ArpResponderDeadline,
     net::{FloatingAddress, NetworkSnapshot},
 };
@@ -32,10 +32,7 @@ use self::{
     standing::{OwnershipHistory, OwnershipObservation},
 };
 use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
-use crate::{
-    findings::{Finding, FindingId},
-    health::{CheckResult, HealthChecker},
-};
+use crate::health::{CheckResult, HealthChecker};
 
 /// This node's priority and eligibility in the election of a floating address's owner.
 #[derive(Clone, Debug, PartialEq, Eq)]

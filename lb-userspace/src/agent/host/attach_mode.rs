@@ -126,7 +126,8 @@ impl HookChoice {
 mod tests {
     use AttachMode::{Auto, Generic, Native, Tc};
     use WantedHook::{AwaitsSpeed, Harmful, Impossible, Mode};
-    use lb_node::net::{Card, Mac};
+    use lb_model::Mac;
+    use lb_node::net::Card;
 
     use super::*;
 

@@ -1,9 +1,8 @@
 //! Raises conntrack's limits, as kube-proxy would.
 
+use lb_group::findings::{Finding, FindingId};
 use lb_node::{datapath::Datapath, net};
 use nix::sched::{CpuSet, sched_getaffinity};
-
-use crate::findings::{Finding, FindingId};
 
 /// Raises conntrack's table size and close-wait timeout to kube-proxy's values. Call it on every tick,
 /// because a new firewall rule may load conntrack. Returns a finding for each limit that stays low.

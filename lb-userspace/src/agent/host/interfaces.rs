@@ -93,7 +93,7 @@ impl fmt::Display for InterfaceSelector {
 
 #[cfg(test)]
 mod tests {
-    use lb_node::net::Mac;
+    use lb_model::Mac;
 
     use super::*;
 

@@ -24,6 +24,7 @@ use std::{
 };
 
 use lb_common::AddressRoles;
+use lb_group::findings::{Finding, FindingId};
 use lb_model::NodeFacts;
 use lb_node::{
     datapath::Datapath,
@@ -42,7 +43,6 @@ use self::{
     silence::SilentInterfaceMonitor,
 };
 use super::{Options, outdated::Outdated, source::ConfigSourceState};
-use crate::findings::{Finding, FindingId};
 
 /// The host's network as the agent knows it, and the attachments of the programs.
 pub(super) struct HostNetwork {

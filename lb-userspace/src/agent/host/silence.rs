@@ -15,12 +15,12 @@ use std::{
     net::IpAddr,
 };
 
+use lb_group::findings::{Finding, FindingId};
+use lb_model::Mac;
 use lb_node::{
     announce::{HostProber, LocalSubnet},
-    net::{self, Link, LinkKind, Mac, NetlinkClient, NetworkSnapshot},
+    net::{self, Link, LinkKind, NetlinkClient, NetworkSnapshot},
 };
-
-use crate::findings::{Finding, FindingId};
 
 /// The number of ticks with unanswered probes after which an interface counts as silent.
 const UNANSWERED_TICKS_BEFORE_SILENT: usize = 2;

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 
 use lb_common::Family;
+use lb_group::{
+    drain::DrainTarget,
+    findings::{Finding, FindingId},
+};
 use lb_model::{Endpoint, EndpointCondition, Service, ServiceName};
 use lb_source::ConfigSource;
 
 use super::LocalNode;
-use crate::{
-    agent::peer::addresses::NodeNamesByEndpointIp,
-    drain::DrainTarget,
-    findings::{Finding, FindingId},
-};
+use crate::agent::peer::addresses::NodeNamesByEndpointIp;
 
 /// Maximum number of backends listed in the message about a service that has no usable backend.
 const MAX_LISTED_BACKENDS: usize = 3;

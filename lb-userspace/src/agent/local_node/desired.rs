@@ -3,12 +3,13 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
+use lb_group::{drain, ownership::Ownership};
 use lb_model::{DesiredState, Service};
 use lb_node::net::NetworkSnapshot;
 use lb_source::LoadedSource;
 
 use super::LocalNode;
-use crate::{drain, health, ownership::Ownership};
+use crate::health;
 
 /// Describes, in log messages, the configuration that stays active until a valid one has been
 /// loaded.

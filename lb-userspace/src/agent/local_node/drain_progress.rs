@@ -7,14 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::{
+    drain::{self, DrainProgress, DrainTarget},
+    findings::{Finding, FindingId},
+};
 use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::JoinSet;
 
 use super::LocalNode;
-use crate::{
-    drain::{self, DrainProgress, DrainTarget},
-    findings::{Finding, FindingId},
-};
 
 /// The minimum interval between two counts. It is a little shorter than the agent's tick.
 const MIN_INTERVAL: Duration = Duration::from_millis(800);

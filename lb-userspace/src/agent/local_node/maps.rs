@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_group::findings::{Finding, FindingId};
 use lb_node::{
     compile,
     datapath::Datapath,
@@ -14,10 +15,7 @@ use lb_node::{
 use lb_source::ConfigSource;
 
 use super::LocalNode;
-use crate::{
-    agent::host::{HostNetwork, SelectionInputs},
-    findings::{Finding, FindingId},
-};
+use crate::agent::host::{HostNetwork, SelectionInputs};
 
 /// The effects of a write of the maps that concern later stages.
 #[derive(Default)]

@@ -18,6 +18,7 @@ mod shared_addresses;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
+use lb_group::{findings::Finding, ownership::Ownership};
 use lb_node::{datapath::Datapath, net::NetlinkClient};
 
 pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
@@ -34,7 +35,6 @@ use super::{
     source::ConfigSourceState,
     state_writer::StateStore,
 };
-use crate::{findings::Finding, ownership::Ownership};
 
 /// The components that decide what this node forwards. The later stages of the agent only read them.
 pub(super) struct LocalNode {

@@ -6,11 +6,11 @@ use std::{
 };
 
 use lb_common::AddressRoles;
+use lb_group::findings::{Finding, FindingId};
 use lb_model::describe_unusable_snat_source;
 use lb_node::net::NetworkSnapshot;
 
 use super::LocalNode;
-use crate::findings::{Finding, FindingId};
 
 impl LocalNode {
     /// Returns the VIPs of services in mode `direct` that this host has only on its loopback or on a

@@ -14,6 +14,7 @@ use lb_common::{
     Family, Protocol,
     internal::{ALIAS_HOST_BITS, LOOPBACK_IFINDEX, frontend_alias_prefix},
 };
+use lb_group::findings::{Finding, FindingId};
 use lb_model::{Frontend, ServiceName};
 use lb_node::{
     compile::is_on_this_node,
@@ -23,10 +24,7 @@ use lb_node::{
 use lb_source::ConfigSource;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::{
-    agent::local_node::LocalNode,
-    findings::{Finding, FindingId},
-};
+use crate::agent::local_node::LocalNode;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval in multiples of the duration of a check, which bounds the CPU time for a large ruleset.

@@ -6,16 +6,14 @@ use std::{
 };
 
 use lb_common::{Protocol, Verdict};
+use lb_group::findings::{Finding, FindingId};
 use lb_node::{
     compile::image::MapImage,
     datapath::{Datapath, DatapathError, FlowTableUsage},
 };
 use tokio::task::JoinHandle;
 
-use crate::{
-    control::{FlowTableStatus, SnatPortUsage},
-    findings::{Finding, FindingId},
-};
+use crate::control::{FlowTableStatus, SnatPortUsage};
 
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.

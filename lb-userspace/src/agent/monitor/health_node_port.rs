@@ -11,17 +11,14 @@ use std::{
 };
 
 use hyper::{Response, StatusCode};
+use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, EndpointCondition, NodeFacts, ServiceName, ServiceSubset};
 use lb_node::compile;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{health_ports::HealthPortBinder, healthz::Heartbeat};
-use crate::{
-    descriptors,
-    findings::{Finding, FindingId},
-    observe::http,
-};
+use crate::{descriptors, observe::http};
 
 /// The response header with the number of local endpoints, which load balancers can use as the
 /// node's weight.

@@ -9,16 +9,18 @@ use std::{
 
 use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
+use lb_group::{
+    findings::{FindingId, FindingRegistry, ReportedFinding, Severity},
+    ownership::AddressMove,
+};
 use lb_model::{LoadBalancerName, ServiceName};
 use lb_source::cluster::KubeSource;
 
 use crate::{
     agent::{local_node::LocalNode, vip::Vips},
-    findings::{FindingId, FindingRegistry, ReportedFinding, Severity},
     k8s::status::{
         AddressMoveEvent, NodeStatusReport, ServiceProblem, ServiceProblems, StatusWriter,
     },
-    ownership::AddressMove,
 };
 
 /// The age from which a finding is reported for a Service, unless its Event has a reason of its own. A new

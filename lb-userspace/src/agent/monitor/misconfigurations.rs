@@ -10,6 +10,10 @@ use std::{
 };
 
 use lb_common::{Backend, Family, ForwardingMode};
+use lb_group::{
+    findings::{Finding, FindingId},
+    member::ForwardingFeature,
+};
 use lb_model::DesiredState;
 use lb_node::{
     compile::image::MapImage,
@@ -18,19 +22,15 @@ use lb_node::{
 use lb_source::ConfigSource;
 
 use super::scale_interval_to_services;
-use crate::{
-    agent::{
-        Options,
-        host::{
-            backend_routes::BackendRoutes,
-            forwarding::{LOOPBACK, RouteLookups},
-            interfaces,
-            links::HostInterfaces,
-        },
-        local_node::LocalNode,
+use crate::agent::{
+    Options,
+    host::{
+        backend_routes::BackendRoutes,
+        forwarding::{LOOPBACK, RouteLookups},
+        interfaces,
+        links::HostInterfaces,
     },
-    findings::{Finding, FindingId},
-    membership::ForwardingFeature,
+    local_node::LocalNode,
 };
 
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.

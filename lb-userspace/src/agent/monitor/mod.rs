@@ -15,6 +15,10 @@ mod unreached;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::jiff::Timestamp;
+use lb_group::{
+    findings::{Finding, FindingId, FindingRegistry, ReportedFinding},
+    ownership::AddressMove,
+};
 use lb_node::{
     datapath::{Datapath, PinLifetime},
     net::NetworkSnapshot,
@@ -37,10 +41,8 @@ use super::{
 };
 use crate::{
     control::{FlowTableStatus, StatusFindings},
-    findings::{Finding, FindingId, FindingRegistry, ReportedFinding},
     kube_proxy::ServiceProxyHandle,
     log_writer,
-    ownership::AddressMove,
 };
 
 /// The time that each service adds to the interval of work that visits all services. It bounds that

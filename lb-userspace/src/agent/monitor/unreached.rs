@@ -3,11 +3,10 @@
 
 use std::net::IpAddr;
 
+use lb_group::findings::{Finding, FindingId};
+
 use super::attempts::ConnectionAttemptMonitor;
-use crate::{
-    agent::{local_node::LocalNode, vip::Vips},
-    findings::{Finding, FindingId},
-};
+use crate::agent::{local_node::LocalNode, vip::Vips};
 
 /// Seconds for which a BGP session must be up before the lack of clients is worth a hint.
 const ROUTE_HINT_DELAY_SECS: u64 = 10;

@@ -1,6 +1,8 @@
 //! Decides what a change of the membership view makes out of date, and in which order.
 
-use crate::{agent::outdated::Outdated, membership::MembershipView};
+use lb_group::member::MembershipView;
+
+use crate::agent::outdated::Outdated;
 
 /// Two successive membership views, and the conclusions that were drawn from their difference.
 pub(super) struct MembershipChange<'a> {

@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::{findings::Finding, member::ForwardingFeature};
 use lb_model::{DesiredState, Frontend, NodeFacts};
 use lb_node::{
     datapath::{ArpResponderDeadline, Datapath},
@@ -37,10 +38,7 @@ use super::{
 };
 use crate::{
     control::EventKind,
-    findings::Finding,
-    membership::{
-        self, ExcludedNodes, ForwardingFeature, MembershipError, PeerMessage, PeerSender,
-    },
+    membership::{self, ExcludedNodes, MembershipError, PeerMessage, PeerSender},
 };
 
 /// Everything that this node knows about the other nodes.

@@ -8,9 +8,10 @@ use std::{
 };
 
 use lb_common::hook_probe::HookProbeToken;
+use lb_model::Mac;
 use lb_node::{
     datapath::{Datapath, PeerProbeReply},
-    net::{Link, Mac, NetlinkClient},
+    net::{Link, NetlinkClient},
     peer_probe::{PeerProbeSender, send_routed_probe},
 };
 

@@ -10,14 +10,12 @@ use std::{
 };
 
 use lb_common::ForwardingMode;
+use lb_group::member::ForwardingFeature;
 use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
 use lb_node::net::{NetError, RouteKind};
 
 use super::{members::GossipState, paths::DsrPathToPeer};
-use crate::{
-    agent::host::{HostNetwork, links::HostInterfaces},
-    membership::ForwardingFeature,
-};
+use crate::agent::host::{HostNetwork, links::HostInterfaces};
 
 /// The other nodes that run Naru and can receive forwarded packets, directly on a shared link or
 /// through a GUE tunnel.

@@ -6,13 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::{
+    findings::{Finding, FindingId},
+    member::{ForwardingFeature, ServiceDigest, ServiceDigests, digest_services},
+};
 use lb_model::{DesiredState, Frontend, PersistentMap, Service, ServiceName};
 
 use super::members::GossipState;
-use crate::{
-    findings::{Finding, FindingId},
-    membership::{ForwardingFeature, ServiceDigest, ServiceDigests, digest_services},
-};
 
 /// The time for which the files of two nodes may differ without a finding, while a tool or a person
 /// copies them.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use lb_common::Addr;
+use lb_group::findings::Finding;
 use lb_node::datapath::{
     DatapathError, Replica, ReplicaImporter, ServiceSnapshot, TcpResetSuppression,
 };
@@ -17,7 +18,6 @@ use super::{
     protocol::ReplicaUpdate,
     store::ReplicaStore,
 };
-use crate::findings::Finding;
 
 /// Number of stored flow entries and affinities that an import processes before it checks its time
 /// limit.

@@ -25,6 +25,7 @@ use std::{
 
 use anyhow::Context;
 use lb_common::Addr;
+use lb_group::findings::Finding;
 use lb_node::datapath::{Datapath, DatapathError, ServiceSnapshot};
 use tokio::{
     runtime,
@@ -37,10 +38,7 @@ use self::{
     inbound::InboundReplicas,
     worker::{Worker, WorkerInputs, lock_inbound},
 };
-use crate::{
-    findings::Finding,
-    membership::{PeerMessage, PeerSender},
-};
+use crate::membership::{PeerMessage, PeerSender};
 
 /// Maximum time that the agent spends writing peers' flow entries into the BPF maps before it announces
 /// a gained VIP. The replication thread writes the rest, and their connections lose packets until then.

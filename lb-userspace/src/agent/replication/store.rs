@@ -10,10 +10,10 @@ use std::{
 };
 
 use lb_common::Addr;
+use lb_group::findings::{Finding, FindingId};
 use lb_node::datapath::Replica;
 
 use super::protocol::ReplicaUpdate;
-use crate::findings::{Finding, FindingId};
 
 /// Time without a datagram after which a peer's replicas are dropped. The VIPs of a peer that has
 /// failed have long moved by then.

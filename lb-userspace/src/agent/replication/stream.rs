@@ -8,13 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::findings::{Finding, FindingId};
 use lb_node::datapath::Replica;
 
 use super::protocol::{self, DatagramId, MAX_UPDATE_LEN};
-use crate::{
-    findings::{Finding, FindingId},
-    membership::MAX_PEER_PAYLOAD_LEN,
-};
+use crate::membership::MAX_PEER_PAYLOAD_LEN;
 
 /// Maximum number of unacknowledged datagrams.
 const WINDOW: usize = 32;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
+use lb_group::findings::FindingId;
 use lb_node::datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
@@ -15,7 +16,7 @@ use super::{
     store::ReplicaStore,
     stream::OutboundStream,
 };
-use crate::{findings::FindingId, membership::MAX_PEER_PAYLOAD_LEN};
+use crate::membership::MAX_PEER_PAYLOAD_LEN;
 
 const PEER: &str = "nuc01";
 const VIPS: [&str; 2] = ["192.168.56.11", "fd00::11"];

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::findings::Finding;
 use lb_node::datapath::{
     DatapathError, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter, ServiceSnapshot,
 };
@@ -20,10 +21,7 @@ use super::{
     protocol::{self, Datagram},
     stream::OutboundStream,
 };
-use crate::{
-    findings::Finding,
-    membership::{PeerMessage, PeerSender},
-};
+use crate::membership::{PeerMessage, PeerSender};
 
 /// Interval between scans of the flow table. A connection is replicated only once a scan has found it,
 /// so a failover can break the connections that are younger than this.

@@ -2,13 +2,15 @@
 
 use anyhow::{Context, bail};
 use k8s_openapi::jiff::Timestamp;
+use lb_group::{
+    drain::{self, DrainProgress, DrainTarget},
+    member::ForwardingFeature,
+};
 
 use super::ReadyOrDeferredReply;
 use crate::{
     agent::{outdated::Outdated, state::AgentState},
     control::{DrainResult, MaintenanceStatus, Reply},
-    drain::{self, DrainProgress, DrainTarget},
-    membership::ForwardingFeature,
 };
 
 /// The other nodes' part in a drain.

@@ -9,18 +9,16 @@ use std::{
 };
 
 use lb_common::path_probe::LAST_PORT;
+use lb_group::findings::{Finding, FindingId};
 use lb_node::{
     net::LinkKind,
     path_probe::{DroppingRule, ProbeLastSeenAt, ProbeOutcome},
 };
 use tokio::task::JoinHandle;
 
-use crate::{
-    agent::host::{
-        interfaces::{self, InterfaceSelector},
-        links::HostInterfaces,
-    },
-    findings::{Finding, FindingId},
+use crate::agent::host::{
+    interfaces::{self, InterfaceSelector},
+    links::HostInterfaces,
 };
 
 /// Interval between rounds of path probes. In each round, test SYNs are sent to a batch of VIPs

@@ -11,14 +11,14 @@ use std::{
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
 use lb_common::{Family, hash::bytes_hash};
-use lb_model::{BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName};
-use lb_node::net::NetworkSnapshot;
-
-use crate::{
-    bgp::{RoutesToAdvertise, SessionStatus, Speaker},
+use lb_group::{
     election::VipGroup,
     findings::{Finding, FindingId},
 };
+use lb_model::{BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName};
+use lb_node::net::NetworkSnapshot;
+
+use crate::bgp::{RoutesToAdvertise, SessionStatus, Speaker};
 
 /// Seconds for which a BGP or BFD session may be down, for example while it connects, before an
 /// outage is reported.

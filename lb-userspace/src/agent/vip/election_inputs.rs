@@ -7,15 +7,15 @@ use std::{
 };
 
 use lb_common::{Addr, AddressRoles};
+use lb_group::{
+    election::{MemberElectionState, VipGroup},
+    ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent},
+};
 use lb_model::TrafficPolicy;
 use lb_node::{announce::InterfaceAnnounceSupport, datapath::Datapath};
 
 use super::{Vips, eligibility::AnnouncingInterfaces};
-use crate::{
-    agent::{local_node::LocalNode, selftest::dry_run},
-    election::{MemberElectionState, VipGroup},
-    ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent},
-};
+use crate::agent::{local_node::LocalNode, selftest::dry_run};
 
 impl Vips {
     /// Updates the self-test results that decide which addresses this node can serve, and runs test

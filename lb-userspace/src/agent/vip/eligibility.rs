@@ -5,16 +5,16 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::{DesiredState, Labels, TrafficPolicy};
-
-use crate::{
-    agent::{
-        floating::Candidacies,
-        host::links::{HostInterfaces, LinkFault},
-        selftest::{dry_run::VipDryRunChecks, path_probe::PathProber},
-    },
+use lb_group::{
     election::VipGroup,
     findings::{Finding, FindingId},
+};
+use lb_model::{DesiredState, Labels, TrafficPolicy};
+
+use crate::agent::{
+    floating::Candidacies,
+    host::links::{HostInterfaces, LinkFault},
+    selftest::{dry_run::VipDryRunChecks, path_probe::PathProber},
 };
 
 /// An empty label set, used for a node that the configuration does not list.

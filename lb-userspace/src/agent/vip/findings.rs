@@ -2,14 +2,12 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
+use lb_group::findings::{Finding, FindingId};
 use lb_model::TrafficPolicy;
 use lb_node::datapath::Datapath;
 
 use super::{Vips, routes};
-use crate::{
-    agent::local_node::LocalNode,
-    findings::{Finding, FindingId},
-};
+use crate::agent::local_node::LocalNode;
 
 impl Vips {
     pub(crate) fn list_findings(&self, node: &LocalNode, datapath: &Datapath) -> Vec<Finding> {

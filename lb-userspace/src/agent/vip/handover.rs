@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use lb_common::{AddressRoles, SOLE_CLAIM_GRACE_NS};
-use lb_node::{announce::InterfacesByVip, datapath::Datapath};
+use lb_group::{member::ForwardingFeature, ownership::LocalOwnership};
+use lb_model::InterfacesByVip;
+use lb_node::datapath::Datapath;
 
 use super::{STANDALONE_ARP_GRACE_PERIOD, Vips};
-use crate::{
-    agent::local_node::LocalNode, membership::ForwardingFeature, ownership::LocalOwnership,
-};
+use crate::agent::local_node::LocalNode;
 
 /// Time for which the BPF program keeps answering ARP and NDP after the agent exits, for the VIPs that no
 /// other node could take, if a node that returns meanwhile would send no probe that ends it.

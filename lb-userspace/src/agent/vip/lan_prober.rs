@@ -6,16 +6,15 @@ use std::{
     net::IpAddr,
 };
 
+use lb_group::ownership::{ConflictProbe, NetworkEvent, ProbeReplies};
+use lb_model::Mac;
 use lb_node::{
     announce::{self, AddressOwnerMonitor},
-    net::{Link, Mac},
+    net::Link,
 };
 use tokio::task::JoinHandle;
 
-use crate::{
-    agent::host::links::HostInterfaces,
-    ownership::{ConflictProbe, NetworkEvent, ProbeReplies},
-};
+use crate::agent::host::links::HostInterfaces;
 
 /// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
 /// results for the ownership state machine.

@@ -9,10 +9,9 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use lb_group::ownership::LocalOwnership;
 use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::{JoinHandle, spawn_blocking};
-
-use crate::ownership::LocalOwnership;
 
 /// Time after releasing a VIP during which this node may still take it back to keep its open
 /// connections alive. Nodes notice the loss of a backend one after the other, so the VIP may first pass

@@ -1,4 +1,4 @@
-//! The agent's side of VIP ownership: it feeds the state machine in [`crate::ownership`], and announces
+//! The agent's side of VIP ownership: it feeds the state machine in [`lb_group::ownership`], and announces
 //! the result by ARP, NDP and BGP.
 //!
 //! The BPF program answers ARP and NDP for claimed VIPs until a deadline that the agent keeps
@@ -24,6 +24,11 @@ use std::{
 
 use anyhow::Context;
 use lb_common::{AddressRoles, ForwardingMode};
+use lb_group::{
+    findings::ReportedFinding,
+    member::{ForwardingFeature, ForwardingFeatures, MemberState},
+    ownership::{self, Actions, ConflictProbe, Ownership},
+};
 use lb_model::DesiredState;
 use lb_node::{
     announce::{self, Announcer},
@@ -46,12 +51,7 @@ use super::{
     selftest::path_probe::PathProber,
     stop_signals::StopReason,
 };
-use crate::{
-    findings::ReportedFinding,
-    health::CheckResult,
-    membership::{ForwardingFeature, ForwardingFeatures, MemberState},
-    ownership::{self, Actions, ConflictProbe, Ownership},
-};
+use crate::health::CheckResult;
 
 /// Time for which the BPF program of a standalone node keeps answering ARP and NDP without an
 /// agent. No other node would take over, so this is longer than an agent restart.

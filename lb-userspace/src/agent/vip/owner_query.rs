@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use lb_common::AddressRoles;
+use lb_group::election::{self, MemberElectionState, NoVipOwnerReason};
 use lb_node::{
     announce::AnnounceState,
     datapath::{Datapath, DatapathError},
@@ -12,7 +13,6 @@ use super::Vips;
 use crate::{
     agent::local_node::LocalNode,
     control::{AnnouncedVip, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus},
-    election::{self, MemberElectionState, NoVipOwnerReason},
 };
 
 impl Vips {

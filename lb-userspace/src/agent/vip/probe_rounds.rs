@@ -3,9 +3,9 @@
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use lb_common::{Family, ForwardingMode, Protocol};
+use lb_model::Mac;
 use lb_node::{
     datapath::{Datapath, FlowTables},
-    net::Mac,
     path_probe::{self, PathProbe, ProbeOutcome},
 };
 

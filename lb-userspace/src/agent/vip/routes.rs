@@ -10,17 +10,17 @@ use std::{
 };
 
 use lb_common::{Addr, PacketTooBigRelayTargets};
+use lb_group::{
+    election::{EXCLUDE_LB_LABEL, VipGroup},
+    findings::{Finding, FindingId},
+    member::ForwardingFeature,
+    ownership::Actions,
+};
 use lb_model::{DesiredState, Node, TrafficPolicy};
 use lb_node::datapath::{Datapath, DatapathError};
 
 use super::{Vips, bgp};
-use crate::{
-    agent::{Options, local_node::LocalNode, stop_signals::StopReason},
-    election::{EXCLUDE_LB_LABEL, VipGroup},
-    findings::{Finding, FindingId},
-    membership::ForwardingFeature,
-    ownership::Actions,
-};
+use crate::agent::{Options, local_node::LocalNode, stop_signals::StopReason};
 
 impl Vips {
     /// Adds the VIPs that this node begins to advertise by BGP to `gained`, and selects for each a peer

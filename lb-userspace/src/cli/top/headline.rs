@@ -1,11 +1,10 @@
 //! The header lines that `naru top` shows above every view.
 
-use crate::{
-    findings::Severity,
-    observe::dashboard::{
-        Dashboard, TrafficRates,
-        format::{format_config_source_state, format_duration, format_with_si_prefix},
-    },
+use lb_group::findings::Severity;
+
+use crate::observe::dashboard::{
+    Dashboard, TrafficRates,
+    format::{format_config_source_state, format_duration, format_with_si_prefix},
 };
 
 impl Dashboard {

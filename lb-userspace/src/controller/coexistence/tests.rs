@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use k8s_openapi::jiff::Timestamp;
+use lb_group::ipam::{self, AllocatorIdentity};
 use lb_source::{
     SourceLocation,
     kubernetes::{KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin},
@@ -10,10 +11,7 @@ use lb_source::{
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{
-    controller::plan,
-    ipam::{self, AllocatorIdentity},
-};
+use crate::controller::plan;
 
 /// Simulates the controller's reconcile loop against an API server with one Service.
 struct FakeCluster {

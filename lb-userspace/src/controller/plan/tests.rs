@@ -1,6 +1,7 @@
 //! Tests of the status patches and Events that the controller plans.
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
+use lb_group::ipam::{AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 use lb_model::DesiredState;
 use lb_source::{
     LoadedSource, SourceLocation,
@@ -9,7 +10,6 @@ use lb_source::{
 use serde_json::{Value, json};
 
 use super::*;
-use crate::ipam::{AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 
 mod pool_mistakes;
 

@@ -13,6 +13,7 @@ use std::{
 };
 
 use lb_common::{Verdict, verdict::PacketAction};
+use lb_group::findings::Severity;
 use lb_source::flags::Vip;
 
 use self::rates::rate_per_second;
@@ -20,10 +21,7 @@ pub(crate) use self::{
     rates::TrafficRates,
     sample::{AgentSample, Timestamped, UNEXPECTED_REPLY},
 };
-use crate::{
-    control::{Service, VerdictCount},
-    findings::Severity,
-};
+use crate::control::{Service, VerdictCount};
 
 /// The data that `naru top` and the status page display: the latest sample, and the rates since the
 /// previous sample.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use lb_common::Verdict;
+use lb_group::ipam::PoolUsage;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -18,12 +19,9 @@ use super::{
     family::{Labels, MetricKind, encode_metric_family},
     flow_table, group,
 };
-use crate::{
-    control::{
-        Backend, ProblemKind, Reply, Request, Service, Status, TrafficCounters, VerdictCount,
-        server::PendingRequest,
-    },
-    ipam::PoolUsage,
+use crate::control::{
+    Backend, ProblemKind, Reply, Request, Service, Status, TrafficCounters, VerdictCount,
+    server::PendingRequest,
 };
 
 /// A snapshot of the agent's state, from which one scrape's metrics are encoded.

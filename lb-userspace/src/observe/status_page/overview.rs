@@ -1,17 +1,13 @@
 //! The status page's sections on alerts, total traffic and BGP sessions, and its footer.
 
 use k8s_openapi::jiff::Timestamp;
+use lb_group::findings::Severity;
 use maud::{Markup, html};
 
 use super::render_icon;
-use crate::{
-    findings::Severity,
-    observe::dashboard::{
-        Dashboard, TrafficRates,
-        format::{
-            format_config_source_state, format_count, format_duration, format_with_si_prefix,
-        },
-    },
+use crate::observe::dashboard::{
+    Dashboard, TrafficRates,
+    format::{format_config_source_state, format_count, format_duration, format_with_si_prefix},
 };
 
 /// Maximum number of messages shown for each severity.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use form_urlencoded::Serializer;
+use lb_group::findings::Severity;
 use lb_source::flags::Vip;
 use maud::{Markup, html};
 
@@ -15,7 +16,6 @@ use super::{
 };
 use crate::{
     control::{Backend, Service},
-    findings::Severity,
     observe::dashboard::{Dashboard, TrafficRates, format::format_count, service_vips},
 };
 

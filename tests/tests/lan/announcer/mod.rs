@@ -12,15 +12,12 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SEED;
-use lb_model::DesiredState;
+use lb_model::{DesiredState, InterfacesByVip, Mac};
 use lb_node::{
-    announce::{
-        self, AnnounceState, AnnounceStatus, Announcer, ArpNdpCountersByVip, InterfacesByVip,
-        SkipReason,
-    },
+    announce::{self, AnnounceState, AnnounceStatus, Announcer, ArpNdpCountersByVip, SkipReason},
     compile::compile,
     datapath::{self, ArpResponderDeadline, AttachMode, Datapath, InterfaceAttachment},
-    net::{Mac, NetlinkClient, SnatConfig},
+    net::{NetlinkClient, SnatConfig},
 };
 use naru_tests::{
     Netns, connect_with_veth,

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::announce::InterfacesByVip;
+use lb_model::InterfacesByVip;
 use naru_tests::wire::NdpTap;
 use tokio::time::sleep;
 

@@ -12,10 +12,11 @@ use lb_common::{
     Addr, ArpNdpCounters, ArpNdpResponderKey, PacketTooBigRelayTargets, SOLE_CLAIM_GRACE_NS,
     config::MAX_CLAIMS,
 };
+use lb_model::InterfacesByVip;
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
-    announce::{ArpNdpCountersByVip, InterfacesByVip},
+    announce::ArpNdpCountersByVip,
     datapath::{
         Datapath,
         error::{DatapathError, Result},

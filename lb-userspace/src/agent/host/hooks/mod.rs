@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use lb_common::hook_probe::HookProbeToken;
+use lb_group::findings::{Finding, FindingId};
 use lb_node::{
     datapath::{Datapath, Direction, HookPosition, InterfaceAttachment},
     hook_probe::HookProbeSender,
@@ -19,7 +20,6 @@ use lb_node::{
 
 use self::history::{HookCheckResult, HookDefect, HookHistory};
 use super::links::HostInterfaces;
-use crate::findings::{Finding, FindingId};
 
 /// The number of ticks between two checks of the pod veths and bridge ports, which may be many.
 const TICKS_PER_VETH_CHECK: u32 = 10;

@@ -9,6 +9,10 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
+use lb_group::{
+    election::InterfaceSubnets,
+    findings::{Finding, FindingId},
+};
 use lb_model::{NodeFacts, Snat};
 use lb_node::{
     announce::InterfaceAnnounceSupport,
@@ -22,11 +26,7 @@ use super::{
     discovery::{InterfaceDiscoveryInputs, InterfaceRole},
     plan::{HostPlan, PlanOptions, PreviousRoles, plan_host},
 };
-use crate::{
-    agent::Options,
-    election::InterfaceSubnets,
-    findings::{Finding, FindingId},
-};
+use crate::agent::Options;
 
 /// The host's network interfaces as of the last netlink snapshot, with their roles and BPF
 /// attachments.

@@ -2,7 +2,8 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use lb_node::net::{Address, Card, LinkKind, Mac, Route, RouteKind};
+use lb_model::Mac;
+use lb_node::net::{Address, Card, LinkKind, Route, RouteKind};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::*;

@@ -12,6 +12,7 @@ use std::{
 };
 
 use lb_common::{ForwardingMode, Tuple, path_probe::LAST_PORT};
+use lb_group::findings::Finding;
 use lb_node::{
     datapath::Datapath,
     path_probe::{self, PathProbe, ProbeLastSeenAt, ProbeOutcome},
@@ -19,10 +20,7 @@ use lb_node::{
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::probes::{build_probe_posing_as, predict_backend};
-use crate::{
-    agent::{local_node::LocalNode, selftest::path_probe::report_probe_loss},
-    findings::Finding,
-};
+use crate::agent::{local_node::LocalNode, selftest::path_probe::report_probe_loss};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 

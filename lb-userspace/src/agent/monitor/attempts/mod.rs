@@ -19,6 +19,7 @@ use std::{
 };
 
 use lb_common::{Addr, Backend, BackendId, ForwardingMode};
+use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
 use lb_node::datapath::{ConnectionAttempt, Datapath, DatapathError};
 
@@ -28,10 +29,7 @@ use self::{
     refusals::ConnectionRefusalProber,
     repeats::{AttemptRepeater, Confirmation, Suspicions, find_udp_request},
 };
-use crate::{
-    agent::{local_node::LocalNode, vip::Vips},
-    findings::{Finding, FindingId},
-};
+use crate::agent::{local_node::LocalNode, vip::Vips};
 
 /// Connection attempts by the index of their service and their backend.
 type AttemptsByBackend = BTreeMap<(u32, BackendId), Vec<ConnectionAttempt>>;

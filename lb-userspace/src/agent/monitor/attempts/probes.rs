@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use lb_common::{Backend, Protocol};
+use lb_model::Mac;
 use lb_node::{
     datapath::{Datapath, TestPacket},
-    net::Mac,
     path_probe::PathProbe,
 };
 

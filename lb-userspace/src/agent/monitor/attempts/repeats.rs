@@ -11,10 +11,9 @@ use std::{
 };
 
 use lb_common::{BackendId, ForwardingMode, path_probe::LAST_PORT};
-use lb_model::ServiceName;
+use lb_model::{Mac, ServiceName};
 use lb_node::{
     datapath::{ConnectionAttempt, Datapath},
-    net::Mac,
     path_probe::{self, PathProbe, RepeatOutcome, RepeatedAttempt, RepeatedPacket},
 };
 use tokio::sync::oneshot::{self, error::TryRecvError};

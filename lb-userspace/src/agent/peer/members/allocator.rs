@@ -2,12 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::GossipState;
-use crate::{
-    agent::source::ConfigSourceState,
+use lb_group::{
     ipam::{AllocationLedger, AllocatorIdentity, GossipedAllocations, PeerAllocations},
-    membership::{Member, MembershipView},
+    member::{Member, MembershipView},
 };
+
+use super::GossipState;
+use crate::agent::source::ConfigSourceState;
 
 /// Time that a node waits for the other configured nodes before it allocates Service addresses
 /// alone. It exceeds the time that a switch takes to start forwarding on a port.

@@ -6,11 +6,10 @@ use std::{
     time::Duration,
 };
 
+use lb_group::member::{ForwardingFeature, Member};
+
 use super::GossipState;
-use crate::{
-    agent::{source::ConfigSourceState, state_writer::StateStore},
-    membership::{ForwardingFeature, Member},
-};
+use crate::agent::{source::ConfigSourceState, state_writer::StateStore};
 
 /// Time after this agent's start during which the other pods of a new DaemonSet are still expected
 /// to appear.

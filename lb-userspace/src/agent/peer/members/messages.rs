@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use super::GossipState;
-use crate::{
-    agent::source::ConfigSourceState,
+use lb_group::{
     findings::{Finding, FindingId, ReportedFinding},
-    membership::MembershipView,
+    member::MembershipView,
 };
+
+use super::GossipState;
+use crate::agent::source::ConfigSourceState;
 
 /// Time after this agent's start from which a node that was never heard is reported. The hosts of a
 /// group rarely start at the same moment.
@@ -115,8 +116,10 @@ mod tests {
 
     /// Builds the state of `nuc01`, which has just started and has found no peer.
     fn build_isolated_state() -> GossipState {
-        let mut membership_view = MembershipView::default();
-        membership_view.converged = true;
+        let membership_view = MembershipView {
+            converged: true,
+            ..MembershipView::default()
+        };
         GossipState {
             node_name: "nuc01".to_owned(),
             options: None,

@@ -10,6 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_group::{
+    ipam::PeerAllocations,
+    member::{ForwardingFeatures, Member, MemberState, MembershipView},
+};
 use lb_node::{announce::LocalSubnet, datapath::ArpResponderDeadline, net::NetworkSnapshot};
 use lb_source::ConfigSource;
 
@@ -19,11 +23,7 @@ use crate::{
         gossip_options::{GossipOptions, KeyFileMetadata},
         persist::PersistedState,
     },
-    ipam::PeerAllocations,
-    membership::{
-        self, ANNOUNCE_LEASE, ForwardingFeatures, Member, MemberState, Membership, MembershipError,
-        MembershipView,
-    },
+    membership::{self, ANNOUNCE_LEASE, Membership, MembershipError},
 };
 
 /// Time after fetching a membership view during which the agent may act on it, even if the gossip

@@ -1,0 +1,181 @@
+//! Findings: everything that the agent knows to be wrong. Does no I/O apart from logging.
+//!
+//! ```text
+//! components ─► Finding ─► FindingRegistry ─► ReportedFinding ─► status, page, metric, gossip, Events
+//!                                         └─► log
+//! ```
+//!
+//! A component derives its findings from its present state whenever it is asked. It neither logs them
+//! nor remembers what it has reported.
+
+mod registry;
+mod table;
+
+use std::{fmt, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::registry::FindingRegistry;
+pub use self::table::{Declaration, FindingId};
+
+/// The effect of a finding on clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Severity {
+    /// Clients are not served, and `naru status --check` fails.
+    Trouble,
+    /// Clients may be affected later, or are served in another way than the user has asked for.
+    Warning,
+    /// Nothing is known to be wrong, but this is the first thing to check if clients fail.
+    #[serde(other)]
+    Hint,
+}
+
+impl Severity {
+    /// Returns the name used in metrics and in the manual.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Trouble => "trouble",
+            Self::Warning => "warning",
+            Self::Hint => "hint",
+        }
+    }
+}
+
+/// A problem that a component sees now.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    id: FindingId,
+    /// The affected object, or `None` for this node as a whole.
+    subject: Option<String>,
+    severity: Severity,
+    cause: String,
+    remedy: String,
+    /// Counts that support the cause. They are apart from it, because a changed cause is logged and
+    /// gossiped again.
+    evidence: Option<String>,
+    /// The time for which a trouble counts as a warning, because it often ends by itself.
+    grace_period: Duration,
+}
+
+impl Finding {
+    /// Creates a finding about `subject`, with the severity and the remedy of the table.
+    pub fn new(id: FindingId, subject: impl ToString, cause: impl Into<String>) -> Self {
+        Self {
+            subject: Some(subject.to_string()),
+            ..Self::about_this_node(id, cause)
+        }
+    }
+
+    /// Creates a finding about this node as a whole.
+    pub fn about_this_node(id: FindingId, cause: impl Into<String>) -> Self {
+        let declaration = id.declaration();
+        Self {
+            id,
+            subject: None,
+            severity: declaration.severity,
+            cause: cause.into(),
+            remedy: declaration.remedy.to_owned(),
+            evidence: None,
+            grace_period: Duration::ZERO,
+        }
+    }
+
+    /// Creates a finding from an error. Naru's errors put their remedy, if they have one, after a
+    /// semicolon.
+    pub fn from_error(id: FindingId, subject: impl ToString, error: impl fmt::Display) -> Self {
+        let message = format!("{error:#}");
+        match message.rsplit_once("; ") {
+            Some((cause, remedy)) => Self::new(id, subject, cause).with_remedy(remedy),
+            None => Self::new(id, subject, message),
+        }
+    }
+
+    /// Replaces the table's remedy with one that names the objects at hand.
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
+        self.remedy = remedy.into();
+        self
+    }
+
+    /// Adds counts that support the cause.
+    pub fn with_evidence(mut self, evidence: String) -> Self {
+        self.evidence = Some(evidence);
+        self
+    }
+
+    /// Makes a trouble count as a warning until it has lasted for `period`.
+    pub const fn with_grace_period(mut self, period: Duration) -> Self {
+        self.grace_period = period;
+        self
+    }
+
+    /// Turns a trouble into a warning unless clients depend on its subject on this node.
+    pub const fn demote_unless(mut self, affects_clients: bool) -> Self {
+        if !affects_clients {
+            self.severity = Severity::Warning;
+        }
+        self
+    }
+
+    /// Lowers the severity to a hint.
+    pub const fn into_hint(mut self) -> Self {
+        self.severity = Severity::Hint;
+        self
+    }
+
+    /// Returns whether the finding means that clients are not served.
+    pub fn is_trouble(&self) -> bool {
+        self.severity == Severity::Trouble
+    }
+
+    /// Returns the affected object, or `None` for this node as a whole.
+    pub fn subject(&self) -> Option<&str> {
+        self.subject.as_deref()
+    }
+
+    /// Returns the kind of the finding.
+    pub const fn id(&self) -> FindingId {
+        self.id
+    }
+
+    fn describe_cause(&self) -> String {
+        match &self.evidence {
+            Some(evidence) => format!("{} ({evidence})", self.cause),
+            None => self.cause.clone(),
+        }
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.describe_cause(), self.remedy)
+    }
+}
+
+/// A finding as the status and gossip carry it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedFinding {
+    /// The name of a [`FindingId`], possibly one of a later release.
+    pub id: String,
+    /// The affected object, such as a Service, an address or an interface.
+    pub subject: String,
+    /// The effect on clients.
+    pub severity: Severity,
+    /// The node that has found it.
+    pub node: String,
+    /// The time at which that node first found it, in the format of RFC 3339.
+    pub since: String,
+    /// The symptom and its reason.
+    pub cause: String,
+    /// The steps that end the finding.
+    pub remedy: String,
+}
+
+impl fmt::Display for ReportedFinding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.remedy.as_str() {
+            "" => f.write_str(&self.cause),
+            remedy => write!(f, "{}; {remedy}", self.cause),
+        }
+    }
+}

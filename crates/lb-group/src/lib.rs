@@ -1,0 +1,13 @@
+//! The state that a group of nodes shares, and the decisions that follow from it: which address a
+//! Service gets, and which node announces it.
+//!
+//! This crate reads no clock, and does no I/O apart from logging findings. Simulations can therefore
+//! replay every decision from a seed.
+#![forbid(unsafe_code)]
+
+pub mod drain;
+pub mod election;
+pub mod findings;
+pub mod ipam;
+pub mod member;
+pub mod ownership;

@@ -1,0 +1,477 @@
+//! The state that each member publishes, and its encoding as gossip keys and values.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use lb_model::{Frontend, InterfacePrefixes, Mac};
+use serde_json::json;
+
+use super::{
+    features::{ForwardingFeature, ForwardingFeatures},
+    service_digests::{ServiceDigest, ServiceDigests},
+};
+use crate::{
+    drain::{DrainProgress, DrainTarget, GroupDrains},
+    election::MemberElectionState,
+    findings::ReportedFinding,
+    ipam::{DhcpLease, GossipedAllocations},
+};
+
+const READY_KEY: &str = "ready";
+const LEAVING_KEY: &str = "leaving";
+const REJOIN_HOLD_DOWN_KEY: &str = "held";
+/// The gossip key that marks a member as being in maintenance. Older releases ignore this key, so the
+/// member also gossips that it can serve none of its VIPs.
+const MAINTENANCE_KEY: &str = "maintenance";
+/// The legacy gossip key for forwarding features. It is the only such key that an older release
+/// (commit dfde454) writes and reads.
+const LEGACY_GUE_SUPPORT_KEY: &str = "tunnels";
+const ANSWERS_PINGS_KEY: &str = "pings";
+const VERSION_KEY: &str = "version";
+const FEATURE_PREFIX: &str = "feature/";
+const MAC_PREFIX: &str = "mac/";
+/// Gossip key prefix for an IP address of the member's host.
+const ADDRESS_PREFIX: &str = "address/";
+/// Gossip key prefix for a subnet of the member, followed by `INTERFACE/CIDR`.
+const SUBNET_PREFIX: &str = "subnet/";
+/// The gossip key that is set if the member publishes its subnets, even if it has none.
+const SUBNETS_KEY: &str = "subnets";
+const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
+/// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
+/// path). Older releases ignore these keys and may still elect the member.
+const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
+/// Gossip key prefix for VIPs that the member would announce without a backend. Older releases
+/// ignore these keys, and elect no node for such a VIP.
+const LINGERING_VIP_PREFIX: &str = "lingering/";
+/// Gossip key prefix for the result of the member's self-test (a probe of its own forwarding path)
+/// for a VIP. The value is [`PASSED`] or [`FAILED`].
+const SELF_TEST_PREFIX: &str = "selftest/";
+const PASSED: &str = "passed";
+const FAILED: &str = "failed";
+const VACANT_VIP_PREFIX: &str = "vacant/";
+const ANNOUNCED_VIP_PREFIX: &str = "claim/";
+/// Gossip key prefix for a floating address in the member's configuration. The value is the member's
+/// priority. Older releases publish none, and so are never elected for such an address.
+const FLOATING_PREFIX: &str = "floating/";
+const FLOATING_ENTRY_PREFIX: &str = "floating-entry/";
+const FLOATING_CONFLICT_RANK_PREFIX: &str = "floating-standing/";
+const ALLOCATION_PREFIX: &str = "allocation/";
+/// Gossip key prefix for the address allocations of Services that are not in the member's
+/// configuration. It differs from `allocation/`, because older releases treat every allocation under
+/// that prefix as in use.
+const UNCONFIGURED_SERVICE_ALLOCATION_PREFIX: &str = "unwanted/";
+const FOREIGN_HOST_PREFIX: &str = "station/";
+const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
+const NO_CARRIER_PREFIX: &str = "no-carrier/";
+const DHCP_LEASE_PREFIX: &str = "lease/";
+/// Gossip key that is present if the member reads and publishes findings.
+const SHARES_FINDINGS_KEY: &str = "findings";
+/// Gossip key prefix for a finding, followed by its position. Positions are reused, so passing findings
+/// leave few deleted keys behind.
+const FINDING_PREFIX: &str = "finding/";
+/// Gossip key prefix for a frontend for which the member accepts DSR. Keys travel in the order of their
+/// names, so a peer that has the member's features has all these keys too.
+const DSR_FRONTEND_PREFIX: &str = "dsr/";
+/// Gossip key prefix for a frontend in the member's files. The value is its [`ServiceDigest`].
+const CONFIG_PREFIX: &str = "config/";
+/// Gossip key that is present if the member publishes its configuration. It travels after those keys.
+const CONFIGURED_KEY: &str = "configured";
+const DRAIN_PREFIX: &str = "drain/";
+const DRAIN_PROGRESS_PREFIX: &str = "draining/";
+
+/// The state that a member publishes to all other members by gossip.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberState {
+    /// The member's readiness and the VIPs that it announces, as input to the election of each
+    /// VIP's owner.
+    pub vip_election_state: MemberElectionState,
+    /// Whether the member answers pings and protects its datagrams against replay. Older releases
+    /// (commits 4b4955e and dfde454) do not.
+    pub answers_pings: bool,
+    /// The member's version and commit, for display only. Version 0.1.0 publishes none.
+    pub version: Option<String>,
+    /// The address allocations of Services that the member knows.
+    pub address_allocations: GossipedAllocations,
+    /// The VIPs that a host outside the gossip group answers ARP or NDP for, each with that host's
+    /// MAC address.
+    pub conflicting_host_mac_by_vip: BTreeMap<IpAddr, String>,
+    /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
+    /// that fails that test on some node.
+    pub forwarding_self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
+    /// The VIPs that no node announces although this member's election has a winner for them. A node
+    /// whose own configuration rules out such a VIP reacts by gossiping that it declines the VIP, so
+    /// that another node is elected.
+    pub vips_unannounced_by_elected_node: BTreeSet<IpAddr>,
+    /// The forwarding features that peers may use towards the member.
+    pub forwarding_features: ForwardingFeatures,
+    /// The MAC addresses of the member's attached interfaces.
+    pub interface_macs: BTreeSet<Mac>,
+    /// The IP addresses of the member's host. A backend at one of them runs on that host.
+    pub host_addresses: BTreeSet<IpAddr>,
+    /// The IPv6 prefixes of the member's interfaces that pools take their prefix from.
+    pub interface_ipv6_prefixes: InterfacePrefixes,
+    /// The names of the interfaces in `interface_ipv6_prefixes` that have no carrier.
+    pub interfaces_without_carrier: BTreeSet<String>,
+    /// The DHCP leases that the member knows, by DHCP client name.
+    pub dhcp_leases: BTreeMap<String, DhcpLease>,
+    /// The floating addresses on the member's interfaces, each with a rank that decides which host
+    /// keeps the address if several have it after a network outage. Unlike the announced VIPs, they are
+    /// also published while the member is still discovering its peers.
+    pub conflict_rank_by_floating_address: BTreeMap<IpAddr, u8>,
+    /// Whether the member reads and publishes findings. Version 0.2.0 and earlier do not.
+    pub shares_findings: bool,
+    /// The member's most important findings.
+    pub findings: Vec<ReportedFinding>,
+    /// The frontends whose packets peers may forward to the member by DSR.
+    pub dsr_frontends: Arc<BTreeSet<Frontend>>,
+    /// The member's services, if it reads them from files of its own.
+    pub service_digests: Option<Arc<ServiceDigests>>,
+    /// The drains of the group, as far as the member knows them.
+    pub drains: GroupDrains,
+    /// The connections that the member still has to each drained backend.
+    pub progress_by_drain: BTreeMap<DrainTarget, DrainProgress>,
+}
+
+// === impl MemberState ===
+
+impl MemberState {
+    /// Returns the version of Naru that the member runs, with its commit if that is known.
+    pub fn describe_version(&self) -> &str {
+        self.version.as_deref().unwrap_or("0.1.0")
+    }
+
+    /// Encodes the state as gossip keys and values.
+    pub fn to_key_values(&self) -> BTreeMap<String, String> {
+        let mut pairs = BTreeMap::new();
+        if !self.vip_election_state.starting {
+            pairs.insert(READY_KEY.to_owned(), String::new());
+        }
+        if self.vip_election_state.leaving {
+            pairs.insert(LEAVING_KEY.to_owned(), String::new());
+        }
+        if self.vip_election_state.in_rejoin_hold_down {
+            pairs.insert(REJOIN_HOLD_DOWN_KEY.to_owned(), String::new());
+        }
+        if self.vip_election_state.in_maintenance {
+            pairs.insert(MAINTENANCE_KEY.to_owned(), String::new());
+        }
+        if self.shares_findings {
+            pairs.insert(SHARES_FINDINGS_KEY.to_owned(), String::new());
+        }
+        if self.answers_pings {
+            pairs.insert(ANSWERS_PINGS_KEY.to_owned(), String::new());
+        }
+        if let Some(version) = &self.version {
+            pairs.insert(VERSION_KEY.to_owned(), version.clone());
+        }
+        if self.forwarding_features.contains(ForwardingFeature::Gue) {
+            pairs.insert(LEGACY_GUE_SUPPORT_KEY.to_owned(), String::new());
+        }
+        let features = self.forwarding_features.0.iter();
+        pairs.extend(features.map(|name| (format!("{FEATURE_PREFIX}{name}"), String::new())));
+        let macs = self.interface_macs.iter();
+        pairs.extend(macs.map(|mac| (format!("{MAC_PREFIX}{mac}"), String::new())));
+        // Use one key per address, because a value must fit into a datagram.
+        let addresses = self.host_addresses.iter();
+        pairs.extend(addresses.map(|ip| (format!("{ADDRESS_PREFIX}{ip}"), String::new())));
+        if let Some(subnets) = &self.vip_election_state.subnets {
+            pairs.insert(SUBNETS_KEY.to_owned(), String::new());
+            for (interface, subnet) in subnets {
+                pairs.insert(
+                    format!("{SUBNET_PREFIX}{interface}/{subnet}"),
+                    String::new(),
+                );
+            }
+        }
+        let unavailable_vips = self.vip_election_state.unservable_vips.iter();
+        pairs.extend(
+            unavailable_vips.map(|ip| (format!("{UNAVAILABLE_VIP_PREFIX}{ip}"), String::new())),
+        );
+        let degraded_vips = self.vip_election_state.vips_failing_self_test.iter();
+        pairs.extend(
+            degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())),
+        );
+        let lingering = self.vip_election_state.lingering_vips.iter();
+        pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
+        let vacant = self.vips_unannounced_by_elected_node.iter();
+        pairs.extend(vacant.map(|ip| (format!("{VACANT_VIP_PREFIX}{ip}"), String::new())));
+        let claims = self.vip_election_state.announced_vips.iter();
+        pairs.extend(claims.map(|ip| (format!("{ANNOUNCED_VIP_PREFIX}{ip}"), String::new())));
+        for (ip, priority) in &self.vip_election_state.priority_by_floating_address {
+            pairs.insert(format!("{FLOATING_PREFIX}{ip}"), priority.to_string());
+        }
+        for (ip, first_ip_of_group) in &self.vip_election_state.floating_group_by_address {
+            pairs.insert(
+                format!("{FLOATING_ENTRY_PREFIX}{ip}"),
+                first_ip_of_group.to_string(),
+            );
+        }
+        for (ip, rank) in &self.conflict_rank_by_floating_address {
+            pairs.insert(
+                format!("{FLOATING_CONFLICT_RANK_PREFIX}{ip}"),
+                rank.to_string(),
+            );
+        }
+        for (ip, &passed) in &self.forwarding_self_test_passed_by_vip {
+            let result = if passed { PASSED } else { FAILED };
+            pairs.insert(format!("{SELF_TEST_PREFIX}{ip}"), result.to_owned());
+        }
+        let foreign_hosts = self.conflicting_host_mac_by_vip.iter();
+        pairs.extend(
+            foreign_hosts.map(|(ip, mac)| (format!("{FOREIGN_HOST_PREFIX}{ip}"), mac.clone())),
+        );
+        for (interface, prefixes) in &self.interface_ipv6_prefixes {
+            pairs.insert(
+                format!("{IPV6_PREFIXES_PREFIX}{interface}"),
+                json!(prefixes).to_string(),
+            );
+        }
+        let unplugged = self.interfaces_without_carrier.iter();
+        pairs.extend(unplugged.map(|name| (format!("{NO_CARRIER_PREFIX}{name}"), String::new())));
+        for (client, lease) in &self.dhcp_leases {
+            pairs.insert(
+                format!("{DHCP_LEASE_PREFIX}{client}"),
+                json!(lease).to_string(),
+            );
+        }
+        for (position, finding) in self.findings.iter().enumerate() {
+            pairs.insert(
+                format!("{FINDING_PREFIX}{position:02}"),
+                json!(finding).to_string(),
+            );
+        }
+        for frontend in self.dsr_frontends.iter() {
+            pairs.insert(format!("{DSR_FRONTEND_PREFIX}{frontend}"), String::new());
+        }
+        if let Some(digests) = &self.service_digests {
+            pairs.insert(CONFIGURED_KEY.to_owned(), String::new());
+            for (frontend, digest) in digests.iter() {
+                pairs.insert(format!("{CONFIG_PREFIX}{frontend}"), digest.to_string());
+            }
+        }
+        for (target, record) in self.drains.iter() {
+            pairs.insert(format!("{DRAIN_PREFIX}{target}"), json!(record).to_string());
+        }
+        for (target, progress) in &self.progress_by_drain {
+            pairs.insert(
+                format!("{DRAIN_PROGRESS_PREFIX}{target}"),
+                json!(progress).to_string(),
+            );
+        }
+        let GossipedAllocations {
+            of_configured_services,
+            of_unconfigured_services,
+        } = &self.address_allocations;
+        for (prefix, entries) in [
+            (ALLOCATION_PREFIX, of_configured_services),
+            (
+                UNCONFIGURED_SERVICE_ALLOCATION_PREFIX,
+                of_unconfigured_services,
+            ),
+        ] {
+            let entries = entries.iter();
+            pairs.extend(entries.map(|(name, entry)| (format!("{prefix}{name}"), entry.clone())));
+        }
+        pairs
+    }
+
+    /// Decodes a member's state from its gossip keys and values. Unknown keys and unparsable
+    /// values, which a later release may send, are ignored.
+    pub fn from_key_values<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        let mut state = Self::default();
+        state.vip_election_state.starting = true;
+        let (mut tunnels, mut is_configured) = (false, false);
+        let (mut dsr_frontends, mut service_digests) = (BTreeSet::new(), ServiceDigests::new());
+        let mut drains = BTreeMap::new();
+        for (key, value) in pairs {
+            let election = &mut state.vip_election_state;
+            match key {
+                READY_KEY => election.starting = false,
+                LEAVING_KEY => election.leaving = true,
+                REJOIN_HOLD_DOWN_KEY => election.in_rejoin_hold_down = true,
+                MAINTENANCE_KEY => election.in_maintenance = true,
+                SHARES_FINDINGS_KEY => state.shares_findings = true,
+                ANSWERS_PINGS_KEY => state.answers_pings = true,
+                VERSION_KEY => state.version = Some(value.to_owned()),
+                LEGACY_GUE_SUPPORT_KEY => tunnels = true,
+                CONFIGURED_KEY => is_configured = true,
+                SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
+                _ => {
+                    if let Some(ip) = key.strip_prefix(ANNOUNCED_VIP_PREFIX) {
+                        election.announced_vips.extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(UNAVAILABLE_VIP_PREFIX) {
+                        election.unservable_vips.extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(VIP_FAILING_SELF_TEST_PREFIX) {
+                        election
+                            .vips_failing_self_test
+                            .extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
+                        election.lingering_vips.extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(VACANT_VIP_PREFIX) {
+                        state
+                            .vips_unannounced_by_elected_node
+                            .extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u32>().ok());
+                        election.priority_by_floating_address.extend(entry);
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_ENTRY_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<IpAddr>().ok());
+                        election.floating_group_by_address.extend(entry);
+                    } else if let Some(ip) = key.strip_prefix(FLOATING_CONFLICT_RANK_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u8>().ok());
+                        state.conflict_rank_by_floating_address.extend(entry);
+                    } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
+                        let wanted = &mut state.address_allocations.of_configured_services;
+                        wanted.insert(name.to_owned(), value.to_owned());
+                    } else if let Some(ip) = key.strip_prefix(SELF_TEST_PREFIX) {
+                        let ip = ip.parse::<IpAddr>().ok();
+                        state
+                            .forwarding_self_test_passed_by_vip
+                            .extend(ip.map(|ip| (ip, value == PASSED)));
+                    } else if let Some(ip) = key.strip_prefix(FOREIGN_HOST_PREFIX) {
+                        let ip = ip.parse::<IpAddr>().ok();
+                        state
+                            .conflicting_host_mac_by_vip
+                            .extend(ip.map(|ip| (ip, value.to_owned())));
+                    } else if let Some(name) = key.strip_prefix(IPV6_PREFIXES_PREFIX) {
+                        let parsed = serde_json::from_str(value);
+                        state
+                            .interface_ipv6_prefixes
+                            .extend(parsed.map(|prefixes| (name.to_owned(), prefixes)));
+                    } else if let Some(name) = key.strip_prefix(NO_CARRIER_PREFIX) {
+                        state.interfaces_without_carrier.insert(name.to_owned());
+                    } else if let Some(name) = key.strip_prefix(DHCP_LEASE_PREFIX) {
+                        let parsed = serde_json::from_str(value);
+                        state
+                            .dhcp_leases
+                            .extend(parsed.map(|lease| (name.to_owned(), lease)));
+                    } else if let Some(name) =
+                        key.strip_prefix(UNCONFIGURED_SERVICE_ALLOCATION_PREFIX)
+                    {
+                        let unwanted = &mut state.address_allocations.of_unconfigured_services;
+                        unwanted.insert(name.to_owned(), value.to_owned());
+                    } else if let Some(frontend) = key.strip_prefix(DSR_FRONTEND_PREFIX) {
+                        dsr_frontends.extend(Frontend::parse(frontend));
+                    } else if let Some(frontend) = key.strip_prefix(CONFIG_PREFIX) {
+                        service_digests
+                            .extend(Frontend::parse(frontend).zip(ServiceDigest::parse(value)));
+                    } else if let Some(target) = key.strip_prefix(DRAIN_PREFIX) {
+                        drains.extend(target.parse().ok().zip(serde_json::from_str(value).ok()));
+                    } else if let Some(target) = key.strip_prefix(DRAIN_PROGRESS_PREFIX) {
+                        let progress = serde_json::from_str(value).ok();
+                        (state.progress_by_drain).extend(target.parse().ok().zip(progress));
+                    } else if key.starts_with(FINDING_PREFIX) {
+                        state.findings.extend(serde_json::from_str(value).ok());
+                    } else if let Some(name) = key.strip_prefix(FEATURE_PREFIX) {
+                        state.forwarding_features.0.insert(name.to_owned());
+                    } else if let Some(mac) = key.strip_prefix(MAC_PREFIX) {
+                        state.interface_macs.extend(Mac::parse(mac));
+                    } else if let Some(ip) = key.strip_prefix(ADDRESS_PREFIX) {
+                        state.host_addresses.extend(ip.parse::<IpAddr>().ok());
+                    } else if let Some(rest) = key.strip_prefix(SUBNET_PREFIX)
+                        && let Some((interface, subnet)) = rest.split_once('/')
+                        && let Ok(subnet) = subnet.parse()
+                    {
+                        let subnets = election.subnets.get_or_insert_default();
+                        subnets.insert((interface.to_owned(), subnet));
+                    }
+                }
+            }
+        }
+        state.dsr_frontends = Arc::new(dsr_frontends);
+        state.service_digests = is_configured.then(|| Arc::new(service_digests));
+        state.drains = drains.into();
+        if tunnels && state.forwarding_features.is_empty() {
+            state.forwarding_features = ForwardingFeatures::implied_by_legacy_gue_gossip_key();
+        }
+        state
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn round_trip(state: &MemberState) -> MemberState {
+        let pairs = state.to_key_values();
+        MemberState::from_key_values(
+            pairs
+                .iter()
+                .map(|(key, value)| (key.as_str(), value.as_str())),
+        )
+    }
+
+    fn arb_addresses() -> impl Strategy<Value = BTreeSet<IpAddr>> {
+        prop::collection::btree_set(any::<IpAddr>(), 0..6)
+    }
+
+    fn arb_allocations() -> impl Strategy<Value = BTreeMap<String, String>> {
+        prop::collection::btree_map("[a-z]{1,5}/[a-z]{1,5}", ".{0,20}", 0..5)
+    }
+
+    #[test]
+    fn forwarding_features_of_older_releases_are_inferred_from_their_gossip_keys() {
+        let features = |keys: &[&str]| {
+            let state = MemberState::from_key_values(keys.iter().map(|key| (*key, "")));
+            [ForwardingFeature::Gue, ForwardingFeature::BgpDsr]
+                .map(|feature| state.forwarding_features.contains(feature))
+        };
+        assert_eq!(features(&["ready"]), [false, false], "4b4955e");
+        assert_eq!(features(&["ready", "tunnels"]), [true, true], "dfde454");
+        let explicit = ["ready", "tunnels", "feature/gue", "feature/unknown"];
+        assert_eq!(features(&explicit), [true, false]);
+        let local_state = MemberState {
+            forwarding_features: ForwardingFeatures::supported_by_this_release(),
+            ..MemberState::default()
+        };
+        assert!(
+            local_state.to_key_values().contains_key("tunnels"),
+            "dfde454 reads it"
+        );
+    }
+
+    #[test]
+    fn golden_gossip_keys_and_values_survive_a_round_trip() {
+        let golden = include_str!("../../../../tests/formats/gossip.json");
+        let golden: BTreeMap<String, String> = serde_json::from_str(golden).unwrap();
+        let parsed =
+            MemberState::from_key_values(golden.iter().map(|(key, value)| (&**key, &**value)));
+        assert_eq!(parsed.to_key_values(), golden);
+    }
+
+    proptest! {
+        #[test]
+        fn member_state_round_trips_through_gossip_key_values(
+            (leaving, held_down, starting, answers_pings) in any::<(bool, bool, bool, bool)>(),
+            features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(ForwardingFeatures),
+            macs in prop::collection::btree_set(any::<[u8; 6]>().prop_map(Mac), 0..3),
+            [claims, host_addresses] in [arb_addresses(), arb_addresses()],
+            subnets in prop::option::of(prop::collection::btree_set(("[a-z.]{1,5}", any::<IpAddr>().prop_map(ipnet::IpNet::from)), 0..3)),
+            [unavailable_vips, degraded_vips] in [arb_addresses(), arb_addresses()],
+            [wanted, unwanted] in [arb_allocations(), arb_allocations()],
+            (self_tests, priority_by_floating_address) in (prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3), prop::collection::btree_map(any::<IpAddr>(), any::<u32>(), 0..3)),
+            foreign_hosts in prop::collection::btree_map(any::<IpAddr>(), ".{0,20}", 0..3),
+            prefixes in prop::collection::btree_map("[a-z]{1,5}", prop::collection::vec(any::<std::net::Ipv6Addr>(), 0..3), 0..3),
+        ) {
+            let floating_entries = priority_by_floating_address.keys().copied().zip(claims.clone()).collect();
+            let floating_standings = claims.iter().copied().zip(0..).collect();
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
+            let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
+            let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
+            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, ..MemberState::default() };
+            prop_assert_eq!(round_trip(&state), state);
+        }
+
+        #[test]
+        fn decoding_arbitrary_key_values_does_not_panic(
+            pairs in prop::collection::vec(("(claim/|withheld/|allocation/|unwanted/|station/|prefixes/|lease/|feature/|mac/|address/|subnet/|floating/|finding/|dsr/|config/|drain/|draining/)?.{0,20}", ".{0,40}"), 0..8)
+        ) {
+            MemberState::from_key_values(pairs.iter().map(|(key, value)| (key.as_str(), value.as_str())));
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The state that the members of a group publish by gossip, and one node's view of them.
+
+mod features;
+mod member_state;
+mod service_digests;
+mod view;
+
+pub use self::{
+    features::{ForwardingFeature, ForwardingFeatures},
+    member_state::MemberState,
+    service_digests::{ServiceDigest, ServiceDigests, digest_services},
+    view::{HostWithSameNodeName, Member, MembershipView},
+};

@@ -1,0 +1,217 @@
+//! A simulated agent: the real state machine, with the little of the agent's loop that drives it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::LazyLock,
+    time::Instant,
+};
+
+use chitchat::ChitchatId;
+use lb_group::{
+    election::{MemberElectionState, VipGroup},
+    member::MembershipView,
+    ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent, Ownership, Settings},
+};
+use lb_model::{DesiredState, Mac, Node, ServiceName};
+use lb_node::compile::image::MapImage;
+
+use crate::{
+    connections::{self, ConnectionRules, Ending},
+    membership::{ExcludedNodes, simulated::SimulatedMember},
+};
+
+const INTERFACE: u32 = 2;
+static SERVICE: LazyLock<ServiceName> = LazyLock::new(|| ServiceName("default/web:80".to_owned()));
+
+pub(super) fn node_name(node: usize) -> String {
+    format!("nuc{node}")
+}
+
+pub(super) fn node_address(node: usize) -> SocketAddr {
+    ([192, 0, 2, 100 + node as u8], 7947).into()
+}
+
+pub(super) const fn node_mac(node: usize) -> Mac {
+    Mac([2, 0, 0, 0, 0, node as u8])
+}
+
+/// The part of a node's configuration that can differ from the other nodes'.
+#[derive(Clone, Default)]
+pub(super) struct Config {
+    pub(super) addresses: BTreeSet<IpAddr>,
+    /// A node that this configuration marks as `NetworkUnavailable`.
+    pub(super) unavailable_node: Option<usize>,
+    pub(super) no_preempt: bool,
+}
+
+pub(super) struct Agent {
+    node: usize,
+    node_count: usize,
+    pub(super) member: SimulatedMember,
+    pub(super) ownership: Ownership,
+    excluded_nodes: ExcludedNodes,
+    connection_rules: ConnectionRules,
+    /// The view of the last step.
+    pub(super) view: MembershipView,
+    pub(super) evidence: Vec<NetworkEvent>,
+    pub(super) is_leaving: bool,
+    pub(super) is_view_outdated: bool,
+}
+
+impl Agent {
+    /// Starts an agent on a kernel that answers for `inherited`.
+    pub(super) fn start(
+        (node, node_count): (usize, usize),
+        (config, generation): (&Config, u64),
+        inherited: &BTreeSet<IpAddr>,
+        now: Instant,
+    ) -> Self {
+        let settings = Settings {
+            node_name: node_name(node),
+            is_announcing_enabled: true,
+            detects_address_conflicts: true,
+            no_preempt: config.no_preempt,
+            ignore_exclude_from_lb_label: false,
+        };
+        let id = ChitchatId::new(node_name(node), generation, node_address(node));
+        let seeds = (0..node_count)
+            .filter(|other| *other != node)
+            .map(node_address);
+        let claims = inherited.iter().map(|ip| (*ip, [INTERFACE].into()));
+        let mut member = SimulatedMember::new(id, seeds.collect(), now.into());
+        member.edit_local_state().vip_election_state.starting = true;
+        member
+            .edit_local_state()
+            .interface_macs
+            .insert(node_mac(node));
+        Self {
+            node,
+            node_count,
+            member,
+            ownership: Ownership::new(settings, claims.collect(), inherited.iter().copied(), now),
+            excluded_nodes: ExcludedNodes::default(),
+            connection_rules: ConnectionRules::default(),
+            view: MembershipView::default(),
+            evidence: Vec::new(),
+            is_leaving: false,
+            is_view_outdated: false,
+        }
+    }
+
+    /// Runs a step, and publishes its result.
+    pub(super) fn step(&mut self, config: &Config, now: Instant) -> Actions {
+        let mut others = self
+            .member
+            .view
+            .members
+            .iter()
+            .filter(|(name, _)| **name != node_name(self.node));
+        if self.view.is_isolated()
+            && others.any(|(_, member)| !member.state.vip_election_state.starting)
+        {
+            self.member.request_peer_rediscovery();
+        }
+        self.view = self.member.view.clone();
+        self.excluded_nodes
+            .update_from_membership_view(&self.view, true, now);
+        let build_group = |&ip| (ip, VipGroup::from_address(ip));
+        let mut groups: BTreeMap<_, _> = config.addresses.iter().map(build_group).collect();
+        for group in groups.values_mut() {
+            group.service_names.insert(&SERVICE);
+        }
+        let local = AnnounceableAddress {
+            interfaces: [INTERFACE].into(),
+            ..AnnounceableAddress::default()
+        };
+        let unavailable = Node {
+            network_unavailable: true,
+            ..Node::default()
+        };
+        let desired = DesiredState {
+            nodes: config
+                .unavailable_node
+                .map(|node| (node_name(node), unavailable))
+                .into_iter()
+                .collect(),
+            ..DesiredState::default()
+        };
+        let known_nodes = self.view.members.len() + self.view.absent_member_states.len();
+        let inputs = Inputs {
+            view: &self.view,
+            is_view_outdated: self.is_view_outdated,
+            is_restarting: false,
+            is_expected_node_missing: known_nodes < self.node_count,
+            local_election_state: MemberElectionState {
+                starting: !self.view.converged,
+                leaving: self.is_leaving,
+                ..MemberElectionState::default()
+            },
+            desired: Some(&desired),
+            election_group_by_address: &groups,
+            announceable_addresses: &config
+                .addresses
+                .iter()
+                .map(|ip| (*ip, local.clone()))
+                .collect(),
+            vips_in_bpf_maps: &config.addresses,
+            host: &Host {
+                client_interfaces: [INTERFACE].into(),
+                gossip_address: Some(node_address(self.node).ip()),
+                gossip_interface: Some(INTERFACE),
+                ..Host::default()
+            },
+        };
+        let actions = self
+            .ownership
+            .step(&inputs, std::mem::take(&mut self.evidence), now);
+        self.member.edit_local_state().vip_election_state = MemberElectionState {
+            announced_vips: self
+                .ownership
+                .announced_addresses()
+                .keys()
+                .copied()
+                .collect(),
+            ..inputs.local_election_state
+        };
+        self.member
+            .acknowledge_view(actions.vip_owners_to_ping.clone());
+        actions
+    }
+
+    /// Runs the timers of the rules that end connections. Clients keep sending, so packets arrive.
+    pub(super) fn end_dead_connections(&mut self, now: Instant) -> Vec<Ending> {
+        self.excluded_nodes
+            .record_whether_tick_received_packets(true);
+        self.excluded_nodes
+            .update_from_membership_view(&self.view, true, now);
+        let inputs = connections::Inputs {
+            desired: &DesiredState::default(),
+            maps: &MapImage::default(),
+            ownership: &self.ownership,
+            excluded_nodes: &self.excluded_nodes,
+            list_host_addresses: &|_| Vec::new(),
+            api_server_frontends: Vec::new(),
+        };
+        self.connection_rules
+            .step(&inputs, connections::Event::Tick, now)
+    }
+
+    /// Returns whether `naru status` would mention `ip`.
+    pub(super) fn reports_address(&self, ip: IpAddr, now: Instant) -> bool {
+        let conflicts = self
+            .ownership
+            .list_conflicts(now)
+            .map(|(_, finding, _)| finding.to_string());
+        let unelected = self
+            .ownership
+            .list_addresses_without_elected_node(now)
+            .map(|(_, message)| message);
+        let mut messages = conflicts.chain(unelected).chain(
+            self.ownership
+                .report_election_disagreements(now)
+                .map(|finding| finding.to_string()),
+        );
+        messages.any(|message| message.contains(&ip.to_string()))
+    }
+}
