@@ -46,6 +46,11 @@ impl SampleRowSummary {
     pub const fn is_sample_due(&self, now: u32) -> bool {
         now.wrapping_sub(self.last_sampled_at) >= SAMPLE_INTERVAL
     }
+
+    /// Returns whether all samples of the row have expired at time `now`.
+    pub const fn have_samples_expired(&self, now: u32) -> bool {
+        now.wrapping_sub(self.last_sampled_at) >= SAMPLE_LIFETIME
+    }
 }
 
 /// Hashes the fields that [`ConnectionAttemptSample::matches_segment`] compares into one byte.

@@ -21,6 +21,7 @@ macro_rules! pod {
 pod!(
     crate::affinity_link::ServiceBackend,
     crate::attempt::ConnectionAttemptSample,
+    crate::attempt::SampleRowSummary,
     crate::PacketTooBigRelayTargets,
     crate::port_range::PortRanges
 );

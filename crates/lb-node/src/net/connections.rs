@@ -1,6 +1,11 @@
 //! The connections that the kernel's stack has open: conntrack entries and connected sockets.
 
-use std::{collections::BTreeSet, io, net::IpAddr, ops::ControlFlow};
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{IpAddr, SocketAddr},
+    ops::ControlFlow,
+};
 
 use lb_common::{Port, Protocol, Tuple};
 use netlink_packet_netfilter::{NetfilterProtoFamily, conntrack::ConntrackMessage};
@@ -124,29 +129,14 @@ pub fn remove_masqueraded_udp_entries(addresses: &BTreeSet<IpAddr>) -> io::Resul
 ///
 /// Fails if the kernel refuses the dump. A protocol whose sock_diag module is missing is skipped.
 pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Result<()> {
+    let states = StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT2;
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        for (family, socket_id) in [
-            (AF_INET, SocketId::new_v4()),
-            (AF_INET6, SocketId::new_v6()),
-        ] {
-            let request = SockDiagMessage::InetRequest(InetRequest {
-                family,
-                protocol: protocol as u8,
-                extensions: ExtensionFlags::empty(),
-                states: StateFlags::ESTABLISHED | StateFlags::CLOSE_WAIT | StateFlags::FIN_WAIT2,
-                socket_id,
-            });
-            let responses =
-                match send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_DUMP, request)
-                {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    responses => responses?,
-                };
-            for response in responses {
-                let SockDiagMessage::InetResponse(response) = response else {
-                    continue;
-                };
-                let id = response.header.socket_id;
+        for family in [AF_INET, AF_INET6] {
+            let sockets = match dump_sockets(family, protocol, states.clone()) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                sockets => sockets?,
+            };
+            for id in sockets {
                 let original = Tuple::new(
                     id.source_address.to_canonical().into(),
                     Port::new(id.source_port),
@@ -163,6 +153,41 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
         }
     }
     Ok(())
+}
+
+/// Returns the addresses on which TCP sockets of this network namespace listen.
+///
+/// # Errors
+///
+/// Fails if the kernel refuses the dump, as it does without the module `tcp_diag`.
+pub fn list_tcp_listeners() -> io::Result<Vec<SocketAddr>> {
+    let dump = |family| dump_sockets(family, Protocol::Tcp, StateFlags::LISTEN);
+    let sockets = dump(AF_INET)?.chain(dump(AF_INET6)?);
+    Ok(sockets
+        .map(|id| SocketAddr::new(id.source_address.to_canonical(), id.source_port))
+        .collect())
+}
+
+fn dump_sockets(
+    family: u8,
+    protocol: Protocol,
+    states: StateFlags,
+) -> io::Result<impl Iterator<Item = SocketId>> {
+    let request = SockDiagMessage::InetRequest(InetRequest {
+        family,
+        protocol: protocol as u8,
+        extensions: ExtensionFlags::empty(),
+        states,
+        socket_id: match family {
+            AF_INET => SocketId::new_v4(),
+            _ => SocketId::new_v6(),
+        },
+    });
+    let responses = send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_DUMP, request)?;
+    Ok(responses.into_iter().filter_map(|response| match response {
+        SockDiagMessage::InetResponse(response) => Some(response.header.socket_id),
+        _ => None,
+    }))
 }
 
 fn parse_conntrack_entry(entry: Attributes<'_>) -> Option<Connection> {
@@ -195,4 +220,19 @@ fn parse_tuple(tuple: Attributes<'_>) -> Option<Tuple> {
         port(CTA_PROTO_DST_PORT)?,
         *transport.get_bytes(CTA_PROTO_NUM)?.first()?,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tcp_socket_is_listed_if_it_listens_and_not_if_it_is_connected() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let client = std::net::TcpStream::connect(address).unwrap();
+        let listeners = list_tcp_listeners().unwrap();
+        assert!(listeners.contains(&address));
+        assert!(!listeners.contains(&client.local_addr().unwrap()));
+    }
 }

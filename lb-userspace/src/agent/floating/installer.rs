@@ -282,12 +282,17 @@ fn create_startup_marker(path: &Path) -> bool {
 }
 
 fn renew_lifetimes_until_installer_dropped(held: &Weak<Mutex<InstalledFloatingAddresses>>) {
-    loop {
-        thread::sleep(POLL_INTERVAL);
-        match held.upgrade() {
-            Some(held) => lock_addresses(&held).renew_lifetimes_if_due(),
-            None => return,
+    let renew = |held: Arc<Mutex<_>>| {
+        let mut held = lock_addresses(&held);
+        held.renew_lifetimes_if_due();
+        // The first address that is added needs no renewal for a whole interval.
+        match held.addresses.is_empty() {
+            true => RENEWAL_INTERVAL,
+            false => POLL_INTERVAL,
         }
+    };
+    while let Some(pause) = held.upgrade().map(renew) {
+        thread::sleep(pause);
     }
 }
 

@@ -10,8 +10,11 @@ use lb_common::{
     DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
     LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ServiceClient,
     SessionAffinityEntry, Setting, TrafficCounters, Tuple, VerdictCount,
-    affinity_link::ServiceBackend, attempt::BackendAttemptSamples, config, hook_probe,
-    port_range::PortRanges, stats::CounterId,
+    affinity_link::ServiceBackend,
+    attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
+    config, hook_probe,
+    port_range::PortRanges,
+    stats::CounterId,
 };
 
 use super::{
@@ -135,7 +138,7 @@ declare_maps! {
     CPU_TRAFFIC: Host => cpu_traffic: PerCpuHandle<TrafficCounters>;
     TRAFFIC_OWNERS: Host => traffic_owners: MmapArray;
     ATTEMPTS: Agent => attempts: ArrayHandle<BackendAttemptSamples>;
-    SAMPLE_SUMMARIES: Agent;
+    SAMPLE_SUMMARIES: Agent => sample_summaries: ArrayHandle<[SampleRowSummary; SAMPLE_ROW_COUNT]>;
     TRACE: AgentAndDryRun => trace: ArrayHandle<DryRunTrace>;
     AYA_LOGS: Agent;
 

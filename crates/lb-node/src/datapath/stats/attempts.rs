@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use lb_common::{
     Backend, FlowOrigin, FlowState, Protocol, Tuple,
-    attempt::{ConnectionAttemptSample, SAMPLE_ROW_COUNT, TIME_UNIT_BITS},
+    attempt::{ConnectionAttemptSample, TIME_UNIT_BITS},
 };
 
 use crate::datapath::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
@@ -37,9 +37,15 @@ impl Datapath {
 
     /// Returns those of the sampled attempts that began less than `max_age` ago.
     pub fn read_attempts_younger_than(&self, max_age: Duration) -> Result<Vec<ConnectionAttempt>> {
-        let rows = (0..SAMPLE_ROW_COUNT as u32).map(|row| self.maps.attempts.get(row));
+        // The clock is read after each map, because a sample from the future would count as expired.
+        let read_clock = || monotonic_now_ns().map(|now| (now >> TIME_UNIT_BITS) as u32);
+        let (summaries, now) = (self.maps.sample_summaries.get(0)?, read_clock()?);
+        let rows = (0..)
+            .zip(summaries)
+            .filter(|(_, summary)| !summary.have_samples_expired(now))
+            .map(|(row, _)| self.maps.attempts.get(row));
         let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
-        let now = (monotonic_now_ns()? >> TIME_UNIT_BITS) as u32;
+        let now = read_clock()?;
         let time_since = |time: u32| {
             let units = now.wrapping_sub(time);
             Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
