@@ -80,6 +80,8 @@ struct ObjectValidationResult {
     invalid_object_fallbacks: FallbacksByObjectName,
     /// The warnings about the rejected objects.
     warnings: Vec<ConfigWarning>,
+    /// Whether an object was rejected because of another one.
+    has_conflicts: bool,
 }
 
 /// Evaluates `$work` once for each Kubernetes kind, with `$table` bound to the store's table of that kind.
@@ -241,19 +243,26 @@ impl ObjectStore {
     /// fields, or omitting it.
     pub(crate) fn translate(&mut self, cache: &mut TranslationCache) -> LoadResult {
         if let Some((loaded, last)) = self.translate_incrementally(cache) {
-            return self.record_validation(loaded, last.invalid_object_fallbacks, last.warnings);
+            return self.record_validation(loaded, last);
         }
         let mut fallbacks = FallbacksByObjectName::new();
         let mut warnings: BTreeMap<String, Vec<ConfigWarning>> = BTreeMap::new();
+        let mut has_conflicts = false;
         loop {
             let effective = self.objects_with_fallbacks(&fallbacks);
             let rejected = match kubernetes::translate(effective, &self.options, cache) {
                 Ok(loaded) => {
-                    let warnings = warnings.into_values().flatten().collect();
-                    return self.record_validation(loaded, fallbacks, warnings);
+                    let validation = ObjectValidationResult {
+                        invalid_object_fallbacks: fallbacks,
+                        warnings: warnings.into_values().flatten().collect(),
+                        has_conflicts,
+                    };
+                    return self.record_validation(loaded, validation);
                 }
                 Err(rejected) => rejected,
             };
+            let mut problems = rejected.problems.iter();
+            has_conflicts |= problems.any(|problem| !problem.conflicting_object_name.is_empty());
             let new_warnings =
                 self.try_next_fallback_for_invalid_objects(&rejected, &mut fallbacks);
             if new_warnings.is_empty() {
@@ -264,7 +273,7 @@ impl ObjectStore {
         }
     }
 
-    /// Retranslates only the Services whose EndpointSlices changed. Returns the new desired state, and the
+    /// Retranslates only the Services whose objects have changed. Returns the new desired state, and the
     /// result of the previous validation, which still holds. Returns `None` if a full translation is
     /// needed, for example because other objects changed or an invalid object is affected.
     fn translate_incrementally(
@@ -274,45 +283,46 @@ impl ObjectStore {
         let last = self.last_validation.take()?;
         let fallbacks = &last.invalid_object_fallbacks;
         let mut changed_kinds = 0;
-        for_each_table!(&*self, table => changed_kinds += usize::from(table.has_changed));
-        // A rejected EndpointSlice may conflict with a changed one, so validate everything again.
-        let is_slice = |label: &String| label.starts_with(&*self.endpoint_slices.kind_name());
-        if changed_kinds > usize::from(self.endpoint_slices.has_changed)
-            || fallbacks.keys().any(is_slice)
+        for_each_table!(&*self, table => changed_kinds += usize::from(table.has_changed()));
+        let has_changed_service = self.services.has_changed();
+        if changed_kinds
+            > usize::from(has_changed_service) + usize::from(self.endpoint_slices.has_changed())
         {
             return None;
         }
-        let (previous, changed) = self
-            .endpoint_slices
-            .list_last_valid_and_current_versions()?;
-        for slice in previous.iter().chain(&changed) {
-            let service = slice.object.service.as_ref()?;
-            if fallbacks.contains_key(&format_kind_and_name::<Service>(service)) {
-                return None;
-            }
+        // A change may end a conflict, and the replacement of a pool is derived from the Services.
+        let may_depend_on_change = |label: &String| match label.split(' ').next() {
+            Some("EndpointSlice") => true,
+            Some("Service") => has_changed_service && last.has_conflicts,
+            _ => has_changed_service,
+        };
+        let services = self.services.list_changes(fallbacks)?;
+        let slices = self.endpoint_slices.list_changes(fallbacks)?;
+        let is_rejected = |key| fallbacks.contains_key(&format_kind_and_name::<Service>(key));
+        let affected = kubernetes::list_affected_services(&services, &slices)?;
+        if fallbacks.keys().any(may_depend_on_change) || affected.iter().any(is_rejected) {
+            return None;
         }
-        let loaded = cache.replace_endpoint_slices((&previous, &changed), &self.options);
+        let loaded = cache.translate_changes(&services, &slices, &self.options);
         Some((loaded?, last))
     }
 
     fn record_validation(
         &mut self,
         loaded: LoadedSource,
-        fallbacks: FallbacksByObjectName,
-        warnings: Vec<ConfigWarning>,
+        validation: ObjectValidationResult,
     ) -> LoadResult {
-        self.record_valid_versions(&fallbacks);
+        let fallbacks = &validation.invalid_object_fallbacks;
+        self.record_valid_versions(fallbacks);
         self.rejected_object_names = fallbacks.keys().cloned().collect();
-        let all_warnings = warnings
-            .clone()
-            .into_iter()
+        let warnings = validation
+            .warnings
+            .iter()
+            .cloned()
             .chain(self.watch_warnings())
             .chain(self.decode_warnings());
-        let result = super::with_warnings(loaded, all_warnings);
-        self.last_validation = Some(ObjectValidationResult {
-            invalid_object_fallbacks: fallbacks,
-            warnings,
-        });
+        let result = super::with_warnings(loaded, warnings);
+        self.last_validation = Some(validation);
         result
     }
 

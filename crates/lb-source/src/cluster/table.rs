@@ -2,7 +2,7 @@
 
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, HashMap, hash_map::Entry},
+    collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
     sync::Arc,
 };
 
@@ -14,6 +14,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::kube_error::{format_kube_error, format_status};
 use crate::{
     ConfigWarning, SourceLocation,
+    kubernetes::ChangedObjects,
     object::{KubeObject, ObjectKey, WithOrigin},
 };
 
@@ -36,8 +37,8 @@ pub(super) struct ObjectTable<T> {
     /// The function that tests whether the old and the new version of an object are equivalent for Naru. If
     /// they are, the watch event with the new version is ignored.
     pub(super) are_versions_equivalent: fn(&WithOrigin<T>, &WithOrigin<T>) -> bool,
-    /// Whether any object has changed since the last validation.
-    pub(super) has_changed: bool,
+    /// The keys of the objects that have changed since the last validation. `None` if all were listed anew.
+    changed_keys: Option<BTreeSet<ObjectKey>>,
     /// The current objects, as the API server reports them.
     objects: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
     /// Copies of invalid objects without their possibly invalid fields, used when an object has no
@@ -90,7 +91,7 @@ impl<T> Default for ObjectTable<T> {
         Self {
             http_codes_meaning_kind_unavailable: &[],
             are_versions_equivalent: |_, _| false,
-            has_changed: false,
+            changed_keys: None,
             objects: BTreeMap::new(),
             copies_without_invalid_fields: BTreeMap::new(),
             last_valid_versions: HashMap::new(),
@@ -226,7 +227,7 @@ impl<T: KubeObject> ObjectTable<T> {
                 let objects = &self.objects;
                 self.last_valid_versions
                     .retain(|name, version| version.is_some() || objects.contains_key(name));
-                (self.synced, self.has_changed, self.watch_error) = (true, true, None);
+                (self.synced, self.changed_keys, self.watch_error) = (true, None, None);
                 return true;
             }
             Ok(Event::Apply((name, object))) => {
@@ -234,7 +235,7 @@ impl<T: KubeObject> ObjectTable<T> {
                 if stored.is_some_and(|stored| (self.are_versions_equivalent)(stored, &object)) {
                     return false;
                 }
-                self.has_changed = true;
+                self.record_change(&name);
                 let before = self.objects.insert(name.clone(), object);
                 self.last_valid_versions.entry(name).or_insert(before);
                 return true;
@@ -242,7 +243,9 @@ impl<T: KubeObject> ObjectTable<T> {
             Ok(Event::Delete((name, _))) => {
                 let before = self.objects.remove(&name);
                 let existed = before.is_some();
-                self.has_changed |= existed;
+                if existed {
+                    self.record_change(&name);
+                }
                 match self.last_valid_versions.entry(name) {
                     Entry::Vacant(entry) => {
                         entry.insert(before);
@@ -285,19 +288,40 @@ impl<T: KubeObject> ObjectTable<T> {
         self.objects.values()
     }
 
-    /// Returns two lists for the objects that have changed since they last passed validation: their last
-    /// valid versions, and their current versions. Returns `None` if such an object has no valid version or
-    /// was deleted.
-    pub(super) fn list_last_valid_and_current_versions(
+    fn record_change(&mut self, key: &ObjectKey) {
+        if let Some(keys) = &mut self.changed_keys {
+            keys.insert(key.clone());
+        }
+    }
+
+    /// Returns whether any object has changed since the last validation.
+    pub(super) fn has_changed(&self) -> bool {
+        self.changed_keys
+            .as_ref()
+            .is_none_or(|keys| !keys.is_empty())
+    }
+
+    /// Returns the changes since the last validation. Returns `None` if all objects were listed anew, or if
+    /// that validation has chosen one of the `fallbacks` for a changed object.
+    pub(super) fn list_changes(
         &self,
-    ) -> Option<(ObjectsWithOrigin<T>, ObjectsWithOrigin<T>)> {
-        let versions = BTreeMap::from_iter(&self.last_valid_versions);
-        versions
-            .into_iter()
-            .map(|(key, last_valid)| {
-                Some((last_valid.clone()?, Arc::clone(self.objects.get(key)?)))
-            })
-            .collect()
+        fallbacks: &FallbacksByObjectName,
+    ) -> Option<ChangedObjects<T>> {
+        let keys = self.changed_keys.as_ref()?.iter();
+        if keys
+            .clone()
+            .any(|key| fallbacks.contains_key(&format_kind_and_name::<T>(key)))
+        {
+            return None;
+        }
+        let removed = keys
+            .clone()
+            .filter_map(|key| self.last_valid_versions.get(key)?.clone());
+        let added = keys.filter_map(|key| self.objects.get(key).cloned());
+        Some(ChangedObjects {
+            removed: removed.collect(),
+            added: added.collect(),
+        })
     }
 
     /// Looks up an object by its kind and name, written as in `Service default/web`.
@@ -359,7 +383,7 @@ impl<T: KubeObject> ObjectTable<T> {
     /// Records, after a successful validation, the last valid version of each object. This is the
     /// object's current version, unless `fallbacks` lists the object as invalid.
     pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
-        self.has_changed = false;
+        self.changed_keys = Some(BTreeSet::new());
         let objects = fallbacks
             .keys()
             .filter_map(|label| self.find_by_display_name(label));

@@ -1,6 +1,6 @@
 //! The result of evaluating the Gateway API objects. It does not depend on endpoints.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use kube_core::Selector;
 use lb_common::Protocol;
@@ -32,6 +32,8 @@ pub struct GatewayEvaluation {
     /// All TCPRoutes and UDPRoutes, even those not attached to Naru's Gateways, because these may
     /// still carry a stale status that Naru must remove.
     pub(super) routes: Vec<Route>,
+    /// The Services that routes name as backends, whether or not they exist.
+    pub(crate) referenced_services: BTreeSet<ObjectKey>,
 }
 
 /// The identity and current status of a Gateway API object, as needed to patch its status.

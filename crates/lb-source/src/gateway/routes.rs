@@ -33,6 +33,11 @@ pub(super) fn attach_routes<const UDP: bool>(
         );
         let protocol = if UDP { "UDP" } else { "TCP" };
         let references = spec.rules.iter().flat_map(|rule| &rule.backend_refs);
+        plan.referenced_services.extend(
+            references
+                .clone()
+                .map(|reference| reference.target_key(key)),
+        );
         let backends: Vec<_> = references
             .map(|reference| resolve_backend(reference, &object, protocol, inputs))
             .collect();

@@ -186,3 +186,17 @@ fn incremental_listener_updates_match_a_full_translation() {
         assert!(translate(objects, &options, &mut cache).is_err());
     }
 }
+
+#[test]
+fn a_route_follows_the_deletion_and_the_creation_of_its_service() {
+    let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
+    let complete = parse_objects(VALID_MANIFEST);
+    let mut without_services = complete.clone();
+    without_services.services.clear();
+    for objects in [complete.clone(), without_services, complete] {
+        assert_eq!(
+            translate(objects.clone(), &options, &mut cache),
+            translate(objects, &options, &mut TranslationCache::default())
+        );
+    }
+}

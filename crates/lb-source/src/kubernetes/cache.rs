@@ -3,18 +3,25 @@
 //! A Service's translation depends only on its own objects and on whether pools exist. A cache
 //! entry is therefore valid as long as those inputs are unchanged. Objects are compared by pointer.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use lb_model::ServiceName;
+use lb_model::{DesiredState, LoadBalancerName, ServiceName};
 
 use super::{
-    KubernetesObjects, ObjectKey,
+    KubernetesObjects, ObjectKey, TranslateOptions, annotations,
+    endpoints::SlicesByService,
+    exclusive_frontends::ExclusiveFrontendOwners,
     external_ips::ExternalIpOwners,
-    input::{CachedServiceTranslation, ServiceTranslationInputs, TranslatedService},
+    input::{CachedServiceTranslation, ServiceTranslationInputs},
+    service,
 };
 use crate::{
     Diagnostics, LoadedSource,
     gateway::plan::{Backend, GatewayEvaluation},
+    metallb::MetalLbConfig,
 };
 
 /// The results of the last translation of Kubernetes objects into the desired state, kept so that
@@ -22,10 +29,15 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct TranslationCache {
     pub(super) translations_by_service: BTreeMap<ObjectKey, CachedServiceTranslation>,
+    pub(super) exclusive_frontend_owners: ExclusiveFrontendOwners,
+    pub(super) slices_without_service: SlicesByService,
+    /// The keys of the `v1` Endpoints objects.
+    pub(super) legacy_endpoints_keys: BTreeSet<ObjectKey>,
+    pub(super) metallb_config: MetalLbConfig,
     /// The output of the last translation, if it was successful.
     pub(super) last_output: Option<LoadedSource>,
     /// The Kubernetes objects from which the last successful translation was made. `None` if the caller
-    /// passed only the changed EndpointSlices.
+    /// passed only the changed objects.
     pub(super) last_input: Option<Arc<KubernetesObjects>>,
     /// The Gateways and routes that were accepted or rejected when all objects were last
     /// translated.
@@ -42,36 +54,60 @@ pub struct TranslationCache {
     pub(super) external_ip_owners: ExternalIpOwners,
 }
 
-impl TranslationCache {
-    /// Caches and returns the translation of the Service `key`. Reuses the entry from `old_cache` if the
-    /// inputs are unchanged, and otherwise calls `translate`.
-    pub(super) fn reuse_or_translate(
-        &mut self,
-        old_cache: &mut Self,
-        key: ObjectKey,
+impl CachedServiceTranslation {
+    /// Translates the Service `key`.
+    pub(super) fn new(
+        key: &ObjectKey,
         input: ServiceTranslationInputs,
-        translate: impl FnOnce(
-            &ObjectKey,
-            &ServiceTranslationInputs,
-            &mut Diagnostics,
-        ) -> TranslatedService,
-    ) -> &mut CachedServiceTranslation {
-        let entry = old_cache
-            .translations_by_service
-            .remove(&key)
-            .filter(|old| old.input == input);
-        let entry = entry.unwrap_or_else(|| {
-            let mut diagnostics = Diagnostics::default();
-            let translated = translate(&key, &input, &mut diagnostics);
-            CachedServiceTranslation {
-                input,
-                translated,
-                diagnostics,
+        options: &TranslateOptions,
+    ) -> Self {
+        let mut diagnostics = Diagnostics::default();
+        let translated = service::translate_service(key, &input, options, &mut diagnostics);
+        Self {
+            input,
+            translated,
+            diagnostics,
+        }
+    }
+
+    /// Reports the problems and warnings that do not depend on other Services.
+    pub(super) fn report_diagnostics(
+        &self,
+        key: &ObjectKey,
+        metallb_config: &MetalLbConfig,
+        diagnostics: &mut Diagnostics,
+    ) {
+        diagnostics.extend_from(&self.diagnostics);
+        let service = &self.input.service;
+        let has_bgp =
+            !metallb_config.bgp_peers.is_empty() && !metallb_config.bgp_advertisements.is_empty();
+        if let Some((_, port)) = self.translated.ports.first() {
+            annotations::warn_of_unused_maglev_slots(
+                service.object.metadata.annotations.as_ref(),
+                port,
+                has_bgp && self.translated.address_request.is_some(),
+                &mut diagnostics.reporter_for(&service.origin, &format!("Service {key}")),
+            );
+        }
+    }
+
+    /// Adds to `desired` the Service's request for addresses, and its refusal if it is too large.
+    pub(super) fn add_request_and_refusal(
+        &mut self,
+        key: &ObjectKey,
+        metallb_config: &MetalLbConfig,
+        desired: &mut DesiredState,
+    ) {
+        let name = || LoadBalancerName(key.to_string());
+        if let Some(request) = &mut self.translated.address_request {
+            let labels = metallb_config.namespace_labels(&key.namespace);
+            if request.namespace_labels != labels {
+                Arc::make_mut(request).namespace_labels = labels;
             }
-        });
-        self.translations_by_service
-            .entry(key)
-            .insert_entry(entry)
-            .into_mut()
+            desired.address_requests.insert(name(), Arc::clone(request));
+        }
+        if let Some(refusal) = &self.translated.size_limit_error {
+            desired.refused_services.insert(name(), refusal.clone());
+        }
     }
 }

@@ -21,6 +21,22 @@ use crate::{
     rules::{self, ValidationError},
 };
 
+/// EndpointSlices by the key of the Service that their label names.
+pub(super) type SlicesByService = BTreeMap<ObjectKey, Vec<Arc<WithOrigin<CompactEndpointSlice>>>>;
+
+/// Warns that an EndpointSlice has no Service.
+pub(super) fn warn_of_slice_without_service(
+    slice: &WithOrigin<CompactEndpointSlice>,
+    diagnostics: &mut Diagnostics,
+) {
+    let message = match &slice.object.service {
+        Some(service) => format!("ignored: there is no Service {service}"),
+        None => format!("ignored: it has no label {SERVICE_LABEL}"),
+    };
+    let object = format!("EndpointSlice {}", slice.object.key);
+    diagnostics.warn(&slice.origin, &object, message);
+}
+
 /// An index from each Service to its EndpointSlices and its Endpoints object.
 pub(super) struct EndpointIndex<'a> {
     slices: BTreeMap<&'a ObjectKey, Vec<&'a Arc<WithOrigin<CompactEndpointSlice>>>>,
@@ -35,19 +51,14 @@ impl<'a> EndpointIndex<'a> {
         diagnostics: &mut Diagnostics,
     ) -> Self {
         let mut slices_by_service: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
-        for (key, slice) in slices {
-            let mut warn = |message| {
-                let object = format!("EndpointSlice {key}");
-                diagnostics.warn(&slice.origin, &object, message);
-            };
-            let Some(service) = &slice.object.service else {
-                warn(format!("ignored: it has no label {SERVICE_LABEL}"));
-                continue;
-            };
-            if !services.contains_key(service) {
-                warn(format!("ignored: there is no Service {service}"));
+        for slice in slices.into_values() {
+            let service = slice.object.service.as_ref();
+            if service.is_none_or(|service| !services.contains_key(service)) {
+                warn_of_slice_without_service(slice, diagnostics);
             }
-            slices_by_service.entry(service).or_default().push(slice);
+            if let Some(service) = service {
+                slices_by_service.entry(service).or_default().push(slice);
+            }
         }
         for (key, endpoints) in &legacy {
             let message = if slices_by_service.contains_key(key) {
@@ -63,6 +74,18 @@ impl<'a> EndpointIndex<'a> {
             slices: slices_by_service,
             legacy_endpoints: legacy,
         }
+    }
+
+    /// Returns the EndpointSlices whose Service is not among `services`.
+    pub(super) fn list_slices_without_service<T>(
+        &self,
+        services: &BTreeMap<ObjectKey, T>,
+    ) -> SlicesByService {
+        let slices = self.slices.iter();
+        slices
+            .filter(|(key, _)| !services.contains_key(key))
+            .map(|(&key, slices)| (key.clone(), slices.iter().copied().cloned().collect()))
+            .collect()
     }
 
     /// Returns all inputs for translating one Service. `pools_only` is true if addresses are

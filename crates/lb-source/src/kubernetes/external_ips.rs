@@ -91,8 +91,7 @@ impl ExternalIpOwners {
         }
         let external_ips: BTreeSet<IpAddr> =
             winners.keys().map(|frontend| frontend.addr.ip()).collect();
-        let node_ips = nodes.values().flat_map(|node| &node.addresses).copied();
-        let node_ips: Vec<IpAddr> = node_ips.filter(|ip| external_ips.contains(ip)).collect();
+        let node_ips = select_node_addresses(nodes, &external_ips);
         for (key, entry) in services {
             for (assigned, kind) in list_assigned_frontends(entry, &external_ips, &node_ips) {
                 for (frontend, winner) in winners.range_mut(assigned.first_to_last_port_frontends())
@@ -111,6 +110,28 @@ impl ExternalIpOwners {
                 .map(|(frontend, claim)| (frontend, (claim.service.clone(), claim.kind)))
                 .collect(),
         )
+    }
+
+    /// Returns whether a Service has an external IP, or a frontend that another Service lists as one.
+    pub(super) fn may_depend_on_service(
+        &self,
+        entry: &CachedServiceTranslation,
+        nodes: &BTreeMap<String, Node>,
+    ) -> bool {
+        let external_ips = self.0.keys().map(|frontend| frontend.addr.ip()).collect();
+        let node_ips = select_node_addresses(nodes, &external_ips);
+        let is_contested = |(frontend, _): &(Frontend, _)| {
+            self.0
+                .range(frontend.first_to_last_port_frontends())
+                .next()
+                .is_some()
+        };
+        let mut ports = entry.translated.ports.iter();
+        ports.any(|(_, port)| !port.external_ip_frontends.is_empty())
+            || !entry.translated.ips_from_other_load_balancer.is_empty()
+            || list_assigned_frontends(entry, &external_ips, &node_ips)
+                .iter()
+                .any(is_contested)
     }
 
     /// Returns `port` of the Service `key` without the frontends on external IPs that conflict resolution
@@ -178,6 +199,15 @@ impl ExternalIpOwners {
     ) -> Option<&(ObjectKey, FrontendUsage)> {
         self.0.get(frontend).filter(|(owner, _)| owner != key)
     }
+}
+
+/// Returns the addresses of nodes that are among `external_ips`.
+fn select_node_addresses(
+    nodes: &BTreeMap<String, Node>,
+    external_ips: &BTreeSet<IpAddr>,
+) -> Vec<IpAddr> {
+    let addresses = nodes.values().flat_map(|node| &node.addresses).copied();
+    addresses.filter(|ip| external_ips.contains(ip)).collect()
 }
 
 /// Lists a Service's frontends on load balancer IPs, cluster IPs and node ports, which take precedence over

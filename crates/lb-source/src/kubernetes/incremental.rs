@@ -1,129 +1,265 @@
-//! Incremental translation for the case that only the contents of EndpointSlices have changed.
+//! Incremental translation, for Services and EndpointSlices that are added, changed or deleted.
 //!
-//! This is by far the most frequent change in a cluster. It affects only the endpoints of the
-//! Services that own the slices. Any change that could affect more requires a full translation.
+//! Each affected Service is taken out of the previous result, and its new translation is put in. A change
+//! that could affect another object, or that has a problem, requires a full translation.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
 };
+
+use k8s_openapi::api::core::v1::Service;
+use lb_model::{DesiredState, LoadBalancerName};
 
 use super::{
     CompactEndpointSlice, KubernetesObjects, ObjectKey, TranslateOptions, TranslationCache,
     WithOrigin,
-    input::{ServiceTranslationInputs, TranslatedService},
-    service,
+    endpoints::warn_of_slice_without_service,
+    index_by_key,
+    input::{CachedServiceTranslation, ServiceTranslationInputs},
 };
-use crate::{Diagnostics, LoadedSource};
+use crate::{Diagnostics, LoadedSource, object::KubeObject};
+
+/// The changes among the objects of one kind. A modified object is in both lists.
+pub(crate) struct ChangedObjects<T> {
+    pub(crate) removed: Vec<Arc<WithOrigin<T>>>,
+    pub(crate) added: Vec<Arc<WithOrigin<T>>>,
+}
+
+/// A Service that a change affects, with its objects after that change.
+struct AffectedService {
+    previous: Option<CachedServiceTranslation>,
+    service: Option<Arc<WithOrigin<Service>>>,
+    slices: Vec<Arc<WithOrigin<CompactEndpointSlice>>>,
+}
 
 impl TranslationCache {
-    /// Retranslates only the Services whose EndpointSlices have changed. Returns `None` if a full
-    /// translation is required.
+    /// Retranslates only the Services whose objects differ from those of the last translation. Returns
+    /// `None` if a full translation is required.
     pub(crate) fn translate_incrementally(
         &mut self,
         objects: impl Into<Arc<KubernetesObjects>>,
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
         let (before, objects) = (self.last_input.take()?, objects.into());
-        let changes = before.old_and_new_changed_endpoint_slices(&objects)?;
-        let loaded = self.replace_endpoint_slices(changes, options)?;
+        if !before.is_same_except_services_and_slices(&objects) {
+            return None;
+        }
+        let services = ChangedObjects::between_lists(&before.services, &objects.services);
+        let slices = ChangedObjects::between_lists(&before.slices, &objects.slices);
+        if slices.adds_duplicate_to(&before.slices) {
+            return None;
+        }
+        let loaded = self.translate_changes(&services, &slices, options)?;
         self.last_input = Some(objects);
         Some(loaded)
     }
 
-    /// Updates the cached desired state after the EndpointSlices `previous` were replaced by their new
-    /// versions `changed`, and returns it. Returns `None` if a full translation is required.
-    pub(crate) fn replace_endpoint_slices(
+    /// Applies changes to the cached result, and returns it. Returns `None` if a full translation is
+    /// required.
+    pub(crate) fn translate_changes(
         &mut self,
-        (previous, changed): (&EndpointSlices, &EndpointSlices),
+        services: &ChangedObjects<Service>,
+        slices: &ChangedObjects<CompactEndpointSlice>,
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
         self.last_input = None;
-        let mut loaded = self.last_output.take()?;
-        let replaced: HashSet<_> = previous.iter().map(Arc::as_ptr).collect();
-        let mut affected: BTreeMap<&ObjectKey, Vec<_>> = BTreeMap::new();
-        for service in owning_services(previous) {
-            affected.entry(service?).or_default();
+        let LoadedSource {
+            mut desired,
+            mut warnings,
+        } = self.last_output.take()?;
+        let keys = list_affected_services(services, slices)?;
+        if !keys.is_disjoint(&self.legacy_endpoints_keys) {
+            return None;
         }
-        for (service, slice) in owning_services(changed).zip(changed) {
-            affected.entry(service?).or_default().push(slice);
+        let (mut obsolete, mut diagnostics) = (Diagnostics::default(), Diagnostics::default());
+        let removed_slices: HashSet<_> = slices.removed.iter().map(Arc::as_ptr).collect();
+        // All are removed first, because one may take a frontend that another gives up.
+        let mut affected = BTreeMap::new();
+        for key in &keys {
+            let mut service = self.remove_service(key, &mut desired, &mut obsolete);
+            service
+                .slices
+                .retain(|slice| !removed_slices.contains(&Arc::as_ptr(slice)));
+            affected.insert(key, service);
         }
-        for (&key, changed) in &affected {
-            let entry = self.translations_by_service.get_mut(key)?;
-            let before = entry.input.slices.iter();
-            let unchanged = before.filter(|slice| !replaced.contains(&Arc::as_ptr(slice)));
-            let mut slices: Vec<_> = unchanged
-                .chain(changed.iter().copied())
-                .map(Arc::clone)
-                .collect();
-            slices.sort_by(|left, right| left.object.key.cmp(&right.object.key));
-            // Without EndpointSlices the Service uses its Endpoints object, which needs a full
-            // translation.
-            if slices.is_empty() || entry.input.legacy_endpoints.is_some() {
+        for service in &services.removed {
+            affected.get_mut(&service.object.key())?.service = None;
+        }
+        for (key, service) in index_by_key(&services.added, &mut diagnostics) {
+            let duplicate = affected.get_mut(&key)?.service.replace(Arc::clone(service));
+            if duplicate.is_some() {
                 return None;
             }
-            let pools_only = entry.input.allocate_only_from_pools;
-            let input = ServiceTranslationInputs {
-                service: Arc::clone(&entry.input.service),
+        }
+        for slice in index_by_key(&slices.added, &mut diagnostics).into_values() {
+            let service = affected.get_mut(slice.object.service.as_ref()?)?;
+            service.slices.push(Arc::clone(slice));
+        }
+        let options = options.adapt_to_pools(&self.metallb_config);
+        for (key, service) in affected {
+            self.insert_service((key, service), &options, &mut desired, &mut diagnostics)?;
+        }
+        self.update_listener_endpoints(|key| keys.contains(key), &mut desired)?;
+        let obsolete = BTreeSet::from_iter(obsolete.warnings);
+        warnings.retain(|warning| !obsolete.contains(warning));
+        diagnostics.warnings.append(&mut warnings);
+        self.last_output = diagnostics.into_result(desired).ok();
+        self.last_output.clone()
+    }
+
+    /// Takes a Service and its EndpointSlices out of the cache and of `desired`, and adds their warnings to
+    /// `obsolete`.
+    fn remove_service(
+        &mut self,
+        key: &ObjectKey,
+        desired: &mut DesiredState,
+        obsolete: &mut Diagnostics,
+    ) -> AffectedService {
+        let Some(entry) = self.translations_by_service.remove(key) else {
+            let slices = self.slices_without_service.remove(key).unwrap_or_default();
+            for slice in &slices {
+                warn_of_slice_without_service(slice, obsolete);
+            }
+            return AffectedService {
+                previous: None,
+                service: None,
                 slices,
+            };
+        };
+        entry.report_diagnostics(key, &self.metallb_config, obsolete);
+        self.exclusive_frontend_owners.release_frontends(&entry);
+        let name = LoadBalancerName(key.to_string());
+        desired.address_requests.remove(&name);
+        desired.refused_services.remove(&name);
+        for (port, _) in &entry.translated.ports {
+            desired.services.remove(port);
+        }
+        AffectedService {
+            service: Some(Arc::clone(&entry.input.service)),
+            slices: entry.input.slices.clone(),
+            previous: Some(entry),
+        }
+    }
+
+    /// Translates a Service into the cache and `desired`. Returns `None` if its change may affect a Gateway
+    /// or the owner of an external IP.
+    fn insert_service(
+        &mut self,
+        (key, mut affected): (&ObjectKey, AffectedService),
+        options: &TranslateOptions,
+        desired: &mut DesiredState,
+        diagnostics: &mut Diagnostics,
+    ) -> Option<()> {
+        affected
+            .slices
+            .sort_by(|left, right| left.object.key.cmp(&right.object.key));
+        let current = affected.service.map(|service| {
+            let input = ServiceTranslationInputs {
+                service,
+                slices: std::mem::take(&mut affected.slices),
                 legacy_endpoints: None,
                 legacy_slices: Vec::new(),
-                allocate_only_from_pools: pools_only,
+                allocate_only_from_pools: options.allocate_only_from_pools,
             };
-            let options = TranslateOptions {
-                allocate_only_from_pools: pools_only,
-                ..options.clone()
-            };
-            let mut diagnostics = Diagnostics::default();
-            let TranslatedService {
-                ports,
-                size_limit_error: refusal,
-                ..
-            } = service::translate_service(key, &input, &options, &mut diagnostics);
-            let mut pairs = entry.translated.ports.iter().zip(&ports);
-            let only_endpoints_differ = entry.translated.ports.len() == ports.len()
-                && pairs.all(|(before, after)| {
-                    before.0 == after.0 && before.1.eq_ignoring_endpoints(&after.1)
-                });
-            if !only_endpoints_differ
-                || diagnostics != entry.diagnostics
-                || refusal != entry.translated.size_limit_error
-            {
-                return None;
-            }
-            for (name, port) in &ports {
-                loaded.desired.services.insert(
-                    name.clone(),
-                    self.external_ip_owners
-                        .remove_frontends_of_other_services(key, port),
-                );
-            }
-            (entry.input, entry.translated.ports) = (input, ports);
+            CachedServiceTranslation::new(key, input, options)
+        });
+        let versions = [affected.previous.as_ref(), current.as_ref()];
+        let is_used_by_others = |version| {
+            self.gateway_evaluation.referenced_services.contains(key)
+                || self
+                    .external_ip_owners
+                    .may_depend_on_service(version, &desired.nodes)
+        };
+        if !differ_only_in_endpoints(versions)
+            && versions.into_iter().flatten().any(is_used_by_others)
+        {
+            return None;
         }
-        self.update_listener_endpoints(|key| affected.contains_key(key), &mut loaded.desired)?;
-        self.last_output = Some(loaded.clone());
-        Some(loaded)
+        if let Some(mut entry) = current {
+            entry.report_diagnostics(key, &self.metallb_config, diagnostics);
+            entry.add_request_and_refusal(key, &self.metallb_config, desired);
+            self.exclusive_frontend_owners
+                .claim_frontends(&entry, diagnostics);
+            for (name, port) in &entry.translated.ports {
+                let port = self
+                    .external_ip_owners
+                    .remove_frontends_of_other_services(key, port);
+                desired.services.insert(name.clone(), port);
+            }
+            self.translations_by_service.insert(key.clone(), entry);
+        } else if !affected.slices.is_empty() {
+            for slice in &affected.slices {
+                warn_of_slice_without_service(slice, diagnostics);
+            }
+            self.slices_without_service
+                .insert(key.clone(), affected.slices);
+        }
+        Some(())
     }
 }
 
-impl KubernetesObjects {
-    /// Compares the EndpointSlice lists of `self` and `newer`, and returns the old and the new version of
-    /// the range in which they differ. Returns `None` if slices were added or removed, or other objects
-    /// changed.
-    fn old_and_new_changed_endpoint_slices<'a>(
-        &'a self,
-        newer: &'a Self,
-    ) -> Option<(&'a EndpointSlices, &'a EndpointSlices)> {
-        let (previous, changed) = trim_common_prefix_and_suffix(&self.slices, &newer.slices);
-        let comparable = self.is_same_except_endpoint_slices(newer)
-            && sorted_keys(previous) == sorted_keys(changed);
-        comparable.then_some((previous, changed))
+/// Returns the keys of the changed Services, and of those that own changed EndpointSlices. Returns `None` if
+/// such a slice names no Service.
+pub(crate) fn list_affected_services(
+    services: &ChangedObjects<Service>,
+    slices: &ChangedObjects<CompactEndpointSlice>,
+) -> Option<BTreeSet<ObjectKey>> {
+    let owners = slices.iter().map(|slice| slice.service.clone());
+    let changed = services.iter().map(|service| Some(service.key()));
+    owners.chain(changed).collect()
+}
+
+fn differ_only_in_endpoints(versions: [Option<&CachedServiceTranslation>; 2]) -> bool {
+    let [Some(old), Some(new)] = versions else {
+        return false;
+    };
+    let mut ports = old.translated.ports.iter().zip(&new.translated.ports);
+    Arc::ptr_eq(&old.input.service, &new.input.service)
+        && old.diagnostics == new.diagnostics
+        && old.translated.ports.len() == new.translated.ports.len()
+        && ports.all(|(old, new)| old.0 == new.0 && old.1.eq_ignoring_endpoints(&new.1))
+}
+
+// === impl ChangedObjects ===
+
+impl<T> ChangedObjects<T> {
+    /// Compares two lists by pointer. All objects between the first and the last difference count as changed.
+    fn between_lists(old: &[Arc<WithOrigin<T>>], new: &[Arc<WithOrigin<T>>]) -> Self {
+        let (removed, added) = trim_common_prefix_and_suffix(old, new);
+        Self {
+            removed: removed.to_vec(),
+            added: added.to_vec(),
+        }
     }
 
-    /// Returns whether all objects other than EndpointSlices are identical, compared by pointer.
-    fn is_same_except_endpoint_slices(&self, newer: &Self) -> bool {
+    fn iter(&self) -> impl Iterator<Item = &T> {
+        let versions = self.removed.iter().chain(&self.added);
+        versions.map(|version| &version.object)
+    }
+}
+
+impl ChangedObjects<CompactEndpointSlice> {
+    /// Returns whether an added EndpointSlice has the name of one in `previous` that remains.
+    fn adds_duplicate_to(&self, previous: &[Arc<WithOrigin<CompactEndpointSlice>>]) -> bool {
+        let mut new_keys: BTreeSet<_> = self.added.iter().map(|slice| &slice.object.key).collect();
+        for slice in &self.removed {
+            new_keys.remove(&slice.object.key);
+        }
+        !new_keys.is_empty()
+            && previous
+                .iter()
+                .any(|slice| new_keys.contains(&slice.object.key))
+    }
+}
+
+// === impl KubernetesObjects ===
+
+impl KubernetesObjects {
+    /// Returns whether the objects of all other kinds are identical, compared by pointer.
+    fn is_same_except_services_and_slices(&self, newer: &Self) -> bool {
         let Self {
-            services,
+            services: _,
             endpoints,
             slices: _,
             nodes,
@@ -142,8 +278,7 @@ impl KubernetesObjects {
             udp_routes,
             reference_grants,
         } = self;
-        all_ptr_eq(services, &newer.services)
-            && all_ptr_eq(endpoints, &newer.endpoints)
+        all_ptr_eq(endpoints, &newer.endpoints)
             && all_ptr_eq(nodes, &newer.nodes)
             && all_ptr_eq(namespaces, &newer.namespaces)
             && all_ptr_eq(pools, &newer.pools)
@@ -160,14 +295,6 @@ impl KubernetesObjects {
             && all_ptr_eq(udp_routes, &newer.udp_routes)
             && all_ptr_eq(reference_grants, &newer.reference_grants)
     }
-}
-
-type EndpointSlices = [Arc<WithOrigin<CompactEndpointSlice>>];
-
-/// Returns the Service that owns each EndpointSlice, or `None` for a slice without the service-name
-/// label.
-fn owning_services(slices: &EndpointSlices) -> impl Iterator<Item = Option<&ObjectKey>> {
-    slices.iter().map(|slice| slice.object.service.as_ref())
 }
 
 /// Returns whether both lists hold the same `Arc` pointers in the same order.
@@ -187,13 +314,6 @@ fn trim_common_prefix_and_suffix<'a, T>(
     let pairs = left.iter().rev().zip(right.iter().rev());
     let suffix = pairs.take_while(is_same).count();
     (&left[..left.len() - suffix], &right[..right.len() - suffix])
-}
-
-/// Returns the sorted keys of the EndpointSlices.
-fn sorted_keys(slices: &EndpointSlices) -> Vec<&ObjectKey> {
-    let mut names: Vec<_> = slices.iter().map(|slice| &slice.object.key).collect();
-    names.sort();
-    names
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod addresses;
 mod annotations;
 mod cache;
 mod endpoints;
+mod exclusive_frontends;
 mod external_ips;
 mod gateways;
 mod incremental;
@@ -20,19 +21,20 @@ mod service;
 mod slice;
 
 use std::{
-    collections::{BTreeMap, HashSet, btree_map::Entry},
-    fmt,
+    collections::{BTreeMap, HashSet},
     sync::Arc,
 };
 
 use k8s_openapi::api::core::v1::{Endpoints, Namespace, Node, Service};
-use lb_common::Protocol;
-use lb_model::{DesiredState, Frontend, Labels, LoadBalancerName};
+use lb_model::{DesiredState, LoadBalancerName};
 
 pub use self::address_request::load_balancer_ingress;
+use self::input::CachedServiceTranslation;
 pub(super) use self::{
-    address_request::is_annotation_value_validated, incremental::all_ptr_eq,
-    nodes::are_node_versions_equivalent, policies::has_valid_source_ranges,
+    address_request::is_annotation_value_validated,
+    incremental::{ChangedObjects, all_ptr_eq, list_affected_services},
+    nodes::are_node_versions_equivalent,
+    policies::has_valid_source_ranges,
 };
 pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
 use super::{
@@ -66,6 +68,17 @@ pub struct TranslateOptions {
     pub allocate_only_from_pools: bool,
     /// Whether kube-proxy, and not Naru, serves cluster IPs and node ports.
     pub coexists_with_kube_proxy: bool,
+}
+
+impl TranslateOptions {
+    /// Returns these options, with addresses only from pools if any pool exists.
+    fn adapt_to_pools(&self, metallb_config: &metallb::MetalLbConfig) -> Self {
+        Self {
+            allocate_only_from_pools: self.allocate_only_from_pools
+                || !metallb_config.pools.is_empty(),
+            ..self.clone()
+        }
+    }
 }
 
 /// The Kubernetes objects to translate, grouped by kind. Changes are detected by pointer
@@ -321,108 +334,37 @@ fn translate_all(
         &mut diagnostics,
     );
     let plan = evaluate_gateways(objects, &services, &metallb_config, &mut diagnostics);
-    let mut labels: BTreeMap<String, Labels> = BTreeMap::new();
-    let mut owners: BTreeMap<ExclusiveFrontendOrNodePort, (ObjectKey, &SourceLocation)> =
-        BTreeMap::new();
-    let mut balancers = Vec::new();
-    let has_bgp =
-        !metallb_config.bgp_peers.is_empty() && !metallb_config.bgp_advertisements.is_empty();
+    let mut desired = DesiredState {
+        nodes,
+        ..DesiredState::default()
+    };
     // Entries that are still valid are moved back from the old cache one by one.
     let mut old_cache = std::mem::take(cache);
     cache.external_ip_owners = std::mem::take(&mut old_cache.external_ip_owners);
-    let options = &TranslateOptions {
-        allocate_only_from_pools: options.allocate_only_from_pools
-            || !metallb_config.pools.is_empty(),
-        ..options.clone()
-    };
+    let options = &options.adapt_to_pools(&metallb_config);
+    cache.slices_without_service = endpoints.list_slices_without_service(&services);
+    cache.legacy_endpoints_keys = objects
+        .endpoints
+        .iter()
+        .map(|endpoints| endpoints.object.key())
+        .collect();
     for (key, service) in services {
         let input = endpoints.translation_inputs_for_service(
             &key,
             service,
             options.allocate_only_from_pools,
         );
-        let entry = cache.reuse_or_translate(
-            &mut old_cache,
-            key.clone(),
-            input,
-            |key, input, diagnostics| service::translate_service(key, input, options, diagnostics),
-        );
-        diagnostics.extend_from(&entry.diagnostics);
-        if let Some(balancer) = &mut entry.translated.address_request {
-            let lookup_labels = |namespace: &String| metallb_config.namespace_labels(namespace);
-            let labels = labels
-                .entry(key.namespace.clone())
-                .or_insert_with_key(lookup_labels);
-            if balancer.namespace_labels != *labels {
-                Arc::make_mut(balancer).namespace_labels = labels.clone();
-            }
-            balancers.push((LoadBalancerName(key.to_string()), Arc::clone(balancer)));
-        }
-        if let Some((_, port)) = entry.translated.ports.first() {
-            annotations::warn_of_unused_maglev_slots(
-                service.object.metadata.annotations.as_ref(),
-                port,
-                has_bgp && entry.translated.address_request.is_some(),
-                &mut diagnostics.reporter_for(&service.origin, &format!("Service {key}")),
-            );
-        }
-        for (_, port) in &entry.translated.ports {
-            let frontends = port.frontends.union(&port.cluster_ip_frontends);
-            let frontends =
-                frontends.map(|frontend| ExclusiveFrontendOrNodePort::Frontend(*frontend));
-            let node_port = port.node_port_unless_left_to_kube_proxy();
-            let node_port = node_port.map(|node_port| {
-                ExclusiveFrontendOrNodePort::NodePort(node_port.port, node_port.protocol)
-            });
-            let health_port = port
-                .health_check_node_port
-                .map(ExclusiveFrontendOrNodePort::HealthCheckPort);
-            for frontend in frontends.chain(node_port).chain(health_port) {
-                if let Some((other, (owner, origin))) =
-                    find_overlapping_port_range(&owners, &frontend)
-                {
-                    diagnostics.add_conflict(
-                        &service.origin,
-                        &format!("Service {key}"),
-                        &format!("Service {owner}"),
-                        format!("{frontend} overlaps {other} of Service {owner} ({origin})"),
-                        "narrow one of the two ranges in naru.dev/port-ranges",
-                    );
-                    continue;
-                }
-                match owners.entry(frontend) {
-                    Entry::Vacant(entry) => {
-                        entry.insert((key.clone(), &service.origin));
-                    }
-                    // All ports of a Service share one health check node port.
-                    Entry::Occupied(entry)
-                        if entry.get().0 == key
-                            && matches!(
-                                entry.key(),
-                                ExclusiveFrontendOrNodePort::HealthCheckPort(_)
-                            ) => {}
-                    Entry::Occupied(entry) => {
-                        let (owner, origin) = entry.get();
-                        diagnostics.add_conflict(
-                            &service.origin,
-                            &format!("Service {key}"),
-                            &format!("Service {owner}"),
-                            format!(
-                                "{} is already taken by Service {owner} ({origin})",
-                                entry.key()
-                            ),
-                            "give one of the two another address or port",
-                        );
-                    }
-                }
-            }
-        }
+        let cached = old_cache.translations_by_service.remove(&key);
+        let mut entry = cached
+            .filter(|cached| cached.input == input)
+            .unwrap_or_else(|| CachedServiceTranslation::new(&key, input, options));
+        entry.report_diagnostics(&key, &metallb_config, &mut diagnostics);
+        entry.add_request_and_refusal(&key, &metallb_config, &mut desired);
+        cache
+            .exclusive_frontend_owners
+            .claim_frontends(&entry, &mut diagnostics);
+        cache.translations_by_service.insert(key, entry);
     }
-    let mut desired = DesiredState {
-        address_requests: balancers.into_iter().collect(),
-        nodes,
-        ..DesiredState::default()
-    };
     let external_ip_owners = add_service_ports(cache, &mut desired, &mut diagnostics);
     cache.translate_gateways(
         plan,
@@ -431,13 +373,14 @@ fn translate_all(
         &mut diagnostics,
     );
     let loaded = diagnostics.into_result(DesiredState {
-        pools: metallb_config.pools,
-        l2_advertisements: metallb_config.l2_advertisements,
-        bgp_peers: metallb_config.bgp_peers,
-        bgp_advertisements: metallb_config.bgp_advertisements,
+        pools: metallb_config.pools.clone(),
+        l2_advertisements: metallb_config.l2_advertisements.clone(),
+        bgp_peers: metallb_config.bgp_peers.clone(),
+        bgp_advertisements: metallb_config.bgp_advertisements.clone(),
         ..desired
     })?;
     cache.external_ip_owners = external_ip_owners;
+    cache.metallb_config = metallb_config;
     Ok(loaded)
 }
 
@@ -454,11 +397,6 @@ fn add_service_ports(
     for (key, entry) in &cache.translations_by_service {
         let translated = &entry.translated;
         let service_name = || LoadBalancerName(key.to_string());
-        if let Some(refusal) = &translated.size_limit_error {
-            desired
-                .refused_services
-                .insert(service_name(), refusal.clone());
-        }
         let foreign_load_balancer_ips = translated.ips_from_other_load_balancer.iter();
         desired
             .unmanaged_service_addresses
@@ -494,47 +432,6 @@ fn evaluate_gateways(
         metallb_config,
     };
     gateway::evaluate_gateway_objects(&inputs, diagnostics)
-}
-
-/// A frontend or node port that only one Service may use. External IPs are not among them, because
-/// a conflict over one does not make a Service invalid.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum ExclusiveFrontendOrNodePort {
-    Frontend(Frontend),
-    NodePort(u16, Protocol),
-    HealthCheckPort(u16),
-}
-
-impl fmt::Display for ExclusiveFrontendOrNodePort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Frontend(frontend) => write!(f, "frontend {frontend}"),
-            Self::NodePort(port, protocol) => write!(f, "node port {port}/{protocol}"),
-            Self::HealthCheckPort(port) => write!(f, "health check node port {port}"),
-        }
-    }
-}
-
-/// Finds a port range in `owners` that overlaps the port range `claim` on the same IP address. Returns
-/// `None` if there is none, or if `claim` is not a port range.
-fn find_overlapping_port_range<'a, V>(
-    owners: &'a BTreeMap<ExclusiveFrontendOrNodePort, V>,
-    claim: &ExclusiveFrontendOrNodePort,
-) -> Option<(&'a ExclusiveFrontendOrNodePort, &'a V)> {
-    use ExclusiveFrontendOrNodePort::Frontend as Key;
-    let range = match claim {
-        Key(frontend) if frontend.is_range() => frontend,
-        _ => return None,
-    };
-    let at_port = |port| {
-        Key(Frontend {
-            addr: (range.addr.ip(), port).into(),
-            ..*range
-        })
-    };
-    let mut on_address = owners.range(at_port(0)..=at_port(u16::MAX));
-    on_address
-        .find(|(other, _)| matches!(other, Key(other) if other.is_range() && other.overlaps(range)))
 }
 
 /// Indexes the objects of one kind by namespace and name, which gives a deterministic order.

@@ -19,6 +19,7 @@ use crate::{
 };
 
 mod external_ips;
+mod incremental;
 mod options;
 mod pools;
 
@@ -246,8 +247,8 @@ fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others
     let steps: [(&str, Option<Value>, &str, bool); 9] = [
         ("a", Some(valid()), A, false),
         ("b", Some(valid()), B, false),
-        ("a", None, pod_a, false),
-        ("b", None, pod_a, false),
+        ("a", None, pod_a, true),
+        ("b", None, pod_a, true),
         ("b", Some(invalid()), A, false),
         ("a", None, pod_b, true),
         ("b", None, pod_b, false),
@@ -271,9 +272,7 @@ fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others
         let incremental = store.translate_incrementally(&mut cache);
         assert_eq!(incremental.is_some(), is_incremental, "step {step}");
         let cached = match incremental {
-            Some((loaded, last)) => {
-                store.record_validation(loaded, last.invalid_object_fallbacks, last.warnings)
-            }
+            Some((loaded, last)) => store.record_validation(loaded, last),
             None => store.translate(&mut cache),
         };
         let (cached, full) = (cached.unwrap(), translate_store(&mut reference));

@@ -151,7 +151,7 @@ proptest! {
 /// Ensures that the incremental path is used at all. Otherwise the property test above would pass
 /// trivially.
 #[test]
-fn a_changed_endpoint_retranslates_only_its_service_but_a_new_slice_retranslates_everything() {
+fn changed_and_new_slices_are_translated_incrementally_unless_a_name_is_repeated() {
     let params = |service: u8, first: u8| SliceParams {
         service_index: service,
         first_host: first,
@@ -179,12 +179,17 @@ fn a_changed_endpoint_retranslates_only_its_service_but_a_new_slice_retranslates
         .translate_incrementally(objects.clone(), &options)
         .expect("only endpoints changed");
     assert_ne!(after.desired, before.desired);
-    let mut more = objects.clone();
-    more.slices.push(build_slice(3, &params(0, 5)));
+    objects.slices.push(build_slice(3, &params(0, 5)));
     assert!(
         cache
-            .translate_incrementally(more.clone(), &options)
-            .is_none(),
-        "a slice was added"
+            .translate_incrementally(objects.clone(), &options)
+            .is_some()
     );
+    let (mut with_slice, mut with_service) = (objects.clone(), objects.clone());
+    with_slice.slices.push(build_slice(1, &params(0, 9)));
+    with_service.services.push(build_service(0, 81, "UDP"));
+    for with_duplicate in [with_slice, with_service] {
+        translate(objects.clone(), &options, &mut cache).expect("valid");
+        assert!(translate(with_duplicate, &options, &mut cache).is_err());
+    }
 }
