@@ -1,10 +1,11 @@
 //! Loads the BPF object, creating its maps or reusing the pinned ones.
 
 use std::{
+    fmt::Display,
     os::{fd::AsRawFd, unix::net::UnixDatagram},
     panic::resume_unwind,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, Once, PoisonError},
     thread,
 };
 
@@ -126,7 +127,7 @@ pub(super) fn load_live_and_dry_run_objects(
     options: &Options,
     capacities: &MapCapacities,
     find_pin: impl Fn(&MapSpec) -> PathBuf,
-) -> Result<(Ebpf, Ebpf)> {
+) -> Result<(Ebpf, DryRunObject)> {
     let object = &omit_line_info_unless(options.keeps_line_info, adapt_object_to_kernel(object)?)?;
     let slot_count = u64::from(capacities.get(&table::SLOTS));
     create_slots_map(&find_pin(&table::SLOTS), capacities.get(&table::SLOTS))?;
@@ -206,7 +207,7 @@ pub(super) fn load_live_and_dry_run_objects(
         return Err(DatapathError::MissingFromObject { what });
     }
     drop(names);
-    Ok((ebpf, dry_run_ebpf))
+    Ok((ebpf, DryRunObject(Arc::new(Mutex::new(dry_run_ebpf)))))
 }
 
 /// Creates and pins `SLOTS` unless it exists. Its capacity is the size of its value, which aya's
@@ -223,11 +224,38 @@ fn create_slots_map(pin: &Path, slot_count: u32) -> Result<()> {
     map.pin(pin).map_err(pin_error_converter(pin))
 }
 
-/// Verifies the programs `names` and the dry-run XDP program, on several threads. Verification takes
-/// most of the time of a start.
+/// The copy of the BPF object for dry runs. A lock waits for the verification of its program.
+#[derive(Clone)]
+pub(super) struct DryRunObject(Arc<Mutex<Ebpf>>);
+
+impl DryRunObject {
+    pub(super) fn lock_object(&self) -> MutexGuard<'_, Ebpf> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Verifies the program, or waits for the thread that does.
+    pub(super) fn load_program(&self) -> Result<()> {
+        load_xdp_program(&mut self.lock_object(), true).map(drop)
+    }
+
+    fn load_program_in_background(&self) {
+        let object = self.clone();
+        let warn =
+            |error: &dyn Display| tracing::warn!("{error}; the first dry run loads its program");
+        let thread = thread::Builder::new().name("verifier".to_owned());
+        if let Err(error) =
+            thread.spawn(move || object.load_program().unwrap_or_else(|error| warn(&error)))
+        {
+            warn(&error);
+        }
+    }
+}
+
+/// Verifies the programs `names` in that order, on several threads. Verification takes most of the time of a
+/// start. No packet needs the program for dry runs, so it comes last, and may be unfinished on return.
 pub(super) fn load_programs(
     ebpf: &mut Ebpf,
-    dry_run_ebpf: &mut Ebpf,
+    dry_run_ebpf: &DryRunObject,
     names: &[impl AsRef<str>],
     max_threads: usize,
 ) -> Result<()> {
@@ -237,11 +265,18 @@ pub(super) fn load_programs(
         .filter(|(name, _)| position(name).is_some())
         .collect();
     programs.sort_by_key(|(name, _)| position(name));
-    let dry_run = dry_run_ebpf.programs_mut().filter(|(name, _)| *name == XDP);
-    let queue = Mutex::new(dry_run.chain(programs).collect::<Vec<_>>().into_iter());
+    let queue = Mutex::new(programs.into_iter());
     let take_next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let first_idle_thread = Once::new();
     let load_queued = || {
-        std::iter::from_fn(take_next).try_for_each(|(name, program)| load_program(name, program))
+        std::iter::from_fn(take_next)
+            .try_for_each(|(name, program)| load_program(name, program))?;
+        // A limit of one thread saves memory, which the caller needs next.
+        if max_threads == 1 {
+            return dry_run_ebpf.load_program();
+        }
+        first_idle_thread.call_once(|| dry_run_ebpf.load_program_in_background());
+        Ok(())
     };
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {

@@ -10,7 +10,7 @@ use super::{
     error::{DatapathError, Result},
     heap,
     load::{
-        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
+        DryRunObject, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
         load_live_and_dry_run_objects, load_programs,
     },
     maps::{
@@ -39,7 +39,7 @@ pub struct Datapath {
     pub(super) ebpf: Ebpf,
     /// A second copy of the XDP program, for dry runs: it shares the pinned maps, but only reports what
     /// it would do with a test packet.
-    pub(super) dry_run_ebpf: Ebpf,
+    pub(super) dry_run_ebpf: DryRunObject,
     /// The handles to the BPF maps, the same as in [`Self::current_maps`]. Only this struct replaces
     /// the maps, so it uses them without a lock.
     pub(super) maps: MapSet,
@@ -96,7 +96,7 @@ impl Datapath {
             // Otherwise the next start would reuse their size and need as much memory again.
             unpin_flow_tables()?;
         }
-        let (mut ebpf, mut dry_run_ebpf) = loaded?;
+        let (mut ebpf, dry_run_ebpf) = loaded?;
         move_max_capacity_maps_to_older_abi_dir(pin_dir, &capacities)?;
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
         // The verifier needs its memory next.
@@ -113,7 +113,7 @@ impl Datapath {
         if options.preloaded_programs != PreloadedPrograms::None {
             load_programs(
                 &mut ebpf,
-                &mut dry_run_ebpf,
+                &dry_run_ebpf,
                 &programs,
                 options.max_loader_threads,
             )?;

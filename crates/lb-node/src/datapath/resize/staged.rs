@@ -9,7 +9,7 @@ use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::datapath::{
     error::{DatapathError, Result},
     kernel::clock::current_tick,
-    load::{load_live_and_dry_run_objects, load_programs},
+    load::{DryRunObject, load_live_and_dry_run_objects, load_programs},
     maps::{
         capacity::MapCapacities,
         dirs::{self, resize_staging_dir},
@@ -37,7 +37,7 @@ pub(super) struct ResizePlan {
 pub(super) struct StagedDatapath {
     pub(crate) capacities: MapCapacities,
     pub(crate) ebpf: Ebpf,
-    pub(crate) dry_run_ebpf: Ebpf,
+    pub(crate) dry_run_ebpf: DryRunObject,
     pub(crate) maps: MapSet,
     pub(super) copies: MapCopiesInProgress,
 }
@@ -59,7 +59,7 @@ impl ResizePlan {
             true => resize_staging_dir.join(map.pin_name),
             false => dirs::pin_path(pin_dir, map),
         };
-        let (mut ebpf, mut dry_run_ebpf) = load_live_and_dry_run_objects(
+        let (mut ebpf, dry_run_ebpf) = load_live_and_dry_run_objects(
             self.bpf_object_bytes,
             &self.options,
             &self.new_capacities,
@@ -83,10 +83,12 @@ impl ResizePlan {
         copies.copy_all_changes(false)?;
         load_programs(
             &mut ebpf,
-            &mut dry_run_ebpf,
+            &dry_run_ebpf,
             &self.program_names,
             self.options.max_loader_threads,
         )?;
+        // The event loop must not wait for the verifier after the switch.
+        dry_run_ebpf.load_program()?;
         copies.copy_all_changes(false)?;
         Ok(StagedDatapath {
             capacities: self.new_capacities,

@@ -103,7 +103,8 @@ impl Datapath {
     /// Runs the dry-run program on a frame and returns the trace that it wrote.
     fn dry_run_and_read_trace(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
         self.maps.trace.set(0, DryRunTrace::default())?;
-        let xdp = load_xdp_program(&mut self.dry_run_ebpf, true)?;
+        let mut object = self.dry_run_ebpf.lock_object();
+        let xdp = load_xdp_program(&mut object, true)?;
         test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;
         self.maps.trace.get(0)
     }
