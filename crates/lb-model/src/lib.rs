@@ -61,7 +61,7 @@ pub use self::{
         MAX_SOURCE_RANGES_PER_SERVICE, ServiceSize,
     },
     mac::Mac,
-    persistent_map::PersistentMap,
+    persistent_map::{MAX_INCREMENTAL_CHANGES, PersistentMap},
     service::*,
     service_subset::ServiceSubset,
     snat_source::describe_unusable_snat_source,

@@ -13,6 +13,10 @@ use std::{
 
 use imbl::{OrdMap, ordmap::DiffItem};
 
+/// The number of changed entries above which a result is built anew instead of being updated. That is
+/// faster then, and shares more memory.
+pub const MAX_INCREMENTAL_CHANGES: usize = 1_000;
+
 /// An ordered map whose clones share all unmodified entries.
 pub struct PersistentMap<K, V>(OrdMap<K, Arc<V>>);
 
@@ -120,11 +124,13 @@ impl<K: Ord + Clone, V: Clone> PersistentMap<K, V> {
         self.0.get_mut(key).map(Arc::make_mut)
     }
 
-    /// Inserts the entry for `key` from another map, if it exists. Both maps share the value.
+    /// Makes the entry for `key` that of another map, and removes it if that map has none. Both maps share
+    /// the value.
     pub fn copy_entry_from(&mut self, key: &K, from: &Self) {
-        if let Some((key, value)) = from.0.get_key_value(key) {
-            self.0.insert(key.clone(), Arc::clone(value));
-        }
+        match from.0.get(key) {
+            Some(value) => self.0.insert(key.clone(), Arc::clone(value)),
+            None => self.0.remove(key),
+        };
     }
 
     /// Inserts or replaces an entry. Returns the previous value.

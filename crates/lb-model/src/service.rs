@@ -214,6 +214,11 @@ impl Service {
         first.or_else(|| Some(self.node_port.as_ref()?.protocol))
     }
 
+    /// Returns whether both versions of a service exist, and are equal apart from their endpoints.
+    pub fn differ_only_in_endpoints(versions: [Option<&Self>; 2]) -> bool {
+        matches!(versions, [Some(old), Some(new)] if old.eq_ignoring_endpoints(new))
+    }
+
     /// Whether `other` is equal to `self`, ignoring the endpoints.
     pub fn eq_ignoring_endpoints(&self, other: &Self) -> bool {
         let Self {

@@ -1,6 +1,7 @@
 //! Tracks the addresses that are in use, and decides whether Services may share an address.
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     net::{IpAddr, SocketAddr},
 };
@@ -16,6 +17,12 @@ use super::AllocationError;
 pub(super) struct AddressesInUse<'a> {
     desired: &'a DesiredState,
     services_by_address: BTreeMap<IpAddr, Vec<&'a LoadBalancerName>>,
+    /// Built on first use, because that visits every service, and an agent in a cluster never needs it.
+    reservations: OnceCell<Reservations<'a>>,
+}
+
+/// The addresses and frontends that are in use without having been allocated.
+struct Reservations<'a> {
     /// The frontends on cluster IPs, each with its service.
     cluster_ip_frontends: BTreeMap<Frontend, &'a ServiceName>,
     /// The addresses that automatic allocation skips, such as node addresses and external and
@@ -28,6 +35,19 @@ pub(super) struct AddressesInUse<'a> {
 
 impl<'a> AddressesInUse<'a> {
     pub(super) fn new(desired: &'a DesiredState) -> Self {
+        Self {
+            desired,
+            services_by_address: BTreeMap::new(),
+            reservations: OnceCell::new(),
+        }
+    }
+
+    fn get_reservations(&self) -> &Reservations<'a> {
+        self.reservations
+            .get_or_init(|| Self::collect_reservations(self.desired))
+    }
+
+    fn collect_reservations(desired: &'a DesiredState) -> Reservations<'a> {
         let services = desired.services.iter();
         let cluster_ip_frontends = services
             .flat_map(|(name, service)| {
@@ -45,9 +65,7 @@ impl<'a> AddressesInUse<'a> {
             .filter(|ip| !reserved.contains(ip))
             .collect();
         reserved.extend(&reclaimable);
-        Self {
-            desired,
-            services_by_address: BTreeMap::new(),
+        Reservations {
             cluster_ip_frontends,
             reserved,
             weakly_reserved: reclaimable,
@@ -94,7 +112,10 @@ impl<'a> AddressesInUse<'a> {
         &self,
         range: &AddressRange,
     ) -> impl Iterator<Item = IpAddr> {
-        let addresses = self.weakly_reserved.range(range.first..=range.last);
+        let addresses = self
+            .get_reservations()
+            .weakly_reserved
+            .range(range.first..=range.last);
         addresses.copied().filter(|ip| !self.is_allocated(*ip))
     }
 
@@ -151,12 +172,12 @@ impl<'a> AddressesInUse<'a> {
 
     /// Returns whether `ip` belongs to a node, to another host or to another controller.
     pub(super) fn is_assigned_elsewhere(&self, ip: IpAddr) -> bool {
-        self.is_reserved(ip) && !self.weakly_reserved.contains(&ip)
+        self.is_reserved(ip) && !self.get_reservations().weakly_reserved.contains(&ip)
     }
 
     /// Returns whether automatic allocation must skip `ip`.
     pub(super) fn is_reserved(&self, ip: IpAddr) -> bool {
-        self.reserved.contains(&ip)
+        self.get_reservations().reserved.contains(&ip)
     }
 
     /// Returns an error if `ip` is allocated to another Service with which this Service may not
@@ -202,7 +223,10 @@ impl<'a> AddressesInUse<'a> {
         }
         request.ports.values().find_map(|ports| {
             let frontend = ports.to_frontend_at(ip);
-            let owner = *self.cluster_ip_frontends.get(&frontend)?;
+            let owner = *self
+                .get_reservations()
+                .cluster_ip_frontends
+                .get(&frontend)?;
             let is_own_port = request.ports.contains_key(owner);
             (!is_own_port).then(|| AllocationError::ClusterIpConflict {
                 frontend,

@@ -274,8 +274,8 @@ impl MapEntryBudget {
         })
     }
 
-    /// Returns the map entries that the admitted Services need in total. With this total, a change of
-    /// endpoints can be checked without admitting all Services again. Returns `None` if a lack of
+    /// Returns the map entries that the admitted Services need in total. With this total, a changed
+    /// Service can be checked without admitting all Services again. Returns `None` if a lack of
     /// entries affected any Service, or if the backends fit only because shared ones were counted once.
     pub(super) fn into_used_entries_if_all_services_fit(self) -> Option<MapEntryDemand> {
         (!self.ran_out_of_map_entries && self.admitted_backends.is_none()).then_some(self.used)

@@ -12,7 +12,10 @@ mod tables;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use ipnet::IpNet;
-use lb_model::{DesiredState, Frontend, LoadBalancerName, Service, ServiceName, ServiceSize};
+use lb_model::{
+    DesiredState, Frontend, LoadBalancerName, MAX_INCREMENTAL_CHANGES, Service, ServiceName,
+    ServiceSize,
+};
 
 use self::{
     budget::{MapEntryBudget, MapEntryDemand},
@@ -39,6 +42,8 @@ pub struct Admission {
     /// The map entries that the admitted Services need in total. `None` if a shortage of entries affected
     /// any decision, so that every change needs a full admission.
     used_map_entries_if_all_services_fit: Option<MapEntryDemand>,
+    /// The frontends of the admitted Services.
+    taken_frontends: HashSet<Frontend>,
 }
 
 impl Admission {
@@ -54,9 +59,8 @@ impl Admission {
         admission.remove_forbidden_external_ips();
         let candidates = admission.admitted.services.clone();
         let mut budget = MapEntryBudget::new(candidates.values());
-        let mut frontends = HashSet::new();
         for (owner, ports) in group_ports_by_service_oldest_first(candidates.iter()) {
-            match admit_service(&ports, &mut budget, &mut frontends) {
+            match admit_service(&ports, &mut budget, &mut admission.taken_frontends) {
                 Ok(plan) => admission.apply_lookup_table_size_plan(owner, &ports, plan),
                 Err(reason) => admission.refuse_service(owner, &ports, reason),
             }
@@ -68,19 +72,52 @@ impl Admission {
 
     /// Updates the admission for a new desired state, with the same result as [`Self::new`].
     pub fn update_desired_state(&mut self, requested: &DesiredState) {
-        if self.try_update_endpoints_incrementally(requested).is_none() {
+        if self.try_update_incrementally(requested).is_none() {
             *self = Self::new(requested, &self.allowed_external_ips);
         }
     }
 
-    /// Applies the changed endpoints in `requested` without visiting the other Services. Returns `None`
-    /// if more than endpoints has changed, or if the change could affect any admission decision.
-    fn try_update_endpoints_incrementally(&mut self, requested: &DesiredState) -> Option<()> {
+    /// Applies the changed Services of `requested` without visiting the others. Returns `None` if the change
+    /// could affect any admission decision, and the admission must then be replaced.
+    fn try_update_incrementally(&mut self, requested: &DesiredState) -> Option<()> {
         let mut total = self.used_map_entries_if_all_services_fit?;
-        let changes = requested.diff_if_only_endpoints_changed(&self.requested)?;
-        let owners: BTreeSet<&str> = changes
+        let changed: Vec<_> = requested
+            .services
+            .diff_keys(&self.requested.services)
+            .collect();
+        if changed.len() > MAX_INCREMENTAL_CHANGES
+            || requested.refused_services != self.requested.refused_services
+        {
+            return None;
+        }
+        for name in &changed {
+            let versions = [&self.requested, requested].map(|state| state.services.get(name));
+            if Service::differ_only_in_endpoints(versions) {
+                continue;
+            }
+            // The sizes of Maglev tables depend on each other, and a refused Service may get a frontend.
+            let needs_judgement = |port: &Service| {
+                port.algorithm.is_hash_based() || !port.external_ip_frontends.is_empty()
+            };
+            if versions.into_iter().flatten().any(needs_judgement)
+                || self.admitted.refused_services != requested.refused_services
+            {
+                return None;
+            }
+            let [released, claimed] = versions.map(|port| {
+                port.into_iter()
+                    .flat_map(Service::frontends_except_node_port)
+            });
+            for frontend in released {
+                self.taken_frontends.remove(frontend);
+            }
+            for frontend in claimed {
+                self.taken_frontends.insert(*frontend).then_some(())?;
+            }
+        }
+        let owners: BTreeSet<&str> = changed
             .iter()
-            .map(|(name, ..)| name.service_or_gateway_name())
+            .map(|name| name.service_or_gateway_name())
             .collect();
         for owner in owners {
             let old_ports: Vec<_> = self.requested.ports_of_service_or_gateway(owner).collect();
@@ -106,11 +143,16 @@ impl Admission {
         if total.uses_reserve_for_small_services() {
             return None;
         }
-        for (name, ..) in changes {
+        for name in changed {
             self.admitted
                 .services
                 .copy_entry_from(name, &requested.services);
         }
+        self.admitted = DesiredState {
+            services: std::mem::take(&mut self.admitted.services),
+            refused_services: std::mem::take(&mut self.admitted.refused_services),
+            ..requested.clone()
+        };
         self.requested = requested.clone();
         self.used_map_entries_if_all_services_fit = Some(total);
         Some(())

@@ -260,10 +260,7 @@ fn an_update_of_endpoints_gives_the_same_result_as_a_fresh_admission() {
     ] {
         add_service(&mut state, 0, (2, pods), &template);
         assert_eq!(
-            admission
-                .clone()
-                .try_update_endpoints_incrementally(&state)
-                .is_some(),
+            admission.clone().try_update_incrementally(&state).is_some(),
             is_incremental,
             "{pods}"
         );
@@ -291,4 +288,51 @@ fn the_newer_of_two_services_with_the_same_frontend_is_refused() {
         list_refused_names(&Admission::new(&state, &[])),
         [format_owner(1)]
     );
+}
+
+#[test]
+fn new_and_deleted_services_give_the_same_result_as_a_fresh_admission() {
+    let (plain, maglev) = (Service::default(), build_maglev_service());
+    let contested = Service {
+        frontends: [tcp_frontend([198, 51, 100, 9], 9)].into(),
+        ..Service::default()
+    };
+    let mut state = DesiredState::default();
+    for age in 10..18 {
+        add_service(&mut state, age, (1, 1), &maglev);
+    }
+    let mut admission = Admission::new(&state, &[]);
+    for (step, (age, template, is_incremental)) in [
+        (1, Some(&plain), true),
+        (2, Some(&contested), true),
+        (1, Some(&contested), false),
+        (1, None, false),
+        (2, None, true),
+        (3, Some(&contested), true),
+        (4, Some(&maglev), false),
+        (4, None, false),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        match template {
+            Some(template) => add_service(&mut state, age, (1, 2), template),
+            None => state
+                .services
+                .retain(|_, port| port.created_at != Some(age.into())),
+        }
+        state
+            .host_addresses
+            .insert([203, 0, 113, step as u8].into());
+        let updated = admission.clone().try_update_incrementally(&state);
+        assert_eq!(updated.is_some(), is_incremental, "step {step}");
+        admission.update_desired_state(&state);
+        let fresh = Admission::new(&state, &[]);
+        assert_eq!(admission.admitted, fresh.admitted, "step {step}");
+        assert_eq!(admission.taken_frontends, fresh.taken_frontends);
+        assert_eq!(
+            admission.used_map_entries_if_all_services_fit,
+            fresh.used_map_entries_if_all_services_fit
+        );
+    }
 }

@@ -12,7 +12,7 @@ use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendMapValue,
-    LocalBackend, NodePortState, Protocol, ServiceClient, Slot, SlotTable,
+    LocalBackend, NodePortState, Port, Protocol, ServiceClient, Slot, SlotTable,
     affinity_link::ServiceBackend, config::MAX_SERVICES, port_range::PortRanges,
 };
 use lb_model::ServiceName;
@@ -198,6 +198,15 @@ pub(crate) fn lookup_frontend<V: Copy>(
         frontends.get(&key)
     };
     frontends.get(destination).or_else(in_range).copied()
+}
+
+/// Iterates over the entries of `map` for all ports and protocols of one address.
+pub(crate) fn list_entries_at_address<V>(
+    map: &OrdMap<Frontend, V>,
+    addr: Addr,
+) -> impl Iterator<Item = (&Frontend, &V)> {
+    let entries = map.range(Frontend::new(addr, Port::new(0), 0)..);
+    entries.take_while(move |(frontend, _)| frontend.addr == addr)
 }
 
 /// A client network that may use a service: a key of the `SOURCE_RANGES` LPM trie.

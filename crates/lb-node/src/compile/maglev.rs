@@ -11,7 +11,11 @@ use std::{
     sync::Arc,
 };
 
-use lb_common::maglev::{self, MaglevPermutation};
+use imbl::OrdMap;
+use lb_common::{
+    SlotTable,
+    maglev::{self, MaglevPermutation},
+};
 
 /// The ratio of the largest to the mean weight beyond which a table is filled from a priority queue.
 /// The standard algorithm visits all endpoints in turn, and this ratio is the number of visits that it
@@ -39,13 +43,22 @@ impl MaglevCache {
     /// Prepares the cache for a compile of all services: forgets which service uses which Maglev table.
     /// The tables of the previous compile stay cached.
     pub(super) fn begin_full_compile(&mut self) {
-        self.begin_incremental_compile();
+        self.evict_unused_tables();
         self.table_by_service_index.clear();
     }
 
     /// Prepares the cache for a compile of only the changed services: evicts the Maglev tables that no
-    /// service uses.
-    pub(super) fn begin_incremental_compile(&mut self) {
+    /// service uses. `live_tables` are the slot tables in the maps.
+    pub(super) fn begin_incremental_compile(&mut self, live_tables: &OrdMap<u32, SlotTable>) {
+        self.table_by_service_index.retain(|index, _| {
+            live_tables
+                .get(index)
+                .is_some_and(|table| table.is_hash_based())
+        });
+        self.evict_unused_tables();
+    }
+
+    fn evict_unused_tables(&mut self) {
         // The cache itself holds one reference.
         self.tables_by_input
             .retain(|_, table| Arc::strong_count(table) > 1);
@@ -177,17 +190,25 @@ mod tests {
         let mut cache = MaglevCache::default();
         cache.begin_full_compile();
         let initial = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 4, 1)]));
+        let table = SlotTable::new(0, 251, lb_common::Algorithm::Maglev);
+        let live_tables = OrdMap::unit(0, table).update(1, table);
         // Change the endpoints of one service repeatedly.
         for n in 5..9 {
-            cache.begin_incremental_compile();
+            cache.begin_incremental_compile(&live_tables);
             request_tables(&mut cache, &[(1, n, 1)]);
         }
-        cache.begin_incremental_compile();
+        cache.begin_incremental_compile(&live_tables);
         assert_eq!(cache.tables_by_input.len(), 2);
         let last = table_pointers(&request_tables(&mut cache, &[(1, 8, 1)]));
         cache.begin_full_compile();
         let recompiled = table_pointers(&request_tables(&mut cache, &[(0, 3, 1), (1, 8, 1)]));
         assert_eq!(recompiled, [initial[0], last[0]], "nothing is built");
+        cache.begin_incremental_compile(&live_tables.without(&1));
+        assert_eq!(
+            cache.tables_by_input.len(),
+            1,
+            "a removed service frees its table"
+        );
     }
 
     #[test]

@@ -48,16 +48,24 @@ pub(super) fn assign_service_indices(
         return indices;
     }
     // A live or quarantined index is not free, even if this compile releases it.
-    taken.extend(
-        live_state
-            .frontends
-            .values()
-            .map(|value| value.service_index()),
-    );
-    taken.extend(live_state.socket_lb_frontends.values());
-    taken.extend(live_state.lookup_table_by_service.keys());
-    taken.extend(&live_state.recently_freed_service_indices);
-    let mut free = (0..MAX_SERVICES as u32).filter(|index| !taken.contains(index));
+    let mut is_free = vec![true; MAX_SERVICES];
+    let of_packets = live_state
+        .frontends
+        .values()
+        .map(|value| value.service_index());
+    let others = live_state
+        .socket_lb_frontends
+        .values()
+        .chain(live_state.lookup_table_by_service.keys())
+        .chain(&live_state.recently_freed_service_indices);
+    for index in of_packets.chain(others.copied()) {
+        if let Some(is_free) = is_free.get_mut(index as usize) {
+            *is_free = false;
+        }
+    }
+    let mut free = (0..)
+        .zip(is_free)
+        .filter_map(|(index, is_free)| is_free.then_some(index));
     for &variant_key in variants.keys() {
         if let Entry::Vacant(entry) = indices.entry(variant_key)
             && let Some(index) = free.next()

@@ -358,7 +358,7 @@ pub(super) fn node_port_state_of_frontend(service: &Service, frontend: &Frontend
 }
 
 /// Returns the frontends of the service's node port on each of `addresses`.
-fn node_port_frontends<'a>(
+pub(super) fn node_port_frontends<'a>(
     service: &'a Service,
     addresses: &'a BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = Frontend> + 'a {

@@ -147,7 +147,7 @@ impl Datapath {
         datapath.interfaces_inherited_without_native_xdp =
             datapath.list_interfaces_without_native_xdp()?;
         datapath.rebuild_address_filter_if_stale();
-        datapath.sync_cluster_ips()?;
+        datapath.sync_all_cluster_ips()?;
         datapath.rebuild_device_cache();
         datapath.rebuild_frontend_cache(None);
         Ok(datapath)

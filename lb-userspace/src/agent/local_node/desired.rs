@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use lb_group::{drain, ownership::Ownership};
-use lb_model::{DesiredState, Service};
+use lb_model::DesiredState;
 use lb_node::net::NetworkSnapshot;
 use lb_source::LoadedSource;
 
@@ -24,12 +24,12 @@ impl LocalNode {
         self.addresses
             .add_network_facts(&mut desired, (gossip, ownership), &mut self.store);
         let previous = self.source.desired_with_network_facts.as_ref();
-        let changes =
-            previous.and_then(|previous| desired.diff_if_only_endpoints_changed(previous));
-        let affects_health_checks = |changes: &[(_, &Service, _)]| {
-            changes.iter().any(|change| change.1.health_check.is_some())
+        let affects_health_checks = |previous: &DesiredState| {
+            let changes = desired.services.diff_values(&previous.services);
+            let mut versions = changes.flat_map(|(new, old)| new.into_iter().chain(old));
+            versions.any(|service| service.health_check.is_some())
         };
-        if changes.is_none_or(|changes| affects_health_checks(&changes)) {
+        if previous.is_none_or(affects_health_checks) {
             self.backend_health.sync_checks(&desired, &mut self.store);
         }
         self.source.desired_with_network_facts = Some(desired);

@@ -1,9 +1,9 @@
 //! The entries of the `BACKENDS` map, indexed for the compiler's lookups.
 
 use imbl::{OrdMap, OrdSet};
-use lb_common::{Addr, Backend, Frontend, Port, config::MAX_BACKENDS};
+use lb_common::{Addr, Backend, Frontend, config::MAX_BACKENDS};
 
-use super::{endpoint_key, reorder_to_fill_btree_nodes};
+use super::{endpoint_key, list_entries_at_address, reorder_to_fill_btree_nodes};
 
 /// The lowest valid backend index. Index 0 means "no backend".
 const FIRST_INDEX: u32 = 1;
@@ -49,10 +49,7 @@ impl BackendTable {
 
     /// Returns the backends with this address, on any port and with any protocol.
     pub fn at_address(&self, addr: Addr) -> impl Iterator<Item = &Backend> {
-        let first = Frontend::new(addr, Port::new(0), 0);
-        let endpoints = self.lowest_index_by_endpoint.range(first..);
-        endpoints
-            .take_while(move |(endpoint, _)| endpoint.addr == addr)
+        list_entries_at_address(&self.lowest_index_by_endpoint, addr)
             .flat_map(|(&endpoint, _)| self.for_endpoint(endpoint))
     }
 

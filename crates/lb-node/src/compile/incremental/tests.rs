@@ -1,10 +1,18 @@
 //! Tests that an incremental compile always gives the same image as a full compile.
 
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
-use lb_model::{Endpoint, EndpointCondition, Node, NodePort, TopologyHints, TrafficPolicy};
-use proptest::prelude::*;
+use lb_model::{
+    Endpoint, EndpointCondition, EndpointCounts, Node, NodePort, Service, SnatSourceKind,
+    TopologyHints, TrafficPolicy,
+};
+use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::*;
 use crate::compile::{
@@ -97,19 +105,51 @@ fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
         prop::sample::select(vec![Protocol::Tcp, Protocol::Udp]),
         prop::sample::select(policies.to_vec()),
     );
-    let build_service = move |(kind, extra_frontends, endpoints): ((_, _, _, (_, _)), _, _)| {
-        let (algorithm, remote_mode, protocol, policies) = kind;
-        let service = Service {
-            algorithm,
-            remote_forwarding_mode: remote_mode,
-            external_policy: policies.0,
-            internal_policy: policies.1,
-            endpoints,
-            ..Service::default()
+    let build_service =
+        move |(kind, extra_frontends, endpoints, features): ((_, _, _, (_, _)), _, _, Vec<u8>)| {
+            let (algorithm, remote_mode, protocol, policies) = kind;
+            let service = Service {
+                algorithm,
+                remote_forwarding_mode: remote_mode,
+                external_policy: policies.0,
+                internal_policy: policies.1,
+                endpoints,
+                ..Service::default()
+            };
+            let mut service = with_frontends(n, protocol, extra_frontends, service);
+            for feature in features {
+                add_feature(&mut service, (n, protocol), feature);
+            }
+            service
         };
-        with_frontends(n, protocol, extra_frontends, service)
+    let features = prop::collection::vec(0_u8..16, 0..3);
+    (kind, any::<[bool; 3]>(), arbitrary_pods(), features).prop_map(build_service)
+}
+
+/// Gives service number `n` a setting with map entries of its own, or one that touches other services.
+fn add_feature(service: &mut Service, (n, protocol): (u8, Protocol), feature: u8) {
+    let frontend_at = |ip: [u8; 4], first_port: u16| {
+        lb_model::Frontend::new((ip, first_port + u16::from(n)).into(), protocol)
     };
-    (kind, any::<[bool; 3]>(), arbitrary_pods()).prop_map(build_service)
+    match feature {
+        0 => service.source_ranges = vec!["192.0.2.0/24".parse().unwrap()],
+        1 => service.affinity_timeout = Some(Duration::from_secs(60)),
+        2 => service.snat_source = Some(SnatSourceKind::Vip),
+        3 => service.is_announced_only = true,
+        4 => service.algorithm = Algorithm::LeastConnections,
+        5 => service.keeps_addresses_without_endpoints = true,
+        // These two compete with the node port of the next service.
+        6 => service.external_ip_frontends = [frontend_at([192, 0, 2, 1], 30_001)].into(),
+        7 => service.frontends = [frontend_at([192, 0, 2, 1], 30_001)].into(),
+        8 => service.external_ip_frontends = [frontend_at([192, 0, 2, 0], 65_000)].into(),
+        9 => service.frontends = [frontend_at([10, 0, 0, 1], 80)].into(),
+        10 => {
+            if let Some(node_port) = &mut service.node_port {
+                node_port.left_to_kube_proxy = true;
+            }
+        }
+        _ => service.frontends.clear(),
+    }
 }
 
 /// Gives `service` the frontends for service number `n`. Each pair of services shares an address,
@@ -139,25 +179,50 @@ fn with_frontends(
     }
 }
 
-/// One step of a test history: the pod changes by service number, whether the first changed service
-/// also switches its remote mode, the bit mask of local pods among those without a node name, and
-/// whether the grace period ends before the next step.
-type Step = (Vec<(usize, PodChange)>, bool, u8, bool);
+/// One step of a test history: the pod changes by service number, the services that are replaced or
+/// deleted, the bit mask of local pods among those without a node name, and whether the grace period ends
+/// before the next step.
+type Step = (
+    Vec<(usize, PodChange)>,
+    Vec<(u8, Option<Service>)>,
+    u8,
+    bool,
+);
 
-/// Generates services and a sequence of pod changes, with an occasional change to something else.
-fn arbitrary_history() -> impl Strategy<Value = (Vec<Service>, Vec<Step>)> {
+const SERVICE_COUNT: u8 = 5;
+
+/// Generates services and a sequence of changes.
+fn arbitrary_history() -> impl Strategy<Value = (Vec<Option<Service>>, Vec<Step>)> {
     let local_pod_mask = prop_oneof![4 => Just(0b111_u8), 1 => any::<u8>()];
+    let optional_service = |n| prop::option::weighted(0.7, arbitrary_service(n));
+    let replacement = (0..SERVICE_COUNT).prop_flat_map(move |n| (Just(n), optional_service(n)));
     let step = (
-        prop::collection::vec((0_usize..6, arbitrary_pod_change()), 1..3),
-        prop::bool::weighted(0.1),
+        prop::collection::vec(
+            (0..usize::from(SERVICE_COUNT), arbitrary_pod_change()),
+            0..3,
+        ),
+        prop::collection::vec(replacement, 0..3),
         local_pod_mask,
         any::<bool>(),
     );
-    let services = |count| (0..count).map(arbitrary_service).collect::<Vec<_>>();
     (
-        (1_u8..6).prop_flat_map(services),
+        (0..SERVICE_COUNT).map(optional_service).collect::<Vec<_>>(),
         prop::collection::vec(step, 1..8),
     )
+}
+
+/// Builds a desired state in which a service keeps its name when others are deleted.
+fn desired_with_gaps(services: &[Option<Service>]) -> DesiredState {
+    let filled: Vec<_> = services
+        .iter()
+        .cloned()
+        .map(Option::unwrap_or_default)
+        .collect();
+    let mut desired = desired_with_nodes(&filled);
+    desired
+        .services
+        .retain(|_, service| *service != Service::default());
+    desired
 }
 
 fn desired_with_nodes(services: &[Service]) -> DesiredState {
@@ -190,33 +255,33 @@ fn test_node_facts(local_pod_mask: u8) -> NodeFacts {
         host_addresses: [[192, 0, 2, 1].into()].into(),
         node_port_addresses: [[192, 0, 2, 1].into()].into(),
         on_link_peer_addresses: [("met".to_owned(), [192, 168, 56, 102].into())].into(),
+        client_facing_addresses: [[192, 0, 2, 1].into()].into(),
+        node_port_loopback_addresses: [[127, 0, 0, 1].into()].into(),
         socket_lb_enabled: true,
         ..NodeFacts::default()
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
     #[test]
     fn incremental_compile_equals_full_compile((mut services, steps) in arbitrary_history()) {
         let mut node_facts = test_node_facts(0b111);
         let mut cache = CompileCache::default();
-        let mut previous = desired_with_nodes(&services);
+        let mut previous = desired_with_gaps(&services);
         let mut live_state = LiveMapState::default();
         let mut image = compile(&previous, &node_facts, &live_state).expect("fits");
         live_state = simulate_apply(&live_state, &image);
-        for (changes, switch_mode, local_pod_mask, grace_period_ends) in steps {
-            let count = services.len();
-            let first = &mut services[changes[0].0 % count];
-            first.remote_forwarding_mode = match (switch_mode, first.remote_forwarding_mode) {
-                (true, ForwardingMode::Dsr) => ForwardingMode::Nat,
-                (true, _) => ForwardingMode::Dsr,
-                (false, same) => same,
-            };
-            for (n, change) in changes {
-                apply_pod_change(&mut services[n % count].endpoints, change);
+        for (changes, replacements, local_pod_mask, grace_period_ends) in steps {
+            for (n, service) in replacements {
+                services[usize::from(n)] = service;
             }
-            let current = desired_with_nodes(&services);
+            for (n, change) in changes {
+                if let Some(service) = &mut services[n] {
+                    apply_pod_change(&mut service.endpoints, change);
+                }
+            }
+            let current = desired_with_gaps(&services);
             let current_facts = test_node_facts(local_pod_mask);
             let full_image = compile(&current, &current_facts, &live_state).expect("fits");
             let previous_compile = ((&previous, &node_facts), &image);
@@ -248,10 +313,31 @@ fn service_with_pods(pods: impl Iterator<Item = (SocketAddr, Endpoint)>) -> Serv
     }
 }
 
-/// Guards the property test above, which would prove nothing if every change caused a full compile.
-#[test]
-fn endpoint_changes_recompile_only_the_affected_services() {
-    let build_service = |n, pods: &[u8]| {
+/// Compiles `current` after `previous` without a full compile, and checks the result against one. Returns the
+/// names of the services that were compiled.
+fn list_recompiled_services(previous: &[Service], current: &[Service]) -> Vec<String> {
+    let ([previous, current], facts) = (
+        [previous, current].map(desired_with_nodes),
+        test_node_facts(0),
+    );
+    let image = compile(&previous, &facts, &LiveMapState::default()).expect("fits");
+    let live_state = simulate_apply(&LiveMapState::default(), &image);
+    let (before, after) = ((&previous, &facts), (&current, &facts));
+    let mut cache = CompileCache::default();
+    assert_eq!(
+        try_compile_incremental((before, &image), after, &live_state, &mut cache),
+        Some(compile(&current, &facts, &live_state).expect("fits"))
+    );
+    let mut counts = EndpointCounts::with_filter(|_| true);
+    counts.update(&current.services);
+    let change = ServiceChange::between_states(before, after).unwrap();
+    let affected = change.select_services_to_recompile(&current, &image, &counts);
+    affected.services.keys().map(ToString::to_string).collect()
+}
+
+/// Builds a service with a VIP, a cluster IP and a node port for each list of pods.
+fn build_services(pods_by_service: &[&[u8]]) -> Vec<Service> {
+    let services = (4..).step_by(2).zip(pods_by_service).map(|(n, pods)| {
         let pods = pods
             .iter()
             .map(|&ip| local_pod(ip, EndpointCondition::Ready));
@@ -261,118 +347,64 @@ fn endpoint_changes_recompile_only_the_affected_services() {
             [true, false, true],
             service_with_pods(pods),
         )
-    };
-    let node_facts = test_node_facts(0b111);
-    let previous = desired_with_nodes(&[
-        build_service(0, &[1, 2]),
-        build_service(1, &[1, 2, 4]),
-        build_service(2, &[5]),
-    ]);
-    let live_state = LiveMapState::default();
-    let image = compile(&previous, &node_facts, &live_state).expect("fits");
-    let live_state = simulate_apply(&live_state, &image);
-    let change_to = |current| {
-        let change = EndpointChange::between_states(
-            (&previous, &node_facts),
-            (current, &node_facts),
-            &live_state,
-        );
-        change.expect("endpoints alone")
-    };
-    let affected_names = |change: &EndpointChange<'_>, current: &DesiredState| -> Vec<String> {
-        let mut endpoint_counts = EndpointCounts::with_filter(|_| true);
-        endpoint_counts.update(&current.services);
-        let affected = change.desired_state_to_recompile(current, &endpoint_counts);
-        affected.services.keys().map(ToString::to_string).collect()
-    };
-    let mut cache = CompileCache::default();
-    let mut compiled = |change: &EndpointChange<'_>, current| {
-        change.recompile_changed_services_into_image(
-            &image,
-            (current, &node_facts),
-            &live_state,
-            &mut cache,
-        )
-    };
+    });
+    services.collect()
+}
 
-    let current = desired_with_nodes(&[
-        build_service(0, &[1, 2]),
-        build_service(1, &[1, 3, 4]),
-        build_service(2, &[5]),
-    ]);
-    let change = change_to(&current);
+/// Guards the property test above, which would prove nothing if every change caused a full compile.
+#[test]
+fn endpoint_changes_recompile_only_the_services_that_share_the_changed_pods() {
+    let previous = build_services(&[&[1, 2], &[1, 2, 4], &[5]]);
+    let change_to = |pods| list_recompiled_services(&previous, &build_services(pods));
     assert_eq!(
-        change.endpoints.len(),
-        2,
-        "the removed endpoint and the added one"
+        change_to(&[&[1, 2], &[1, 3, 4], &[5]]),
+        ["default/s00:80", "default/s01:80"]
     );
     assert_eq!(
-        affected_names(&change, &current),
-        ["default/s00:80", "default/s01:80"],
-        "all services that share the changed pods"
-    );
-    assert!(compiled(&change, &current).is_ok());
-
-    let current = desired_with_nodes(&[
-        build_service(0, &[1, 2]),
-        build_service(1, &[1, 2, 3, 4]),
-        build_service(2, &[5]),
-    ]);
-    let change = change_to(&current);
-    assert_eq!(
-        affected_names(&change, &current),
-        ["default/s01:80"],
-        "services that share only unchanged pods are not affected"
-    );
-    assert!(compiled(&change, &current).is_ok());
-
-    // A service that loses its last endpoint needs a full compile.
-    let emptied = desired_with_nodes(&[
-        build_service(0, &[1, 2]),
-        build_service(1, &[]),
-        build_service(2, &[5]),
-    ]);
-    let change = change_to(&emptied);
-    assert_eq!(
-        compiled(&change, &emptied),
-        Err(WiderRecompileNeeded::NeedsFullCompile)
+        change_to(&[&[1, 2], &[1, 2, 3, 4], &[5]]),
+        ["default/s01:80"]
     );
 }
 
-/// A change to one endpoint can make other endpoints start or stop receiving new flows.
+#[test]
+fn no_step_in_the_life_of_a_service_needs_a_full_compile() {
+    let absent = build_services(&[&[1], &[2], &[3]]);
+    let empty = build_services(&[&[1], &[2], &[3], &[]]);
+    let ready = build_services(&[&[1], &[2], &[3], &[4]]);
+    let mut without_vip = ready.clone();
+    without_vip[3].frontends.clear();
+    for pair in [
+        &absent,
+        &empty,
+        &ready,
+        &without_vip,
+        &ready,
+        &empty,
+        &absent,
+    ]
+    .windows(2)
+    {
+        assert!(list_recompiled_services(pair[0], pair[1]).len() <= 2);
+    }
+}
+
 #[test]
 fn all_endpoints_of_a_service_are_recompiled_when_one_change_gives_others_new_flows() {
-    let build_service = |first| {
-        let pods = [
-            local_pod(1, first),
-            local_pod(2, EndpointCondition::Draining),
-        ];
-        with_frontends(
-            0,
-            Protocol::Tcp,
-            [false; 3],
-            service_with_pods(pods.into_iter()),
-        )
-    };
-    let node_facts = test_node_facts(0b111);
-    let previous = desired_with_nodes(&[build_service(EndpointCondition::Ready)]);
-    let current = desired_with_nodes(&[build_service(EndpointCondition::Draining)]);
-    let live_state = LiveMapState::default();
-    let image = compile(&previous, &node_facts, &live_state).expect("fits");
-    let live_state = simulate_apply(&live_state, &image);
-    let change = EndpointChange::between_states(
-        (&previous, &node_facts),
-        (&current, &node_facts),
-        &live_state,
+    let [previous, current] =
+        [EndpointCondition::Ready, EndpointCondition::Draining].map(|first| {
+            let pods = [
+                local_pod(1, first),
+                local_pod(2, EndpointCondition::Draining),
+            ];
+            [with_frontends(
+                0,
+                Protocol::Tcp,
+                [false; 3],
+                service_with_pods(pods.into_iter()),
+            )]
+        });
+    assert_eq!(
+        list_recompiled_services(&previous, &current),
+        ["default/s00:80"]
     );
-    let change = change.expect("endpoints alone");
-    let mut cache = CompileCache::default();
-    let current = (&current, &node_facts);
-    let narrow =
-        change.recompile_changed_services_into_image(&image, current, &live_state, &mut cache);
-    assert_eq!(narrow, Err(WiderRecompileNeeded::NeedsAllEndpoints));
-    let wide = change.widen_to_all_service_endpoints();
-    let wide = wide.recompile_changed_services_into_image(&image, current, &live_state, &mut cache);
-    let full_image = compile(current.0, current.1, &live_state).expect("fits");
-    assert_eq!(wide, Ok(full_image));
 }

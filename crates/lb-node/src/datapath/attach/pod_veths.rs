@@ -17,6 +17,7 @@ use lb_common::{
 
 use super::tc::{AttachRole, Direction};
 use crate::{
+    compile::image::list_entries_at_address,
     datapath::{
         Datapath,
         error::{DatapathError, Result},
@@ -184,23 +185,33 @@ impl Datapath {
         );
     }
 
-    /// Rewrites the `CLUSTER_IPS` map from the current frontends and addresses.
-    pub(crate) fn sync_cluster_ips(&mut self) -> Result<()> {
-        let is_cluster_ip = |frontend: &&Frontend| {
+    /// Rewrites the whole `CLUSTER_IPS` map.
+    pub(crate) fn sync_all_cluster_ips(&mut self) -> Result<()> {
+        let stored = self.mirrored_maps.cluster_ips.entries.keys().copied();
+        let frontends = self.mirrored_maps.socket_frontends.entries.keys();
+        self.sync_cluster_ips(
+            stored
+                .chain(frontends.map(|frontend| frontend.addr))
+                .collect(),
+        )
+    }
+
+    /// Updates the entries of `CLUSTER_IPS` for `addresses` from the current frontends and roles.
+    pub(crate) fn sync_cluster_ips(&mut self, addresses: BTreeSet<Addr>) -> Result<()> {
+        let is_cluster_ip = |(frontend, _): (&Frontend, _)| {
             let roles = self.mirrored_maps.addresses.entries.get(&frontend.addr);
             frontend.addr != Addr::loopback(frontend.addr.family())
-                && (!self.mirrored_maps.frontends.entries.contains_key(*frontend)
+                && (!self.mirrored_maps.frontends.entries.contains_key(frontend)
                     || roles.is_some_and(|roles| roles.contains(AddressRoles::CLUSTER_IP)))
         };
-        let frontends = self.mirrored_maps.socket_frontends.entries.keys();
-        let cluster_ips = frontends
-            .filter(is_cluster_ip)
-            .map(|frontend| (frontend.addr, 1_u8));
-        let cluster_ips: OrdMap<Addr, u8> = cluster_ips.collect();
-        let before = self.mirrored_maps.cluster_ips.entries.clone();
-        self.mirrored_maps
-            .cluster_ips
-            .apply_diff(&before, &cluster_ips)?;
+        let frontends = &self.mirrored_maps.socket_frontends.entries;
+        let (cluster_ips, mut others): (Vec<_>, Vec<_>) = addresses
+            .into_iter()
+            .partition(|&addr| list_entries_at_address(frontends, addr).any(is_cluster_ip));
+        let map = &mut self.mirrored_maps.cluster_ips;
+        others.retain(|addr| map.entries.contains_key(addr));
+        map.remove_keys(others)?;
+        map.insert_changed(cluster_ips.into_iter().map(|addr| (addr, 1)).collect())?;
         Ok(())
     }
 }

@@ -1,6 +1,9 @@
 //! Computes the differences between the current and the desired map contents.
 
+use std::collections::BTreeSet;
+
 use imbl::{OrdMap, ordmap::DiffItem};
+use lb_common::Addr;
 use serde::Serialize;
 
 use crate::compile::image::MapImage;
@@ -45,6 +48,31 @@ impl MapWriteCounts {
 pub(crate) struct MapContentsChange<'a> {
     pub(crate) before: MapImage,
     pub(crate) desired: &'a MapImage,
+}
+
+impl MapContentsChange<'_> {
+    /// Returns the addresses whose frontends or roles differ.
+    pub(crate) fn list_addresses_of_changed_frontends(&self) -> BTreeSet<Addr> {
+        let Self { before, desired } = self;
+        diff_keys(&before.frontends, &desired.frontends)
+            .chain(diff_keys(
+                &before.socket_lb_frontends,
+                &desired.socket_lb_frontends,
+            ))
+            .map(|frontend| frontend.addr)
+            .chain(diff_keys(&before.addresses, &desired.addresses))
+            .collect()
+    }
+}
+
+fn diff_keys<K: Ord + Copy, V: PartialEq>(
+    before: &OrdMap<K, V>,
+    desired: &OrdMap<K, V>,
+) -> impl Iterator<Item = K> {
+    before.diff(desired).map(|item| match item {
+        DiffItem::Add(key, _) | DiffItem::Remove(key, _) => *key,
+        DiffItem::Update { new, .. } => *new.0,
+    })
 }
 
 /// Returns the keys that are in `before` but not in `desired`.

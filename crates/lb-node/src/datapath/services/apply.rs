@@ -258,6 +258,7 @@ impl Datapath {
         self.ensure_map_capacity_for_image(image)?;
         let mut applied = MapWriteCounts::default();
         let before = self.cached_map_state.last_applied_map_contents.take();
+        let was_last_write_complete = before.is_some();
         let change = &MapContentsChange {
             before: before.unwrap_or_else(|| self.current_map_contents_without_slots()),
             desired: image,
@@ -304,10 +305,9 @@ impl Datapath {
         // The predecessors have bound further clients meanwhile.
         self.copy_affinities_to_new_services(image, &predecessors)?;
         applied.backends += self.stop_new_flows_to_replaced_backends(image)?;
-        if before.socket_lb_frontends != image.socket_lb_frontends
-            || before.frontends != image.frontends
-        {
-            self.sync_cluster_ips()?;
+        match was_last_write_complete {
+            true => self.sync_cluster_ips(change.list_addresses_of_changed_frontends())?,
+            false => self.sync_all_cluster_ips()?,
         }
         applied.source_ranges += self.remove_source_ranges(change)?;
         applied.services += self.remove_services(change);

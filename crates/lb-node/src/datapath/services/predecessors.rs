@@ -11,12 +11,12 @@ use std::{
 };
 
 use lb_common::{
-    Addr, BackendId, Frontend, Port, Protocol, ServiceClient, SessionAffinityEntry, Slot,
-    SlotTable, config::MAX_AFFINITY_CLIENTS,
+    Addr, BackendId, Frontend, Protocol, ServiceClient, SessionAffinityEntry, Slot, SlotTable,
+    config::MAX_AFFINITY_CLIENTS,
 };
 
 use crate::{
-    compile::image::MapImage,
+    compile::image::{MapImage, list_entries_at_address},
     datapath::{
         Datapath,
         error::Result,
@@ -51,9 +51,7 @@ pub(super) fn find_previous_services_of_ports(
             continue;
         }
         let ports = port_range_of_frontend(image, &frontend);
-        let first_of_address = Frontend::new(frontend.addr, Port::new(0), 0);
-        let earlier = before.frontends.range(first_of_address..);
-        for (old, old_value) in earlier.take_while(|(old, _)| old.addr == frontend.addr) {
+        for (old, old_value) in list_entries_at_address(&before.frontends, frontend.addr) {
             let old_ports = port_range_of_frontend(before, old);
             let overlaps = old_ports.start() <= ports.end() && ports.start() <= old_ports.end();
             // A single port that remains wins over the new range.
