@@ -68,7 +68,7 @@ const fn list_setup_tasks(bench: &Bench) -> &'static [Task] {
 /// work is measured. The kernel programs are the same in every profile.
 fn build_benchmarks(bench: &Bench) -> Result<PathBuf> {
     match bench {
-        Bench::Forward(_) | Bench::Compare(_) | Bench::Metallb(_) => {
+        Bench::Forward(_) | Bench::Compare(_) | Bench::Cluster(_) | Bench::Metallb(_) => {
             let mut build = host::cargo_command("build");
             host::run_command(build.args(["--workspace", "--bin", PROGRAM, "--bin", "naru-lab"]))?;
             Ok(host::target_dir().join("debug"))

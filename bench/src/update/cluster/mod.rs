@@ -12,7 +12,7 @@ use crate::{
     rounds::{median, median_ratio_to_baseline, print_progress},
 };
 
-/// Target for the CPU time of a change in the largest cluster, as a multiple of that in the smallest.
+/// Target for the cost of a change in the largest cluster, as a multiple of that in the smallest.
 const MAX_GROWTH_OF_CHANGE: f64 = 2.0;
 
 /// A quantity that gets a table.
@@ -24,6 +24,11 @@ struct Quantity {
 const CPU_TIME_OF_CHANGE: Quantity = Quantity {
     title: "CPU time of a change, ms",
     read: |sample| sample.change_cpu_ms,
+};
+
+const NEW_SERVICE: Quantity = Quantity {
+    title: "From a new Service to its first answer, ms",
+    read: |sample| sample.new_service_ms,
 };
 
 const QUANTITIES: [Quantity; 7] = [
@@ -40,10 +45,7 @@ const QUANTITIES: [Quantity; 7] = [
         read: |sample| sample.change_ms,
     },
     CPU_TIME_OF_CHANGE,
-    Quantity {
-        title: "From a new Service to its first answer, ms",
-        read: |sample| sample.new_service_ms,
-    },
+    NEW_SERVICE,
     Quantity {
         title: "CPU time without changes, ms per second",
         read: |sample| sample.idle_cpu_ms_per_s,
@@ -61,7 +63,7 @@ pub(crate) fn run_benchmark(args: &ClusterArgs) -> Result<Report> {
         "--services: the cluster only grows, so give the numbers in ascending order"
     );
     let mut cluster = Cluster::start(args)?;
-    let (mut report, mut change_costs) = (Report::default(), Vec::new());
+    let (mut report, mut samples_by_size) = (Report::default(), Vec::new());
     for &services in &args.services {
         print_progress(&format!("creating {services} Services"));
         cluster.grow_to(services)?;
@@ -74,14 +76,17 @@ pub(crate) fn run_benchmark(args: &ClusterArgs) -> Result<Report> {
         for quantity in &QUANTITIES {
             add_row(&mut report, quantity, services, [&naru, &kube_proxy]);
         }
-        change_costs.push(CPU_TIME_OF_CHANGE.read_all(&naru));
+        samples_by_size.push(naru);
     }
     print_progress("");
-    if let [smallest, .., largest] = &change_costs[..]
-        && let Some(growth) = median_ratio_to_baseline(largest, smallest)
-    {
-        let subject = "CPU time of a change, largest cluster × smallest";
-        report.check_at_most(subject, growth, MAX_GROWTH_OF_CHANGE);
+    for quantity in [CPU_TIME_OF_CHANGE, NEW_SERVICE] {
+        if let [smallest, .., largest] = &samples_by_size[..]
+            && let Some(growth) =
+                median_ratio_to_baseline(&quantity.read_all(largest), &quantity.read_all(smallest))
+        {
+            let subject = format!("{}, largest cluster × smallest", quantity.title);
+            report.check_at_most(&subject, growth, MAX_GROWTH_OF_CHANGE);
+        }
     }
     cluster.teardown()?;
     Ok(report)

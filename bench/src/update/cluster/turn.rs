@@ -28,8 +28,8 @@ use crate::{
 const CLIENT: &str = "client";
 /// The name and the node port of the Service whose endpoint changes.
 const PROBED: (&str, u16) = ("probed", 30_080);
-/// The name and the node port of the Service that is created in each turn.
-const ADDED: (&str, u16) = ("added", 30_081);
+/// The names and the node ports of the Services that are created in each turn.
+const ADDED: [(&str, u16); 3] = [("first", 30_081), ("second", 30_082), ("third", 30_083)];
 const CHANGES_PER_TURN: usize = 10;
 /// The time between a change's first answer and the next change, in which deferred work is done.
 const PAUSE_BETWEEN_CHANGES: Duration = Duration::from_millis(200);
@@ -103,7 +103,7 @@ impl Cluster {
         // These are the options of the DaemonSet.
         let agent_options = AgentOptions::new(crate::select_naru_binary(args.naru.as_deref())?)
             .with_launcher(cgroup.build_launcher())
-            .args(["--kubernetes", "--kubeconfig"])
+            .args(["--kubernetes", "--replace-kube-proxy=auto", "--kubeconfig"])
             .arg(control_plane.kubeconfig_path())
             .arg("--gossip-key")
             .arg(gossip_key)
@@ -139,7 +139,10 @@ impl Cluster {
     }
 
     pub(super) fn measure_turn(&self, candidate: Candidate) -> Result<Sample> {
-        let slices = [PROBED.0, ADDED.0].map(|name| build_slice(name, &self.pods[..1]));
+        let services = ADDED.iter().chain([&PROBED]);
+        let slices: Vec<_> = services
+            .map(|(name, _)| build_slice(name, &self.pods[..1]))
+            .collect();
         self.control_plane.apply_objects(&slices)?;
         let ((running, start), start_cpu) = self.measure_cpu_time(|| {
             let started_at = Instant::now();
@@ -158,11 +161,13 @@ impl Cluster {
         let changes_cpu =
             changes_cpu.saturating_sub(changes_began_at.elapsed().mul_f64(idle_share));
         let [memory_mib, _] = read_anon_and_peak_rss_mib(running.process())?;
-        let service = build_service(ADDED.0, Some(ADDED.1));
-        let new_service_ms = self.time_write_ms(service, ADDED.1, &self.pods[0])?;
+        let new_service_ms = median(&self.time_new_services()?);
         self.stop_candidate(running)?;
-        self.control_plane
-            .kubectl(&["delete", "service", ADDED.0, "--wait=false"])?;
+        let deletion = [
+            ["delete", "service", "--wait=false"],
+            ADDED.map(|(name, _)| name),
+        ];
+        self.control_plane.kubectl(deletion.as_flattened())?;
         Ok(Sample {
             start_s: start.as_secs_f64(),
             start_cpu_s: start_cpu.as_secs_f64(),
@@ -185,19 +190,30 @@ impl Cluster {
         let pods = self.pods.iter().cycle().skip(1).take(CHANGES_PER_TURN);
         pods.map(|pod| {
             let slice = build_slice(PROBED.0, std::slice::from_ref(pod));
-            let latency_ms = self.time_write_ms(slice, PROBED.1, pod);
+            let latency_ms = self.time_write_ms(&slice, PROBED.1, pod);
             sleep(PAUSE_BETWEEN_CHANGES);
             latency_ms
         })
         .collect()
     }
 
+    fn time_new_services(&self) -> Result<Vec<f64>> {
+        let latencies_ms = ADDED.into_iter().map(|(name, node_port)| {
+            sleep(PAUSE_BETWEEN_CHANGES);
+            self.time_write_ms(
+                &build_service(name, Some(node_port)),
+                node_port,
+                &self.pods[0],
+            )
+        });
+        latencies_ms.collect()
+    }
+
     /// Writes `object`, and returns the time until `pod` answers at `node_port`.
-    fn time_write_ms(&self, object: Value, node_port: u16, pod: &Endpoint) -> Result<f64> {
-        let started_at = Instant::now();
-        let write = || Ok(self.control_plane.apply_objects(&[object])?);
-        let (_, answered_at) = self.run_until_answer(node_port, pod, write)?;
-        Ok((answered_at - started_at).as_secs_f64() * 1e3)
+    fn time_write_ms(&self, object: &Value, node_port: u16, pod: &Endpoint) -> Result<f64> {
+        let write = || Ok(self.control_plane.apply_object_after_handshake(object)?);
+        let (sent_at, answered_at) = self.run_until_answer(node_port, pod, write)?;
+        Ok((answered_at - sent_at).as_secs_f64() * 1e3)
     }
 
     /// Runs `action` while the client asks `node_port`. Also returns the time of `pod`'s first answer.

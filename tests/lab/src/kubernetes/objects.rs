@@ -38,6 +38,21 @@ impl ControlPlane {
         });
         written??
     }
+
+    /// Applies one object, and returns the time at which its request was sent. The TLS handshake precedes
+    /// that time.
+    pub fn apply_object_after_handshake(&self, object: &Value) -> Result<Instant> {
+        let config = self.kubeconfig_path();
+        self.namespace().run_inside(|| {
+            client::block_on(async {
+                let client = client::from_kubeconfig(&config).await?;
+                let version = client.apiserver_version().await;
+                version.map_err(|error| Error::new("the API server", error))?;
+                let sent_at = Instant::now();
+                apply_object(client, object).await.map(|_| sent_at)
+            })
+        })??
+    }
 }
 
 async fn apply_object(client: Client, object: &Value) -> Result<Instant> {
