@@ -155,7 +155,7 @@ If one fails or misses a target, the others still run and the exit code is 1. Ne
 Examples:
   # Smoke test, about 7 minutes
   cargo xtask bench all --quick
-  # Writes docs/measurements.md, about 25 minutes
+  # Writes bench/measurements.md, about 25 minutes
   cargo xtask bench all --write")]
     All(CommonArgs),
     /// Send the requests of the `connect` benchmark: one batch for each line of the standard input

@@ -336,7 +336,7 @@ pub(crate) fn read_docs_page(
 ) -> Result<(std::path::PathBuf, String)> {
     let file = match name {
         "takeover" | "failover" | "busy" | "routed" | "gossip" => "failover.md",
-        _ => "measurements.md",
+        _ => "../bench/measurements.md",
     };
     let path = common.docs.join(file);
     let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
