@@ -1,4 +1,4 @@
-//! Reads the steps of the manual's start pages, so that tests can run them as written.
+//! Reads the steps of the manual's start and how-to pages, so that tests can run them as written.
 //!
 //! A step is an `sh` block whose first line is a comment such as `# On nuc01 and nuc02, as root`.
 //! A `text` block after it lists the lines that the step prints, in any order.
@@ -30,9 +30,16 @@ pub struct Step {
     expected_lines: Vec<&'static str>,
 }
 
-/// Returns the steps of a page. Panics if a block names no machine, or if no step runs `curl` on
-/// the client.
+/// Returns the steps of a start page. Panics if no step runs `curl` on the client.
 pub fn parse_steps(page: &'static str) -> Vec<Step> {
+    let steps = parse_how_to_steps(page);
+    let sends_request = |step: &Step| step.machines == [CLIENT] && step.script.starts_with("curl");
+    assert!(steps.iter().any(sends_request), "{steps:#?}");
+    steps
+}
+
+/// Returns the steps of any page. Panics if a block names no machine.
+pub fn parse_how_to_steps(page: &'static str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for block in page.split("```").skip(1).step_by(2) {
         if let Some(output) = block.strip_prefix("text\n") {
@@ -51,8 +58,6 @@ pub fn parse_steps(page: &'static str) -> Vec<Step> {
             expected_lines: Vec::new(),
         });
     }
-    let sends_request = |step: &Step| step.machines == [CLIENT] && step.script.starts_with("curl");
-    assert!(steps.iter().any(sends_request), "{steps:#?}");
     steps
 }
 
