@@ -1,4 +1,7 @@
 //! Tracks the results of active health checks on backends, and persists them across restarts.
+//!
+//! A restarted agent uses the saved results, and `rise` and `fall` hold. If no agent has run for
+//! over a minute, or for two without gossip, the first new result applies at once.
 
 use std::{
     collections::BTreeMap,

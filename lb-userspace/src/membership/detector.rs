@@ -8,6 +8,13 @@
 //!
 //! Silence is the sum of the waits for unanswered probes, not the time since the last answer. A
 //! delay of this node's own thread therefore never counts against a peer.
+//!
+//! A kernel answers ARP without an agent and behind any firewall, which tells a late agent from a
+//! dead node. It is asked only on suspicion, because switches with ARP inspection shut down a port
+//! at about 15 ARP packets a second.
+//!
+//! chitchat cannot supply liveness. It relays heartbeats in a digest of all members, which would
+//! need 20 rounds a second, at a cost that grows with the group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -8,6 +8,14 @@
 //! Each address has one record (`record.rs`). The elected node announces an address once no member
 //! claims it and no other host answers for it. It releases the address as soon as another node is
 //! elected. If two hosts announce it all the same, `rival.rs` decides who yields.
+//!
+//! A takeover from a live or a dead node does not wait for a conflict probe, which follows later.
+//! The node probes first if only the agent of the other node is silent. It also probes when its
+//! link comes back up, unless another node owns the address by then.
+//!
+//! The module is free of I/O because its faults need several nodes, a certain order of messages and
+//! tens of seconds. A simulation runs such a sequence in milliseconds, and replays it from its
+//! seed.
 
 mod elections;
 mod history;

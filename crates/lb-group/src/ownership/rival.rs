@@ -2,6 +2,14 @@
 //!
 //! Gossip shows a rival that is a live member. ARP and NDP show all others: a member that is cut off
 //! from gossip, a node that was never heard, MetalLB's speaker during a migration, or a foreign host.
+//!
+//! - If the rival is a node, the Service keeps its address, and the elected node waits. In
+//!   Kubernetes, during the first two minutes after an agent starts, a Service also keeps its
+//!   address while the MAC address of some node is still unknown.
+//! - An owner does not defend its address against MetalLB's speaker on another node. It keeps
+//!   answering, and announces the address again when that speaker stops.
+//! - If two owners meet after a partition and still cannot gossip, the first in the election's hash
+//!   order keeps the address.
 
 use std::{
     net::IpAddr,

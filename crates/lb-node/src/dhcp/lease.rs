@@ -1,4 +1,11 @@
 //! A granted lease, and the times at which the client extends it (RFC 2131 section 4.4.5).
+//!
+//! The times differ from the RFC, so that a Service keeps its address:
+//!
+//! - The client pauses for at most a minute, not at least a minute, before it tries an unanswered
+//!   renewal again.
+//! - A node that takes a lease over, or restarts, counts the lease from the DHCPACK, not from the
+//!   request.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,6 @@
 //! Finds the bridge ports whose untagged frames reach the host through an attached interface.
+//!
+//! On a VLAN-aware bridge, a port belongs to the interface of its PVID.
 
 use std::collections::{BTreeMap, BTreeSet};
 

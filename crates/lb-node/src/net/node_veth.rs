@@ -1,5 +1,9 @@
 //! Creates and deletes the veth pair `naru-node` and `naru-peer`, through which the node's own processes
 //! reach services. See [`lb_common::internal`].
+//!
+//! The aliases are routed to `lo`, where a program diverts their packets to this pair. The packets
+//! of a socket that names its interface, as systemd-resolved does, are diverted as they leave the
+//! node.
 
 use std::{
     io,

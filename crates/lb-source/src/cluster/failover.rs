@@ -4,6 +4,10 @@
 //! address works only after the agent has read the Services. The agent therefore saves the API
 //! servers' own addresses and tries them as well. Every address must present a certificate for the
 //! configured name before it receives a request.
+//!
+//! The saved addresses are in `api-servers.json` in the state directory. After them, the agent
+//! tries the servers on port 6443, 6444, 8443 or 16443 that the node is connected to, because the
+//! kubelet has such a connection.
 
 use std::{
     collections::BTreeSet,

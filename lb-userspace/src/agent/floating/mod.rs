@@ -5,6 +5,12 @@
 //!
 //! The BPF program does not answer for them: an address must work for as long as the host has it,
 //! and an IPv6 gateway must advertise itself as a router.
+//!
+//! When a check of the owner has failed `fall` times, the owner removes the address, and only then
+//! does the next host add it. If the owner's agent is killed, the next host waits until nobody
+//! answers ARP or NDP for the address. If the owner dies while a further host is up without a
+//! working agent, the next host first probes the LAN. A host removes the address while its link is
+//! down.
 
 mod checks;
 mod installer;

@@ -2,6 +2,9 @@
 //!
 //! The plan depends on the host's present state, so a running agent and a new one make the same. The
 //! previous plan adds only interfaces that would otherwise be dropped too early, see [`PreviousRoles`].
+//!
+//! An interface that is no longer needed stays attached for its open connections, until it is
+//! deleted or becomes a port of a bridge or bond.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,6 +3,9 @@
 //!
 //! XDP can send only to a resolved neighbour, and `bpf_redirect_neigh` overwrites the source MAC
 //! address. The agent therefore has the kernel keep the peers resolved (`NTF_EXT_MANAGED`).
+//!
+//! The node that receives a client's packet chooses the backend's node. The latter prefers the
+//! local backends that it would choose itself, but takes any other healthy one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

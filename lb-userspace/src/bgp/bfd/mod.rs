@@ -3,6 +3,14 @@
 //! fraction of a second.
 //!
 //! Each session runs in a dedicated thread, so other work in the agent cannot delay a BFD packet.
+//!
+//! A session differs from RFC 5880 and RFC 5881 on purpose:
+//!
+//! - It tries single-hop BFD with a router outside the node's subnets too, and obeys `passiveMode`
+//!   in single-hop sessions.
+//! - While the router is silent, it sends nothing as long as another program holds one of the two
+//!   ports exclusively. On a shared port it first listens for 3 seconds.
+//! - A changed BFDProfile restarts it, after one AdminDown packet.
 
 mod driver;
 mod packet;

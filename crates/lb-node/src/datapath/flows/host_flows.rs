@@ -1,6 +1,16 @@
 //! Maintains the map of the host's own connections, whose packets the BPF programs must leave to the
 //! network stack (see [`lb_common::host_flow`]). It adds the connections that were opened before the
 //! programs could see them, and removes expired ones.
+//!
+//! The existing connections come from conntrack and from the kernel's socket tables. An entry has
+//! these effects:
+//!
+//! - `nat` flows to the same backend skip its port.
+//! - Its replies go to the stack, even if its source port equals a node port.
+//! - A UDP flow to a node port that netfilter has served stays there while it gets replies.
+//!
+//! A TCP segment of no known connection also goes to the stack if it is for the node's own address.
+//! For a VIP, the programs send a reset.
 
 use std::{collections::BTreeSet, net::IpAddr};
 

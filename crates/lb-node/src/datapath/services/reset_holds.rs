@@ -1,5 +1,9 @@
 //! Suppresses, for a limited time, the TCP resets for unknown connections to VIPs that may be moving
 //! between nodes. Such a period is called a hold.
+//!
+//! A hold lasts 30 seconds after an address has moved, a node has failed or returned, or this
+//! node's agent has stopped. The programs drop the packets of unknown connections, and the resets
+//! with which a local backend answers them. A refused new connection is still reset at once.
 
 use std::time::Duration;
 

@@ -1,4 +1,8 @@
 //! Reads the samples of clients' attempts to connect, see [`lb_common::attempt`].
+//!
+//! The programs sample up to five new connections of each backend a second. An attempt has failed
+//! if the backend refuses it, if the client repeats its SYN or first data, or if an expected UDP
+//! reply is missing.
 
 use std::time::Duration;
 
