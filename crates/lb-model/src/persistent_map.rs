@@ -105,16 +105,6 @@ impl<K: Ord, V: Eq> PersistentMap<K, V> {
     }
 }
 
-impl<K: Ord + Clone, V> PersistentMap<K, V> {
-    /// Returns a map of the entries that satisfy `predicate`. Both maps share the values.
-    pub fn filtered(&self, predicate: impl Fn(&K, &V) -> bool) -> Self {
-        let matching = self.0.iter().filter(|(key, value)| predicate(key, value));
-        matching
-            .map(|(key, value)| (key.clone(), Arc::clone(value)))
-            .collect()
-    }
-}
-
 impl<K: Ord + Clone, V: Clone> PersistentMap<K, V> {
     /// Returns a mutable reference to the value for `key`, cloning the value first if it is shared.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {

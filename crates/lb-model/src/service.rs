@@ -205,6 +205,14 @@ impl Service {
         self.created_at.unwrap_or(i64::MAX)
     }
 
+    /// Whether the service has any frontend. It reads none of them, which keeps a scan of all services fast.
+    pub fn has_frontend(&self) -> bool {
+        !(self.cluster_ip_frontends.is_empty()
+            && self.frontends.is_empty()
+            && self.external_ip_frontends.is_empty()
+            && self.node_port.is_none())
+    }
+
     /// Returns the protocol of the service's frontends, or `None` if it has no frontend.
     pub fn protocol(&self) -> Option<Protocol> {
         let first = self

@@ -600,18 +600,14 @@ impl<'a> AllocationRun<'a> {
             ));
             desired.services.update_where(
                 |_, service| {
-                    let mut static_frontends = service
-                        .external_ip_frontends
-                        .union(&service.cluster_ip_frontends);
-                    static_frontends.any(|frontend| allocated.contains(frontend))
+                    !allocated.is_disjoint(&service.external_ip_frontends)
+                        || !allocated.is_disjoint(&service.cluster_ip_frontends)
                 },
                 |name, service| {
                     displaced.extend(remove_conflicting_frontends(name, service, &allocated));
                 },
             );
-            desired
-                .services
-                .retain(|_, service| service.protocol().is_some());
+            desired.services.retain(|_, service| service.has_frontend());
         }
         AddressAssignment {
             dual_stack_errors: second_family_errors,

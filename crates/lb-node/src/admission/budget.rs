@@ -102,7 +102,7 @@ impl MapEntryDemand {
     pub(super) fn new(ports: &[(&ServiceName, &Service)], plan: LookupTableSizePlan) -> Self {
         let mut demand = Self::default();
         let mut add = |resource: MapEntryKind, count| demand.0[resource as usize] += count;
-        for (_, port) in ports.iter().filter(|(_, port)| port.protocol().is_some()) {
+        for (_, port) in ports.iter().filter(|(_, port)| port.has_frontend()) {
             let node_ports = port
                 .node_port
                 .as_ref()

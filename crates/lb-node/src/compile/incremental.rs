@@ -46,7 +46,8 @@ fn try_compile_incremental(
     if live_state.keeps_removed_backend_flows || !image.map_entry_shortages.is_empty() {
         return None;
     }
-    let mut change = ServiceChange::between_states(previous, current)?;
+    cache.service_index.update(&current.0.services);
+    let mut change = ServiceChange::between_states(previous, current, &cache.service_index)?;
     match recompile_change(&change, image, current, live_state, cache) {
         Err(WiderRecompileNeeded::WholeServices) => {
             change.widen_to_whole_services(current.1)?;
@@ -73,9 +74,7 @@ fn recompile_change(
     cache
         .maglev_tables
         .begin_incremental_compile(&image.lookup_table_by_service);
-    cache.endpoint_count_by_ip.update(&effective.services);
-    let affected =
-        change.select_services_to_recompile(effective, image, &cache.endpoint_count_by_ip);
+    let affected = change.select_services_to_recompile(effective, image, &cache.service_index);
     // The full compile reports any error.
     let (partial, variants) =
         compile_full(&affected, node_facts, live_state, &mut cache.maglev_tables)

@@ -24,6 +24,7 @@ mod maglev;
 mod port_changes;
 mod port_ranges;
 pub mod render;
+mod service_index;
 mod services;
 mod shortage;
 mod slots;
@@ -45,10 +46,7 @@ use lb_common::{
     device::DeviceFlags,
     service::dsr_lookup_table_index,
 };
-use lb_model::{
-    DesiredState, DeviceFacts, EndpointCounts, NodeFacts, Service, ServiceName, Snat,
-    SnatSourceKind,
-};
+use lb_model::{DesiredState, DeviceFacts, NodeFacts, Service, ServiceName, Snat, SnatSourceKind};
 
 pub(crate) use self::slots::max_round_robin_table_len;
 use self::{
@@ -56,6 +54,7 @@ use self::{
         LiveMapState, MapEntryShortage, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes,
     },
     maglev::MaglevCache,
+    service_index::ServiceIndex,
     slots::LookupTableBuilder,
     variants::{ServiceFamilyPolicyKey, ServiceVariant, ServiceVariants},
 };
@@ -66,20 +65,10 @@ pub use self::{
 
 /// Intermediate results that are kept from one computation of the BPF map contents to the next.
 /// They affect only its speed, never its output.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CompileCache {
     maglev_tables: MaglevCache,
-    /// The number of endpoints at each IP address, over all services.
-    endpoint_count_by_ip: EndpointCounts,
-}
-
-impl Default for CompileCache {
-    fn default() -> Self {
-        Self {
-            maglev_tables: MaglevCache::default(),
-            endpoint_count_by_ip: EndpointCounts::with_filter(|_| true),
-        }
-    }
+    service_index: ServiceIndex,
 }
 
 type Result<T, E = CompileError> = std::result::Result<T, E>;
@@ -136,8 +125,8 @@ pub fn compile_with_cache(
     cache: &mut CompileCache,
 ) -> Result<MapImage> {
     cache.maglev_tables.begin_full_compile();
-    // Count here, so that the next incremental compile visits only the services that it changes.
-    cache.endpoint_count_by_ip.update(&effective.services);
+    // Index here, so that the next incremental compile visits only the services that it changes.
+    cache.service_index.update(&effective.services);
     compile_full(effective, node_facts, live_state, &mut cache.maglev_tables)
         .map(|(image, _)| image)
 }

@@ -166,7 +166,7 @@ pub(super) fn translate_service(
                  targetPort"
             ));
         }
-        if served.protocol().is_none() && !addresses.allocates_ips_from_pool {
+        if !served.has_frontend() && !addresses.allocates_ips_from_pool {
             continue;
         }
         if let Some(check) = &template.health_check {
@@ -202,7 +202,7 @@ pub(super) fn translate_service(
     for range in ranges {
         let ports = &services[..port_count];
         let served = port_ranges::build_port_range_service(range, &template, &addresses, ports);
-        if served.protocol().is_some() || addresses.allocates_ips_from_pool {
+        if served.has_frontend() || addresses.allocates_ips_from_pool {
             validate_service(&served, reporter);
             services.push((
                 ServiceName(format!("{key}:{range}")),

@@ -55,18 +55,19 @@ impl MisconfigurationCheck {
             .is_none_or(|time| time <= Instant::now())
     }
 
-    /// Checks now, unless the check `may_wait` and the last one was too recent.
+    /// Checks now, unless the check `may_wait` and the last one was too recent. In a large cluster every
+    /// check may wait, because it takes longer than the change itself, and would delay the announcement.
     pub(super) fn check_or_defer(
         &mut self,
         node: &LocalNode,
         snapshot: &NetworkSnapshot,
         may_wait: bool,
     ) {
-        self.is_deferred = may_wait && !self.is_check_allowed();
+        let interval = scale_interval_to_services(node).max(MIN_CHECK_INTERVAL);
+        self.is_deferred = (may_wait || interval > MIN_CHECK_INTERVAL) && !self.is_check_allowed();
         if !self.is_deferred {
             self.sysctls = SysctlSnapshot::default();
             self.findings = find_misconfigurations(node, snapshot, &mut self.sysctls);
-            let interval = scale_interval_to_services(node).max(MIN_CHECK_INTERVAL);
             self.next_check_allowed_at = Some(Instant::now() + interval);
         }
     }

@@ -219,7 +219,7 @@ impl LastNotifiedState {
             .chain(gained)
             .map(|ip| (EventSubject::Vip(*ip), !notified.contains_key(ip)));
         let services = current.services.iter();
-        let services = services.filter(|(_, service)| service.protocol().is_some());
+        let services = services.filter(|(_, service)| service.has_frontend());
         let changed = services.filter_map(|(name, service)| {
             let served = service.has_usable_endpoint();
             let has_changed = served == self.services_without_backend.contains(name);

@@ -7,13 +7,13 @@ use std::{
 
 use lb_common::{Backend, Frontend};
 use lb_model::{
-    DesiredState, EndpointCounts, MAX_INCREMENTAL_CHANGES, NodeFacts, PersistentMap, Service,
-    ServiceName,
+    DesiredState, MAX_INCREMENTAL_CHANGES, NodeFacts, PersistentMap, Service, ServiceName,
 };
 
 use crate::compile::{
     affinity_links, frontend_key,
     image::{MapImage, endpoint_key, list_entries_at_address},
+    service_index::{IndexKey, ServiceIndex},
     variants::node_port_frontends,
 };
 
@@ -38,10 +38,12 @@ pub(super) struct ServiceChange<'a> {
 }
 
 impl<'a> ServiceChange<'a> {
-    /// Computes the change from `previous` to `current`. Returns `None` if it needs a full compile.
+    /// Computes the change from `previous` to `current`, whose services are in `index`. Returns `None` if it
+    /// needs a full compile.
     pub(super) fn between_states(
         (previous, previous_facts): (&'a DesiredState, &NodeFacts),
         (current, facts): (&'a DesiredState, &NodeFacts),
+        index: &ServiceIndex,
     ) -> Option<Self> {
         if previous.nodes != current.nodes
             || previous.floating_address_groups != current.floating_address_groups
@@ -59,7 +61,7 @@ impl<'a> ServiceChange<'a> {
                 versions => change.add_whole_service(name, versions, facts)?,
             }
         }
-        change.add_endpoints_with_new_path(current, [previous_facts, facts])?;
+        change.add_endpoints_with_new_path(current, [previous_facts, facts], index)?;
         Some(change)
     }
 
@@ -69,16 +71,13 @@ impl<'a> ServiceChange<'a> {
         &mut self,
         current: &'a DesiredState,
         [previous_facts, facts]: [&NodeFacts; 2],
+        index: &ServiceIndex,
     ) -> Option<()> {
-        let moved = &previous_facts.local_endpoint_ips ^ &facts.local_endpoint_ips;
-        if !moved.is_empty() {
-            let services = current.services.iter();
-            for (name, service) in
-                services.filter(|(_, service)| service.has_endpoint_at_any_ip(&moved))
-            {
+        for ip in &previous_facts.local_endpoint_ips ^ &facts.local_endpoint_ips {
+            for name in index.list_services_using(IndexKey::EndpointIp(ip)) {
+                let (name, service) = current.services.get_key_value(name)?;
                 self.add_service(name, [Some(service); 2])?;
-                let endpoints = service.endpoints.keys();
-                self.add_endpoints(service, endpoints.filter(|addr| moved.contains(&addr.ip())));
+                self.add_endpoints(service, service.endpoints_at(ip).map(|(addr, _)| addr));
             }
         }
         // Both have the same peers.
@@ -175,40 +174,26 @@ impl<'a> ServiceChange<'a> {
         &self,
         effective: &DesiredState,
         image: &MapImage,
-        endpoint_counts: &EndpointCounts,
+        index: &ServiceIndex,
     ) -> DesiredState {
-        let changed = self.services.values().filter_map(|[_, current]| *current);
-        let own_endpoints = changed.flat_map(|service| service.endpoints.keys());
-        let own_count = own_endpoints
-            .filter(|addr| self.addresses.contains(&addr.ip()))
-            .count();
-        let counts = self
-            .addresses
-            .iter()
-            .map(|&ip| endpoint_counts.count_at_ip(ip));
-        let shares_endpoints = counts.sum::<usize>() > own_count;
-        let ports: BTreeSet<u16> = self.frontends.iter().map(|key| key.port.get()).collect();
-        let is_affected = |_: &ServiceName, service: &Service| {
-            let mut frontends = service.frontends_except_node_port();
-            shares_endpoints && service.has_endpoint_at_any_ip(&self.addresses)
-                || service
-                    .node_port
-                    .as_ref()
-                    .is_some_and(|node_port| ports.contains(&node_port.port))
-                || !ports.is_empty()
-                    && frontends.any(|frontend| self.frontend_ips.contains(&frontend.addr.ip()))
-        };
-        let mut services = match shares_endpoints || !ports.is_empty() {
-            true => effective.services.filtered(is_affected),
-            false => PersistentMap::default(),
-        };
+        let endpoint_ips = self.addresses.iter().copied().map(IndexKey::EndpointIp);
+        let frontend_ips = self.frontend_ips.iter().copied().map(IndexKey::FrontendIp);
+        let ports = self.frontends.iter().map(|key| key.port.get());
+        let keys = endpoint_ips
+            .chain(frontend_ips)
+            .chain(ports.map(IndexKey::NodePort));
+        let sharing = keys.flat_map(|key| index.list_services_using(key));
         // All node ports give an address the same roles, so one of them stands for the others.
         let with_node_port = self.frontend_ips.iter().filter_map(|&ip| {
             let mut frontends = list_entries_at_address(&image.frontends, ip.into());
             let (_, other) = frontends.find(|(key, _)| !self.frontends.contains(key))?;
             image.service_names.get(&other.service_index())
         });
-        for name in with_node_port.chain(self.services.keys().copied()) {
+        let names = sharing
+            .chain(with_node_port)
+            .chain(self.services.keys().copied());
+        let mut services = PersistentMap::default();
+        for name in names.collect::<BTreeSet<_>>() {
             services.copy_entry_from(name, &effective.services);
         }
         DesiredState {

@@ -9,8 +9,8 @@ use std::{
 
 use lb_common::{Algorithm, ForwardingMode, Protocol, maglev};
 use lb_model::{
-    Endpoint, EndpointCondition, EndpointCounts, Node, NodePort, Service, SnatSourceKind,
-    TopologyHints, TrafficPolicy,
+    Endpoint, EndpointCondition, Node, NodePort, Service, SnatSourceKind, TopologyHints,
+    TrafficPolicy,
 };
 use proptest::{prelude::*, test_runner::RngSeed};
 
@@ -328,10 +328,9 @@ fn list_recompiled_services(previous: &[Service], current: &[Service]) -> Vec<St
         try_compile_incremental((before, &image), after, &live_state, &mut cache),
         Some(compile(&current, &facts, &live_state).expect("fits"))
     );
-    let mut counts = EndpointCounts::with_filter(|_| true);
-    counts.update(&current.services);
-    let change = ServiceChange::between_states(before, after).unwrap();
-    let affected = change.select_services_to_recompile(&current, &image, &counts);
+    let index = &cache.service_index;
+    let change = ServiceChange::between_states(before, after, index).unwrap();
+    let affected = change.select_services_to_recompile(&current, &image, index);
     affected.services.keys().map(ToString::to_string).collect()
 }
 
