@@ -26,6 +26,9 @@ use crate::{
 /// A map of connections grows once its entry count exceeds its capacity divided by this number. The
 /// free entries take the new connections that arrive until the larger maps are ready.
 const GROWTH_THRESHOLD_DIVISOR: usize = 4;
+/// The number of entries that are read first from an LRU map. A quiet node has fewer, and so saves the
+/// mapping and unmapping of large buffers at each check.
+const SMALL_BATCH_LEN: usize = 64;
 /// The LRU maps of [`MapGroup::Connections`].
 const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
 
@@ -139,9 +142,12 @@ impl Datapath {
     fn needs_lru_map_growth(&self, replicas: usize) -> Result<bool> {
         for map in LRU_MAPS {
             let map = RawMap::open(map.name, &dirs::pin_path(&self.options.pin_dir, &map))?;
-            if !map
-                .read_entries(map.capacity / GROWTH_THRESHOLD_DIVISOR)?
-                .has_all_map_entries
+            let is_fuller_than = |count| {
+                map.read_entries(count)
+                    .map(|read| !read.has_all_map_entries)
+            };
+            if is_fuller_than(SMALL_BATCH_LEN)?
+                && is_fuller_than(map.capacity / GROWTH_THRESHOLD_DIVISOR)?
             {
                 return Ok(true);
             }

@@ -9,6 +9,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     marker::PhantomData,
     path::{Path, PathBuf},
+    sync::atomic::Ordering,
 };
 
 use lb_common::{
@@ -153,7 +154,9 @@ impl FlowTables {
     /// Iterates over all stored flows, including expired ones. The BPF programs may add and remove
     /// flows during the iteration.
     pub fn iter(&self) -> impl Iterator<Item = StoredFlow> {
-        (0..self.flows.capacity).filter_map(|index| self.read_flow(index))
+        self.flows
+            .list_used_indices()
+            .filter_map(|index| self.read_flow(index))
     }
 
     /// Returns the number of entries that the flow table has, including its spare capacity.
@@ -217,8 +220,14 @@ impl FlowTables {
         &self,
         previously_locked: &mut BTreeSet<LockedFlowTableEntry>,
     ) {
-        let flows = (0..self.flows.capacity).map(LockedFlowTableEntry::Flow);
-        let replies = (0..self.replies.capacity).map(LockedFlowTableEntry::Reply);
+        let flows = self
+            .flows
+            .list_used_indices()
+            .map(LockedFlowTableEntry::Flow);
+        let replies = self
+            .replies
+            .list_used_indices()
+            .map(LockedFlowTableEntry::Reply);
         let locked = flows
             .chain(replies)
             .filter(|&entry| self.first_word_if_locked(entry).is_some());
@@ -263,7 +272,7 @@ impl FlowTables {
 
     /// Removes reply entries whose flow no longer exists. Returns the number removed.
     pub fn remove_reply_entries_without_flow(&self) -> usize {
-        let orphans = (0..self.replies.capacity).filter(|&reply_index| {
+        let orphans = self.replies.list_used_indices().filter(|&reply_index| {
             let word0 = self.replies.read_first_word_of_entry(reply_index);
             if !PackedTableEntry([word0, 0]).is_occupied() {
                 return false;
@@ -371,6 +380,22 @@ impl<B: BucketLayout> BucketTable<B> {
         let word0 = way * B::WORD0_STRIDE;
         let word1 = B::WORD1_OFFSET + way * B::WORD1_STRIDE;
         [bucket * B::WORDS + word0, bucket * B::WORDS + word1]
+    }
+
+    /// Iterates over the indices of the entries that are occupied or locked. Most buckets have none, and
+    /// cost one branch.
+    fn list_used_indices(&self) -> impl Iterator<Item = u32> {
+        let buckets = self.words.words_from(0).chunks_exact(B::WORDS);
+        let masks = buckets.map(|bucket| {
+            (0..WAYS as usize).fold(0, |mask, way| {
+                let word0 = bucket[way * B::WORD0_STRIDE].load(Ordering::Relaxed);
+                mask | u64::from(word0 != PackedTableEntry::FREE) << way
+            })
+        });
+        let used_buckets = masks.enumerate().filter(|(_, mask)| *mask != 0);
+        used_buckets.flat_map(|(bucket, mask)| {
+            positions_of_set_bits(mask).map(move |way| bucket as u32 * WAYS + way)
+        })
     }
 
     fn read_first_word_of_entry(&self, index: u32) -> u64 {
