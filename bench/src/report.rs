@@ -335,7 +335,8 @@ pub(crate) fn read_docs_page(
     common: &CommonArgs,
 ) -> Result<(std::path::PathBuf, String)> {
     let file = match name {
-        "takeover" | "failover" | "busy" | "routed" | "gossip" => "failover.md",
+        "takeover" => "failover.md",
+        "failover" | "busy" | "routed" | "gossip" => "../bench/failover.md",
         _ => "../bench/measurements.md",
     };
     let path = common.docs.join(file);

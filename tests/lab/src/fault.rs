@@ -31,7 +31,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// All faults, in the order in which `docs/failover.md` lists them.
+    /// All faults, in the order in which `bench/failover.md` lists them.
     pub const ALL: [Self; 10] = [
         Self::NodeOff,
         Self::AgentKilled,
