@@ -61,6 +61,14 @@ pub fn parse_how_to_steps(page: &'static str) -> Vec<Step> {
     steps
 }
 
+/// Returns the text of the first code block of `page` that contains `words`. Panics if there is none.
+pub fn find_code_block(page: &'static str, words: &str) -> &'static str {
+    let mut blocks = page.split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains(words));
+    let block = block.unwrap_or_else(|| panic!("no code block has `{words}`"));
+    block.split_once('\n').expect("a line for the language").1
+}
+
 impl Step {
     /// Calls `run_script` with each of the step's machines and its commands. Panics if that fails,
     /// or returns other output than the page shows. The client tries again for a while.

@@ -48,6 +48,14 @@ impl DefaultFiles {
         self.gossip_key.exists().then(|| self.gossip_key.clone())
     }
 
+    /// Returns a finding if the key is missing that this node needs to gossip with `peer`.
+    pub(super) fn report_missing_key(&self, peer: &str) -> Option<Finding> {
+        let key = self.gossip_key.display();
+        let cause = format!("this host does not gossip with node {peer}, because it has no {key}");
+        let finding = Finding::about_this_node(FindingId::GossipKeyMissing, cause);
+        (!self.gossip_key.exists()).then_some(finding)
+    }
+
     /// Returns a finding for each of the files that exists, but that an agent with this `source` does not use.
     pub(super) fn report_unused(&self, source: &ConfigSource, has_gossip: bool) -> Vec<Finding> {
         let has_manifests = manifest::has_manifests(&self.manifests);

@@ -9,15 +9,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::FlowState;
+use lb_common::{FlowState, ForwardingMode};
 use lb_group::findings::{Finding, FindingId};
 use lb_model::DesiredState;
-use lb_node::{compile::image::MapImage, datapath::Datapath};
+use lb_node::datapath::Datapath;
 
-use super::{events::EventLog, persist::PersistedHealth, state_writer::StateStore};
+use super::{
+    apply::AppliedState, events::EventLog, peer::members::GossipState, persist::PersistedHealth,
+    state_writer::StateStore,
+};
 use crate::{
     control::EventKind,
-    health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness},
+    health::{
+        CheckError, CheckResult, EndpointKey, HealthChecker, HealthTracker, SavedHealthFreshness,
+    },
 };
 
 /// Time for which `naru status` keeps warning that a health check could not run, counted from when the
@@ -102,12 +107,15 @@ impl BackendHealth {
         }
     }
 
-    /// Checks the healthy backends at once that have just refused a client's connection.
+    /// Checks the healthy backends at once that have just refused a client's connection, or may have done so
+    /// unseen: in mode `dsr`, only the agent on the backend's node sees the replies.
     pub(super) fn hurry_checks_of_refusing_backends(
         &mut self,
         datapath: &Datapath,
-        maps: &MapImage,
+        applied: &AppliedState,
+        gossip: &GossipState,
     ) {
+        let maps = &applied.bpf_map_contents;
         // The monitor reads the same samples, and reports a failure to do so.
         let attempts = datapath
             .read_attempts_younger_than(IDLE_REFUSAL_POLL_INTERVAL * 2)
@@ -120,10 +128,16 @@ impl BackendHealth {
         let is_refused = |state: FlowState| {
             state.contains(FlowState::BACKEND_RST) && !state.contains(FlowState::CONFIRMED)
         };
-        for attempt in attempts
-            .iter()
-            .filter(|attempt| attempt.state.is_some_and(is_refused))
-        {
+        let lacks_agent = |(name, addr): &EndpointKey| {
+            let service = applied.desired.services.get(name);
+            let node = service.and_then(|service| service.endpoints.get(addr)?.node.as_ref());
+            node.is_some_and(|node| {
+                let member = gossip.membership_view.members.get(node);
+                !gossip.is_standalone()
+                    && member.is_none_or(|member| member.state.vip_election_state.leaving)
+            })
+        };
+        for attempt in attempts {
             let sample = attempt.sample;
             if let Some(name) = maps.service_names.get(&sample.service_index)
                 && let Some(backend) = maps.backends.get(&sample.backend.index())
@@ -132,7 +146,9 @@ impl BackendHealth {
                     name.clone(),
                     SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
                 );
-                if self.tracker.get(&key).is_some_and(|health| health.healthy) {
+                let is_suspect = attempt.state.is_some_and(is_refused)
+                    || backend.mode() == ForwardingMode::Dsr && lacks_agent(&key);
+                if is_suspect && self.tracker.get(&key).is_some_and(|health| health.healthy) {
                     self.checker.hurry_checks(&key);
                 }
             }
@@ -140,7 +156,7 @@ impl BackendHealth {
     }
 
     /// Records a batch of health check results. Returns whether any endpoint changed between healthy
-    /// and unhealthy.
+    /// and unhealthy, or is no longer unproven.
     pub(super) fn record_results(
         &mut self,
         observations: Vec<CheckResult>,
@@ -170,6 +186,7 @@ impl BackendHealth {
             let before = self.tracker.get(&key);
             let was_healthy = before.is_some_and(|health| health.healthy);
             let was_checked = before.is_some_and(|health| health.has_been_checked);
+            changed |= before.is_some_and(|health| health.is_unproven);
             needs_save |= self
                 .tracker
                 .record_result(&key, check, outcome, Instant::now());

@@ -274,8 +274,8 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 state.on_health_check_results(std::iter::once(first_observation).chain(queued).collect())
             }
             () = state.node.backend_health.wait_for_refusal_poll() => {
-                let maps = &state.node.applied.bpf_map_contents;
-                state.node.backend_health.hurry_checks_of_refusing_backends(&state.datapath, maps);
+                let LocalNode { backend_health, applied, peers, .. } = &mut state.node;
+                backend_health.hurry_checks_of_refusing_backends(&state.datapath, applied, peers.gossip());
                 Outdated::NOTHING
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {

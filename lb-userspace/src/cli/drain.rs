@@ -42,7 +42,8 @@ pub(super) struct Args {
     /// Change only this node, and not the others of its group
     #[arg(long)]
     local: bool,
-    /// Return when the backend has no open connection, and no client with a session affinity
+    /// Return when the backend has no open connection, and no client with a session affinity. Refuses
+    /// to start if all other backends of one of its services are drained or unhealthy
     #[arg(long, conflicts_with = "undo")]
     wait: bool,
     #[command(flatten)]
@@ -62,6 +63,7 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
             backend,
             undo,
             local,
+            keep_serving: args.wait,
         },
     )?;
     let (started_at, mut used_at) = (Instant::now(), Instant::now());

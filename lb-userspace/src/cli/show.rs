@@ -582,6 +582,9 @@ pub(super) fn print_drain_wait(result: &DrainResult) {
         format!("{clients} with a session affinity")
     }));
     awaited.extend((result.unconfirmed_nodes.iter()).map(|node| format!("node {node}")));
+    for service in &result.services_without_backend {
+        eprintln!("WARNING: {service} has no backend left that takes new flows");
+    }
     eprintln!("waiting for {}", awaited.join(", "));
 }
 

@@ -76,6 +76,9 @@ pub enum Request {
         /// Whether the request concerns this node alone, and not its group.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         local: bool,
+        /// Whether to refuse the drain if the other backends of a service take no new flows either.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        keep_serving: bool,
     },
     /// Gets the reply to an earlier [`Request::Drain`] again, with present counts. Changes nothing.
     DrainProgress {

@@ -33,8 +33,8 @@ const MAX_CONCURRENT_HTTPS_AND_COMMAND_CHECKS: usize = 128;
 /// rate of checks, and so their CPU time. It equals the shortest interval that a check may have, so it
 /// delays no check by itself.
 const MIN_SLOT_HOLD_TIME: Duration = Duration::from_millis(100);
-/// Maximum delay before an endpoint's first check. It is short because a new endpoint counts as
-/// healthy until that check.
+/// Maximum delay before an endpoint's first check. It is short because a new endpoint is either unused
+/// or used on trust until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time between two series of checks that clients' refusals cause for one endpoint.
 const MIN_HURRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -61,3 +61,19 @@ pub fn mark_unhealthy_endpoints(desired: &mut DesiredState, tracker: &HealthTrac
         }
     }
 }
+
+/// Keeps new flows from the endpoints that await their first check, in each service that can do without them.
+pub fn hold_back_unproven_endpoints(desired: &mut DesiredState, tracker: &HealthTracker) {
+    for (name, unproven) in tracker.list_unproven_endpoints() {
+        let Some(service) = desired.services.get_mut(name) else {
+            continue;
+        };
+        let (unproven, others): (Vec<_>, Vec<_>) =
+            (service.endpoints.iter_mut()).partition(|(addr, _)| unproven.contains(addr));
+        if others.iter().any(|(_, endpoint)| endpoint.is_usable()) {
+            for (_, endpoint) in unproven {
+                endpoint.condition = EndpointCondition::Unhealthy;
+            }
+        }
+    }
+}

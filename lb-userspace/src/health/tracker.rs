@@ -1,7 +1,12 @@
 //! Tracks endpoint health by applying rise and fall thresholds to check results. Does no I/O; the
 //! caller passes the time in.
 
-use std::{cell::LazyCell, collections::BTreeMap, time::Instant};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Instant,
+};
 
 use lb_model::{DesiredState, HealthCheck, ServiceName};
 
@@ -39,6 +44,9 @@ pub struct EndpointHealth {
     /// Whether the endpoint has a recent health check result. If not, the next result sets its state at
     /// once, regardless of the `rise` and `fall` thresholds.
     pub has_been_checked: bool,
+    /// Whether the endpoint has joined a checked service and has no result yet. It then gets new flows only
+    /// if no other endpoint can take them.
+    pub is_unproven: bool,
     /// The time at which the endpoint entered its current state.
     pub changed_at: Instant,
     /// The error of the last check. `None` if the check passed.
@@ -85,7 +93,10 @@ impl HealthTracker {
                     let mut same_address = old_by_address.get(&key.1).into_iter().flatten();
                     match same_address.find(|(name, _)| had_probe(name)) {
                         Some((_, health)) => (*health).clone(),
-                        None => EndpointHealth::new(saved_health(&key), now),
+                        None => EndpointHealth {
+                            is_unproven: old.checks.contains_key(&key.0),
+                            ..EndpointHealth::new(saved_health(&key), now)
+                        },
                     }
                 }
             };
@@ -115,6 +126,19 @@ impl HealthTracker {
         endpoints
             .filter(|(_, health)| !health.healthy)
             .map(|(key, _)| key)
+    }
+
+    /// Returns the services that have [unproven](EndpointHealth::is_unproven) endpoints, with those endpoints.
+    pub fn list_unproven_endpoints(&self) -> BTreeMap<&ServiceName, BTreeSet<SocketAddr>> {
+        let mut by_service: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for ((name, addr), _) in self
+            .endpoints
+            .iter()
+            .filter(|(_, health)| health.is_unproven)
+        {
+            by_service.entry(name).or_default().insert(*addr);
+        }
+        by_service
     }
 
     /// Returns the endpoints that have been checked or are unhealthy, each with whether it is healthy.
@@ -150,6 +174,7 @@ impl EndpointHealth {
         Self {
             healthy,
             has_been_checked: true,
+            is_unproven: false,
             changed_at: now,
             last_error: None,
             consecutive_results_contradicting_state: 0,
@@ -165,6 +190,7 @@ impl EndpointHealth {
     ) -> bool {
         let passed = outcome.is_ok();
         self.last_error = outcome.err();
+        self.is_unproven = false;
         let is_first_check = !std::mem::replace(&mut self.has_been_checked, true);
         if passed == self.healthy {
             self.consecutive_results_contradicting_state = 0;

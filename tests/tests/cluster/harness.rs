@@ -78,6 +78,17 @@ pub fn kubectl(kube: &KubeCluster, args: &str) -> String {
     kube.kubectl(args).unwrap()
 }
 
+/// Runs commands of the manual as on a workstation that has `kubectl`.
+pub fn run_on_workstation(kube: &KubeCluster, script: &str) -> String {
+    let script = format!(
+        "set -e; cd {}; export HOME=$PWD PATH={}:$PATH KUBECONFIG={}\n{script}",
+        kube.lab().dir().display(),
+        control_plane_dir().display(),
+        kube.control_plane().kubeconfig_path().display()
+    );
+    kube.lab().netns("client").run_shell(&script).unwrap()
+}
+
 pub fn scale_deployment(kube: &KubeCluster, app: &str, replicas: usize) {
     kubectl(
         kube,

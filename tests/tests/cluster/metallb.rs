@@ -12,12 +12,15 @@ use naru_lab::{
     ArpProber, BackgroundTask, IpFamilies, KubeCluster, KubeOptions, KubeProxyMode, Topology,
     UPLINK,
 };
+use naru_tests::start_page::find_code_block;
 use serde_json::json;
 
 use crate::harness::{
-    NODES, default_options, get_field, kubectl, report_measurement, wait_for_external_ip,
-    wait_for_rollout, wait_until,
+    NODES, default_options, get_field, kubectl, report_measurement, run_on_workstation,
+    wait_for_external_ip, wait_for_rollout, wait_until,
 };
+
+const PAGE: &str = include_str!("../../../docs/metallb.md");
 
 mod two_steps;
 
@@ -80,13 +83,9 @@ fn start_metallb(kube: &KubeCluster, excluded_node: &str) {
 }
 
 fn stop_metallb(kube: &KubeCluster) {
-    kubectl(
+    run_on_workstation(
         kube,
-        "delete validatingwebhookconfiguration metallb-webhook-configuration",
-    );
-    kubectl(
-        kube,
-        "-n metallb-system delete deployment/controller daemonset/speaker",
+        find_code_block(PAGE, "validatingwebhookconfiguration"),
     );
     wait_until("MetalLB's pods are gone", || {
         kubectl(kube, "-n metallb-system get pods -o name")

@@ -1,10 +1,13 @@
-//! Runs the commands of the start pages `docs/one-host.md` and `docs/two-hosts.md`, and of the how-to
-//! pages that follow them.
+//! Runs the commands of the start pages `docs/one-host.md` and `docs/two-hosts.md`.
 
-use std::{fs, thread::sleep, time::Duration};
+mod how_to;
+mod mistakes;
+mod traffic;
 
-use naru_lab::{BackgroundTask, Lab, Process, Topology};
-use naru_tests::start_page::{CLIENT, Step, WORKSTATION, parse_how_to_steps, parse_steps};
+use std::fs;
+
+use naru_lab::{Lab, Process, Topology};
+use naru_tests::start_page::{CLIENT, Step, WORKSTATION, parse_steps};
 
 use crate::scene::{naru_binary, wait_until};
 
@@ -12,8 +15,6 @@ const BOOT_SCRIPT: &str = include_str!("start_pages.sh");
 const DEFAULT_ARGUMENTS: &str = include_str!("../../../crates/naru/debian/naru.env");
 /// The search path on a host. Its `/usr/local/bin` holds the stand-ins of [`BOOT_SCRIPT`].
 const PATH: &str = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
-const REQUEST: &str = "curl --silent --show-error --fail --max-time 5 http://192.168.56.11";
 
 /// A node of the lab with its own files and processes, which all end when this value is dropped.
 struct Host<'a> {
@@ -91,6 +92,20 @@ fn list_steps_for_two_hosts() -> Vec<Step> {
     steps
 }
 
+/// Installs Naru and the web servers. Returns the script that configures and starts an agent.
+fn install_on_two_hosts(hosts: &[Host<'_>]) -> &'static str {
+    let mut steps = list_steps_for_two_hosts();
+    steps.truncate(
+        steps
+            .iter()
+            .position(|step| step.machines == [CLIENT])
+            .unwrap(),
+    );
+    let start = steps.pop().unwrap();
+    run_steps(hosts, &steps);
+    start.script
+}
+
 fn run_steps(hosts: &[Host<'_>], steps: &[Step]) {
     for step in steps {
         step.run(|machine, script| run_on_machine(hosts, machine, script));
@@ -107,78 +122,8 @@ fn commands_for_two_hosts_keep_the_site_up_through_maintenance_and_without_one_o
         .position(|step| step.script.contains("systemctl stop"));
     let (set_up, failure) = steps.split_at(stop.unwrap());
     run_steps(&hosts, set_up);
-    run_maintenance_under_traffic(&hosts);
+    how_to::run_pages_under_traffic(&hosts);
     run_steps(&hosts, failure);
-}
-
-/// Runs the commands of `docs/operating.md`, and checks that no request fails and both servers return.
-fn run_maintenance_under_traffic(hosts: &[Host<'_>]) {
-    const REQUESTS_PER_STEP: usize = 10;
-    const MAX_REQUESTS: usize = 3_000;
-    let client = hosts[0].lab.netns("client").clone();
-    let traffic = BackgroundTask::spawn(&client.clone(), Vec::new(), move |task| {
-        for _ in (0..MAX_REQUESTS).take_while(|_| !task.is_stop_requested()) {
-            let answer = client.run_shell(REQUEST).map_err(|error| error.to_string());
-            task.lock_results().push(answer);
-            sleep(Duration::from_millis(20));
-        }
-        Ok(())
-    });
-    let steps = parse_how_to_steps(include_str!("../../../docs/operating.md"));
-    assert!(!steps.is_empty());
-    for step in steps {
-        step.run(|machine, script| run_on_machine(hosts, machine, script));
-        let wanted = traffic.snapshot().len() + REQUESTS_PER_STEP;
-        wait_until("requests have followed the step", || {
-            traffic.snapshot().len() >= wanted
-        });
-        let failure = traffic.snapshot().into_iter().find_map(Result::err);
-        assert_eq!(failure, None, "after:\n{}", step.script);
-    }
-    traffic.stop().unwrap();
-    for host in hosts {
-        wait_for_answer_from(host, 80);
-    }
-}
-
-fn wait_for_answer_from(host: &Host<'_>, port: u16) {
-    let request = format!("{REQUEST}:{port}");
-    wait_until(&format!("{} answers", host.name), || {
-        let answer = host.lab.netns("client").run_shell(&request);
-        answer.is_ok_and(|answer| answer.trim() == host.name)
-    });
-}
-
-#[test]
-fn floating_address_of_the_manual_follows_the_web_server() {
-    let lab = Lab::build(Topology::with_node_count(2)).unwrap();
-    let hosts = ["nuc01", "nuc02"].map(|name| Host::boot(&lab, name));
-    let page = include_str!("../../../docs/floating-addresses.md");
-    let config = page
-        .split("```")
-        .find_map(|block| block.strip_prefix("yaml\n"))
-        .unwrap();
-    let steps = list_steps_for_two_hosts();
-    for step in steps.iter().take_while(|step| step.machines != [CLIENT]) {
-        let script = match step
-            .script
-            .split_once("'END'\n")
-            .zip(step.script.rsplit_once("END\n"))
-        {
-            Some(((before, _), (_, after))) => format!("{before}'END'\n{config}END\n{after}"),
-            None => step.script.to_owned(),
-        };
-        step.run(|machine, _| run_on_machine(&hosts, machine, &script));
-    }
-    wait_for_answer_from(&hosts[0], 8080);
-    assert!(
-        hosts[0]
-            .run_script("ip address")
-            .unwrap()
-            .contains("192.168.56.11/")
-    );
-    hosts[0].run_script("systemctl stop web").unwrap();
-    wait_for_answer_from(&hosts[1], 8080);
 }
 
 #[test]
@@ -197,9 +142,7 @@ fn a_file_that_is_written_after_the_start_is_reported_until_the_agent_restarts()
     host.run_script(&format!("echo \"{config}\" >/etc/naru/naru.yaml"))
         .unwrap();
     wait_until("the file is reported", is_reported);
-    let restart = "systemctl stop naru; while kill -0 $(cat /run/naru.pid); do sleep 0.1; done
-                   systemctl enable --now naru";
-    let status = host.run_script(restart).unwrap();
+    let status = host.run_script("systemctl restart naru").unwrap();
     assert!(
         status.contains("/etc/naru/naru.yaml") && !is_reported(),
         "{status}"

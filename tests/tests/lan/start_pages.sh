@@ -38,7 +38,14 @@ case $* in
     . /etc/naru/naru.env
     systemd-run --unit=naru naru agent $NARU_ARGS
     until naru status; do kill -0 "$(cat /run/naru.pid)" || { cat /run/naru.log >&2; exit 1; }; sleep 0.2; done ;;
-"stop "*) shift; for unit; do kill "$(cat "/run/$unit.pid")"; done ;;
+"restart naru") systemctl stop naru; systemctl enable --now naru ;;
+"stop "*)
+    shift
+    for unit; do
+        pid=$(cat "/run/$unit.pid")
+        kill "$pid"
+        while kill -0 "$pid" 2>/dev/null; do sleep 0.05; done
+    done ;;
 *) exit 1 ;;
 esac
 END

@@ -153,8 +153,11 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
     ),
     (
         &[Task::Bench],
-        "haproxy             haproxy            benchmark against another load balancer
-         keepalived          keepalived         compare failover times with VRRP",
+        "haproxy             haproxy            benchmark against another load balancer",
+    ),
+    (
+        &[Task::Lab],
+        "keepalived          keepalived         test the move from VRRP, and compare failover times with it",
     ),
 ];
 

@@ -201,6 +201,20 @@ pub fn list_drained_backends_and_emptied_services(
     (matched.into_iter().collect(), empty)
 }
 
+/// Returns a service that has other endpoints than `target`, but in which only `target` takes new flows.
+pub fn find_service_relying_on<'a>(
+    applied_desired: &'a DesiredState,
+    target: &DrainTarget,
+) -> Option<&'a ServiceName> {
+    applied_desired.services.iter().find_map(|(name, service)| {
+        let endpoints = service.endpoints.iter();
+        let others =
+            endpoints.filter(|(addr, endpoint)| !target.matches_endpoint(name, **addr, endpoint));
+        let is_another_usable = others.map(|(_, endpoint)| endpoint.is_usable()).max()?;
+        (service.has_usable_endpoint() && !is_another_usable).then_some(name)
+    })
+}
+
 fn all_endpoints(
     desired: &DesiredState,
 ) -> impl Iterator<Item = (&ServiceName, SocketAddr, &Endpoint)> {

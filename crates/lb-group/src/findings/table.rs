@@ -162,8 +162,8 @@ findings! {
     BackendUnreachable = "backend-unreachable", Warning, "backend",
         "No attached interface leads to a backend.",
         "add a route, or start the pod network on this node";
-    WrongNodeName = "wrong-node-name", Warning, "backend",
-        "The routes say that a backend is on this host, but the source names another node.",
+    WrongNodeName = "wrong-node-name", Warning, "backend or address",
+        "A backend or a node's address is on this host, but the source names another node.",
         "start the agent with that --node-name";
     DirectBackendRouted = "direct-backend-routed", Warning, "service port",
         "A backend of a service in mode `direct` is behind a router.",
@@ -268,6 +268,9 @@ findings! {
     DuplicateNodeName = "duplicate-node-name", Warning, "node",
         "Another host has this node's name.",
         "start one of the two with --node-name";
+    GossipKeyMissing = "gossip-key-missing", Warning, "node",
+        "The configuration file in /etc/naru lists other nodes, but no key is beside it.",
+        "copy the key of the other hosts there, and restart the agent";
     GossipKeyInvalid = "gossip-key-invalid", Warning, "node",
         "A changed gossip key cannot be read. The previous keys stay in use.",
         "correct the key file";

@@ -97,6 +97,7 @@ impl LocalNode {
                     .mark_endpoints_unhealthy(desired);
             },
         );
+        health::hold_back_unproven_endpoints(&mut effective_desired, self.backend_health.tracker());
         self.slow_starts.scale_weights(&mut effective_desired);
         for ip in self.find_unusable_snat_sources().into_keys() {
             effective_desired.use_node_address_for_snat(ip);

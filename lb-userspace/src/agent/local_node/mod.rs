@@ -18,8 +18,12 @@ mod shared_addresses;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
-use lb_group::{findings::Finding, ownership::Ownership};
+use lb_group::{
+    findings::{Finding, FindingId},
+    ownership::Ownership,
+};
 use lb_node::{datapath::Datapath, net::NetlinkClient};
+use lb_source::ConfigSource;
 
 pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
 use self::{drain_progress::DrainProgressCounter, finishing::FinishingEndpoints};
@@ -149,6 +153,30 @@ impl LocalNode {
             | Outdated::MAPS.when(self.slow_starts.is_step_due(Instant::now()))
     }
 
+    /// Returns a finding if this host cannot be one of the `nodes` of its configuration file, because it has
+    /// another name or no key.
+    fn check_listed_nodes(&self) -> Option<Finding> {
+        let ConfigSource::Config(file) = &self.options.config_source else {
+            return None;
+        };
+        let (file, own_name) = (file.display(), &self.options.node_name);
+        let mut others = self.source.nodes().filter(|(name, _)| *name != own_name);
+        if self.source.nodes().all(|(name, _)| name != own_name) {
+            let own_addresses = self.addresses.host_addresses();
+            let (name, ip) = others.find_map(|(name, node)| {
+                Some((name, node.addresses.intersection(own_addresses).next()?))
+            })?;
+            let cause = format!("{file} calls {ip} {name}, but this host calls itself {own_name}");
+            let remedy =
+                format!("write {own_name} in `nodes` on all hosts, or add --node-name {name}");
+            return Some(Finding::new(FindingId::WrongNodeName, ip, cause).with_remedy(remedy));
+        }
+        // A command line that names a source and no key asks for a node without gossip.
+        let files = self.options.default_files.as_ref();
+        let files = files.filter(|_| self.options.gossip.is_none())?;
+        files.report_missing_key(others.next()?.0)
+    }
+
     pub(super) fn list_findings(&self) -> Vec<Finding> {
         let mut findings = self.report_missing_backends();
         findings.extend(self.store.writer().list_findings());
@@ -157,6 +185,7 @@ impl LocalNode {
             let has_gossip = self.options.gossip.is_some();
             findings.extend(files.report_unused(&self.options.config_source, has_gossip));
         }
+        findings.extend(self.check_listed_nodes());
         findings.extend(self.host.list_findings());
         findings.extend(
             self.peers

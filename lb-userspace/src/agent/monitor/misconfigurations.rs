@@ -305,9 +305,9 @@ fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut 
         services.filter(|(_, service)| service.remote_forwarding_mode == ForwardingMode::Dsr)
     {
         let endpoints = service.endpoints.iter();
-        for (addr, endpoint) in
-            endpoints.filter(|(addr, _)| nat.contains(&(addr.ip(), addr.port())))
-        {
+        for (addr, endpoint) in endpoints.filter(|(addr, endpoint)| {
+            endpoint.weight > 0 && nat.contains(&(addr.ip(), addr.port()))
+        }) {
             match &endpoint.node {
                 Some(peer) if node.peers.gossip().is_converged() => {
                     findings.extend(explain_dsr_fallback(node, peer, addr));

@@ -96,6 +96,10 @@ impl NodeAddresses {
         let desired = source.desired_with_network_facts.as_ref();
         let is_local = |ip| desired.is_some_and(|desired| desired.host_addresses.contains(&ip));
         let hosts = names_by_address.into_iter().filter_map(|(ip, mut names)| {
+            // The source may call a member by another name than it calls itself.
+            if names.len() > 1 {
+                names.retain(|name| gossip.is_this_node(name) || gossip.is_known_peer(name));
+            }
             let name = names.pop_first().filter(|_| names.is_empty())?;
             (!is_local(ip) && !gossip.is_this_node(name)).then(|| (ip, name.clone()))
         });

@@ -201,7 +201,7 @@ fn report_difference(
         Difference::Missing if is_owner => format!(
             "{name} is missing on node {peer}, which has the address {ip}, so clients cannot connect"
         ),
-        Difference::Missing => format!("{name} is missing on node {peer}"),
+        Difference::Missing => format!("{name} is missing on node {peer} at the address {ip}"),
         Difference::Backends => format!("{name} has other backends or weights on node {peer}"),
         Difference::Settings => {
             format!("{name} has another algorithm, mode, affinity or source range on node {peer}")

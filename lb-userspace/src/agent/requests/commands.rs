@@ -33,6 +33,17 @@ impl AgentState {
         )?)?)
     }
 
+    pub(super) fn ensure_services_survive_drain(&self, backend: &str) -> anyhow::Result<()> {
+        let target = self.resolve_drain_target(backend, false)?;
+        if let Some(service) = drain::find_service_relying_on(&self.node.applied.desired, &target) {
+            bail!(
+                "no other backend of {service} takes new flows, so nothing has changed; `naru backends` shows \
+                 why; to drain {target} anyway, leave out --wait"
+            );
+        }
+        Ok(())
+    }
+
     /// Drains a backend, or undrains it if `undo` is set. That holds for the group unless `is_local`.
     pub(super) fn record_drain(
         &mut self,

@@ -42,7 +42,12 @@ impl AgentState {
                 backend,
                 undo,
                 local,
-            } => self.record_drain(backend, *undo, *local),
+                keep_serving,
+            } => match keep_serving {
+                true => self.ensure_services_survive_drain(backend),
+                false => Ok(()),
+            }
+            .and_then(|()| self.record_drain(backend, *undo, *local)),
             Request::Maintenance(is_on) => self.record_maintenance(*is_on),
             _ => Ok(Outdated::NOTHING),
         };
@@ -99,6 +104,7 @@ impl AgentState {
                 backend,
                 undo,
                 local,
+                ..
             }
             | Request::DrainProgress {
                 backend,

@@ -198,7 +198,8 @@ impl Vips {
 
     /// Returns the VIPs for which another member may wrongly elect this node because their
     /// configurations differ. Considers the VIPs that the member still needs and has reported as not
-    /// announced by the election's winner. Such a VIP is returned in two cases: this node's
+    /// announced by the election's winner, and those in the member's files that this node has owned.
+    /// Such a VIP is returned in two cases: this node's
     /// configuration lacks it, or this node's configuration forbids announcing it here while that
     /// member has no configuration.
     fn find_vips_wrongly_expected_of_this_node(
@@ -206,13 +207,28 @@ impl Vips {
         node: &LocalNode,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
     ) -> BTreeSet<IpAddr> {
+        let owned = self.ownership.announced_addresses().keys();
+        let abandoned: Vec<&IpAddr> = owned
+            .chain(&self.eligibility.vips_declined_due_to_config_mismatch)
+            .filter(|ip| !groups.contains_key(ip))
+            .collect();
         let declined = node.peers.gossip().other_members().flat_map(|(_, member)| {
             let state = &member.state.vip_election_state;
             let still_announced = self
                 .eligibility
                 .vips_declined_due_to_config_mismatch
                 .intersection(&state.announced_vips);
+            let frontends = member
+                .state
+                .service_digests
+                .iter()
+                .flat_map(|digests| digests.keys());
+            let still_configured = abandoned
+                .iter()
+                .copied()
+                .filter(move |ip| frontends.clone().any(|frontend| frontend.addr.ip() == **ip));
             still_announced
+                .chain(still_configured)
                 .chain(&member.state.vips_unannounced_by_elected_node)
                 .filter(|ip| {
                     groups.get(ip).is_none_or(|group| {

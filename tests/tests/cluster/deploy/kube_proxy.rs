@@ -3,11 +3,13 @@
 use std::{thread::sleep, time::Duration};
 
 use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, PodNetwork};
+use naru_tests::start_page::find_code_block;
 use serde_json::Value;
 
 use super::two_node_options;
 use crate::harness::{
-    deploy_and_expose, get_field, kubectl, start_cluster, wait_for_rollout, wait_until,
+    assert_no_request_failed, deploy_and_expose, get_field, kubectl, run_on_workstation,
+    start_cluster, start_load, wait_for_external_ip, wait_for_rollout, wait_until,
 };
 
 /// The node under test. The control plane runs on the other node.
@@ -220,4 +222,47 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     wait_until("port 10256 is released", || {
         !is_port_reachable(kube, "10256")
     });
+}
+
+#[test]
+fn commands_of_the_manual_remove_kube_proxy_and_bring_it_back_without_a_failed_request() {
+    let page = include_str!("../../../../docs/kube-proxy.md");
+    let kube = &start_cluster(KubeOptions {
+        pod_network: PodNetwork::Flannel,
+        kube_proxy: KubeProxyMode::Iptables,
+        ..two_node_options()
+    });
+    kube.install_coredns().unwrap();
+    deploy_and_expose(kube, "web", "--image=nginx", "--port=80");
+    wait_for_rollout(kube, "web");
+    wait_reachable(kube, "web", &[]);
+    let node_port = get_field(kube, "service web", ".spec.ports[0].nodePort");
+    let frontends = [
+        wait_for_external_ip(kube, "web"),
+        format!("{NODE_ADDRESS}:{node_port}"),
+    ];
+    let loads = frontends.map(|frontend| {
+        let url = format!("http://{frontend}/");
+        wait_until(&format!("{url} answers"), || {
+            kube.lab().client().get(&url).is_ok()
+        });
+        start_load(kube, &url)
+    });
+    wait_until("kube-proxy has rules for DNS", || is_dns_answered(kube));
+
+    run_on_workstation(kube, find_code_block(page, "delete daemonset"));
+    wait_served_by(kube, "naru");
+    wait_until("the old rules answer", || is_dns_answered(kube));
+    let flush = find_code_block(page, "KUBE-SERVICES").lines();
+    for command in flush.filter(|command| !command.contains("in nftables mode")) {
+        kube.lab().netns(NODE).run_shell(command).unwrap();
+    }
+    wait_until("Naru answers", || is_dns_answered(kube));
+    wait_reachable(kube, "web", &[]);
+    run_on_workstation(kube, find_code_block(page, "kubectl create"));
+    wait_served_by(kube, "kube-proxy");
+    wait_reachable(kube, "web", &[]);
+    for (frontend, load) in ["address", "node-port"].into_iter().zip(loads) {
+        assert_no_request_failed(kube, &format!("replace-kube-proxy-{frontend}"), load);
+    }
 }

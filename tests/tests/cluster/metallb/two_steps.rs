@@ -8,14 +8,14 @@ use std::{
 };
 
 use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, LongLivedConnections};
-use naru_tests::Bird;
+use naru_tests::{Bird, start_page::find_code_block};
 
 use super::{
-    create_service, is_announced_by, nodes_in_election_order, start_metallb, stop_metallb,
+    PAGE, create_service, is_announced_by, nodes_in_election_order, start_metallb, stop_metallb,
 };
 use crate::harness::{
-    NODES, assert_no_request_failed, default_options, kubectl, start_load, wait_for_rollout,
-    wait_until,
+    NODES, assert_no_request_failed, default_options, kubectl, run_on_workstation, start_load,
+    wait_for_rollout, wait_until,
 };
 
 /// Two addresses in layer 2, and one that BGP advertises.
@@ -95,10 +95,8 @@ fn query_agent(kube: &KubeCluster, node: &str, command: &str) -> String {
 }
 
 fn set_mode_of_all_services(kube: &KubeCluster, mode: &str) {
-    kubectl(
-        kube,
-        &format!("annotate services --all --overwrite naru.dev/mode={mode}"),
-    );
+    let annotate = find_code_block(PAGE, "service web").replace("web", "--all");
+    run_on_workstation(kube, &annotate.replace("dsr", mode));
     wait_until("all agents have the mode", || {
         NODES.iter().all(|node| {
             query_agent(kube, node, "backends").contains("announce") == (mode == "announce")
@@ -157,27 +155,22 @@ fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
     // A new next hop moves connections between all nodes, so it has to wait until all agents run.
     router.run_birdc(&format!("disable {without_speaker}"));
     kube.install_naru().unwrap();
-    kubectl(
-        kube,
-        "-n naru-system rollout status daemonset/naru-agent --timeout=200s",
-    );
+    // The lab has applied its own copy of the manifests, which keeps each agent in its node's cgroup.
+    let (_, checks) = find_code_block(PAGE, "apply -k deploy")
+        .split_once('\n')
+        .unwrap();
+    let output = run_on_workstation(kube, checks);
+    assert!(output.contains("routed"), "{output}");
     held.check_and_add("Naru's installation");
     router.run_birdc(&format!("enable {without_speaker}"));
     wait_until("the third node has a session", || count_routes() == 3);
     held.check_and_add("the third next hop");
 
-    let keep_speakers_off = r#"{"spec":{"template":{"spec":{"nodeSelector":{"speaker":"on"}}}}}"#;
-    kubectl(kube, "label nodes --all speaker=on");
-    kubectl(
-        kube,
-        r#"-n metallb-system patch daemonset speaker -p {"spec":{"updateStrategy":{"type":"OnDelete"}}}"#,
-    );
-    kubectl(
-        kube,
-        &format!("-n metallb-system patch daemonset speaker -p {keep_speakers_off}"),
-    );
+    let commands = find_code_block(PAGE, "speaker=on").trim_end();
+    let (preparation, stop_speaker) = commands.rsplit_once('\n').unwrap();
+    run_on_workstation(kube, preparation);
     for node in NODES {
-        kubectl(kube, &format!("label node {node} speaker-"));
+        run_on_workstation(kube, &stop_speaker.replace("nuc01", node));
         wait_until("Naru has the node's session", || {
             query_agent(kube, node, "bgp").contains(r#""established":true"#)
         });
