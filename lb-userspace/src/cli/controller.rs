@@ -1,14 +1,19 @@
 //! `naru controller`: defines the flags and converts them into the controller's options.
 
-use std::{net::SocketAddr, path::PathBuf, process::ExitCode};
+use std::{net::SocketAddr, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use lb_source::{cluster::KubeSource, metallb};
+use tokio::{sync::Notify, time::timeout};
 
 use crate::{
     controller::{self, Options},
     install::{crds, pool},
 };
+
+/// The time for which the controller waits for the pool of `--addresses`. After a reinstallation, Services
+/// still have addresses from that pool, and would get others without it.
+const MAX_WAIT_FOR_POOL: Duration = Duration::from_secs(20);
 
 const EXAMPLES: &str = "\
 A cluster needs at least one (deploy/). If there are several, one is active and the others wait. The
@@ -84,12 +89,28 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
         .block_on(async {
             let cluster = options.cluster.clone();
             let namespace = options.namespace.clone();
-            let pool =
-                pool::create_or_update_address_pool(cluster.clone(), namespace, &args.addresses);
+            let (pool_cluster, pool_exists) = (cluster.clone(), Notify::new());
+            let pool = async {
+                if !args.addresses.is_empty() {
+                    pool::create_or_update_address_pool(pool_cluster, namespace, &args.addresses)
+                        .await?;
+                }
+                pool_exists.notify_one();
+                anyhow::Ok(())
+            };
+            let controller = async {
+                if timeout(MAX_WAIT_FOR_POOL, pool_exists.notified())
+                    .await
+                    .is_err()
+                {
+                    tracing::warn!("starting before the pool of --addresses exists");
+                }
+                controller::run(options).await
+            };
             tokio::select! {
-                Err(error) = pool, if !args.addresses.is_empty() => Err(error),
+                Err(error) = pool => Err(error),
                 Err(error) = crds::install_crds(cluster), if args.install_crds => Err(error),
-                result = controller::run(options) => result,
+                result = controller => result,
             }
         })?;
     Ok(ExitCode::SUCCESS)

@@ -9,15 +9,16 @@ use kube::{
     Api, ResourceExt,
     api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams},
 };
-use lb_source::cluster::{KubeSource, format_kube_error};
+use lb_source::{
+    cluster::{KubeSource, format_kube_error},
+    metallb::APPLIED_ADDRESSES_ANNOTATION,
+};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 /// The name of the IPAddressPool and of its L2Advertisement. `deploy/controller-rbac.yaml` refers to
 /// the same name.
 const NAME: &str = "naru";
-/// The annotation with the value of `--addresses` for which an object was last applied.
-const APPLIED_VALUE_ANNOTATION: &str = "naru.dev/addresses";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which failures to create the pool are not logged, because the CustomResourceDefinitions
 /// may still be being installed.
@@ -42,7 +43,7 @@ pub(crate) async fn create_or_update_address_pool(
         let mut object = DynamicObject::new(NAME, &resource).data(json!({ "spec": spec }));
         object
             .annotations_mut()
-            .insert(APPLIED_VALUE_ANNOTATION.to_owned(), addresses.join(","));
+            .insert(APPLIED_ADDRESSES_ANNOTATION.to_owned(), addresses.join(","));
         while let Err(error) = apply_unless_made_for_same_value(&api, kind, &object).await {
             let error = format_kube_error(&error);
             if started_at.elapsed() > WARNING_DELAY && reported.as_ref() != Some(&error) {
@@ -65,8 +66,12 @@ async fn apply_unless_made_for_same_value(
     kind: &str,
     object: &DynamicObject,
 ) -> kube::Result<()> {
-    let read_value =
-        |object: &DynamicObject| object.annotations().get(APPLIED_VALUE_ANNOTATION).cloned();
+    let read_value = |object: &DynamicObject| {
+        object
+            .annotations()
+            .get(APPLIED_ADDRESSES_ANNOTATION)
+            .cloned()
+    };
     // The controller's role may list these kinds, but not get them.
     let existing = api
         .list(&ListParams::default().fields(&format!("metadata.name={NAME}")))

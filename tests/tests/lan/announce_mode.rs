@@ -1,6 +1,6 @@
 //! Mode `announce`, with DNAT rules in place of kube-proxy. The tier `cluster` has the real one, and MetalLB.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, thread::sleep, time::Duration};
 
 use naru_lab::{
     Algorithm, LoadOptions, LongLivedConnections, NetNs, ServiceSpec, Topology, UPLINK,
@@ -185,4 +185,29 @@ fn the_hosts_firewall_sees_every_packet_and_settings_without_effect_are_named() 
         &String::from_utf8_lossy(&output.stderr),
         &["only Kubernetes Services"],
     );
+}
+
+#[test]
+fn a_rebooted_node_takes_its_address_back_only_once_it_reaches_a_pod() {
+    /// Longer than a node takes to join, to probe and to take an address.
+    const OBSERVATION_TIME: Duration = Duration::from_secs(5);
+    let cluster = GroupBuilder::tutorial()
+        .with_services([ServiceSpec::nest_server()])
+        .with_agent_args(["--default-mode", "announce"])
+        .start();
+    let preferred = group::wait_for_stable_owner(&cluster);
+    let edit_firewall = |action: &str| {
+        let rule = format!("iptables {action} OUTPUT -p tcp --dport 3000 -j DROP");
+        cluster.lab().netns(&preferred).run_shell(&rule).unwrap();
+    };
+    cluster.power_off(&preferred).unwrap();
+    let substitute = group::wait_for_stable_owner(&cluster);
+    edit_firewall("--insert");
+    cluster.power_on(&preferred).unwrap();
+    sleep(OBSERVATION_TIME);
+    assert_eq!(group::wait_for_stable_owner(&cluster), substitute);
+    edit_firewall("--delete");
+    wait_until("the address is back", || {
+        group::wait_for_stable_owner(&cluster) == preferred
+    });
 }

@@ -84,6 +84,7 @@ mod privileges;
 mod problems;
 mod real_hosts;
 mod remedies;
+mod renamed_ports;
 mod reply_path;
 mod routed_cluster_ips;
 mod routine_changes;

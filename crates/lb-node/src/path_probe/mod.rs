@@ -194,7 +194,7 @@ fn socket_addr(addr: Addr, port: Port) -> SocketAddr {
 
 /// Returns the servers that answer a TCP connection attempt from the host itself. A refusal counts
 /// as an answer.
-fn find_responsive_servers(servers: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+pub fn find_responsive_servers(servers: BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
     let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     let mut responsive = BTreeSet::new();
     let mut pending = Vec::new();

@@ -1,6 +1,7 @@
 //! Collects the endpoints of a Service port from EndpointSlices or an Endpoints object.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -8,13 +9,13 @@ use std::{
 
 use k8s_openapi::api::core::v1::{Endpoints, Service, ServicePort};
 use lb_common::Family;
-use lb_model::Endpoint;
+use lb_model::{Endpoint, EndpointCondition};
 
 use super::{
     ObjectKey, WithOrigin,
     annotations::EndpointWeights,
     input::{ParsedPort, ServiceTranslationInputs},
-    slice::{self, CompactEndpointSlice, SERVICE_LABEL},
+    slice::{self, CompactEndpointSlice, MAX_RENAMABLE_PORTS, SERVICE_LABEL, SlicePort},
 };
 use crate::{
     Diagnostics, ObjectDiagnostics,
@@ -127,7 +128,10 @@ impl ServiceTranslationInputs {
         let name = port.name.as_deref().unwrap_or_default();
         let slices = self.all_slices();
         slices
-            .map(|slice| slice.ports_named(name).len() * slice.endpoints.len())
+            .map(|slice| {
+                let renamed_count = slice.renamable_ports().len().min(1);
+                slice.ports_named(name).len().max(renamed_count) * slice.endpoints.len()
+            })
             .sum()
     }
 
@@ -150,6 +154,31 @@ impl ServiceTranslationInputs {
         }
     }
 
+    /// Finds `port` in a slice that has another name for it. A rename reaches the Service and its slices at
+    /// different times, and an endpoint that was missing in between would lose its connections.
+    fn find_renamed_port<'a>(
+        &self,
+        slice: &'a CompactEndpointSlice,
+        port: &ParsedPort,
+    ) -> Option<&'a SlicePort> {
+        let service_ports = self.service.object.spec.as_ref()?.ports.as_ref()?;
+        if service_ports.len() > MAX_RENAMABLE_PORTS {
+            return None;
+        }
+        let names = service_ports
+            .iter()
+            .map(|port| port.name.as_deref().unwrap_or_default());
+        let names = LazyCell::new(|| names.collect::<BTreeSet<_>>());
+        slice.renamable_ports().iter().find(|listed| {
+            !names.contains(listed.name())
+                && rules::parse_protocol(listed.protocol.as_deref())
+                    .is_ok_and(|protocol| protocol == port.protocol)
+                && port
+                    .target_port
+                    .is_none_or(|target| listed.number == Some(target.into()))
+        })
+    }
+
     /// Collects the endpoints of one Service port, and warns if no endpoint has that port.
     pub(super) fn collect_endpoints(
         &self,
@@ -165,11 +194,17 @@ impl ServiceTranslationInputs {
             terminating_endpoint_addresses: BTreeSet::new(),
             has_matching_port: false,
         };
-        let has_port = |slice: &CompactEndpointSlice| !slice.ports_named(&port.name).is_empty();
-        for slice in self.slices.iter().filter(|slice| has_port(&slice.object)) {
+        for slice in &self.slices {
+            let (ports, is_guess) = match slice.object.ports_named(&port.name) {
+                [] => match self.find_renamed_port(&slice.object, port) {
+                    Some(renamed) => (std::slice::from_ref(renamed), port.target_port.is_none()),
+                    None => continue,
+                },
+                named => (named, false),
+            };
             let object = format!("EndpointSlice {}", slice.object.key);
             let mut reporter = reporter.diagnostics.reporter_for(&slice.origin, &object);
-            collector.add_slice(&slice.object, &mut reporter);
+            collector.add_slice(&slice.object, ports, is_guess, &mut reporter);
         }
         if let Some(endpoints) = &self.legacy_endpoints {
             let object = format!("Endpoints {key}");
@@ -177,7 +212,7 @@ impl ServiceTranslationInputs {
                 .diagnostics
                 .reporter_for(&endpoints.origin, &object);
             for slice in &self.legacy_slices {
-                collector.add_slice(slice, &mut reporter);
+                collector.add_slice(slice, slice.ports_named(&port.name), false, &mut reporter);
             }
         }
         if !collector.has_matching_port
@@ -204,9 +239,15 @@ struct EndpointCollector<'a> {
 }
 
 impl EndpointCollector<'_> {
-    /// Adds the endpoints of one slice. An endpoint may be in several slices while it moves between
-    /// them.
-    fn add_slice(&mut self, slice: &CompactEndpointSlice, reporter: &mut ObjectDiagnostics<'_>) {
+    /// Adds the endpoints of one slice at `ports`. If the choice of those `is_guess`, the endpoints only keep
+    /// their connections. An endpoint may be in several slices while it moves between them.
+    fn add_slice(
+        &mut self,
+        slice: &CompactEndpointSlice,
+        ports: &[SlicePort],
+        is_guess: bool,
+        reporter: &mut ObjectDiagnostics<'_>,
+    ) {
         let family = match &*slice.address_type {
             "IPv4" => Some(Family::V4),
             "IPv6" => Some(Family::V6),
@@ -223,7 +264,7 @@ impl EndpointCollector<'_> {
                 return reporter.add_problem(message, "use addressType IPv4 or IPv6");
             }
         };
-        for port in slice.ports_named(&self.port.name) {
+        for port in ports {
             let Some(number) = reporter
                 .ok_or_report(self.endpoint_port_if_protocol_matches(port))
                 .flatten()
@@ -248,7 +289,7 @@ impl EndpointCollector<'_> {
                     continue;
                 };
                 match family.filter(|family| *family != Family::of(ip)) {
-                    None => self.add_endpoint(SocketAddr::new(ip, number), endpoint),
+                    None => self.add_endpoint(SocketAddr::new(ip, number), endpoint, is_guess),
                     Some(family) => reporter.add_problem(
                         format!("endpoint {ip} is not of addressType {family}"),
                         "put the endpoints of each family into a slice of their own",
@@ -262,7 +303,7 @@ impl EndpointCollector<'_> {
     /// protocol.
     fn endpoint_port_if_protocol_matches(
         &self,
-        port: &slice::SlicePort,
+        port: &SlicePort,
     ) -> Result<Option<u16>, ValidationError> {
         if rules::parse_protocol(port.protocol.as_deref())? != self.port.protocol {
             return Ok(None);
@@ -273,9 +314,12 @@ impl EndpointCollector<'_> {
         }
     }
 
-    fn add_endpoint(&mut self, addr: SocketAddr, listed: &slice::SliceEndpoint) {
+    fn add_endpoint(&mut self, addr: SocketAddr, listed: &slice::SliceEndpoint, is_guess: bool) {
         let name = listed.pod_name.as_deref();
-        let condition = listed.condition;
+        let condition = match is_guess {
+            true => EndpointCondition::Unhealthy,
+            false => listed.condition,
+        };
         // A terminating pod may still be listed when its address belongs to a new one. Among other
         // duplicates, the entry that allows new flows wins.
         let before = self.endpoints.get(&addr);

@@ -18,6 +18,13 @@ use super::{KubeObject, ObjectKey};
 
 /// The label that links an EndpointSlice to its Service (`LabelServiceName` in discovery/v1).
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
+/// The label, and its value, of the slices that Kubernetes derives from a Service's selector and ports.
+const CONTROLLER_LABEL: (&str, &str) = (
+    "endpointslice.kubernetes.io/managed-by",
+    "endpointslice-controller.k8s.io",
+);
+/// The number of ports up to which a renamed one is searched for. It bounds the cost of a huge Service.
+pub(super) const MAX_RENAMABLE_PORTS: usize = 100;
 
 /// An EndpointSlice reduced to the fields that Naru uses.
 #[derive(Clone, Debug)]
@@ -28,6 +35,8 @@ pub struct CompactEndpointSlice {
     pub(super) address_type: Box<str>,
     /// The ports, sorted by name.
     ports: Box<[SlicePort]>,
+    /// Whether Kubernetes copies the names of the ports from the Service.
+    follows_service: bool,
     pub(super) endpoints: Box<[SliceEndpoint]>,
 }
 
@@ -51,6 +60,14 @@ impl CompactEndpointSlice {
         let first = self.ports.partition_point(|port| port.name() < name);
         let end = self.ports.partition_point(|port| port.name() <= name);
         &self.ports[first..end]
+    }
+
+    /// Returns the ports whose names follow a rename in the Service, a moment before or after it arrives.
+    pub(super) fn renamable_ports(&self) -> &[SlicePort] {
+        match self.follows_service && self.ports.len() <= MAX_RENAMABLE_PORTS {
+            true => &self.ports,
+            false => &[],
+        }
     }
 
     /// Converts a legacy Endpoints object into one slice per subset.
@@ -88,6 +105,7 @@ impl CompactEndpointSlice {
             Self {
                 key: key.clone(),
                 service: None,
+                follows_service: false,
                 address_type: "".into(),
                 ports: sort_ports_by_name(ports),
                 endpoints: endpoints.collect(),
@@ -105,7 +123,7 @@ pub(super) struct SlicePort {
 }
 
 impl SlicePort {
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         self.name.as_deref().unwrap_or_default()
     }
 }
@@ -136,6 +154,7 @@ impl From<EndpointSlice> for CompactEndpointSlice {
         let key = ObjectKey::from_metadata(&slice.metadata);
         let labels = slice.metadata.labels.as_ref();
         let service = labels.and_then(|labels| labels.get(SERVICE_LABEL));
+        let manager = labels.and_then(|labels| labels.get(CONTROLLER_LABEL.0));
         let ports = slice.ports.into_iter().flatten().map(|port| SlicePort {
             name: port.name.map(Into::into),
             protocol: port.protocol.map(Into::into),
@@ -150,6 +169,7 @@ impl From<EndpointSlice> for CompactEndpointSlice {
                 name: name.clone(),
             }),
             key,
+            follows_service: manager.is_some_and(|manager| manager == CONTROLLER_LABEL.1),
             address_type: slice.address_type.into(),
             ports: sort_ports_by_name(ports),
             endpoints: endpoints.collect(),

@@ -25,12 +25,12 @@ use k8s_openapi::{
 use kube_core::Selector;
 use lb_model::{BgpAdvertisementConfig, BgpPeerConfig, L2AdvertisementConfig, Labels, Pool};
 
-pub use self::range::validate_range;
 use self::{
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
     password_secret::PasswordSecret,
     types::{IpAddressPool, L2Advertisement},
 };
+pub use self::{pools::APPLIED_ADDRESSES_ANNOTATION, range::validate_range};
 use super::{
     Diagnostics, ObjectDiagnostics, SourceLocation,
     object::{WithOrigin, is_valid_kubernetes_name},

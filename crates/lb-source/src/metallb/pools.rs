@@ -14,6 +14,8 @@ use crate::{Diagnostics, ObjectDiagnostics};
 /// prefix. It is an annotation because MetalLB's schema has no such field.
 const PREFIX_FROM_ANNOTATION: &str = "naru.dev/prefix-from";
 const DHCP_ANNOTATION: &str = "naru.dev/dhcp";
+/// The annotation with the value of `--addresses` for which the controller has last applied an object.
+pub const APPLIED_ADDRESSES_ANNOTATION: &str = "naru.dev/addresses";
 
 /// Validates and translates the IPAddressPools. The result includes invalid pools, so that
 /// references to them still resolve.
@@ -75,7 +77,12 @@ fn validate_pool_annotations(
 ) {
     for (key, _) in object.metadata.annotations.iter().flatten() {
         if key.starts_with("naru.dev/")
-            && ![PREFIX_FROM_ANNOTATION, DHCP_ANNOTATION].contains(&key.as_str())
+            && ![
+                PREFIX_FROM_ANNOTATION,
+                DHCP_ANNOTATION,
+                APPLIED_ADDRESSES_ANNOTATION,
+            ]
+            .contains(&key.as_str())
         {
             reporter.warn(format!(
                 "annotation {key} is ignored: a pool has {PREFIX_FROM_ANNOTATION} and {DHCP_ANNOTATION}"

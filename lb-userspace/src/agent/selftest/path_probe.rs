@@ -31,7 +31,7 @@ const URGENT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_VIPS_PER_ROUND: usize = 32;
 /// Number of test SYNs sent to a VIP each time it is probed. Several are sent in order to reach
 /// different backends.
-const PROBES_PER_VIP: u64 = 4;
+pub(crate) const PROBES_PER_VIP: u64 = 4;
 /// Number of consecutive rounds with lost probes after which a VIP counts as failing. One round is
 /// not enough, because firewall rules are updated in several steps.
 const LOSSY_ROUNDS_BEFORE_FAILING: u8 = 2;
@@ -214,6 +214,11 @@ impl PathProber {
                 .is_some_and(|state| state.is_first_probe_done);
             announced_by_peers.contains(ip) && !is_done && !is_overdue
         });
+    }
+
+    /// Returns whether it is still unknown if this node reaches any backend of a VIP.
+    pub(crate) fn lacks_first_reply(&self, ip: IpAddr) -> bool {
+        (self.state_by_vip.get(&ip)).is_none_or(|state| !state.is_first_probe_done)
     }
 
     /// Records that no probe can be sent to a VIP, so that this node does not wait for a reply.

@@ -1,6 +1,11 @@
 //! Runs the periodic self-tests of the VIPs: dry runs, and path probes along a client's path.
 
-use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    cell::LazyCell,
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use lb_common::{Family, ForwardingMode, Protocol};
 use lb_model::Mac;
@@ -12,7 +17,10 @@ use lb_node::{
 use super::Vips;
 use crate::agent::{
     local_node::LocalNode,
-    selftest::{dry_run, path_probe::PeerProbeResults},
+    selftest::{
+        dry_run,
+        path_probe::{PROBES_PER_VIP, PeerProbeResults},
+    },
 };
 
 impl Vips {
@@ -37,7 +45,7 @@ impl Vips {
         };
         // A node that has just started knows no neighbour until it has gossiped.
         let expects_neighbours = neighbours.is_empty() && !node.peers.gossip().is_converged();
-        let mut probes = Vec::new();
+        let (mut probes, mut proxied) = (Vec::new(), Vec::new());
         for ip in vips {
             match self.build_path_probe(node, ip, &neighbours) {
                 Some(probe) => probes.extend(self.path_prober.source_ports().map(|source_port| {
@@ -49,13 +57,24 @@ impl Vips {
                         },
                     )
                 })),
+                None if self.path_prober.lacks_first_reply(ip)
+                    && let Some(backends) = list_backends_of_other_proxy(node, ip) =>
+                {
+                    proxied.extend(backends.into_iter().map(|backend| (ip, backend)));
+                }
                 None if expects_neighbours => {}
                 None => self.path_prober.record_unprobeable_vip(ip),
             }
         }
-        if !probes.is_empty() {
+        if !(probes.is_empty() && proxied.is_empty()) {
             let flow_tables = datapath.flow_tables();
-            let round = tokio::task::spawn_blocking(move || send_path_probes(probes, &flow_tables));
+            let round = tokio::task::spawn_blocking(move || {
+                [
+                    send_path_probes(probes, &flow_tables),
+                    probe_from_host(&proxied),
+                ]
+                .concat()
+            });
             self.path_prober.probe_batch_in_flight = Some(round);
         }
         self.update_vip_health_from_path_probes(node)
@@ -204,4 +223,31 @@ fn send_path_probes(
             Vec::new()
         }
     }
+}
+
+/// Returns some backends of a VIP in mode `announce`, or `None` if it has none.
+fn list_backends_of_other_proxy(node: &LocalNode, ip: IpAddr) -> Option<Vec<SocketAddr>> {
+    let services = node.applied.desired.services.values().filter(|service| {
+        let mut frontends = service.frontends.iter();
+        service.is_announced_only && frontends.any(|frontend| frontend.addr.ip() == ip)
+    });
+    let backends: Vec<SocketAddr> = services
+        .flat_map(|service| &service.endpoints)
+        .filter(|(addr, endpoint)| endpoint.is_usable() && addr.is_ipv4() == ip.is_ipv4())
+        .map(|(addr, _)| *addr)
+        .take(PROBES_PER_VIP as usize)
+        .collect();
+    (!backends.is_empty()).then_some(backends)
+}
+
+/// Returns a success for each pair of a VIP and a backend that answers the host. No path probe can follow
+/// another proxy's translation, but this shows that the pod network is up.
+fn probe_from_host(backends: &[(IpAddr, SocketAddr)]) -> Vec<(IpAddr, ProbeOutcome)> {
+    let responsive =
+        path_probe::find_responsive_servers(backends.iter().map(|(_, backend)| *backend).collect());
+    backends
+        .iter()
+        .filter(|(_, backend)| responsive.contains(backend))
+        .map(|&(ip, backend)| (ip, ProbeOutcome::Succeeded(backend)))
+        .collect()
 }

@@ -11,6 +11,8 @@ use crate::harness::{
 
 const AGENTS: &str = "-n naru-system daemonset/naru-agent";
 const CONTROLLERS: &str = "-n naru-system deployment/naru-controller";
+const OTHER_POOL: &str = "{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, \
+    metadata: {name: other, namespace: naru-system}, spec: {addresses: [192.168.56.60/30]}}";
 
 fn wait_for_rollout_of(kube: &KubeCluster, workload: &str) {
     kubectl(kube, &format!("rollout status {workload} --timeout=200s"));
@@ -128,7 +130,25 @@ fn services_keep_their_addresses_through_edits_of_the_pool_and_a_reinstallation(
     set_addresses("-");
     sleep(Duration::from_secs(3));
     assert_eq!(list_addresses(), original);
+
+    // The new controller must not hand out another pool's addresses before it has created its own.
+    kubectl(kube, &format!("scale {CONTROLLERS} --replicas=0"));
+    wait_until("no controller runs", || {
+        !kubectl(kube, "-n naru-system get pods").contains("naru-controller")
+    });
+    kube.apply_yaml(OTHER_POOL).unwrap();
     set_addresses("=192.168.56.20-192.168.56.29");
+    kubectl(kube, &format!("scale {CONTROLLERS} --replicas=1"));
+    wait_for_rollout_of(kube, CONTROLLERS);
+    let read_log = || kubectl(kube, &format!("logs {CONTROLLERS}"));
+    wait_until("the controller leads", || {
+        read_log().contains("assigning addresses")
+    });
     sleep(Duration::from_secs(3));
     assert_eq!(list_addresses(), original);
+    let log = read_log();
+    assert!(
+        !log.contains("192.168.56.6") && !log.contains("is ignored"),
+        "{log}"
+    );
 }
