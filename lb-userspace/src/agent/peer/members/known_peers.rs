@@ -172,16 +172,20 @@ impl GossipState {
             .filter(|desired| !desired.nodes.is_empty())
         {
             let members = &self.membership_view.members;
-            let still_exists = |name: &String| {
+            let still_exists = |name: &String, ip: IpAddr| {
                 // A file need not list every node. One whose agent is restarting still forwards.
                 let view = &self.membership_view;
                 let is_up = view.absent_member_states.contains_key(name)
                     && !view.down_since_by_node.contains_key(name);
+                // A file may also list it under a wrong name.
+                let mut listed = desired_with_network_facts.nodes.values();
                 desired_with_network_facts.nodes.contains_key(name)
                     || members.contains_key(name)
-                    || is_up && !self.kubernetes_assigns_addresses
+                    || !self.kubernetes_assigns_addresses
+                        && (is_up || listed.any(|node| node.addresses.contains(&ip)))
             };
-            self.known_peers.retain(|name, _| still_exists(name));
+            self.known_peers
+                .retain(|name, address| still_exists(name, address.ip()));
         }
         self.peer_features
             .retain(|name, _| self.known_peers.contains_key(name));
