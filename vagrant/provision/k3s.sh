@@ -10,18 +10,13 @@ need curl ca-certificates
 # The first interface has the same address on every machine, so k3s and Flannel must not use it.
 args=(--node-ip "$ADDRESS" --flannel-iface "$LAN")
 if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
-    bash "$PROVISION/reader-token.sh"
     args=(server "${args[@]}" --advertise-address "$ADDRESS" --cluster-cidr "$PODS"
-        --disable servicelb --disable traefik --write-kubeconfig-mode 0644
-        --kube-apiserver-arg token-auth-file=/etc/naru/cluster/tokens.csv)
+        --disable servicelb --disable traefik --write-kubeconfig-mode 0644)
 else
     args=(agent "${args[@]}" --server "https://$CONTROL_PLANE:6443")
 fi
 token=$(<"$SHARED/cluster.token")
 curl --silent --show-error --fail --location https://get.k3s.io |
     K3S_TOKEN=$token sh -s - "${args[@]}"
-if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
-    wait_for 180 "the API answers" k3s kubectl get nodes
-    k3s kubectl apply -f "$PROVISION/reader.yaml"
-fi
 wait_for 180 "Flannel's interface is there" ip link show flannel.1
+k3s ctr images import "$SHARED/naru.tar"

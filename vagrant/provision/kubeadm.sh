@@ -6,7 +6,7 @@ set -euo pipefail
 source "$PROVISION/lib.sh"
 
 VERSION=v1.34
-FLANNEL=https://github.com/flannel-io/flannel/releases/download/v0.27.4/kube-flannel.yml
+FLANNEL=https://github.com/flannel-io/flannel/releases/download/v0.28.4/kube-flannel.yml
 
 prepare() {
     swapoff --all
@@ -28,10 +28,10 @@ install_kubernetes() {
     mkdir -p /etc/apt/keyrings
     curl --silent --show-error --fail --location "$url/Release.key" | gpg --dearmor --yes -o "$key"
     echo "deb [signed-by=$key] $url/ /" >/etc/apt/sources.list.d/kubernetes.list
-    # The first interface has the same address on every machine.
-    echo "KUBELET_EXTRA_ARGS=--node-ip=$ADDRESS" >/etc/default/kubelet
     need kubelet kubeadm kubectl
     apt-mark hold kubelet kubeadm kubectl >/dev/null
+    # The first interface has the same address on every machine.
+    echo "KUBELET_EXTRA_ARGS=--node-ip=$ADDRESS" >/etc/default/kubelet
 }
 
 # kubeadm requires its own token format.
@@ -42,31 +42,19 @@ token() {
 }
 
 start_control_plane() {
-    bash "$PROVISION/reader-token.sh"
-    cat >/etc/naru/cluster/kubeadm.yaml <<END
-apiVersion: kubeadm.k8s.io/v1beta4
-kind: InitConfiguration
-bootstrapTokens: [{token: $(token), ttl: 0s}]
-localAPIEndpoint: {advertiseAddress: $ADDRESS}
----
-apiVersion: kubeadm.k8s.io/v1beta4
-kind: ClusterConfiguration
-networking: {podSubnet: $PODS}
-apiServer:
-  extraArgs: [{name: token-auth-file, value: /etc/naru/cluster/tokens.csv}]
-  extraVolumes:
-    - {name: naru, hostPath: /etc/naru/cluster, mountPath: /etc/naru/cluster, readOnly: true}
-END
-    kubeadm init --config /etc/naru/cluster/kubeadm.yaml
+    kubeadm init --pod-network-cidr "$PODS" --apiserver-advertise-address "$ADDRESS" \
+        --token "$(token)" --token-ttl 0
     install -D -m 0600 /etc/kubernetes/admin.conf /root/.kube/config
+    install -d -o vagrant ~vagrant/.kube
+    install -m 0600 -o vagrant /etc/kubernetes/admin.conf ~vagrant/.kube/config
     # By default, Flannel uses the interface of the default route.
     curl --silent --show-error --fail --location "$FLANNEL" |
         sed "s|- --kube-subnet-mgr|&\n        - --iface=$LAN|; s|10.244.0.0/16|$PODS|" |
         kubectl apply -f -
-    kubectl apply -f "$PROVISION/reader.yaml"
 }
 
 prepare
+ctr -n k8s.io images import "$SHARED/naru.tar"
 install_kubernetes
 if [[ -e /etc/kubernetes/kubelet.conf ]]; then
     say "the node is in a cluster already"

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Provisions a node: installs the package, its manifests and its service, and then a cluster or a
-# standalone HTTP server, depending on CLUSTER. Idempotent.
+# Provisions a node, depending on CLUSTER: with the package and an HTTP server, or with a cluster that runs
+# Naru from its manifests. Idempotent.
 #
 #   ADDRESS         this node's address on the host-only network
-#   AGENT_ARGS      further arguments of the agent, if any
+#   AGENT_ARGS      further arguments of the package's agent, if any
 #   CLUSTER         none, k3s or kubeadm
 #   CONTROL_PLANE   the address of the node that runs the API server
 #   PODS            the pod CIDR
-#   VIP             the address of the service that all nodes serve
+#   VIP             the address of the service that all nodes serve, or the first of a cluster's pool
 set -euo pipefail
 
 export ADDRESS CLUSTER=${CLUSTER:-none} CONTROL_PLANE PODS VIP
@@ -30,7 +30,6 @@ install_package() {
 
 configure() {
     local args="--interface $LAN${AGENT_ARGS:+ $AGENT_ARGS}"
-    [[ $CLUSTER == none ]] || args+=" --interface flannel.1 --cgroup /sys/fs/cgroup"
     install -m 0600 "$SHARED/gossip.key" /etc/naru/gossip.key
     args+=" --gossip-key /etc/naru/gossip.key"
     cat >/etc/naru/naru.env <<END
@@ -48,14 +47,27 @@ start() {
     say "serving by $LAN"
 }
 
-install_package
-configure
+# Follows docs/k3s.md.
+apply_manifests() {
+    kubectl apply -f "$SHARED/naru.yaml"
+    kubectl -n naru-system set env deployment/naru-controller "NARU_ADDRESSES=$VIP-${VIP%.*}.20"
+    kubectl -n naru-system rollout status --timeout 10m deployment/naru-controller
+    kubectl -n naru-system rollout status --timeout 10m daemonset/naru-agent
+}
+
 case $CLUSTER in
-none) bash "$PROVISION/server.sh" ;;
+none)
+    install_package
+    configure
+    bash "$PROVISION/server.sh"
+    start
+    ;;
 k3s | kubeadm)
+    [[ -f $SHARED/naru.tar ]] || die "there is no image to import; on the host: cargo xtask image"
     bash "$PROVISION/$CLUSTER.sh"
-    bash "$PROVISION/cluster.sh"
+    if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
+        apply_manifests
+    fi
     ;;
 *) die "CLUSTER=$CLUSTER: choose of none, k3s, kubeadm" ;;
 esac
-start
