@@ -61,6 +61,8 @@ if [[ -e /etc/kubernetes/kubelet.conf ]]; then
 elif [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
     start_control_plane
 else
+    # With libvirt, Vagrant provisions all machines at once.
+    wait_for 1200 "the API server listens" bash -c ": </dev/tcp/$CONTROL_PLANE/6443"
     kubeadm join "$CONTROL_PLANE:6443" --token "$(token)" \
         --discovery-token-unsafe-skip-ca-verification
 fi
