@@ -94,11 +94,11 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
          xz                  xz-utils           build a kernel with pages of 64 KiB",
     ),
     (
-        QEMU_TASKS,
+        &[Task::Kernel, Task::Vm, Task::Fresh],
         "qemu-system-x86_64  qemu-system-x86    run virtual machines",
     ),
     (
-        &[Task::Vm, Task::Fresh],
+        &[Task::Vm, Task::Vagrant, Task::Fresh],
         "mmdebstrap          mmdebstrap         build a minimal Debian system",
     ),
     (
@@ -161,9 +161,6 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
     ),
 ];
 
-/// The tasks that boot Debian kernels in virtual machines.
-const QEMU_TASKS: &[Task] = &[Task::Kernel, Task::Vm, Task::Fresh];
-
 /// The prerequisites that are not plain programs, or that need custom detection or installation.
 const OTHER_PREREQUISITES: [Prerequisite; 18] = [
     Prerequisite {
@@ -199,7 +196,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 18] = [
     Prerequisite {
         name: "root rights",
         purpose: "create network namespaces and load the eBPF program",
-        needed_by: &[Task::Demo, Task::Lab],
+        needed_by: &[Task::Demo, Task::Lab, Task::Vagrant],
         install_method: InstallMethod::Custom(
             || (host::detect_root_access() != RootAccess::None).then(|| "available".to_owned()),
             || InstallPlan::manual("# log in as root, or as a user who may use sudo"),
@@ -281,8 +278,8 @@ const OTHER_PREREQUISITES: [Prerequisite; 18] = [
     },
     Prerequisite {
         name: "Debian's keys",
-        purpose: "verify the downloaded kernels",
-        needed_by: QEMU_TASKS,
+        purpose: "verify the downloaded kernels and packages",
+        needed_by: &[Task::Kernel, Task::Vm, Task::Vagrant, Task::Fresh],
         install_method: InstallMethod::Packages(
             "/usr/share/keyrings/debian-archive-keyring.gpg",
             "debian-archive-keyring",

@@ -39,6 +39,8 @@ pub(crate) enum Task {
     Linux,
     /// Running the Vagrant testbed in virtual machines.
     Vm,
+    /// Running that testbed with Vagrant and libvirt.
+    Vagrant,
     /// Building a fresh Debian root for the README's commands.
     Fresh,
     /// Testing the status page in a browser.

@@ -13,6 +13,7 @@ mod results;
 mod retry;
 mod runner;
 mod tier;
+mod vagrant;
 mod vm;
 
 use std::{
@@ -51,6 +52,8 @@ selects, such as `sample`. NARU_KERNELS selects the kernels of the tier kernel, 
 
 The tier fresh runs the README's commands on the last commit, in a new Debian 13 root. Words after --
 select its steps: missing, demo, tests, fallback, install and guest.
+
+The tier vagrant needs root. It installs Vagrant and libvirt into a Debian 12 root in ~/.cache/naru.
 
 The tier browser installs Chromium (400 MB).
 

@@ -9,7 +9,7 @@ use super::{
     cluster, fresh, fuzz, kernel, lint,
     results::TestResults,
     tier::{TestScope, TestTier},
-    vm,
+    vagrant, vm,
 };
 use crate::{
     host::{self, count_cores},
@@ -23,7 +23,7 @@ impl TestTier {
     /// installed, or `None` if it can.
     pub(super) fn unsupported_reason(self) -> Option<&'static str> {
         match self {
-            Self::Kernel | Self::Vm | Self::Fresh => kernel::unsupported_reason(),
+            Self::Kernel | Self::Vm | Self::Vagrant | Self::Fresh => kernel::unsupported_reason(),
             _ => None,
         }
     }
@@ -73,6 +73,7 @@ impl TestTier {
             Self::Kernel => kernel::run_kernel_tier(kernel::select_kernels(scope)?, all, test_args),
             Self::Fresh => fresh::run_fresh_tier(test_args),
             Self::Vm => vm::run_vm_tier(test_args),
+            Self::Vagrant => vagrant::run_vagrant_tier(),
         }
     }
 }

@@ -40,6 +40,8 @@ pub(crate) enum TestTier {
     Kernel,
     /// The Debian package on the testbed of vagrant/, with nodes and a client as virtual machines
     Vm,
+    /// The manual's commands for that testbed, with Vagrant and libvirt
+    Vagrant,
     /// The README's commands in a fresh Debian 13 root, and the lab on a stock kernel
     Fresh,
 }
@@ -77,7 +79,7 @@ impl TestTier {
             Self::Upgrade => 900,
             Self::Fuzz => 300,
             Self::Kernel => 350,
-            Self::Vm => 1500,
+            Self::Vm | Self::Vagrant => 1500,
             Self::Fresh => 3600,
         })
     }
@@ -98,6 +100,7 @@ impl TestTier {
             Self::Fuzz => &[Task::Build, Task::Fuzz],
             Self::Kernel => &[Task::Build, Task::Kernel],
             Self::Vm => &[Task::Build, Task::Package, Task::Image, Task::Vm],
+            Self::Vagrant => &[Task::Build, Task::Package, Task::Vagrant],
             Self::Fresh => &[Task::Build, Task::Lab, Task::Fresh],
         }
     }
@@ -134,7 +137,7 @@ impl TestTier {
             Self::Upgrade => &["upgrade"],
             Self::Kernel => &["packet", "kernel"],
             Self::Vm => &["vm"],
-            Self::Lint | Self::Unit | Self::Lan | Self::Fuzz | Self::Fresh => &[],
+            Self::Lint | Self::Unit | Self::Lan | Self::Fuzz | Self::Vagrant | Self::Fresh => &[],
         }
     }
 

@@ -1,7 +1,8 @@
 //! Downloads and unpacks Debian kernels for virtual machines, and builds the initramfs that boots
-//! them.
+//! them. Also handles Debian roots.
 
 pub(super) mod initramfs;
 pub(super) mod kernel_cache;
 mod mirror;
+pub(super) mod root;
 pub(super) mod series;

@@ -13,6 +13,7 @@ use anyhow::{Context, Result, bail};
 use ebpf_toolchain::Toolchain;
 
 use super::{
+    debian::root::{isolate_script, remove_as_root, script_path},
     kernel,
     results::{TestCounts, TestResults},
 };
@@ -85,12 +86,12 @@ fn create_root(dir: &Path) -> Result<PathBuf> {
         "clone",
         git.args(["bundle", "create"]).arg(&bundle).arg("HEAD"),
     )?;
-    let mut create = isolate_script("create.sh");
+    let mut create = isolate_script("fresh/create.sh");
     create
         .args([&root, &bundle, &Toolchain::find()?.sysroot])
         .arg(host::find_executable("rustup").context("rustup is not installed")?)
         .args(host::find_executable("micromamba"))
-        .arg(script_path("steps.sh"));
+        .arg(script_path("fresh/steps.sh"));
     run_with_progress("Debian 13 root", &mut create)?;
     run_as_user(&root, "prepare")?;
     Ok(root)
@@ -98,27 +99,5 @@ fn create_root(dir: &Path) -> Result<PathBuf> {
 
 fn run_as_user(root: &Path, commands: &str) -> Result<()> {
     let script = format!("source steps.sh; {commands}");
-    host::run_command(isolate_script("enter.sh").arg(root).arg(script))
-}
-
-/// Returns the command that runs a script as root, in new mount and PID namespaces.
-fn isolate_script(name: &str) -> Command {
-    let mut unshare = host::root_command("unshare");
-    unshare.args(["--mount-proc", "--pid", "--kill-child", "sh"]);
-    unshare.arg(script_path(name));
-    unshare
-}
-
-fn script_path(name: &str) -> PathBuf {
-    host::workspace_root()
-        .join("xtask/src/test/fresh")
-        .join(name)
-}
-
-fn remove_as_root(dir: &Path) -> Result<()> {
-    host::run_command(
-        host::root_command("rm")
-            .args(["-rf", "--one-file-system"])
-            .arg(dir),
-    )
+    host::run_command(isolate_script("fresh/enter.sh").arg(root).arg(script))
 }
