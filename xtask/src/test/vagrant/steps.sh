@@ -84,6 +84,7 @@ for line; do
         ;;
     *'# requests go on without its server')
         run_line "$line"
+        check_output 'virsh domstate --reason vagrant_nuc02' destroyed || fail "nuc02 has not lost power"
         wait_until request_from_host nuc01
         wait_for_owner nuc01
         ;;
