@@ -28,16 +28,14 @@ const REJOIN_PEER_DISCOVERY_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum total time for which this node listens to gossip before it announces VIPs, even if it still
 /// does not know whether some peers are live.
 const MAX_PEER_DISCOVERY_PERIOD: Duration = Duration::from_secs(2);
-/// Time that the agent has to update its announced VIPs after a membership change, before the kernel
-/// program's permission to answer ARP and NDP is no longer renewed. The delay cannot give a VIP two
-/// owners, because peers do not take a VIP while this node gossips that it announces it.
-const VIEW_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time for which a node that was isolated and has found peers again still gossips that it is
 /// starting, and so gets no VIPs. This gives its agent time to request a rediscovery of the peers.
 const REJOIN_ACK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum time between heartbeats of the agent's main loop. After that, the agent counts as hung, and this
-/// node stops answering ARP and NDP for VIPs.
-const AGENT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which the agent counts as hung if its main loop sends no heartbeat, or does not acknowledge a
+/// membership view. This node then stops answering ARP and NDP. A busy agent needs seconds to import a large
+/// conntrack table or to load programs. The delay gives no VIP two owners while gossip works, because peers
+/// do not take a VIP that this node still claims.
+const AGENT_HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The heartbeat and requests that the agent's main loop sends to the gossip thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,10 +86,10 @@ pub(super) struct AnnounceReadiness {
     /// They reveal whether the process or the machine has been suspended since.
     last_loop_time_and_suspend_time: (Instant, Duration),
     last_view_sequence: u64,
-    /// The sequence number of the first membership view since peer discovery last ended. `None` until
-    /// that view is published. Until the agent acknowledges the view, the BPF maps still list the VIPs
-    /// that this node announced before the discovery.
-    first_view_sequence_after_peer_discovery: Option<u64>,
+    /// The sequence number of the view that the agent must acknowledge before the lease is renewed: the first
+    /// one after a peer discovery, or the last one of a hang. Until then, the BPF maps list VIPs that peers may
+    /// have taken. `None` until the first view after a discovery is published.
+    required_view_sequence: Option<u64>,
     /// The time since which the gossip thread has waited for the agent to acknowledge a membership view.
     /// Each acknowledgement resets it.
     view_ack_awaited_since: Instant,
@@ -112,7 +110,7 @@ impl AnnounceReadiness {
             agent_heartbeat_at: now,
             last_loop_time_and_suspend_time: (now, read_total_suspend_time()),
             last_view_sequence: 0,
-            first_view_sequence_after_peer_discovery: None,
+            required_view_sequence: None,
             view_ack_awaited_since: now,
             rejoin_view_sequence_and_time: (0, now),
             is_only_member: true,
@@ -163,7 +161,7 @@ impl AnnounceReadiness {
 
     fn start_peer_discovery(&mut self, period: Duration, now: Instant) {
         self.peer_discovery_period = Some((now, period));
-        self.first_view_sequence_after_peer_discovery = None;
+        self.required_view_sequence = None;
         self.is_only_member = true;
     }
 
@@ -201,8 +199,7 @@ impl AnnounceReadiness {
         {
             self.view_ack_awaited_since = now;
         }
-        self.first_view_sequence_after_peer_discovery
-            .get_or_insert(sequence);
+        self.required_view_sequence.get_or_insert(sequence);
         if std::mem::replace(&mut self.is_only_member, is_only_member) && !is_only_member {
             self.rejoin_view_sequence_and_time = (sequence, now);
             self.rejoin_hold_down_until = now + self.rejoin_hold_down;
@@ -239,15 +236,15 @@ impl AnnounceReadiness {
         renew_lease: impl FnOnce(),
         now: Instant,
     ) {
-        let is_acknowledged = self.agent_heartbeat_and_requests.acked_view_sequence
-            == self.last_view_sequence
-            || now - self.view_ack_awaited_since < VIEW_ACK_TIMEOUT;
-        if self
-            .first_view_sequence_after_peer_discovery
-            .is_some_and(|first| first <= self.agent_heartbeat_and_requests.acked_view_sequence)
-            && is_acknowledged
-            && now - self.agent_heartbeat_at < AGENT_HEARTBEAT_TIMEOUT
-        {
+        let Some(required) = &mut self.required_view_sequence else {
+            return;
+        };
+        let acknowledged = self.agent_heartbeat_and_requests.acked_view_sequence;
+        let is_view_overdue = acknowledged != self.last_view_sequence
+            && now - self.view_ack_awaited_since >= AGENT_HANG_TIMEOUT;
+        if is_view_overdue || now - self.agent_heartbeat_at >= AGENT_HANG_TIMEOUT {
+            *required = self.last_view_sequence;
+        } else if acknowledged >= *required {
             renew_lease();
             self.arp_ndp_lease_renewed_at = Some(now);
         }

@@ -30,7 +30,8 @@ fn start_beside_proxy(args: &[&str]) -> Scene {
     scene
 }
 
-fn imitate_proxy(node: &NetNs, pod: SocketAddr) {
+/// Adds rules that send all clients of the VIP to `pod`, as those of kube-proxy do.
+pub fn imitate_proxy(node: &NetNs, pod: SocketAddr) {
     let rules = format!(
         "for protocol in tcp udp; do
            iptables -t nat -A PREROUTING -d {VIP} -p $protocol --dport 80 -j DNAT --to {pod}

@@ -13,6 +13,7 @@
     unreachable_pub
 )]
 
+mod busy_agent;
 mod capture;
 mod cgroup;
 mod cgroup_discovery;
