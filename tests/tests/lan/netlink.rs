@@ -201,6 +201,11 @@ fn route_lookups_classify_endpoints_as_local_remote_or_unreachable() {
 #[test]
 fn netlink_changes_are_delivered_and_coalesced() {
     let (node, _peer) = create_node();
+    // A link-local address would cause an event of its own when its duplicate address detection ends.
+    for link in ["eth0", "pod0"] {
+        node.ip(&format!("link set {link} addrgenmode none"));
+        node.ip(&format!("-6 addr flush dev {link} scope link"));
+    }
     node.block_on(|| async {
         let net = NetlinkClient::open().unwrap();
         let mut events = net.subscribe().unwrap();

@@ -140,6 +140,15 @@ fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
             "selector: {app: web}",
         );
     }
+    // A SYN that precedes kube-proxy's rule leaves a conntrack entry without DNAT, which swallows each later
+    // connection from the same port.
+    wait_until("kube-proxy has its rules", || {
+        NODES.iter().all(|node| {
+            let rules = kube.lab().netns(node).run_shell("iptables-save -t nat");
+            let rules = rules.unwrap();
+            VIPS.iter().all(|vip| rules.contains(vip))
+        })
+    });
     let urls = VIPS.map(|vip| format!("http://{vip}/"));
     let count_routes = || router.run_birdc("show route").matches("unicast").count();
     wait_until("MetalLB serves", || {

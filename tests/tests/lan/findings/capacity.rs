@@ -83,6 +83,10 @@ fn a_service_that_overfills_a_map_is_named_until_it_has_fewer_pods() {
     let route = "route add 10.245.0.0/16 via 192.168.56.102";
     scene.node().run_ip_batch(route).unwrap();
     write_sticky_service(&scene, MAX_AFFINITY_LINKS / MAX_LINKED_PORTS + 1);
+    // A debug build compiles this Service for longer than `naru status` waits.
+    wait_until("the agent has compiled the Service", || {
+        scene.agent.read_log().contains("[maps-full]")
+    });
     let finding = wait_for_finding(&scene.agent, "maps-full", "trouble");
     assert_contains_all(string_field(&finding, "subject"), &["default/sticky:"]);
     write_sticky_service(&scene, 1);
