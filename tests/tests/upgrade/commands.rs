@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// Flags whose default was changed on purpose. The old value must still be accepted. The tag of
-/// `--image` follows the version.
-const CHANGED_DEFAULTS: [&str; 2] = ["--snat-ports", "--image"];
+/// `--image` follows the version. `--max-flows` is lower only under a memory limit.
+const CHANGED_DEFAULTS: [&str; 3] = ["--snat-ports", "--image", "--max-flows"];
 
 /// The exit code for a command-line usage error.
 const USAGE_EXIT_CODE: i32 = 2;
