@@ -1,9 +1,16 @@
-//! Tests the resizing of the flow tables, and an agent that dies in the middle of it.
+//! Tests the resizing of the maps, and an agent that dies in the middle of it.
 
-use lb_common::Setting;
-use std::{collections::BTreeMap, fs, thread::sleep, time::Duration};
+use lb_common::{ServiceClient, SessionAffinityEntry, Setting, config::MAX_AFFINITY_CLIENTS};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::PathBuf,
+    sync::atomic::{AtomicU32, Ordering},
+    thread::sleep,
+    time::Duration,
+};
 
-use aya::maps::Array;
+use aya::maps::{Array, HashMap, Map, MapData};
 use lb_common::flow_table::{WAYS, flow_bucket_count};
 use lb_node::datapath::MapGroup;
 
@@ -55,7 +62,46 @@ fn has_size(node: &TestNode, max_flows: u32) -> bool {
     node.datapath.open_flow_tables().capacity() == flow_bucket_count(max_flows) * WAYS
 }
 
+fn check_removed_affinity() {
+    const SUCCESSOR: &str = "192.168.56.102:3001";
+    /// A size that no datapath of the pool has, because those may have grown their maps already.
+    static UNUSED_SIZE: AtomicU32 = AtomicU32::new(2 * SMALL + 1);
+    let build_services = |backend| {
+        let mut sticky = rr_service(&[WEB_VIP], &[backend]);
+        sticky.affinity_timeout = Some(Duration::from_secs(600));
+        // The second service keeps the first backend open for new flows.
+        [sticky, rr_service(&[V4.third_frontend], &[REMOTE])]
+    };
+    let node = TestNode::with_max_flows(&[], UNUSED_SIZE.fetch_add(1, Ordering::Relaxed));
+    let mut staged_pin = PathBuf::new();
+    let mut node = node.restart_agent_after(|_, options| {
+        staged_pin = options.pin_dir.join("v2/AFFINITY");
+    });
+    node.set_services(&build_services(REMOTE));
+    assert_eq!(send_segment(&mut node, 0, SYN).1, REMOTE);
+
+    let importer = node.datapath.create_replica_importer();
+    importer.reserve_room_for_replicas(MAX_AFFINITY_CLIENTS);
+    node.datapath.resize_maps_if_needed();
+    assert!(node.datapath.is_resizing_maps());
+    let find_copied_affinity = || {
+        let map = Map::LruHashMap(MapData::from_pin(&staged_pin).ok()?);
+        let map: HashMap<_, ServiceClient, SessionAffinityEntry> = map.try_into().unwrap();
+        map.keys().next()?.ok()
+    };
+    let wait_for_copy = || find_copied_affinity().ok_or("the affinity is not copied");
+    naru_lab::retry_until_ok(Duration::from_secs(120), wait_for_copy).unwrap();
+    node.set_services(&build_services(SUCCESSOR));
+    while node.datapath.is_resizing_maps() {
+        sleep(node.datapath.resize_maps_if_needed());
+    }
+    assert_eq!(node.datapath.last_resize_failure(), None);
+    assert_eq!(send_segment(&mut node, 1, SYN).1, SUCCESSOR);
+}
+
 pub(crate) fn register_tests() {
+    case("resize: a session affinity that is removed during the copy stays removed")
+        .register_expensive(check_removed_affinity);
     case("resize: during the switch, new flows are dropped and others continue").register(|| {
         let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
         let translated = send_segment(&mut node, 0, SYN);

@@ -247,6 +247,11 @@ impl Datapath {
         self.capacities = staged.capacities;
         dirs::move_committed_maps(pin_dir)?;
         move_max_capacity_maps_to_older_abi_dir(pin_dir, &self.capacities)?;
+        // The copy of an LRU map keeps each entry that has vanished meanwhile, because it cannot tell an
+        // eviction from a removal.
+        if let Some(image) = self.last_applied_map_contents() {
+            self.restrict_affinities_to_backends(image, image)?;
+        }
         switched.and(merged).map(|()| pause)
     }
 }

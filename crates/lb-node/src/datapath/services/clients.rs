@@ -7,7 +7,7 @@ use imbl::{OrdSet, ordset::DiffItem};
 use lb_common::{Backend, BackendId, SessionAffinityEntry};
 
 use crate::{
-    compile::image::SourceRangeKey,
+    compile::image::{MapImage, SourceRangeKey},
     datapath::{
         Datapath,
         error::Result,
@@ -99,7 +99,7 @@ impl Datapath {
     /// too. A service index is reused only after a delay, so a new service inherits none of those
     /// entries.
     pub(super) fn remove_stale_affinities(
-        &mut self,
+        &self,
         change: &MapContentsChange<'_>,
         applied: &MapWriteCounts,
     ) -> Result<()> {
@@ -112,11 +112,22 @@ impl Datapath {
         let affinity_is_unused = before.affinity_timeout_by_service.is_empty()
             && image.affinity_timeout_by_service.is_empty()
             && !before.service_names.is_empty();
-        let has_same_backends = applied.services + applied.slots == 0
+        // A new frontend can make the maps grow, which brings removed entries back.
+        let has_same_backends = applied.services + applied.slots + applied.frontends == 0
             && before.backends_kept_for_affinities == image.backends_kept_for_affinities;
         if affinity_is_unused || has_same_backends {
             return Ok(());
         }
+        self.restrict_affinities_to_backends(before, image)
+    }
+
+    /// Removes the session affinities to backends that their service lacks in `image`, or moves them to the
+    /// same server's new backend. `before` tells which server an old backend was.
+    pub(crate) fn restrict_affinities_to_backends(
+        &self,
+        before: &MapImage,
+        image: &MapImage,
+    ) -> Result<()> {
         let allowed: BTreeMap<u32, BTreeSet<BackendId>> = image
             .affinity_timeout_by_service
             .keys()
