@@ -229,13 +229,18 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
     };
     assert_renewed_after_ack();
 
+    let old_view = a.membership.current_view().sequence;
     let b = TestNode::new("b", SECRET, &[a.address]);
     a.wait_until("b is ready", |view| {
         let b = view.members.get("b");
         b.is_some_and(|member| !member.state.vip_election_state.starting)
     });
-    // Renewal stops because the agent has not acknowledged the new view.
-    thread::sleep(Duration::from_millis(2200));
+    // An agent that has not acknowledged the new view counts first as busy, and after 10 s as hung.
+    thread::sleep(Duration::from_secs(3));
+    let before = renewals();
+    a.wait_until("the lease is still renewed", |_| renewals() > before);
+    a.membership.acknowledge_view(old_view);
+    thread::sleep(Duration::from_millis(7200));
     let before = renewals();
     thread::sleep(Duration::from_millis(300));
     assert_eq!(renewals(), before);
