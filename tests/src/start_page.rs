@@ -69,6 +69,13 @@ pub fn find_code_block(page: &'static str, words: &str) -> &'static str {
     block.split_once('\n').expect("a line for the language").1
 }
 
+/// Returns the first inline code of `page` that starts with `words`. Panics if there is none.
+pub fn find_inline_code(page: &'static str, words: &str) -> &'static str {
+    let mut spans = page.split('`').skip(1).step_by(2);
+    let span = spans.find(|span| span.starts_with(words));
+    span.unwrap_or_else(|| panic!("no inline code starts with `{words}`"))
+}
+
 impl Step {
     /// Calls `run_script` with each of the step's machines and its commands. Panics if that fails,
     /// or returns other output than the page shows. The client tries again for a while.

@@ -15,10 +15,11 @@ use std::{
 };
 
 use naru_lab::{KubeCluster, KubeOptions, Process, retry_until_ok};
+use naru_tests::start_page::{find_code_block, find_inline_code};
 
 use crate::harness::{
     NODES, WAIT_TIMEOUT, control_plane_dir, default_options, deploy_nest_server, kubectl,
-    naru_binary, start_cluster,
+    naru_binary, run_on_workstation, start_cluster,
 };
 
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 168, 56, 10);
@@ -270,6 +271,23 @@ fn assert_k3s_manifest_is_valid(kube: &KubeCluster) {
     );
 }
 
+/// Runs the commands of docs/api-server.md that print the manifests and show the servers' health.
+fn run_commands_of_manual(kube: &KubeCluster) {
+    let page = include_str!("../../../docs/api-server.md");
+    for tool in ["kubeadm", "k3s"] {
+        let script = format!(
+            "naru() {{ {} \"$@\"; }}\n{}kubectl apply --dry-run=server -f naru-api-server.yaml",
+            naru_binary().display(),
+            find_code_block(page, &format!("api-server-manifest {tool}"))
+        );
+        run_on_workstation(kube, &script);
+    }
+    let backends = run_on_workstation(kube, find_inline_code(page, "kubectl -n kube-system exec"));
+    for node in &kube.lab().topology().nodes {
+        assert!(backends.contains(&node.address.to_string()), "{backends}");
+    }
+}
+
 #[test]
 fn no_request_waits_when_a_server_is_unready_or_stops_or_the_owner_is_switched_off() {
     let kube = &start_cluster(KubeOptions {
@@ -283,6 +301,7 @@ fn no_request_waits_when_a_server_is_unready_or_stops_or_the_owner_is_switched_o
     }
     let pods = kubectl(kube, "-n kube-system get pods -l app=naru-api-server");
     assert_eq!(pods.matches("Running").count(), 3, "{pods}");
+    run_commands_of_manual(kube);
     let owner = find_owner(kube);
     let others: Vec<&str> = NODES.into_iter().filter(|node| *node != owner).collect();
     let (victim, bystander) = (others[0], others[1]);

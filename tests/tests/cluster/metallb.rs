@@ -59,10 +59,9 @@ fn nodes_in_election_order(ip: IpAddr) -> Vec<String> {
 fn start_metallb(kube: &KubeCluster, excluded_node: &str) {
     let dir = std::env::var_os("NARU_METALLB").map(PathBuf::from);
     let dir = dir.expect("NARU_METALLB names no directory: `cargo xtask test cluster`");
-    kubectl(
-        kube,
-        &format!("apply -f {}", dir.join("metallb-native.yaml").display()),
-    );
+    let commands = find_code_block(PAGE, "metallb-native.yaml");
+    let (apply, wait_for_speakers) = commands.split_once('\n').unwrap();
+    run_on_workstation(kube, &format!("cd {}\n{apply}", dir.display()));
     let not_on_excluded_node =
         json!({ "key": "kubernetes.io/hostname", "operator": "NotIn", "values": [excluded_node] });
     let patch = json!({ "spec": { "template": { "spec": { "affinity": { "nodeAffinity": {
@@ -80,12 +79,11 @@ fn start_metallb(kube: &KubeCluster, excluded_node: &str) {
         kube,
         "-n metallb-system set resources daemonset speaker --requests=cpu=200m",
     );
-    for workload in ["deployment/controller", "daemonset/speaker"] {
-        kubectl(
-            kube,
-            &format!("-n metallb-system rollout status {workload} --timeout=300s"),
-        );
-    }
+    kubectl(
+        kube,
+        "-n metallb-system rollout status deployment/controller --timeout=300s",
+    );
+    run_on_workstation(kube, &format!("timeout 300 {wait_for_speakers}"));
 }
 
 fn stop_metallb(kube: &KubeCluster) {

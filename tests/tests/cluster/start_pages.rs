@@ -5,7 +5,10 @@ use std::{fs, net::Ipv4Addr, path::Path};
 use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, KubeadmCluster, Lab, PodNetwork};
 use naru_tests::start_page::{CLIENT, WORKSTATION, parse_steps};
 
+use self::how_to::Reader;
 use crate::harness::{NODES, control_plane_dir, default_options};
+
+mod how_to;
 
 const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 /// The lab's kubeadm clusters always have an address for the API server.
@@ -76,6 +79,13 @@ fn commands_for_kubeadm_lead_to_an_answer() {
     for step in steps {
         step.run(|machine, script| run_script(lab, &kubeconfig, machine, script));
     }
+    let reader = Reader {
+        lab,
+        kubeconfig: &kubeconfig,
+        url: "http://192.168.56.11/",
+    };
+    reader.upgrade_with_helm();
+    reader.remove_naru("helm");
 }
 
 #[test]
@@ -101,4 +111,11 @@ fn commands_for_k3s_lead_to_an_answer_on_a_cluster_with_its_network_components()
     for step in steps {
         step.run(|machine, script| run_script(kube.lab(), &kubeconfig, machine, script));
     }
+    let reader = Reader {
+        lab: kube.lab(),
+        kubeconfig: &kubeconfig,
+        url: "http://192.168.56.12/",
+    };
+    reader.convert_metallb_config_map();
+    reader.remove_naru("kubectl");
 }
