@@ -10,26 +10,28 @@ use std::{
 use lb_common::ForwardingMode;
 use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
-use lb_node::datapath::{Datapath, DatapathError, FlowAudit, FlowAuditor};
+use lb_node::datapath::{Datapath, FlowAudit, FlowAuditor};
+use nix::time::ClockId;
 use tokio::task::JoinSet;
 
 use super::endings;
 use crate::agent::local_node::LocalNode;
 
-/// The pause between two searches, as a multiple of the duration of the last one, so that the rollouts of
-/// a large cluster do not occupy a CPU.
-const PAUSE_TO_DURATION_RATIO: u32 = 10;
+/// The pause between two searches, as a multiple of the CPU time of the last one, so that the rollouts of
+/// a large cluster do not occupy a CPU. The elapsed time would multiply each wait for a CPU or for the main loop.
+const PAUSE_TO_CPU_TIME_RATIO: u32 = 10;
 /// The pause before a search that no change of the maps has called for.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs one search of the flow table at a time, on another thread.
 #[derive(Default)]
 pub(super) struct FlowAudits {
-    running: JoinSet<Result<FlowAudit, DatapathError>>,
+    /// The search, which also returns its CPU time.
+    running: JoinSet<anyhow::Result<(FlowAudit, Duration)>>,
     /// The time at which the maps were written that the last search has seen.
     audited_version: Option<Instant>,
     started_at: Option<Instant>,
-    last_duration: Duration,
+    last_cpu_time: Duration,
     /// Whether the last search has found stray flows. Their correction may have missed some.
     needs_confirmation: bool,
     failure: Option<Finding>,
@@ -44,7 +46,7 @@ pub(crate) struct EndpointsInUse {
 impl FlowAudits {
     /// Starts a search if the maps have changed, or if flows may have gone astray without that.
     pub(super) fn start_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
-        let pause = self.last_duration * PAUSE_TO_DURATION_RATIO;
+        let pause = self.last_cpu_time * PAUSE_TO_CPU_TIME_RATIO;
         let has_passed = |time| self.started_at.is_none_or(|start| start.elapsed() >= time);
         let is_due = self.audited_version != node.applied.applied_at
             || has_passed(REPEAT_INTERVAL)
@@ -58,15 +60,23 @@ impl FlowAudits {
         {
             (self.audited_version, self.started_at) =
                 (node.applied.applied_at, Some(Instant::now()));
-            self.running
-                .spawn_blocking(move || auditor.find_stray_flows());
+            self.running.spawn_blocking(move || {
+                let read_cpu_time = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
+                let before = read_cpu_time()?;
+                let audit = auditor.find_stray_flows()?;
+                Ok((audit, read_cpu_time()?.saturating_sub(before)))
+            });
         }
     }
 
     /// Waits until a search ends. Cancel safe.
     pub(super) async fn wait_for_search(&mut self) -> anyhow::Result<FlowAudit> {
         match self.running.join_next().await {
-            Some(joined) => Ok(joined??),
+            Some(joined) => {
+                let (audit, cpu_time) = joined??;
+                self.last_cpu_time = cpu_time;
+                Ok(audit)
+            }
             None => std::future::pending().await,
         }
     }
@@ -79,7 +89,6 @@ impl FlowAudits {
         datapath: &Datapath,
     ) -> Option<EndpointsInUse> {
         let searched_at = self.started_at?;
-        self.last_duration = searched_at.elapsed();
         self.needs_confirmation = !searched.as_ref().is_ok_and(FlowAudit::is_clean);
         self.failure = searched.as_ref().err().map(|error| {
             let cause = format!("flows may stay on backends that have left their service: {error}");
