@@ -103,8 +103,7 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let bin_dir = host::build_debug_binaries()?;
     let mut test_args = test_args.to_vec();
     test_args.extend(all.then(|| "--include-ignored".to_owned()));
-    // Each test spends a third of its time waiting.
-    run_lab_tests(!all, count_cores() * 3 / 2, test_args, |test_args| {
+    run_lab_tests(!all, test_args, |test_args| {
         let mut run = CargoTest::for_tier(TestTier::Lan)?
             .with_root_privileges()
             .with_slow_test_cases(all)
@@ -131,8 +130,6 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
     let bin_dir = host::build_debug_binaries()?;
     run_lab_tests(
         runs_scenario_sample(scope),
-        // A scenario spends three quarters of its time waiting, and must leave CPU time for gossip.
-        count_cores() * 2,
         test_args.to_vec(),
         |test_args| {
             let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
@@ -143,11 +140,10 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
     )
 }
 
-/// Runs tests that each build a lab, `threads` at a time. If `may_retry` is set, then runs the failed
+/// Runs tests that each build a lab, several at a time. If `may_retry` is set, then runs the failed
 /// ones again one at a time, so that other tests cannot disturb them.
 fn run_lab_tests(
     may_retry: bool,
-    threads: usize,
     mut test_args: Vec<String>,
     run: impl Fn(&[String]) -> Result<TestResults>,
 ) -> Result<TestResults> {
@@ -155,6 +151,9 @@ fn run_lab_tests(
         .iter()
         .any(|arg| arg.starts_with("--test-threads"))
     {
+        // A test waits for a third to a half of its time. More threads would only starve the agents,
+        // which then miss the deadlines of gossip and of `naru status`.
+        let threads = count_cores() * 3 / 2;
         test_args.push(format!("--test-threads={threads}"));
     }
     let first = run(&test_args)?;
