@@ -8,7 +8,7 @@ use naru_lab::retry_until_ok;
 use crate::{
     guest::Guest,
     service::{main_pid, wait_for_agent_restart},
-    vm_testbed::shared_testbed,
+    vm_testbed::{HEARTBEAT_INTERVAL, shared_testbed},
 };
 
 const ADDRESS: &str = "192.168.56.14";
@@ -94,7 +94,8 @@ fn configure_host(host: &Guest, peer: &Guest) {
     let notify = format!("#!/bin/sh\\n[ $2 != {ADDRESS} ] || echo $1 >> {EVENT_LOG}\\n");
     let args = format!(
         "--config /etc/naru/floating.yaml --interface eth1 --no-preempt --notify /etc/naru/notify \
-         --gossip-key /etc/naru/floating.key --gossip-address {}:7950 --join {}:7950",
+         --gossip-key /etc/naru/floating.key --gossip-address {}:7950 --join {}:7950 \
+         --heartbeat-interval {HEARTBEAT_INTERVAL}",
         host.machine.address, peer.machine.address
     );
     host.sh(&format!(

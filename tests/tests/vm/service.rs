@@ -36,6 +36,11 @@ pub(crate) fn agent_has_minimal_privileges() -> Result<(), Failed> {
     }
     assert_eq!(field("NoNewPrivs:"), "1");
     assert_eq!(field("Seccomp:"), "2");
+    let threads_with_priority = node.sh(&format!(
+        "ps -L -o nice=,comm= -p {} | awk '$1 < 0 {{ print $1, $2 }}'",
+        main_pid(node)
+    ));
+    assert_eq!(threads_with_priority, "-15 gossip");
 
     // In the agent's mount namespace, only its own directories are writable.
     let nsenter = format!("nsenter --target {} --mount", main_pid(node));

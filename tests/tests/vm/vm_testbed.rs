@@ -24,7 +24,7 @@ const PROBE_SCRIPT: &str = include_str!("probe.py");
 const REQUEST_TIMEOUT_SECS: u32 = 5;
 /// The agents' heartbeat, scaled to the emulation. An emulated CPU is about 20 times slower than a real one, so
 /// a busy guest misses three default heartbeats, and its peers would rightly take its VIP.
-const HEARTBEAT_INTERVAL: &str = "1s";
+pub(crate) const HEARTBEAT_INTERVAL: &str = "1s";
 /// The number of VIP moves that a restart of the owner's agent may cause: to another node and back.
 const MAX_VIP_MOVES: usize = 2;
 /// The file in the client VM that logs the results of background requests.
