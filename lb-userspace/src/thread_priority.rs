@@ -6,8 +6,8 @@ use rustix::{
     thread::gettid,
 };
 
-/// Lowers the calling thread's nice value to at most -15. Without CAP_SYS_NICE, the thread keeps
-/// the process's priority, which the systemd unit already raises.
+/// Lowers the calling thread's nice value to at most -15. That needs CAP_SYS_NICE, or the
+/// RLIMIT_NICE of the systemd unit. Otherwise the thread keeps the process's priority.
 pub(crate) fn raise_thread_priority() {
     let thread = Some(gettid());
     let set_nice = |nice: i32| setpriority_process(thread, nice.min(-15));
