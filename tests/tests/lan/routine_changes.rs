@@ -249,13 +249,15 @@ fn flows_leave_a_server_that_only_another_service_still_has() {
     let _agent = start_single_host(&lab, &services(0));
     wait_until("the old server serves", || is_served_by(&lab, URL, &[0]));
     let (client, to) = (lab.netns("client"), probe::socket_addr(VIP, 80));
-    let ask_by_udp = || probe::query_udp(client, 40_000, to).unwrap();
+    let ask_by_udp = || probe::query_udp(client, 40_000, to);
     let mut connection = open_connection(&lab);
-    assert_eq!(ask_by_udp(), lab.topology().pods[0].name);
+    assert_eq!(ask_by_udp().unwrap(), lab.topology().pods[0].name);
     write_own_file(&lab, NODE, &services(1));
-    wait_until("the UDP flow moves", || {
-        ask_by_udp() == lab.topology().pods[1].name
+    // The old server's last reply is lost if the flow's entry goes while that reply is on its way.
+    wait_until("the UDP flow leaves the old server", || {
+        !ask_by_udp().is_ok_and(|name| name == lab.topology().pods[0].name)
     });
+    assert_eq!(ask_by_udp().unwrap(), lab.topology().pods[1].name);
     // The client only waits for data, and learns of the end all the same.
     let ended = std::io::Read::read(&mut connection, &mut [0]).unwrap_err();
     assert_eq!(ended.kind(), ErrorKind::ConnectionReset);
