@@ -8,7 +8,8 @@
 //!   window.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::{
         Arc,
@@ -206,7 +207,9 @@ impl Datapath {
             {
                 origin = ExistingFlowsOrigin::PreviousOwner;
             }
-            let members = list_backends_if_udp(image, desired);
+            let is_udp = serves_udp(image, desired);
+            // Only a slot that changes its backend needs the set, which takes a pass over the table.
+            let members = LazyCell::new(|| list_backends(desired));
             for (slot, &desired) in (table.first_slot_index()..).zip(&**desired) {
                 let live = self.read_lookup_table_slot(slot);
                 let next = match origin {
@@ -228,9 +231,13 @@ impl Datapath {
                             .with_track_all_flows_flag(always_tracked)
                     }
                 };
-                let next = match &members {
-                    Some(members) => forget_previous_backend_unless_in(next, members),
-                    None => next,
+                // A datagram without a flow entry goes to the previous backend while that accepts the
+                // new flows of any service, so a UDP slot must not name one that has left the table.
+                let previous = next.previous_backend();
+                let names_other = !previous.is_none() && previous != desired.current_backend();
+                let next = match is_udp && names_other && !members.contains(&previous) {
+                    true => forget_previous_backend(next),
+                    false => next,
                 };
                 if self.maps.slots.set(slot as usize, next.0) {
                     written += 1;
@@ -262,13 +269,16 @@ impl Datapath {
     /// from `nat` to `dsr` mode. There the `dsr` backend also becomes the previous backend, because
     /// untracked flows started on another node and NAT would break them.
     fn adjust_old_slot_for_nat_to_dsr_switch(&self, live: Slot, desired: Slot) -> Slot {
+        if !live.may_have_flows_on_previous_vip_owner() {
+            return live;
+        }
         let backend = |id: BackendId| self.cached_map_state.backends.get(id.index());
         let both = backend(live.previous_backend()).zip(backend(desired.current_backend()));
         let switches_to_dsr = both.is_some_and(|(old, new)| {
             (old.addr, old.mode(), new.mode())
                 == (new.addr, ForwardingMode::Nat, ForwardingMode::Dsr)
         });
-        match switches_to_dsr && live.may_have_flows_on_previous_vip_owner() {
+        match switches_to_dsr {
             true => desired.with_vip_takeover_flag(),
             false => live,
         }
@@ -561,22 +571,21 @@ enum ExistingFlowsOrigin<'a> {
     Predecessor(&'a PreviousServicesOfPorts, SlotTable),
 }
 
-/// Returns the backends in `slots`, if they serve UDP.
-fn list_backends_if_udp(image: &MapImage, slots: &[Slot]) -> Option<HashSet<BackendId>> {
-    let first = image
-        .backends
-        .get(&slots.first()?.current_backend().index())?;
-    (first.protocol == Protocol::Udp as u8)
-        .then(|| slots.iter().map(|slot| slot.current_backend()).collect())
+fn serves_udp(image: &MapImage, slots: &[Slot]) -> bool {
+    slots
+        .first()
+        .and_then(|slot| image.backends.get(&slot.current_backend().index()))
+        .is_some_and(|backend| backend.protocol == Protocol::Udp as u8)
 }
 
-/// Returns a slot of a UDP service without its previous backend, if that has left the table. A datagram
-/// without a flow entry goes to the previous backend while that accepts the new flows of any service.
-fn forget_previous_backend_unless_in(slot: Slot, members: &HashSet<BackendId>) -> Slot {
-    let previous = slot.previous_backend();
-    if previous.is_none() || members.contains(&previous) {
-        return slot;
-    }
+fn list_backends(slots: &[Slot]) -> BTreeSet<BackendId> {
+    // `collect` would sort all slots, although they name few backends.
+    let mut backends = BTreeSet::new();
+    backends.extend(slots.iter().map(|slot| slot.current_backend()));
+    backends
+}
+
+fn forget_previous_backend(slot: Slot) -> Slot {
     match slot.may_have_flows_on_previous_vip_owner() {
         true => slot.without_drain_state().with_vip_takeover_flag(),
         false => slot.after_drain_timeout(),
