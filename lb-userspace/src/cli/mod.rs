@@ -47,8 +47,8 @@ use crate::{
 };
 
 /// Default log filter. It silences the kube crates' messages about each failed attempt, because the
-/// callers log those errors once.
-const DEFAULT_LOG_FILTER: &str = "info,kube_client=off,kube_runtime::watcher=error";
+/// callers log those errors once. `notify` would report the vanished watch of each replaced file.
+const DEFAULT_LOG_FILTER: &str = "info,kube_client=off,kube_runtime::watcher=error,notify=warn";
 
 const EXAMPLES: &str = "\
 Examples:
