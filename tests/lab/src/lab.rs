@@ -20,7 +20,7 @@ use crate::interrupt;
 use crate::netns::NetNs;
 use crate::pod::Pod;
 use crate::registry::{self, LabId};
-use crate::topology::Topology;
+use crate::topology::{Topology, UPLINK, UPLINK_BRIDGE};
 
 /// A running lab of network namespaces. Dropping this value removes the lab;
 /// [`teardown`](Self::teardown) does the same and returns any error.
@@ -113,6 +113,23 @@ impl Lab {
     pub fn netns(&self, name: &str) -> &NetNs {
         let found = self.namespaces.get(name);
         found.unwrap_or_else(|| panic!("no {name} in this lab: {:?}", self.namespaces.keys()))
+    }
+
+    /// Makes the port of a node's uplink bridge a macvlan device, because a bridge of veths is that of a
+    /// pod network.
+    pub fn replace_bridged_veth_by_card(&self, node: &str) -> Result<()> {
+        let wire = format!("{node}-wire");
+        let (switch, node) = (self.netns("lan"), self.netns(node));
+        node.run_ip_batch(&format!(
+            "link set {UPLINK} down\nlink set {UPLINK} name {wire}\nlink set {wire} netns {}\n",
+            switch.name()
+        ))?;
+        switch.run_ip_batch(&format!(
+            "link set {wire} addrgenmode none\nlink set {wire} up\n\
+             link add {UPLINK} link {wire} netns {} type macvlan mode passthru\n",
+            node.name()
+        ))?;
+        node.run_ip_batch(&format!("link set {UPLINK} master {UPLINK_BRIDGE} up\n"))
     }
 
     /// Creates the network namespace of a machine that is not in the topology. Its IPv6 addresses

@@ -105,6 +105,35 @@ fn connections_survive_a_restart_and_a_resize() {
     assert_same_pods(&scene.tcp_responders(21_000..21_005), scene.pods());
 }
 
+/// The guest's veth has the programs for pods too, which would send its packets through the firewall.
+#[test]
+fn a_container_on_the_bridge_is_never_taken_for_a_pod_during_a_restart() {
+    let topology = Topology::three_nodes_five_pods().with_client(GUEST);
+    let (lab, manifests) = scene::build_lab(topology.with_bridged_uplinks());
+    lab.replace_bridged_veth_by_card(NODE).unwrap();
+    plug_in_guest(&lab);
+    let cgroup = lab.create_cgroup(NODE).unwrap();
+    let args = ["--cgroup", cgroup.path().to_str().unwrap()];
+    let scene = Scene::start_agent(lab, manifests, &args);
+    scene.set_endpoints(&scene.pods_by_locality(false));
+    let (guest, vip) = (scene.lab.netns(GUEST), probe::socket_addr(VIP, 80));
+    let address = scene.lab.topology().machine_address(GUEST).unwrap();
+    let rule = format!(
+        "table ip guests {{ chain forward {{ type filter hook forward priority 0; \
+         ip saddr {address} reject with tcp reset; }}; }}"
+    );
+    scene.node().run("nft", &[&rule]).unwrap();
+    wait_until("the address is announced", || {
+        probe::connect(guest, 0, vip).is_ok()
+    });
+    let connect = || {
+        probe::connect_in_current_netns(0, vip, Duration::from_secs(5)).unwrap();
+    };
+    guest
+        .run_inside(|| scene.repeat_during_restart(connect))
+        .unwrap();
+}
+
 /// Builds a lab in which the guest runs nginx, after `prepare` has configured its addresses. Then
 /// asserts that a service in `mode` with the backend `server` shows it the client's address.
 fn assert_guest_sees_client(mode: &str, server: Ipv4Addr, prepare: impl FnOnce(&Lab)) {

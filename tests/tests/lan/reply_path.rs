@@ -207,4 +207,19 @@ fn replies_follow_policy_routing_rules_that_match_the_vip() {
             forwarded()
         },
     );
+
+    // The client takes replies only from the router, and a datagram is not repeated.
+    let mac = scene
+        .node()
+        .run_shell(&format!("ip -br link show {UPLINK} | awk '{{ print $3 }}'"));
+    let only_routed = format!(
+        "table ip watch {{ chain input {{ type filter hook input priority 0; \
+         ip saddr {VIP} ether saddr {} drop; }}; }}",
+        mac.unwrap().trim()
+    );
+    let client = scene.lab.netns("client");
+    client.run("nft", &[&only_routed]).unwrap();
+    scene.repeat_during_restart(|| {
+        probe::query_udp(client, 21_000, probe::socket_addr(VIP, 80)).unwrap();
+    });
 }

@@ -6,6 +6,7 @@ use std::{
     net::{Ipv4Addr, SocketAddr, TcpStream},
     ops::Range,
     process::Command,
+    thread,
     time::Duration,
 };
 
@@ -170,6 +171,17 @@ impl Scene {
     /// Returns the network namespace of the agent's node.
     pub fn node(&self) -> &NetNs {
         self.lab.netns(NODE)
+    }
+
+    /// Restarts the agent, and meanwhile calls `request` about once a millisecond.
+    pub fn repeat_during_restart(&self, mut request: impl FnMut()) {
+        thread::scope(|scope| {
+            let restart = scope.spawn(|| self.agent.restart_like_systemd().unwrap());
+            while !restart.is_finished() {
+                request();
+                thread::sleep(Duration::from_millis(1));
+            }
+        });
     }
 
     pub fn client(&self) -> Client {

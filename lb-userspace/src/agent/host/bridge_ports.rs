@@ -21,13 +21,33 @@ pub(crate) struct BridgePorts {
     earliest_attach_time_by_ifindex: Option<BTreeMap<u32, Instant>>,
     /// Whether the last scan has postponed attaching to a new port, whose creator may still add a
     /// qdisc.
-    pub(crate) is_any_port_awaiting_attach: bool,
+    is_any_port_awaiting_attach: bool,
+    /// The reasons why ports lack the program.
+    pub(crate) problems: Vec<String>,
 }
 
 impl BridgePorts {
+    /// Returns whether the last scan has left a port without the program.
+    pub(crate) fn is_scan_due(&self) -> bool {
+        self.is_any_port_awaiting_attach || !self.problems.is_empty()
+    }
+
     /// Attaches the program to the ports that lead to one of the `attached` interfaces, and detaches
-    /// it from all others. Returns a message for each port that did not get it.
+    /// it from all others.
     pub(crate) async fn sync_attachments(
+        &mut self,
+        interfaces: (&NetworkSnapshot, &BTreeSet<u32>),
+        network: &NetlinkClient,
+        datapath: &mut Datapath,
+    ) {
+        self.problems = self
+            .attach_to_ports(interfaces, network, datapath)
+            .await
+            .unwrap_or_else(|error| vec![format!("attaching to bridge ports failed: {error:#}")]);
+    }
+
+    /// Returns a message for each port that did not get the program.
+    async fn attach_to_ports(
         &mut self,
         (snapshot, attached): (&NetworkSnapshot, &BTreeSet<u32>),
         network: &NetlinkClient,

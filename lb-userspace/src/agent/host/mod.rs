@@ -158,28 +158,19 @@ impl HostNetwork {
             .sync_attachments(options, desired, datapath, snapshot)
     }
 
-    /// Attaches the program to the ports of the attached bridges. Returns a message for each failure.
-    pub(super) async fn attach_to_bridge_ports(
-        &mut self,
-        snapshot: &NetworkSnapshot,
-        datapath: &mut Datapath,
-    ) -> Vec<String> {
-        let interfaces = (snapshot, &self.links.list_interfaces_with_programs());
-        let attached = self
-            .bridge_ports
-            .sync_attachments(interfaces, &self.netlink, datapath);
-        attached
-            .await
-            .unwrap_or_else(|error| vec![format!("attaching to bridge ports failed: {error:#}")])
-    }
-
-    /// Attaches the programs to the pods' veths and to the node veth.
-    pub(super) async fn attach_to_pod_veths(
+    /// Attaches the programs to the ports of the attached bridges, to the pods' veths and to the node veth.
+    pub(super) async fn attach_to_ports_and_veths(
         &mut self,
         (options, source): (&Options, &ConfigSourceState),
         datapath: &mut Datapath,
     ) -> Result<(), NetError> {
         let snapshot = self.snapshot().await?;
+        // The ports come first: a veth's programs take a container on an attached bridge for a pod
+        // until its port is in `BRIDGE_PORTS`.
+        let interfaces = (&*snapshot, &self.links.list_interfaces_with_programs());
+        self.bridge_ports
+            .sync_attachments(interfaces, &self.netlink, datapath)
+            .await;
         let inputs = PodVethInputs {
             snapshot: &snapshot,
             links: &self.links,
@@ -274,7 +265,7 @@ impl HostNetwork {
         Ok(Outdated::ANNOUNCEMENTS.when(cut_off_before != list_cut_off(monitor)))
     }
 
-    /// Checks and repairs the hooks of the programs, and scans the pods' veths if that is due.
+    /// Checks and repairs the hooks of the programs, and scans the bridge ports and the pods' veths if that is due.
     pub(super) async fn on_tick(
         &mut self,
         config: (&Options, &ConfigSourceState),
@@ -283,22 +274,23 @@ impl HostNetwork {
         self.raise_conntrack_limits(datapath);
         let have_hooks_changed = self.hook_monitor.check_hooks(&mut self.links, datapath);
         // The reconcile repeats a failed scan, and reports its error.
-        let has_scan_failed = self.pod_veths.is_scan_due()
-            && self.attach_to_pod_veths(config, datapath).await.is_err();
+        let has_scan_failed = (self.pod_veths.is_scan_due() || self.bridge_ports.is_scan_due())
+            && self
+                .attach_to_ports_and_veths(config, datapath)
+                .await
+                .is_err();
         self.pod_veths
             .report_veth_coverage_to_socket_programs(datapath);
         Outdated::MAPS.when(
-            self.links.refresh_xdp_redirect_targets()
-                || have_hooks_changed
-                || has_scan_failed
-                || self.bridge_ports.is_any_port_awaiting_attach,
+            self.links.refresh_xdp_redirect_targets() || have_hooks_changed || has_scan_failed,
         )
     }
 
     pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> {
-        let problems = self.pod_veths.problems.iter();
-        problems
-            .map(|problem| Finding::from_error(FindingId::AttachFailed, "pods", problem))
+        let pods = self.pod_veths.problems.iter().map(|text| ("pods", text));
+        let ports = self.bridge_ports.problems.iter();
+        pods.chain(ports.map(|text| ("bridge ports", text)))
+            .map(|(subject, text)| Finding::from_error(FindingId::AttachFailed, subject, text))
             .chain(self.links.list_findings())
             .chain(self.hook_monitor.list_findings())
             .chain(self.silent_interfaces.list_findings())

@@ -61,6 +61,16 @@ impl LocalNode {
         snapshot: &NetworkSnapshot,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
+        // These maps are empty in a new agent, and its programs get packets as soon as they are attached.
+        // The first reconcile writes them again, and reports a failure.
+        let vlans = self.host.links().write_attached_vlans(snapshot, datapath);
+        let routing = self.host.sync_policy_routing_of_replies(datapath).await;
+        for error in [vlans.map_err(Into::into), routing]
+            .into_iter()
+            .filter_map(Result::err)
+        {
+            tracing::warn!("{error:#}; trying again");
+        }
         let selected: Vec<u32> = self
             .host
             .links()
@@ -79,7 +89,9 @@ impl LocalNode {
         anyhow::ensure!(failures.is_empty(), failures.join("\n"));
         self.host.raise_conntrack_limits(datapath);
         // The socket programs leave the pods to the programs on their veths, so those come first.
-        self.host.attach_to_pod_veths(config, datapath).await?;
+        self.host
+            .attach_to_ports_and_veths(config, datapath)
+            .await?;
         datapath.attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
         Ok(datapath.remove_maps_of_other_abi_versions()?)
     }
@@ -102,14 +114,9 @@ impl LocalNode {
                 failure.message,
             ));
         }
-        for message in self.host.attach_to_bridge_ports(snapshot, datapath).await {
-            failures.push(Finding::from_error(
-                FindingId::AttachFailed,
-                "bridge ports",
-                message,
-            ));
-        }
-        self.host.attach_to_pod_veths(config, datapath).await?;
+        self.host
+            .attach_to_ports_and_veths(config, datapath)
+            .await?;
         self.peers
             .follow_links(snapshot, (self.host.links(), previous_links));
         Ok(())
@@ -120,7 +127,7 @@ impl LocalNode {
     pub(crate) async fn attach_to_new_pods(&mut self, datapath: &mut Datapath) {
         let config = (&self.options, &self.source);
         if datapath.serves_internal_clients()
-            && let Err(error) = self.host.attach_to_pod_veths(config, datapath).await
+            && let Err(error) = self.host.attach_to_ports_and_veths(config, datapath).await
         {
             tracing::warn!("{error}; new pods get the programs with the next attempt");
         }
@@ -184,7 +191,7 @@ impl LocalNode {
     ) -> anyhow::Result<()> {
         if self.host.are_pod_veths_outdated(&self.options, datapath) {
             self.host
-                .attach_to_pod_veths((&self.options, &self.source), datapath)
+                .attach_to_ports_and_veths((&self.options, &self.source), datapath)
                 .await?;
         }
         self.host.sync_policy_routing_of_replies(datapath).await?;

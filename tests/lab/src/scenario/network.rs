@@ -123,7 +123,7 @@ impl Network {
         let (name, scenario) = (node_name(node), self.scenario);
         self.route_pods(ROUTER, node, host_in(LAN, 101 + node))?;
         if scenario.has(Value::BridgedUplink) {
-            self.replace_bridged_veth_by_card(&name)?;
+            self.lab.replace_bridged_veth_by_card(&name)?;
         }
         if scenario.has(Value::TwoNetworks) {
             self.add_card(&name, "eth1", host_in(SECOND_NETWORK, 101 + node))?;
@@ -197,26 +197,6 @@ impl Network {
             true => self.ip(&node_name(node), &format!("link set eth3 {state}\n")),
             false => Ok(()),
         }
-    }
-
-    /// Makes the bridge's port a macvlan device, because a bridge of veths is that of a pod network.
-    fn replace_bridged_veth_by_card(&self, node: &str) -> Result<()> {
-        let [switch, namespace] = ["lan", node].map(|name| self.lab.netns(name).name());
-        let wire = format!("{node}-wire");
-        self.ip(node, &format!(
-            "link set {UPLINK} down\nlink set {UPLINK} name {wire}\nlink set {wire} netns {switch}\n"
-        ))?;
-        self.ip(
-            "lan",
-            &format!(
-                "link set {wire} addrgenmode none\nlink set {wire} up\n\
-             link add {UPLINK} link {wire} netns {namespace} type macvlan mode passthru\n"
-            ),
-        )?;
-        self.ip(
-            node,
-            &format!("link set {UPLINK} master {UPLINK_BRIDGE} up\n"),
-        )
     }
 
     fn add_backend(&mut self, backend: &Backend) -> Result<()> {

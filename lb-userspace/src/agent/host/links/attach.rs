@@ -56,9 +56,7 @@ impl HostInterfaces {
         });
         self.non_announcing_client_attachments
             .retain(|index, _| self.plan.side_interfaces.contains(index));
-        let mut wanted = self.plan.side_interfaces.clone();
-        wanted.extend(self.interfaces_selected_for_attachment());
-        match datapath.detach_interfaces_except(&wanted) {
+        match datapath.detach_interfaces_except(&self.list_wanted_interfaces().collect()) {
             Ok(detached) => {
                 for link in detached
                     .iter()
@@ -75,13 +73,8 @@ impl HostInterfaces {
                 is_fatal: true,
             }),
         }
-        let vlans = snapshot.find_vlans_at_or_below_interfaces(wanted.into_iter());
-        failures.extend(
-            datapath
-                .set_attached_vlans(&vlans)
-                .err()
-                .map(AttachFailure::non_fatal),
-        );
+        let written = self.write_attached_vlans(snapshot, datapath);
+        failures.extend(written.err().map(AttachFailure::non_fatal));
         // Attach to backend-only interfaces first, because replies need reverse NAT from the first
         // request on.
         let mut planned = Vec::from_iter(self.plan.interfaces.clone());
@@ -99,6 +92,21 @@ impl HostInterfaces {
         failures.extend(self.attach_non_announcing_client_interfaces(datapath, snapshot));
         self.refresh_xdp_redirect_targets();
         failures
+    }
+
+    fn list_wanted_interfaces(&self) -> impl Iterator<Item = u32> {
+        let side_interfaces = self.plan.side_interfaces.iter().copied();
+        side_interfaces.chain(self.interfaces_selected_for_attachment())
+    }
+
+    /// Tells the programs on parent devices which VLANs have programs of their own.
+    pub(crate) fn write_attached_vlans(
+        &self,
+        snapshot: &NetworkSnapshot,
+        datapath: &mut Datapath,
+    ) -> Result<(), DatapathError> {
+        let vlans = snapshot.find_vlans_at_or_below_interfaces(self.list_wanted_interfaces());
+        datapath.set_attached_vlans(&vlans)
     }
 
     /// Attaches to an interface, unless it is attached in the mode that suits it.
