@@ -66,9 +66,10 @@ impl HeldConnections<'_> {
         for (origin, connections) in &self.by_step {
             wait_until(&format!("{step}: data arrives on {origin}"), || {
                 connections.snapshot().iter().all(|connection| {
-                    assert_eq!(
-                        connection.close_reason, None,
-                        "{step} has broken a connection to {origin}"
+                    assert!(
+                        connection.close_reason.is_none(),
+                        "{step} has broken a connection to {origin}: {connection:?}\n{}",
+                        describe_agents(self.kube)
                     );
                     connection.is_alive(Duration::from_secs(1))
                 })
@@ -84,6 +85,13 @@ impl HeldConnections<'_> {
                 .push((format!("{vip} after {step}"), opened.unwrap()));
         }
     }
+}
+
+/// Returns the logs and the status of the agents, which are gone with the cluster when the test ends.
+fn describe_agents(kube: &KubeCluster) -> String {
+    let logs = "logs -n naru-system ds/naru-agent --all-pods --tail=-1";
+    let statuses = NODES.map(|node| query_agent(kube, node, "status"));
+    format!("{}\n{}", kubectl(kube, logs), statuses.join("\n"))
 }
 
 fn query_agent(kube: &KubeCluster, node: &str, command: &str) -> String {
