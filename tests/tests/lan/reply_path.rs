@@ -220,6 +220,6 @@ fn replies_follow_policy_routing_rules_that_match_the_vip() {
     let client = scene.lab.netns("client");
     client.run("nft", &[&only_routed]).unwrap();
     scene.repeat_during_restart(|| {
-        probe::query_udp(client, 21_000, probe::socket_addr(VIP, 80)).unwrap();
+        probe::query_udp(client, 0, probe::socket_addr(VIP, 80)).unwrap();
     });
 }
