@@ -90,8 +90,12 @@ impl HeldConnections<'_> {
 /// Returns the logs and the status of the agents, which are gone with the cluster when the test ends.
 fn describe_agents(kube: &KubeCluster) -> String {
     let logs = "logs -n naru-system ds/naru-agent --all-pods --tail=-1";
-    let statuses = NODES.map(|node| query_agent(kube, node, "status"));
-    format!("{}\n{}", kubectl(kube, logs), statuses.join("\n"))
+    // A panic here would hide the failure that is being reported.
+    let statuses = NODES.map(|node| Ok(kube.agent(node)?.run_cli_json(&["status"])?.to_string()));
+    let outputs = [kube.kubectl(logs)].into_iter().chain(statuses);
+    outputs
+        .map(|output| output.unwrap_or_else(|error| error.to_string()) + "\n")
+        .collect()
 }
 
 fn query_agent(kube: &KubeCluster, node: &str, command: &str) -> String {
