@@ -320,6 +320,7 @@ impl Observations {
             let requests = log.requests_of(protocol);
             let requests = requests.filter(|request| period.contains(&request.ended_at));
             let mut changes: Vec<_> = requests
+                .filter(|request| !self.follows_merged_affinity(log, request))
                 .filter_map(|request| Some((request.started_at, request.result.as_ref().ok()?)))
                 .collect();
             changes.dedup_by_key(|(_, (_, greeting))| greeting.backend.clone());
@@ -336,6 +337,22 @@ impl Observations {
                 Finding::new(Kind::SettingIgnored, text).of_client(log.client, protocol)
             })
         })
+    }
+
+    /// Returns whether `request` has reached the backend of the client's other protocol because the event
+    /// has merged both affinities. A Service's first port range makes its affinity span all ports.
+    fn follows_merged_affinity(&self, log: &ClientLog, request: &Request) -> bool {
+        let (Some(event), Ok((_, greeting))) = (self.event_period(), &request.result) else {
+            return false;
+        };
+        self.scenario.has(Manifests)
+            && self.scenario.has(PortWidened)
+            && request.ended_at >= event.start
+            && self
+                .requests_before_event(log)
+                .filter(|earlier| earlier.protocol != request.protocol)
+                .filter_map(|earlier| earlier.result.as_ref().ok())
+                .any(|(_, earlier)| earlier.backend == greeting.backend)
     }
 
     /// Checks that another node takes over from an agent that is away. Clients with an ARP entry
