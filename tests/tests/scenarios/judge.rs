@@ -124,12 +124,14 @@ impl Observations {
             let text = format!("; no status says {cause:?} in time, only {problems:?}");
             return Some(outage.to_finding(Kind::StatusSilent, &text));
         }
-        // The status must keep failing for as long as the clients do.
+        // The status must keep failing for as long as the clients do. A busy agent answers late, and
+        // the next poll follows the answer.
         let failed = self.statuses.iter().filter(|status| !status.has_passed);
         let is_covered = |time: &Duration| {
-            failed
-                .clone()
-                .any(|status| status.asked_at.abs_diff(*time) <= POLLING_SLACK)
+            failed.clone().any(|status| {
+                (status.asked_at - POLLING_SLACK..=status.answered_at + POLLING_SLACK)
+                    .contains(time)
+            })
         };
         let starts = outage.requests.iter().map(|request| request.started_at);
         let gap = starts
@@ -320,16 +322,20 @@ impl Observations {
             let requests = log.requests_of(protocol);
             let requests = requests.filter(|request| period.contains(&request.ended_at));
             let mut changes: Vec<_> = requests
-                .filter(|request| !self.follows_merged_affinity(log, request))
-                .filter_map(|request| Some((request.started_at, request.result.as_ref().ok()?)))
+                .filter_map(|request| Some((request, request.result.as_ref().ok()?)))
                 .collect();
             changes.dedup_by_key(|(_, (_, greeting))| greeting.backend.clone());
-            (self.scenario.has(Affinity) && changes.len() > 1).then(|| {
-                let changes = changes.iter().take(5).map(|(time, (local, greeting))| {
+            let keeps_affinity = match changes[..] {
+                [] | [_] => true,
+                [_, (request, _)] => self.follows_merged_affinity(log, request),
+                _ => false,
+            };
+            (self.scenario.has(Affinity) && !keeps_affinity).then(|| {
+                let changes = changes.iter().take(5).map(|(request, (local, greeting))| {
                     format!(
                         "{} from {local} at {}",
                         greeting.backend,
-                        format_time(*time)
+                        format_time(request.started_at)
                     )
                 });
                 let changes = changes.collect::<Vec<_>>().join(", ");

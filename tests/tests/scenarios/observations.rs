@@ -46,6 +46,7 @@ pub struct ClientLog {
 pub struct Status {
     pub node: u8,
     pub asked_at: Duration,
+    pub answered_at: Duration,
     pub has_passed: bool,
     /// Whether the agent runs, but has not answered in time.
     pub is_late: bool,
@@ -166,6 +167,7 @@ impl Status {
         Self {
             node,
             asked_at,
+            answered_at: traffic::now(),
             has_passed: output.status.success(),
             is_late: output.status.code() == Some(EXIT_AGENT_SILENT),
             has_no_agent: output.status.code() == Some(EXIT_NO_AGENT),
