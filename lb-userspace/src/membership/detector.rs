@@ -34,7 +34,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(400);
 /// Number of consecutive unanswered pings after which this node reports a regularly pinged peer to the
 /// other members. If this node would take over a VIP from that peer, the peer also counts as down at
 /// that point, unless its kernel answers probes.
-const MISSED_HEARTBEATS: u32 = 3;
+pub(crate) const MISSED_HEARTBEATS: u32 = 3;
 /// Number of times that the report of an unresponsive peer is sent to all members, because a member may
 /// miss one.
 const SUSPECT_REPORT_COUNT: u8 = 3;

@@ -43,7 +43,7 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-pub(crate) use self::exclusion::ExcludedNodes;
+pub(crate) use self::{detector::MISSED_HEARTBEATS, exclusion::ExcludedNodes};
 use self::{
     gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
 };

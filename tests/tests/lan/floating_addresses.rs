@@ -726,6 +726,60 @@ fn with_a_long_heartbeat_interval_a_frozen_owner_keeps_its_address() {
 }
 
 #[test]
+fn a_restarting_owner_may_be_silent_for_three_seconds_longer_than_its_heartbeats_allow() {
+    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
+    let _servers = HOSTS.map(|host| start_nginx(&lab, host, "listen 80; listen [::]:80;"));
+    let config =
+        format!("floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]");
+    let options = configure_agent(&lab, &config, "").args(["--heartbeat-interval", "1s"]);
+    let [owner, standby] = start_members(&lab, options, PAIR_ADDRESSES);
+    let wait_until_settled = || {
+        wait_until("the standby knows the owner, and is eligible", || {
+            let status = cli_json(&standby, "status");
+            let row = find_row(&status["floating_addresses"], "address", &VIP.to_string());
+            row["owner"] == "nuc01" && row["why"].is_null()
+        });
+        wait_until_served_by(&lab, "nuc01");
+    };
+    let restart_in_silence = || {
+        let count_departures = || standby.read_log().matches("node nuc01 has left").count();
+        let departures = count_departures();
+        owner.terminate_for_restart().unwrap();
+        sleep(Duration::from_millis(1_500));
+        lab.block_traffic("nuc01").unwrap();
+        wait_until("the standby misses the owner", || {
+            count_departures() > departures
+        });
+    };
+    wait_until_settled();
+    // The standby may have had the address while the preferred host was still starting.
+    let start_log_len = standby.read_log().len();
+
+    // The first silence meets the standby's conflict probe, and the second one its polls.
+    restart_in_silence();
+    assert_stays_on(&lab, "nuc01", Duration::from_millis(3_500));
+    lab.unblock_traffic("nuc01").unwrap();
+    owner.restart().unwrap();
+    wait_until_settled();
+    restart_in_silence();
+    lab.unblock_traffic("nuc01").unwrap();
+    sleep(Duration::from_millis(500));
+    lab.block_traffic("nuc01").unwrap();
+    assert_stays_on(&lab, "nuc01", Duration::from_millis(3_500));
+    lab.unblock_traffic("nuc01").unwrap();
+    owner.restart().unwrap();
+    wait_until_settled();
+    let log = standby.read_log().split_off(start_log_len);
+    assert!(!log.contains("gained"), "{log}");
+    assert!(!log.contains("elections-differ"), "{log}");
+
+    restart_in_silence();
+    wait_until("the standby takes over from a host that has died", || {
+        has_address(&lab, "nuc02", &VIP.to_string()) && has_address(&lab, "nuc02", VIP6)
+    });
+}
+
+#[test]
 fn a_move_resets_the_nat_connections_of_a_host_that_has_no_other_address_on_the_link() {
     let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
     let _backends = [("client", "listen 8080;"), ("nuc01", "listen 8081;")]

@@ -318,4 +318,18 @@ impl<'a> OwnershipContext<'a> {
             && !self.has_member_failed(node)
             && member.is_none_or(|member| member.state.vip_election_state.starting)
     }
+
+    /// Returns whether gossip shows that `owner` keeps the floating address `ip` for its next agent. An
+    /// agent that stops for good withdraws its claim before it leaves.
+    pub(super) fn is_owner_restarting(&self, owner: &str, ip: IpAddr) -> bool {
+        let view = self.inputs.view;
+        let state = view.members.get(owner).map(|member| &member.state);
+        let state = state.or_else(|| view.absent_member_states.get(owner));
+        self.is_floating_address(ip)
+            && !self.has_member_failed(owner)
+            && state.is_some_and(|state| {
+                let state = &state.vip_election_state;
+                state.starting || state.leaving && state.announced_vips.contains(&ip)
+            })
+    }
 }

@@ -115,7 +115,8 @@ pub struct Actions {
     pub probe: Option<ConflictProbe>,
     /// The hosts to poll until they stop answering for an address.
     pub host_to_poll_by_address: BTreeMap<IpAddr, Mac>,
-    /// The floating addresses in `host_to_poll_by_address` whose host keeps them while its agent restarts.
+    /// The floating addresses whose host keeps them while its agent restarts. The probe and the polls
+    /// must wait longer for that host.
     pub addresses_kept_during_restart: BTreeSet<IpAddr>,
     /// The elected owners from which this node would take over, and which it must therefore ping.
     pub vip_owners_to_ping: BTreeSet<String>,

@@ -68,8 +68,8 @@ pub(super) struct AddressRecord {
     /// The member that announces the address although this node is elected, and since when.
     pub(super) other_announcing_member: Option<(String, Instant)>,
     pub(super) conflicting_host: Option<ConflictingHost>,
-    /// Whether the other host that answers for the address is a node whose agent restarts, which is no
-    /// conflict.
+    /// Whether this node waits for a node that keeps the address while its agent restarts, which is no
+    /// conflict. Gossip shows that until the LAN has been probed, and ARP or NDP afterwards.
     pub(super) is_held_by_restarting_node: bool,
     /// Whether a Service had the address when this agent began to announce.
     pub(super) existed_at_startup: bool,
@@ -258,6 +258,7 @@ impl AddressRecord {
         let mut requests = AddressActions::default();
         let was_claimed = self.announcing_interfaces().is_some();
         self.identify_conflicting_host(situation);
+        let is_owner_restarting = self.is_restarting_owner_unprobed(ip, situation);
         let previous_claimant = self.other_announcing_member.take();
         let mut wanted = self
             .select_interfaces_to_announce_on(ip, situation)
@@ -271,7 +272,8 @@ impl AddressRecord {
                 Ok(interfaces)
             });
         if situation.may_announce() && situation.settings.detects_address_conflicts {
-            self.update_conflict_free_interfaces(ip, wanted.as_ref().ok(), situation);
+            let interfaces = wanted.as_ref().ok();
+            self.update_conflict_free_interfaces(ip, interfaces, is_owner_restarting, situation);
             wanted =
                 self.restrict_to_conflict_free_interfaces(wanted, situation, (now, &mut requests));
         }
@@ -309,9 +311,26 @@ impl AddressRecord {
                 situation.may_node_hold_address_during_restart(responder.node_name()?, ip);
             is_restarting.then_some(responder.identified_at + RESTART_REPORT_DELAY)
         });
-        self.is_held_by_restarting_node = restart_deadline.is_some_and(|deadline| now < deadline);
+        let is_waiting = matches!(
+            self.phase,
+            AnnouncementPhase::Listening
+                | AnnouncementPhase::Probing
+                | AnnouncementPhase::WaitingForRelease(_)
+        );
+        self.is_held_by_restarting_node = is_owner_restarting && is_waiting
+            || restart_deadline.is_some_and(|deadline| now < deadline);
         requests.deadlines.extend(restart_deadline);
         requests
+    }
+
+    /// Returns whether the node that had `ip` at the last step restarts its agent, and has not answered
+    /// a probe for the address yet.
+    fn is_restarting_owner_unprobed(&self, ip: IpAddr, situation: &OwnershipContext<'_>) -> bool {
+        let owner = self.history.last_remote_owner.as_ref();
+        (self.history.remote_owner.is_some() || self.is_held_by_restarting_node)
+            && self.conflicting_host.is_none()
+            && self.released_by.is_none()
+            && owner.is_some_and(|owner| situation.is_owner_restarting(owner, ip))
     }
 
     /// Marks the other host that answers ARP or NDP for the address as a member, if a live member now
@@ -451,6 +470,7 @@ impl AddressRecord {
         &mut self,
         ip: IpAddr,
         wanted: Option<&BTreeSet<u32>>,
+        is_owner_restarting: bool,
         situation: &OwnershipContext<'_>,
     ) {
         let responding_node = self
@@ -459,7 +479,8 @@ impl AddressRecord {
             .and_then(ConflictingHost::node_name);
         let needs_fresh_probe = self.announcing_interfaces().is_none()
             && wanted.is_some_and(|interfaces| {
-                responding_node.is_some_and(|name| !situation.is_live_member(name))
+                is_owner_restarting
+                    || responding_node.is_some_and(|name| !situation.is_live_member(name))
                     || situation.may_unreachable_node_answer_for_ip(ip, interfaces)
             });
         let local = situation.inputs.announceable_addresses.get(&ip);

@@ -165,6 +165,9 @@ impl Ownership {
     /// this node has elected the other node, which does not announce it.
     pub fn report_election_disagreements(&self, now: Instant) -> impl Iterator<Item = Finding> {
         self.address_records.iter().filter_map(move |(ip, record)| {
+            if record.is_held_by_restarting_node {
+                return None;
+            }
             if let Some((node, since)) = &record.other_announcing_member {
                 return (now >= *since + RELEASE_TIMEOUT).then(|| {
                     let cause = format!("{node} announces {ip}, but this node elects itself");

@@ -14,17 +14,19 @@ use tokio::{task::JoinSet, time::timeout};
 use super::{discovery::NeighbourProtocol, prober::ArpNdpProber, supervisor::check_announceable};
 use crate::net::Link;
 
-/// The number of ARP or NDP conflict probes that are sent for each address. There are several because a
-/// frame may be lost.
-const PROBE_ROUNDS: usize = 3;
+/// The time without a reply after which an address is free. It covers several rounds of probes, because
+/// a frame may be lost.
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time to wait for replies after each round of probes. The RFC waits for seconds, to allow for
 /// slow links.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Sends ARP or NDP probes for each of the `candidates` on its interfaces, to detect address conflicts.
-/// Returns the addresses that another host answers for, each with that host's MAC address.
+/// Returns the addresses that another host answers for, each with that host's MAC address. An address
+/// in `extended_timeouts` is probed for that long, unless a host answers.
 pub async fn probe_for_conflicts(
     candidates: &InterfacesByVip,
+    extended_timeouts: &BTreeMap<IpAddr, Duration>,
     links: &BTreeMap<u32, Link>,
 ) -> BTreeMap<IpAddr, Mac> {
     let own_macs: BTreeSet<Mac> = links.values().filter_map(|link| link.mac).collect();
@@ -34,12 +36,13 @@ pub async fn probe_for_conflicts(
         let link_addresses = candidates.iter().filter(|(ip, ifindices)| {
             ifindices.contains(&link.index) && check_announceable(links, link.index, **ip).is_ok()
         });
-        let link_addresses = link_addresses.map(|(ip, _)| *ip);
-        let (v4, v6): (Vec<_>, Vec<_>) = link_addresses.partition(IpAddr::is_ipv4);
-        for (protocol, addresses) in [(NeighbourProtocol::Arp, v4), (NeighbourProtocol::Ndp, v6)] {
+        let (v4, v6): (BTreeMap<_, _>, _) = link_addresses
+            .map(|(ip, _)| (*ip, *extended_timeouts.get(ip).unwrap_or(&DEFAULT_TIMEOUT)))
+            .partition(|(ip, _)| ip.is_ipv4());
+        for (protocol, timeouts) in [(NeighbourProtocol::Arp, v4), (NeighbourProtocol::Ndp, v6)] {
             tasks.spawn(probe_on_link(
                 protocol,
-                addresses,
+                timeouts,
                 link.clone(),
                 own_macs.clone(),
             ));
@@ -59,33 +62,37 @@ pub async fn probe_for_conflicts(
 
 async fn probe_on_link(
     protocol: NeighbourProtocol,
-    addresses: Vec<IpAddr>,
+    timeouts: BTreeMap<IpAddr, Duration>,
     link: Link,
     own_macs: BTreeSet<Mac>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {
     let mut conflicts = BTreeMap::new();
-    if addresses.is_empty() {
+    let mut unanswered = timeouts.clone();
+    if unanswered.is_empty() {
         return Ok(conflicts);
     }
     let prober = ArpNdpProber::open(&link, protocol)?;
-    for _ in 0..PROBE_ROUNDS {
-        for vip in addresses.iter().filter(|ip| !conflicts.contains_key(*ip)) {
-            prober.send_probe(*vip, None)?;
+    // The time is counted in rounds: a stall of this process must not use up several at once.
+    let mut waited = Duration::ZERO;
+    while !unanswered.is_empty() {
+        for &ip in unanswered.keys() {
+            prober.send_probe(ip, None)?;
         }
         let listen = async {
-            while conflicts.len() < addresses.len() {
+            while !unanswered.is_empty() {
                 let (sender, ip) = prober.receive_reply().await?;
-                if addresses.contains(&ip) && !own_macs.contains(&sender) {
+                if timeouts.contains_key(&ip) && !own_macs.contains(&sender) {
+                    unanswered.remove(&ip);
                     conflicts.insert(ip, sender);
                 }
             }
             Ok::<_, io::Error>(())
         };
-        match timeout(ROUND_TIMEOUT, listen).await {
-            Ok(Ok(())) => break,
-            Ok(Err(error)) => return Err(error),
-            Err(_) => {}
+        if let Ok(result) = timeout(ROUND_TIMEOUT, listen).await {
+            result?;
         }
+        waited += ROUND_TIMEOUT;
+        unanswered.retain(|_, timeout| waited < *timeout);
     }
     Ok(conflicts)
 }

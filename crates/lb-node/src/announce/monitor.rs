@@ -19,13 +19,8 @@ use crate::net::Link;
 
 /// The time between two probes for an address.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of unanswered probes after which the host that had an address is assumed to have given it
-/// up.
-const MAX_UNANSWERED_PROBES: u8 = 4;
-/// The number of unanswered probes after which an address counts as released, if the Naru agent on the
-/// host that owns the address is restarting. A slow host answers nothing for up to a second while its
-/// agent creates the BPF maps and loads the programs.
-const MAX_UNANSWERED_PROBES_IN_RESTART: u8 = 30;
+/// The time without a reply after which the host that had an address is assumed to have given it up.
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Polls other hosts by ARP or NDP, to detect when they stop answering for an address.
 #[derive(Default)]
@@ -39,10 +34,10 @@ pub struct AddressOwnerMonitor {
 struct MonitoredAddress {
     owner_mac: Mac,
     /// The number of probes sent since the owner's last reply.
-    unanswered_probe_count: u8,
+    unanswered_probe_count: u32,
     /// Whether another host has replied since the owner's last reply.
     other_host_replied: bool,
-    is_owner_restarting: bool,
+    timeout: Duration,
 }
 
 impl MonitoredAddress {
@@ -51,7 +46,7 @@ impl MonitoredAddress {
             owner_mac,
             unanswered_probe_count: 0,
             other_host_replied: false,
-            is_owner_restarting: false,
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -93,13 +88,12 @@ impl AddressOwnerMonitor {
         }
     }
 
-    /// Records that the agents on the hosts that own these `addresses` are restarting. For as long as
-    /// such an address is monitored, it counts as released only after more unanswered probes than
-    /// usual.
-    pub fn extend_timeout_for_restarting_owners(&mut self, addresses: &BTreeSet<IpAddr>) {
-        for ip in addresses {
+    /// Lets the owners of some addresses be silent for longer than usual. A timeout applies for as long
+    /// as its address is monitored.
+    pub fn extend_timeouts(&mut self, timeouts: &BTreeMap<IpAddr, Duration>) {
+        for (ip, &timeout) in timeouts {
             if let Some(target) = self.monitored_addresses.get_mut(ip) {
-                target.is_owner_restarting = true;
+                target.timeout = timeout;
             }
         }
     }
@@ -147,11 +141,7 @@ impl AddressOwnerMonitor {
 
     fn remove_addresses_with_timed_out_owner(&mut self) -> BTreeMap<IpAddr, AddressOwnerChange> {
         let has_timed_out = |_: &IpAddr, target: &mut MonitoredAddress| {
-            let limit = match target.is_owner_restarting {
-                true => MAX_UNANSWERED_PROBES_IN_RESTART,
-                false => MAX_UNANSWERED_PROBES,
-            };
-            target.unanswered_probe_count >= limit
+            target.unanswered_probe_count * PROBE_INTERVAL >= target.timeout
         };
         let timed_out = self.monitored_addresses.extract_if(.., has_timed_out);
         timed_out

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use lb_group::ownership::{ConflictProbe, NetworkEvent, ProbeReplies};
@@ -14,18 +15,35 @@ use lb_node::{
 };
 use tokio::task::JoinHandle;
 
-use crate::agent::host::links::HostInterfaces;
+use crate::{agent::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
+
+/// The time by which a host may exceed the heartbeat timeout while its agent restarts. The kernel of a
+/// slow host is silent for seconds while the agent creates the BPF maps and loads the programs.
+const RESTART_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
 /// results for the ownership state machine.
-#[derive(Default)]
 pub(crate) struct LanProber {
     running_probe: Option<JoinHandle<ProbeReplies>>,
     owner_monitor: AddressOwnerMonitor,
+    /// The time without a reply after which a host whose agent restarts loses its floating address.
+    restart_timeout: Duration,
+    /// The addresses to which `restart_timeout` applies, in probes as in polls.
+    extended_timeouts: BTreeMap<IpAddr, Duration>,
     pub(crate) pending_lan_events: Vec<NetworkEvent>,
 }
 
 impl LanProber {
+    pub(crate) fn new(heartbeat_interval: Duration) -> Self {
+        Self {
+            running_probe: None,
+            owner_monitor: AddressOwnerMonitor::default(),
+            restart_timeout: MISSED_HEARTBEATS * heartbeat_interval + RESTART_ALLOWANCE,
+            extended_timeouts: BTreeMap::new(),
+            pending_lan_events: Vec::new(),
+        }
+    }
+
     /// Sends ARP and NDP probes for the addresses of `probe` in the background. The `nodes` are asked
     /// for their own addresses, which reveals their MAC addresses.
     pub(crate) fn start_probe(
@@ -38,8 +56,9 @@ impl LanProber {
         let node_targets = nodes.keys().map(|ip| (*ip, interfaces.clone()));
         let targets = node_targets.chain(probe.addresses).collect();
         let links = links.by_index.clone();
+        let timeouts = self.extended_timeouts.clone();
         self.running_probe = Some(tokio::spawn(async move {
-            let macs = announce::probe_for_conflicts(&targets, &links).await;
+            let macs = announce::probe_for_conflicts(&targets, &timeouts, &links).await;
             let nodes = nodes.into_iter();
             let nodes = nodes.filter_map(|(ip, name)| Some((*macs.get(&ip)?, (name, ip))));
             ProbeReplies {
@@ -52,7 +71,7 @@ impl LanProber {
 
     /// Sets the hosts that are polled by ARP or NDP to detect when they release an address. `polls`
     /// maps each address to its host's MAC address. The addresses in `restarting` get a longer timeout,
-    /// because their host's agent is restarting.
+    /// also in the next probe, because their host's agent is restarting.
     pub(crate) fn set_hosts_to_poll(
         &mut self,
         polls: &BTreeMap<IpAddr, Mac>,
@@ -62,8 +81,9 @@ impl LanProber {
         let interfaces = links.client_facing_interfaces();
         self.owner_monitor
             .set_monitored_addresses(polls, &interfaces, &links.by_index);
-        self.owner_monitor
-            .extend_timeout_for_restarting_owners(restarting);
+        let timeouts = restarting.iter().map(|ip| (*ip, self.restart_timeout));
+        self.extended_timeouts = timeouts.collect();
+        self.owner_monitor.extend_timeouts(&self.extended_timeouts);
     }
 
     /// Notes the links that have gone down, flapped or disappeared.

@@ -110,6 +110,8 @@ impl Vips {
             let interfaces = inherited_claims.entry(held.address.addr()).or_default();
             interfaces.insert(held.ifindex);
         }
+        let gossip = options.gossip.as_ref();
+        let heartbeat_interval = gossip.map_or(Duration::ZERO, |gossip| gossip.heartbeat_interval);
         let settings = ownership::Settings {
             node_name: options.node_name.clone(),
             is_announcing_enabled: options.announce_vips,
@@ -123,7 +125,7 @@ impl Vips {
             eligibility: VipEligibility::default(),
             lingering: LingeringVips::default(),
             floating,
-            lan_prober: LanProber::default(),
+            lan_prober: LanProber::new(heartbeat_interval),
             path_prober: PathProber::default(),
             bgp: BgpAdvertiser::new(list_announceable_vips(datapath)),
             announcer,
