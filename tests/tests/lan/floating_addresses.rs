@@ -329,14 +329,17 @@ fn the_owner_keeps_its_address_through_restarts_edits_and_outages_of_the_switch(
     second.kill().unwrap();
     second.restart().unwrap();
     wait_until_settled();
-    // The kernel of a slow host is silent while the next agent loads the programs.
-    second.terminate_for_restart().unwrap();
-    sleep(Duration::from_secs(2));
-    lab.block_traffic("nuc02").unwrap();
-    sleep(Duration::from_millis(1500));
-    lab.unblock_traffic("nuc02").unwrap();
-    second.restart().unwrap();
-    wait_until_settled();
+    // The kernel of a slow host is silent while the next agent loads the programs. That may begin before
+    // or after the standby's first conflict probe.
+    for silent_after in [Duration::from_millis(200), Duration::from_secs(2)] {
+        second.terminate_for_restart().unwrap();
+        sleep(silent_after);
+        lab.block_traffic("nuc02").unwrap();
+        sleep(Duration::from_millis(1500));
+        lab.unblock_traffic("nuc02").unwrap();
+        second.restart().unwrap();
+        wait_until_settled();
+    }
     // No host can have the new first address.
     write_file(
         &lab,
