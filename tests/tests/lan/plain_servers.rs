@@ -6,6 +6,7 @@ use std::{
 };
 
 use naru_lab::{Agent, AgentOptions, IpFamilies, Lab, Process};
+use naru_tests::start_page::find_inline_code;
 
 use crate::{
     finding_queries::{wait_for_finding, wait_until_cleared},
@@ -199,10 +200,10 @@ fn servers_that_have_the_node_as_their_gateway_see_the_client() {
         );
         machine.run_shell(&script).unwrap();
     }
-    for gateway in both_families(gateway) {
-        server
-            .run_ip_batch(&format!("route add default via {gateway}\n"))
-            .unwrap();
+    let add_route = find_inline_code(include_str!("../../../docs/forwarding.md"), "ip route");
+    for next_hop in both_families(gateway) {
+        let command = add_route.replace(&gateway.to_string(), &next_hop.to_string());
+        server.run_shell(&command).unwrap();
     }
     let _nginx = start_nginx(&lab, "nuc02", &["8080"]);
     let config = format_config("dnat", &[address], 8080);
