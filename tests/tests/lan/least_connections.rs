@@ -56,7 +56,7 @@ fn a_busy_backend_gets_no_requests_and_a_new_one_starts_slowly() {
     };
     // The agent's path probes count as open flows for about 10 ms, so a round of them can shift one share.
     let shares = [count_share_of_new_backend(), count_share_of_new_backend()];
-    assert!(shares.contains(&2), "{shares:?}");
+    assert!(matches!(shares, [2, 1..=3] | [1..=3, 2]), "{shares:?}");
     serve(&service.with_annotation("naru.dev/slow-start", "1s"), 3);
     wait_until("all backends have their full weight", || {
         list_weights() == [1, 1, 1]
