@@ -58,12 +58,21 @@ impl BgpPeerConfig {
     /// Returns the seconds for which the peer is asked to keep the routes after a session has ended
     /// without a NOTIFICATION, or `None` if graceful restart is not offered. BFD would remove the routes at
     /// once, so it is offered beside BFD only if the user has asked for that.
-    pub const fn graceful_restart_secs(&self) -> Option<u16> {
+    ///
+    /// A router cannot tell a killed agent from a node that was reset and forwards nothing. The default
+    /// for a node that `shares_routes` with another one is therefore only the time to open a new session.
+    pub const fn graceful_restart_secs(&self, shares_routes: bool) -> Option<u16> {
         match (self.graceful_restart, &self.bfd) {
             (Some(true), _) => Some(120),
+            (None, None) if shares_routes => Some(3),
             (None, None) => Some(30),
             (Some(false), _) | (None, Some(_)) => None,
         }
+    }
+
+    /// Returns whether the OPEN message offers graceful restart.
+    pub const fn offers_graceful_restart(&self) -> bool {
+        self.graceful_restart_secs(false).is_some()
     }
 
     /// Returns the peer's interface name or, without one, its address, for logs and status output.

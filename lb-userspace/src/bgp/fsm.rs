@@ -234,6 +234,7 @@ mod tests {
             supports_four_octet_asn: true,
             accepts_unicast_by_family: [true, false],
             accepts_ipv6_next_hop_for_ipv4: false,
+            supports_graceful_restart: false,
         })
     }
 

@@ -96,7 +96,12 @@ pub(super) fn encode_message(message: &BgpMessage) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Builds this node's OPEN message, with its capabilities, for a session with `peer`.
-pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) -> BgpMessage {
+pub(super) fn build_open(
+    peer: &BgpPeerConfig,
+    router_id: Ipv4Addr,
+    ipv6: bool,
+    restart_secs: Option<u16>,
+) -> BgpMessage {
     let families = match (peer.advertise_only_session_family, ipv6) {
         (true, false) => vec![AddressType::Ipv4Unicast],
         (true, true) => vec![AddressType::Ipv6Unicast],
@@ -117,7 +122,7 @@ pub(super) fn build_open(peer: &BgpPeerConfig, router_id: Ipv4Addr, ipv6: bool) 
             ExtendedNextHopEncodingCapability::new([ipv6_next_hop]),
         ));
     }
-    if let Some(restart_secs) = peer.graceful_restart_secs() {
+    if let Some(restart_secs) = restart_secs {
         // Set the Forwarding State bit, because the kernel program keeps forwarding while the agent
         // restarts.
         let preserved = families

@@ -25,6 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use ipnet::IpNet;
 use lb_common::Family;
 use lb_model::{BgpPeerConfig, RouteAttributes};
@@ -40,6 +41,8 @@ pub use self::{
 
 /// Maximum time to wait for a session to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time that a stopping agent waits for its sessions, which may have to extend their restart time.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The routes to advertise to one BGP peer, and the local addresses that the session needs to
 /// advertise them.
@@ -47,6 +50,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct RoutesToAdvertise {
     /// The prefixes to advertise, each with its path attributes.
     pub routes: BTreeMap<IpNet, RouteAttributes>,
+    /// The restart time of graceful restart (RFC 4724) that suits these routes, if it is offered.
+    pub restart_secs: Option<u16>,
+    /// Whether the agent stops, and leaves these routes to the next one.
+    pub is_agent_stopping: bool,
     /// The IPv4 address of this node's uplink, which is its BGP identifier unless the peer's
     /// configuration sets one.
     pub uplink_ipv4_address: Option<Ipv4Addr>,
@@ -228,11 +235,8 @@ impl Speaker {
     /// routes.
     pub async fn stop_sessions(&mut self) {
         let sessions = std::mem::take(&mut self.sessions).into_values();
-        let ending: Vec<_> = sessions.map(SessionTask::shut_down).collect();
-        for task in ending {
-            // A task that hangs is abandoned and ends with the process.
-            let _ = timeout(SHUTDOWN_TIMEOUT, task).await;
-        }
+        // A task that hangs is abandoned and ends with the process.
+        let _ = timeout(EXIT_TIMEOUT, join_all(sessions.map(SessionTask::shut_down))).await;
     }
 }
 

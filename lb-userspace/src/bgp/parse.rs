@@ -25,6 +25,7 @@ const CAPABILITIES_PARAMETER: u8 = 2;
 const EXTENDED_PARAMETERS: u8 = 255;
 const MULTIPROTOCOL_CAPABILITY: u8 = 1;
 const EXTENDED_NEXT_HOP_CAPABILITY: u8 = 5;
+const GRACEFUL_RESTART_CAPABILITY: u8 = 64;
 const FOUR_OCTET_AS_CAPABILITY: u8 = 65;
 /// The entry of the extended next hop capability for IPv4 unicast routes with IPv6 next hops.
 const IPV4_UNICAST_VIA_IPV6: [u8; 6] = [0, 1, 0, 1, 0, 2];
@@ -61,6 +62,8 @@ pub struct PeerOpen {
     pub accepts_unicast_by_family: [bool; 2],
     /// Whether the peer accepts IPv4 routes with IPv6 next hops (RFC 8950).
     pub accepts_ipv6_next_hop_for_ipv4: bool,
+    /// Whether the peer keeps the routes of a session that ends without a NOTIFICATION (RFC 4724).
+    pub supports_graceful_restart: bool,
 }
 
 impl PeerMessage {
@@ -145,6 +148,7 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
         supports_four_octet_asn: false,
         accepts_unicast_by_family: [false; 2],
         accepts_ipv6_next_hop_for_ipv4: false,
+        supports_graceful_restart: false,
     };
     if matches!(open.hold_time_secs, 1 | 2) {
         return Err(Notification::new(notification::UNACCEPTABLE_HOLD_TIME));
@@ -180,6 +184,7 @@ fn parse_open(fixed: [u8; 10], parameters: &[u8]) -> Result<PeerOpen, Notificati
                     open.asn = u32::from_be_bytes(value.try_into().map_err(|_| malformed())?);
                     open.supports_four_octet_asn = true;
                 }
+                (GRACEFUL_RESTART_CAPABILITY, _) => open.supports_graceful_restart = true,
                 (EXTENDED_NEXT_HOP_CAPABILITY, _) => {
                     let (entries, _) = value.as_chunks();
                     open.accepts_ipv6_next_hop_for_ipv4 |= entries.contains(&IPV4_UNICAST_VIA_IPV6);

@@ -1,4 +1,8 @@
 //! Runs the BGP session with one peer, and reconnects after each failure.
+//!
+//! Only an OPEN message carries the restart time of graceful restart, so a change of that time takes a
+//! new session, during which the router keeps the routes. The time is shortened at once. It is extended
+//! only when the agent stops, because a router that is slow to accept the session would lose the routes.
 
 use std::{
     collections::BTreeMap,
@@ -32,14 +36,22 @@ use super::{
 
 /// The interval at which a session that is down checks whether its source address has changed.
 const SOURCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The delays before the first connection retries of a BGP session that was restarted because its
-/// configuration changed. A router refuses connections for a moment after a session has ended, and a
-/// configuration change restarts the sessions of all nodes at once.
-const RETRY_DELAYS_AFTER_EDIT: [Duration; 3] = [
+/// The delays before the first attempts to replace a session that this node has ended. A router refuses
+/// connections for a moment after that, and may keep the routes for only 3 s.
+const REOPEN_DELAYS: [Duration; 5] = [
     Duration::from_millis(200),
+    Duration::from_millis(500),
+    Duration::from_millis(500),
     Duration::from_secs(1),
-    Duration::from_secs(2),
+    Duration::from_secs(1),
 ];
+
+/// The reason for which this node ends a working session.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PlannedEnd {
+    Shutdown,
+    NewRestartTime,
+}
 
 /// The state of the task that maintains the session with one BGP peer. It is kept across reconnects.
 struct PeerTask<'a> {
@@ -55,6 +67,8 @@ struct PeerTask<'a> {
     /// The peer's address and this node's source address in the last connection attempt. The source
     /// address is `None` if there was no route to the peer.
     last_peer_and_source_address: Option<(SocketAddr, Option<IpAddr>)>,
+    /// Whether the router waits for a session with a new restart time. A shutdown waits for it too.
+    is_reopening: bool,
 }
 
 /// The routes that the peer has received on the current connection.
@@ -103,9 +117,8 @@ pub(super) async fn run_with_reconnect(
     bfd_monitor: &BfdMonitor,
     replaces_session: bool,
 ) {
-    let mut short_delays = RETRY_DELAYS_AFTER_EDIT
-        .into_iter()
-        .filter(|_| replaces_session);
+    let list_short_delays = |is_needed: bool| REOPEN_DELAYS.into_iter().filter(move |_| is_needed);
+    let mut short_delays = list_short_delays(replaces_session);
     let shutdown = wait_for_shutdown(routes_to_advertise.clone());
     tokio::pin!(shutdown);
     let mut task = PeerTask {
@@ -116,34 +129,44 @@ pub(super) async fn run_with_reconnect(
         bfd_session: None,
         mac_advertiser: None,
         last_peer_and_source_address: None,
+        is_reopening: false,
     };
     loop {
+        let may_shut_down = !task.is_reopening;
         let connection = tokio::select! {
             connection = task.connect_to_peer() => connection,
-            () = &mut shutdown => return,
+            () = &mut shutdown, if may_shut_down => return,
         };
         match connection {
-            Ok(mut connection) => {
-                let outcome = task.run_session(&mut connection).await;
-                // A NOTIFICATION would make a peer with graceful restart drop the routes.
-                let cease = Notification::new(notification::ADMINISTRATIVE_SHUTDOWN);
-                let Err(end) = outcome else {
-                    let leaves_routes = peer.graceful_restart_secs().is_some()
+            Ok(mut connection) => match task.run_session(&mut connection).await {
+                Ok(PlannedEnd::Shutdown) => {
+                    // A NOTIFICATION would make a peer with graceful restart drop the routes.
+                    let leaves_routes = peer.offers_graceful_restart()
                         && !task.routes_to_advertise.borrow().routes.is_empty();
+                    let cease = Notification::new(notification::ADMINISTRATIVE_SHUTDOWN);
                     let cease = Some(cease).filter(|_| !leaves_routes);
                     return task.close_connection(connection, cease).await;
-                };
-                task.record_failure(end.reason);
-                task.close_connection(connection, end.notification).await;
-            }
+                }
+                Ok(PlannedEnd::NewRestartTime) => {
+                    let router = peer.display_address();
+                    tracing::info!("reopening BGP with {router} to change the restart time");
+                    task.close_connection(connection, None).await;
+                    (task.is_reopening, short_delays) = (true, list_short_delays(true));
+                }
+                Err(end) => {
+                    task.record_failure(end.reason);
+                    task.close_connection(connection, end.notification).await;
+                }
+            },
             Err(error) => task.record_failure(format!("{error:#}")),
         }
-        let delay = short_delays
-            .next()
-            .map_or(peer.connect_retry, |delay| delay.min(peer.connect_retry));
+        let short_delay = short_delays.next();
+        task.is_reopening &= short_delay.is_some();
+        let delay = short_delay.map_or(peer.connect_retry, |delay| delay.min(peer.connect_retry));
+        let may_shut_down = !task.is_reopening;
         tokio::select! {
             () = task.wait_before_reconnecting(delay) => {}
-            () = &mut shutdown => return,
+            () = &mut shutdown, if may_shut_down => return,
         }
     }
 }
@@ -251,12 +274,13 @@ impl PeerTask<'_> {
         Ok(())
     }
 
-    /// Runs a session on a new connection. Returns `Ok` if a shutdown is requested.
-    async fn run_session(&mut self, connection: &mut Connection) -> Result<(), SessionEnd> {
+    /// Runs a session on a new connection.
+    async fn run_session(&mut self, connection: &mut Connection) -> Result<PlannedEnd, SessionEnd> {
         let (peer, local_ip) = (self.peer, connection.local_ip);
         let router_id =
             select_router_id(peer.router_id, local_ip, &self.routes_to_advertise.borrow());
-        let open = message::build_open(peer, router_id, local_ip.is_ipv6());
+        let restart_secs = self.routes_to_advertise.borrow().restart_secs;
+        let open = message::build_open(peer, router_id, local_ip.is_ipv6(), restart_secs);
         self.send_message(connection, &open).await?;
         let mut fsm = SessionFsm::new(peer, router_id, Instant::now());
         let mut adj_rib_out = AdjRibOut::default();
@@ -275,14 +299,17 @@ impl PeerTask<'_> {
                 }
                 self.send_updates(connection, &open, &mut adj_rib_out)
                     .await?;
-                needs_update = false;
+                (needs_update, self.is_reopening) = (false, false);
+                if open.supports_graceful_restart && self.must_replace_restart_time(restart_secs) {
+                    return Ok(PlannedEnd::NewRestartTime);
+                }
             }
             let is_established = adj_rib_out.params.is_some();
             tokio::select! {
                 biased;
-                changed = self.routes_to_advertise.changed() => {
+                changed = self.routes_to_advertise.changed(), if !self.is_reopening => {
                     if changed.is_err() {
-                        return Ok(());
+                        return Ok(PlannedEnd::Shutdown);
                     }
                     let has_source_address = self.routes_to_advertise.borrow().has_host_address(local_ip);
                     if had_source_address && !has_source_address {
@@ -297,7 +324,7 @@ impl PeerTask<'_> {
                 () = wait_for_bfd_failure(&mut self.bfd_session), if is_established => {
                     let notification = Notification::new(notification::BFD_DOWN);
                     return Err(SessionEnd {
-                        notification: Some(notification).filter(|_| peer.graceful_restart_secs().is_none()),
+                        notification: Some(notification).filter(|_| !peer.offers_graceful_restart()),
                         reason: "the BFD session with the router went down".to_owned(),
                     });
                 }
@@ -315,6 +342,14 @@ impl PeerTask<'_> {
                 }
                 () = sleep_until_deadline(fsm.next_deadline()) => {}
             }
+        }
+    }
+
+    fn must_replace_restart_time(&self, offered_secs: Option<u16>) -> bool {
+        let wanted = self.routes_to_advertise.borrow();
+        match wanted.is_agent_stopping {
+            true => wanted.restart_secs > offered_secs && !wanted.routes.is_empty(),
+            false => wanted.restart_secs < offered_secs,
         }
     }
 
@@ -540,6 +575,8 @@ mod tests {
     fn a_configured_router_id_of_zero_counts_as_not_set() {
         let routes_to_advertise = RoutesToAdvertise {
             routes: BTreeMap::new(),
+            restart_secs: None,
+            is_agent_stopping: false,
             uplink_ipv4_address: Some(NODE),
             fallback_router_id: Ipv4Addr::new(1, 2, 3, 4),
             host_networks: Vec::new(),

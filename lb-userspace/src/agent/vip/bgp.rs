@@ -125,7 +125,8 @@ impl BgpAdvertiser {
         gained
     }
 
-    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives.
+    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives. Another
+    /// node can advertise the `shared` ones too.
     ///
     /// An agent that stops passes `kept_at_exit`. It withdraws the routes of all other VIPs, unless the user
     /// has asked for graceful restart.
@@ -135,6 +136,7 @@ impl BgpAdvertiser {
         node_labels: &Labels,
         kept_at_exit: Option<&BTreeSet<IpAddr>>,
         allowed: &BTreeSet<IpAddr>,
+        shared: &BTreeSet<IpAddr>,
     ) {
         let mut next_hops = self.next_hop_candidates.iter();
         let uplink_ipv4_address = next_hops.find_map(|(_, address)| as_ipv4(*address));
@@ -170,9 +172,10 @@ impl BgpAdvertiser {
             {
                 None => (allowed_routes, vips),
                 Some(kept) => routes_for_peer(desired_with_addresses, node_labels, name, |ip| {
-                    peer.graceful_restart_secs().is_some() && kept.contains(&ip)
+                    peer.offers_graceful_restart() && kept.contains(&ip)
                 }),
             };
+            let restart_secs = peer.graceful_restart_secs(!vips.is_disjoint(shared));
             for ip in vips {
                 advertised.entry(ip).or_default().insert(name.clone());
             }
@@ -182,6 +185,8 @@ impl BgpAdvertiser {
             };
             let advertisement = RoutesToAdvertise {
                 routes,
+                restart_secs,
+                is_agent_stopping: kept_at_exit.is_some(),
                 uplink_ipv4_address,
                 fallback_router_id: self.derive_router_id(allowed),
                 host_networks: self.host_networks.clone(),

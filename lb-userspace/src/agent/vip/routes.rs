@@ -119,10 +119,22 @@ impl Vips {
         let labels = node_object
             .map(|node| node.labels.clone())
             .unwrap_or_default();
-        let kept_at_exit = (self.stop_reason)
-            .map(|reason| select_routes_to_keep(node, desired_with_addresses, vips, reason));
-        self.bgp
-            .advertise_routes(desired_with_addresses, &labels, kept_at_exit.as_ref(), vips);
+        let is_stopping = self.stop_reason.is_some();
+        let shared = select_shared_routes(node, desired_with_addresses, vips, is_stopping);
+        // A standalone node cannot know of other advertisers, and keeps its routes only if it restarts.
+        let kept_at_exit = self.stop_reason.map(|reason| {
+            match node.peers.gossip().is_standalone() && reason != StopReason::Restart {
+                true => BTreeSet::new(),
+                false => vips - &shared,
+            }
+        });
+        self.bgp.advertise_routes(
+            desired_with_addresses,
+            &labels,
+            kept_at_exit.as_ref(),
+            vips,
+            &shared,
+        );
     }
 
     /// Records that this agent is about to exit, so that it withdraws its routes.
@@ -189,16 +201,16 @@ pub(super) fn has_routed_service_of_proxy(node: &LocalNode) -> bool {
             .is_some_and(|desired| !desired.bgp_peers.is_empty())
 }
 
-/// Returns those of the advertised `vips` whose routes outlive the agent, because no other node can
-/// advertise them. A standalone node cannot know that, and keeps its routes only if it restarts.
-fn select_routes_to_keep(
+/// Returns those of the advertised `vips` that another member can advertise too. A member that still
+/// starts will soon do so, but too late for an agent that `is_stopping`.
+fn select_shared_routes(
     node: &LocalNode,
     desired: &DesiredState,
     vips: &BTreeSet<IpAddr>,
-    reason: StopReason,
+    is_stopping: bool,
 ) -> BTreeSet<IpAddr> {
     let (gossip, default_node) = (node.peers.gossip(), Node::default());
-    if gossip.is_standalone() && reason != StopReason::Restart {
+    if vips.is_empty() {
         return BTreeSet::new();
     }
     let others = gossip.other_members().filter_map(|(name, member)| {
@@ -206,12 +218,12 @@ fn select_routes_to_keep(
             &member.state.vip_election_state,
             desired.nodes.get(name).unwrap_or(&default_node),
         );
-        let is_active = !(state.starting || state.leaving || state.in_maintenance);
+        let is_active = !(state.starting && is_stopping || state.leaving || state.in_maintenance);
         (is_active && may_node_advertise(object, &node.options)).then_some((name, object))
     });
     let groups = node.addresses.assigner().build_vip_groups();
     let sole = bgp::find_vips_without_advertiser(desired, &groups, &others.collect());
-    sole.into_iter().filter(|ip| vips.contains(ip)).collect()
+    vips - &BTreeSet::from_iter(sole)
 }
 
 fn may_node_advertise(node: &Node, options: &Options) -> bool {
