@@ -86,8 +86,8 @@ pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
 /// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
 #[btf_map]
 pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::new();
-/// The interfaces that are known not to lead to a pod, keyed by interface index. A packet that the node
-/// forwards from any other interface may come from a pod. The value is unused.
+/// The interfaces whose forwarded packets may reach cluster IPs, keyed by interface index. Any other
+/// interface may lead to a pod, or `--interface` leaves it out. The value is unused.
 #[btf_map]
 pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
 /// The node's own addresses. The value is the source address to use in packets to a pod: the address

@@ -507,8 +507,8 @@ for to in targets * 2:
 }
 
 #[test]
-fn a_machine_behind_a_card_without_the_programs_reaches_cluster_ips() {
-    let (lab, [_, backend, _]) = start_scene(Topology::three_nodes_five_pods(), &[]);
+fn a_machine_behind_a_card_that_is_no_uplink_reaches_cluster_ips_unless_it_is_left_out() {
+    let (mut lab, [_, backend, _]) = start_scene(Topology::three_nodes_five_pods(), &[]);
     let (machine, node) = (lab.netns("client"), lab.netns(NODE));
     add_default_route(node);
     lab.set_backend(backend.address, NODE);
@@ -524,6 +524,12 @@ fn a_machine_behind_a_card_without_the_programs_reaches_cluster_ips() {
     wait_until("the machine is served", || {
         ask_past_socket_programs(machine).is_some_and(|answer| answer.starts_with(&backend.name))
     });
+    let cgroup = lab.fixture.cgroup.path().display().to_string();
+    lab.fixture
+        .scene
+        .restart_agent_with(&["--cgroup", &cgroup, "--interface", "eth0"]);
+    assert_eq!(ask_past_socket_programs(lab.netns("client")), None);
+    assert!(ask_past_socket_programs(lab.netns(&backend.name)).is_some());
 }
 
 #[test]

@@ -177,6 +177,7 @@ impl HostNetwork {
             default_route_interfaces: &self.cache.default_route_interfaces(&self.netlink).await?,
             node: source.find_node(&options.node_name),
             needs_service_dnat: needs_dnat_for_internal_clients(options, datapath),
+            serves_unnamed_interfaces: interfaces::is_discovery_enabled(&options.interfaces),
         };
         self.pod_veths
             .sync_attachments(inputs, &self.netlink, datapath)

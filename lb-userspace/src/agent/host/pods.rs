@@ -71,6 +71,8 @@ pub(crate) struct PodVethInputs<'a> {
     /// Whether TC programs must apply DNAT to the packets that pods and the node's processes send to
     /// services.
     pub(crate) needs_service_dnat: bool,
+    /// Whether clients are also served on the interfaces that `--interface` does not name.
+    pub(crate) serves_unnamed_interfaces: bool,
 }
 
 impl PodVeths {
@@ -129,7 +131,8 @@ impl PodVeths {
         if !inputs.needs_service_dnat {
             return Ok(datapath.remove_node_veth_for_host_processes()?);
         }
-        datapath.set_non_pod_interfaces(inputs.snapshot.list_non_pod_interfaces_with_address())?;
+        let podless = inputs.snapshot.list_non_pod_interfaces_with_address();
+        datapath.set_non_pod_interfaces(podless.filter(|_| inputs.serves_unnamed_interfaces))?;
         let routes = select_alias_routes(inputs);
         datapath.set_node_addresses(&routes, inputs.snapshot.host_addresses().into_iter())?;
         let stack_end = net::find_node_veth().map(|veth| veth.host_stack_end_ifindex);
