@@ -173,7 +173,8 @@ impl LocalNode {
             let dsr_frontends =
                 compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
             applied.compile_and_apply(effective_desired, node_facts, datapath)?;
-            self.peers.record_dsr_frontends(dsr_frontends);
+            self.peers
+                .record_dsr_services(&applied.desired, dsr_frontends);
         }
         if let Some(desired) = self.addresses.desired()
             && !matches!(self.options.config_source, ConfigSource::Cluster(_))

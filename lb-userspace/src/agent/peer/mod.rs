@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_common::ForwardingMode;
 use lb_group::{findings::Finding, member::ForwardingFeature};
 use lb_model::{DesiredState, Frontend, NodeFacts};
 use lb_node::{
@@ -48,6 +49,8 @@ pub(super) struct Peers {
     excluded_nodes: ExcludedNodes,
     forwarding: ForwardingPeers,
     dsr_paths: DsrPathMonitor,
+    /// Whether an applied service reaches backends on nodes by DSR.
+    uses_dsr: bool,
     missed_changes: EndpointChangesMissedByPeers,
     services: GroupServices,
 }
@@ -66,6 +69,7 @@ impl Peers {
                 persisted.peers_without_dsr_path.clone(),
                 persisted.is_behind_netfilter_bridge,
             ),
+            uses_dsr: false,
             missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
             services: GroupServices::default(),
         }
@@ -99,8 +103,20 @@ impl Peers {
         &self.services
     }
 
-    /// Records the frontends for which the maps now accept DSR, so that gossip tells the peers.
-    pub(super) fn record_dsr_frontends(&mut self, frontends: BTreeSet<Frontend>) {
+    /// Records whether the `applied` services use DSR, and the frontends for which the maps now accept it,
+    /// so that gossip tells the peers.
+    pub(super) fn record_dsr_services(
+        &mut self,
+        applied: &DesiredState,
+        frontends: BTreeSet<Frontend>,
+    ) {
+        self.uses_dsr = applied.services.values().any(|service| {
+            service.remote_forwarding_mode == ForwardingMode::Dsr
+                && service
+                    .endpoints
+                    .values()
+                    .any(|endpoint| endpoint.node.is_some())
+        });
         self.services.record_own_dsr_frontends(frontends);
     }
 
@@ -299,7 +315,9 @@ impl Peers {
         let paths = self
             .forwarding
             .list_paths_to_probe(&self.gossip, host.links());
-        let probed = self.dsr_paths.probe_paths(paths, datapath, host.netlink());
+        let probed = self
+            .dsr_paths
+            .probe_paths(paths, self.uses_dsr, datapath, host.netlink());
         if let Err(error) = probed.await {
             tracing::warn!("probing the paths to the other nodes: {error:#}");
         }

@@ -1,5 +1,8 @@
 //! Probes whether packets that are forwarded by direct server return (DSR) reach each peer, so that DSR
 //! is used only towards peers that answer.
+//!
+//! The packets for a VIP's previous owner take the same path in every mode. Without DSR, a path is
+//! therefore probed after it has changed, until the result is known, and then no more.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,6 +34,9 @@ const TRIMMED_REPLIES_BEFORE_ENCAPSULATION: u8 = 2;
 /// Number of consecutive intact replies after which that bridge counts as gone. The tunnel also works
 /// without it, and container engines turn `br_netfilter` on and off.
 const INTACT_REPLIES_BEFORE_PLAIN_DSR: u8 = 30;
+/// Number of ticks without its agent for which a peer is probed even without DSR. UDP flows stay with a
+/// previous owner for that long, unless `naru detach` has removed its programs.
+const TICKS_OF_FORWARDING_WITHOUT_AGENT: u64 = 120;
 
 /// The addresses and the interface with which the DSR path to a peer is probed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +45,8 @@ pub(crate) struct DsrPathToPeer {
     pub(crate) local_and_peer_address: (IpAddr, IpAddr),
     /// The interface on which the peer is a neighbour. `None` if it is behind a router.
     pub(crate) link: Option<Link>,
+    /// Whether the peer's agent takes part in gossip.
+    pub(crate) has_agent: bool,
 }
 
 /// Probes whether packets forwarded by DSR reach each peer, and keeps the results by node name.
@@ -56,7 +64,9 @@ pub(crate) struct DsrPathMonitor {
 
 #[derive(Default)]
 struct ProbedPeer {
-    is_on_link: bool,
+    path: Option<DsrPathToPeer>,
+    path_changed_at_tick: u64,
+    probes_since_path_changed: u8,
     /// The MAC address with which the last probe has succeeded.
     mac: Option<Mac>,
     pending_probe: Option<HookProbeToken>,
@@ -68,6 +78,25 @@ struct ProbedPeer {
 }
 
 impl ProbedPeer {
+    fn is_on_link(&self) -> bool {
+        self.path.as_ref().is_some_and(|path| path.link.is_some())
+    }
+
+    /// Returns whether further probes of the unchanged path would lead to no new conclusion.
+    fn is_path_known(&self, tick: u64, is_behind_netfilter_bridge: bool) -> bool {
+        let may_be_detached = self.path.as_ref().is_some_and(|path| !path.has_agent)
+            && tick < self.path_changed_at_tick + TICKS_OF_FORWARDING_WITHOUT_AGENT;
+        let (streak, needed) = match (self.consecutive_lost_probe_count, self.trailer_streak) {
+            (0, (true, count)) if is_behind_netfilter_bridge => {
+                (count, INTACT_REPLIES_BEFORE_PLAIN_DSR)
+            }
+            (0, (true, count)) => (count, 1),
+            (0, (false, count)) => (count, TRIMMED_REPLIES_BEFORE_ENCAPSULATION),
+            (misses, _) => (misses, MISSES_BEFORE_NAT_FALLBACK),
+        };
+        streak.min(self.probes_since_path_changed) >= needed && !may_be_detached
+    }
+
     fn record_reply(&mut self, PeerProbeReply { has_trailer }: PeerProbeReply) {
         (self.consecutive_lost_probe_count, self.has_answered) = (0, true);
         self.trailer_streak = match self.trailer_streak {
@@ -101,6 +130,7 @@ impl DsrPathMonitor {
     pub(crate) async fn probe_paths(
         &mut self,
         paths: BTreeMap<String, DsrPathToPeer>,
+        uses_dsr: bool,
         datapath: &mut Datapath,
         netlink: &NetlinkClient,
     ) -> anyhow::Result<()> {
@@ -128,7 +158,10 @@ impl DsrPathMonitor {
         self.peers.retain(|name, _| paths.contains_key(name));
         for (name, path) in &paths {
             let peer = self.peers.entry(name.clone()).or_default();
-            peer.is_on_link = path.link.is_some();
+            if peer.path.as_ref() != Some(path) {
+                peer.path = Some(path.clone());
+                (peer.path_changed_at_tick, peer.probes_since_path_changed) = (self.tick, 0);
+            }
             if self.peers_unreachable_by_dsr.contains(name) {
                 peer.consecutive_lost_probe_count = MISSES_BEFORE_NAT_FALLBACK;
             }
@@ -136,19 +169,19 @@ impl DsrPathMonitor {
         let mut on_link = self
             .peers
             .values()
-            .filter(|peer| peer.is_on_link)
+            .filter(|peer| peer.is_on_link())
             .peekable();
         let is_filtered = on_link.peek().is_some()
             && on_link.all(|peer| peer.consecutive_lost_probe_count >= MISSES_BEFORE_USING_OWN_MAC);
         // A previous owner that is down for a moment must not end what the filter has made necessary.
         if self.peers.values().any(|peer| {
-            peer.is_on_link && peer.consecutive_lost_probe_count == 0 && peer.mac.is_some()
+            peer.is_on_link() && peer.consecutive_lost_probe_count == 0 && peer.mac.is_some()
         }) || is_filtered
         {
             datapath.set_own_source_mac_for_forwarding(is_filtered);
         }
         self.detect_netfilter_bridge();
-        self.send_probes(&paths, datapath, netlink).await
+        self.send_probes(&paths, uses_dsr, datapath, netlink).await
     }
 
     /// Concludes from the replies of the on-link peers whether this node's own frames cross a bridge with
@@ -156,7 +189,7 @@ impl DsrPathMonitor {
     /// a packet only once.
     fn detect_netfilter_bridge(&mut self) {
         let peers = self.peers.values();
-        let answering = peers.filter(|peer| peer.is_on_link && peer.has_answered);
+        let answering = peers.filter(|peer| peer.is_on_link() && peer.has_answered);
         let streaks: Vec<_> = answering.map(|peer| peer.trailer_streak).collect();
         let was_bridged = self.is_behind_netfilter_bridge;
         self.is_behind_netfilter_bridge = match was_bridged {
@@ -186,11 +219,15 @@ impl DsrPathMonitor {
     async fn send_probes(
         &mut self,
         paths: &BTreeMap<String, DsrPathToPeer>,
+        uses_dsr: bool,
         datapath: &mut Datapath,
         netlink: &NetlinkClient,
     ) -> anyhow::Result<()> {
         // Both maps have the same keys.
         let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
+        due.retain(|(peer, _)| {
+            uses_dsr || !peer.is_path_known(self.tick, self.is_behind_netfilter_bridge)
+        });
         due.sort_by_key(|(peer, _)| {
             (
                 !(1..MISSES_BEFORE_NAT_FALLBACK).contains(&peer.consecutive_lost_probe_count),
@@ -211,6 +248,7 @@ impl DsrPathMonitor {
             DsrPathToPeer {
                 local_and_peer_address: addresses,
                 link,
+                ..
             },
         ) in due
         {
@@ -224,7 +262,11 @@ impl DsrPathMonitor {
                 (None, _) => send_routed_probe(*addresses, token),
             };
             match sent {
-                Ok(()) => peer.pending_probe = Some(token),
+                Ok(()) => {
+                    peer.pending_probe = Some(token);
+                    peer.probes_since_path_changed =
+                        peer.probes_since_path_changed.saturating_add(1);
+                }
                 Err(error) => {
                     tracing::debug!("probing the path to {}: {error}", addresses.1);
                     datapath.finish_peer_probe(token)?;

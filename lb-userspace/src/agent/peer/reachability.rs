@@ -114,6 +114,7 @@ impl ForwardingPeers {
                 DsrPathToPeer {
                     local_and_peer_address: addresses,
                     link,
+                    has_agent: gossip.membership_view.members.contains_key(name),
                 },
             ))
         });
