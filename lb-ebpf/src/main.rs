@@ -356,9 +356,6 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
                     }
                 };
             }
-            if F::HOOK == Hook::TcEgress && verdict == Verdict::NotIp {
-                action = probe::redirect_test_syn_to_ingress(frame).unwrap_or(action);
-            }
             counters::count_verdict(F::HOOK, verdict, len);
             action
         }

@@ -33,7 +33,6 @@ pub mod next_hop;
 pub mod offload;
 mod open_flows;
 mod path_mtu;
-pub mod path_probe;
 pub mod peer_probe;
 #[cfg(feature = "user")]
 mod pod;

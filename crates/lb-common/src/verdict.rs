@@ -106,7 +106,7 @@ verdicts! {
     ReplyNat = "reply_nat", Forward, "A remote backend's reply, sent to the client from the VIP.";
     RefusedReset = "refused_reset", Refuse, "A TCP packet was rejected with RST. Either the service has no usable backend, or neither this node nor the VIP's previous owner knows the connection. Check the service's endpoints (`naru backends`).";
     RefusedUnreachable = "refused_unreachable", Refuse, "A UDP or SCTP packet was rejected with ICMP port unreachable, because the service has no usable backend. Check the service's endpoints (`naru backends`).";
-    EchoReply = "echo_reply", Refuse, "Naru answered a ping to a VIP that has backends. Also counts backends' replies to this node's own path probes.";
+    EchoReply = "echo_reply", Refuse, "Naru answered a ping to a VIP that has backends.";
     ArpAnswered = "arp_answered", Refuse, "Naru answered an ARP request for an address that it announces on the interface.";
     NdpAnswered = "ndp_answered", Refuse, "Naru answered a neighbour solicitation for an address that it announces on the interface.";
     ClaimExpired = "claim_expired", Pass, "An ARP request or neighbour solicitation for an announced address was not answered, because the agent has stopped, crashed or hung. Check that the agent is running.";

@@ -11,5 +11,4 @@ pub mod datapath;
 pub mod dhcp;
 pub mod hook_probe;
 pub mod net;
-pub mod path_probe;
 pub mod peer_probe;

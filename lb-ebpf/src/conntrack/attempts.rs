@@ -6,7 +6,6 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
     Backend, BackendId, FlowState, Port, Tuple,
     attempt::{self, ConnectionAttemptSample, SampleRowSummary, TIME_UNIT_BITS},
-    path_probe,
 };
 
 use crate::{
@@ -65,10 +64,7 @@ pub fn sample_connection_attempt(
     starts_flow: bool,
 ) {
     let client_port = headers.tuple.src_port;
-    if is_dry_run()
-        || stats.direction != StatsDirection::Request as u32
-        || path_probe::is_reserved_for_synthetic_probes(client_port)
-    {
+    if is_dry_run() || stats.direction != StatsDirection::Request as u32 {
         return;
     }
     let is_syn = headers.is_initial_syn();

@@ -9,10 +9,7 @@ use lb_common::{
 use crate::{
     conntrack::table,
     maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, is_dry_run},
-    packet::{
-        frame::{Context, TcIndexFlag},
-        protocol::TCP_SEQUENCE_NUMBER_OFFSET,
-    },
+    packet::{frame::Context, protocol::TCP_SEQUENCE_NUMBER_OFFSET},
     support::{atomic::fetch_add, block},
 };
 
@@ -30,9 +27,7 @@ pub fn must_drop_syn_until_retransmitted(
         // SAFETY: the pointer is to one word of a map value.
         unsafe { counter.read_volatile() }.has_grown_by(HALF_OPEN_LIMIT.load(), now)
     });
-    // The agent does not retransmit its path probes. Their ports do not identify them here, because
-    // a flood could use the same ones.
-    if !is_flooded || ctx.has_tc_index_flag(TcIndexFlag::PathProbe) {
+    if !is_flooded {
         return false;
     }
     let sequence_number = ctx.view.load(l4_offset + TCP_SEQUENCE_NUMBER_OFFSET);

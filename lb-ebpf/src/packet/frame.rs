@@ -61,9 +61,6 @@ pub enum TcIndexFlag {
     /// A second copy of the programs, which serves the VIP of a Kubernetes API server, has already
     /// handled this packet on a bridge port. That copy must let it pass unchanged on the bridge device.
     HandledOnBridgePortForApiServer = 1 << 11,
-    /// TC egress has injected this packet as a path probe, a synthetic SYN with which the agent tests a
-    /// VIP.
-    PathProbe = 1 << 10,
     /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
     FastForwarded = 1 << 9,
     /// TC ingress has already translated this packet's destination to a local backend. While the

@@ -5,7 +5,6 @@ use lb_common::{
     AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, SnatSource,
     Tuple, Verdict,
     flow::{DROP_UNMATCHED_REPLIES_KEY, has_expired, tcp_flag},
-    path_probe,
 };
 
 use crate::{
@@ -90,9 +89,6 @@ pub fn classify_ingress(
                 && let Some((origin, service, backend)) =
                     flow::lookup_reply_flow(headers, now, &mut scratch.translated)
             {
-                if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
-                    return Err(Verdict::EchoReply);
-                }
                 scratch.route_dst = scratch.translated.dst;
                 scratch.pending_stats.set_service_and_backend(
                     StatsDirection::Reply,
@@ -319,9 +315,6 @@ pub fn classify_egress(
     if let Some((_, service, backend)) =
         flow::lookup_reply_flow(headers, now, &mut scratch.translated)
     {
-        if path_probe::is_reserved_for_synthetic_probes(scratch.translated.dst_port) {
-            return Err(Verdict::EchoReply);
-        }
         counters::count_packet_to_client(service, backend, headers.frame_len());
     } else {
         // An inherited connection is already established.

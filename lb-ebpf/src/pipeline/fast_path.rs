@@ -18,7 +18,7 @@ use lb_common::{
     device::{packed_dsr_source_mac, packed_mac_has_dsr_prefix},
     frontend_cache::{FrontendCacheKey, FrontendCacheLookup},
     next_hop::{self, NextHop},
-    path_probe, tunnel,
+    tunnel,
 };
 
 use crate::{
@@ -383,8 +383,7 @@ fn reverse_nat_remote_backend_reply(
     }
     let (origin, _) =
         FlowOrigin::unpack_origin_and_service_index(reply_entry.rev_nat_data.service_index);
-    let client_port = reply_entry.rev_nat_data.client_tuple.src_port;
-    if origin != FlowOrigin::External || path_probe::is_reserved_for_synthetic_probes(client_port) {
+    if origin != FlowOrigin::External {
         return None;
     }
     let now = flow::flow_clock_now();

@@ -2,7 +2,7 @@
 //! bypass in both directions. All other packets take the slow path or the host stack, which must
 //! give the same result.
 
-use lb_common::{Addr, Hook, Verdict, flow::tcp_flag, path_probe};
+use lb_common::{Addr, Hook, Verdict, flow::tcp_flag};
 
 use crate::{
     conntrack::{
@@ -142,9 +142,6 @@ fn reverse_nat_local_backend_reply<F: Frame>(
     let mut translated = packet.tuple;
     let (_, service, backend) =
         flow::lookup_reply_flow(headers, flow::flow_clock_now(), &mut translated)?;
-    if path_probe::is_reserved_for_synthetic_probes(translated.dst_port) {
-        return None;
-    }
     // If the source remained the pod IP, TC egress of the uplink would mistake the packet for
     // another reply.
     if decrement_ttl && translated.src.nonzero_if_different(&packet.tuple.src) == 0 {

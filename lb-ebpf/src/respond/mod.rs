@@ -1,5 +1,5 @@
 //! Packets that the program generates or translates itself: ARP, NDP, ICMP, TCP resets, and the
-//! synthetic SYNs with which the agent tests a VIP.
+//! agents' probes of hooks and peers.
 
 pub mod arp_ndp;
 pub mod icmp;

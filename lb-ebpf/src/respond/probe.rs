@@ -1,43 +1,21 @@
-//! Handles the agent's test packets. Redirects two kinds from TC egress to ingress: synthetic SYNs that
-//! test a VIP (path probes), and frames that check that the TC programs run (hook probes). Also answers
-//! the datagrams with which other nodes test their DSR path to this one (peer probes).
+//! Handles the agent's test packets. Redirects the frames that check that the TC programs run (hook probes)
+//! from TC egress to ingress. Also answers the datagrams with which other nodes test their DSR path to this
+//! one (peer probes).
 
 use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
-use lb_common::{Family, Hook, Protocol, hook_probe, path_probe, peer_probe, tunnel};
+use lb_common::{Family, Hook, Protocol, hook_probe, peer_probe, tunnel};
 
 use crate::{
     maps::{HOOK_PROBES, PEERS},
     packet::{
-        frame::{Frame, TcIndexFlag},
+        frame::Frame,
         protocol::{
-            ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_HEADER_LEN, IPV4_TTL_OFFSET,
-            UDP_HEADER_LEN, address_offsets,
+            ETH_HEADER_LEN, ETHERTYPE_IPV4, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, UDP_HEADER_LEN,
+            address_offsets,
         },
         simple,
     },
 };
-
-/// Redirects a path probe (a synthetic SYN with which the agent tests a VIP) from TC egress to the
-/// ingress of the same interface, and gives it the EtherType of IPv4 or IPv6. Returns the TC
-/// action, or `None` if the frame is not a probe.
-#[inline(always)]
-pub fn redirect_test_syn_to_ingress<F: Frame>(frame: &mut F) -> Option<i32> {
-    let ctx = frame.context();
-    if ctx.view.load::<u16>(12)? != path_probe::ETHER_TYPE.to_be() {
-        return None;
-    }
-    let version = ctx.view.load::<u8>(ETH_HEADER_LEN)? >> 4;
-    let ifindex = ctx.ifindex;
-    let ether_type = if version == 4 {
-        ETHERTYPE_IPV4
-    } else {
-        ETHERTYPE_IPV6
-    };
-    frame.write_and_update_skb_csum(12, ether_type).ok()?;
-    frame.context().add_tc_index_flag(TcIndexFlag::PathProbe);
-    // SAFETY: the helper takes only integers.
-    Some(unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) } as i32)
-}
 
 /// Records that one of the agent's test frames for the TC hooks has reached this hook, see
 /// [`hook_probe`]. Returns the TC action, or `None` if the frame is not a probe of this program's

@@ -2,7 +2,7 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, ForwardingMode, NodePortState, Slot, SlotTable,
-    SnatSource, Tuple, Verdict, config::MAX_SERVICES, path_probe, service::dsr_lookup_table_index,
+    SnatSource, Tuple, Verdict, config::MAX_SERVICES, service::dsr_lookup_table_index,
 };
 
 use crate::{
@@ -353,13 +353,6 @@ pub fn select_slot(
     selection.slot_index = match preferred {
         // A preferred backend does not advance the round-robin counter.
         Some(_) => 0,
-        // A path probe does not advance the round-robin counter either.
-        None if is_round_robin
-            && path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port) =>
-        {
-            let port = u32::from(headers.tuple.src_port.get());
-            arrival_time_ticks.wrapping_add(port) % table.len().max(1)
-        }
         None if is_round_robin => {
             let next = slots::next_round_robin_slot(table_index, table);
             match table.uses_least_connections() {
@@ -632,14 +625,12 @@ pub fn select_snat_source(
         return Err(Verdict::NoDevice);
     }
     let roles = scratch.classification.dst_address_roles;
-    // A path probe's reply must return to this node even while another node owns the VIP.
     if roles.contains(AddressRoles::VIP_SNAT)
         && scratch
             .classification
             .is_from_non_announcing_client_interface
             == 0
         && backend.mode() == ForwardingMode::Nat
-        && !path_probe::is_reserved_for_synthetic_probes(headers.tuple.src_port)
     {
         return Ok(SnatSource::from_vip(headers.tuple.dst));
     }

@@ -5,24 +5,16 @@
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
     time::{Duration, Instant},
 };
 
-use lb_common::{FlowState, ForwardingMode};
 use lb_group::findings::{Finding, FindingId};
 use lb_model::DesiredState;
-use lb_node::datapath::Datapath;
 
-use super::{
-    apply::AppliedState, events::EventLog, peer::members::GossipState, persist::PersistedHealth,
-    state_writer::StateStore,
-};
+use super::{events::EventLog, persist::PersistedHealth, state_writer::StateStore};
 use crate::{
     control::EventKind,
-    health::{
-        CheckError, CheckResult, EndpointKey, HealthChecker, HealthTracker, SavedHealthFreshness,
-    },
+    health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness},
 };
 
 /// Time for which `naru status` keeps warning that a health check could not run, counted from when the
@@ -32,10 +24,6 @@ const HOST_FAILURE_WARNING_TIME: Duration = Duration::from_secs(5);
 /// Maximum downtime of the agent after which it still fully trusts the saved health states of backends.
 /// After a longer one, a single new check result overrides the saved state.
 const MAX_RESULT_AGE: Duration = Duration::from_secs(60);
-/// The interval at which the samples of clients' attempts are searched for refusals, and the one while no
-/// client has come for a second.
-const REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-const IDLE_REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The running backend health checks, and the health state derived from their results.
 pub(super) struct BackendHealth {
@@ -45,7 +33,6 @@ pub(super) struct BackendHealth {
     saved_results_age: SavedHealthFreshness,
     /// The reason why this host last could not run a check, and the time until which that is reported.
     last_failure_to_run_check: Option<(String, Instant)>,
-    next_refusal_poll_at: Instant,
 }
 
 impl BackendHealth {
@@ -61,7 +48,6 @@ impl BackendHealth {
             },
             tracker: HealthTracker::default(),
             last_failure_to_run_check: None,
-            next_refusal_poll_at: Instant::now(),
         }
     }
 
@@ -97,62 +83,6 @@ impl BackendHealth {
         );
         self.checker.sync_tasks(desired_with_network_facts);
         self.save_health_states(store);
-    }
-
-    /// Waits until [`Self::hurry_checks_of_refusing_backends`] is due. Never completes without checks.
-    pub(super) async fn wait_for_refusal_poll(&self) {
-        match self.checker.has_tasks() {
-            true => tokio::time::sleep_until(self.next_refusal_poll_at.into()).await,
-            false => std::future::pending().await,
-        }
-    }
-
-    /// Checks the healthy backends at once that have just refused a client's connection, or may have done so
-    /// unseen: in mode `dsr`, only the agent on the backend's node sees the replies.
-    pub(super) fn hurry_checks_of_refusing_backends(
-        &mut self,
-        datapath: &Datapath,
-        applied: &AppliedState,
-        gossip: &GossipState,
-    ) {
-        let maps = &applied.bpf_map_contents;
-        // The monitor reads the same samples, and reports a failure to do so.
-        let attempts = datapath
-            .read_attempts_younger_than(IDLE_REFUSAL_POLL_INTERVAL * 2)
-            .unwrap_or_default();
-        self.next_refusal_poll_at = Instant::now()
-            + match attempts.is_empty() {
-                true => IDLE_REFUSAL_POLL_INTERVAL,
-                false => REFUSAL_POLL_INTERVAL,
-            };
-        let is_refused = |state: FlowState| {
-            state.contains(FlowState::BACKEND_RST) && !state.contains(FlowState::CONFIRMED)
-        };
-        let lacks_agent = |(name, addr): &EndpointKey| {
-            let service = applied.desired.services.get(name);
-            let node = service.and_then(|service| service.endpoints.get(addr)?.node.as_ref());
-            node.is_some_and(|node| {
-                let member = gossip.membership_view.members.get(node);
-                !gossip.is_standalone()
-                    && member.is_none_or(|member| member.state.vip_election_state.leaving)
-            })
-        };
-        for attempt in attempts {
-            let sample = attempt.sample;
-            if let Some(name) = maps.service_names.get(&sample.service_index)
-                && let Some(backend) = maps.backends.get(&sample.backend.index())
-            {
-                let key = (
-                    name.clone(),
-                    SocketAddr::new(backend.addr.to_ip(), backend.port.get()),
-                );
-                let is_suspect = attempt.state.is_some_and(is_refused)
-                    || backend.mode() == ForwardingMode::Dsr && lacks_agent(&key);
-                if is_suspect && self.tracker.get(&key).is_some_and(|health| health.healthy) {
-                    self.checker.hurry_checks(&key);
-                }
-            }
-        }
     }
 
     /// Records a batch of health check results. Returns whether any endpoint changed between healthy

@@ -249,9 +249,9 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 Outdated::MAPS
             }
             () = state.node.peers.wait_for_change() => state.on_membership_change(),
-            event = state.vips.wait_for_event() => state.vips.on_event(event, &state.node),
+            event = state.vips.wait_for_event() => state.vips.on_event(event, &state.node, &state.datapath),
             Some(result) = floating_check_results.recv() => {
-                state.vips.on_event(VipEvent::FloatingCheckEnded(result), &state.node)
+                state.vips.on_event(VipEvent::FloatingCheckEnded(result), &state.node, &state.datapath)
             }
             () = state.node.addresses.wait_for_dhcp_result() => state.node.run_address_timers(state.vips.ownership()),
             audit = state.connections.wait_for_audit() => {
@@ -272,11 +272,6 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
                 // Take only the queued results, so that a steady stream cannot hold up the loop.
                 let queued = (0..observations.len()).map_while(|_| observations.try_recv().ok());
                 state.on_health_check_results(std::iter::once(first_observation).chain(queued).collect())
-            }
-            () = state.node.backend_health.wait_for_refusal_poll() => {
-                let LocalNode { backend_health, applied, peers, .. } = &mut state.node;
-                backend_health.hurry_checks_of_refusing_backends(&state.datapath, applied, peers.gossip());
-                Outdated::NOTHING
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {
                 let cleared = state.datapath.disable_flow_lookups_for_drained_slots(&flowless_slots);

@@ -55,6 +55,8 @@ pub struct Options {
     pub announce_vips: bool,
     /// Whether to probe the LAN for another host that uses a VIP before claiming that VIP.
     pub detect_address_conflicts: bool,
+    /// Whether to probe backends before taking a VIP from another node, and after clients have failed.
+    pub probe_backends: bool,
     /// Settings for gossip with the nodes that share VIPs with this node. `None` if the node runs
     /// standalone.
     pub gossip: Option<GossipOptions>,

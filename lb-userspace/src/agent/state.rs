@@ -218,10 +218,10 @@ impl AgentState {
                 .detect_silent_interfaces(|applied| vips.list_electable(applied, datapath))
                 .await
             | node.on_tick(datapath).await
-            | vips.on_tick(node, datapath).await
+            | vips.on_tick(node, datapath)
             | self
                 .monitor
-                .on_tick((node, vips), snapshot.as_deref(), datapath)
+                .on_tick(node, snapshot.as_deref(), datapath)
                 .await
             | Outdated::MAPS.when(!self.failures.is_empty());
         if self.monitor.are_findings_due(&self.node) {

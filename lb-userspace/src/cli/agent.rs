@@ -199,6 +199,13 @@ pub(super) struct Args {
     #[arg(long)]
     #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     no_conflict_detection: bool,
+    /// Send no probes to backends; health checks still run
+    ///
+    /// A node that has booted then takes its addresses back without waiting for the pod network, and a
+    /// failure of clients is only a warning unless the host's own rules explain it
+    #[arg(long)]
+    #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
+    no_probes: bool,
     /// Share the virtual IPs with the nodes that have this key
     ///
     /// The file contains a secret key, which must be identical on all nodes. A key in FILE.second
@@ -443,6 +450,7 @@ impl Args {
             serve_routed_cluster_ips: self.routed_cluster_ips,
             announce_vips: !self.no_announce,
             detect_address_conflicts: !self.no_conflict_detection,
+            probe_backends: !self.no_probes,
             metrics_address: self.metrics,
             healthz_address: self.healthz,
             notify_program: self.notify,

@@ -674,7 +674,7 @@ fn print_packet_trace(explanation: &PacketTrace) {
             .unwrap_or("delivered by the stack");
         println!("goes out:  {egress}");
     }
-    if let Some(failure) = &explanation.backend_probe_failure {
+    if let Some(failure) = &explanation.host_fault {
         println!("WARNING: {failure}");
     }
 }

@@ -654,10 +654,10 @@ pub struct PacketTrace {
     #[serde(rename = "egress")]
     pub egress_interface: Option<String>,
     /// The reason why clients get no reply from the selected backend even though the packet is
-    /// forwarded, as found by the node's own test traffic (its self-test).
+    /// forwarded, as read from the host's filter rules and routes.
     #[serde(default)]
     #[serde(rename = "lost")]
-    pub backend_probe_failure: Option<String>,
+    pub host_fault: Option<String>,
 }
 
 /// Serializes a [`Protocol`] as its lower-case name.

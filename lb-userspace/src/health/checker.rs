@@ -10,7 +10,7 @@ use std::{
 
 use lb_model::{DesiredState, HealthCheck, HealthProbe};
 use tokio::{
-    sync::{Notify, mpsc},
+    sync::mpsc,
     task::AbortHandle,
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
@@ -36,8 +36,6 @@ const MIN_SLOT_HOLD_TIME: Duration = Duration::from_millis(100);
 /// Maximum delay before an endpoint's first check. It is short because a new endpoint is either unused
 /// or used on trust until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
-/// Minimum time between two series of checks that clients' refusals cause for one endpoint.
-const MIN_HURRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for which dropping the `HealthChecker` blocks until the processes of running command checks
 /// are killed.
 const MAX_ABORT_WAIT: Duration = Duration::from_millis(500);
@@ -76,9 +74,6 @@ impl CheckResult {
 struct CheckTask {
     check: HealthCheck,
     id: u64,
-    /// Makes the task check at once, and again after each failure until `fall` is reached.
-    hurry: Arc<Notify>,
-    hurried_at: Option<Instant>,
     abort_handle: AbortHandle,
 }
 
@@ -131,24 +126,6 @@ impl HealthChecker {
         (task.id == result.task_id).then_some(&task.check)
     }
 
-    /// Returns whether any endpoint has a health check.
-    pub fn has_tasks(&self) -> bool {
-        !self.tasks.is_empty()
-    }
-
-    /// Runs an endpoint's next checks without waiting for their interval, at most once in
-    /// [`MIN_HURRY_INTERVAL`]. Only the checks decide, so a client cannot take an endpoint out.
-    pub fn hurry_checks(&mut self, key: &EndpointKey) {
-        if let Some(task) = self.tasks.get_mut(key)
-            && task
-                .hurried_at
-                .is_none_or(|time| time.elapsed() >= MIN_HURRY_INTERVAL)
-        {
-            task.hurried_at = Some(Instant::now());
-            task.hurry.notify_one();
-        }
-    }
-
     fn spawn_task(&mut self, key: &EndpointKey, check: &HealthCheck) -> CheckTask {
         self.last_task_id += 1;
         let id = self.last_task_id;
@@ -157,19 +134,16 @@ impl HealthChecker {
             HealthProbe::Command(_) => &self.https_and_command_scheduler,
             HealthProbe::Tcp | HealthProbe::Http(_) | HealthProbe::Dns(_) => &self.scheduler,
         };
-        let hurry = Arc::new(Notify::new());
         let task = run_check_loop(
             key.clone(),
             check.clone(),
-            (id, Arc::clone(&hurry)),
+            id,
             Arc::clone(scheduler),
             self.result_sender.clone(),
         );
         CheckTask {
             check: check.clone(),
             id,
-            hurry,
-            hurried_at: None,
             abort_handle: tokio::spawn(task).abort_handle(),
         }
     }
@@ -201,7 +175,7 @@ fn abort_task(task: Option<CheckTask>) {
 async fn run_check_loop(
     key: EndpointKey,
     check: HealthCheck,
-    (task_id, hurry): (u64, Arc<Notify>),
+    task_id: u64,
     scheduler: Arc<Scheduler>,
     result_sender: mpsc::Sender<CheckResult>,
 ) {
@@ -214,21 +188,11 @@ async fn run_check_loop(
     .await;
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut hurried_checks_left = 0;
     loop {
-        if hurried_checks_left == 0 {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                () = hurry.notified() => hurried_checks_left = check.fall,
-            }
-        }
+        ticks.tick().await;
         let slot = scheduler.request_slot(&owner);
         let timed_probe = || async { (Instant::now(), probe_endpoint(&check, addr).await) };
         let (started_at, outcome) = slot.run_when_granted(timed_probe).await;
-        hurried_checks_left = match outcome {
-            Err(CheckError::Backend(_)) => hurried_checks_left.saturating_sub(1),
-            Ok(()) | Err(CheckError::Host(_)) => 0,
-        };
         let result = CheckResult {
             endpoint_key: key.clone(),
             outcome,

@@ -265,7 +265,7 @@ fn all_nodes_elect_the_same_vip_owner_and_that_node_answers_arp() {
     };
     let offline = run_owner_offline(&["--nodes", "nuc01,nuc02,nuc03", "--offline"]);
     let initial_order = election_order(&offline);
-    // A node that has just joined ranks last until its first path probe is answered.
+    // A node that has just joined ranks last until its first probe of a backend is answered.
     wait_until("the agent reports the same order", || {
         election_order(&nodes.query_owner("nuc01")) == initial_order
     });

@@ -47,8 +47,6 @@ impl Scene {
             let mut backends = json_rows(&backends).iter();
             backends.all(|row| row["condition"] == "ready") && !self.announced_vips().is_empty()
         });
-        // The agent's path probes advance the round-robin counter too, so send several requests per
-        // pod.
         assert_same_pods(
             self.count_responses(4 * self.pods().len()).keys(),
             self.pods(),

@@ -76,7 +76,7 @@ fn a_client_that_repeats_its_data_raises_no_trouble() {
 }
 
 #[test]
-fn a_client_that_the_backend_has_banned_raises_no_trouble_if_another_one_was_served() {
+fn a_client_that_the_backend_has_banned_raises_no_trouble() {
     let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
     let client = scene.lab.netns("client");
     client

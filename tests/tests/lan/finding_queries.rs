@@ -74,7 +74,7 @@ fn wait_for_match(
     description: &str,
     matches: impl Fn(&Value, &Value) -> bool,
 ) -> Value {
-    // Some findings need two rounds of path probes, which may be 10 s apart.
+    // A finding may have to wait 30 s for the next probe of its backend.
     let waited = retry_until_ok(2 * WAIT_TIMEOUT, || {
         let status = cli_json(agent, "status");
         let mut findings = json_rows(&status["findings"]).iter();

@@ -17,13 +17,16 @@ use naru_tests::Bird;
 
 use crate::{
     discovery::add_default_route,
-    finding_queries::{extract_quoted_remedy, find_finding, wait_for_finding, wait_until_cleared},
+    finding_queries::{
+        extract_quoted_remedy, find_finding, wait_for_finding, wait_for_own_finding,
+        wait_until_cleared,
+    },
     group::{self, GroupBuilder, other_nodes, wait_for_stable_owner},
     plain_servers::start_nginx,
     probe,
     scene::{
         self, NODE, NODE_ADDRESS, Scene, URL, VIP, assert_contains_all, cli_json, string_field,
-        wait_until, wait_with_timeout,
+        wait_until,
     },
 };
 
@@ -214,22 +217,9 @@ fn the_rule_that_the_status_prints_opens_a_firewall_that_drops_the_backends_port
     let options = group::write_config(&lab, &config);
     let addresses = ["192.168.56.101", "192.168.56.102"];
     let agents = group::start_members(&lab, options, addresses);
+    let _traffic = probe::keep_requesting(&lab, URL);
     for (agent, address) in agents.iter().zip(addresses) {
-        let mut finding = None;
-        wait_with_timeout(
-            3 * scene::WAIT_TIMEOUT,
-            "the node names its firewall",
-            || {
-                // Some clients are served once the other node's firewall is open.
-                lab.netns("client")
-                    .run_shell(&format!("curl -s --max-time 4 {URL} || true"))
-                    .unwrap();
-                finding = find_finding(agent, "host-firewall-drops")
-                    .filter(|finding| finding["node"] == agent.node_name());
-                finding.is_some()
-            },
-        );
-        let finding = finding.unwrap();
+        let finding = wait_for_own_finding(agent, "host-firewall-drops", "trouble", VIP);
         let command = extract_quoted_remedy(&finding);
         let rule = format!("-d {address} -p tcp --dport 8080 -j ACCEPT");
         assert!(command.ends_with(&rule), "{finding}");
@@ -242,17 +232,14 @@ fn the_rule_that_the_status_prints_opens_a_firewall_that_drops_the_backends_port
 }
 
 #[test]
-fn a_firewall_that_drops_only_the_probes_is_a_hint_once_a_client_is_served() {
+fn a_pod_that_answers_only_its_node_is_a_warning_until_a_client_is_served() {
     let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
-    wait_until("clients are served", || scene.client().get(URL).is_ok());
     let pod = scene.lab.netns(&scene.pods()[0].name);
-    pod.run_shell("iptables -A INPUT -p tcp --sport 1:9 -j DROP")
+    pod.run_shell("iptables -A INPUT ! -s 10.244.0.0/16 -j DROP")
         .unwrap();
-    wait_for_finding(&scene.agent, "dropped-behind-host", "trouble");
-    wait_until("a served client ends the trouble", || {
-        scene.client().get(URL).is_ok() && run_check(&scene.agent, &[]) == 0
-    });
-    wait_for_finding(&scene.agent, "dropped-behind-host", "hint");
+    let _traffic = probe::keep_requesting(&scene.lab, URL);
+    wait_for_finding(&scene.agent, "dropped-behind-host", "warning");
+    assert_eq!(run_check(&scene.agent, &[]), 0);
     pod.run_shell("iptables -F INPUT").unwrap();
     wait_until_cleared(&scene.agent, "dropped-behind-host");
 }
@@ -335,28 +322,17 @@ fn the_rule_that_the_status_prints_lets_clients_of_the_lan_through_a_stateful_ro
     wait_until("the status names the router", || {
         assert!(!is_client_served());
         finding = find_finding(&agent, "router-drops-handshakes")
-            .filter(|finding| finding["severity"] == "trouble");
+            .filter(|finding| finding["severity"] == "warning");
         finding.is_some()
     });
+    // The SYNs of a scan look the same.
+    assert_eq!(run_check(&agent, &[]), 0);
     router
         .run_shell(extract_quoted_remedy(&finding.unwrap()))
         .unwrap();
     wait_until("a served client ends the finding", || {
         is_client_served() && find_finding(&agent, "router-drops-handshakes").is_none()
     });
-
-    // The SYNs of a scan look the same, but the router passes the agent's own ACK.
-    client
-        .run_shell("iptables -A OUTPUT -p tcp ! --syn -j DROP")
-        .unwrap();
-    wait_until("the scan is noticed", || {
-        assert!(!is_client_served());
-        find_finding(&agent, "router-drops-handshakes").is_some()
-    });
-    for _ in 0..3 {
-        assert!(!is_client_served());
-        assert_eq!(run_check(&agent, &[]), 0);
-    }
 }
 
 #[test]

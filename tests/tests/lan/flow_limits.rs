@@ -166,12 +166,6 @@ fn during_a_syn_flood_real_clients_connect_and_the_flood_is_reported() {
         let clients: Vec<_> = (0..20).map(|_| scope.spawn(connect)).collect();
         connections.extend(clients.into_iter().map(|client| client.join().unwrap()));
         assert_all_answer(&mut connections);
-        // The agent sends each path probe only once, so the defence must let it pass.
-        let count_probe_replies = || scene.verdict_count("tc-ingress", "echo_reply");
-        let before = count_probe_replies();
-        wait_until("a path probe is answered", || {
-            count_probe_replies() > before
-        });
         is_done.store(true, Ordering::Relaxed);
     });
 }

@@ -68,7 +68,7 @@ fn start_server(lab: &Lab, machine: &str) -> BackgroundTask<()> {
     BackgroundTask::spawn(host, (), move |shared| {
         while !shared.is_stop_requested() {
             match listener.accept() {
-                // A path probe or a health check may have closed the connection already.
+                // A probe or a health check may have closed the connection already.
                 Ok((mut stream, _)) => _ = stream.write_all(name.as_bytes()),
                 Err(_) => sleep(Duration::from_millis(5)),
             }

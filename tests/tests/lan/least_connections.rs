@@ -48,15 +48,11 @@ fn a_busy_backend_gets_no_requests_and_a_new_one_starts_slowly() {
     wait_until("the new backend has a tenth of its weight", || {
         list_weights().iter().sum::<u64>() == 11
     });
-    let count_share_of_new_backend = || {
-        let held = scene.hold_connections(22).snapshot();
-        held.iter()
-            .filter(|connection| connection.pod == pods[2].name)
-            .count()
-    };
-    // The agent's path probes count as open flows for about 10 ms, so a round of them can shift one share.
-    let shares = [count_share_of_new_backend(), count_share_of_new_backend()];
-    assert!(matches!(shares, [2, 1..=3] | [1..=3, 2]), "{shares:?}");
+    let held = scene.hold_connections(22).snapshot();
+    let of_new_backend = held
+        .iter()
+        .filter(|connection| connection.pod == pods[2].name);
+    assert_eq!(of_new_backend.count(), 2);
     serve(&service.with_annotation("naru.dev/slow-start", "1s"), 3);
     wait_until("all backends have their full weight", || {
         list_weights() == [1, 1, 1]

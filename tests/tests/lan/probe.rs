@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::NetNs;
+use naru_lab::{Lab, NetNs, Process};
 use socket2::{Domain, Socket, Type};
 
 /// Default timeout for connecting, sending and receiving.
@@ -225,4 +225,13 @@ pub fn pseudo_random_bytes(length: usize) -> Vec<u8> {
         (state >> 56) as u8
     };
     (0..length).map(|_| next()).collect()
+}
+
+/// Starts three requests a second from the machine `client`, for at most two minutes.
+pub fn keep_requesting(lab: &Lab, url: &str) -> Process {
+    let script = format!("for n in $(seq 400); do curl -sm 3.5 {url} & sleep 0.3; done");
+    let log = lab.dir().join("curl.log");
+    lab.netns("client")
+        .spawn_process("sh", &["-c", &script], &log)
+        .unwrap()
 }

@@ -48,9 +48,7 @@ fn adding_the_interface_flag_that_a_warning_suggests_keeps_the_auto_discovered_i
     // A veth with a larger subnet would be discovered as a side interface.
     node.run_ip_batch("address flush dev eth1\naddress add 172.16.0.1/30 dev eth1")
         .unwrap();
-    // The client is the node's only known neighbour, and the pod's replies to it leave through the
-    // second NIC.
-    node.run_shell("ping -c1 -W2 192.168.56.1").unwrap();
+    // The pod's replies to the LAN leave through the second NIC.
     node.run_ip_batch("route add default via 172.16.0.2 table 9\nrule add from 10.244.1.2 to 192.168.56.0/24 lookup 9")
         .unwrap();
     let loose = [("ipv4/conf/all/rp_filter", "2")];
@@ -239,16 +237,7 @@ fn the_status_names_a_strict_rp_filter_that_drops_clients_and_its_remedy_works()
         ("ipv4/conf/eth0/rp_filter", "0"),
     ])
     .unwrap();
-    let _traffic = client
-        .spawn_process(
-            "sh",
-            &[
-                "-c",
-                "for n in $(seq 60); do curl -sm 3 192.168.56.11 & sleep 0.3; done",
-            ],
-            &scene.lab.dir().join("curl.log"),
-        )
-        .unwrap();
+    let _traffic = probe::keep_requesting(&scene.lab, scene::URL);
     let finding = wait_for_own_finding(&scene.agent, "strict-rp-filter", "trouble", UPLINK);
     node.run_shell(&extract_remedy(&finding, "set ").join(" "))
         .unwrap();

@@ -176,25 +176,43 @@ fn the_last_valid_file_is_served_after_a_reboot_with_a_typo() {
 }
 
 #[test]
-fn refused_clients_hurry_the_checks_and_backups_take_over_in_their_order() {
+fn refused_clients_do_not_make_a_server_unhealthy_before_its_checks_do() {
+    let lab = build_hosts(1, 1);
+    let check = "health_check: {check: tcp, interval: 60s}";
+    let agent = start_single_host(
+        &lab,
+        &format_service(80, check, &[format_backend(&lab, 0, "")]),
+    );
+    wait_until("the server serves", || is_served_by(&lab, URL, &[0]));
+    // The first check, after up to half a second, would decide at once.
+    sleep(Duration::from_millis(600));
+    let server = lab.netns(&lab.topology().pods[0].name);
+    server
+        .run_shell("iptables -A INPUT -p tcp -j REJECT --reject-with tcp-reset")
+        .unwrap();
+    assert!(!is_served_by(&lab, URL, &[0]));
+    wait_for_finding(&agent, "backend-refuses", "trouble");
+    server.run_shell("iptables -F").unwrap();
+    assert!(is_served_by(&lab, URL, &[0]));
+}
+
+#[test]
+fn backups_take_over_in_their_order() {
     let lab = build_hosts(1, 3);
     let options = ["", "backup_order: 2", "backup: true"];
     let backends = [0, 1, 2].map(|index| format_backend(&lab, index, options[index]));
     let agent = start_single_host(
         &lab,
-        &format_service(80, "health_check: {check: tcp, interval: 60s}", &backends),
+        &format_service(80, "health_check: {check: tcp, interval: 200ms}", &backends),
     );
     for (stopped, next) in [(0, 2), (2, 1)] {
         wait_until("the first usable server serves alone", || {
             is_served_by(&lab, URL, &[stopped])
         });
-        // The first check, after up to half a second, would decide at once.
-        sleep(Duration::from_millis(600));
         lab.pods()[stopped].kill().unwrap();
-        wait_until(
-            "the next server serves, long before a regular check",
-            || is_served_by(&lab, URL, &[next]),
-        );
+        wait_until("the next server serves", || {
+            is_served_by(&lab, URL, &[next])
+        });
     }
     lab.pods()[1].kill().unwrap();
     wait_until("no backend is left", || {

@@ -9,37 +9,40 @@ use naru_lab::ArpProber;
 
 use crate::{
     group::{GroupBuilder, wait_for_stable_owner},
-    scene::{CLIENT_ADDRESS, VIP, wait_with_timeout},
+    probe::keep_requesting,
+    scene::{CLIENT_ADDRESS, URL, VIP, wait_with_timeout},
 };
 
-/// Time allowed for detection: a healthy VIP is tested every ten seconds, and confirming a failure
-/// takes two more rounds.
+/// Time allowed for detection, which may have to wait 30 s for a probe.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 const FIREWALL: &str = "add table ip broken
     add chain ip broken forward { type filter hook forward priority -10; }
-    add rule ip broken forward tcp dport 3000 tcp sport 1-9 drop";
+    add rule ip broken forward ip saddr 192.168.56.100/30 accept
+    add rule ip broken forward tcp dport 3000 drop";
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn a_vip_stays_on_its_node_while_all_nodes_drop_probes_to_their_pods_and_moves_to_a_repaired_one() {
+fn a_vip_stays_on_its_node_while_all_nodes_drop_clients_of_their_pods_and_moves_to_a_repaired_one()
+{
     let cluster = GroupBuilder::tutorial().start();
     let lab = cluster.lab();
     let owner = wait_for_stable_owner(&cluster);
     let period = Duration::from_millis(20);
     let arping = ArpProber::start(lab, "client", VIP, period, Instant::now()).unwrap();
-    // On each node, only the self-test's packets to its own pods are dropped.
+    // On each node, only other nodes reach the pods.
     for agent in cluster.agents() {
         let node = lab.netns(agent.node_name());
         node.run_with_stdin("nft", &["-f", "-"], FIREWALL).unwrap();
     }
+    let _traffic = keep_requesting(lab, URL);
     wait_with_timeout(DETECTION_TIMEOUT, "every node reports the failure", || {
         cluster.agents().all(|agent| {
             let status = agent.run_cli(&["status"]);
             status.is_ok_and(|status| status.contains("drops their packets"))
         })
     });
-    sleep(Duration::from_secs(2));
+    sleep(Duration::from_secs(8));
     let replies = arping.stop().unwrap();
     let owners: Vec<&str> = replies
         .responders_since(Duration::ZERO)

@@ -75,14 +75,11 @@ fn colliding_snat_addresses() -> [IpAddr; 2] {
 }
 
 pub(crate) fn register_tests() {
-    case("NAT: the reply to a path probe does not leave the node").register(|| {
-        let mut node = V4.round_robin_node(&[REMOTE]);
-        for (port, flags) in [(1, SYN | ACK), (2, RST | ACK), (3, ACK)] {
-            let probe = tcp(&format!("192.168.56.1:{port}"), WEB_VIP, SYN);
-            let source = node.assert_nat_forward(first_hook(), &probe, REMOTE);
-            let reply = tcp(REMOTE, &source, flags);
-            node.assert_verdict_and_action(first_hook(), &reply, EchoReply, HookAction::Drop);
-        }
+    case("NAT: a client with the lowest source port gets its reply").register(|| {
+        let (mut node, client) = (V4.round_robin_node(&[REMOTE]), "192.168.56.1:1");
+        let source = node.assert_nat_forward(first_hook(), &tcp(client, WEB_VIP, SYN), REMOTE);
+        let reply = node.send_unchecked(&tcp(REMOTE, &source, SYN | ACK));
+        assert_eq!(src_and_dst(&reply), (WEB_VIP.to_owned(), client.to_owned()));
     });
     case("NAT fast path: packets are forwarded without reading the flow tuples map").register(
         || {

@@ -145,12 +145,6 @@ fn check_vip_snat_connections() {
         for source in sources.iter().map(|source| parse_addr(source)) {
             assert!(source.ip() == parse_addr(family.vip).ip() && source.port() >= 32_768);
         }
-        // A path probe's reply must not go to the VIP's owner.
-        let mut probe_source = parse_addr(&family.client_addr(0));
-        probe_source.set_port(1);
-        let probe = tcp(&probe_source.to_string(), family.vip, SYN);
-        let source = owner.assert_nat_forward(first_hook(), &probe, backend);
-        assert_eq!(parse_addr(&source).ip(), parse_addr(family.node_ip).ip());
         let replicas = export_all(owner);
         let mut successor = TestNode::new(&services);
         assert_eq!(import_all(&successor, &replicas), sources.len());

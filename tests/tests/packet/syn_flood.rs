@@ -108,13 +108,6 @@ pub(crate) fn register_tests() {
                 source
             );
             assert_eq!(node.dry_run_backend(&V4.tcp_to_vip(2, SYN)), REMOTE);
-            // A flood cannot get through by using the ports of path probes.
-            for (hook, source) in [
-                (first_hook(), "192.168.56.1:1"),
-                (TcIngress, "192.168.56.1:2"),
-            ] {
-                assert!(is_held_back(node, hook, &tcp(source, WEB_VIP, SYN)));
-            }
         });
     });
     case("SYN flood: completed handshakes do not count, and the defence ends by itself").register(

@@ -53,6 +53,7 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
         &[Task::Lab],
         "nft                 nftables           install CNI-like rules on the lab's nodes
          iptables            iptables           install CNI-like rules on the lab's nodes
+         ufw                 ufw                try the remedies for a firewall on the lab's nodes
          conntrack           conntrack          inspect conntrack entries in the lab
          socat               socat              carry the packets of the lab's VPN
          tcpdump             tcpdump            check that a client sees only the virtual IP

@@ -227,18 +227,18 @@ findings! {
 
     FilterBypassed = "filter-bypassed", Warning, "chain",
         "A chain of the host's firewall drops some clients, but Naru forwards their packets past it, or translates them before it.",
-        "put the allowed clients into the service's source ranges";
+        "put the allowed clients into the service's source ranges, or let that chain accept all clients of the frontend";
     AliasesDropped = "aliases-dropped", Warning, "network",
         "The host's firewall drops the UDP packets that its processes send to the aliases of services.",
         "let it accept outgoing packets to that network";
     HostFirewallDrops = "host-firewall-drops", Trouble, "address",
-        "This host drops the path probes to a backend, or their replies. A hint if clients have been served since.",
+        "This host's rules or routes drop the clients' packets to a backend, or the replies. A warning until a client fails, and for a ban, an allow list or a limit.",
         "let its firewall accept them";
-    DroppedBehindHost = "dropped-behind-host", Trouble, "address",
-        "A backend answers this host, but not the path probes. A hint if clients have been served since.",
-        "have that firewall accept them, or look for a NetworkPolicy";
+    DroppedBehindHost = "dropped-behind-host", Warning, "address",
+        "A backend answers this host but not its clients, or another node but not this one.",
+        "look for a firewall or a NetworkPolicy on the way, and check the routes of its replies";
     RepliesBypassNaru = "replies-bypass-naru", Trouble, "address",
-        "The replies to path probes leave by an interface that Naru is not attached to.",
+        "A backend's replies leave by an interface that Naru is not attached to. A warning until a client fails.",
         "attach Naru there with --interface, or correct the routes";
     BackendRefuses = "backend-refuses", Trouble, "service port",
         "A backend refuses its clients' connections.",
@@ -246,10 +246,10 @@ findings! {
     BackendSilent = "backend-silent", Trouble, "service port",
         "A backend does not answer its clients.",
         "check that the server runs, and that no firewall drops the packets";
-    RepliesLost = "replies-lost", Trouble, "service port",
+    RepliesLost = "replies-lost", Warning, "service port",
         "A backend answers, but its clients do not get the replies.",
         "check the route to the clients, and the firewalls on it";
-    RouterDropsHandshakes = "router-drops-handshakes", Trouble, "service port",
+    RouterDropsHandshakes = "router-drops-handshakes", Warning, "service port",
         "Clients on the node's LAN reach a routed address, but complete no handshake. The replies bypass the router, whose stateful firewall then drops the rest.",
         "let the router accept or masquerade their packets";
     DataUnacknowledged = "data-unacknowledged", Trouble, "service port",

@@ -9,7 +9,7 @@ use socket2::{Domain, Socket, Type};
 
 /// Opens a non-blocking socket for `server` that answers the SYN-ACK with a reset, provided that it is
 /// closed within the 200 ms for which the kernel then delays the handshake's ACK.
-pub fn open_half_open_socket(server: SocketAddr) -> io::Result<Socket> {
+fn open_half_open_socket(server: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.set_tcp_quickack(false)?;

@@ -5,15 +5,16 @@ use std::{io, net::IpAddr};
 
 use nix::{errno::Errno, libc::MSG_DONTWAIT};
 use rtnetlink::{
-    packet_core::{NLM_F_REQUEST, NetlinkMessage, NetlinkPayload},
+    packet_core::{NLM_F_ACK, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload},
     packet_route::{
         RouteNetlinkMessage,
-        route::{RouteFlags, RouteMessage},
+        route::{RouteAttribute, RouteFlags, RouteMessage},
     },
     sys::{Socket, protocols::NETLINK_ROUTE},
 };
 
 use super::{
+    blocking_request::send_blocking_request,
     error::{NetError, Result},
     route::Route,
 };
@@ -23,6 +24,43 @@ use super::{
 const LOOKUPS_PER_DATAGRAM: usize = 16;
 /// The size of the largest reply to a route lookup.
 const MAX_REPLY_LEN: usize = 8 * 1024;
+
+/// Returns the route of a packet from `source`, which arrives on the interface `ingress` or which the host
+/// sends. It is unreachable also if the reverse path filter drops the packet, or IPv4 forwarding is off.
+///
+/// # Errors
+///
+/// Fails if the kernel cannot be asked.
+pub fn look_up_packet_route(
+    source: Option<IpAddr>,
+    destination: IpAddr,
+    ingress: Option<u32>,
+) -> io::Result<Route> {
+    let mut request = Route::lookup_request(destination);
+    if let Some(source) = source {
+        request.header.source_prefix_length = request.header.destination_prefix_length;
+        request
+            .attributes
+            .push(RouteAttribute::Source(source.into()));
+    }
+    request.attributes.extend(ingress.map(RouteAttribute::Iif));
+    let request = RouteNetlinkMessage::GetRoute(request);
+    let is_refusal = |errno| errno == Errno::EXDEV || Route::is_unreachable_errno(errno);
+    match send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request)
+        .map(|mut routes| routes.pop())
+    {
+        Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(route.into()),
+        Err(error)
+            if !error
+                .raw_os_error()
+                .map(Errno::from_raw)
+                .is_some_and(is_refusal) =>
+        {
+            Err(error)
+        }
+        _ => Ok(Route::UNREACHABLE),
+    }
+}
 
 /// A netlink socket for route lookups. The kernel queues the replies before `send` returns, so a
 /// lookup neither waits nor times out.

@@ -16,7 +16,11 @@ mod maps;
 mod node_facts;
 mod shared_addresses;
 
-use std::{collections::BTreeSet, net::IpAddr, time::Instant};
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use lb_group::{
     findings::{Finding, FindingId},
@@ -56,6 +60,12 @@ pub(super) struct LocalNode {
 }
 
 impl LocalNode {
+    /// Returns the least interval of work that visits all services, which bounds its share of the CPU time
+    /// in a large cluster.
+    pub(super) fn scale_interval_to_services(&self) -> Duration {
+        Duration::from_millis(self.applied.desired.services.len() as u64)
+    }
+
     /// Creates the state from the pinned maps and the state file, before any configuration is applied.
     pub(super) fn new(
         options: Options,

@@ -21,7 +21,6 @@ use lb_node::{
 };
 use lb_source::ConfigSource;
 
-use super::scale_interval_to_services;
 use crate::agent::{
     Options,
     host::{
@@ -63,7 +62,7 @@ impl MisconfigurationCheck {
         snapshot: &NetworkSnapshot,
         may_wait: bool,
     ) {
-        let interval = scale_interval_to_services(node).max(MIN_CHECK_INTERVAL);
+        let interval = node.scale_interval_to_services().max(MIN_CHECK_INTERVAL);
         self.is_deferred = (may_wait || interval > MIN_CHECK_INTERVAL) && !self.is_check_allowed();
         if !self.is_deferred {
             self.sysctls = SysctlSnapshot::default();

@@ -1,8 +1,6 @@
 //! Signals for operators and external load balancers: findings, Kubernetes' status objects and Events,
 //! the notify program, and health ports. Nothing here changes what the node forwards or announces.
 
-mod attempts;
-mod filter_rules;
 mod flow_table;
 mod health_node_port;
 mod health_ports;
@@ -12,7 +10,7 @@ mod misconfigurations;
 mod notify;
 mod unreached;
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use k8s_openapi::jiff::Timestamp;
 use lb_group::{
@@ -27,7 +25,6 @@ use lb_source::ConfigSource;
 use tokio::net::TcpListener;
 
 use self::{
-    attempts::ConnectionAttemptMonitor, filter_rules::FilterRuleCheck,
     flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
     health_ports::HealthPortBinder, healthz::HealthzServer, kubernetes_status::KubernetesReporter,
     misconfigurations::MisconfigurationCheck, notify::NotifyHook,
@@ -45,10 +42,6 @@ use crate::{
     log_writer,
 };
 
-/// The time that each service adds to the interval of work that visits all services. It bounds that
-/// work's share of the CPU time in a large cluster.
-const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(1);
-
 /// Watches the node, and tells others what it sees.
 pub(super) struct Monitor {
     findings: FindingRegistry,
@@ -56,8 +49,6 @@ pub(super) struct Monitor {
     /// The findings as this node gossips them.
     gossiped_findings: Vec<ReportedFinding>,
     misconfigurations: MisconfigurationCheck,
-    attempts: ConnectionAttemptMonitor,
-    filter_rules: FilterRuleCheck,
     flow_table: FlowTableMonitor,
     pin_lifetime: PinLifetime,
     /// The effect of the memory limit that the agent has started with, if it has one.
@@ -93,8 +84,6 @@ impl Monitor {
             findings_updated_at: Instant::now(),
             gossiped_findings: Vec::new(),
             misconfigurations: MisconfigurationCheck::default(),
-            attempts: ConnectionAttemptMonitor::default(),
-            filter_rules: FilterRuleCheck::default(),
             flow_table: FlowTableMonitor::default(),
             pin_lifetime,
             memory_limit_finding: None,
@@ -170,11 +159,10 @@ impl Monitor {
         }
     }
 
-    /// Polls the flow table, the clients' attempts, the filter rules and the sysctls. `snapshot` has the host's network,
-    /// unless that could not be read.
+    /// Polls the flow table and the sysctls. `snapshot` has the host's network, unless that could not be read.
     pub(super) async fn on_tick(
         &mut self,
-        (node, vips): (&LocalNode, &Vips),
+        node: &LocalNode,
         snapshot: Option<&NetworkSnapshot>,
         datapath: &mut Datapath,
     ) -> Outdated {
@@ -182,11 +170,6 @@ impl Monitor {
         self.healthz_server
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
         self.flow_table.poll(datapath, maps).await;
-        self.filter_rules
-            .poll(node, scale_interval_to_services(node));
-        if let Err(error) = self.attempts.poll((node, vips), datapath).await {
-            tracing::warn!("watching whether clients are served: {error}");
-        }
         if let Some(snapshot) = snapshot {
             self.misconfigurations
                 .run_deferred_check_if_due(node, snapshot);
@@ -197,7 +180,7 @@ impl Monitor {
 
     /// Returns whether enough time has passed to collect the findings again unasked.
     pub(super) fn are_findings_due(&self, node: &LocalNode) -> bool {
-        self.findings_updated_at.elapsed() >= scale_interval_to_services(node)
+        self.findings_updated_at.elapsed() >= node.scale_interval_to_services()
     }
 
     /// Replaces the findings with those of the other components and the monitor's own. Returns whether
@@ -207,7 +190,8 @@ impl Monitor {
         mut findings: Vec<Finding>,
         (node, vips): (&LocalNode, &Vips),
     ) -> bool {
-        let failing_backends: Vec<Finding> = self.attempts.list_findings().collect();
+        let attempts = &vips.path_tests().attempts;
+        let failing_backends: Vec<Finding> = attempts.list_findings().collect();
         let do_clients_fail = failing_backends.iter().any(Finding::is_trouble);
         if do_clients_fail {
             findings.extend(misconfigurations::report_strict_rp_filter(
@@ -221,9 +205,6 @@ impl Monitor {
                 .any(|finding| finding.id() == FindingId::NoBackend);
         let weigh = |finding: Finding| match finding.id() {
             FindingId::LinkDown => finding.demote_unless(lacks_backends),
-            FindingId::HostFirewallDrops | FindingId::DroppedBehindHost => {
-                self.weigh_lost_probes(finding)
-            }
             _ => finding,
         };
         let proxy = node.options.kube_proxy_detector.as_ref();
@@ -235,9 +216,9 @@ impl Monitor {
             .chain(self.flow_table.list_findings())
             .chain(unreached::report_addresses_outside_subnets(
                 (node, vips),
-                &self.attempts,
+                attempts,
             ))
-            .chain(unreached::report_unused_routes(vips, &self.attempts))
+            .chain(unreached::report_unused_routes(vips, attempts))
             .chain((self.pin_lifetime == PinLifetime::MountNamespace).then(report_private_pins))
             .chain(proxy.and_then(ServiceProxyHandle::report_leftover_kube_proxy_rules))
             .chain(
@@ -245,7 +226,6 @@ impl Monitor {
                     .zip(node.addresses.assigner().find_service_asking_for_proxy())
                     .and_then(|(proxy, service)| proxy.report_missing_proxy(service)),
             )
-            .chain(self.filter_rules.list_findings())
             .chain(self.memory_limit_finding.clone())
             .chain(log_writer::report_lost_lines())
             .collect();
@@ -260,18 +240,6 @@ impl Monitor {
             kubernetes.derive_problems(&self.findings, (node, vips));
         }
         has_changed
-    }
-
-    /// Turns a finding about lost path probes into a hint if real clients have been served since. A
-    /// firewall or a NetworkPolicy may admit the clients, but not the neighbour that a probe poses as.
-    fn weigh_lost_probes(&self, finding: Finding) -> Finding {
-        let vip = finding.subject().and_then(|subject| subject.parse().ok());
-        match vip.zip(self.findings.find_start(&finding)) {
-            Some((vip, start)) if self.attempts.are_clients_served_since(vip, start) => finding
-                .with_evidence("only for probes: real clients have been served since".to_owned())
-                .into_hint(),
-            _ => finding,
-        }
     }
 
     pub(super) fn has_reported(&self, finding: &Finding) -> bool {
@@ -300,8 +268,4 @@ fn report_private_pins() -> Finding {
     let cause = "the BPF file system at /sys/fs/bpf exists only in this container or mount namespace, so \
                  balancing and all connections end with it";
     Finding::about_this_node(FindingId::PinsPrivate, cause)
-}
-
-fn scale_interval_to_services(node: &LocalNode) -> Duration {
-    INTERVAL_PER_SERVICE.mul_f64(node.applied.desired.services.len() as f64)
 }

@@ -5,8 +5,9 @@ use std::net::IpAddr;
 
 use lb_group::findings::{Finding, FindingId};
 
-use super::attempts::ConnectionAttemptMonitor;
-use crate::agent::{local_node::LocalNode, vip::Vips};
+use crate::agent::{
+    local_node::LocalNode, selftest::attempts::ConnectionAttemptMonitor, vip::Vips,
+};
 
 /// Seconds for which a BGP session must be up before the lack of clients is worth a hint.
 const ROUTE_HINT_DELAY_SECS: u64 = 10;

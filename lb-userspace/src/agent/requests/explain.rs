@@ -1,6 +1,6 @@
 //! Builds the replies of `naru explain` and `naru flows`.
 
-use lb_common::{BackendId, Protocol, Verdict, path_probe};
+use lb_common::{BackendId, Protocol, Verdict};
 use lb_node::datapath::{DatapathError, FlowReader, TestPacket};
 
 use super::to_socket_addr;
@@ -87,10 +87,10 @@ impl AgentState {
                 )
         });
         let backend = explanation.backend;
-        let probe_failure = backend.and_then(|backend| {
+        let host_fault = backend.and_then(|backend| {
             self.vips
-                .path_prober()
-                .backend_failure_reason(to_socket_addr(backend.addr, backend.port))
+                .path_tests()
+                .explain_fault_of_backend(to_socket_addr(backend.addr, backend.port))
         });
         PacketTrace {
             verdict: explanation.verdict.name().to_owned(),
@@ -114,7 +114,7 @@ impl AgentState {
                 ]
             }),
             egress_interface: egress,
-            backend_probe_failure: probe_failure.map(ToString::to_string),
+            host_fault,
         }
     }
 }
@@ -124,10 +124,8 @@ pub(super) fn list_flows(
     limit: usize,
 ) -> Result<FlowTableListing, DatapathError> {
     let (entries, more) = flows.list_flows(limit)?;
-    let clients = entries.into_iter();
-    let clients =
-        clients.filter(|entry| !path_probe::is_reserved_for_synthetic_probes(entry.tuple.src_port));
-    let mut flows: Vec<_> = clients
+    let mut flows: Vec<_> = entries
+        .into_iter()
         .map(|entry| {
             let tuple = entry.tuple;
             let direct = entry.flow.backend == BackendId::POD_IP;

@@ -1,4 +1,12 @@
-//! Self-tests of the datapath for each VIP: dry runs of the kernel program, and probes through the real path.
+//! Finds out whether this node serves its clients, mostly without sending anything.
+//!
+//! ```text
+//! attempts ─► do clients fail? ─┬─► host_rules ─► do the host's rules or routes explain it? ─┬─► findings
+//!                               └─► probes ─────► does the backend fail for this node too? ──┴─► fitness
+//! ```
 
+pub(super) mod attempts;
 pub(super) mod dry_run;
-pub(super) mod path_probe;
+pub(super) mod fitness;
+pub(super) mod host_rules;
+pub(super) mod probes;

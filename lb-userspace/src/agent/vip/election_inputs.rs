@@ -26,7 +26,7 @@ impl Vips {
         datapath: &mut Datapath,
         announceable: &BTreeSet<IpAddr>,
     ) {
-        self.update_vip_health_from_path_probes(node);
+        self.update_fitness(node, announceable);
         // A --snat-address is announced without a service, so there is nothing to test.
         let mut testable = announceable.clone();
         let snat_addresses = &node.options.snat.dedicated_addresses;
@@ -99,10 +99,11 @@ impl Vips {
             unservable_vips.extend(groups.keys());
         }
         let candidacies = self.eligibility.candidacy_by_floating_address.iter();
-        // The self-tests of the services on a floating address do not affect its election.
-        let mut failing = self.eligibility.vips_better_served_by_other_nodes.clone();
+        let fitness = self.eligibility.fitness_by_vip.iter();
+        let mut failing: BTreeSet<IpAddr> = fitness
+            .filter_map(|(ip, fitness)| fitness.is_degraded.then_some(*ip))
+            .collect();
         for (&ip, candidacy) in candidacies.clone() {
-            failing.remove(&ip);
             failing.extend(candidacy.health_check_failure.is_some().then_some(ip));
         }
         failing.extend(self.find_addresses_cut_off_from_clients(node, &electable, &groups));
@@ -307,7 +308,7 @@ impl Vips {
         group: Option<&VipGroup<'_>>,
     ) -> AnnounceableAddress {
         let candidacy = self.eligibility.candidacy_by_floating_address.get(&ip);
-        let fault = self.eligibility.explain_fault(ip, &self.path_prober);
+        let fault = self.eligibility.explain_fault(ip, &self.path_tests);
         let is_untested = !self.eligibility.can_serve_vip(ip);
         AnnounceableAddress {
             interfaces: match candidacy {

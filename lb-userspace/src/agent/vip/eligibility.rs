@@ -11,10 +11,11 @@ use lb_group::{
 };
 use lb_model::{DesiredState, Labels, TrafficPolicy};
 
+use super::self_tests::PathTests;
 use crate::agent::{
     floating::Candidacies,
     host::links::{HostInterfaces, LinkFault},
-    selftest::{dry_run::VipDryRunChecks, path_probe::PathProber},
+    selftest::{dry_run::VipDryRunChecks, fitness::Fitness},
 };
 
 /// An empty label set, used for a node that the configuration does not list.
@@ -27,15 +28,8 @@ pub(crate) struct VipEligibility {
     link_faults: BTreeMap<IpAddr, LinkFault>,
     /// This node's priority and eligibility for each floating address.
     pub(crate) candidacy_by_floating_address: Candidacies,
-    /// The VIPs whose test SYNs fail on this node, or have not yet confirmed recovery from a
-    /// failure. Elections prefer other nodes for them.
-    pub(crate) vips_better_served_by_other_nodes: BTreeSet<IpAddr>,
-    /// The VIPs that, according to path probes, no client can reach through this node. This node
-    /// must not announce them.
-    pub(crate) vips_unreachable_via_this_node: BTreeSet<IpAddr>,
-    /// Whether this node's path probes (test SYNs) to each VIP succeed. Gossiped to the other
-    /// nodes.
-    pub(crate) path_probe_passed_by_vip: BTreeMap<IpAddr, bool>,
+    /// The verdicts of the tests of the real path, for the VIPs about which there is a doubt.
+    pub(crate) fitness_by_vip: BTreeMap<IpAddr, Fitness>,
     pub(crate) dry_run_checks: VipDryRunChecks,
     /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
     pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
@@ -86,21 +80,27 @@ impl<'a> AnnouncingInterfaces<'a> {
 }
 
 impl VipEligibility {
-    /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, test
-    /// SYNs through the real path have not shown it to be unreachable, and the node is not cut off
+    /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, the
+    /// replies of some backend get reverse NAT, and the node is not cut off
     /// from all its endpoints. For a floating address, only this node's candidacy counts.
     pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
         if let Some(candidacy) = self.candidacy_by_floating_address.get(&ip) {
             return candidacy.addresses_or_ineligibility_reason.is_ok();
         }
         self.dry_run_checks.is_vip_working(ip)
-            && !self.vips_unreachable_via_this_node.contains(&ip)
+            && !self.is_unfit_for(ip)
             && !self.vips_cut_off_from_endpoints.contains(&ip)
+    }
+
+    fn is_unfit_for(&self, ip: IpAddr) -> bool {
+        self.fitness_by_vip
+            .get(&ip)
+            .is_some_and(|fitness| fitness.is_unfit)
     }
 
     /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
     /// an interface comes first, because it also makes the other checks fail.
-    pub(crate) fn explain_fault(&self, ip: IpAddr, path_prober: &PathProber) -> Option<String> {
+    pub(crate) fn explain_fault(&self, ip: IpAddr, path_tests: &PathTests) -> Option<String> {
         if let Some(candidacy) = self.candidacy_by_floating_address.get(&ip) {
             return candidacy.addresses_or_ineligibility_reason.clone().err();
         }
@@ -109,8 +109,11 @@ impl VipEligibility {
             .map(ToString::to_string)
             .or_else(|| {
                 let reason = self.dry_run_checks.failure_reason(ip).map(str::to_owned);
-                let reason =
-                    reason.or_else(|| path_prober.unreachable_reason(ip).map(Finding::to_string));
+                let reason = reason.or_else(|| {
+                    path_tests
+                        .explain_fault_of_vip(ip)
+                        .filter(|_| self.is_unfit_for(ip))
+                });
                 let is_cut_off = self.vips_cut_off_from_endpoints.contains(&ip);
                 let cut_off =
                     "this node reaches no other node, and all its backends are on other nodes";

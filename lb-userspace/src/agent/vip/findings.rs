@@ -12,15 +12,9 @@ use crate::agent::local_node::LocalNode;
 impl Vips {
     pub(crate) fn list_findings(&self, node: &LocalNode, datapath: &Datapath) -> Vec<Finding> {
         let conflicts = self.list_address_conflicts(node, datapath);
-        let probe_failures = self.path_prober.failing_vips().map(|(ip, finding)| {
-            let gets_clients = self.ownership.announced_addresses().contains_key(&ip)
-                || self.bgp.advertised_vips.contains_key(&ip);
-            (ip, finding.clone().demote_unless(gets_clients))
-        });
         let unreachable = self
             .list_ownerless_addresses()
             .chain(conflicts.map(|(ip, finding, _)| (ip, finding)))
-            .chain(probe_failures)
             .chain(self.bgp.list_vips_without_route())
             .chain(self.bgp.list_unserved_vips_in_aggregates())
             .chain(routes::list_vips_that_no_node_advertises(node))
@@ -34,6 +28,7 @@ impl Vips {
                 finding.demote_unless(floating.contains_key(&ip) || with_backend.contains(&ip))
             })
             .chain(self.ownership.report_election_disagreements(Instant::now()))
+            .chain(self.list_latent_faults())
             .chain(self.report_unheard_owners(node))
             .chain(self.eligibility.report_links_down())
             .chain(
@@ -53,7 +48,7 @@ impl Vips {
         ownerless.map(|(ip, mut message)| {
             message += &format!("; `naru owner {ip}` shows each node");
             let finding = Finding::from_error(FindingId::NoOwner, ip, message);
-            match self.eligibility.explain_fault(ip, &self.path_prober) {
+            match self.eligibility.explain_fault(ip, &self.path_tests) {
                 Some(fault) => (ip, finding.with_evidence(format!("on this node, {fault}"))),
                 None => (ip, finding),
             }

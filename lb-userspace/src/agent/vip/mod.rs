@@ -12,8 +12,8 @@ mod handover;
 mod lan_prober;
 mod lingering;
 mod owner_query;
-mod probe_rounds;
 mod routes;
+mod self_tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,13 +34,12 @@ use lb_node::{
     announce::{self, Announcer},
     datapath::{ArpResponderDeadline, Datapath},
     net::{Link, NetworkSnapshot},
-    path_probe::ProbeOutcome,
 };
 use tokio::time::sleep_until;
 
 use self::{
     bgp::BgpAdvertiser, eligibility::VipEligibility, lan_prober::LanProber,
-    lingering::LingeringVips,
+    lingering::LingeringVips, self_tests::PathTests,
 };
 use super::{
     Options,
@@ -48,7 +47,6 @@ use super::{
     floating::FloatingAddresses,
     local_node::LocalNode,
     outdated::Outdated,
-    selftest::path_probe::PathProber,
     stop_signals::StopReason,
 };
 use crate::health::CheckResult;
@@ -66,7 +64,7 @@ pub(super) struct Vips {
     lingering: LingeringVips,
     floating: FloatingAddresses,
     lan_prober: LanProber,
-    path_prober: PathProber,
+    path_tests: PathTests,
     bgp: BgpAdvertiser,
     announcer: Announcer,
     /// The deadline until which the BPF program answers ARP and NDP for this node's VIPs.
@@ -89,7 +87,7 @@ pub(super) struct Decision {
 pub(super) enum VipEvent {
     /// A probe of the LAN has ended, a polled host has stopped answering, or a timer has expired.
     DecisionDue,
-    PathProbesEnded(Vec<(IpAddr, ProbeOutcome)>),
+    BackendProbesEnded,
     FloatingCheckEnded(CheckResult),
 }
 
@@ -126,7 +124,7 @@ impl Vips {
             lingering: LingeringVips::default(),
             floating,
             lan_prober: LanProber::new(heartbeat_interval),
-            path_prober: PathProber::default(),
+            path_tests: PathTests::new(options.probe_backends),
             bgp: BgpAdvertiser::new(list_announceable_vips(datapath)),
             announcer,
             arp_responder_deadline: datapath.open_arp_deadline_handle(),
@@ -147,8 +145,8 @@ impl Vips {
         &self.floating
     }
 
-    pub(super) const fn path_prober(&self) -> &PathProber {
-        &self.path_prober
+    pub(super) const fn path_tests(&self) -> &PathTests {
+        &self.path_tests
     }
 
     pub(super) const fn bgp(&self) -> &BgpAdvertiser {
@@ -234,26 +232,32 @@ impl Vips {
         tokio::select! {
             () = timer => VipEvent::DecisionDue,
             () = self.lan_prober.wait_for_lan_event() => VipEvent::DecisionDue,
-            outcomes = self.path_prober.wait_for_round_results() => VipEvent::PathProbesEnded(outcomes),
+            () = self.path_tests.probes.wait_for_results() => VipEvent::BackendProbesEnded,
         }
     }
 
-    pub(super) fn on_event(&mut self, event: VipEvent, node: &LocalNode) -> Outdated {
+    pub(super) fn on_event(
+        &mut self,
+        event: VipEvent,
+        node: &LocalNode,
+        datapath: &Datapath,
+    ) -> Outdated {
         Outdated::ANNOUNCEMENTS.when(match event {
             VipEvent::DecisionDue => true,
-            VipEvent::PathProbesEnded(outcomes) => self.on_path_probe_results(node, outcomes),
+            VipEvent::BackendProbesEnded => self.watch_clients(node, datapath),
             VipEvent::FloatingCheckEnded(result) => self.floating.checks.record_result(result),
         })
     }
 
     /// Runs the self-tests that are due, and the timers of lingering and floating addresses.
-    pub(super) async fn on_tick(&mut self, node: &LocalNode, datapath: &mut Datapath) -> Outdated {
+    pub(super) fn on_tick(&mut self, node: &LocalNode, datapath: &mut Datapath) -> Outdated {
         handover::sync_multicast_filters(datapath);
         let has_received_packets = node.host.silent_interfaces().has_received_packets();
+        self.path_tests.probes.begin_tick(Instant::now());
         let changes = [
             self.self_test_next_batch_of_vips(node, datapath),
             self.lingering.remove_idle_vips(datapath),
-            self.start_path_probes_if_due(node, datapath).await,
+            self.watch_clients(node, datapath),
             self.floating.record_tick(has_received_packets),
             self.announcer.has_address_conflicts(),
             // BGP sessions change without an event, and a hold of resets must be renewed.
@@ -445,6 +449,7 @@ impl Vips {
         let vacant = self
             .ownership
             .list_addresses_unannounced_by_elected_node(Instant::now());
+        let fitness = self.eligibility.fitness_by_vip.iter();
         membership.publish_state(MemberState {
             vip_election_state: election_state,
             answers_pings: true,
@@ -453,7 +458,9 @@ impl Vips {
             conflicting_host_mac_by_vip: foreign_users
                 .map(|(ip, mac)| (ip, mac.to_string()))
                 .collect(),
-            forwarding_self_test_passed_by_vip: self.eligibility.path_probe_passed_by_vip.clone(),
+            forwarding_self_test_passed_by_vip: fitness
+                .filter_map(|(ip, fitness)| Some((*ip, fitness.has_passed?)))
+                .collect(),
             forwarding_features: ForwardingFeatures::supported_by_this_release().with_feature(
                 ForwardingFeature::DefaultDsr,
                 node.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,

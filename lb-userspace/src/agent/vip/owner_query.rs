@@ -92,7 +92,7 @@ impl Vips {
         }
         let reason = self
             .eligibility
-            .explain_fault(ip, &self.path_prober)
+            .explain_fault(ip, &self.path_tests)
             .or_else(|| explain_if_vip_is_host_address(node, ip))
             .unwrap_or_else(|| {
                 "all its backends are drained, unhealthy or gone; see `naru backends`".to_owned()

@@ -34,7 +34,7 @@ use self::{
     parse::{Packet, Payload, QuotedPacket},
     rewrite::ExpectedFrame,
     routing::{plan_nat_forward, plan_return_to_internal_client, route_response},
-    state::{AddressRoles, PATH_PROBE_PORTS},
+    state::AddressRoles,
 };
 use crate::{
     common::variant::Variant,
@@ -281,9 +281,6 @@ fn decide_ingress(
                 && let Some(reply) = state.lookup_and_refresh_reply(packet, input.now)
             {
                 let translated = reply.client_tuple.reversed();
-                if PATH_PROBE_PORTS.contains(&translated.dport) {
-                    return Err(Verdict::EchoReply.into());
-                }
                 let translation = Plan::RewriteAndPass(translated);
                 let decision = match plan_return_to_internal_client(
                     state,
@@ -383,9 +380,6 @@ fn decide_egress(state: &mut ModelState, input: &Input<'_>, packet: &mut Packet)
     let reply = state
         .lookup_and_refresh_reply(packet, input.now)
         .ok_or(Verdict::NotOurs)?;
-    if PATH_PROBE_PORTS.contains(&reply.client_tuple.sport) {
-        return Err(Verdict::EchoReply.into());
-    }
     let translated = reply.client_tuple.reversed();
     let (service, backend) = (reply.service_index, reply.backend_id);
     let bytes = packet.end_offset as u64;

@@ -11,7 +11,7 @@ use super::{
     flows,
     parse::{FragmentPosition, Packet},
     slots::{ModelSlotTable, Slot, dsr_lookup_table_index},
-    state::{Backend, FrontendEntry, ModelState, PATH_PROBE_PORTS},
+    state::{Backend, FrontendEntry, ModelState},
 };
 use crate::{
     node,
@@ -90,7 +90,7 @@ impl ModelState {
         let id = match preferred {
             // A preferred backend does not advance the round-robin counter.
             Some(id) => id,
-            None if is_round_robin => self.next_round_robin_backend(input, packet, index, &table),
+            None if is_round_robin => self.next_round_robin_backend(index, &table),
             None => table.slots[table.hashed_slot_index(&tuple)].current_backend,
         };
         let backend = self.backends[&id];
@@ -146,23 +146,12 @@ impl ModelState {
             .then_some(affinity.backend_id)
     }
 
-    /// Returns the next backend of the round-robin table at `index`. Every new flow but a path probe
+    /// Returns the next backend of the round-robin table at `index`. Every new flow
     /// advances the counter, even if the flow then fails.
-    pub(super) fn next_round_robin_backend(
-        &mut self,
-        input: &Input<'_>,
-        packet: &Packet,
-        index: u32,
-        table: &ModelSlotTable,
-    ) -> u32 {
-        let sport = packet.tuple().sport;
-        let turn = if PATH_PROBE_PORTS.contains(&sport) {
-            input.now.wrapping_add(sport.into()).into()
-        } else {
-            let counter = self.round_robin_counters.entry(index).or_default();
-            *counter += 1;
-            *counter - 1
-        };
+    pub(super) fn next_round_robin_backend(&mut self, index: u32, table: &ModelSlotTable) -> u32 {
+        let counter = self.round_robin_counters.entry(index).or_default();
+        let turn = *counter;
+        *counter += 1;
         table.slots[(turn % table.slots.len() as u64) as usize].current_backend
     }
 

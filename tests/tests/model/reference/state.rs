@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    ops::RangeInclusive,
 };
 
 use lb_common::{BackendId, ForwardingMode, TrafficCounters};
@@ -32,9 +31,6 @@ pub(crate) const LAST_SNAT_PORT: u16 = 65_535;
 /// local backend is remapped to a lower port if it would collide with another flow of the same
 /// client.
 pub(crate) const FIRST_EPHEMERAL_PORT: u16 = 32_768;
-
-/// The source ports of path probes, which a node sends to check that replies come back.
-pub(super) const PATH_PROBE_PORTS: RangeInclusive<u16> = 1..=9;
 
 /// A snapshot of the agent-written maps that control stateless flows. The model takes these
 /// contents as given and checks only how the program uses them.

@@ -36,11 +36,6 @@ impl Datapath {
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
     pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
-        self.read_attempts_younger_than(Duration::MAX)
-    }
-
-    /// Returns those of the sampled attempts that began less than `max_age` ago.
-    pub fn read_attempts_younger_than(&self, max_age: Duration) -> Result<Vec<ConnectionAttempt>> {
         // The clock is read after each map, because a sample from the future would count as expired.
         let read_clock = || monotonic_now_ns().map(|now| (now >> TIME_UNIT_BITS) as u32);
         let (summaries, now) = (self.maps.sample_summaries.get(0)?, read_clock()?);
@@ -54,11 +49,8 @@ impl Datapath {
             let units = now.wrapping_sub(time);
             Duration::from_nanos(u64::from(units) << TIME_UNIT_BITS)
         };
-        let is_current = |sample: &&ConnectionAttemptSample| {
-            sample.started_at != 0
-                && !sample.has_expired(now)
-                && time_since(sample.started_at) < max_age
-        };
+        let is_current =
+            |sample: &&ConnectionAttemptSample| sample.started_at != 0 && !sample.has_expired(now);
         let attempts = rows.iter().flatten().filter(is_current).map(|sample| {
             let stored = flows
                 .get(&sample.tuple)

@@ -50,22 +50,19 @@ pub fn has_rules(table: &str, chain: &str) -> io::Result<bool> {
     Ok(has_rule)
 }
 
-pub(crate) fn list_base_chains() -> io::Result<Vec<BaseChain>> {
+pub(super) fn list_base_chains() -> io::Result<Vec<BaseChain>> {
     let request = NfTablesMessage::GetChain(ChainMessage { attributes: vec![] });
     collect_answers(request, NLM_F_DUMP, None, |family, attributes| {
         BaseChain::parse(family?, attributes)
     })
 }
 
-/// Returns the rules of `chain` in their order, or those of all chains.
-pub(crate) fn list_rules(chain: Option<&ChainName>) -> io::Result<Vec<Rule>> {
-    let attributes = chain.map_or_else(Vec::new, |chain| {
-        build_chain_selector(&chain.table, &chain.name)
-    });
+/// Returns the rules of `chain` in their order.
+pub(super) fn list_rules(chain: &ChainName) -> io::Result<Vec<Rule>> {
+    let attributes = build_chain_selector(&chain.table, &chain.name);
     let request = NfTablesMessage::GetRule(RuleMessage { attributes });
-    let family = chain.map(|chain| chain.family);
-    collect_answers(request, NLM_F_DUMP, family, |family, attributes| {
-        Rule::parse(family?, attributes)
+    collect_answers(request, NLM_F_DUMP, Some(chain.family), |_, rule| {
+        Rule::parse(rule)
     })
 }
 

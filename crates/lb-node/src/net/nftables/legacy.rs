@@ -10,8 +10,6 @@ use crate::net::netfilter::parse_string;
 
 /// The names of the built-in chains, by hook.
 const HOOK_NAMES: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
-/// The priority of the table `mangle`. `raw` is earlier, and `filter` has no chain in PREROUTING.
-const NF_IP_PRI_MANGLE: i32 = -150;
 /// The length of the header of a match or a target: a size, a name and a revision.
 const EXTENSION_HEADER_LEN: usize = 32;
 const INTERFACE_NAME_LEN: usize = 16;
@@ -74,6 +72,12 @@ impl LegacyTable {
                 chain.get_mut().1.push(entry);
             }
         }
+        // The values of `enum nf_ip_hook_priorities`.
+        let priority = match self.name.as_str() {
+            "raw" => -300,
+            "mangle" => -150,
+            _ => 0,
+        };
         let (mut base_chains, mut rules_by_chain) = (Vec::new(), BTreeMap::new());
         let find_chain = |offset: usize| Some(chains.get(&offset)?.0.clone());
         for (offset, (name, entries)) in &chains {
@@ -83,22 +87,27 @@ impl LegacyTable {
             base_chains.extend(self.hook_by_offset.get(offset).map(|&hook| BaseChain {
                 name: name_chain(name),
                 hook,
-                priority: NF_IP_PRI_MANGLE,
+                priority,
                 devices: Vec::new(),
                 is_nat: false,
                 has_drop_policy: self.convert_target(policy, find_chain) == Some(Verdict::Drop),
-                packet_count: None,
             }));
             let rules = (1..).zip(entries).map(|(handle, entry)| {
                 let mut expressions = self
                     .convert_conditions(entry)
                     .unwrap_or_else(|| vec![Expression::Unknown]);
                 expressions.extend(
+                    entry
+                        .target
+                        .name
+                        .ends_with("MARK")
+                        .then_some(Expression::SetMark),
+                );
+                expressions.extend(
                     self.convert_target(entry, find_chain)
                         .map(Expression::Verdict),
                 );
                 Rule {
-                    chain: name_chain(name),
                     handle,
                     expressions,
                 }

@@ -1,6 +1,8 @@
 //! The names by which a user finds a chain or a rule of nftables.
 
-use std::{fmt, net::SocketAddr};
+use std::fmt;
+
+use super::packet::FilterStage;
 
 /// The families of tables that can drop IP packets, with the kernel's `NFPROTO_*` numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +25,7 @@ impl TableFamily {
         self != if is_ipv6 { Self::Ip } else { Self::Ip6 }
     }
 
-    const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Inet => "inet",
             Self::Ip => "ip",
@@ -41,6 +43,13 @@ pub struct ChainName {
     pub(crate) name: String,
 }
 
+impl ChainName {
+    /// Returns whether kube-proxy or kube-router has written the chain.
+    pub(super) fn is_of_service_proxy(&self) -> bool {
+        self.table == "kube-proxy" || self.name.starts_with("KUBE-")
+    }
+}
+
 impl fmt::Display for ChainName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {}", self.family.name(), self.table, self.name)
@@ -52,49 +61,20 @@ impl fmt::Display for ChainName {
 pub struct DroppingRule {
     /// The chain that has the rule.
     pub chain: ChainName,
-    /// `None` for the chain's policy.
-    pub(crate) handle: Option<u64>,
-}
-
-impl DroppingRule {
-    /// Returns the command that accepts the TCP packets to `backend`, or from it if they are `replies`,
-    /// before this rule sees them. Returns `None` if a shell would not take the names as they are.
-    pub fn suggest_accept_command(&self, backend: SocketAddr, replies: bool) -> Option<String> {
-        let ChainName {
-            family,
-            table,
-            name: chain,
-        } = &self.chain;
-        let family = family.name();
-        let is_plain = |name: &str| {
-            name.chars()
-                .all(|letter| letter.is_ascii_alphanumeric() || "_-.".contains(letter))
-        };
-        let (ip, port, side) = (
-            backend.ip(),
-            backend.port(),
-            if replies { 's' } else { 'd' },
-        );
-        let (header, program) = if ip.is_ipv6() {
-            ("ip6", "ip6tables")
-        } else {
-            ("ip", "iptables")
-        };
-        // iptables may refuse to list a table of its own once nft has added a rule to it.
-        let is_of_iptables = family != "inet"
-            && ["filter", "mangle", "raw"].contains(&table.as_str())
-            && chain.contains(char::is_uppercase);
-        (is_plain(table) && is_plain(chain)).then(|| match is_of_iptables {
-            true => format!("{program} -t {table} -I {chain} -{side} {ip} -p tcp --{side}port {port} -j ACCEPT"),
-            false => format!("nft insert rule {family} {table} {chain} {header} {side}addr {ip} tcp {side}port {port} accept"),
-        })
-    }
+    /// The part of the packet's path that has the chain.
+    pub stage: FilterStage,
+    /// Whether the rule singles the packet out by its source address, as a ban does.
+    pub is_ban: bool,
+    /// The rule's handle, and its number in the chain. `None` for the chain's policy.
+    pub(super) handle_and_number: Option<(u64, usize)>,
+    /// The chains of the same hook and table that the packet has entered, in their order.
+    pub(super) entered_chains: Vec<String>,
 }
 
 impl fmt::Display for DroppingRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.handle {
-            Some(handle) => write!(f, "the rule with handle {handle} in")?,
+        match self.handle_and_number {
+            Some((handle, _)) => write!(f, "the rule with handle {handle} in")?,
             None => f.write_str("the policy of")?,
         }
         write!(f, " chain `{}`", self.chain)

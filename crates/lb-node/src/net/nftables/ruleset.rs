@@ -6,22 +6,19 @@ use crate::net::netfilter::{Attributes, parse_string};
 
 /// A chain that a netfilter hook calls.
 #[derive(Clone, Debug)]
-pub(crate) struct BaseChain {
-    pub(crate) name: ChainName,
+pub(super) struct BaseChain {
+    pub(super) name: ChainName,
     pub(super) hook: u32,
     pub(super) priority: i32,
     /// The interfaces of a chain at the ingress hook.
     pub(super) devices: Vec<String>,
     pub(super) is_nat: bool,
-    pub(crate) has_drop_policy: bool,
-    /// The number of packets that the policy has handled, if the chain counts them.
-    pub(crate) packet_count: Option<u64>,
+    pub(super) has_drop_policy: bool,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Rule {
-    pub(crate) chain: ChainName,
-    pub(crate) handle: u64,
+pub(super) struct Rule {
+    pub(super) handle: u64,
     pub(super) expressions: Vec<Expression>,
 }
 
@@ -69,9 +66,8 @@ pub(super) enum Expression {
     },
     /// A limit on packets, bytes or connections.
     Limit,
-    Counter {
-        packets: u64,
-    },
+    /// A statement that may change the packet's mark.
+    SetMark,
     Verdict(Verdict),
     /// A statement that does not decide the packet's way, such as `log`.
     SideEffect,
@@ -96,7 +92,6 @@ impl BaseChain {
         const HOOK: u16 = 4;
         const POLICY: u16 = 5;
         const TYPE: u16 = 7;
-        const COUNTERS: u16 = 8;
         const HOOK_NUMBER: u16 = 1;
         const HOOK_PRIORITY: u16 = 2;
         const HOOK_DEVICE: u16 = 3;
@@ -117,48 +112,24 @@ impl BaseChain {
             },
             is_nat: chain.get_string(TYPE).is_some_and(|kind| kind == "nat"),
             has_drop_policy: chain.get_u32(POLICY) == Some(NF_DROP.cast_unsigned()),
-            packet_count: chain.get_nested(COUNTERS).get_u64(COUNTER_PACKETS),
         })
     }
 }
 
-const COUNTER_PACKETS: u16 = 2;
 const NF_DROP: i32 = 0;
 
 impl Rule {
     /// Decodes a `NFT_MSG_NEWRULE`.
-    pub(super) fn parse(family: TableFamily, rule: Attributes<'_>) -> Option<Self> {
-        const TABLE: u16 = 1;
-        const CHAIN: u16 = 2;
+    pub(super) fn parse(rule: Attributes<'_>) -> Option<Self> {
         const HANDLE: u16 = 3;
         const EXPRESSIONS: u16 = 4;
         let expressions = rule.get_nested(EXPRESSIONS).iter();
         let expressions = expressions
             .map(|(_, bytes)| parse_expression(Attributes(bytes)).unwrap_or(Expression::Unknown));
         Some(Self {
-            chain: ChainName {
-                family,
-                table: rule.get_string(TABLE)?,
-                name: rule.get_string(CHAIN)?,
-            },
             handle: rule.get_u64(HANDLE)?,
             expressions: expressions.collect(),
         })
-    }
-
-    pub(crate) fn drops_packets(&self) -> bool {
-        self.expressions
-            .contains(&Expression::Verdict(Verdict::Drop))
-    }
-
-    /// Returns the value of the rule's counter, if it has one.
-    pub(crate) fn count_packets(&self) -> Option<u64> {
-        self.expressions
-            .iter()
-            .find_map(|expression| match expression {
-                Expression::Counter { packets } => Some(*packets),
-                _ => None,
-            })
     }
 }
 
@@ -209,14 +180,13 @@ fn parse_expression(expression: Attributes<'_>) -> Option<Expression> {
             info: data.get_bytes(3)?.to_vec(),
         },
         "limit" | "quota" | "connlimit" | "dynset" => Expression::Limit,
-        "counter" => Expression::Counter {
-            packets: data.get_u64(COUNTER_PACKETS)?,
-        },
+        "meta" => Expression::SetMark,
+        "target" if data.get_string(1)?.ends_with("MARK") => Expression::SetMark,
         "reject" => Expression::Verdict(Verdict::Drop),
         "target" if data.get_string(1)? == "REJECT" => Expression::Verdict(Verdict::Drop),
         "immediate" => parse_verdict(data.get_nested(2).get_nested(2))
             .map_or(Expression::SideEffect, Expression::Verdict),
-        "payload" | "meta" | "ct" | "target" | "log" | "notrack" | "objref" | "last" => {
+        "payload" | "counter" | "ct" | "target" | "log" | "notrack" | "objref" | "last" => {
             Expression::SideEffect
         }
         _ => return None,

@@ -148,7 +148,7 @@ impl ModelState {
             return preferred;
         }
         Some(match table.algorithm {
-            Algorithm::RoundRobin => self.next_round_robin_backend(input, packet, service, &table),
+            Algorithm::RoundRobin => self.next_round_robin_backend(service, &table),
             _ => hashed_slot?.current_backend,
         })
     }

@@ -11,7 +11,6 @@ use lb_common::{
     Hook, PackedTableEntry, Protocol, ServiceClient, SessionAffinityEntry, Verdict,
     config::MAX_AFFINITY_CLIENTS,
     flow::{self, TICK_MASK},
-    path_probe,
 };
 
 use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ServiceSnapshot};
@@ -297,10 +296,7 @@ impl ReplicaExporter {
             .filter(|_| version != 0)?;
         let (tuple, flow) = (stored.tuple, stored.flow);
         let is_tcp = tuple.protocol == Protocol::Tcp as u8;
-        if stored.origin != FlowOrigin::External
-            || flow.state.is_closed()
-            || path_probe::is_reserved_for_synthetic_probes(tuple.src_port)
-        {
+        if stored.origin != FlowOrigin::External || flow.state.is_closed() {
             return None;
         }
         let backend = self.find_backend(flow.backend)?;

@@ -16,7 +16,6 @@ use lb_common::{
     Addr, BackendId, Flow, FlowBucket, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Port,
     Protocol, ReplyBucket, ReverseNatData, Tuple, flow,
     flow_table::{BucketLayout, HashedTuple, WAYS, occupied_flow_entry_bitmask},
-    path_probe,
 };
 
 pub(crate) use self::{copy::FlowTableCopy, insert::NewFlow};
@@ -108,7 +107,6 @@ impl StoredFlow {
         (self.tuple.protocol != Protocol::Tcp as u8 || state.contains(FlowState::CONFIRMED))
             && !state.is_closed()
             && !self.flow.is_expired(now)
-            && !path_probe::is_reserved_for_synthetic_probes(self.tuple.src_port)
     }
 
     /// Returns whether the flow keeps the client's address but has its source port remapped, which

@@ -13,7 +13,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(1200);
 const MIN_FAILURE_TIME: Duration = Duration::from_millis(1800);
 /// The time after the last unanswered packet for which a failure counts as going on, even if other
 /// clients are served.
-pub(super) const ONGOING_TIME: Duration = Duration::from_secs(3);
+const ONGOING_TIME: Duration = Duration::from_secs(3);
 /// The time for which a failed attempt counts if no client is served after it.
 const MEMORY_TIME: Duration = Duration::from_secs(300);
 /// The number of failed attempts that are remembered for a backend.
@@ -53,8 +53,8 @@ pub(super) struct BackendFailure {
 pub(super) struct Judge<'a> {
     /// Whether the backend has refused the agent's own connection.
     pub(super) is_backend_refusing: bool,
-    /// Whether the agent has repeated a failed attempt, and has failed too.
-    pub(super) has_repeat_failed: bool,
+    /// Whether the host's rules explain a failed attempt, or the agent's probe has failed too.
+    pub(super) is_failure_confirmed: bool,
     /// Returns whether an attempt has come through a router that its replies bypass.
     pub(super) do_replies_bypass_router: &'a dyn Fn(&ConnectionAttempt) -> bool,
 }
@@ -73,6 +73,24 @@ impl BackendFailure {
 }
 
 impl Judge<'_> {
+    /// Returns a judge that also counts the attempts which are failures only with a confirmation.
+    pub(super) const fn assume_confirmation(self) -> Self {
+        Self {
+            is_failure_confirmed: true,
+            ..self
+        }
+    }
+
+    /// Returns whether the backend has not taken `attempt`, longer ago than a server's restart takes.
+    pub(super) fn is_worth_a_probe(&self, attempt: &ConnectionAttempt) -> bool {
+        let outcome = self.assume_confirmation().classify_outcome(attempt);
+        attempt.age >= ANSWER_TIMEOUT
+            && matches!(
+                outcome,
+                Some(Err(FailureKind::Refused | FailureKind::NoReply))
+            )
+    }
+
     /// Summarizes the failed attempts to one backend. Returns `None` unless enough of them have failed,
     /// for long enough, or the agent has confirmed the failure.
     pub(super) fn detect_failure(&self, attempts: &[ConnectionAttempt]) -> Option<BackendFailure> {
@@ -106,7 +124,7 @@ impl Judge<'_> {
             evaluated_attempt_count: judged,
         };
         let is_confirmed = kind == FailureKind::Refused && self.is_backend_refusing
-            || self.has_repeat_failed && oldest >= MIN_FAILURE_TIME;
+            || self.is_failure_confirmed && oldest >= MIN_FAILURE_TIME;
         let is_frequent = oldest.saturating_sub(latest.time_since_last_transmission)
             >= MIN_FAILURE_TIME
             && failed.map(count_packets).sum::<usize>() >= MIN_UNANSWERED_PACKETS
@@ -133,10 +151,10 @@ impl Judge<'_> {
     /// Returns the latest attempt that has failed, however few have.
     pub(super) fn find_latest_failure<'a>(
         &self,
-        attempts: &'a [ConnectionAttempt],
+        attempts: impl IntoIterator<Item = &'a ConnectionAttempt>,
     ) -> Option<(FailureKind, &'a ConnectionAttempt)> {
         let failed = attempts
-            .iter()
+            .into_iter()
             .filter_map(|attempt| Some((self.classify_outcome(attempt)?.err()?, attempt)));
         failed.min_by_key(|(_, attempt)| attempt.time_since_last_transmission)
     }
@@ -153,7 +171,7 @@ impl Judge<'_> {
         };
         let mut later = attempts.iter().filter(|other| other.age < attempt.age);
         attempt.time_since_last_transmission < MEMORY_TIME
-            && (kind != FailureKind::Refused || self.is_backend_refusing)
+            && (kind != FailureKind::Refused || self.is_failure_confirmed)
             && !later.any(|other| self.is_served(other))
     }
 
@@ -190,6 +208,9 @@ impl Judge<'_> {
             0 if awaits_ack && (self.do_replies_bypass_router)(attempt) => {
                 is_overdue.then_some(Err(FailureKind::HandshakeIncomplete))
             }
+            0 if self.is_failure_confirmed && is_abandoned(attempt) => {
+                Some(Err(FailureKind::NoReply))
+            }
             // The SYNs of a flood or a scan are not repeated, so they count as answered.
             0 => is_overdue.then_some(Ok(())),
             // Without a flow entry, only the next repeat shows that this one was not answered either.
@@ -200,14 +221,13 @@ impl Judge<'_> {
     }
 }
 
-/// Returns an attempt that the backend may have refused, which the agent's own connection can confirm.
-/// A single abandoned attempt is no reason to bother the server.
-pub(super) fn find_suspected_refusal(attempts: &[ConnectionAttempt]) -> Option<&ConnectionAttempt> {
-    let is_reset = |attempt: &&ConnectionAttempt| {
-        has_flag(attempt, FlowState::BACKEND_RST) && !has_flag(attempt, FlowState::CONFIRMED)
-    };
-    let mut abandoned = attempts.iter().filter(|attempt| is_abandoned(attempt));
-    attempts.iter().find(is_reset).or_else(|| abandoned.nth(1))
+/// Returns the age of the latest attempt that the backend has taken.
+pub(super) fn find_age_of_latest_answer(attempts: &[ConnectionAttempt]) -> Option<Duration> {
+    let answered = attempts.iter().filter(|attempt| {
+        is_tcp(attempt) && has_flag(attempt, FlowState::CONFIRMED)
+            || has_flag(attempt, FlowState::REPLIED) && !has_flag(attempt, FlowState::BACKEND_RST)
+    });
+    answered.map(|attempt| attempt.age).min()
 }
 
 /// Returns whether neither an answer nor another packet of the client has followed a SYN.
@@ -237,11 +257,12 @@ mod tests {
 
     const JUDGE: Judge<'_> = Judge {
         is_backend_refusing: false,
-        has_repeat_failed: false,
+        is_failure_confirmed: false,
         do_replies_bypass_router: &|_| false,
     };
     const JUDGE_AFTER_REFUSAL: Judge<'_> = Judge {
         is_backend_refusing: true,
+        is_failure_confirmed: true,
         ..JUDGE
     };
 
@@ -315,7 +336,7 @@ mod tests {
     #[test]
     fn one_short_try_is_a_failure_if_the_agent_fails_too() {
         let judge = Judge {
-            has_repeat_failed: true,
+            is_failure_confirmed: true,
             ..JUDGE
         };
         let attempts = [attempt(2500, 1, Some(FlowState::NEW))];

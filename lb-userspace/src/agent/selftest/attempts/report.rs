@@ -1,0 +1,101 @@
+//! Puts a backend's failure into words.
+
+use std::net::SocketAddr;
+
+use lb_common::{Backend, ForwardingMode};
+use lb_group::findings::{Finding, FindingId};
+use lb_model::ServiceName;
+
+use super::judge::{BackendFailure, FailureKind};
+
+impl BackendFailure {
+    /// Returns the finding for a backend that answers this node's probe, but not its clients.
+    pub(super) fn report_drop_behind_host(&self, backend: &Backend) -> Finding {
+        let (vip, server) = (
+            self.last_failed_attempt.sample.tuple.dst.to_ip(),
+            self.find_server(backend),
+        );
+        let cause = format!(
+            "clients of {vip} get no answer from backend {server}, though it answers this host"
+        );
+        Finding::new(FindingId::DroppedBehindHost, vip, cause)
+    }
+
+    fn find_server(&self, backend: &Backend) -> SocketAddr {
+        let port = backend.target_port_for(self.last_failed_attempt.sample.tuple.dst_port);
+        SocketAddr::new(backend.addr.to_ip(), port.get())
+    }
+
+    /// Returns the finding for the backend of the service `name`.
+    pub(super) fn build_finding(&self, name: &ServiceName, backend: &Backend) -> Finding {
+        let (tuple, reply) = (
+            self.last_failed_attempt.sample.tuple,
+            self.last_failed_attempt.reply_tuple,
+        );
+        let server = self.find_server(backend);
+        let (client, vip) = (tuple.src.to_ip(), tuple.dst.to_ip());
+        let snat_source = reply
+            .map(|reply| reply.dst.to_ip())
+            .filter(|ip| *ip != client);
+        let source = snat_source.map_or("the clients".to_owned(), |ip| ip.to_string());
+        let is_unchanged = backend.mode() == ForwardingMode::Dsr
+            && reply.is_none()
+            && self.last_failed_attempt.sample.is_from_socket_lb == 0;
+        let report = |id, symptom: &str| {
+            Finding::new(
+                id,
+                name,
+                format!("clients of {name} fail: backend {server} {symptom}"),
+            )
+        };
+        let finding = match self.kind {
+            FailureKind::Refused => report(FindingId::BackendRefuses, "refuses connections"),
+            FailureKind::HandshakeIncomplete => {
+                let symptom = "answers them directly on this LAN, but their next packet does not pass the router";
+                report(FindingId::RouterDropsHandshakes, symptom).with_remedy(format!(
+                    "let the router accept packets to {vip} whose replies it has not seen, as with \
+                     `{} -I FORWARD -d {vip} -j ACCEPT`, or masquerade them there",
+                    if vip.is_ipv6() { "ip6tables" } else { "iptables" }
+                ))
+            }
+            FailureKind::NoReply if backend.mode() == ForwardingMode::Local && snat_source.is_none() => {
+                report(FindingId::BackendSilent, "does not answer").with_remedy(
+                    "check that the server runs and that no firewall drops the packets; it sees the clients' own \
+                     addresses, so let it admit their networks and route its replies through this node",
+                )
+            }
+            FailureKind::NoReply if is_unchanged => {
+                let symptom = format!("does not answer in mode {}", backend.mode_name());
+                let server_state = match backend.is_external_server_without_snat() {
+                    true => "the server runs and has the virtual IP on its loopback",
+                    false => "Naru and the server run on its node",
+                };
+                report(FindingId::BackendSilent, &symptom).with_remedy(format!(
+                    "check that {server_state}, that no firewall drops the packets, and that the switch \
+                     admits frames from a source MAC address that starts with 6e:61:72 and from {vip}, \
+                     or use mode nat"
+                ))
+            }
+            FailureKind::NoReply => report(FindingId::BackendSilent, "does not answer")
+                .with_remedy(format!(
+                    "check that the server runs, that no firewall drops packets from {source} to it, and \
+                     that it routes its replies to {source} through this node"
+                )),
+            FailureKind::ReplyLost => {
+                report(FindingId::RepliesLost, "answers, but its replies do not reach them")
+                    .with_remedy(format!(
+                        "check the route to them (`ip route get CLIENT`), and that no firewall or \
+                         reverse path filter drops packets from {vip}"
+                    ))
+            }
+            FailureKind::Stalled => report(
+                FindingId::DataUnacknowledged,
+                "accepts connections, but acknowledges no data",
+            ),
+        };
+        let (failed, judged) = (self.failed_attempt_count, self.evaluated_attempt_count);
+        finding.with_evidence(format!(
+            "{failed} of {judged} recent attempts, the last from {client}"
+        ))
+    }
+}
