@@ -39,6 +39,8 @@ pub enum Kind {
     StatusWrong,
     /// A running agent does not answer `naru status` in time.
     StatusLate,
+    /// A backend gets a packet that neither a client nor the table in docs/security.md explains.
+    UnexplainedPacket,
     /// conntrack has another tuple for a connection than Naru.
     ConntrackTuple,
     /// conntrack would forget a connection earlier than the docs promise.

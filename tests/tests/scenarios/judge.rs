@@ -15,7 +15,8 @@ use crate::{
     promises::{
         Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
         find_cause, find_promise, find_takeover_time, find_unsupported, is_blind_spot,
-        is_cut_off_but_heard, is_cut_off_with_client, outlives_owner, refuses_vip_as_source,
+        is_confirmable, is_cut_off_but_heard, is_cut_off_with_client, outlives_owner,
+        refuses_vip_as_source,
     },
 };
 
@@ -92,6 +93,9 @@ impl Observations {
         let is_allowed = match promised {
             _ if end < self.ready_at => true,
             NewConnections::Served => false,
+            NewConnections::Blip => {
+                is_in_event && self.event_period().is_some_and(|event| end <= event.end)
+            }
             NewConnections::Takeover => {
                 is_in_event && end - start <= find_takeover_time(self.scenario)
             }
@@ -111,24 +115,32 @@ impl Observations {
             return None;
         }
         let window = start..start + STATUS_DELAY + POLLING_SLACK;
-        let statuses = self.statuses.iter();
-        let failed =
-            statuses.filter(|status| window.contains(&status.asked_at) && !status.has_passed);
         let is_before_event = self.event_period().is_none_or(|event| end < event.start);
         let cause = match is_before_event && !self.is_unsupported() {
             true => Cause::Any,
             false => find_cause(self.scenario),
         };
-        if !failed.clone().any(|status| status.names_cause(cause)) {
+        let may_warn = !is_confirmable(self.scenario, outage.client, protocol);
+        let warns = |status: &Status| may_warn && status.warns_of_cause(cause);
+        let complaints = self
+            .statuses
+            .iter()
+            .filter(|status| !status.has_passed || warns(status));
+        let failed = complaints
+            .clone()
+            .filter(|status| window.contains(&status.asked_at));
+        if !failed
+            .clone()
+            .any(|status| status.names_cause(cause) || warns(status))
+        {
             let problems: BTreeSet<&String> = failed.flat_map(|status| &status.problems).collect();
             let text = format!("; no status says {cause:?} in time, only {problems:?}");
             return Some(outage.to_finding(Kind::StatusSilent, &text));
         }
         // The status must keep failing for as long as the clients do. A busy agent answers late, and
         // the next poll follows the answer.
-        let failed = self.statuses.iter().filter(|status| !status.has_passed);
         let is_covered = |time: &Duration| {
-            failed.clone().any(|status| {
+            complaints.clone().any(|status| {
                 (status.asked_at - POLLING_SLACK..=status.answered_at + POLLING_SLACK)
                     .contains(time)
             })

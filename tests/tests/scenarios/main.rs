@@ -1,6 +1,6 @@
 //! Generated scenarios: combinations of a set-up, hosts, a service, backends, clients, traffic and
 //! an event ([`naru_lab::scenario`]). Each is checked against the [`promises`], for a true status
-//! ([`judge`]), and against [`conntrack`].
+//! ([`judge`]), for [`own_packets`] at the backends, and against [`conntrack`].
 //!
 //! `NARU_SCENARIOS` selects them, with items separated by commas:
 //!
@@ -22,6 +22,7 @@ mod finding;
 mod judge;
 mod known_failures;
 mod observations;
+mod own_packets;
 mod promises;
 mod selection;
 mod shrink;

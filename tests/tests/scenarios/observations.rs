@@ -179,6 +179,14 @@ impl Status {
         }
     }
 
+    pub fn warns_of_cause(&self, cause: Cause) -> bool {
+        let mut warnings = self
+            .findings
+            .iter()
+            .filter(|finding| finding.severity == Severity::Warning);
+        matches!(cause, Cause::Findings(ids) if warnings.any(|finding| ids.iter().any(|id| finding.id == id.name())))
+    }
+
     /// Returns whether this status fails for `cause`.
     pub fn names_cause(&self, cause: Cause) -> bool {
         let has_trouble = |id: FindingId| {

@@ -42,6 +42,7 @@ pub struct Promise {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NewConnections {
     Served,
+    Blip,
     Takeover,
     Outage,
 }
@@ -60,6 +61,7 @@ const fn promise(new: NewConnections, open: OpenConnections) -> Promise {
 }
 
 const NOTHING: Promise = promise(NewConnections::Served, OpenConnections::Continue);
+const BLIP: Promise = promise(NewConnections::Blip, OpenConnections::Continue);
 const TAKEOVER: Promise = promise(NewConnections::Takeover, OpenConnections::Continue);
 const PAUSE: Promise = promise(NewConnections::Takeover, OpenConnections::PauseUdpMoves);
 const BREAK: Promise = promise(NewConnections::Takeover, OpenConnections::Break);
@@ -96,6 +98,7 @@ const PROMISES: &[(Value, [Option<Promise>; 4])] = &[
     (FirewallClosed,    [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), Some(DOWN)]),
     (DataBlocked,       [Some(OUTAGE),   Some(OUTAGE),    Some(OUTAGE),   Some(OUTAGE)]),
     (ServerDies,        [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), Some(DOWN)]),
+    (ServerRestarts,    [Some(BLIP),     Some(BLIP),      Some(BLIP),     Some(BLIP)]),
     (BackendsDrained,   [Some(NEW_FAIL), Some(NEW_FAIL),  Some(NEW_FAIL), None]),
     (OverlappingFaults, [None,           Some(UNSTABLE),  Some(UNSTABLE), None]),
 ];
@@ -140,6 +143,24 @@ pub fn is_blind_spot(scenario: Scenario, client: Value, protocol: Value) -> bool
     BLIND_SPOTS
         .iter()
         .any(|(lists, _)| lists.iter().all(|list| values.has_any(list)))
+}
+
+/// Returns whether the host's rules or a probe can confirm that `client` fails with `protocol`. Otherwise the
+/// status only warns.
+pub fn is_confirmable(scenario: Scenario, client: Value, protocol: Value) -> bool {
+    let is_external = scenario.client_node(client).is_none();
+    // With an affinity, the client may never come to a backend on the node that it has reached.
+    let is_dropped_by_owner = is_external && !scenario.has_any(&[PlainServer, Affinity]);
+    match scenario.event() {
+        _ if find_unsupported(scenario).is_some() => false,
+        _ if scenario.has(Floating) => true,
+        FirewallClosed => {
+            is_dropped_by_owner || protocol == Tcp && (is_external || scenario.has(PlainServer))
+        }
+        DataBlocked => is_dropped_by_owner,
+        ServerDies => protocol == Tcp,
+        _ => true,
+    }
 }
 
 /// Returns the promise for a scenario's clients and backends whose nodes the event does not hit.
@@ -264,6 +285,7 @@ pub fn render_tables() -> String {
 | word | meaning |
 |---|---|
 | nothing | Each new connection is answered within {served} s. Open connections pause for at most {pause} s, and UDP flows keep their backend. |
+| blip | The server's own connections fail while it is away, and none after that. |
 | takeover | New connections may fail for {takeover} s each time that the address moves. In mode `dsr`, those to the backends of a detached node may fail for {fallback} s. |
 | outage | New connections may fail until the event ends. |
 | pause | Open connections may pause until the event ends, and then continue. In a group, those of an owner that stays away for 7 s are reset. |
@@ -298,6 +320,7 @@ impl Promise {
     fn describe(self) -> String {
         let new = match self.new {
             NewConnections::Served => None,
+            NewConnections::Blip => Some("blip"),
             NewConnections::Takeover => Some("takeover"),
             NewConnections::Outage => Some("outage"),
         };

@@ -145,6 +145,11 @@ impl Trial<'_> {
         self.findings.extend(entries);
         self.run_event();
         self.wait_for_recovery();
+        let observations = self.observe();
+        for packets in self.running.list_foreign_packets() {
+            self.findings
+                .extend(observations.judge_foreign_packets(&packets));
+        }
     }
 
     /// Starts the clients, and keeps those that are served.

@@ -12,6 +12,7 @@ use crate::link_faults::PacketLoss;
 
 /// The time between two hosts in an edit of the configuration.
 const EDIT_INTERVAL: Duration = Duration::from_millis(1500);
+const SERVER_RESTART_TIME: Duration = Duration::from_millis(500);
 
 /// A fault with its start, counted from the start of the event.
 #[derive(Clone, Debug)]
@@ -88,7 +89,7 @@ impl Scenario {
             Value::SwitchOutage => Fault::SwitchOutage,
             Value::FirewallClosed => Fault::FirewallClosed,
             Value::DataBlocked => Fault::DataBlocked,
-            Value::ServerDies => Fault::ServerDies,
+            Value::ServerDies | Value::ServerRestarts => Fault::ServerDies,
             Value::BackendsDrained => Fault::BackendsDrained,
             Value::GossipBlocked => Fault::Loss(PacketLoss {
                 senders: self.node_names(),
@@ -110,7 +111,11 @@ impl Scenario {
         };
         vec![TimedFault {
             start: Duration::ZERO,
-            duration,
+            duration: if self.has(Value::ServerRestarts) {
+                SERVER_RESTART_TIME
+            } else {
+                duration
+            },
             fault,
         }]
     }

@@ -4,6 +4,7 @@
 //! `tests/tests/scenarios` generates and judges them; `cargo xtask lab up scenario VALUES` brings one
 //! up by hand.
 
+mod capture;
 mod configuration;
 mod description;
 mod events;
@@ -14,6 +15,7 @@ mod running;
 pub mod traffic;
 mod value;
 
+pub use capture::ForeignPacket;
 pub use description::{Scenario, Values};
 pub use events::{Fault, NodeFault, TimedFault};
 pub use plan::{BACKEND_PORT, Backend, ROUTER, node_name};

@@ -4,9 +4,10 @@ use super::{
     Scenario, Value,
     network::{Network, format_mac},
     plan::{
-        BACKEND_PORT, GOSSIP_PORT, GUEST_NETWORK, LAN, POD_NETWORK, REMOTE_NETWORK, SECOND_NETWORK,
-        SERVER_NETWORK, VPN_NETWORK, node_name,
+        BACKEND_PORT, Backend, GOSSIP_PORT, GUEST_NETWORK, LAN, POD_NETWORK, REMOTE_NETWORK,
+        SECOND_NETWORK, SERVER_NETWORK, VPN_NETWORK, node_name,
     },
+    traffic::CLIENT_DSCP,
 };
 use crate::{error::Result, topology::UPLINK_BRIDGE};
 
@@ -34,6 +35,15 @@ impl Network {
             }
             let chains = render_nat_chain(scenario) + &render_firewall_chains(scenario);
             self.replace_table(&node, "host", &chains)?;
+        }
+        if scenario.has(Value::RateLimit) {
+            for backend in scenario.backends() {
+                self.replace_table(
+                    &backend.machine,
+                    "limited",
+                    &render_rate_limit(scenario, &backend),
+                )?;
+            }
         }
         if scenario.has(Value::MacFilter) {
             let rules = (0..scenario.node_count()).map(|node| self.render_mac_filter(node));
@@ -134,6 +144,26 @@ fn render_nat_chain(scenario: Scenario) -> String {
     }
 }
 
+/// Refuses a source for 30 s once it exceeds a limit, as `ufw limit` does. The clients' own connections
+/// are not counted, so that the room which they leave does not depend on their number.
+fn render_rate_limit(scenario: Scenario, backend: &Backend) -> String {
+    let (ip, address) = (
+        family_keyword(scenario),
+        scenario.backend_address(backend).ip(),
+    );
+    let syn =
+        format!("{ip} daddr {address} tcp dport {BACKEND_PORT} tcp flags & (syn | ack) == syn");
+    format!(
+        "set rates {{ typeof {ip} saddr; flags dynamic; }}
+        set refused {{ typeof {ip} saddr; flags dynamic; timeout 30s; }}
+        chain input {{ type filter hook input priority 0;
+            {syn} {ip} dscp != {CLIENT_DSCP} add @rates {{ {ip} saddr limit rate over 2/minute burst 4 packets }} \
+                update @refused {{ {ip} saddr }}
+            {syn} {ip} saddr @refused reject
+        }}"
+    )
+}
+
 /// Returns a firewall like ufw's, with the openings that the docs and the node's other jobs need.
 fn render_firewall_chains(scenario: Scenario) -> String {
     if !scenario.has(Value::Firewall) {
@@ -153,6 +183,7 @@ fn render_firewall_chains(scenario: Scenario) -> String {
     let clients = clients
         .map(|network| scenario.net(network).to_string())
         .join(", ");
+    let vip = scenario.vip();
     let common = "ct state established,related accept
         meta l4proto { icmp, ipv6-icmp } accept
         ct state invalid drop";
@@ -161,6 +192,8 @@ fn render_firewall_chains(scenario: Scenario) -> String {
             iifname lo accept
             {common}
             udp dport {GOSSIP_PORT} accept
+            meta l4proto {{ tcp, udp }} th dport 80 accept
+            {ip} daddr {vip} meta l4proto {{ tcp, udp }} th dport {BACKEND_PORT} accept
             {ip} saddr {{ {clients} }} meta l4proto {{ tcp, udp }} th dport {BACKEND_PORT} accept
         }}
         chain forward {{ type filter hook forward priority 0; policy drop;

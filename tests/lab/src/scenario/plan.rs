@@ -159,6 +159,15 @@ impl Scenario {
         addresses.any(|own| self.ip(own) == address)
     }
 
+    /// Returns whether a node's own sockets may have `address` as their source towards a backend.
+    pub fn is_source_of_node(self, node: u8, address: IpAddr) -> bool {
+        let on_lan = [101, 111, 121].map(|host| host_in(LAN, host + node));
+        let to_servers = [1, 101 + node].map(|host| host_in(SERVER_NETWORK, host));
+        let to_pods = [1, 254].map(|host| host_in(pod_subnet(node), host));
+        let mut addresses = on_lan.into_iter().chain(to_servers).chain(to_pods);
+        addresses.any(|own| self.ip(own) == address)
+    }
+
     pub(super) fn node_with_clients(self) -> u8 {
         match self.has(Value::ClientsOnOwner) {
             true => 0,

@@ -12,6 +12,7 @@ use std::{
 
 use super::{
     Scenario, Value,
+    capture::{self, ForeignPacket},
     configuration::Configuration,
     events::{Fault, NodeFault, TimedFault},
     network::Network,
@@ -40,6 +41,7 @@ pub struct RunningScenario {
     // Fields drop in declaration order, so the processes stop before the lab is removed.
     agents: Vec<Agent>,
     servers: Vec<Process>,
+    captures: Vec<Process>,
     /// The cgroup of each node, if pods or processes of a node are clients.
     cgroups: Vec<Cgroup>,
     node_addresses: Mutex<Vec<Ipv4Addr>>,
@@ -61,6 +63,7 @@ impl RunningScenario {
         let mut running = Self {
             agents: Vec::new(),
             servers: Vec::new(),
+            captures: Vec::new(),
             cgroups: cgroups.collect::<Result<_>>()?,
             node_addresses: Mutex::new(nodes.iter().map(|node| node.address).collect()),
             network,
@@ -71,6 +74,8 @@ impl RunningScenario {
             let server = Process::new(&backend.name, log);
             running.start_server(&server, &backend)?;
             running.servers.push(server);
+            let capture = capture::start_capture(running.lab(), scenario, &backend)?;
+            running.captures.push(capture);
         }
         // The agents start one by one, because each keeps a core busy while its programs are verified.
         for node in 0..scenario.node_count() {
@@ -120,6 +125,11 @@ impl RunningScenario {
         command.arg("scenario-client").arg(dir);
         client.spawn(command.arg(scenario.to_string()))?;
         Ok(client)
+    }
+
+    /// Returns, for each backend, the packets that it has got and that no client has sent.
+    pub fn list_foreign_packets(&self) -> Vec<Vec<ForeignPacket>> {
+        self.captures.iter().map(capture::read_packets).collect()
     }
 
     /// Tells all clients and servers that a phase has begun.
@@ -172,7 +182,7 @@ impl RunningScenario {
 
     /// Kills all processes, then removes the lab.
     pub fn teardown(self) -> Result<()> {
-        drop((self.agents, self.servers));
+        drop((self.agents, self.servers, self.captures));
         self.network.lab.teardown()
     }
 

@@ -55,6 +55,8 @@ pub enum Value {
     Firewall,
     /// The switch lets each port send only from its machine's MAC addresses
     MacFilter,
+    /// Each server limits the connections of a source, and its clients leave room for four more
+    RateLimit,
 
     /// Mode `nat` from the node's address
     Nat,
@@ -170,6 +172,8 @@ pub enum Value {
     DataBlocked,
     /// The server of one backend exits
     ServerDies,
+    /// The server of one backend is away for half a second
+    ServerRestarts,
     /// All backends are drained, and the LAN's machines forget their neighbours
     BackendsDrained,
     /// Up to four faults from the scenario's seed overlap
@@ -235,7 +239,7 @@ pub(super) const NEEDS: &[(&[Value], &[Value])] = &[
     (&[VpnClient], &[Vpn]),
     (&[BridgedGuest], &[BridgedUplink]),
     (&[Chat, Download, Upload, BusyThenIdle, HalfClosed], &[Tcp]),
-    (&[DataBlocked], &[Tcp]),
+    (&[DataBlocked, RateLimit], &[Tcp]),
     (&[UdpFlow], &[Udp]),
 ];
 
@@ -247,6 +251,8 @@ pub(super) const EXCLUDES: &[(&[Value], &[Value])] = &[
     (&[Floating], &[PortRange, PortWidened, BackendsDrained]),
     (&[PortRange], &[PortWidened]),
     (&[Dsr], &[PlainServer]),
+    // The user's own checks would use up the limit.
+    (&[RateLimit], &[HealthCheck, Floating]),
     (
         &[HeartbeatCable],
         &[ThirdNode, GossipBlocked, OverlappingFaults],

@@ -3,16 +3,18 @@
 use std::{
     collections::BTreeSet,
     io::{self, ErrorKind, Read, Write},
-    net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpStream, UdpSocket},
+    net::{Shutdown, SocketAddr, TcpStream, UdpSocket},
     path::Path,
     sync::atomic::{AtomicUsize, Ordering},
     thread::{self, Scope, sleep},
     time::{Duration, Instant},
 };
 
+use socket2::{Domain, Socket, Type};
+
 use super::{
-    BUSY_TIME, CHUNK_INTERVAL, CHUNK_LEN, Greeting, Phase, REQUEST_TIMEOUT, Record, Request,
-    Stream, build_chunk, now,
+    BUSY_TIME, CHUNK_INTERVAL, CHUNK_LEN, CLIENT_DSCP, Greeting, Phase, REQUEST_TIMEOUT, Record,
+    Request, Stream, build_chunk, now,
 };
 use crate::scenario::{Scenario, Value};
 
@@ -224,6 +226,16 @@ fn send_query(socket: &UdpSocket) -> io::Result<Greeting> {
     String::from_utf8_lossy(&reply[..length]).parse()
 }
 
+fn open_marked_socket(frontend: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(frontend), kind, None)?;
+    let traffic_class = u32::from(CLIENT_DSCP) << 2;
+    match frontend {
+        SocketAddr::V4(_) => socket.set_tos_v4(traffic_class)?,
+        SocketAddr::V6(_) => socket.set_tclass_v6(traffic_class)?,
+    }
+    Ok(socket)
+}
+
 fn print_record(record: &Record) {
     match serde_json::to_string(record) {
         Ok(line) => println!("{line}"),
@@ -238,10 +250,7 @@ impl Connection {
     fn open(frontend: SocketAddr, traffic: Value) -> io::Result<(Self, SocketAddr, Greeting)> {
         let start = Instant::now();
         if matches!(traffic, Value::Udp | Value::UdpFlow) {
-            let socket = match frontend {
-                SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)),
-                SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)),
-            }?;
+            let socket = UdpSocket::from(open_marked_socket(frontend, Type::DGRAM)?);
             socket.connect(frontend)?;
             socket.set_read_timeout(Some(QUERY_RETRY_INTERVAL))?;
             let greeting = loop {
@@ -256,7 +265,9 @@ impl Connection {
             let local = socket.local_addr()?;
             return Ok((Self::Udp(socket), local, greeting));
         }
-        let mut socket = TcpStream::connect_timeout(&frontend, REQUEST_TIMEOUT)?;
+        let socket = open_marked_socket(frontend, Type::STREAM)?;
+        socket.connect_timeout(&frontend.into(), REQUEST_TIMEOUT)?;
+        let mut socket = TcpStream::from(socket);
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         socket.write_all(format!("{traffic}\n").as_bytes())?;

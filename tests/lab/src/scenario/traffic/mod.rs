@@ -24,6 +24,8 @@ use super::Value;
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(3500);
 /// The time for which a connection of [`Value::BusyThenIdle`] is busy.
 pub const BUSY_TIME: Duration = Duration::from_secs(2);
+/// The DSCP of the clients' packets. It tells them from Naru's own, also behind NAT.
+pub const CLIENT_DSCP: u8 = 8;
 /// The size of one write of bulk data.
 const CHUNK_LEN: usize = 32 * 1024;
 /// The time between two writes of bulk data. Larger rates would only starve the agents.
