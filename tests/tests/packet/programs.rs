@@ -3,7 +3,7 @@
 
 use aya::{EbpfLoader, programs::Program};
 use lb_common::config;
-use lb_node::datapath::adapt_object_to_kernel;
+use lb_node::datapath::{adapt_object_to_kernel, repeat_interrupted_call};
 
 use crate::prelude::*;
 
@@ -17,15 +17,15 @@ pub(crate) fn register_tests() {
             .load(&adapt_object_to_kernel(lb_object::OBJECT).unwrap())
             .unwrap();
         for (name, program) in ebpf.programs_mut() {
-            let loaded = match program {
-                _ if ["naru_xdp", "naru_tc_ingress", "naru_tc_egress"].contains(&name) => continue,
+            let loaded = repeat_interrupted_call(|| match program {
+                _ if ["naru_xdp", "naru_tc_ingress", "naru_tc_egress"].contains(&name) => Ok(()),
                 Program::Xdp(program) => program.load(),
                 Program::SchedClassifier(program) => program.load(),
                 Program::CgroupSockAddr(program) => program.load(),
                 Program::SockOps(program) => program.load(),
                 Program::SkLookup(program) => program.load(),
                 _ => panic!("{name} has an unexpected program type"),
-            };
+            });
             loaded.expect(name);
         }
     });
@@ -40,7 +40,7 @@ pub(crate) fn register_tests() {
             let Some(Program::SchedClassifier(program)) = ebpf.program_mut(name) else {
                 panic!("{name} is not a TC program");
             };
-            program.load().expect(name);
+            repeat_interrupted_call(|| program.load()).expect(name);
         }
     });
 }

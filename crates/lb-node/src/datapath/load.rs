@@ -20,7 +20,7 @@ use lb_model::format_error_chain;
 
 use super::{
     error::{DatapathError, Result, pin_error_converter},
-    kernel::{btf, features},
+    kernel::{btf, features, syscall::repeat_interrupted_call},
     maps::{
         capacity::MapCapacities,
         dirs,
@@ -56,7 +56,7 @@ pub(super) fn load_xdp_program(ebpf: &mut Ebpf, native: bool) -> Result<&mut Xdp
     let name = if native { XDP } else { XDP_GENERIC };
     let xdp: &mut Xdp = find_program(ebpf, name)?;
     if xdp.fd().is_err() {
-        xdp.load().map_err(load_error(name))?;
+        repeat_interrupted_call(|| xdp.load()).map_err(load_error(name))?;
     }
     Ok(xdp)
 }
@@ -293,13 +293,13 @@ pub(super) fn load_program(name: &str, program: &mut Program) -> Result<()> {
     if program.fd().is_ok() {
         return Ok(());
     }
-    let loaded = match program {
+    let loaded = repeat_interrupted_call(|| match program {
         Program::Xdp(program) => program.load(),
         Program::SchedClassifier(program) => program.load(),
         Program::CgroupSockAddr(program) => program.load(),
         Program::SockOps(program) => program.load(),
         _ => Err(ProgramError::UnexpectedProgramType),
-    };
+    });
     loaded.map_err(load_error(name))
 }
 

@@ -58,6 +58,7 @@ pub use self::{
             BPFFS, PinLifetime, check_bpf_prerequisites, check_socket_lb_prerequisites,
             mount_bpffs_if_missing,
         },
+        syscall::repeat_interrupted_call,
         tc_mechanism::{RequestedTcMechanism, TcMechanism},
         xtables::read_legacy_tables,
     },

@@ -21,6 +21,7 @@ use lb_model::format_error_chain;
 use crate::datapath::{
     Datapath,
     error::{DatapathError, Result},
+    kernel::syscall::repeat_interrupted_call,
     load::{SK_LOOKUP_PROGRAM, find_program, load_error},
     maps::{dirs, handles::NamedMap, table},
 };
@@ -39,7 +40,7 @@ impl Datapath {
         let path = Path::new(NAMESPACE);
         let namespace = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let steer: &mut SkLookup = find_program(&mut self.ebpf, SK_LOOKUP_PROGRAM)?;
-        steer.load().map_err(load_error(SK_LOOKUP_PROGRAM))?;
+        repeat_interrupted_call(|| steer.load()).map_err(load_error(SK_LOOKUP_PROGRAM))?;
         let link = steer.attach(&namespace).and_then(|id| steer.take_link(id));
         self.sk_lookup_link = Some(link.map_err(load_error(SK_LOOKUP_PROGRAM))?);
         let pin = dirs::pin_path(&self.options.pin_dir, &table::LISTENERS);

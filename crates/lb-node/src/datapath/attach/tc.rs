@@ -24,7 +24,7 @@ use crate::{
     datapath::{
         Datapath,
         error::{DatapathError, Result},
-        kernel::{features, tc_mechanism::TcMechanism},
+        kernel::{features, syscall::repeat_interrupted_call, tc_mechanism::TcMechanism},
         load::{
             TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD,
             find_program, load_error,
@@ -384,7 +384,7 @@ impl Datapath {
         };
         let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
         if classifier.fd().is_err() {
-            classifier.load().map_err(load_error(name))?;
+            repeat_interrupted_call(|| classifier.load()).map_err(load_error(name))?;
         }
         Ok(classifier)
     }

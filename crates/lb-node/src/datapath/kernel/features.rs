@@ -17,7 +17,7 @@ use nix::errno::Errno;
 
 use super::{
     btf,
-    syscall::{self, XdpProgramSpec, encode_instruction, opcode},
+    syscall::{self, XdpProgramSpec, encode_instruction, opcode, repeat_interrupted_call},
 };
 use crate::datapath::error::Result;
 
@@ -110,11 +110,13 @@ pub(super) fn list_missing_features(features: &[Feature]) -> Vec<String> {
                 is_map_supported(map_type).map_err(format_error_chain),
             ),
             Feature::Programs(program_type, name, helpers) => {
-                let probed = is_program_supported(program_type).map_err(format_error_chain);
+                let probed = repeat_interrupted_call(|| is_program_supported(program_type))
+                    .map_err(format_error_chain);
                 if require(format!("{name} programs"), probed) {
                     for &helper in helpers {
                         let function = format!("{helper:?}").replace("BPF_FUNC_", "bpf_");
-                        let probed = is_helper_supported(program_type, helper);
+                        let probed =
+                            repeat_interrupted_call(|| is_helper_supported(program_type, helper));
                         let probed = probed.map_err(format_error_chain);
                         require(format!("{function} in {name} programs"), probed);
                     }

@@ -3,6 +3,7 @@
 #![allow(unsafe_code, reason = "system calls")]
 
 use std::{
+    error::Error,
     ffi::CString,
     io,
     os::{
@@ -10,6 +11,7 @@ use std::{
         unix::ffi::OsStrExt,
     },
     path::Path,
+    time::{Duration, Instant},
 };
 
 use aya::Pod;
@@ -18,6 +20,9 @@ use aya_obj::generated::{
     bpf_link_info, bpf_prog_type,
 };
 use nix::libc;
+
+/// The time after its first interruption for which a call is repeated.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The opcodes of RFC 9669 that the dispatcher and the feature probes use.
 pub(crate) mod opcode {
@@ -189,10 +194,34 @@ pub(crate) fn create_zeroed_attr() -> bpf_attr {
 /// All pointers in the member of `attr` that `command` uses must be valid.
 pub(crate) unsafe fn call_bpf(command: bpf_cmd, attr: &mut bpf_attr) -> io::Result<libc::c_int> {
     let (command, attr) = (command as libc::c_int, &raw mut *attr);
-    // SAFETY: the caller guarantees that `attr` is valid for `command`.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, command, attr, size_of::<bpf_attr>()) };
-    if result < 0 {
-        return Err(io::Error::last_os_error());
+    repeat_interrupted_call(|| {
+        // SAFETY: the caller guarantees that `attr` is valid for `command`.
+        match unsafe { libc::syscall(libc::SYS_bpf, command, attr, size_of::<bpf_attr>()) } {
+            ..0 => Err(io::Error::last_os_error()),
+            result => Ok(result as libc::c_int),
+        }
+    })
+}
+
+/// Repeats a `call` of `bpf(2)` that a pending signal has ended, for up to a minute. The verifier then returns
+/// `EAGAIN`, and a test run `EINTR`.
+pub fn repeat_interrupted_call<T, E: Error + 'static>(
+    mut call: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    let is_interruption = |error: &E| {
+        let causes = std::iter::successors(Some(error as &dyn Error), |&error| error.source());
+        let mut numbers =
+            causes.filter_map(|cause| cause.downcast_ref::<io::Error>()?.raw_os_error());
+        numbers.any(|number| number == libc::EAGAIN || number == libc::EINTR)
+    };
+    let mut interrupted_at = None;
+    loop {
+        match call() {
+            Err(error)
+                if is_interruption(&error)
+                    && interrupted_at.get_or_insert_with(Instant::now).elapsed()
+                        < REPEAT_TIMEOUT => {}
+            result => return result,
+        }
     }
-    Ok(result as libc::c_int)
 }

@@ -15,6 +15,7 @@ use lb_model::format_error_chain;
 use crate::datapath::{
     Datapath,
     error::{DatapathError, Result},
+    kernel::syscall::repeat_interrupted_call,
     load::{
         TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, find_program, load_error, load_xdp_program,
     },
@@ -177,7 +178,7 @@ fn tc_program_name(hook: Hook) -> Option<&'static str> {
 fn load_tc_program<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut SchedClassifier> {
     let program: &mut SchedClassifier = find_program(ebpf, name)?;
     if program.fd().is_err() {
-        program.load().map_err(load_error(name))?;
+        repeat_interrupted_call(|| program.load()).map_err(load_error(name))?;
     }
     Ok(program)
 }
@@ -203,14 +204,15 @@ where
 {
     // Leave space for the headers that an ICMP error prepends.
     let mut bytes = vec![0; frame.len() + 256];
-    let result = program
-        .test_run(TestRunOptions {
+    let result = repeat_interrupted_call(|| {
+        program.test_run(TestRunOptions {
             data_in: Some(frame),
             data_out: Some(&mut bytes),
             ctx_in: Some(context),
             ..TestRunOptions::new()
         })
-        .map_err(test_run_error)?;
+    })
+    .map_err(test_run_error)?;
     bytes.truncate(result.data_size_out as usize);
     Ok(ProgTestRunOutput {
         return_code: result.return_value,
