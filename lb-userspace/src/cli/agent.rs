@@ -352,6 +352,7 @@ pub(super) fn is_permanent_error(error: &anyhow::Error) -> bool {
         cause,
         Some(
             DatapathError::Privileges { .. }
+                | DatapathError::UserNamespace
                 | DatapathError::Kernel { .. }
                 | DatapathError::RealTimeKernel { .. }
         )

@@ -4,7 +4,9 @@ use std::fs;
 
 use naru_lab::Topology;
 
-use crate::scene::{NODE, Scene, agent_options, assert_round_robin, build_lab, topology_with_pods};
+use crate::scene::{
+    NODE, Scene, agent_options, assert_round_robin, build_lab, naru_binary, topology_with_pods,
+};
 
 #[test]
 fn a_kernel_that_calls_itself_5_14_is_used_with_all_its_features() {
@@ -39,4 +41,25 @@ fn an_agent_starts_although_signals_interrupt_the_verifier() {
         lab,
     };
     scene.assert_all_pods_serve();
+}
+
+#[test]
+fn an_agent_in_a_user_namespace_names_that_and_not_the_kernel() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut agent = std::process::Command::new("unshare");
+    agent
+        .args(["--map-root-user", "--net", "--mount"])
+        .arg(naru_binary());
+    agent.args(["agent", "--vip=192.0.2.1:80", "--backend=192.0.2.2:80"]);
+    agent
+        .arg("--run-dir")
+        .arg(dir.path())
+        .arg("--state-dir")
+        .arg(dir.path());
+    let output = agent.output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(78) && error.contains("unprivileged LXC"),
+        "{output:?}"
+    );
 }

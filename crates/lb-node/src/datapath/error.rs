@@ -19,6 +19,11 @@ pub enum DatapathError {
     )]
     Privileges { missing: String },
     #[error(
+        "not permitted to load BPF programs in a user namespace, such as an unprivileged LXC container \
+         or rootless Podman; run Naru in a virtual machine, or on the container's host"
+    )]
+    UserNamespace,
+    #[error(
         "this kernel ({release}) cannot load Naru's programs: it lacks {missing}; use Linux 6.1 or \
          newer, or a kernel with these features backported"
     )]

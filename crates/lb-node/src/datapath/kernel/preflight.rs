@@ -27,6 +27,8 @@ pub const BPFFS: &str = "/sys/fs/bpf";
 
 /// The host's PID namespace, whose inode number is `PROC_PID_INIT_INO` in the kernel.
 const HOST_PID_NAMESPACE: &str = "pid:[4026531836]";
+/// The host's user namespace, `PROC_USER_INIT_INO`. The kernel checks `CAP_BPF` there.
+const HOST_USER_NAMESPACE: &str = "user:[4026531837]";
 
 /// The lifetime of the BPF file system that holds the pinned programs and maps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +50,11 @@ pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<PinLifetime> {
 }
 
 fn check_privileges() -> Result<()> {
+    let is_nested =
+        read_namespace("self", "user").is_some_and(|name| name != Path::new(HOST_USER_NAMESPACE));
+    if is_nested && aya::features().btf().is_none() {
+        return Err(DatapathError::UserNamespace);
+    }
     let path = Path::new("/proc/self/status");
     let status = fs::read_to_string(path).map_err(DatapathError::from_io_error(path))?;
     let effective = status
