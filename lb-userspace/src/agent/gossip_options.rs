@@ -22,6 +22,8 @@ const SECOND_KEY_SUFFIX: &str = ".second";
 pub struct GossipOptions {
     /// Path of the file with the shared key that authenticates gossip messages.
     pub key_file: PathBuf,
+    /// A copy of the key that serves while `key_file` does not exist, as until the kubelet updates its mount.
+    pub initial_key_file: Option<PathBuf>,
     /// The local address for gossip. Defaults to the node's InternalIP, its address in the subnet
     /// of a seed, or else an address of the first uplink that has one.
     pub local_address: Option<IpAddr>,
@@ -41,7 +43,11 @@ pub(crate) struct KeyFileMetadata([Option<(u64, u64, i64, i64)>; 2]);
 impl GossipOptions {
     /// Reads the key, and the second key if its file exists.
     pub(crate) fn load_keys(&self) -> Result<GossipKeys, KeyError> {
-        GossipKeys::load_files(&self.key_file, &self.second_key_file())
+        let initial = self
+            .initial_key_file
+            .as_ref()
+            .filter(|_| !self.key_file.exists());
+        GossipKeys::load_files(initial.unwrap_or(&self.key_file), &self.second_key_file())
     }
 
     /// Returns a value that changes whenever one of the key files does.
@@ -117,4 +123,33 @@ fn find_uplink_address(
         .chain(only_card)
         .chain(vpns)
         .find_map(address_of)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn the_key_file_replaces_the_initial_key_once_it_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let write_key = |name: &str| {
+            let path = dir.path().join(name);
+            fs::write(&path, name.repeat(10)).unwrap();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+            path
+        };
+        let options = GossipOptions {
+            key_file: dir.path().join("mounted"),
+            initial_key_file: Some(write_key("initial")),
+            local_address: None,
+            port: 7947,
+            seed_addresses: Vec::new(),
+            heartbeat_interval: Duration::ZERO,
+        };
+        let (metadata, keys) = (options.stat_key_files(), options.load_keys().unwrap());
+        write_key("mounted");
+        assert!(options.stat_key_files() != metadata && options.load_keys().unwrap() != keys);
+    }
 }

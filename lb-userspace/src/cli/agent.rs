@@ -457,6 +457,7 @@ impl Args {
             notify_program: self.notify,
             gossip: self.gossip_key.or(default_key).map(|key| GossipOptions {
                 key_file: key,
+                initial_key_file: None,
                 local_address: self
                     .gossip_address
                     .map(|address| address.ip())

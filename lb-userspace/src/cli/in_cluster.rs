@@ -63,8 +63,8 @@ pub(super) async fn run_agent(
     if let (Some(secret), Some(gossip)) = (&args.gossip_secret, &mut options.gossip)
         && !gossip.key_file.exists()
     {
-        gossip.key_file =
-            gossip_key::fetch_or_generate_gossip_key(cluster, secret, &options.run_dir).await?;
+        let copy = gossip_key::fetch_or_generate_gossip_key(cluster, secret, &options.run_dir);
+        gossip.initial_key_file = Some(copy.await?);
     }
     let (pin_dir, run_dir) = (options.datapath.pin_dir.clone(), options.run_dir.clone());
     let healthz = match args.replace_kube_proxy {

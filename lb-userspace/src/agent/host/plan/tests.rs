@@ -168,6 +168,7 @@ impl Agent {
         };
         let gossip = GossipOptions {
             key_file: "key".into(),
+            initial_key_file: None,
             local_address: None,
             port: 7947,
             seed_addresses: Vec::new(),
