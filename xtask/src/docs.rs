@@ -22,8 +22,17 @@ use crate::{files, host};
 
 pub(crate) const HELP: &str = "\
 Writes the tables of verdicts, commands, annotations, metrics and promises in docs/, the testbed files of
-vagrant/, deploy/single/naru.yaml, and the version of Cargo.toml into deploy/.
+vagrant/, deploy/single/naru.yaml, the chart's copies of files in deploy/, and the version of Cargo.toml into deploy/.
 `cargo xtask test` fails if they are out of date.";
+
+/// The files in `deploy/` that the chart has copies of. Flux drops symlinks when it takes a chart from Git.
+const CHART_FILES: [&str; 5] = [
+    "agent-rbac.yaml",
+    "controller-rbac.yaml",
+    "crds.yaml",
+    "grafana/naru.json",
+    "prometheus/rules.yaml",
+];
 
 const VERDICTS_INTRO: &str = "\
 # Verdicts
@@ -109,8 +118,8 @@ pub(crate) fn check_generated_docs_up_to_date() -> Result<()> {
 }
 
 /// Returns the path and the expected content of each file that xtask generates itself.
-fn generated_files() -> Result<[(PathBuf, String); 2]> {
-    Ok([
+fn generated_files() -> Result<Vec<(PathBuf, String)>> {
+    let mut generated = vec![
         (
             host::workspace_root().join("docs/verdicts.md"),
             render_verdicts_page(),
@@ -119,7 +128,15 @@ fn generated_files() -> Result<[(PathBuf, String); 2]> {
             install_yaml::install_manifest_path(),
             install_yaml::generate_manifest()?,
         ),
-    ])
+    ];
+    let deploy = host::workspace_root().join("deploy");
+    for original in CHART_FILES.map(|name| deploy.join(name)) {
+        let copy = deploy
+            .join("helm/naru/files")
+            .join(files::file_name(&original));
+        generated.push((copy, files::read(&original)?));
+    }
+    Ok(generated)
 }
 
 fn render_verdicts_page() -> String {
