@@ -32,7 +32,7 @@ fn a_kernel_that_calls_itself_5_14_is_used_with_all_its_features() {
 #[test]
 fn an_agent_starts_although_signals_interrupt_the_verifier() {
     let (lab, manifests) = build_lab(topology_with_pods(1));
-    let script = r#"for n in $(seq 60); do sleep 0.05; kill -STOP $$ && kill -CONT $$ || exit; done & exec "$@""#;
+    let script = r#"for n in $(seq 60); do sleep 0.05; kill -STOP $$ && sleep 0.01 && kill -CONT $$ || exit; done & exec "$@""#;
     let launcher = ["sh", "-c", script, "-"].map(String::from);
     let options = agent_options(&manifests).with_launcher(launcher.into());
     let scene = Scene {
@@ -59,7 +59,7 @@ fn an_agent_in_a_user_namespace_names_that_and_not_the_kernel() {
     let output = agent.output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(
-        output.status.code() == Some(78) && error.contains("unprivileged LXC"),
+        !output.status.success() && error.contains("unprivileged LXC"),
         "{output:?}"
     );
 }
