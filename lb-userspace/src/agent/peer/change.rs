@@ -16,6 +16,8 @@ pub(super) struct MembershipChange<'a> {
     pub(super) have_exclusions_changed: bool,
     /// Whether the peers' allocations have changed, or another node allocates now.
     pub(super) have_allocations_changed: bool,
+    /// Whether a drain has begun or ended. This node must not take an address for a backend that is drained now.
+    pub(super) have_drains_changed: bool,
 }
 
 impl MembershipChange<'_> {
@@ -25,7 +27,8 @@ impl MembershipChange<'_> {
         let (previous, current) = (self.previous, self.current);
         let (was_down, is_down) = (&previous.down_since_by_node, &current.down_since_by_node);
         let has_node_returned = was_down.keys().any(|name| !is_down.contains_key(name));
-        let needs_maps_first = has_node_returned || self.has_forwarding_changed;
+        let needs_maps_first =
+            has_node_returned || self.has_forwarding_changed || self.have_drains_changed;
         let have_nodes_changed = self.have_exclusions_changed
             || !was_down.keys().eq(is_down.keys())
             || !previous.members.keys().eq(current.members.keys());
@@ -33,7 +36,7 @@ impl MembershipChange<'_> {
             || self.has_forwarding_changed
             || previous.converged != current.converged;
         Outdated::ADDRESSES.when(needs_assignment)
-            | Outdated::MAPS.when(have_nodes_changed)
+            | Outdated::MAPS.when(have_nodes_changed || self.have_drains_changed)
             | Outdated::ANNOUNCEMENTS.when(!needs_maps_first)
             | Outdated::CLAIMS.when(self.has_isolation_ended)
     }
@@ -63,6 +66,7 @@ mod tests {
                 has_forwarding_changed: false,
                 have_exclusions_changed: false,
                 have_allocations_changed: false,
+                have_drains_changed: false,
             };
             change.list_outdated_stages()
         };

@@ -176,8 +176,8 @@ impl Peers {
         let have_exclusions_changed = self.update_excluded_nodes(links);
         self.gossip.update_known_peers(source);
         let has_forwarding_changed = self.gossip.save_known_peers(store);
-        let have_backends_changed = self.services.record_peer_dsr_frontends(&self.gossip)
-            | self.gossip.merge_gossiped_drains(store);
+        let have_backends_changed = self.services.record_peer_dsr_frontends(&self.gossip);
+        let have_drains_changed = self.gossip.merge_gossiped_drains(store);
         let current = &self.gossip.membership_view;
         let select_allocator = |view| self.gossip.select_address_allocator(view, source);
         let change = MembershipChange {
@@ -186,6 +186,7 @@ impl Peers {
             has_isolation_ended,
             has_forwarding_changed,
             have_exclusions_changed,
+            have_drains_changed,
             have_allocations_changed: have_allocations_changed
                 || select_allocator(&previous) != select_allocator(current),
         };
