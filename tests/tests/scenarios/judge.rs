@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, ops::Range, time::Duration};
 
+use lb_group::findings::FindingId;
 use naru_lab::scenario::{
     Fault, NodeFault, Scenario,
     Value::{self, *},
@@ -121,7 +122,14 @@ impl Observations {
             false => find_cause(self.scenario),
         };
         let may_warn = !is_confirmable(self.scenario, outage.client, protocol);
-        let warns = |status: &Status| may_warn && status.warns_of_cause(cause);
+        // After the event, the backends answer the node's probes before all clients have recovered.
+        let is_recovering = |status: &Status| {
+            self.event_period()
+                .is_some_and(|event| status.asked_at > event.end)
+                && status.warns_of_cause(Cause::Findings(&[FindingId::BackendSilent]))
+        };
+        let warns =
+            |status: &Status| may_warn && status.warns_of_cause(cause) || is_recovering(status);
         let complaints = self
             .statuses
             .iter()

@@ -26,7 +26,21 @@ pub struct KnownFailure {
     pub example: Option<&'static str>,
 }
 
-pub const KNOWN_FAILURES: &[KnownFailure] = &[];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
+    description: "When the switch of three nodes fails, a UDP flow from a node or its guests can move to that \
+                  node's own backend: the node misses one peer before it knows that it hears none",
+    values: &[
+        &[ThirdNode],
+        &[SwitchOutage],
+        &[UdpFlow],
+        &[VpnClient, BridgedGuest, NatGuest, PodClient, NodeClient],
+    ],
+    kinds: &[UdpMoved],
+    victims: &[UdpFlow],
+    example: Some(
+        "join third-node fast-heartbeat udp host-network node-client udp-flow switch-outage",
+    ),
+}];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
@@ -50,6 +64,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "floating heartbeat-cable clients-on-owner host-network nat-guest cable-pulled",
     "dnat health-check plain-server routed-client cable-pulled",
     "join third-node second-card download powered-off",
+    "join udp host-network routed-client udp-flow backends-drained",
 ];
 
 impl KnownFailure {
