@@ -49,7 +49,7 @@ pub struct MemberElectionState {
     pub in_maintenance: bool,
     /// The VIPs that the member currently cannot serve.
     pub unservable_vips: BTreeSet<IpAddr>,
-    /// The VIPs that fail the member's self-test (a probe of its own forwarding path), so that
+    /// The VIPs that fail the member's self-test (its probes of the backends), so that
     /// clients would get no reply through this member.
     pub vips_failing_self_test: BTreeSet<IpAddr>,
     /// The VIPs that the member would announce although it has no backend for new connections.
@@ -133,7 +133,7 @@ pub enum IneligibleReason {
     /// The node is passed over because it rejoined the gossip group only recently (hold-down), and
     /// another node is eligible.
     HeldDown,
-    /// The node is passed over because its self-test (a probe of its own forwarding path) fails for
+    /// The node is passed over because its self-test (its probes of the backends) fails for
     /// the VIP, and another node is eligible.
     #[serde(rename = "doubted")]
     Degraded,
@@ -156,7 +156,7 @@ pub struct VipOwnerCandidate {
     pub on_link_vip_count: usize,
     /// Number of VIPs in the group that the node cannot serve.
     pub unservable_vip_count: usize,
-    /// Whether the node's self-test (a probe of its own forwarding path) fails for any of the VIPs
+    /// Whether the node's self-test (its probes of the backends) fails for any of the VIPs
     /// in this election.
     pub fails_vip_self_test: bool,
     /// Whether the node already announces a VIP of the group.

@@ -40,13 +40,13 @@ const SUBNET_PREFIX: &str = "subnet/";
 /// The gossip key that is set if the member publishes its subnets, even if it has none.
 const SUBNETS_KEY: &str = "subnets";
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
-/// Gossip key prefix for VIPs that fail the member's self-test (a probe of its own forwarding
-/// path). Older releases ignore these keys and may still elect the member.
+/// Gossip key prefix for VIPs that fail the member's self-test (its probes of the
+/// backends). Older releases ignore these keys and may still elect the member.
 const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
 /// Gossip key prefix for VIPs that the member would announce without a backend. Older releases
 /// ignore these keys, and elect no node for such a VIP.
 const LINGERING_VIP_PREFIX: &str = "lingering/";
-/// Gossip key prefix for the result of the member's self-test (a probe of its own forwarding path)
+/// Gossip key prefix for the result of the member's self-test (its probes of the backends)
 /// for a VIP. The value is [`PASSED`] or [`FAILED`].
 const SELF_TEST_PREFIX: &str = "selftest/";
 const PASSED: &str = "passed";
@@ -98,7 +98,7 @@ pub struct MemberState {
     /// The VIPs that a host outside the gossip group answers ARP or NDP for, each with that host's
     /// MAC address.
     pub conflicting_host_mac_by_vip: BTreeMap<IpAddr, String>,
-    /// Whether this member's self-test (a probe of its own forwarding path) passes, for each VIP
+    /// Whether this member's self-test (its probes of the backends) passes, for each VIP
     /// that fails that test on some node.
     pub forwarding_self_test_passed_by_vip: BTreeMap<IpAddr, bool>,
     /// The VIPs that no node announces although this member's election has a winner for them. A node
