@@ -4,9 +4,7 @@ use std::fs;
 
 use naru_lab::Topology;
 
-use crate::scene::{
-    NODE, Scene, agent_options, assert_round_robin, build_lab, naru_binary, topology_with_pods,
-};
+use crate::scene::{NODE, Scene, agent_options, assert_round_robin, build_lab, naru_binary};
 
 #[test]
 fn a_kernel_that_calls_itself_5_14_is_used_with_all_its_features() {
@@ -27,20 +25,6 @@ fn a_kernel_that_calls_itself_5_14_is_used_with_all_its_features() {
     assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
     let log = scene.agent.read_log();
     assert!(!log.contains("probing the kernel"), "{log}");
-}
-
-#[test]
-fn an_agent_starts_although_signals_interrupt_the_verifier() {
-    let (lab, manifests) = build_lab(topology_with_pods(1));
-    let script = r#"for n in $(seq 60); do sleep 0.05; kill -STOP $$ && sleep 0.01 && kill -CONT $$ || exit; done & exec "$@""#;
-    let launcher = ["sh", "-c", script, "-"].map(String::from);
-    let options = agent_options(&manifests).with_launcher(launcher.into());
-    let scene = Scene {
-        agent: lab.start_agent(NODE, options).unwrap(),
-        manifests,
-        lab,
-    };
-    scene.assert_all_pods_serve();
 }
 
 #[test]

@@ -225,3 +225,33 @@ pub fn repeat_interrupted_call<T, E: Error + 'static>(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use aya::programs::ProgramError;
+    use aya_obj::VerifierLog;
+
+    use super::*;
+
+    #[test]
+    fn a_load_is_repeated_only_if_a_signal_ended_it() {
+        for (errno, expected) in [
+            (libc::EAGAIN, (true, 41)),
+            (libc::EINTR, (true, 41)),
+            (libc::EACCES, (false, 1)),
+        ] {
+            let mut calls = 0;
+            let loaded = repeat_interrupted_call(|| {
+                calls += 1;
+                if calls > 40 {
+                    return Ok(());
+                }
+                Err(ProgramError::LoadError {
+                    io_error: io::Error::from_raw_os_error(errno),
+                    verifier_log: VerifierLog::new(String::new()),
+                })
+            });
+            assert_eq!((loaded.is_ok(), calls), expected, "errno {errno}");
+        }
+    }
+}
