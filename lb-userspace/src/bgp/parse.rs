@@ -266,9 +266,8 @@ mod tests {
             &[1, 4, 0, 2, 0, 73],
             &[1, 4, 0x40, 4, 0, 240],
             &[200, 3, 1, 2, 3],
-            // ADD-PATH, graceful restart and extended next hop for unknown families.
+            // ADD-PATH and extended next hop for unknown families.
             &[69, 4, 0, 1, 66, 3],
-            &[64, 6, 0, 120, 0, 25, 70, 0],
             &[5, 6, 0, 1, 0, 128, 0, 2],
         ] {
             let bytes = open_with_capabilities(&[unknown, &IPV4_AND_AS_70000].concat());
@@ -279,6 +278,21 @@ mod tests {
             let header = [non_extended_len, 255, 1, 16, 2, 1, 13];
             let bytes = encode_open(&[&header[..], &long_list].concat());
             assert_eq!(parse_valid_open(&bytes), plain);
+        }
+    }
+
+    /// The families in the capability concern the peer's own restart (RFC 4724, section 3).
+    #[test]
+    fn a_peer_supports_graceful_restart_whatever_families_its_capability_lists() {
+        let plain = parse_valid_open(&open_with_capabilities(&IPV4_AND_AS_70000));
+        assert!(!plain.supports_graceful_restart);
+        let expected = PeerOpen {
+            supports_graceful_restart: true,
+            ..plain
+        };
+        for capability in [&[64, 2, 0, 120][..], &[64, 6, 0, 120, 0, 25, 70, 0]] {
+            let bytes = open_with_capabilities(&[capability, &IPV4_AND_AS_70000].concat());
+            assert_eq!(parse_valid_open(&bytes), expected, "{capability:?}");
         }
     }
 
