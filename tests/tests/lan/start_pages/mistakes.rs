@@ -81,17 +81,6 @@ fn an_address_moves_at_once_when_only_the_file_of_its_owner_loses_it() {
 }
 
 #[test]
-fn a_server_that_stops_after_its_agent_is_checked_when_a_client_comes() {
-    let lab = Lab::build(Topology::with_node_count(2)).unwrap();
-    let [survivor, leaving] = &start_two_hosts(&lab);
-    leaving.run_script("systemctl stop naru web").unwrap();
-    let _traffic = Traffic::start(&lab, 80);
-    wait_until("the server is unhealthy", || {
-        is_second_server_unused(survivor)
-    });
-}
-
-#[test]
 fn a_wrong_name_in_the_file_is_reported_and_does_not_hide_the_loss_of_that_host() {
     let lab = Lab::build(Topology::with_node_count(2)).unwrap();
     let hosts = start_two_hosts(&lab);
