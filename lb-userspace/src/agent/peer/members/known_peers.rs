@@ -73,7 +73,7 @@ impl GossipState {
             .flat_map(|options| &options.seed_addresses);
         seeds.map(SocketAddr::ip).filter(|ip| {
             let mut members = self.membership_view.members.values();
-            !self.former_peer_addresses.contains(ip)
+            !self.other_heard_addresses.contains(ip)
                 && self.gossip_address_at_start != Some(*ip)
                 && !self.known_peers.values().any(|address| address.ip() == *ip)
                 && !members.any(|member| {
@@ -140,6 +140,15 @@ impl GossipState {
     /// neither members nor in the configuration. A restarted agent uses these records to find its
     /// peers despite an invalid configuration, and to forward to them by DSR immediately.
     pub(crate) fn update_known_peers(&mut self, source_state: &ConfigSourceState) {
+        let options = self.options.iter();
+        let seeds = options.flat_map(|options| &options.seed_addresses);
+        let heard_seeds = seeds.map(SocketAddr::ip).filter(|ip| {
+            let mut members = self.membership_view.members.values();
+            members.any(|member| {
+                member.address.ip() != *ip && member.state.host_addresses.contains(ip)
+            })
+        });
+        self.other_heard_addresses.extend(heard_seeds);
         let others = self.other_members();
         let addresses: Vec<_> = others
             .map(|(name, member)| (name.clone(), member.address))
@@ -150,7 +159,7 @@ impl GossipState {
                 tracing::warn!("node {former} at {} is now called {name}", address.ip());
             }
             let former = self.known_peers.insert(name, address);
-            self.former_peer_addresses.extend(
+            self.other_heard_addresses.extend(
                 former
                     .filter(|former| *former != address)
                     .map(|former| former.ip()),

@@ -129,7 +129,7 @@ mod tests {
             membership_view,
             view_fetched_at: Instant::now(),
             known_peers: Default::default(),
-            former_peer_addresses: Default::default(),
+            other_heard_addresses: Default::default(),
             peer_features: Default::default(),
             gossip_address_at_start: None,
             key_file_metadata: Default::default(),

@@ -49,8 +49,9 @@ pub(crate) struct GossipState {
     /// The gossip address of each peer seen so far, by node name, including peers loaded from the
     /// state file.
     pub(crate) known_peers: BTreeMap<String, SocketAddr>,
-    /// The gossip addresses that peers have given up while this agent ran.
-    former_peer_addresses: BTreeSet<IpAddr>,
+    /// The gossip addresses that peers have given up while this agent ran, and the `--join` addresses that
+    /// a member has had beside its gossip address.
+    other_heard_addresses: BTreeSet<IpAddr>,
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
@@ -84,7 +85,7 @@ impl GossipState {
             membership_view: MembershipView::default(),
             view_fetched_at: Instant::now(),
             known_peers: persisted.known_peers.clone(),
-            former_peer_addresses: BTreeSet::new(),
+            other_heard_addresses: BTreeSet::new(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
             gossip_address_at_start: None,
             key_file_metadata: KeyFileMetadata::default(),
