@@ -2,16 +2,16 @@
 //! interface of the node that has them.
 //!
 //! Each address has a lifetime, so the kernel removes it if the agent stops renewing it. It is marked
-//! with [`NARU_PROTOCOL`], by which snapshots and events tell it from the host's own addresses.
+//! with [`NARU_PROTOCOL`], by which snapshots and events tell it from the host's own addresses. A kernel
+//! without `IFA_PROTO`, such as that of RHEL 9, drops that mark in silence. There the short lifetime and
+//! the metric identify the address.
 
 use std::{io, net::IpAddr, time::Duration};
 
 use ipnet::IpNet;
 use nix::errno::Errno;
 use rtnetlink::{
-    packet_core::{
-        NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NlasIterator,
-    },
+    packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, Parseable},
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
         address::{AddressAttribute, AddressFlags, AddressMessage, CacheInfo},
@@ -21,12 +21,11 @@ use rtnetlink::{
 
 use super::blocking_request::send_blocking_request;
 
-/// The attribute that names the creator of an address (Linux 5.18).
-const IFA_PROTO: u16 = 11;
-/// Naru's value of [`IFA_PROTO`]. The kernel's own values end at 3.
+/// Naru's value of `IFA_PROTO` (Linux 5.18), which names the creator of an address. The kernel's own values
+/// end at 3.
 const NARU_PROTOCOL: u8 = 78;
-/// The size of `struct ifaddrmsg`, which precedes the attributes of an address.
-const ADDRESS_HEADER_LEN: usize = 8;
+/// The longest lifetime of a floating address, in seconds. A DHCP lease is renewed before so little is left.
+const MAX_LIFETIME_SECS: u32 = 60;
 
 /// A floating address: an IP address that Naru adds to an interface of whichever node is elected for it,
 /// so that the host itself serves it.
@@ -72,7 +71,7 @@ impl FloatingAddress {
             })
     }
 
-    /// Adds the address for `lifetime`, in whole seconds, or restarts its lifetime.
+    /// Adds the address for `lifetime`, in whole seconds and at most a minute, or restarts its lifetime.
     ///
     /// # Errors
     ///
@@ -80,7 +79,7 @@ impl FloatingAddress {
     pub fn install(self, lifetime: Duration) -> io::Result<()> {
         let mut message = self.build_message();
         let mut lifetimes = CacheInfo::default();
-        lifetimes.ifa_valid = u32::try_from(lifetime.as_secs()).map_err(io::Error::other)?;
+        lifetimes.ifa_valid = lifetime.as_secs().min(MAX_LIFETIME_SECS.into()) as u32;
         let mut address_flags = AddressFlags::empty();
         match self.address {
             IpNet::V4(_) => lifetimes.ifa_preferred = lifetimes.ifa_valid,
@@ -95,6 +94,7 @@ impl FloatingAddress {
             AddressAttribute::CacheInfo(lifetimes),
             AddressAttribute::Flags(address_flags),
             AddressAttribute::Protocol(NARU_PROTOCOL.into()),
+            build_metric_mark(message.header.family),
         ]);
         let flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         let request = RouteNetlinkMessage::NewAddress(message);
@@ -127,16 +127,26 @@ impl FloatingAddress {
     }
 }
 
+/// Returns the metric that marks a floating address. It leaves the on-link route at the rank that the default
+/// gives it: IPv6 has the default 256, and IPv4 has 0, which the kernel would not report.
+const fn build_metric_mark(family: AddressFamily) -> AddressAttribute {
+    AddressAttribute::RoutePriority(match family {
+        AddressFamily::Inet6 => 256,
+        _ => 1,
+    })
+}
+
 /// Returns whether Naru has added the address in `message`.
 pub(super) fn is_floating(message: &AddressMessage) -> bool {
-    let marker = AddressAttribute::Protocol(NARU_PROTOCOL.into());
-    message.attributes.contains(&marker)
+    let attributes = &message.attributes;
+    let expires_soon = attributes.iter().any(|attribute| {
+        matches!(attribute, AddressAttribute::CacheInfo(lifetimes) if lifetimes.ifa_valid <= MAX_LIFETIME_SECS)
+    });
+    attributes.contains(&AddressAttribute::Protocol(NARU_PROTOCOL.into()))
+        || expires_soon && attributes.contains(&build_metric_mark(message.header.family))
 }
 
 /// Returns whether Naru has added the address in the unparsed payload of an address message.
 pub(super) fn is_floating_address_payload(payload: &[u8]) -> bool {
-    let attributes = payload.get(ADDRESS_HEADER_LEN..).unwrap_or_default();
-    let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
-    attributes
-        .any(|attribute| attribute.kind() == IFA_PROTO && attribute.value() == [NARU_PROTOCOL])
+    AddressMessage::parse(payload).is_ok_and(|message| is_floating(&message))
 }
