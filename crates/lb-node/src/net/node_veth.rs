@@ -19,7 +19,7 @@ use lb_common::{
 };
 use nix::{
     libc::{EAFNOSUPPORT, EOPNOTSUPP, ESRCH},
-    net::if_::if_nametoindex,
+    net::if_::{if_indextoname, if_nametoindex},
 };
 use rtnetlink::{
     AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
@@ -45,8 +45,12 @@ const TRANSLATING_END: &str = "naru-peer";
 const DEVICE_MTU: u32 = 65_535;
 /// The IPv4 address of the interface `naru-node`. It needs one, because the reverse path filter is
 /// always strict on an interface without an address. This is a loopback address, because programs that
-/// look for the node's address ignore those.
+/// look for the node's address mostly ignore those.
 const STACK_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 78, 0, 1);
+/// The interface indices of which `naru-node` takes the first free one, so that `hostname -I` lists its
+/// address after the host's. The kernel lists by index, and before Linux 6.9 by its lowest byte. Some programs
+/// store an index in 16 bits.
+const STACK_END_INDICES: [u32; 3] = [0xfeff, 0xfdff, 0xfcff];
 /// The value of `rp_filter` that accepts any source for which there is a route.
 const LOOSE_REVERSE_PATH_FILTER: i32 = 2;
 
@@ -96,6 +100,10 @@ pub fn configure_node_veth() -> io::Result<HostTrafficVethPair> {
             .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings.clone()]));
         send_route_request(0, RouteNetlinkMessage::SetLink(link.build()))?;
     }
+    Ok(veth)
+}
+
+fn add_stack_end_address(veth: HostTrafficVethPair) -> io::Result<()> {
     let mut address = AddressMessageBuilder::<Ipv4Addr>::new()
         .index(veth.host_stack_end_ifindex)
         .address(STACK_END_ADDRESS, 32)
@@ -104,8 +112,7 @@ pub fn configure_node_veth() -> io::Result<HostTrafficVethPair> {
     send_route_request(
         NLM_F_CREATE | NLM_F_REPLACE,
         RouteNetlinkMessage::NewAddress(address),
-    )?;
-    Ok(veth)
+    )
 }
 
 /// Deletes the veth pair through which the node's own processes reach services. The kernel deletes the
@@ -126,7 +133,11 @@ fn create_veth_pair() -> io::Result<()> {
         end.arp(false).multicast(false)
     }
     let peer = configure_veth_end(LinkUnspec::new_with_name(TRANSLATING_END)).build();
+    let is_free = |index: &u32| if_indextoname(*index).unwrap_or_default().is_empty();
+    // With the index 0, the kernel chooses one.
+    let index = STACK_END_INDICES.into_iter().find(is_free).unwrap_or(0);
     let pair = configure_veth_end(LinkVeth::new(STACK_END, TRANSLATING_END))
+        .index(index)
         .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)));
     send_route_request(
         NLM_F_CREATE | NLM_F_EXCL,
@@ -147,6 +158,10 @@ pub fn install_frontend_alias_and_hairpin_routes(
     veth: HostTrafficVethPair,
 ) -> io::Result<()> {
     let family = Family::of(route.source);
+    // Until the host has an IPv4 address of its own, this one would be listed first.
+    if family == Family::V4 {
+        add_stack_end_address(veth)?;
+    }
     let to_hairpin_source = build_route(
         snat_addr_for_host_process_flows(family).to_ip(),
         0,

@@ -58,6 +58,10 @@ impl Datapath {
         routes: &[net::FrontendAliasRoute],
     ) -> Result<()> {
         let veth = net::configure_node_veth().map_err(DatapathError::HostTrafficVethPair)?;
+        if self.maps.node_veth.get(0) != veth.to_word() {
+            // The stack end of a new pair has the index of the deleted one.
+            self.find_veths_and_ports_without_programs()?;
+        }
         for (index, direction) in [
             (LOOPBACK_IFINDEX, Direction::Egress),
             (veth.host_stack_end_ifindex, Direction::Ingress),
