@@ -1,22 +1,12 @@
-//! Checks the host's kernel, and prepares it for the lab.
+//! Prepares the host's kernel for the lab. Whether the kernel can run Naru is for the agent's own probes to
+//! decide, because a version number does not show backported features.
 
 use std::{fs, path::Path};
 
-use super::prerequisite::{InstallPlan, parse_major_minor};
+use super::prerequisite::InstallPlan;
 use crate::host;
 
-const MIN_VERSION: (u32, u32) = (6, 1);
 const BPFFS_PATH: &str = "/sys/fs/bpf";
-
-pub(super) const UPGRADE_INSTRUCTIONS: &str = "\
-# boot Linux 6.1 or newer, built with CONFIG_DEBUG_INFO_BTF; on Ubuntu 22.04:
-  sudo apt-get install linux-generic-hwe-22.04 && sudo reboot";
-
-pub(super) fn detect_supported_kernel() -> Option<String> {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
-    let has_btf = Path::new("/sys/kernel/btf/vmlinux").exists();
-    (has_btf && parse_major_minor(&release)? >= MIN_VERSION).then(|| release.trim().to_owned())
-}
 
 pub(super) fn detect_bpffs_mount() -> Option<String> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;

@@ -163,7 +163,7 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
 ];
 
 /// The prerequisites that are not plain programs, or that need custom detection or installation.
-const OTHER_PREREQUISITES: [Prerequisite; 18] = [
+const OTHER_PREREQUISITES: [Prerequisite; 17] = [
     Prerequisite {
         name: "Rust",
         purpose: "build the eBPF program",
@@ -202,14 +202,6 @@ const OTHER_PREREQUISITES: [Prerequisite; 18] = [
             || (host::detect_root_access() != RootAccess::None).then(|| "available".to_owned()),
             || InstallPlan::manual("# log in as root, or as a user who may use sudo"),
         ),
-    },
-    Prerequisite {
-        name: "Linux 6.1",
-        purpose: "load the eBPF program",
-        needed_by: &[Task::Demo, Task::Lab],
-        install_method: InstallMethod::Custom(kernel::detect_supported_kernel, || {
-            InstallPlan::manual(kernel::UPGRADE_INSTRUCTIONS)
-        }),
     },
     Prerequisite {
         name: "br_netfilter",
