@@ -61,14 +61,14 @@ fn deploy_path(name: &str) -> String {
 }
 
 /// Returns the options of a cluster of two nodes.
-fn two_node_options() -> KubeOptions {
+pub(crate) fn two_node_options() -> KubeOptions {
     let mut options = default_options();
     options.topology.nodes.truncate(2);
     options
 }
 
 /// Runs Helm for Naru's namespace in a cluster with kubelets.
-fn run_helm(kube: &KubeCluster, helm_args: &[&str]) -> naru_lab::Result<String> {
+pub(crate) fn run_helm(kube: &KubeCluster, helm_args: &[&str]) -> naru_lab::Result<String> {
     let program = control_plane_dir().join("helm").display().to_string();
     let config = kube.control_plane().kubeconfig_path();
     let config = format!("--kubeconfig={}", config.display());
@@ -78,7 +78,7 @@ fn run_helm(kube: &KubeCluster, helm_args: &[&str]) -> naru_lab::Result<String> 
 
 /// Installs the chart. The lab's nodes share one cgroup root, so no agent is scheduled until the
 /// DaemonSet mounts only the node's own subtree.
-fn install_chart(kube: &KubeCluster, helm_args: &[&str]) {
+pub(crate) fn install_chart(kube: &KubeCluster, helm_args: &[&str]) {
     let chart = deploy_path("helm/naru");
     let install = [
         "install",
@@ -93,7 +93,7 @@ fn install_chart(kube: &KubeCluster, helm_args: &[&str]) {
         kube,
         &format!("patch -n {NAMESPACE} daemonset/naru-agent --type=json -p {patch}"),
     );
-    kubectl(kube, "label nodes --all example=none");
+    kubectl(kube, "label nodes --all --overwrite example=none");
 }
 
 /// The Helm chart and the plain manifests define the same objects, and the API server accepts both.

@@ -15,6 +15,7 @@ use naru_lab::{
 use naru_tests::start_page::find_code_block;
 use serde_json::json;
 
+use crate::deploy::{install_chart, run_helm, two_node_options};
 use crate::harness::{
     NODES, default_options, get_field, kubectl, report_measurement, run_on_workstation,
     wait_for_external_ip, wait_for_rollout, wait_until,
@@ -376,4 +377,71 @@ fn migration_from_metallb_and_back_keeps_addresses_with_outages_under_a_second()
         request_page(ip).unwrap_or_else(|error| panic!("MetalLB does not serve {ip}: {error}"));
     }
     assert!(outages.is_empty(), "{outages:#?}");
+}
+
+#[test]
+fn a_cluster_that_began_with_the_chart_moves_to_metallb_and_gets_the_chart_again() {
+    let kube = KubeCluster::start(KubeOptions {
+        kube_proxy: KubeProxyMode::Iptables,
+        installs_naru: false,
+        ..two_node_options()
+    })
+    .unwrap();
+    install_chart(
+        &kube,
+        &[
+            "--create-namespace",
+            "--set=addresses={192.168.56.11-192.168.56.29}",
+        ],
+    );
+    kubectl(
+        &kube,
+        "create deployment web --image=nest-server --port=3000",
+    );
+    // A new allocation would give `web` the address of the deleted Service.
+    for name in ["deleted", "web"] {
+        create_service(
+            &kube,
+            name,
+            "naru.dev/mode: announce",
+            "selector: {app: web}",
+        );
+        wait_for_external_ip(&kube, name);
+    }
+    kubectl(&kube, "delete service deleted");
+    let before = list_assigned_addresses(&kube);
+    let url = format!("http://{}/", wait_for_external_ip(&kube, "web"));
+    let wait_until_served = |by: &str| {
+        kube.lab()
+            .netns("client")
+            .run_ip_batch("neigh flush all")
+            .unwrap();
+        wait_until(&format!("{by} serves"), || {
+            kube.lab().client().get(&url).is_ok()
+        });
+        assert_eq!(list_assigned_addresses(&kube), before, "{by}");
+    };
+    wait_until_served("Naru");
+
+    let move_pools = find_code_block(PAGE, "own-pools.yaml");
+    run_on_workstation(
+        &kube,
+        &format!("cd {}\n{move_pools}", kube.lab().dir().display()),
+    );
+    start_metallb(&kube, "none");
+    run_helm(&kube, &["uninstall", "naru"]).unwrap();
+    wait_until("Naru's pods are gone", || {
+        kubectl(&kube, "-n naru-system get pods -o name")
+            .trim()
+            .is_empty()
+    });
+    wait_until_served("MetalLB");
+
+    install_chart(&kube, &[]);
+    kubectl(
+        &kube,
+        "-n naru-system rollout status deployment/naru-controller --timeout=200s",
+    );
+    stop_metallb(&kube);
+    wait_until_served("Naru again");
 }
