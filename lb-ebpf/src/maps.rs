@@ -90,6 +90,10 @@ pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::ne
 /// interface may lead to a pod, or `--interface` leaves it out. The value is unused.
 #[btf_map]
 pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
+/// The attached and side interfaces whose packets a routing rule or a VRF routes in a way of their own, keyed by
+/// interface index. The value has a bit for each address family.
+#[btf_map]
+pub static OWN_ROUTING: HashMap<u32, u8, { 2 * MAX_DEVICES }, NO_PREALLOC> = HashMap::new();
 /// The node's own addresses. The value is the source address to use in packets to a pod: the address
 /// itself or, for the loopback address, that of the uplink.
 #[btf_map]

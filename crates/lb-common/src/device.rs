@@ -36,9 +36,11 @@ pub struct DeviceFlags(u8);
 impl DeviceFlags {
     /// The driver has native XDP, but cannot send the frames that XDP redirects to it.
     pub const NO_XDP_REDIRECT: Self = Self(1);
-    /// The interface leads to backends, and to clients that only this node may have a route to. They are
-    /// served like those of a side interface.
+    /// The interface leads to clients that only this node may have a route to. They are served like those of
+    /// a side interface.
     pub const SIDE: Self = Self(1 << 1);
+    /// The side network is a VPN that has the default route.
+    pub const DEFAULT_ROUTE: Self = Self(1 << 2);
 
     /// Returns these flags, with `flag` added if `is_set`.
     #[must_use]

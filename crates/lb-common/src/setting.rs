@@ -24,8 +24,7 @@ pub enum Setting {
     /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only
     /// the others. The word is a [`crate::internal::PodsWithTcPrograms`].
     PodsWithTcPrograms,
-    /// Nonzero if a routing rule or a VRF selects routes by the ingress interface. A FIB lookup must
-    /// then name that interface, even if it fails because forwarding is off there.
+    /// The number of entries in `OWN_ROUTING`, which spares most hosts a lookup there.
     RulesMatchIngress,
     /// Nonzero if the frames to on-link peers cross a bridge with `br_netfilter`. DSR then uses GUE for
     /// them too, because that bridge's conntrack may change a packet that it sees for the second time.

@@ -370,6 +370,8 @@ pub struct DeviceFacts {
     pub refuses_xdp_redirect: bool,
     /// Whether the clients behind the interface are served like those of a side interface.
     pub is_side_network: bool,
+    /// Whether that side network is a VPN that has the default route.
+    pub is_vpn_with_default_route: bool,
     /// Whether the interface is a tunnel whose outer packets the kernel can fragment (VXLAN,
     /// Geneve).
     pub is_tunnel: bool,

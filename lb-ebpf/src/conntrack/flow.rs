@@ -156,12 +156,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::BackendGone;
     };
     let is_nat = flow.state.contains(FlowState::NAT);
-    let mode = match is_nat
-        && scratch
-            .classification
-            .is_from_non_announcing_client_interface
-            != 0
-    {
+    let mode = match is_nat && scratch.classification.is_from_side_network() {
         true => scratch.classification.select_forwarding_mode(backend),
         false => forwarding_mode_of_flow(backend, flow.state),
     };

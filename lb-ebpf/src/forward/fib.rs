@@ -16,7 +16,7 @@ use lb_common::{
 
 use crate::{
     forward::{ipv4_fragments, neighbours},
-    maps::{BACKENDS, DEVICE_CACHE, DEVICES, PEERS, is_dry_run, read_setting},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, OWN_ROUTING, PEERS, is_dry_run, read_setting},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
@@ -98,7 +98,7 @@ pub fn lookup_route(
     let mut ret = call_fib_helper(ctx, fib);
     // The helper refuses an interface without forwarding. The agent enables forwarding on the loopback
     // interface instead, which makes the host no router. The packet is then routed as a proxy's would be.
-    if ret == BPF_FIB_LKUP_RET_FWD_DISABLED && read_setting(Setting::RulesMatchIngress) == 0 {
+    if ret == BPF_FIB_LKUP_RET_FWD_DISABLED && !has_own_routing(fib) {
         fib.ifindex = LOOPBACK_IFINDEX;
         ret = call_fib_helper(ctx, fib);
     }
@@ -123,6 +123,24 @@ pub fn lookup_route(
     };
     trace::trace_egress_interface(scratch.fib.ifindex);
     Ok(fib_result)
+}
+
+/// Returns whether a routing rule or a VRF applies to the ingress interface of a lookup. The lookup must then
+/// name that interface, even if it fails because forwarding is off there.
+#[inline(always)]
+fn has_own_routing(fib: &FibParams) -> bool {
+    if read_setting(Setting::RulesMatchIngress) == 0 {
+        return false;
+    }
+    // SAFETY: the value is one byte.
+    unsafe { OWN_ROUTING.get(&fib.ifindex) }.is_some_and(|families| {
+        let family = if fib.family == 2 {
+            Family::V4
+        } else {
+            Family::V6
+        };
+        families >> family as u8 & 1 != 0
+    })
 }
 
 #[inline(always)]
@@ -518,18 +536,17 @@ impl Context<'_> {
             && DEVICES.get_ptr(self.ifindex).is_none()
     }
 
-    /// Returns whether the packet arrived on a side interface, or on one that would be a side interface if
-    /// it led to no backend.
+    /// Returns the flags of the ingress interface if it may lead to a side network, and none otherwise.
     #[inline(always)]
-    pub fn is_from_side_network(&self) -> bool {
-        let has_flag = || {
-            // SAFETY: only one byte is read.
-            unsafe { DEVICES.get(self.ifindex) }
-                .is_some_and(|device| device.flags.contains(DeviceFlags::SIDE))
-        };
-        self.is_on_client_only_interface()
-            || read_setting(Setting::SideInterfaces) >> (self.ifindex % u64::BITS) & 1 != 0
-                && has_flag()
+    pub fn read_flags_of_side_network(&self) -> DeviceFlags {
+        if self.is_on_client_only_interface() {
+            return DeviceFlags::SIDE;
+        }
+        if read_setting(Setting::SideInterfaces) >> (self.ifindex % u64::BITS) & 1 == 0 {
+            return DeviceFlags::default();
+        }
+        // SAFETY: only one byte is read.
+        unsafe { DEVICES.get(self.ifindex) }.map_or(DeviceFlags::default(), |device| device.flags)
     }
 
     /// Returns whether this hook can send the packet through interface `egress`. If not, the packet

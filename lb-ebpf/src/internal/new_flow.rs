@@ -9,7 +9,7 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, FrontendMapValue,
-    NodePortState, SnatSource, Verdict, internal,
+    NodePortState, SnatSource, Verdict, device::DeviceFlags, internal,
 };
 
 use crate::{
@@ -149,7 +149,7 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
     classification.dst_address_roles = AddressRoles::default();
     classification.node_port = NodePortState::NONE;
     classification.is_dsr_from_peer_node = 0;
-    classification.is_from_non_announcing_client_interface = 0;
+    classification.ingress_flags = DeviceFlags::default();
 }
 
 /// Handles a pod's SYN or datagram that is not addressed to a frontend. The packet passes unchanged,

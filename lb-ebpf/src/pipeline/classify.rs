@@ -4,6 +4,7 @@
 use lb_common::{
     AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, SnatSource,
     Tuple, Verdict,
+    device::DeviceFlags,
     flow::{DROP_UNMATCHED_REPLIES_KEY, has_expired, tcp_flag},
 };
 
@@ -77,7 +78,7 @@ pub fn classify_ingress(
         arrival_time_ticks: now,
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
-        is_from_non_announcing_client_interface: 0,
+        ingress_flags: DeviceFlags::default(),
     };
     match headers.payload_kind {
         PayloadKind::Ports => {
@@ -274,7 +275,7 @@ pub fn fill_scratch_for_matched_frontend(
         arrival_time_ticks: flow::flow_clock_now(),
         next_hop_cache_generation: next_hop_cache::next_hop_cache_generation(),
         is_dsr_from_peer_node: ctx.is_dsr_from_peer().into(),
-        is_from_non_announcing_client_interface: 0,
+        ingress_flags: DeviceFlags::default(),
     };
     Some(())
 }

@@ -49,9 +49,7 @@ pub fn lookup_flow(
         ..
     } = scratch.classification;
     trace::trace_matched_service(frontend.service_index());
-    scratch
-        .classification
-        .is_from_non_announcing_client_interface = ctx.is_from_side_network().into();
+    scratch.classification.ingress_flags = ctx.read_flags_of_side_network();
     // Leave an expiring packet to the stack, which sends the ICMP error. Check this before any
     // state changes.
     if headers.ttl <= 1 {
@@ -626,10 +624,7 @@ pub fn select_snat_source(
     }
     let roles = scratch.classification.dst_address_roles;
     if roles.contains(AddressRoles::VIP_SNAT)
-        && scratch
-            .classification
-            .is_from_non_announcing_client_interface
-            == 0
+        && !scratch.classification.is_from_side_network()
         && backend.mode() == ForwardingMode::Nat
     {
         return Ok(SnatSource::from_vip(headers.tuple.dst));

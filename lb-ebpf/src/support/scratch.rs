@@ -14,7 +14,9 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, AddressRoles, ArpNdpResponderKey, Backend, BackendId, Flow, ForwardingMode, Frontend,
-    FrontendMapValue, Hook, NodePortState, Port, SnatSource, Tuple, Verdict, hash,
+    FrontendMapValue, Hook, NodePortState, Port, SnatSource, Tuple, Verdict,
+    device::DeviceFlags,
+    hash,
     neighbour::{MAX_NEXT_HOP_REPORTS_PER_TICK, NeighbourReport},
 };
 
@@ -119,21 +121,29 @@ pub struct IngressClassification {
     pub next_hop_cache_generation: u32,
     /// 1 if a peer forwarded the packet to this node by DSR.
     pub is_dsr_from_peer_node: u32,
-    /// 1 if the packet has arrived on an interface, such as a VPN, on which Naru serves clients but
-    /// announces no VIP. Only this node can reach the client then, so the replies must return here,
-    /// whichever node announces the address.
-    pub is_from_non_announcing_client_interface: u32,
+    /// The flags of the ingress interface, if it may lead to a side network.
+    pub ingress_flags: DeviceFlags,
 }
 
 impl IngressClassification {
+    /// Returns whether the packet comes from a network, such as a VPN, in which only this node may reach the
+    /// client. The replies must then return here, whichever node announces the address.
+    #[inline(always)]
+    pub fn is_from_side_network(&self) -> bool {
+        self.ingress_flags.contains(DeviceFlags::SIDE)
+    }
+
     /// Returns the forwarding mode for a new flow from this packet's client to `backend`. It is the
     /// backend's own mode, or `nat` if the replies would otherwise not return to a client behind a side
     /// interface such as a VPN.
     #[inline(always)]
     pub fn select_forwarding_mode(&self, backend: &Backend) -> ForwardingMode {
         let mode = backend.mode();
-        match self.is_from_non_announcing_client_interface != 0
-            && (mode == ForwardingMode::Dsr || backend.is_external_server_without_snat())
+        // In mode `dnat`, a server's default route leads through this node to the node's own.
+        let has_default_route = self.ingress_flags.contains(DeviceFlags::DEFAULT_ROUTE);
+        match self.is_from_side_network()
+            && (mode == ForwardingMode::Dsr
+                || backend.is_external_server_without_snat() && !has_default_route)
         {
             true => ForwardingMode::Nat,
             false => mode,

@@ -46,7 +46,10 @@ pub(super) async fn run_preflight_checks(
 ) -> anyhow::Result<StartupResources> {
     let snapshot = &mut network.snapshot().await?;
     datapath::identify_cards(snapshot);
-    let default_route_interfaces = network.default_route_interfaces().await?;
+    let default_route_interfaces = network
+        .find_default_routes(snapshot)
+        .await?
+        .list_interfaces();
     let uplinks = discovery::list_uplinks(&options.interfaces, snapshot, &default_route_interfaces);
     let policy = HookPolicy {
         requested: options.attach_mode,

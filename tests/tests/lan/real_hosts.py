@@ -2,9 +2,11 @@
 
 serve NAME      answers TCP and UDP on port 8080 with NAME, the client's address and the request
 ask PROTOCOL ADDRESS PORT SIZE      prints the server's name and the address that it has seen
+clear-protocols      removes Naru's IFA_PROTO from all addresses, and prints their number
 """
 import os
 import socket
+import struct
 import sys
 import threading
 
@@ -49,4 +51,23 @@ def ask(protocol, address, port, size):
     print(head.decode())
 
 
-serve() if sys.argv[1] == "serve" else ask(*sys.argv[2:])
+def clear_protocols():
+    new_address, get_address, dump, replace = 20, 22, 0x301, 0x101
+    mark = struct.pack("HHB", 5, 11, 78)
+    netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW)
+    netlink.send(struct.pack("IHHII8x", 24, get_address, dump, 0, 0))
+    marked, unread = [], b""
+    while True:
+        unread = unread or netlink.recv(65536)
+        length, kind = struct.unpack_from("IH", unread)
+        if kind != new_address:
+            break
+        payload, unread = unread[16:length], unread[length:]
+        if mark in payload:
+            marked.append(payload.replace(mark, mark[:-1] + bytes(1)))
+    for payload in marked:
+        netlink.send(struct.pack("IHHII", 16 + len(payload), new_address, replace, 0, 0) + payload)
+    print(len(marked))
+
+
+{"serve": lambda _: serve(), "ask": ask, "clear-protocols": clear_protocols}[sys.argv[1]](*sys.argv[2:])

@@ -157,10 +157,27 @@ s.sendto(bytes([134, 0, 0, 0, 0, 0, 2, 88] + [0] * 8), ('ff02::1', 0, 0, socket.
     );
     hosts.wait_until_served(CLIENT, &format!("tcp {VIP} 80 9"));
 
-    // Packets must not escape the rules of their interface.
+    // Packets must not escape the rules of their interface, and the rules of others must not stop them.
+    hosts.run(
+        NODE,
+        "ip rule add iif wg0 lookup 7; ip rule add iif lo lookup 7; ip -6 rule add iif vpn0 prohibit
+         ip -6 rule add iif eth0 lookup 7",
+    );
+    wait_for_own_finding(&agent, "forwarding-off", "trouble", "eth0");
+    for client in [CLIENT, FAR] {
+        assert!(hosts.ask(client, &format!("udp {VIP} 80 9")).is_some());
+    }
+    hosts.run(
+        NODE,
+        "ip -6 rule delete iif vpn0; ip -6 rule delete iif eth0",
+    );
+    wait_until_cleared(&agent, "forwarding-off");
     hosts.run(NODE, "ip rule add iif vpn0 prohibit");
-    wait_for_own_finding(&agent, "forwarding-off", "warning", "eth0");
+    wait_for_own_finding(&agent, "forwarding-off", "warning", "vpn0");
     assert_eq!(hosts.ask(FAR, &format!("udp {VIP} 80 9")), None);
+    for vip in &vips {
+        assert!(hosts.ask(CLIENT, &format!("tcp {vip} 80 9")).is_some());
+    }
     hosts.run(NODE, "ip rule delete iif vpn0 prohibit");
     wait_until_cleared(&agent, "forwarding-off");
 }
@@ -239,6 +256,88 @@ fn a_backend_behind_a_vpn_does_not_break_its_clients_of_a_dsr_service() {
     assert_eq!(list_attached(&agents[0]), ["eth0", "vpn0"]);
     let answer = hosts.ask(FAR, &format!("tcp {VIP} 80 9"));
     assert_eq!(answer.as_deref(), Some("nuc02 192.168.56.101"));
+}
+
+#[test]
+fn a_vpn_that_takes_the_default_route_keeps_its_clients_and_changes_nothing_for_the_lan() {
+    const OUTSIDE_SUBNET: &str = "10.77.0.1";
+    let hosts = Hosts::build();
+    hosts.connect_vpn(1500);
+    hosts.run(NODE, "ip route replace default via 192.168.56.1");
+    hosts.run(CLIENT, &format!("ip route add {OUTSIDE_SUBNET} dev eth0"));
+    let agents = hosts.start_pair(&format!(
+        "{{frontend: '{OUTSIDE_SUBNET}:80', mode: dsr, backends: ['192.168.56.102:8080']}},
+         {{frontend: '{OUTSIDE_SUBNET}:81', mode: dnat, backends: ['10.8.0.2:8080']}}"
+    ));
+    // The second service's server has the node as its gateway.
+    let client = hosts.lab.netns(CLIENT).name();
+    hosts.run(
+        NODE,
+        &format!("ip link add dmz up type veth peer name dmz netns {client}; ip address add 10.8.0.1/24 dev dmz"),
+    );
+    hosts.run(
+        CLIENT,
+        "ip link set dmz up; ip address add 10.8.0.2/24 dev dmz; ip route add 10.9.0.0/24 via 10.8.0.1",
+    );
+    let _server = start_server(&hosts.lab, CLIENT);
+    let [dsr, dnat] = [80, 81].map(|port| format!("tcp {OUTSIDE_SUBNET} {port} 9"));
+    let keeps_address_of_lan_client = || {
+        hosts.run(CLIENT, "ip neighbour flush all");
+        hosts
+            .ask(CLIENT, &dsr)
+            .is_some_and(|answer| !answer.ends_with(".101"))
+    };
+    wait_until("the first node takes the address", || {
+        agents[1].run_cli(&["maintenance", "on"]).is_ok()
+    });
+    wait_until("the backend is reached by dsr", keeps_address_of_lan_client);
+    hosts.run(NODE, "ip rule add pref 5270 lookup 52; ip rule add pref 5260 lookup main suppress_prefixlength 0");
+    for route in ["default via 10.9.0.2 table 52", "128.0.0.0/1 via 10.9.0.2"] {
+        for (action, source) in [("add", "10.9.0.2"), ("delete", "10.8.0.1")] {
+            hosts.run(NODE, &format!("ip route {action} {route}"));
+            wait_until(&format!("the server in mode dnat sees {source}"), || {
+                hosts.ask(FAR, &dnat) == Some(format!("{CLIENT} {source}"))
+            });
+            assert_eq!(
+                hosts.ask(FAR, &dsr).as_deref(),
+                Some("nuc02 192.168.56.101"),
+                "{route}"
+            );
+            assert!(keeps_address_of_lan_client(), "{route}");
+        }
+    }
+}
+
+#[test]
+fn a_floating_address_is_recognised_on_a_kernel_that_drops_its_protocol() {
+    let hosts = Hosts::build();
+    let agent = hosts.start_agent(
+        "floating_addresses: [{addresses: [192.168.56.30, 'fd00::c0a8:381e']}]",
+        &[],
+    );
+    let list_addresses = || hosts.run(NODE, "ip -o address show dev eth0 dynamic");
+    wait_until("the host has both addresses", || {
+        list_addresses().lines().count() == 2
+    });
+    agent.kill().unwrap();
+    let script = hosts.lab.dir().join("host.py");
+    let cleared = hosts.run(
+        NODE,
+        &format!("python3 -S {} clear-protocols", script.display()),
+    );
+    assert_eq!(cleared.trim(), "2");
+    // These leases each have one half of the mark.
+    hosts.run(
+        NODE,
+        "ip address add 10.1.0.1/24 dev eth0 metric 1 valid_lft 600 preferred_lft 600
+         ip address add 10.2.0.1/24 dev eth0 valid_lft 50 preferred_lft 50",
+    );
+    agent.detach().unwrap();
+    let remaining = list_addresses();
+    let addresses = remaining
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(3));
+    assert_eq!(Vec::from_iter(addresses), ["10.1.0.1/24", "10.2.0.1/24"]);
 }
 
 #[test]

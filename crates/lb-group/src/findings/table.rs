@@ -125,7 +125,7 @@ findings! {
     XdpBesideCalico = "xdp-beside-calico", Warning, "interface",
         "Naru has an XDP program on a node with Calico, which keeps trying to remove it.",
         "restart the agent with --attach tc. If Calico has xdpEnabled: false, ignore this";
-    ForwardingOff = "forwarding-off", Warning, "interface",
+    ForwardingOff = "forwarding-off", Trouble, "interface",
         "The kernel does not forward the packets of an interface, although containers, guests or routing rules need that.",
         "turn on the sysctl `forwarding` of the interface";
     StrictRpFilter = "strict-rp-filter", Trouble, "interface",

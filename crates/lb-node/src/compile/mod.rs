@@ -611,7 +611,8 @@ fn build_device_entry(facts: &DeviceFacts) -> Device {
     device.with_flags(
         DeviceFlags::default()
             .with(DeviceFlags::NO_XDP_REDIRECT, facts.refuses_xdp_redirect)
-            .with(DeviceFlags::SIDE, facts.is_side_network),
+            .with(DeviceFlags::SIDE, facts.is_side_network)
+            .with(DeviceFlags::DEFAULT_ROUTE, facts.is_vpn_with_default_route),
     )
 }
 

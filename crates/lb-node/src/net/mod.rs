@@ -65,6 +65,7 @@ pub use self::{
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
     error::NetError,
     events::{NetlinkEvents, NetworkChanges},
+    fib::DefaultRoutes,
     floating::FloatingAddress,
     forged_segments::{provoke_challenge_acks, reset_host_tcp_connections},
     forwarding::{enable_forwarding_on_loopback, is_forwarding_off, locate_forwarding_sysctl},
@@ -316,7 +317,7 @@ impl NetlinkClient {
 
     /// Makes the kernel resolve these neighbours, given as (interface index, address), and keep
     /// them resolved (`ip neighbour … managed`, Linux 5.16). XDP can send only to resolved
-    /// neighbours.
+    /// neighbours. An older kernel ignores that flag, and resolves them once for each call.
     ///
     /// Permanent entries are left unchanged. Failed entries are retried at once, where the kernel
     /// would wait five seconds.

@@ -44,12 +44,28 @@ pub fn look_up_packet_route(
             .push(RouteAttribute::Source(source.into()));
     }
     request.attributes.extend(ingress.map(RouteAttribute::Iif));
+    Ok(request_route(request)?.map_or(Route::UNREACHABLE, Route::from))
+}
+
+/// Returns the FIB entry that a socket would use for `destination` if it were bound to `egress`.
+pub(super) fn look_up_fib_entry_via(
+    destination: IpAddr,
+    egress: u32,
+) -> io::Result<Option<RouteMessage>> {
+    let mut request = Route::lookup_request(destination);
+    request.header.flags |= RouteFlags::FibMatch | RouteFlags::LookupTable;
+    request.attributes.push(RouteAttribute::Oif(egress));
+    request_route(request)
+}
+
+fn request_route(request: RouteMessage) -> io::Result<Option<RouteMessage>> {
     let request = RouteNetlinkMessage::GetRoute(request);
-    let is_refusal = |errno| errno == Errno::EXDEV || Route::is_unreachable_errno(errno);
+    let is_refusal =
+        |errno| matches!(errno, Errno::EXDEV | Errno::ENODEV) || Route::is_unreachable_errno(errno);
     match send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request)
         .map(|mut routes| routes.pop())
     {
-        Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(route.into()),
+        Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(Some(route)),
         Err(error)
             if !error
                 .raw_os_error()
@@ -58,7 +74,7 @@ pub fn look_up_packet_route(
         {
             Err(error)
         }
-        _ => Ok(Route::UNREACHABLE),
+        _ => Ok(None),
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_node::net::{Link, NetworkSnapshot};
+use lb_node::net::{DefaultRoutes, Link, NetworkSnapshot};
 
 use super::{
     backend_routes::BackendRoutes,
@@ -32,8 +32,7 @@ pub(crate) enum InterfaceRole {
 /// The inputs of interface discovery, in addition to the host's links and addresses.
 #[derive(Clone, Debug)]
 pub(crate) struct InterfaceDiscoveryInputs<'a> {
-    /// The interfaces of the default routes.
-    pub(crate) default_route_interfaces: &'a [u32],
+    pub(crate) default_routes: &'a DefaultRoutes,
     pub(crate) backend_routes: &'a BackendRoutes,
     /// The addresses in this node's Node object.
     pub(crate) node_addresses: BTreeSet<IpAddr>,
@@ -60,7 +59,7 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
 /// The interfaces that Naru needs, by index, each with its role and the reason for the log.
 pub(super) type Roles = BTreeMap<u32, (InterfaceRole, &'static str)>;
 
-/// Returns the discovered interfaces and those that `--interface` matches.
+/// Returns the discovered interfaces and those that `--interface` matches, as if no VPN had the default route.
 pub(super) fn select_interfaces(
     selectors: &[InterfaceSelector],
     snapshot: &NetworkSnapshot,
@@ -76,7 +75,10 @@ pub(super) fn select_interfaces(
     for link in interfaces::matching_links(selectors, snapshot) {
         let has_clients = !snapshot.is_pod_overlay(link)
             || selectors.len() == 1
-            || inputs.default_route_interfaces.contains(&link.index)
+            || inputs
+                .default_routes
+                .list_interfaces()
+                .contains(&link.index)
             || inputs
                 .interfaces_in_l2_advertisements
                 .contains(link.name.as_str());
@@ -125,7 +127,7 @@ impl InterfaceDiscovery {
             let link = snapshot.links.get(index);
             link.filter(|link| !link.is_host_only())
         };
-        for link in inputs.default_route_interfaces.iter().filter_map(link_at) {
+        for link in inputs.default_routes.uplinks.iter().filter_map(link_at) {
             self.ensure_interface_has_role(link, InterfaceRole::Uplink, "it has the default route");
         }
         // A default route comes and goes with a DHCP lease or a routing daemon.

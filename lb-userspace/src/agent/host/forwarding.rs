@@ -20,22 +20,22 @@ pub(crate) const LOOPBACK: &str = "lo";
 /// The state of the route lookups for packets that arrive on an interface without forwarding.
 #[derive(Default)]
 pub(crate) struct RouteLookups {
-    /// The reason why they fail, for each address family in which they do.
-    obstacles: BTreeMap<Family, String>,
+    /// The reason why they fail, for each interface index and address family for which they do.
+    obstacles: BTreeMap<(u32, Family), String>,
     /// The interfaces on which large receive offload has been checked.
     checked_for_lro: BTreeSet<u32>,
 }
 
 impl RouteLookups {
     /// Enables the lookups in the families of the frontends and of the on-link `peers`, which get the
-    /// packets of both families by DSR. `rules_match_ingress` forbids that, because the packets would
-    /// escape the rules or the VRF of their interface.
+    /// packets of both families by DSR. The interfaces with their `own_routing` are left out, because
+    /// their packets would escape the rules or the VRF.
     pub(super) fn enable(
         &mut self,
         links: &HostInterfaces,
         routes: &BackendRoutes,
         peers: &BTreeMap<String, IpAddr>,
-        rules_match_ingress: bool,
+        own_routing: &BTreeSet<(u32, Family)>,
     ) {
         self.obstacles.clear();
         // IPv4 addresses sort first.
@@ -51,11 +51,19 @@ impl RouteLookups {
                 .filter_map(|index| links.by_index.get(index))
                 .collect();
             refusing.retain(|link| net::is_forwarding_off(family, &link.name));
+            for link in refusing.extract_if(.., |link| own_routing.contains(&(link.index, family)))
+            {
+                let obstacle = "a routing rule or a VRF applies to that interface";
+                self.obstacles
+                    .insert((link.index, family), obstacle.to_owned());
+            }
             if refusing.is_empty() {
                 continue;
             }
-            if let Err(obstacle) = enable_on_loopback(family, rules_match_ingress) {
-                self.obstacles.insert(family, obstacle);
+            if let Err(obstacle) = enable_on_loopback(family) {
+                let keys = refusing.iter().map(|link| (link.index, family));
+                self.obstacles
+                    .extend(keys.map(|key| (key, obstacle.clone())));
             } else if has_remote_backends {
                 for link in refusing {
                     self.disable_lro_once(link);
@@ -64,10 +72,10 @@ impl RouteLookups {
         }
     }
 
-    /// Returns the reason why packets of `family` need forwarding on their own interface to reach another
+    /// Returns the reason why packets of `family` need forwarding on the interface `index` to reach another
     /// machine, if they do.
-    pub(crate) fn find_obstacle(&self, family: Family) -> Option<&str> {
-        self.obstacles.get(&family).map(String::as_str)
+    pub(crate) fn find_obstacle(&self, index: u32, family: Family) -> Option<&str> {
+        self.obstacles.get(&(index, family)).map(String::as_str)
     }
 
     fn disable_lro_once(&mut self, link: &Link) {
@@ -88,10 +96,7 @@ impl RouteLookups {
     }
 }
 
-fn enable_on_loopback(family: Family, rules_match_ingress: bool) -> Result<(), String> {
-    if rules_match_ingress {
-        return Err("routing rules or VRFs depend on the incoming interface".to_owned());
-    }
+fn enable_on_loopback(family: Family) -> Result<(), String> {
     if net::is_forwarding_off(family, LOOPBACK) {
         net::enable_forwarding_on_loopback(family).map_err(|error| {
             format!("turning it on for {LOOPBACK} in its place failed: {error}")

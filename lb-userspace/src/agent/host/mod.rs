@@ -174,7 +174,11 @@ impl HostNetwork {
         let inputs = PodVethInputs {
             snapshot: &snapshot,
             links: &self.links,
-            default_route_interfaces: &self.cache.default_route_interfaces(&self.netlink).await?,
+            default_route_interfaces: &self
+                .cache
+                .find_default_routes(&self.netlink)
+                .await?
+                .list_interfaces(),
             node: source.find_node(&options.node_name),
             needs_service_dnat: needs_dnat_for_internal_clients(options, datapath),
             serves_unnamed_interfaces: interfaces::is_discovery_enabled(&options.interfaces),
@@ -213,19 +217,26 @@ impl HostNetwork {
     pub(super) async fn prepare_route_lookups(
         &mut self,
         node_facts: &NodeFacts,
-        datapath: &Datapath,
-    ) -> Result<(), NetError> {
-        let rules_match_ingress = match self.cache.rules_match_ingress {
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        let snapshot = self.snapshot().await?;
+        let mut own_routing = match self.cache.interfaces_with_own_routing.take() {
             Some(cached) => cached,
-            None => self.netlink.has_rules_matching_ingress().await?,
+            None => {
+                self.netlink
+                    .list_interfaces_with_own_routing(&snapshot)
+                    .await?
+            }
         };
-        self.cache.rules_match_ingress = Some(rules_match_ingress);
-        datapath.set_rules_match_ingress(rules_match_ingress);
+        self.cache.interfaces_with_own_routing = Some(own_routing.clone());
+        let with_programs = self.links.list_interfaces_with_programs();
+        own_routing.retain(|(index, _)| with_programs.contains(index));
+        datapath.set_interfaces_with_own_routing(&own_routing)?;
         self.route_lookups.enable(
             &self.links,
             &self.cache.backend_routes,
             &node_facts.on_link_peer_addresses,
-            rules_match_ingress,
+            &own_routing,
         );
         Ok(())
     }

@@ -5,9 +5,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
+use lb_common::Family;
 use lb_node::{
     datapath::identify_cards,
-    net::{NetError, NetlinkClient, NetworkSnapshot, RouteCache},
+    net::{DefaultRoutes, NetError, NetlinkClient, NetworkSnapshot, RouteCache},
 };
 
 use super::backend_routes::BackendRoutes;
@@ -22,9 +23,9 @@ pub(crate) struct NetlinkCache {
     /// The routes to endpoints without a `nodeName`, which show whether those endpoints are local.
     pub(crate) routes_to_endpoints_without_node_name: RouteCache,
     /// The interfaces of the default routes.
-    default_route_interfaces: Option<Vec<u32>>,
-    /// Whether a routing rule or a VRF selects routes by the ingress interface.
-    pub(crate) rules_match_ingress: Option<bool>,
+    default_routes: Option<DefaultRoutes>,
+    /// The interfaces whose packets of one family a routing rule or a VRF routes in a way of their own.
+    pub(crate) interfaces_with_own_routing: Option<BTreeSet<(u32, Family)>>,
     /// The routes to backends that may be on other machines.
     pub(crate) backend_routes: BackendRoutes,
     /// The routes to the other nodes and to BGP peers.
@@ -54,15 +55,19 @@ impl NetlinkCache {
     /// # Errors
     ///
     /// Fails if the netlink request fails.
-    pub(crate) async fn default_route_interfaces(
+    pub(crate) async fn find_default_routes(
         &mut self,
         network: &NetlinkClient,
-    ) -> Result<Vec<u32>, NetError> {
-        let defaults = match self.default_route_interfaces.take() {
+    ) -> Result<DefaultRoutes, NetError> {
+        let defaults = match self.default_routes.take() {
             Some(cached) => cached,
-            None => network.default_route_interfaces().await?,
+            None => {
+                network
+                    .find_default_routes(&*self.snapshot(network).await?)
+                    .await?
+            }
         };
-        Ok(self.default_route_interfaces.insert(defaults).clone())
+        Ok(self.default_routes.insert(defaults).clone())
     }
 
     /// Returns the host's links and addresses, from the cache or else from netlink.

@@ -66,8 +66,8 @@ pub(crate) struct PlannedInterface {
     /// The reason for the role, for the log.
     pub(crate) reason: &'static str,
     pub(crate) hook: WantedHook,
-    /// Whether the interface would be a side interface if it led to no backend. Its clients are served
-    /// in the same way.
+    /// Whether the interface would be a side interface if it led to no backend and had no default
+    /// route. Its clients are served in the same way.
     pub(crate) is_side_network: bool,
 }
 
@@ -89,7 +89,11 @@ pub(crate) fn plan_host(
 ) -> HostPlan {
     let selectors = options.selectors;
     let gossip_address = options.gossip.and_then(|gossip| {
-        let uplinks = discovery::list_uplinks(selectors, snapshot, inputs.default_route_interfaces);
+        let uplinks = discovery::list_uplinks(
+            selectors,
+            snapshot,
+            &inputs.default_routes.list_interfaces(),
+        );
         let address = gossip.select_address(
             inputs.node_addresses.first().copied(),
             snapshot,
@@ -107,7 +111,7 @@ pub(crate) fn plan_host(
     }
     let mut roles = discovery::select_interfaces(selectors, snapshot, &inputs);
     let has_side_interfaces = is_discovery_enabled(selectors) && !inputs.serves_only_api_server_vip;
-    let side_networks = match has_side_interfaces {
+    let mut side_networks = match has_side_interfaces {
         true => list_side_networks(snapshot, &roles, !inputs.has_pods),
         false => BTreeSet::new(),
     };
@@ -115,6 +119,14 @@ pub(crate) fn plan_host(
         is_discovery_enabled(selectors) || inputs.serves_internal_clients && link.is_tunnel()
     };
     keep_previous_interfaces(&mut roles, snapshot, previous, may_keep);
+    side_networks.retain(|index| !faces_clients(&roles, *index));
+    if is_discovery_enabled(selectors) {
+        side_networks.extend(add_vpns_as_uplinks(
+            &mut roles,
+            snapshot,
+            &inputs.default_routes.vpns,
+        ));
+    }
 
     let policy = HookPolicy {
         requested: options.attach_mode,
@@ -134,7 +146,7 @@ pub(crate) fn plan_host(
                 snapshot.links.get(&index)?,
                 role == InterfaceRole::Uplink && !has_card_as_uplink,
             ),
-            is_side_network: role == InterfaceRole::BackendsOnly && side_networks.contains(&index),
+            is_side_network: side_networks.contains(&index),
         };
         Some((index, planned))
     });
@@ -156,6 +168,28 @@ pub(crate) fn plan_host(
         missing_interfaces: missing.map(str::to_owned).collect(),
         gossip_address,
     }
+}
+
+fn faces_clients(roles: &Roles, index: u32) -> bool {
+    roles
+        .get(&index)
+        .is_some_and(|(role, _)| *role > InterfaceRole::BackendsOnly)
+}
+
+/// Adds the `vpns`, which have the default route, to the uplinks. Returns those that would otherwise face no
+/// clients while another interface does: the other nodes may have no route to their clients.
+fn add_vpns_as_uplinks(roles: &mut Roles, snapshot: &NetworkSnapshot, vpns: &[u32]) -> Vec<u32> {
+    let has_lan = roles.keys().any(|index| faces_clients(roles, *index));
+    let mut side_networks = Vec::new();
+    let links = vpns.iter().filter_map(|index| snapshot.links.get(index));
+    for link in links.filter(|link| !link.is_host_only()) {
+        side_networks.extend((has_lan && !faces_clients(roles, link.index)).then_some(link.index));
+        roles.insert(
+            link.index,
+            (InterfaceRole::Uplink, "it has the default route"),
+        );
+    }
+    side_networks
 }
 
 fn is_on_card(snapshot: &NetworkSnapshot, address: SocketAddr) -> bool {

@@ -147,9 +147,9 @@ impl HostNetwork {
             .iter()
             .flat_map(|desired| desired.pools.values());
 
-        let defaults = netlink_cache.default_route_interfaces(network).await?;
+        let defaults = netlink_cache.find_default_routes(network).await?;
         let discovery_inputs = InterfaceDiscoveryInputs {
-            default_route_interfaces: &defaults,
+            default_routes: &defaults,
             backend_routes: &netlink_cache.backend_routes,
             node_addresses: node.addresses.clone(),
             interfaces_to_bgp_peers: bgp_interfaces,

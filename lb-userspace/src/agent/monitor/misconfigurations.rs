@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{Backend, Family, ForwardingMode};
+use lb_common::{Backend, Family, ForwardingMode, device::DeviceFlags};
 use lb_group::{
     findings::{Finding, FindingId},
     member::ForwardingFeature,
@@ -198,23 +198,20 @@ fn check_ip_forwarding(
         let behind_stack = backends
             .iter()
             .find(|backend| backend.mode() == ForwardingMode::Local);
-        let consequence = match (route_lookups.find_obstacle(family), behind_stack) {
-            (Some(obstacle), _) => Some(format!(
-                "only backends on this host are reached ({obstacle})"
-            )),
-            (None, Some(backend)) => {
-                Some(format!("they do not reach the backend {}", backend.addr))
-            }
-            (None, None) => None,
-        };
-        let links = image
-            .devices
-            .keys()
-            .filter_map(|index| snapshot.links.get(index));
-        for Link { name, .. } in links {
-            let value = sysctls.read_and_record(locate_forwarding_sysctl(family, name));
-            let (Some("0"), Some(consequence)) = (value.as_deref(), &consequence) else {
+        for Link { name, index, .. } in snapshot.links.values() {
+            let obstacle = route_lookups.find_obstacle(*index, family);
+            if obstacle.is_none() && !image.devices.contains_key(index) {
                 continue;
+            }
+            let value = sysctls.read_and_record(locate_forwarding_sysctl(family, name));
+            let consequence = match (value.as_deref(), obstacle, behind_stack) {
+                (Some("0"), Some(obstacle), _) => {
+                    format!("only backends on this host are reached ({obstacle})")
+                }
+                (Some("0"), None, Some(backend)) => {
+                    format!("they do not reach the backend {}", backend.addr)
+                }
+                _ => continue,
             };
             let key = match family {
                 // sysctl(8) writes the dot in `flannel.1` as a slash.
@@ -227,8 +224,11 @@ fn check_ip_forwarding(
                 "the kernel does not forward packets that arrive on {name}, so {consequence}"
             );
             let remedy = format!("set sysctl net.{key}.forwarding=1");
-            findings
-                .insert(Finding::new(FindingId::ForwardingOff, name, cause).with_remedy(remedy));
+            // A side network may have no clients.
+            let device = image.devices.get(index);
+            let is_in_use = device.is_some_and(|device| !device.flags.contains(DeviceFlags::SIDE));
+            let finding = Finding::new(FindingId::ForwardingOff, name, cause).with_remedy(remedy);
+            findings.insert(finding.demote_unless(obstacle.is_some() && is_in_use));
         }
     }
 }

@@ -59,6 +59,7 @@ declare_mirrors! {
     local_backends: Frontend => LocalBackend,
     node_addresses: Addr => Addr,
     node_ports: Frontend => NodePortState,
+    own_routing: u32 => u8,
     path_mtu_relays: Addr => PacketTooBigRelayTargets,
     peers: Addr => Addr,
     pod_veths: u32 => PodVeth,

@@ -72,6 +72,7 @@ declare_maps! {
     // Interfaces, and the caches of the fast path
     DEVICES: Host => devices: HashHandle<u32, Device>;
     ATTACHED_VLANS: Agent => attached_vlans: HashHandle<u64, u32>;
+    OWN_ROUTING: Agent => own_routing: HashHandle<u32, u8>;
     BRIDGE_PORTS: Agent => bridge_ports: HashHandle<u32, BridgePort>;
     BRIDGE_SHORTCUTS: AgentAndDryRun;
     HOOK_PROBES: Agent => hook_probes: HashHandle<hook_probe::HookProbeToken, u32>;

@@ -1,8 +1,11 @@
 //! Configures how the BPF programs route packets.
 
-use lb_common::{Setting, tunnel};
+use std::collections::BTreeSet;
 
-use crate::datapath::Datapath;
+use imbl::OrdMap;
+use lb_common::{Family, Setting, tunnel};
+
+use crate::datapath::{Datapath, error::Result};
 
 impl Datapath {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
@@ -32,10 +35,20 @@ impl Datapath {
             .write_setting(Setting::EncapsulateOnLink, is_needed.into());
     }
 
-    /// Sets whether routing rules or VRFs select routes by the ingress interface. Packets are then
-    /// forwarded only from the interfaces that have forwarding enabled.
-    pub fn set_rules_match_ingress(&self, has_such_rules: bool) {
+    /// Sets the interfaces whose packets of one family a routing rule or a VRF routes in a way of their own.
+    /// Those packets are forwarded only if their interface has forwarding enabled.
+    pub fn set_interfaces_with_own_routing(
+        &mut self,
+        interfaces: &BTreeSet<(u32, Family)>,
+    ) -> Result<()> {
+        let mut entries: OrdMap<u32, u8> = OrdMap::new();
+        for &(index, family) in interfaces {
+            *entries.entry(index).or_default() |= 1 << family as u8;
+        }
+        let map = &mut self.mirrored_maps.own_routing;
+        map.apply_diff(&map.entries.clone(), &entries)?;
         self.maps
-            .write_setting(Setting::RulesMatchIngress, has_such_rules.into());
+            .write_setting(Setting::RulesMatchIngress, entries.len() as u64);
+        Ok(())
     }
 }

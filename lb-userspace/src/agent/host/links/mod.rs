@@ -348,6 +348,8 @@ impl HostInterfaces {
         for (index, device) in &mut node_facts.devices {
             let planned = self.plan.interfaces.get(index);
             device.is_side_network = planned.is_some_and(|planned| planned.is_side_network);
+            device.is_vpn_with_default_route =
+                device.is_side_network && self.find_role(*index) == Some(InterfaceRole::Uplink);
             device.refuses_xdp_redirect =
                 device.has_native_xdp && !self.xdp_redirect_targets.contains(index);
         }

@@ -155,7 +155,10 @@ impl Agent {
         }
         let node_address = NODE_ADDRESS.parse::<IpNet>().unwrap().addr();
         let inputs = InterfaceDiscoveryInputs {
-            default_route_interfaces: &host.default_routes,
+            default_routes: &lb_node::net::DefaultRoutes {
+                uplinks: host.default_routes.clone(),
+                vpns: Vec::new(),
+            },
             backend_routes: &backend_routes,
             node_addresses: BTreeSet::from_iter(self.knows_node_address.then_some(node_address)),
             interfaces_to_bgp_peers: BTreeSet::new(),
