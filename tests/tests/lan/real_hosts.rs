@@ -341,6 +341,33 @@ fn a_floating_address_is_recognised_on_a_kernel_that_drops_its_protocol() {
 }
 
 #[test]
+fn a_server_at_a_nodes_address_gets_the_default_mode_dsr_and_finishes_in_it() {
+    let hosts = Hosts::build();
+    let configure = |backend: &str| {
+        let service =
+            format!("{{frontend: '{VIP}:80', gone_flows: leave, backends: ['{backend}']}}");
+        write_config(&hosts.lab, &format!("{NODES}\nservices: [{service}]"))
+    };
+    let options = join_group(&hosts.lab, configure("192.168.56.102:8080"), &[])
+        .args(["--default-mode", "dsr"]);
+    let agents = [NODE, SERVER].map(|node| hosts.lab.start_agent(node, options.clone()).unwrap());
+    let find_server = || {
+        let backends = cli_json(&agents[0], "backends");
+        let mut rows = json_rows(&backends).iter();
+        rows.find(|row| row["address"] == "192.168.56.102:8080")
+            .unwrap()
+            .clone()
+    };
+    wait_until("the server is reached by dsr", || {
+        find_server()["mode"] == "dsr"
+    });
+    let id = string_field(&find_server(), "id").to_owned();
+    configure("192.168.56.101:8080");
+    wait_until("the server is removed", || find_server()["weight"] == 0);
+    assert_eq!(find_server()["id"], id, "its connections name this backend");
+}
+
+#[test]
 fn a_node_joins_the_group_when_its_ipv4_lease_comes_after_ipv6() {
     let hosts = Hosts::build();
     hosts.run(NODE, "ip -4 address flush dev eth0");

@@ -91,6 +91,7 @@ impl LocalNode {
         // This comes after the other exclusions, because it must know which other endpoints remain.
         self.infer_endpoint_nodes().update_with_inferred_node_names(
             &mut effective_desired,
+            self.options.service_defaults.forwarding_mode,
             |desired| {
                 self.peers
                     .excluded_nodes()

@@ -6,7 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
 
@@ -95,6 +95,11 @@ impl FinishingEndpoints {
                     });
             }
         }
+    }
+
+    pub(super) fn list_ips_without_node_name(&self) -> BTreeSet<IpAddr> {
+        let unnamed = self.list_known().filter(|(.., known)| known.node.is_none());
+        unnamed.map(|(_, address, _)| address.ip()).collect()
     }
 
     pub(super) fn contains(&self, service: &ServiceName, endpoint: SocketAddr) -> bool {

@@ -101,9 +101,11 @@ impl LocalNode {
 
     /// Finds the nodes of the endpoints for which the source names none.
     pub(super) fn infer_endpoint_nodes(&self) -> NodeNamesByEndpointIp {
-        self.peers
-            .addresses()
-            .infer_endpoint_node_names(self.peers.gossip(), &self.source)
+        self.peers.addresses().infer_endpoint_node_names(
+            self.peers.gossip(),
+            &self.source,
+            &self.finishing_endpoints.list_ips_without_node_name(),
+        )
     }
 
     /// Starts the DHCP exchanges that are due, and notices the timers that can change an address.

@@ -81,16 +81,18 @@ impl NodeAddresses {
 
     /// Finds the nodes of the endpoints that have no node name, from the Node objects and from
     /// gossip. An address that several hosts have, as a floating or anycast address does, belongs to
-    /// no node.
+    /// no node. `finishing_ips` has the endpoints that have left the source and keep their connections.
     pub(crate) fn infer_endpoint_node_names(
         &self,
         gossip: &GossipState,
         source: &ConfigSourceState,
+        finishing_ips: &BTreeSet<IpAddr>,
     ) -> NodeNamesByEndpointIp {
         let addresses = self.list_addresses_with_node_names(gossip, source);
         let mut names_by_address: BTreeMap<IpAddr, BTreeSet<&String>> = BTreeMap::new();
-        for (ip, name) in addresses.filter(|(ip, _)| source.has_endpoint_without_node_name_at(*ip))
-        {
+        for (ip, name) in addresses.filter(|(ip, _)| {
+            source.has_endpoint_without_node_name_at(*ip) || finishing_ips.contains(ip)
+        }) {
             names_by_address.entry(ip).or_default().insert(name);
         }
         let desired = source.desired_with_network_facts.as_ref();
@@ -123,10 +125,12 @@ impl NodeNamesByEndpointIp {
     ///
     /// Afterwards the inferred name is removed again, because it would switch the backend from NAT to
     /// DSR, and so change the source addresses that the backend sees. The name stays only if the user
-    /// chose mode `dsr` and the Node object lists the address, so that all nodes infer the same name.
+    /// chose mode `dsr`, for the service or as the `default_mode`, and the Node object lists the address, so
+    /// that all nodes infer the same name.
     pub(crate) fn update_with_inferred_node_names(
         &self,
         desired: &mut DesiredState,
+        default_mode: ForwardingMode,
         update: impl FnOnce(&mut DesiredState),
     ) {
         if self.0.is_empty() {
@@ -138,7 +142,7 @@ impl NodeNamesByEndpointIp {
         desired.services.update_where(
             |_, service| service.has_endpoint_at_any_ip(&addresses),
             |name, service| {
-                let asks_for_dsr = asks_for_dsr(service);
+                let asks_for_dsr = asks_for_dsr(service, default_mode);
                 for (address, endpoint) in &mut service.endpoints {
                     let ip = address.ip();
                     let Some(host) = self.0.get(&ip).filter(|_| endpoint.node.is_none()) else {
@@ -171,8 +175,8 @@ impl NodeNamesByEndpointIp {
     }
 }
 
-fn asks_for_dsr(service: &Service) -> bool {
-    service.set_by_user.forwarding_mode_is_set
+fn asks_for_dsr(service: &Service, default_mode: ForwardingMode) -> bool {
+    (service.set_by_user.forwarding_mode_is_set || default_mode == ForwardingMode::Dsr)
         && service.remote_forwarding_mode == ForwardingMode::Dsr
 }
 
@@ -198,7 +202,11 @@ mod tests {
                 .map(|(last, name)| (address(last).ip(), name.into()))
                 .into(),
         );
-        for (is_chosen, kept) in [(true, "listed"), (false, "")] {
+        for (is_chosen, default_mode, kept) in [
+            (true, ForwardingMode::Nat, "listed"),
+            (false, ForwardingMode::Dsr, "listed"),
+            (false, ForwardingMode::Nat, ""),
+        ] {
             let mut service = Service {
                 remote_forwarding_mode: ForwardingMode::Dsr,
                 endpoints: (1..=4)
@@ -220,7 +228,7 @@ mod tests {
                 ..DesiredState::default()
             };
             let mut during_update = Vec::new();
-            hosts.update_with_inferred_node_names(&mut desired, |desired| {
+            hosts.update_with_inferred_node_names(&mut desired, default_mode, |desired| {
                 during_update = node_names(desired);
             });
             assert_eq!(during_update, ["listed", "gossiped", "named", ""]);

@@ -64,15 +64,18 @@ impl ForwardingPeers {
     }
 
     /// Returns the forwarding mode for an endpoint of `service` on another node. Falls back to NAT
-    /// if the mode was not chosen explicitly and that node does not support DSR for BGP.
+    /// if it has no node, or if the mode was not chosen explicitly and that node does not support DSR for BGP.
     pub(crate) fn nat_or_dsr_for_remote_endpoint(
         &self,
         service: &Service,
         endpoint: &Endpoint,
     ) -> ForwardingMode {
         let lacks_feature = |node| self.peers_lacking_dsr_for_bgp_vips.contains(node);
-        match !service.set_by_user.forwarding_mode_is_set
-            && endpoint.node.as_ref().is_some_and(lacks_feature)
+        let has_no_node =
+            endpoint.node.is_none() && !service.is_external_server_without_snat(endpoint);
+        match has_no_node
+            || !service.set_by_user.forwarding_mode_is_set
+                && endpoint.node.as_ref().is_some_and(lacks_feature)
         {
             true => ForwardingMode::Nat,
             false => service.remote_forwarding_mode,
