@@ -33,6 +33,7 @@ use lb_common::{
     neighbour::{self, NeighbourReport},
     next_hop, offload,
     port_range::PortRanges,
+    retry::{RETRY_RECORDS, RetryRecord},
     stats::{CounterId, PerCpuCounterEntryOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
 };
@@ -316,6 +317,9 @@ pub static HALF_OPEN: SingleValueArray<HalfOpenFlowGrowth, HALF_OPEN_COUNTERS> =
 /// The fingerprints of the SYNs that the flood defence has dropped most recently.
 #[btf_map]
 pub static DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS> = Array::new();
+/// The TCP connections that have recently got another backend.
+#[btf_map]
+pub static RETRIES: SingleValueArray<RetryRecord, RETRY_RECORDS> = SingleValueArray::new();
 /// The result of the last dry run, which `naru explain` reads.
 #[btf_map]
 pub static TRACE: Array<DryRunTrace, 1> = Array::new();

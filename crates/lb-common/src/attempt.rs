@@ -116,6 +116,21 @@ pub const fn sample_index_for_client_port(client_port: Port) -> usize {
 }
 
 impl ConnectionAttemptSample {
+    /// The flag in [`Self::state`] of an attempt that has gone on to another backend. No such flow has it.
+    const RETRIED: FlowState = FlowState::INFERRED;
+
+    /// Records the `state` in which the attempt has left its backend at time `now`.
+    #[inline(always)]
+    pub const fn record_retry(&mut self, state: FlowState, now: u32) {
+        self.state = FlowState(state.0 | Self::RETRIED.0);
+        self.count_retransmission_if_late(true, now);
+    }
+
+    /// Returns whether the attempt has left its backend for another.
+    pub const fn was_retried(&self) -> bool {
+        self.state.contains(Self::RETRIED)
+    }
+
     /// Returns whether the sample is old enough at time `now` to be replaced by that of another
     /// connection attempt.
     #[inline(always)]

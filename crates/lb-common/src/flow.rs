@@ -182,16 +182,18 @@ impl FlowState {
     pub const BACKEND_FIN: Self = Self(1 << 2);
     /// The client's most recent packet was an RST.
     pub const CLIENT_RST: Self = Self(1 << 3);
-    /// The backend's most recent packet was an RST.
+    /// The backend's most recent packet was an RST or, for UDP, ICMP's "port unreachable".
     pub const BACKEND_RST: Self = Self(1 << 4);
     /// The flow is source-NATed. The SNAT address is given by the flow entry's
     /// `snat_addr_cache_index` or, if that is 0, by the flow's [`crate::flow_table::FlowTuples`].
     pub const NAT: Self = Self(1 << 5);
     /// The client has evidently received the backend's reply. For TCP, it has sent a packet other
-    /// than the initial SYN. For UDP, it has sent a datagram after a reply.
+    /// than the initial SYN or a reset without ACK. For UDP, it has sent a datagram after a reply.
     pub const CONFIRMED: Self = Self(1 << 6);
     /// The entry was created from a TCP segment other than the initial SYN, so its backend was
     /// inferred from a hash. An entry of another node that saw the SYN takes precedence.
+    ///
+    /// A SYN with data sets the flag until the handshake is complete, so that it is not [retried](crate::retry).
     pub const INFERRED: Self = Self(1 << 7);
 
     /// Returns the state after a packet from the client with `tcp_flags` (0 for UDP).
@@ -200,9 +202,10 @@ impl FlowState {
     pub const fn after_client_packet(self, tcp_flags: u8) -> Self {
         let state = self.apply_fin_and_rst(tcp_flags, Self::CLIENT_FIN, Self::CLIENT_RST);
         // UDP has no handshake, so a datagram confirms the flow only if the backend has replied
-        // before.
-        let confirms =
-            is_not_initial_syn(tcp_flags) & (tcp_flags != 0 || self.contains(Self::REPLIED));
+        // before. With a bare reset, a client rejects the answer to its SYN.
+        let confirms = is_not_initial_syn(tcp_flags)
+            & !tcp_flag::is_rst_without_ack(tcp_flags)
+            & (tcp_flags != 0 || self.contains(Self::REPLIED));
         Self(state.0 | (confirms as u8 * Self::CONFIRMED.0))
     }
 
@@ -262,6 +265,18 @@ impl FlowState {
         let closing =
             Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0 | Self::CLIENT_RST.0 | Self::BACKEND_RST.0;
         self.0 & (assured | closing) ^ assured
+    }
+
+    /// Returns whether the client of a TCP flow has sent nothing but its SYN.
+    #[inline(always)]
+    pub const fn awaits_client(self) -> bool {
+        self.0 & (Self::CONFIRMED.0 | Self::CLIENT_RST.0) == 0
+    }
+
+    /// Returns whether a TCP flow is in its handshake, and no data can have reached its backend.
+    #[inline(always)]
+    pub const fn precedes_data(self) -> bool {
+        self.0 & (Self::CONFIRMED.0 | Self::INFERRED.0) == 0
     }
 
     /// Returns whether the most recent packet from either side was an RST.

@@ -38,6 +38,7 @@ pub mod peer_probe;
 mod pod;
 pub mod pod_ip;
 pub mod port_range;
+pub mod retry;
 pub mod service;
 pub mod setting;
 pub mod slot;

@@ -339,7 +339,9 @@ impl SlotTable {
     const AFFINITY: BitField = Self::HASH_BASED.next_field(1);
     /// The bits of the service's [`Algorithm`] discriminant other than the lowest, which is stored
     /// in `HASH_BASED`.
-    const ALGORITHM: BitField = Self::AFFINITY.next_field(6);
+    const ALGORITHM: BitField = Self::AFFINITY.next_field(5);
+    /// Flag: the user has turned [retries](crate::retry) off.
+    const NO_RETRY: BitField = Self::ALGORITHM.next_field(1);
 
     /// The maximum number of slots in one table.
     pub const MAX_LEN: u32 = Self::LEN.max_value() as u32;
@@ -367,6 +369,21 @@ impl SlotTable {
     #[inline(always)]
     pub const fn has_affinity(self) -> bool {
         Self::AFFINITY.is_nonzero(self.0)
+    }
+
+    /// Returns a copy with retries turned on or off.
+    #[inline(always)]
+    #[must_use]
+    pub const fn with_retries(self, enabled: bool) -> Self {
+        Self(Self::NO_RETRY.with_value(self.0, !enabled as u64))
+    }
+
+    /// Returns whether a flow may get another backend if its own fails. A hash must give the same backend on
+    /// every node, and an affinity binds the client.
+    #[inline(always)]
+    pub const fn allows_retries(self) -> bool {
+        !(Self::NO_RETRY.is_nonzero(self.0) | self.is_hash_based() | self.has_affinity())
+            & (self.len() > 1)
     }
 
     /// Returns the index of the table's first slot in the `SLOTS` map.

@@ -202,6 +202,8 @@ pub struct CpuState {
     /// errors. Bits 32–63 hold the current tick (about a second), and bits 0–31 the number of responses
     /// sent in it.
     pub rst_and_icmp_rate_limiters: [u64; 2],
+    /// The number of flows that this CPU has given another backend.
+    pub retries: u64,
     /// The flows that this CPU has evicted.
     pub evictions: EvictionCounters,
 }

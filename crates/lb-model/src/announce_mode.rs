@@ -78,6 +78,7 @@ impl Service {
                 "naru.dev/gone-flows",
                 self.lets_removed_endpoints_finish.is_some(),
             ),
+            ("naru.dev/retry", self.retries_failed_flows == Some(true)),
             ("naru.dev/health-check", self.health_check.is_some()),
         ];
         annotations

@@ -85,6 +85,9 @@ pub struct Service {
     /// Whether the TCP connections of a removed endpoint continue until they end. `None` leaves that to
     /// the agent's `--gone-flows`.
     pub lets_removed_endpoints_finish: Option<bool>,
+    /// Whether a flow that its endpoint refuses or does not answer gets another. `None` retries where the
+    /// other settings allow it.
+    pub retries_failed_flows: Option<bool>,
     /// Whether the addresses of [`Self::frontends`] stay on the LAN without a usable endpoint, so that
     /// clients are refused at once. Kubernetes' load balancers withdraw such an address.
     pub keeps_addresses_without_endpoints: bool,
@@ -251,6 +254,7 @@ impl Service {
             external_policy,
             internal_policy,
             affinity_timeout,
+            retries_failed_flows,
             affinity_group,
             source_ranges,
             lets_removed_endpoints_finish,
@@ -280,6 +284,7 @@ impl Service {
             && *external_policy == other.external_policy
             && *internal_policy == other.internal_policy
             && *affinity_timeout == other.affinity_timeout
+            && *retries_failed_flows == other.retries_failed_flows
             && *affinity_group == other.affinity_group
             && *source_ranges == other.source_ranges
             && *lets_removed_endpoints_finish == other.lets_removed_endpoints_finish
@@ -417,6 +422,7 @@ impl Default for Service {
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),
             affinity_timeout: None,
+            retries_failed_flows: None,
             affinity_group: None,
             source_ranges: Vec::new(),
             lets_removed_endpoints_finish: None,

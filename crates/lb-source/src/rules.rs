@@ -447,6 +447,36 @@ pub(crate) fn parse_gone_flows(text: &str) -> Result<bool, ValidationError> {
     }
 }
 
+/// Parses whether a flow that fails gets another backend.
+pub(crate) fn parse_retry(text: &str) -> Result<bool, ValidationError> {
+    text.trim().parse().map_err(|_| {
+        ValidationError::new(
+            format!("`{text}` does not say whether to retry"),
+            "write true or false",
+        )
+    })
+}
+
+/// Validates that a service which asks for retries has no setting that rules them out.
+pub(crate) fn validate_retry(service: &Service) -> Result<(), ValidationError> {
+    let is_direct = service.has_external_servers_without_snat
+        && service.remote_forwarding_mode == ForwardingMode::Dsr;
+    let obstacles = [
+        ("Maglev", service.algorithm.is_hash_based()),
+        ("session affinity", service.affinity_timeout.is_some()),
+        ("mode direct", is_direct),
+    ];
+    match obstacles.into_iter().find(|(_, applies)| *applies) {
+        Some((obstacle, _)) if service.retries_failed_flows == Some(true) => {
+            Err(ValidationError::new(
+                format!("a service with {obstacle} cannot retry"),
+                "remove one of the two settings",
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Validates that `slots` is one of the supported Maglev table sizes.
 pub(crate) fn validate_maglev_table_size(slots: u32) -> Result<u32, ValidationError> {
     if maglev::TABLE_SIZES.contains(&slots) {

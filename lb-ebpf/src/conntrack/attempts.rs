@@ -4,7 +4,7 @@
 
 use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
-    Backend, BackendId, FlowState, Port, Tuple,
+    Backend, BackendId, Flow, FlowState, Port, Tuple,
     attempt::{self, ConnectionAttemptSample, SampleRowSummary, TIME_UNIT_BITS},
 };
 
@@ -95,10 +95,19 @@ pub fn sample_connection_attempt(
         if !is_syn {
             sample.state = FlowState::CONFIRMED;
         }
-        if is_syn || headers.end_offset() > headers.l4_offset() + usize::from(headers.l4_header_len)
-        {
+        if is_syn || headers.has_tcp_data() {
             sample.count_retransmission_if_late(is_syn, read_clock_for_attempt_samples());
         }
+    }
+}
+
+/// Keeps the failure of a flow that leaves its backend in its sample, if it has one.
+#[inline(always)]
+pub fn record_retry_in_sample(tuple: &Tuple, flow: &Flow) {
+    if let Some(sample) = find_connection_attempt_sample(flow.backend, tuple.src_port)
+        && sample.tuple.eq_branchless(tuple)
+    {
+        sample.record_retry(flow.state, read_clock_for_attempt_samples());
     }
 }
 
@@ -180,8 +189,9 @@ pub fn find_connection_attempt_sample(
     unsafe { &mut *row }.get_mut(attempt::sample_index_for_client_port(client_port))
 }
 
+/// Returns the sequence number of the TCP header at `l4_offset`.
 #[inline(always)]
-fn read_sequence_number(ctx: Context<'_>, l4_offset: usize) -> u32 {
+pub fn read_sequence_number(ctx: Context<'_>, l4_offset: usize) -> u32 {
     let word = ctx
         .view
         .load(l4_offset + protocol::TCP_SEQUENCE_NUMBER_OFFSET);

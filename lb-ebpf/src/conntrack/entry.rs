@@ -327,6 +327,23 @@ pub fn remove_flow(client: &Tuple, scratch: &mut Scratch) {
     }
 }
 
+/// Removes a flow and its reply entry, unless a packet has changed its state since it was `found`.
+#[inline(always)]
+pub fn try_remove_unchanged_flow(found: TableEntrySnapshot, tuples: &FlowTuples) -> bool {
+    if !table::try_lock_entry(&FLOWS, found) {
+        return false;
+    }
+    remove_reply_entry(tuples.reply_entry_index, found.index);
+    table::free_locked_entry(&FLOWS, found.index);
+    let flow = Flow::from_entry(found.entry);
+    open_flows::update_open_flow_count_on_state_change(
+        flow.backend,
+        flow.state,
+        FlowState::BACKEND_RST,
+    );
+    true
+}
+
 /// Removes the entry at `reply_index` from `REPLIES` if it still belongs to the flow at
 /// `flow_index`.
 #[inline(always)]

@@ -3,8 +3,8 @@
 
 use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_boot_ns, bpf_ktime_get_coarse_ns};
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode, Port,
-    Protocol, SnatSource, Tuple,
+    Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode,
+    NodePortState, Port, Protocol, SlotTable, SnatSource, Tuple,
     device::FIRST_EPHEMERAL_PORT,
     flow::{self, ns_to_ticks, tcp_flag},
 };
@@ -16,9 +16,13 @@ use crate::{
         table::{self, TableEntrySnapshot},
     },
     maps::{
-        ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, RESET_HOLDS, SNAT_ADDRS, is_dry_run,
+        ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, RESET_HOLDS, SERVICES, SNAT_ADDRS,
+        is_dry_run,
     },
-    packet::{headers::Headers, view::hide_from_optimiser},
+    packet::{
+        headers::{FragmentKind, Headers},
+        view::hide_from_optimiser,
+    },
     support::{
         block, counters,
         scratch::{Scratch, TrackedDirections},
@@ -57,6 +61,8 @@ pub enum FlowLookup {
     Live(&'static Backend),
     /// The flow has an entry, but its backend is gone.
     BackendGone,
+    /// The flow's backend has refused it or has not answered, so it may get another.
+    BackendFailed,
     /// The flow started on the node that previously owned the VIP.
     PreviousOwner,
     /// Another node serves the flow, and the flow's entry has that node's address. The address is
@@ -118,6 +124,34 @@ pub fn backend_for_established_flow(id: BackendId, protocol: u8) -> Option<&'sta
     })
 }
 
+/// Returns whether a client's packet finds that its backend has failed, in a service that allows retries.
+#[inline(always)]
+pub fn is_retry_due(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
+    !is_dry_run() && has_backend_failed(headers, flow, tuples, now) && {
+        let (_, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
+        block::read_element(&SERVICES, service).is_some_and(SlotTable::allows_retries)
+    }
+}
+
+/// Returns whether a client's packet could start its flow anew, and finds it refused or unanswered.
+#[inline(always)]
+fn has_backend_failed(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
+    let is_refused = flow.state.contains(FlowState::BACKEND_RST);
+    if !headers.is_initial_syn() {
+        return is_refused & !headers.is_tcp() & (headers.fragment_kind != FragmentKind::Later);
+    }
+    if !flow.state.precedes_data() {
+        return false;
+    }
+    // With DSR, only the client's reset shows that the backend's node has intercepted a refusal. Silence shows
+    // nothing, because a SYN-ACK may be on its way.
+    if tuples.translated.protocol == 0 {
+        return flow.state.is_reset();
+    }
+    // A SYN in the same tick may be the same packet, which XDP has left to TC.
+    is_refused | !flow.state.contains(FlowState::REPLIED) & (flow.idle_ticks(now, true) != 0)
+}
+
 /// Looks up the flow of a client's packet and refreshes its timeout.
 #[inline(always)]
 pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) -> FlowLookup {
@@ -127,6 +161,12 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     let flow = Flow::from_entry(found.entry);
     if !flow.is_unexpired_or_may_survive_reset(now) {
         return FlowLookup::NotFound;
+    }
+    if is_retry_due(headers, &flow, tuples, now)
+        && tuples.service_index == scratch.classification.frontend.service_index()
+        && scratch.classification.node_port != NodePortState::DRAINING
+    {
+        return FlowLookup::BackendFailed;
     }
     if headers.is_initial_syn() && flow.state.is_closing() {
         return FlowLookup::NotFound;
@@ -168,9 +208,12 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     } else {
         write_dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
     }
-    let state =
+    let mut state =
         state_after_client_packet(flow.state, headers.tcp_flags, mode == ForwardingMode::Dsr);
     if headers.is_tcp() {
+        if flow.state.awaits_client() && state.contains(FlowState::CONFIRMED) {
+            state.0 &= !FlowState::INFERRED.0;
+        }
         let service = scratch.classification.frontend.service_index();
         syn_flood::count_completed_handshake(service, flow.state, state, now);
     }
@@ -456,6 +499,9 @@ pub fn refresh_flow_of_reply(
         let state = flow.state.after_backend_packet(flags);
         if update_flow_state_and_timeout(found, state, headers.is_tcp(), now) {
             reply_entry.record_timeout_refresh(now, state, headers.is_tcp());
+        } else if !table::is_fingerprint_unchanged(&FLOWS, found) {
+            // Another CPU may be retrying the flow, whose client must not get two SYN-ACKs.
+            return None;
         }
     }
     let reply = reply_entry.rev_nat_data;

@@ -56,11 +56,11 @@ pub fn count_half_open_flow(service: u32, now: u32) {
     add_to_half_open_counter(service, now, 1);
 }
 
-/// Counts a completed handshake if a client's TCP segment takes its flow from state `before` to
+/// Counts a completed or rejected handshake if a client's TCP segment takes its flow from state `before` to
 /// `after`.
 #[inline(always)]
 pub fn count_completed_handshake(service: u32, before: FlowState, after: FlowState, now: u32) {
-    if (before.0 ^ after.0) & FlowState::CONFIRMED.0 != 0 {
+    if before.awaits_client() & !after.awaits_client() {
         add_to_half_open_counter(service, now, -1);
     }
 }

@@ -94,8 +94,15 @@ pub fn lookup_flow_of_client_packet(
     let flow = Flow::from_entry(found.entry);
     let (origin, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
     scratch.translated = tuples.translated.copy_by_words();
-    if !flow.is_unexpired_or_may_survive_reset(now)
-        || headers.is_initial_syn() && flow.state.is_closing()
+    if !flow.is_unexpired_or_may_survive_reset(now) {
+        return start_again;
+    }
+    if flow::is_retry_due(headers, &flow, tuples, now)
+        && origin as u32 == scratch.internal_client.origin
+    {
+        return Ok(SlowPathStep::RetryFlow.into_intermediate_plan());
+    }
+    if headers.is_initial_syn() && flow.state.is_closing()
         || !table::is_fingerprint_unchanged(&FLOWS, found)
     {
         return start_again;

@@ -186,6 +186,12 @@ impl Headers {
         self.tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) == tcp_flag::SYN
     }
 
+    /// Returns whether a TCP segment carries data.
+    #[inline(always)]
+    pub const fn has_tcp_data(&self) -> bool {
+        self.end_offset() > self.l4_offset() + self.l4_header_len as usize
+    }
+
     /// Returns the frame length in bytes for the counters, excluding any Ethernet padding.
     #[inline(always)]
     pub const fn frame_len(&self) -> u64 {

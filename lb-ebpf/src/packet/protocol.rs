@@ -57,6 +57,8 @@ pub const IPV6_HOP_LIMIT_OFFSET: usize = 7;
 pub const TCP_CHECKSUM_OFFSET: usize = 16;
 /// Offset of the sequence number in the TCP header.
 pub const TCP_SEQUENCE_NUMBER_OFFSET: usize = 4;
+/// Offset of the acknowledgement number in a TCP header. The flags and the window follow it.
+pub const TCP_ACKNOWLEDGEMENT_OFFSET: usize = 8;
 
 /// The TTL or hop limit of packets that the program generates.
 pub const DEFAULT_TTL: u8 = 64;
@@ -89,6 +91,15 @@ pub const fn icmp_too_big_type_and_code(family: Family) -> [u8; 2] {
     match family {
         Family::V4 => [3, 4],
         Family::V6 => [2, 0],
+    }
+}
+
+/// Returns the type and code of "port unreachable".
+#[inline(always)]
+pub const fn icmp_port_unreachable_type_and_code(family: Family) -> [u8; 2] {
+    match family {
+        Family::V4 => [3, 3],
+        Family::V6 => [1, 4],
     }
 }
 

@@ -31,6 +31,12 @@ pub fn execute_plan<F: Frame>(
     {
         stage::fragment_ipv4(frame.context())?;
     }
+    if matches!(
+        plan.verdict,
+        Verdict::ReplyNat | Verdict::ReplyLocal | Verdict::ErrorReply
+    ) {
+        stage::intercept_refusal(frame.context());
+    }
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
     let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
     let is_error_response = matches!(

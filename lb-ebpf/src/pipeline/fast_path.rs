@@ -391,12 +391,15 @@ fn reverse_nat_remote_backend_reply(
         let (found, _) = entry::find_flow_by_reply(&packet.tuple)?;
         let flow = Flow::from_entry(found.entry);
         let state = flow.state.after_backend_packet(packet.tcp_flags);
-        if flow.is_expired(now) || !flow.state.contains(FlowState::NAT) {
+        // The slow path intercepts refusals, and settles a race with another CPU.
+        if flow.is_expired(now)
+            || !flow.state.contains(FlowState::NAT)
+            || state.contains(FlowState::BACKEND_RST)
+            || !flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now)
+        {
             return None;
         }
-        if flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now) {
-            reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
-        }
+        reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
     }
     let scratch = Scratch::for_hook(ctx.hook).ok()?;
     let reply = reply_entry.rev_nat_data;

@@ -25,6 +25,7 @@ use crate::{
     },
     pipeline::{
         pod_fast_path::{self, PodFastPathOutcome},
+        slow_path,
         stage::{self, decode_outcome, encode_outcome, mark_as_used},
     },
     support::{
@@ -199,14 +200,30 @@ fn plan_and_send_packet(
 #[inline(always)]
 fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let mut plan = lookup_request(ctx)?;
+    if plan.next_step == SlowPathStep::RetryFlow {
+        plan = slow_path::retry_flow(ctx, lookup_request)?;
+    }
     if plan.next_step == SlowPathStep::LookupReply {
         plan = lookup_reply(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
         plan = lookup_quoted_flow(ctx)?;
     }
-    if plan.next_step == SlowPathStep::MatchFrontend {
+    let has_retry_backend = plan.next_step == SlowPathStep::NewLocalFlow;
+    if has_retry_backend
+        || matches!(
+            plan.next_step,
+            SlowPathStep::MatchFrontend | SlowPathStep::SelectSlot
+        )
+    {
         resolve_requested_frontend(ctx)?;
         plan = match_frontend(ctx)?;
+        if has_retry_backend && plan.next_step == SlowPathStep::SelectSlot {
+            let scratch = Scratch::for_hook(HOOK)?;
+            if scratch.selection.slot_table_index == scratch.classification.frontend.service_index()
+            {
+                plan.next_step = SlowPathStep::NewLocalFlow;
+            }
+        }
     }
     if plan.next_step == SlowPathStep::HandlePodIp {
         plan = handle_non_service_packet(ctx)?;
@@ -386,6 +403,7 @@ fn pull_and_parse_headers(frame: &mut VethFrame) -> Result<(), Verdict> {
 /// Rewrites the packet to [`Scratch::translated`], and counts it for its service and backend.
 #[inline(always)]
 fn rewrite_packet(frame: &mut VethFrame, plan: PacketPlan) -> Result<(), Verdict> {
+    stage::intercept_refusal(frame.context());
     let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
     if headers.payload_kind == PayloadKind::IcmpError {
         return stage::build_control_packet(frame, headers, scratch, plan);

@@ -129,11 +129,9 @@ fn reverse_nat_local_backend_reply<F: Frame>(
     packet: &FastPathPacket,
     decrement_ttl: bool,
 ) -> Option<()> {
-    // Without ACK, a SYN means that the backend is opening a connection of its own, as a client,
-    // and an RST may have to be held back.
-    if packet.tcp_flags & (tcp_flag::SYN | tcp_flag::RST) != 0
-        && packet.tcp_flags & tcp_flag::ACK == 0
-    {
+    // Without ACK, a SYN means that the backend is opening a connection of its own, as a client.
+    // An RST may have to be held back, or lead to a retry.
+    if packet.tcp_flags & tcp_flag::RST != 0 || packet.is_initial_syn() {
         return None;
     }
     local_backend::lookup_by_reply_source(&packet.tuple)?;

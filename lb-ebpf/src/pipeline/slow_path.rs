@@ -1,4 +1,4 @@
-//! The ingress slow path. Runs the stages in a fixed order, each at most once per packet.
+//! The ingress slow path. Runs the stages in a fixed order.
 
 use lb_common::Verdict;
 
@@ -25,6 +25,9 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     };
     if plan.next_step == SlowPathStep::LookupFlow {
         plan = stage::lookup_flow(ctx)?;
+        if plan.next_step == SlowPathStep::RetryFlow {
+            plan = retry_flow(ctx, stage::lookup_flow)?;
+        }
     } else if plan.next_step == SlowPathStep::HandlePodIp {
         plan = stage::handle_pod_ip_packet(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
@@ -68,4 +71,21 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         stage::sample_attempt(ctx, scratch.new_flow.tracked_directions)?;
     }
     Ok(plan)
+}
+
+/// Gives a flow whose backend has failed another one, or else repeats the stage `look_up_flow`.
+#[inline(always)]
+pub fn retry_flow(
+    ctx: Context<'_>,
+    look_up_flow: impl Fn(Context<'_>) -> Result<PacketPlan, Verdict>,
+) -> Result<PacketPlan, Verdict> {
+    let mut plan = stage::plan_retry(ctx)?;
+    if plan.next_step == SlowPathStep::LookupFlow {
+        plan = look_up_flow(ctx)?;
+    }
+    match plan.next_step {
+        // Another CPU has changed the flow meanwhile.
+        SlowPathStep::RetryFlow => Err(Verdict::TupleClash),
+        _ => Ok(plan),
+    }
 }

@@ -33,7 +33,7 @@ use crate::{
     },
     pipeline::{classify, fast_path, local_fast_path, pod_ip_ingress},
     respond::{arp_ndp, icmp, refuse},
-    service::new_flow,
+    service::{new_flow, retry},
     support::{
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
@@ -451,6 +451,53 @@ stage! {
     /// Looks up the flow of a client's packet to a service.
     lookup_flow = naru_xdp_lookup_flow, naru_tc_lookup_flow,
     |frame, headers, scratch| new_flow::lookup_flow(frame.context(), headers, scratch)
+}
+
+stage! {
+    /// Decides whether a flow whose backend has failed gets another.
+    plan_retry = naru_xdp_plan_retry, naru_tc_plan_retry,
+    |frame, headers, scratch| Ok(retry::plan_retry(frame.context(), headers, scratch).into_intermediate_plan())
+}
+
+/// Prepares a retry if the packet is a backend's refusal. Unlike other stages, it also runs at TC egress.
+#[inline(always)]
+pub fn intercept_refusal(ctx: Context<'_>) {
+    if Headers::for_hook(ctx.hook).is_ok_and(|headers| retry::may_be_refusal(headers)) {
+        match ctx.hook {
+            Hook::Xdp => naru_xdp_intercept_refusal(ctx.raw.cast()),
+            Hook::TcIngress => naru_tc_intercept_refusal(ctx.raw.cast()),
+            Hook::TcEgress => naru_tc_intercept_refusal_at_egress(ctx.raw.cast()),
+        };
+    }
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_xdp_intercept_refusal(raw: *mut xdp_md) -> u32 {
+    intercept_refusal_in_frame(&mut XdpFrame::new(XdpContext::new(raw)))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_intercept_refusal(raw: *mut __sk_buff) -> u32 {
+    intercept_refusal_in_frame(&mut TcFrame::<false>::from_ethernet(TcContext::new(raw)))
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_intercept_refusal_at_egress(raw: *mut __sk_buff) -> u32 {
+    intercept_refusal_in_frame(&mut TcFrame::<true>::from_ethernet(TcContext::new(raw)))
+}
+
+#[inline(always)]
+fn intercept_refusal_in_frame<F: Frame>(frame: &mut F) -> u32 {
+    let (Ok(headers), Ok(scratch)) = (Headers::for_hook(F::HOOK), Scratch::for_hook(F::HOOK))
+    else {
+        return 0;
+    };
+    retry::intercept_refusal(frame, headers, scratch)
+        .is_some()
+        .into()
 }
 
 stage! {

@@ -9,8 +9,9 @@ use crate::{
         frame::Frame,
         headers::{FragmentKind, Headers, PayloadKind},
         protocol::{
-            ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_protocol_for, icmp_too_big_type_and_code,
-            ip_header_len, is_unicast, pseudo_header_sum, sum_header_words,
+            ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_port_unreachable_type_and_code,
+            icmp_protocol_for, icmp_too_big_type_and_code, ip_header_len, is_unicast,
+            pseudo_header_sum, sum_header_words,
         },
     },
     support::{
@@ -38,10 +39,7 @@ pub fn write_reset_or_port_unreachable<F: Frame>(
     if headers.is_tcp() {
         return write_tcp_reset(frame, headers);
     }
-    let type_code = match headers.tuple.family() {
-        Family::V4 => [3, 3],
-        Family::V6 => [1, 4],
-    };
+    let type_code = icmp_port_unreachable_type_and_code(headers.tuple.family());
     write_icmp_error(frame, headers, type_code, 0)
 }
 

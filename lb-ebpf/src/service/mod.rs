@@ -4,4 +4,5 @@ pub mod affinity;
 pub mod least_connections;
 pub mod new_flow;
 pub mod port_range;
+pub mod retry;
 pub mod slots;

@@ -21,7 +21,7 @@ use crate::{
         headers::{FragmentKind, Headers, PayloadKind},
     },
     service::{
-        affinity, least_connections,
+        affinity, least_connections, retry,
         slots::{self, BackendSlotWithIndex},
     },
     support::{
@@ -75,6 +75,9 @@ pub fn lookup_flow(
                 {
                     trace::trace_flow_table_hit(backend.id);
                     backend
+                }
+                FlowLookup::BackendFailed => {
+                    return Ok(SlowPathStep::RetryFlow.into_intermediate_plan());
                 }
                 // A TCP connection whose backend is gone cannot continue on another backend.
                 FlowLookup::BackendGone if is_mid_connection => {
@@ -534,7 +537,9 @@ pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
 /// backend for each packet. Such a flow may be an established connection that had no entry so far, and
 /// gets one only because the backend in its Maglev slot has changed.
 #[inline(always)]
-pub fn store_flow(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
+pub fn store_flow(headers: &Headers, scratch: &mut Scratch) -> Result<(), Verdict> {
+    retry::exclude_syn_with_data(headers, scratch);
+    let scratch = scratch.with_compiler_barrier();
     // The index is out of range for the flows of internal clients, and for those to a pod IP.
     let service = scratch.new_flow.service_index;
     if headers.is_initial_syn() && service < MAX_SERVICES as u32 {

@@ -54,6 +54,15 @@ pub fn count_flow_eviction(state: FlowState, is_tcp: bool) {
     }
 }
 
+/// Counts a flow that gets another backend.
+#[inline(always)]
+pub fn count_retry() {
+    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(0) {
+        // SAFETY: the value is per-CPU.
+        unsafe { (*cpu_state).retries += 1 };
+    }
+}
+
 /// Counts a new stateless flow if the packet is a TCP SYN. Without a flow entry, the start of any
 /// other flow cannot be recognised.
 #[inline(always)]

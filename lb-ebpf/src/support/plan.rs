@@ -18,6 +18,8 @@ pub struct PacketPlan {
 pub enum SlowPathStep {
     /// Look up the flow of a client's packet to find its backend.
     LookupFlow,
+    /// Decide whether a flow whose backend has failed gets another.
+    RetryFlow,
     /// Look up the flow of a packet from a pod or the node, which may be a backend's reply.
     LookupReply,
     /// Find the service for a packet from a pod or the node that belongs to no flow.

@@ -40,6 +40,9 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
         };
         format!("the connections of a removed backend {fate}")
     }));
+    if service.retries_failed_flows == Some(false) {
+        lines.push("a failed connection gets no other backend".to_owned());
+    }
     let policies = [
         ("external", service.external_policy),
         ("internal", service.internal_policy),

@@ -138,11 +138,12 @@ fn print_status(status: &Status) {
     );
     if let Some(table) = &status.flow_table {
         println!(
-            "flow table: {} of {} entries, {} established, {} evicted",
+            "flow table: {} of {} entries, {} established, {} evicted, {} retried",
             table.entries,
             table.max_flows,
             table.established,
-            table.evicted_by_state.values().sum::<u64>()
+            table.evicted_by_state.values().sum::<u64>(),
+            table.retries
         );
     }
     match &status.socket_lb_cgroup {

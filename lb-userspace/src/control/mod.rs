@@ -265,6 +265,9 @@ pub struct FlowTableStatus {
     /// state.
     #[serde(rename = "evicted")]
     pub evicted_by_state: BTreeMap<String, u64>,
+    /// Number of times that a flow has got another backend since the agent started.
+    #[serde(default)]
+    pub retries: u64,
     /// The SNAT port usage of the pair of source address and backend whose port range is fullest.
     /// `None` if no flow holds a SNAT port.
     #[serde(rename = "snat_ports")]

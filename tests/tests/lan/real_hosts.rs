@@ -10,6 +10,8 @@ use crate::{
     scene::{NATIVE_XDP_ARGS, NODE, VIP, cli_json, json_rows, string_field, wait_until},
 };
 
+mod retries;
+
 const CLIENT: &str = "client";
 /// A machine without an agent, unless a test starts one.
 const SERVER: &str = "nuc02";

@@ -191,6 +191,12 @@ impl Packet {
         self
     }
 
+    /// Returns the ACK into which the program turns the refusal of a SYN, to make the client repeat it.
+    pub(crate) fn into_unacceptable_ack(mut self) -> Self {
+        self.transport = Transport::Tcp(ACK, 0, SEQ, 5);
+        self
+    }
+
     /// Sets a TCP header with the given flags, sequence and acknowledgement numbers, and a zero
     /// window.
     pub(crate) fn with_tcp_header(mut self, flags: u8, seq: u32, ack: u32) -> Self {

@@ -60,6 +60,7 @@ mod refuse;
 mod removed_backends;
 mod replicas;
 mod resize;
+mod retries;
 mod side_interfaces;
 mod snat_ports;
 mod stateless_flows;
@@ -213,6 +214,7 @@ fn main() -> ExitCode {
         attempts::register_tests();
         flow_state::register_tests();
         removed_backends::register_tests();
+        retries::register_tests();
         failed_updates::register_tests();
         stateless_flows::register_tests();
         table_changes::register_tests();

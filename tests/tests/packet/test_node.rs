@@ -89,6 +89,8 @@ pub(crate) fn rr_service(frontends: &[&str], backends: &[&str]) -> Service {
         frontends: frontends.iter().map(|text| parse_frontend(text)).collect(),
         algorithm: Algorithm::RoundRobin,
         maglev_slots: maglev::DEFAULT_SLOTS,
+        // The backend of a repeated SYN would depend on whether the clock has ticked.
+        retries_failed_flows: Some(false),
         endpoints: backends.iter().map(endpoint).collect(),
         ..Service::default()
     }

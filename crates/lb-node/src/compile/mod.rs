@@ -443,7 +443,8 @@ fn build_backend_lookup_tables(
             }
         }
         let slot_table = SlotTable::new(offset, table.len() as u32, algorithm)
-            .with_affinity(variant.service.affinity_timeout.is_some());
+            .with_affinity(variant.service.affinity_timeout.is_some())
+            .with_retries(variant.service.retries_failed_flows != Some(false));
         image.lookup_table_by_service.insert(index, slot_table);
         image
             .lookup_slots_by_table_offset

@@ -36,6 +36,7 @@ pub(super) struct ServiceEntry {
     forwarding_mode: Option<Spanned<String>>,
     snat_source: Option<Spanned<String>>,
     gone_flows: Option<Spanned<String>>,
+    retry: Option<Spanned<bool>>,
     #[serde(deserialize_with = "list::deserialize")]
     backends: Vec<Spanned<BackendEntry>>,
 }
@@ -185,6 +186,10 @@ pub(super) fn parse_service(
             field,
             rules::validate_count_of_ports_sharing_affinity(frontends.len()),
         );
+    }
+    if let Some(field) = &service.retry {
+        parsed.retries_failed_flows = Some(field.value);
+        reporter.ok_or_report(field, rules::validate_retry(&parsed));
     }
     let ranges = service.source_ranges.iter();
     let ranges =

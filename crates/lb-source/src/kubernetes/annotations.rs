@@ -17,7 +17,7 @@ pub(super) const PREFIX: &str = "naru.dev/";
 pub(super) const PORT_RANGES: &str = "naru.dev/port-ranges";
 pub(super) const AFFINITY_SCOPE: &str = "naru.dev/affinity-scope";
 /// The Service annotations that Naru reads, each with its description in Markdown.
-pub const ANNOTATIONS: [(&str, &str); 14] = [
+pub const ANNOTATIONS: [(&str, &str); 15] = [
     (
         "naru.dev/algorithm",
         "`round-robin`, `least-connections` or `maglev`: see [algorithms](configuration.md#algorithms). The default is \
@@ -65,6 +65,10 @@ pub const ANNOTATIONS: [(&str, &str); 14] = [
         "naru.dev/gone-flows",
         "`leave` lets the TCP connections of a [removed endpoint](failures.md) finish, and `reset` ends them. \
          The default is that of `--gone-flows`",
+    ),
+    (
+        "naru.dev/retry",
+        "`false` if a connection that a pod refuses or does not answer is not to [try another pod](failures.md#retries)",
     ),
     (
         "naru.dev/health-check",
@@ -161,6 +165,8 @@ pub(super) fn apply_annotations(
             }
             "gone-flows" => rules::parse_gone_flows(value)
                 .map(|may_finish| service.lets_removed_endpoints_finish = Some(may_finish)),
+            "retry" => rules::parse_retry(value)
+                .map(|retries| service.retries_failed_flows = Some(retries)),
             "weights" => parse_weights(value).map(|parsed| weights = parsed),
             _ => Err(ValidationError::new(
                 "naru does not know this annotation",

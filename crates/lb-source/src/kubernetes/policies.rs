@@ -34,6 +34,7 @@ pub(super) fn apply_service_traffic_settings(
     template.external_policy = policy("externalTrafficPolicy", &spec.external_traffic_policy);
     template.internal_policy = policy("internalTrafficPolicy", &spec.internal_traffic_policy);
     template.affinity_timeout = parse_affinity(spec, reporter);
+    reporter.ok_or_report_field("annotation naru.dev/retry", rules::validate_retry(template));
     template.source_ranges = parse_source_ranges(service, spec, reporter);
     template.health_check_node_port =
         parse_health_check_port(spec, template.external_policy, reporter);

@@ -246,6 +246,7 @@ fn needs_features_beyond_kube_proxy(
     template.set_by_user.algorithm_is_set
         || template.health_check.is_some()
         || template.slow_start.is_some()
+        || template.retries_failed_flows == Some(true)
         || template.affinity_group.is_some()
         || *weights != EndpointWeights::default()
 }

@@ -46,6 +46,7 @@ pub(crate) struct FlowTableMonitor {
 #[derive(Default)]
 struct LossCounters {
     evictions_by_state: BTreeMap<&'static str, u64>,
+    retries: u64,
     table_full_drops: u64,
     snat_port_exhaustion_drops: u64,
     syn_flood_drops: u64,
@@ -124,6 +125,7 @@ impl FlowTableMonitor {
                 .iter()
                 .map(|(&state, &count)| (state.to_owned(), count))
                 .collect(),
+            retries: counters.retries,
             fullest_snat_ports: find_fullest_snat_port_pool(usage, image),
         });
 
@@ -185,6 +187,7 @@ impl LossCounters {
     fn read(datapath: &Datapath) -> Result<Self, DatapathError> {
         Ok(Self {
             evictions_by_state: datapath.flow_eviction_counts_by_state()?,
+            retries: datapath.count_retries()?,
             table_full_drops: datapath.count_packets_with_verdict(Verdict::TableFull)?,
             snat_port_exhaustion_drops: datapath
                 .count_packets_with_verdict(Verdict::PortsExhausted)?,

@@ -44,6 +44,16 @@ pub(super) fn encode_usage_metrics(
         let rows = [(Labels::new(), value.into())];
         encode_metric_family(encoder, MetricKind::Gauge, name, help, rows)?;
     }
+    let help =
+        "Times that a flow got another backend, because its own refused it or did not answer";
+    let retries = [(Vec::new(), table.retries)].into_iter();
+    encode_metric_family(
+        encoder,
+        MetricKind::Counter,
+        "naru_flow_retries",
+        help,
+        retries,
+    )?;
     let evicted = table.evicted_by_state.iter();
     let evicted = evicted.map(|(state, &count)| (vec![("state", state.clone())], count));
     let name = "naru_flow_table_evictions";

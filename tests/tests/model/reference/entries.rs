@@ -29,7 +29,8 @@ impl ConnectionState {
     pub(crate) fn after_client_packet(mut self, flags: u8) -> Self {
         self.client_fin |= flags & FIN != 0;
         self.client_rst = flags & RST != 0;
-        self.client_confirmed |= is_not_initial_syn(flags) && (flags != 0 || self.replied);
+        self.client_confirmed |=
+            is_not_initial_syn(flags) && flags & (RST | ACK) != RST && (flags != 0 || self.replied);
         self
     }
 

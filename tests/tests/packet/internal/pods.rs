@@ -15,6 +15,7 @@ use crate::{
         veths::{BRIDGED_VETH, ROUTED_VETH, create_veths},
     },
     prelude::*,
+    retries::{build_refusal, with_retries},
 };
 
 pub(super) fn register_tests() {
@@ -34,6 +35,8 @@ pub(super) fn register_tests() {
     .register(check_container_on_attached_bridge);
     case("pod client: a pod that is its own backend sees the frontend as the client")
         .register(check_hairpin);
+    case("pod client: a retry follows a refusal, silence or port unreachable")
+        .register(check_retries);
     case("pod client: SCTP keeps its ports and its checksum").register(check_sctp);
     case("pod client: a socket of the node that is bound to a cluster IP takes its packets")
         .register(|| run_in_own_netns(check_bound_socket));
@@ -63,6 +66,35 @@ fn check_request_and_reply() {
             }
             assert_eq!(node.flow_and_reply_counts(), (1, 1));
         }
+    }
+}
+
+fn check_retries() {
+    for (addrs, transport) in families_and_transports() {
+        let ([first, second, _], client) = (addrs.family.remote_pods, addrs.client_pod);
+        let mut node =
+            addrs.node_with_services(&addrs.services(&[first, second]).map(with_retries));
+        let request = transport.packet(client, addrs.cluster_ip, SYN);
+        node.assert_pod_dnat(&request, first);
+        node.assert_pod_dnat(&request.clone().with_src(&with_port(client, 9)), second);
+        let is_tcp = matches!(transport, Transport::Tcp);
+        let refuse = |from| match is_tcp {
+            true => build_refusal(from, client),
+            false => icmp_error(
+                from,
+                client,
+                IcmpError::PortUnreachable,
+                &request.clone().with_dst(from).ip_bytes(),
+            ),
+        };
+        let delivered = match is_tcp {
+            true => refuse(addrs.cluster_ip).into_unacceptable_ack(),
+            false => refuse(addrs.cluster_ip),
+        };
+        node.assert_passes_as(TO_POD, &refuse(first), &delivered);
+        node.assert_pod_dnat(&request, second);
+        node.age_flows(1);
+        node.assert_pod_dnat(&request, if is_tcp { first } else { second });
     }
 }
 

@@ -89,6 +89,7 @@ declare_maps! {
     PORT_CURSORS: Host.growing_with_group(Services, config::MAX_BACKENDS);
     FRAGMENTS: Host;
     HALF_OPEN: Agent;
+    RETRIES: Agent;
     DROPPED_SYNS: AgentAndDryRun;
     LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;

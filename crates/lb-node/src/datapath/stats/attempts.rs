@@ -56,17 +56,20 @@ impl Datapath {
                 .get(&sample.tuple)
                 .filter(|_| sample.is_from_socket_lb == 0);
             let backend = self.cached_map_state.backends.get(sample.backend.index());
-            let has_own_state = sample.is_from_socket_lb != 0
+            let has_own_state = sample.was_retried()
+                || sample.is_from_socket_lb != 0
                 || sample.tuple.protocol == Protocol::Tcp as u8
                     && backend.is_some_and(Backend::is_external_server_without_snat);
+            let of_backend = stored
+                .filter(|stored| !sample.was_retried() || stored.flow.backend == sample.backend);
             ConnectionAttempt {
                 sample: *sample,
                 age: time_since(sample.started_at),
                 time_since_last_transmission: time_since(sample.last_sent_at),
-                state: stored
+                state: of_backend
                     .map(|stored| stored.flow.state)
                     .or(has_own_state.then_some(sample.state)),
-                reply_tuple: stored.and_then(|stored| stored.reply_tuple),
+                reply_tuple: of_backend.and_then(|stored| stored.reply_tuple),
                 is_internal: sample.is_from_socket_lb != 0
                     || stored.is_some_and(|stored| stored.origin != FlowOrigin::External),
             }

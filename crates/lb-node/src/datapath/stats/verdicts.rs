@@ -35,6 +35,13 @@ impl Datapath {
             .sum_over_cpus(verdict.counter_index(hook))
     }
 
+    /// Returns how often a flow has got another backend since the programs were loaded.
+    pub fn count_retries(&self) -> Result<u64> {
+        let map = &self.maps.cpu_state;
+        let cpus = map.add_map_name_to_error(map.map.get(&0, 0))?;
+        Ok(cpus.iter().map(|cpu| cpu.retries).sum())
+    }
+
     /// Returns the numbers of flows that the full flow table has evicted since the programs were
     /// loaded, by the name of the flow's state. Zero counts are included.
     pub fn flow_eviction_counts_by_state(&self) -> Result<BTreeMap<&'static str, u64>> {

@@ -37,9 +37,17 @@ impl BackendFailure {
         let snat_source = reply
             .map(|reply| reply.dst.to_ip())
             .filter(|ip| *ip != client);
-        let source = snat_source.map_or("the clients".to_owned(), |ip| ip.to_string());
+        let source = match (snat_source, backend.mode()) {
+            (Some(ip), _) => ip.to_string(),
+            (None, ForwardingMode::Nat) if !self.last_failed_attempt.is_internal => {
+                "this node".to_owned()
+            }
+            (None, _) => "the clients".to_owned(),
+        };
+        let was_retried = self.last_failed_attempt.sample.was_retried();
         let is_unchanged = backend.mode() == ForwardingMode::Dsr
             && reply.is_none()
+            && !was_retried
             && self.last_failed_attempt.sample.is_from_socket_lb == 0;
         let report = |id, symptom: &str| {
             Finding::new(
@@ -94,8 +102,13 @@ impl BackendFailure {
             ),
         };
         let (failed, judged) = (self.failed_attempt_count, self.evaluated_attempt_count);
+        let sequel = if was_retried {
+            ", which then tried another backend"
+        } else {
+            ""
+        };
         finding.with_evidence(format!(
-            "{failed} of {judged} recent attempts, the last from {client}"
+            "{failed} of {judged} recent attempts, the last from {client}{sequel}"
         ))
     }
 }
