@@ -19,6 +19,9 @@ pub(super) struct Election {
     pub(super) winner: Result<String, String>,
     /// The eligible node that ranks second, and would take over from the winner.
     pub(super) runner_up: Option<String>,
+    /// The best node that may become eligible by itself at any moment, and then win without having been the
+    /// runner-up.
+    pub(super) returning_node: Option<String>,
     /// The reason why this node is not eligible.
     pub(super) local_ineligible_reason: Option<IneligibleReason>,
 }
@@ -88,6 +91,13 @@ impl Election {
         let second = outcome.candidates.get(1);
         let successor =
             second.filter(|second| outcome.winner.is_ok() && second.ineligible_reason.is_none());
+        let returning = outcome.candidates.iter().find(|candidate| {
+            use IneligibleReason::{Degraded, HeldDown, Starting, VipUnavailable};
+            matches!(
+                candidate.ineligible_reason,
+                Some(Starting | HeldDown | Degraded | VipUnavailable)
+            )
+        });
         let mut candidates = outcome.candidates.iter();
         let local = candidates.find(|candidate| candidate.node == this_node);
         let explain = |_| outcome.explain_no_owner().unwrap_or_default();
@@ -95,6 +105,7 @@ impl Election {
             vip_group_inputs: terms,
             winner: outcome.winner.clone().map_err(explain),
             runner_up: successor.map(|candidate| candidate.node.clone()),
+            returning_node: returning.map(|candidate| candidate.node.clone()),
             local_ineligible_reason: local.and_then(|candidate| candidate.ineligible_reason),
         })
     }

@@ -55,6 +55,9 @@ pub(super) struct OwnersAndRunnerUp<'a> {
     /// The other members that announce the address.
     pub(super) remote_owners: &'a [&'a String],
     pub(super) runner_up: Option<&'a String>,
+    /// A node that may take the address back. A UDP flow whose entry reaches it later than a datagram would
+    /// get another backend.
+    pub(super) returning_node: Option<&'a String>,
 }
 
 impl OwnerHistory {
@@ -96,7 +99,8 @@ impl OwnerHistory {
         }
         self.flow_replication_expiry_by_node
             .retain(|_, expiry| now < *expiry.get_or_insert(now + RECIPIENT_RETENTION_TIME));
-        let needed = all.chain(owners.runner_up.filter(|_| is_owned));
+        let successors = owners.runner_up.into_iter().chain(owners.returning_node);
+        let needed = all.chain(successors.filter(|_| is_owned));
         self.flow_replication_expiry_by_node
             .extend(needed.map(|name| (name.clone(), None)));
         has_moved

@@ -608,6 +608,7 @@ fn record_owners(
             .map(|_| &situation.settings.node_name),
         remote_owners: situation.list_announcing_members(ip),
         runner_up: election.and_then(|election| election.runner_up.as_ref()),
+        returning_node: election.and_then(|election| election.returning_node.as_ref()),
     };
     if owners
         .runner_up

@@ -1,7 +1,7 @@
 //! Replicates flow entries and session affinities, so that connections survive when their VIP moves.
 //!
-//! A VIP's current and former owners send its entries to the current owner and to the node that would
-//! be elected next. The recipient keeps the entries in memory, and writes them into its BPF maps once
+//! A VIP's current and former owners send its entries to the current owner, to the node that would
+//! be elected next, and to one that is about to return. The recipient keeps the entries in memory, and writes them into its BPF maps once
 //! it owns the VIP.
 //!
 //! ```text

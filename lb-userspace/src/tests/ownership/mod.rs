@@ -305,3 +305,26 @@ fn a_node_that_releases_an_address_is_its_previous_owner_although_the_claim_come
     let previous_owners = Vec::from_iter(agent.ownership.list_previous_owners());
     assert_eq!(previous_owners, [(ip, &node_name(1))]);
 }
+
+#[test]
+fn a_starting_node_gets_the_flow_entries_before_it_can_take_an_address() {
+    let config = Config {
+        addresses: list_addresses(1),
+        ..Config::default()
+    };
+    let mut lan = Lan::new(Rng::with_seed(0), 2, &config);
+    lan.start_agent(0);
+    lan.run_for(Duration::from_secs(5));
+    lan.start_agent(1);
+    lan.run_for(Duration::from_millis(600));
+    let owner = lan.machines[0].agent.as_ref().unwrap();
+    assert!(
+        owner.view.members[&node_name(1)]
+            .state
+            .vip_election_state
+            .starting
+    );
+    let (_, history) = owner.ownership.list_owner_histories().next().unwrap();
+    let mut recipients = history.list_flow_replication_targets(lan.now);
+    assert!(recipients.any(|name| *name == node_name(1)));
+}
