@@ -23,7 +23,7 @@ use crate::{
         simple::FastPathPacket,
     },
     respond::{arp_ndp, icmp},
-    service::{affinity, port_range},
+    service::{affinity, new_flow, port_range},
     support::{
         counters,
         plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
@@ -147,6 +147,16 @@ pub fn classify_ingress(
                 {
                     return Err(Verdict::NotOurs);
                 }
+                // A previous owner without its agent cannot replicate its newest flows.
+                if usage.contains(AddressRoles::VIP_SNAT_REPLIES)
+                    && !usage.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP))
+                    && may_be_tcp_reply_to_vip(headers)
+                    && new_flow::try_prepare_forward_to_previous_vip_owner(ctx, headers, scratch)
+                {
+                    scratch.classification.frontend = FrontendMapValue::NONE;
+                    return Ok(SlowPathStep::ForwardToPreviousOwner
+                        .into_plan_with_verdict(Verdict::Returned));
+                }
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND
@@ -180,6 +190,14 @@ pub fn classify_ingress(
     ))
 }
 
+/// Returns whether a packet may be a backend's TCP reply in a flow whose SNAT address is the VIP.
+#[inline(always)]
+fn may_be_tcp_reply_to_vip(headers: &Headers) -> bool {
+    headers.is_tcp()
+        && !headers.is_initial_syn()
+        && headers.tuple.dst_port.get() >= SnatSource::FIRST_VIP_PORT
+}
+
 /// Returns whether a TCP segment may be a backend's reply whose flow entry has not been replicated to
 /// this node yet. This happens just after a floating address that is also the SNAT address has moved
 /// here. The stack would answer the segment with a reset.
@@ -188,9 +206,7 @@ fn may_be_reply_of_unreplicated_flow(headers: &Headers, scratch: &mut Scratch) -
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let roles = scratch.classification.dst_address_roles;
     if !roles.contains(AddressRoles::HOST.with(AddressRoles::VIP_SNAT_REPLIES))
-        || !headers.is_tcp()
-        || headers.is_initial_syn()
-        || tuple.dst_port.get() < SnatSource::FIRST_VIP_PORT
+        || !may_be_tcp_reply_to_vip(headers)
     {
         return false;
     }

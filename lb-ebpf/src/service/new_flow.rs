@@ -1,8 +1,8 @@
 //! Slow path stages that find the backend for a client's packet and create new flows.
 
 use lb_common::{
-    Addr, AddressRoles, Backend, BackendId, ForwardingMode, NodePortState, Slot, SlotTable,
-    SnatSource, Tuple, Verdict, config::MAX_SERVICES, service::dsr_lookup_table_index,
+    Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, NodePortState, Slot,
+    SlotTable, SnatSource, Tuple, Verdict, config::MAX_SERVICES, service::dsr_lookup_table_index,
 };
 
 use crate::{
@@ -156,6 +156,9 @@ pub fn forward_to_previous_owner(
                 scratch.classification.dst_address_roles,
                 Verdict::VipError,
             ))
+        }
+        Err(_) if scratch.classification.frontend == FrontendMapValue::NONE => {
+            Err(Verdict::VipPort)
         }
         Err(_) => Ok(SlowPathStep::SelectSlot.into_intermediate_plan()),
     }

@@ -221,9 +221,15 @@ impl Connections {
             .iter()
             .filter(|(vip, _)| services.has_role((**vip).into(), AddressRoles::VIP_SNAT_REPLIES));
         let links = &node.host.links().by_index;
+        let previous_owners: BTreeMap<IpAddr, &String> =
+            vips.ownership().list_previous_owners().collect();
         let neighbours = snat_vips.flat_map(|(&vip, interfaces)| {
-            let interfaces = interfaces.iter();
-            interfaces.filter_map(move |&index| Some(((index, vip), links.get(&index)?.mac?)))
+            let previous_owner = previous_owners.get(&vip);
+            interfaces.iter().filter_map(move |&index| {
+                let mac = previous_owner
+                    .and_then(|name| node.peers.dsr_paths().find_mac_of_peer(name, index));
+                Some(((index, vip), mac.or(links.get(&index)?.mac)?))
+            })
         });
         let neighbours = neighbours.collect();
         if let Err(error) = self

@@ -2,7 +2,8 @@
 //!
 //! A flow that was taken over from another node may have its backend here. The stack routes that
 //! backend's replies to the VIP, and needs a MAC address for it before TC egress can translate
-//! them. No other node answers for the VIP, so the agent supplies one.
+//! them. No other node answers for the VIP, so the agent supplies one. It takes the previous owner's, which
+//! then gets the replies of the flows that it has not replicated.
 
 use std::{
     collections::BTreeMap,
@@ -21,8 +22,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The neighbour entries that the agent maintains for its own VIPs.
 #[derive(Debug, Default)]
 pub(crate) struct SnatVipNeighbours {
-    /// The last time at which each entry was written, by interface index and VIP.
-    written_at: BTreeMap<(u32, IpAddr), Instant>,
+    /// The last time at which each entry was written, and its MAC address, by interface index and VIP.
+    written_at: BTreeMap<(u32, IpAddr), (Instant, Mac)>,
 }
 
 impl SnatVipNeighbours {
@@ -42,8 +43,11 @@ impl SnatVipNeighbours {
         }
         for (&(interface, vip), &mac) in desired {
             let written_at = self.written_at.get(&(interface, vip));
-            if written_at.is_none_or(|time| time.elapsed() >= REFRESH_INTERVAL) {
-                self.written_at.insert((interface, vip), Instant::now());
+            if written_at
+                .is_none_or(|(time, written)| *written != mac || time.elapsed() >= REFRESH_INTERVAL)
+            {
+                self.written_at
+                    .insert((interface, vip), (Instant::now(), mac));
                 netlink.set_reachable_neighbour(interface, vip, mac).await?;
             }
         }

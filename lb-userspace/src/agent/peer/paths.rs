@@ -67,7 +67,7 @@ struct ProbedPeer {
     path: Option<DsrPathToPeer>,
     path_changed_at_tick: u64,
     probes_since_path_changed: u8,
-    /// The MAC address with which the last probe has succeeded.
+    /// The MAC address to which the last probe went.
     mac: Option<Mac>,
     pending_probe: Option<HookProbeToken>,
     probed_at_tick: u64,
@@ -80,6 +80,10 @@ struct ProbedPeer {
 impl ProbedPeer {
     fn is_on_link(&self) -> bool {
         self.path.as_ref().is_some_and(|path| path.link.is_some())
+    }
+
+    fn find_proven_mac(&self) -> Option<Mac> {
+        self.mac.filter(|_| self.consecutive_lost_probe_count == 0)
     }
 
     /// Returns whether further probes of the unchanged path would lead to no new conclusion.
@@ -144,8 +148,8 @@ impl DsrPathMonitor {
             {
                 Some(Some(reply)) => peer.record_reply(reply),
                 Some(None) => {
-                    (peer.consecutive_lost_probe_count, peer.mac) =
-                        (peer.consecutive_lost_probe_count.saturating_add(1), None);
+                    peer.consecutive_lost_probe_count =
+                        peer.consecutive_lost_probe_count.saturating_add(1);
                 }
                 None => {}
             }
@@ -174,9 +178,11 @@ impl DsrPathMonitor {
         let is_filtered = on_link.peek().is_some()
             && on_link.all(|peer| peer.consecutive_lost_probe_count >= MISSES_BEFORE_USING_OWN_MAC);
         // A previous owner that is down for a moment must not end what the filter has made necessary.
-        if self.peers.values().any(|peer| {
-            peer.is_on_link() && peer.consecutive_lost_probe_count == 0 && peer.mac.is_some()
-        }) || is_filtered
+        if self
+            .peers
+            .values()
+            .any(|peer| peer.is_on_link() && peer.find_proven_mac().is_some())
+            || is_filtered
         {
             datapath.set_own_source_mac_for_forwarding(is_filtered);
         }
@@ -235,7 +241,9 @@ impl DsrPathMonitor {
             )
         });
         due.truncate(PROBES_PER_TICK);
-        let unresolved = due.iter().filter(|(peer, _)| peer.mac.is_none());
+        let unresolved = due
+            .iter()
+            .filter(|(peer, _)| peer.find_proven_mac().is_none());
         let interfaces: BTreeSet<u32> = unresolved
             .filter_map(|(_, path)| Some(path.link.as_ref()?.index))
             .collect();
@@ -253,8 +261,10 @@ impl DsrPathMonitor {
         ) in due
         {
             let neighbour = neighbours.iter().find(|(_, ip, _)| *ip == addresses.1);
-            (peer.mac, peer.probed_at_tick) =
-                (peer.mac.or(neighbour.map(|(.., mac)| *mac)), self.tick);
+            (peer.mac, peer.probed_at_tick) = (
+                peer.find_proven_mac().or(neighbour.map(|(.., mac)| *mac)),
+                self.tick,
+            );
             let token = datapath.register_probe_packet_token()?;
             let sent = match (link, peer.mac) {
                 (Some(link), Some(mac)) => self.sender.send_on_link(link, *addresses, mac, token),
@@ -285,6 +295,12 @@ impl DsrPathMonitor {
             (peer.has_answered && peer.consecutive_lost_probe_count >= MISSES_BEFORE_USING_OWN_MAC)
                 .then_some(name)
         })
+    }
+
+    /// Returns the MAC address of a peer that is up, and a neighbour on the interface `index`.
+    pub(crate) fn find_mac_of_peer(&self, name: &str, index: u32) -> Option<Mac> {
+        let peer = self.peers.get(name)?;
+        (peer.path.as_ref()?.link.as_ref()?.index == index).then_some(peer.mac?)
     }
 
     /// Returns the peers that DSR does not reach.
