@@ -155,18 +155,35 @@ impl RoutedSite {
         };
         (0..CONNECTIONS).map(connect).collect()
     }
-}
 
-/// Asserts that every connection is still served by its original pod.
-#[track_caller]
-fn assert_open(connections: &mut [(String, TcpStream)], when: &str) {
-    let broken = connections.iter_mut().filter_map(|(pod, stream)| {
-        let answer = probe::query_pod_name(stream);
-        let is_open = answer.as_ref().is_ok_and(|name| name == pod);
-        (!is_open).then(|| format!("{stream:?} to {pod}: {answer:?}"))
-    });
-    let broken: Vec<_> = broken.take(5).collect();
-    assert!(broken.is_empty(), "{when}: {broken:#?}");
+    /// Asserts that every connection is still served by its original pod.
+    #[track_caller]
+    fn assert_open(&self, connections: &mut [(String, TcpStream)], when: &str) {
+        let broken = connections.iter_mut().filter_map(|(pod, stream)| {
+            let answer = probe::query_pod_name(stream);
+            let is_open = answer.as_ref().is_ok_and(|name| name == pod);
+            (!is_open).then(|| format!("{stream:?} to {pod}: {answer:?}"))
+        });
+        let broken: Vec<_> = broken.take(5).collect();
+        assert!(
+            broken.is_empty(),
+            "{when}: {broken:#?}\n{}",
+            self.describe_agents()
+        );
+    }
+
+    /// Returns each agent's log, and its status with the counts of dropped packets.
+    fn describe_agents(&self) -> String {
+        let nodes = self.cluster.lab().topology().nodes.iter();
+        let descriptions = nodes.map(|node| {
+            let agent = self.cluster.agent(&node.name).unwrap();
+            let status = agent
+                .run_cli(&["status"])
+                .unwrap_or_else(|error| error.to_string());
+            format!("{}:\n{}{status}\n", node.name, agent.read_log())
+        });
+        descriptions.collect()
+    }
 }
 
 #[test]
@@ -174,7 +191,7 @@ fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
     let site = RoutedSite::start(4);
     site.wait_for_next_hops(3);
     let mut connections = site.open_connections();
-    assert_open(&mut connections, "before any change");
+    site.assert_open(&mut connections, "before any change");
     site.assert_large_requests_work();
     let agent = site.cluster.agent("nuc01").unwrap();
     let explained = (20_000..20_030).map(|port| {
@@ -191,15 +208,15 @@ fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
     );
     site.cluster.add_node("nuc04").unwrap();
     site.wait_for_next_hops(4);
-    assert_open(&mut connections, "after a node has joined");
+    site.assert_open(&mut connections, "after a node has joined");
     let logged = agent.read_log().len();
     // Stopping the agent withdraws the node's routes, but its pods keep running.
     site.cluster.agent("nuc02").unwrap().stop().unwrap();
     site.wait_for_next_hops(3);
-    assert_open(&mut connections, "after a node has withdrawn its routes");
+    site.assert_open(&mut connections, "after a node has withdrawn its routes");
     site.cluster.agent("nuc02").unwrap().restart().unwrap();
     site.wait_for_next_hops(4);
-    assert_open(&mut connections, "after the node has advertised them again");
+    site.assert_open(&mut connections, "after the node has advertised them again");
     let nat_fallback_warning = "node nuc02 has no address that DSR can forward packets to";
     assert!(
         !agent.read_log()[logged..].contains(nat_fallback_warning),
@@ -214,7 +231,7 @@ fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
     assert!(!gone.is_empty());
     site.cluster.freeze_node("nuc03").unwrap();
     site.wait_for_next_hops(3);
-    assert_open(&mut surviving, "after a node has failed");
+    site.assert_open(&mut surviving, "after a node has failed");
     site.assert_routes_survive_gossip_outage();
 }
 
@@ -226,12 +243,12 @@ fn maintenance_withdraws_the_routes_of_any_node_but_the_last() {
     let [first, second] = ["nuc01", "nuc02"].map(|node| site.cluster.agent(node).unwrap());
     first.run_cli(&["maintenance", "on"]).unwrap();
     site.wait_for_next_hops(1);
-    assert_open(&mut connections, "in maintenance");
+    site.assert_open(&mut connections, "in maintenance");
     let refusal = second.run_cli(&["maintenance", "on"]).unwrap_err();
     assert_contains_all(&refusal.to_string(), &["no other node can take"]);
     first.run_cli(&["maintenance", "off"]).unwrap();
     site.wait_for_next_hops(2);
-    assert_open(&mut connections, "after the maintenance");
+    site.assert_open(&mut connections, "after the maintenance");
 }
 
 #[test]
