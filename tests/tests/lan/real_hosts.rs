@@ -1,12 +1,19 @@
 //! Hosts as people have them: without IP forwarding, with a VPN, behind a container engine's bridge, and
 //! with links, addresses and neighbours that change under a running agent.
 
+use std::{
+    io::{Read, Write},
+    net::TcpListener,
+    time::Duration,
+};
+
 use naru_lab::{Agent, IpFamilies, Lab, Process, Topology};
 use serde_json::Value;
 
 use crate::{
     finding_queries::{find_finding, wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, join_group, write_config, write_file},
+    probe,
     scene::{NATIVE_XDP_ARGS, NODE, VIP, cli_json, json_rows, string_field, wait_until},
 };
 
@@ -350,23 +357,41 @@ fn a_server_at_a_nodes_address_gets_the_default_mode_dsr_and_finishes_in_it() {
             format!("{{frontend: '{VIP}:80', gone_flows: leave, backends: ['{backend}']}}");
         write_config(&hosts.lab, &format!("{NODES}\nservices: [{service}]"))
     };
-    let options = join_group(&hosts.lab, configure("192.168.56.102:8080"), &[])
-        .args(["--default-mode", "dsr"]);
+    let options = join_group(&hosts.lab, configure("192.168.56.102:9000"), &[]).args([
+        "--default-mode",
+        "dsr",
+        "--no-probes",
+    ]);
     let agents = [NODE, SERVER].map(|node| hosts.lab.start_agent(node, options.clone()).unwrap());
     let find_server = || {
         let backends = cli_json(&agents[0], "backends");
         let mut rows = json_rows(&backends).iter();
-        rows.find(|row| row["address"] == "192.168.56.102:8080")
+        rows.find(|row| row["address"] == "192.168.56.102:9000")
             .unwrap()
             .clone()
     };
     wait_until("the server is reached by dsr", || {
         find_server()["mode"] == "dsr"
     });
-    let id = string_field(&find_server(), "id").to_owned();
+    wait_until("the first node takes the address", || {
+        agents[1].run_cli(&["maintenance", "on"]).is_ok()
+    });
+    let listener = hosts
+        .lab
+        .netns(SERVER)
+        .run_inside(|| TcpListener::bind("0.0.0.0:9000"))
+        .unwrap()
+        .unwrap();
+    let mut client = probe::connect(hosts.lab.netns(CLIENT), 0, (VIP, 80).into()).unwrap();
+    let (mut server, source) = listener.accept().unwrap();
+    assert_eq!(source, client.local_addr().unwrap());
     configure("192.168.56.101:8080");
     wait_until("the server is removed", || find_server()["weight"] == 0);
-    assert_eq!(find_server()["id"], id, "its connections name this backend");
+    server
+        .set_read_timeout(Some(Duration::from_secs(3)))
+        .unwrap();
+    client.write_all(b"late").unwrap();
+    server.read_exact(&mut [0; 4]).unwrap();
 }
 
 #[test]

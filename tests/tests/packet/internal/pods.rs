@@ -74,7 +74,9 @@ fn check_retries() {
         let ([first, second, _], client) = (addrs.family.remote_pods, addrs.client_pod);
         let mut node =
             addrs.node_with_services(&addrs.services(&[first, second]).map(with_retries));
-        let request = transport.packet(client, addrs.cluster_ip, SYN);
+        let request = transport
+            .packet(client, addrs.cluster_ip, SYN)
+            .with_payload(b"");
         node.assert_pod_dnat(&request, first);
         node.assert_pod_dnat(&request.clone().with_src(&with_port(client, 9)), second);
         let is_tcp = matches!(transport, Transport::Tcp);
