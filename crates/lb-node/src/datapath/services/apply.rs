@@ -304,7 +304,6 @@ impl Datapath {
         self.update_frontends(change, &mut applied)?;
         // The predecessors have bound further clients meanwhile.
         self.copy_affinities_to_new_services(image, &predecessors)?;
-        applied.backends += self.stop_new_flows_to_replaced_backends(image)?;
         match was_last_write_complete {
             true => self.sync_cluster_ips(change.list_addresses_of_changed_frontends())?,
             false => self.sync_all_cluster_ips()?,
@@ -312,6 +311,8 @@ impl Datapath {
         applied.source_ranges += self.remove_source_ranges(change)?;
         applied.services += self.remove_services(change);
         self.remove_stale_affinities(change, &applied)?;
+        // A client whose affinity still named such a backend would be balanced anew.
+        applied.backends += self.stop_new_flows_to_replaced_backends(image)?;
         applied.backends += self.remove_backends(change)?;
         self.schedule_rev_nat_removal(change);
         let removed = removed_keys(&before.devices, &image.devices);
