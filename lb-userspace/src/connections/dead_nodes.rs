@@ -1,14 +1,13 @@
-//! Finds the connections and UDP flows that depend on a node which can no longer serve them.
+//! Decides which nodes can no longer serve their connections.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::IpAddr,
     time::{Duration, Instant},
 };
 
-use lb_common::{Addr, Protocol};
-use lb_model::{EndpointCondition, Service};
-use lb_node::datapath::{DeadNode, FailedBackends, FailedBackendsByService};
+use lb_common::Addr;
+use lb_node::compile::flow_failures::DeadNode;
 
 use super::{Ending, Inputs};
 
@@ -17,118 +16,89 @@ const RESET_DELAY: Duration = Duration::from_secs(7);
 /// Time allowed for the last replicated flow entries to arrive from an address's previous owner after a
 /// handover.
 const REPLICATION_DELAY: Duration = Duration::from_secs(1);
+/// Time for which a dead node's backends lose their connections although they still get new ones. A connection
+/// that is established later shows that such a backend works.
+const FULL_RESET_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct DeadNodeRules {
-    /// The nodes that are down, and whose connections have been reset.
-    already_reset: BTreeSet<String>,
+    /// The time since which each node counts as dead.
+    dead_since_by_node: BTreeMap<String, Instant>,
+    /// The time at which this node has gained each floating address without which its previous owner cannot
+    /// send replies to the clients.
+    stranded_since_by_address: BTreeMap<IpAddr, Instant>,
 }
 
 impl DeadNodeRules {
-    /// Resets the connections that depend on a node once it has been down for [`RESET_DELAY`]. Does so
-    /// once per outage.
-    ///
-    /// If this node hears no peer, its own switch may have failed, so it resets nothing until packets
-    /// from the LAN show that its link works. To get such packets, it probes a few clients of these
-    /// connections.
-    pub(super) fn end_connections(&mut self, inputs: &Inputs<'_>, now: Instant) -> Vec<Ending> {
-        let mut down: BTreeMap<&String, Instant> =
-            inputs.excluded_nodes.list_down_nodes().collect();
-        self.already_reset
-            .retain(|name| down.remove(name).is_some());
-        let has_vips = |node: &DeadNode| !node.vips.is_empty();
-        if inputs.excluded_nodes.may_this_node_be_isolated() {
-            let nodes = down
-                .into_keys()
-                .map(|name| describe_dead_node(inputs, name));
-            return nodes
-                .filter(has_vips)
-                .map(Ending::ProbeClientsOfNode)
-                .collect();
+    /// Records the `gained` floating addresses, each with whether its previous owner still reaches the clients.
+    pub(super) fn record_stranded_owners(&mut self, gained: &BTreeMap<IpAddr, bool>, now: Instant) {
+        for (&ip, reaches_clients) in gained {
+            match reaches_clients {
+                true => self.stranded_since_by_address.remove(&ip),
+                false => self.stranded_since_by_address.insert(ip, now),
+            };
         }
-        let mut endings = Vec::new();
-        if !down.is_empty() {
-            endings.extend(move_udp_flows_off_shared_backends(inputs));
+    }
+
+    /// Returns the previous owners that are stranded, or have been down for [`RESET_DELAY`]. If this node hears
+    /// no peer, its own switch may have failed, so no node is down until packets show that its link works.
+    pub(super) fn list_dead_nodes(&mut self, inputs: &Inputs<'_>, now: Instant) -> Vec<DeadNode> {
+        let (excluded, ownership) = (inputs.excluded_nodes, inputs.ownership);
+        let down = excluded.list_down_nodes().filter(|(_, since)| {
+            now >= *since + RESET_DELAY && !excluded.may_this_node_be_isolated()
+        });
+        let mut dead =
+            Vec::from_iter(down.filter_map(|(name, _)| describe_dead_node(inputs, name)));
+        self.dead_since_by_node
+            .retain(|name, _| dead.iter().any(|node| node.name == *name));
+        for node in &mut dead {
+            let since = *self
+                .dead_since_by_node
+                .entry(node.name.clone())
+                .or_insert(now);
+            node.spares_backends_in_use = now >= since + FULL_RESET_PERIOD;
         }
-        for (name, _) in down
-            .into_iter()
-            .filter(|(_, since)| now >= *since + RESET_DELAY)
-        {
-            self.already_reset.insert(name.clone());
-            let node = Some(describe_dead_node(inputs, name)).filter(has_vips);
-            endings.extend(
-                node.map(|node| Ending::ResetThroughNode(name.clone(), node, Duration::ZERO)),
-            );
-        }
-        endings
+        self.stranded_since_by_address
+            .retain(|ip, _| ownership.announced_addresses().contains_key(ip));
+        let stranded = self
+            .stranded_since_by_address
+            .iter()
+            .filter(|(_, since)| now >= **since + REPLICATION_DELAY);
+        dead.extend(stranded.filter_map(|(&ip, _)| {
+            let (_, name) = ownership
+                .list_previous_owners()
+                .find(|(vip, _)| *vip == ip)?;
+            Some(DeadNode {
+                vips: [ip.into()].into(),
+                are_backends_reachable: true,
+                ..describe_dead_node(inputs, name)?
+            })
+        }));
+        dead
     }
 }
 
-/// Removes a service's UDP flows to a backend on a dead node if another service keeps that backend
-/// as its last one. Such a backend still counts as alive in the BPF maps, so the BPF program does
-/// not move its flows to another backend, as it does for all other dead backends.
-fn move_udp_flows_off_shared_backends(inputs: &Inputs<'_>) -> Option<Ending> {
-    let list_on_dead_nodes = |service: &Service, is_unhealthy: bool| {
-        let endpoints = service.endpoints.iter().filter(|(_, endpoint)| {
-            let node = endpoint.node.as_ref();
-            node.is_some_and(|node| inputs.excluded_nodes.contains(node))
-                && (endpoint.condition == EndpointCondition::Unhealthy) == is_unhealthy
-        });
-        endpoints
-            .map(|(address, _)| *address)
-            .collect::<BTreeSet<_>>()
-    };
-    let services = inputs
-        .maps
-        .service_names
-        .iter()
-        .filter_map(|(index, name)| {
-            let service = inputs.desired.services.get(name)?;
-            (service.protocol() == Some(Protocol::Udp)).then_some((*index, service))
-        });
-    let services: Vec<_> = services.collect();
-    let kept = services
-        .iter()
-        .flat_map(|(_, service)| list_on_dead_nodes(service, false));
-    let kept: BTreeSet<_> = kept.collect();
-    let failed = services.iter().filter_map(|(index, service)| {
-        let failed = FailedBackends {
-            addresses: &list_on_dead_nodes(service, true) & &kept,
-            ..FailedBackends::default()
-        };
-        (!failed.addresses.is_empty()).then_some((*index, failed))
-    });
-    let failed: FailedBackendsByService = failed.collect();
-    (!failed.is_empty()).then_some(Ending::RemoveUdpFlowsToBackends(failed))
-}
-
-/// Resets the connections that pass through the previous owner of a `gained` floating address, if that
-/// node cannot send replies to the clients without the address.
-pub(super) fn reset_through_stranded_owners(
-    inputs: &Inputs<'_>,
-    gained: &BTreeMap<IpAddr, bool>,
-) -> Vec<Ending> {
-    let previous_owners = inputs.ownership.list_previous_owners();
-    let stranded = previous_owners.filter(|(ip, _)| gained.get(ip) == Some(&false));
-    let endings = stranded.map(|(ip, name)| {
-        let node = DeadNode {
-            vips: [ip.into()].into(),
-            are_backends_reachable: true,
-            ..describe_dead_node(inputs, name)
-        };
-        Ending::ResetThroughNode(name.clone(), node, REPLICATION_DELAY)
-    });
-    endings.collect()
+/// Asks a few clients of the nodes that seem down for a packet, while this node may itself be cut off.
+pub(super) fn probe_clients_if_isolated(inputs: &Inputs<'_>) -> Vec<Ending> {
+    let excluded = inputs.excluded_nodes;
+    let down = excluded
+        .list_down_nodes()
+        .filter(|_| excluded.may_this_node_be_isolated());
+    down.filter_map(|(name, _)| describe_dead_node(inputs, name))
+        .map(Ending::ProbeClientsOfNode)
+        .collect()
 }
 
 /// Returns the VIPs that this node has taken over from the node `name`, and the addresses of that node
-/// and of its backends.
-fn describe_dead_node(inputs: &Inputs<'_>, name: &String) -> DeadNode {
+/// and of its backends. Returns `None` if it has taken over none.
+fn describe_dead_node(inputs: &Inputs<'_>, name: &String) -> Option<DeadNode> {
     let ownership = inputs.ownership;
     let taken_over = ownership.list_owner_histories().filter(|(ip, history)| {
         history.previous_owner.as_ref() == Some(name)
             && ownership.announced_addresses().contains_key(ip)
     });
+    let mut vips = taken_over.map(|(ip, _)| Addr::from(ip)).peekable();
+    vips.peek()?;
     let endpoints = inputs
         .desired
         .services
@@ -138,9 +108,10 @@ fn describe_dead_node(inputs: &Inputs<'_>, name: &String) -> DeadNode {
     let addresses = backends
         .map(|(address, _)| address.ip())
         .chain((inputs.list_host_addresses)(name));
-    DeadNode {
-        are_backends_reachable: false,
-        vips: taken_over.map(|(ip, _)| ip.into()).collect(),
+    Some(DeadNode {
+        name: name.clone(),
+        vips: vips.collect(),
         addresses: addresses.map(Addr::from).collect(),
-    }
+        ..DeadNode::default()
+    })
 }

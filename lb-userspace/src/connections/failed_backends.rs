@@ -1,38 +1,27 @@
 //! Finds the connections of unhealthy backends, for the checks with `close_connections`.
 
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::SocketAddr};
 
 use lb_model::{Service, SnatSourceKind};
-use lb_node::datapath::{FailedBackends, FailedBackendsByService};
+use lb_node::compile::flow_failures::{FailedBackends, FailedBackendsByService};
 
 use super::{Ending, Inputs};
 use crate::health::{EndpointKey, IsolatedBackendFailureTracker};
 
-/// Time for which the flow table is scanned every second for connections to reset, after a backend has
-/// failed or this node has gained a VIP. Other nodes' flow entries may arrive late, and a scan misses a
-/// flow that a packet changes meanwhile.
-const RESCAN_PERIOD: Duration = Duration::from_secs(30);
-
 #[derive(Default)]
 pub(super) struct FailedBackendRules {
     backends_failing_alone: IsolatedBackendFailureTracker,
-    rescan_until: Option<Instant>,
     /// The frontends whose stale sockets have already been aborted.
     frontends_with_aborted_sockets: BTreeSet<SocketAddr>,
 }
 
 impl FailedBackendRules {
-    /// Records health check results, and ends the connections of each backend that fails while other
+    /// Records health check results, and aborts the sockets to each backend that fails while other
     /// backends pass.
     pub(super) fn record_results(
         &mut self,
         inputs: &Inputs<'_>,
         results: &[(EndpointKey, bool)],
-        now: Instant,
     ) -> Vec<Ending> {
         let (mut endings, mut has_new_failure) = (Vec::new(), false);
         for (key, passed) in results {
@@ -41,7 +30,6 @@ impl FailedBackendRules {
                     .record_result(inputs.desired, key, *passed);
         }
         if has_new_failure {
-            endings.extend(self.start_scans(inputs, now));
             endings.push(Ending::AbortSocketsToBackends(
                 self.list_failed_backends(inputs),
             ));
@@ -52,21 +40,13 @@ impl FailedBackendRules {
         endings
     }
 
-    /// Resets the forwarded connections to the failed backends, now and during [`RESCAN_PERIOD`].
-    pub(super) fn start_scans(&mut self, inputs: &Inputs<'_>, now: Instant) -> Option<Ending> {
-        self.rescan_until = Some(now + RESCAN_PERIOD);
-        self.rescan_if_due(inputs, now)
-    }
-
-    pub(super) fn rescan_if_due(&mut self, inputs: &Inputs<'_>, now: Instant) -> Option<Ending> {
+    /// Returns the backends that fail while others of their service pass.
+    pub(super) fn list_failed_backends(&mut self, inputs: &Inputs<'_>) -> FailedBackendsByService {
         self.backends_failing_alone
             .forget_removed_backends(inputs.desired);
-        self.rescan_until.filter(|end| now <= *end)?;
-        let failed = self.list_failed_backends(inputs);
-        (!failed.is_empty()).then_some(Ending::ResetToBackends(failed))
-    }
-
-    fn list_failed_backends(&self, inputs: &Inputs<'_>) -> FailedBackendsByService {
+        if !self.backends_failing_alone.has_any_failure() {
+            return FailedBackendsByService::new();
+        }
         let services = inputs.maps.service_names.iter();
         let failed = services.filter_map(|(index, name)| {
             let addresses = self

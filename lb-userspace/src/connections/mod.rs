@@ -2,8 +2,10 @@
 //!
 //! ```text
 //! applied services, ownership, excluded nodes ─► Inputs ─┐
-//! ticks, gained addresses, check results ──────► Event ──┴─► ConnectionRules::step ─► Ending
+//! ticks, gained addresses, check results ──────► Event ──┴─► ConnectionRules::step ─► FlowFailures, Ending
 //! ```
+//!
+//! The failures are state, from which `decide_fate` concludes what becomes of each flow entry.
 //!
 //! A wrong decision breaks a healthy connection, so each rule waits until a failure is certain. The
 //! simulation in `src/tests/ownership` runs the rules with the real failure detector.
@@ -17,15 +19,19 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_common::Addr;
 use lb_group::ownership::Ownership;
 use lb_model::DesiredState;
-use lb_node::{
-    compile::image::MapImage,
-    datapath::{DeadNode, FailedBackendsByService, NodesDroppingDatagrams},
+use lb_node::compile::{
+    flow_failures::{DeadNode, FailedBackendsByService, FlowFailures, NodesDroppingDatagrams},
+    image::MapImage,
 };
 
 use self::{dead_nodes::DeadNodeRules, failed_backends::FailedBackendRules};
 use crate::{health::EndpointKey, membership::ExcludedNodes};
+
+/// Time for which a lost SNAT address counts as a failure. No flow gets that address any more.
+const LOST_ADDRESS_MEMORY: Duration = Duration::from_secs(30);
 
 /// The state of the node, as the maps and the announcements have it.
 pub(crate) struct Inputs<'a> {
@@ -44,8 +50,6 @@ pub(crate) struct Inputs<'a> {
 pub(crate) enum Event {
     /// A second has passed.
     Tick,
-    /// This node has gained addresses, and with them the connections of other nodes.
-    AddressesGained,
     /// This node has put these floating addresses on its interfaces. Each comes with whether the previous
     /// owner can still reach the clients without it.
     FloatingAddressesGained(BTreeMap<IpAddr, bool>),
@@ -57,65 +61,64 @@ pub(crate) enum Event {
     SnatAddressesLost(BTreeSet<IpAddr>),
 }
 
-/// Work that ends connections or flows. A removed UDP flow starts anew with its next datagram.
+/// Work outside the flow table that helps to end connections or flows.
 #[derive(Debug)]
 pub(crate) enum Ending {
-    /// After the delay, resets the connections that depend on the node with this name.
-    ResetThroughNode(String, DeadNode, Duration),
-    /// Provokes an ACK from a few clients of that node. It ends nothing, but shows whether the LAN works.
+    /// Provokes an ACK from a few clients of a dead node. It ends nothing, but shows whether the LAN works.
     ProbeClientsOfNode(DeadNode),
-    ResetToBackends(FailedBackendsByService),
     /// Aborts the sockets of this node's processes that are connected to these backends.
     AbortSocketsToBackends(FailedBackendsByService),
     /// Aborts the sockets that have connected to these frontends before Naru could translate them.
     AbortSocketsToFrontends(Vec<SocketAddr>),
-    RemoveUdpFlowsToBackends(FailedBackendsByService),
-    RemoveDatagramFlowsToNodes(NodesDroppingDatagrams),
-    RemoveDatagramFlowsFromSources(BTreeSet<IpAddr>),
     /// Removes the UDP flows that the host has masqueraded to these addresses while another host had them.
     RemoveMasqueradedUdpFlows(BTreeSet<IpAddr>),
 }
 
-/// The rules that end connections, with their memory of what has been ended.
+/// The rules that say which failures are certain enough to end connections.
 #[derive(Default)]
 pub(crate) struct ConnectionRules {
     dead_nodes: DeadNodeRules,
     failed_backends: FailedBackendRules,
-    dead_ends: NodesDroppingDatagrams,
+    lost_at_by_snat_address: BTreeMap<Addr, Instant>,
+    failures: FlowFailures,
 }
 
 impl ConnectionRules {
-    /// Returns the connections and flows to end after `event`.
+    /// Updates the failures after `event`, and returns the further work.
     pub(crate) fn step(&mut self, inputs: &Inputs<'_>, event: Event, now: Instant) -> Vec<Ending> {
+        let mut endings = Vec::new();
         match event {
-            Event::Tick => {
-                let mut endings = self.dead_nodes.end_connections(inputs, now);
-                endings.extend(self.failed_backends.rescan_if_due(inputs, now));
-                endings
-            }
-            Event::AddressesGained => Vec::from_iter(self.failed_backends.start_scans(inputs, now)),
+            Event::Tick => endings = dead_nodes::probe_clients_if_isolated(inputs),
             Event::FloatingAddressesGained(gained) => {
-                let mut endings = dead_nodes::reset_through_stranded_owners(inputs, &gained);
+                self.dead_nodes.record_stranded_owners(&gained, now);
                 let addresses = BTreeSet::from_iter(gained.into_keys());
                 endings.extend(
                     (!addresses.is_empty()).then_some(Ending::RemoveMasqueradedUdpFlows(addresses)),
                 );
-                endings
             }
             Event::ChecksEnded(results) => {
-                self.failed_backends.record_results(inputs, &results, now)
+                endings = self.failed_backends.record_results(inputs, &results)
             }
-            Event::DeadEndsListed(dead_ends) => {
-                let is_news = !dead_ends.is_subset(&self.dead_ends);
-                self.dead_ends = dead_ends;
-                Vec::from_iter(
-                    is_news.then(|| Ending::RemoveDatagramFlowsToNodes(self.dead_ends.clone())),
-                )
+            Event::DeadEndsListed(dead_ends) => self.failures.dead_ends = dead_ends,
+            Event::SnatAddressesLost(lost) => {
+                self.lost_at_by_snat_address
+                    .extend(lost.into_iter().map(|ip| (Addr::from(ip), now)));
             }
-            Event::SnatAddressesLost(lost) => Vec::from_iter(
-                (!lost.is_empty()).then_some(Ending::RemoveDatagramFlowsFromSources(lost)),
-            ),
         }
+        self.lost_at_by_snat_address.retain(|address, lost_at| {
+            let mut devices = inputs.maps.devices.values();
+            now < *lost_at + LOST_ADDRESS_MEMORY
+                && !devices.any(|device| device.snat_source(address).addr == *address)
+        });
+        self.failures.lost_snat_addresses = self.lost_at_by_snat_address.keys().copied().collect();
+        self.failures.dead_nodes = self.dead_nodes.list_dead_nodes(inputs, now);
+        self.failures.failed_backends = self.failed_backends.list_failed_backends(inputs);
+        endings
+    }
+
+    /// Returns the failures as of the last step.
+    pub(crate) const fn failures(&self) -> &FlowFailures {
+        &self.failures
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests the rules that need no group. `src/tests/ownership` runs the others.
 
 use lb_common::Protocol;
-use lb_group::{member::MembershipView, ownership::Settings};
+use lb_group::ownership::Settings;
 use lb_model::{Endpoint, EndpointCondition, Frontend, HealthCheck, Service, ServiceName};
 
 use super::*;
@@ -81,7 +81,7 @@ fn build_udp_service(endpoints: &[(SocketAddr, &str, EndpointCondition)]) -> Ser
 }
 
 #[test]
-fn a_backend_that_fails_alone_loses_its_connections_and_the_scans_end_after_half_a_minute() {
+fn a_backend_that_fails_alone_loses_its_connections_until_it_passes_again() {
     use EndpointCondition::{Ready, Unhealthy};
     let mut service = build_udp_service(&[(FAILED, "a", Unhealthy), (HEALTHY, "b", Ready)]);
     service.health_check = Some(HealthCheck {
@@ -102,72 +102,25 @@ fn a_backend_that_fails_alone_loses_its_connections_and_the_scans_end_after_half
     let beginning = [(HEALTHY, true), (FAILED, true), (FAILED, false)];
     assert!(bench.step(0, results(&beginning)).is_empty());
     let endings = bench.step(1, results(&[(HEALTHY, true), (HEALTHY, true)]));
-    let [
-        Ending::ResetToBackends(failed),
-        Ending::AbortSocketsToBackends(_),
-    ] = &endings[..]
-    else {
+    let [Ending::AbortSocketsToBackends(failed)] = &endings[..] else {
         panic!("{endings:?}");
     };
     assert_eq!(failed[&0].addresses, [FAILED].into());
-    assert_eq!(bench.step(31, Event::Tick).len(), 1);
-    assert!(bench.step(32, Event::Tick).is_empty());
-    assert_eq!(bench.step(99, Event::AddressesGained).len(), 1);
+    bench.step(99, Event::Tick);
+    assert_eq!(bench.rules.failures().failed_backends, *failed);
+    bench.step(100, results(&[(FAILED, true)]));
+    assert_eq!(*bench.rules.failures(), FlowFailures::default());
 }
 
 #[test]
-fn udp_flows_leave_a_dead_backend_that_another_service_keeps_as_its_last() {
-    use EndpointCondition::{Ready, Unhealthy};
-    let mut bench = Bench::new([
-        (
-            "a/moves:53",
-            build_udp_service(&[(FAILED, "dead", Unhealthy), (HEALTHY, "up", Ready)]),
-        ),
-        ("b/keeps:53", build_udp_service(&[(FAILED, "dead", Ready)])),
-    ]);
-    let mut view = MembershipView {
-        converged: true,
-        ..MembershipView::default()
-    };
-    view.down_since_by_node
-        .insert("dead".to_owned(), bench.start);
-    bench
-        .excluded_nodes
-        .update_from_membership_view(&view, true, bench.start);
-    assert!(
-        bench.step(1, Event::Tick).is_empty(),
-        "this node may be the one that is cut off"
-    );
-    for _ in 0..3 {
-        bench
-            .excluded_nodes
-            .record_whether_tick_received_packets(true);
-    }
-    bench
-        .excluded_nodes
-        .update_from_membership_view(&view, true, bench.start);
-    let endings = bench.step(4, Event::Tick);
-    let [Ending::RemoveUdpFlowsToBackends(failed)] = &endings[..] else {
-        panic!("{endings:?}");
-    };
-    assert_eq!(Vec::from_iter(failed.keys()), [&0]);
-    assert_eq!(failed[&0].addresses, [FAILED].into());
-}
-
-#[test]
-fn datagram_flows_leave_a_dead_end_once_for_each_failure() {
+fn a_lost_snat_address_stays_a_failure_for_half_a_minute() {
     let mut bench = Bench::new([]);
-    let mut is_ended = |has_failed: bool| {
-        let dead_ends = NodesDroppingDatagrams {
-            failed_nodes: BTreeSet::from_iter(has_failed.then(|| FAILED.ip().into())),
-            ..NodesDroppingDatagrams::default()
-        };
-        !bench.step(0, Event::DeadEndsListed(dead_ends)).is_empty()
-    };
-    assert_eq!(
-        [false, true, true, false, true].map(&mut is_ended),
-        [false, true, false, false, true]
-    );
+    bench.step(0, Event::SnatAddressesLost([FAILED.ip()].into()));
+    let counts = [29, 30].map(|seconds| {
+        bench.step(seconds, Event::Tick);
+        bench.rules.failures().lost_snat_addresses.len()
+    });
+    assert_eq!(counts, [1, 0]);
 }
 
 #[test]

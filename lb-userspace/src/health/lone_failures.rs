@@ -93,6 +93,12 @@ impl IsolatedBackendFailureTracker {
         });
     }
 
+    /// Returns whether a backend of any service fails alone.
+    pub(crate) fn has_any_failure(&self) -> bool {
+        let mut services = self.check_results_by_service.values();
+        services.any(|results| !results.unhealthy_while_others_pass.is_empty())
+    }
+
     /// Returns the backends of the service `name` that became unhealthy while another one kept passing
     /// its checks, or `None` if there are none.
     pub(crate) fn backends_unhealthy_while_others_pass(

@@ -315,6 +315,7 @@ impl Group {
             backends: host.backends.clone(),
             lets_removed_endpoints_finish: false,
             frontends_missing_on_peers: missing.collect(),
+            ..AppliedServices::default()
         }
     }
 }
@@ -367,6 +368,9 @@ impl Host {
                 destination,
                 service_index,
                 backend: id,
+                snat_address: None,
+                serving_node: None,
+                is_established: true,
                 translated_destination: (backend.mode() != ForwardingMode::Dsr).then_some(server),
             }
         });

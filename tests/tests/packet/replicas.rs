@@ -5,6 +5,7 @@ use std::{net::SocketAddr, thread::sleep, time::Duration};
 
 use lb_common::{Addr, Algorithm, FlowState};
 use lb_model::{Service, SnatSourceKind};
+use lb_node::compile::flow_failures::FlowFailures;
 use lb_node::datapath::{FlowForwardingPath, Replica, ReplicaExporter};
 
 use crate::prelude::*;
@@ -227,13 +228,11 @@ fn check_node_snat_datagram_flows() {
         assert_eq!(import_all(&successor, &replicas), 1);
         let forwarded = query.clone().with_macs(OWN_FIRST_HOP_MAC, REMOTE_MAC);
         successor.assert_output(first_hook(), &query, Returned, &forwarded);
-        let flows = successor.datapath.open_flow_reader();
-        flows.remove_datagram_flows_by_vip_and_node(|_, node| node == origin);
+        let mut failures = FlowFailures::default();
+        failures.dead_ends.failed_nodes.insert(origin);
         let mut importer = successor.datapath.create_replica_importer();
-        importer.set_nodes_dropping_datagrams(&lb_node::datapath::NodesDroppingDatagrams {
-            failed_nodes: [origin].into(),
-            ..Default::default()
-        });
+        importer.set_nodes_dropping_datagrams(&failures.dead_ends);
+        successor.audit_flows_during(failures);
         assert!(!importer.import(&replicas[0], Some(origin)).unwrap());
         successor.assert_nat_forward(first_hook(), &query, backend);
     }

@@ -18,6 +18,7 @@ use lb_common::{
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
 };
+use lb_node::compile::flow_failures::FlowFailures;
 use lb_node::{
     compile::compile,
     datapath::{DatapathError, FlowGcResult, MapWriteCounts, Options, RemovedBackendPolicy},
@@ -294,13 +295,18 @@ impl TestNode {
     /// Makes the flows follow the services, as the agent does after a change. Returns the number of
     /// connections that are reset.
     pub(crate) fn audit_flows(&mut self) -> usize {
+        self.audit_flows_during(FlowFailures::default())
+    }
+
+    /// Does what [`Self::audit_flows`] does, and also ends the flows that `failures` concern.
+    pub(crate) fn audit_flows_during(&mut self, failures: FlowFailures) -> usize {
         let auditor = self
             .datapath
-            .open_flow_auditor(&self.desired, Default::default())
+            .open_flow_auditor(&self.desired, Default::default(), failures)
             .unwrap();
         let reset = auditor.correct_stray_flows(auditor.find_stray_flows().unwrap());
         assert!(auditor.find_stray_flows().unwrap().is_clean());
-        reset.unwrap().len()
+        reset.unwrap().values().map(Vec::len).sum()
     }
 
     /// Simulates an agent restart by reopening the datapath from its pinned maps.

@@ -1,17 +1,21 @@
 //! Decides whether a tracked flow may stay on its backend. Does no I/O.
 //!
 //! A flow entry names a backend, and services with the same endpoint share that backend. The programs
-//! therefore see only whether any service still has it. The rules here look at the flow's own service.
+//! therefore see only whether any service still has it. The rules here look at the flow's own service, and at
+//! the present failures.
 
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{Backend, BackendId, FlowOrigin, Frontend, Port, Protocol};
+use lb_common::{Addr, Backend, BackendId, FlowOrigin, Frontend, Port, Protocol};
 use lb_model::{Endpoint, EndpointCondition, PersistentMap, Service, ServiceName};
 
-use super::image::{self, BackendTable, MapImage};
+use super::{
+    flow_failures::FlowFailures,
+    image::{self, BackendTable, MapImage},
+};
 
 /// The services as the maps have them.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +30,8 @@ pub struct AppliedServices {
     pub lets_removed_endpoints_finish: bool,
     /// The frontends that peers do not have.
     pub frontends_missing_on_peers: MissingFrontends,
+    /// The failures that end flows.
+    pub failures: FlowFailures,
 }
 
 /// Maps a frontend and the address of a peer that lacks it to the peer's frontends that overlap it, as a
@@ -45,6 +51,12 @@ pub struct TrackedFlow {
     pub backend: BackendId,
     /// The destination after NAT, or `None` for a flow that is forwarded unchanged.
     pub translated_destination: Option<SocketAddr>,
+    /// The address that replaces the client's.
+    pub snat_address: Option<Addr>,
+    /// The other node to which the flow is forwarded in place of a backend.
+    pub serving_node: Option<Addr>,
+    /// Whether the flow is open, and past its handshake.
+    pub is_established: bool,
 }
 
 /// The action that a flow entry needs after its service has changed.
@@ -56,6 +68,9 @@ pub enum FlowFate<'a> {
     Finishes(&'a ServiceName, SocketAddr),
     /// A TCP connection is reset, and any other flow starts anew with its next packet.
     Ends,
+    /// The flow ends as with [`Self::Ends`], because of a failure: of the node with this name, or else of its
+    /// backend or its path.
+    Fails(Option<&'a str>),
     /// The connection goes on to the same server, whose backend now has this ID.
     Rebinds(BackendId),
 }
@@ -71,6 +86,9 @@ impl AppliedServices {
         let is_detached = flow.backend == BackendId::POD_IP;
         let entry = self.backends.get(flow.backend.index());
         let entry = entry.filter(|backend| backend.has_id(flow.backend));
+        if let Some(fate) = self.find_failure(flow, entry) {
+            return fate;
+        }
         let backend = entry.filter(|backend| backend.exists_with_id(flow.backend));
         let server = entry.map(address_of).or(flow.translated_destination);
         let Some(server) = server.filter(|_| match is_detached {
@@ -114,6 +132,34 @@ impl AppliedServices {
             }
             _ => FlowFate::Stays,
         }
+    }
+
+    /// Returns the fate of a flow that a failure ends. A connection waits for a node for longer than a datagram
+    /// flow, which loses nothing by starting anew.
+    fn find_failure(&self, flow: &TrackedFlow, backend: Option<&Backend>) -> Option<FlowFate<'_>> {
+        let (failures, vip) = (&self.failures, flow.destination.addr);
+        if flow.destination.protocol != Protocol::Tcp as u8 {
+            let has_failed = flow
+                .serving_node
+                .is_some_and(|node| failures.dead_ends.contains(vip, node))
+                || flow
+                    .snat_address
+                    .is_some_and(|source| failures.lost_snat_addresses.contains(&source));
+            return has_failed.then_some(FlowFate::Fails(None));
+        }
+        if !flow.is_established {
+            return None;
+        }
+        let failed = failures.failed_backends.get(&flow.service_index);
+        if failed.is_some_and(|failed| failed.has_connection(flow.serving_node, backend)) {
+            return Some(FlowFate::Fails(None));
+        }
+        let mut dead_nodes = failures
+            .dead_nodes
+            .iter()
+            .filter(|_| flow.origin == FlowOrigin::External);
+        let node = dead_nodes.find(|node| node.has_connection(vip, flow.serving_node, backend))?;
+        Some(FlowFate::Fails(Some(&node.name)))
     }
 
     /// Returns the service of a flow to `server`. That is the one with the flow's destination, unless the

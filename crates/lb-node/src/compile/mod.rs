@@ -16,6 +16,7 @@
 
 mod affinity_links;
 mod backends;
+pub mod flow_failures;
 pub mod flow_fate;
 pub mod image;
 mod incremental;

@@ -41,10 +41,9 @@ pub use self::{
         host_flows::HostFlowHandle,
         offload::StackBypassApprover,
         reader::{FlowEntry, FlowReader},
-        removal::{DeadNode, FailedBackends, FailedBackendsByService},
         replicas::{
-            AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
-            ReplicaExporter, ReplicaImporter, ServiceSnapshot,
+            AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter,
+            ReplicaImporter, ServiceSnapshot,
         },
         strays::{FlowAudit, FlowAuditor},
         sweep::{FlowGarbageCollector, FlowGcResult},

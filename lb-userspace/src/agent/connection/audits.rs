@@ -1,5 +1,5 @@
-//! Makes the flows follow their services: schedules the searches of the flow table for flows whose
-//! endpoint has left, and their correction.
+//! Schedules the searches of the flow table for the flows that cannot stay as they are, and their correction.
+//! It repeats them until the table is clean.
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +10,10 @@ use std::{
 use lb_common::ForwardingMode;
 use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
-use lb_node::datapath::{Datapath, FlowAudit, FlowAuditor};
+use lb_node::{
+    compile::flow_failures::FlowFailures,
+    datapath::{Datapath, FlowAudit, FlowAuditor},
+};
 use nix::time::ClockId;
 use tokio::task::JoinSet;
 
@@ -22,6 +25,8 @@ use crate::agent::local_node::LocalNode;
 const PAUSE_TO_CPU_TIME_RATIO: u32 = 10;
 /// The pause before a search that no change of the maps has called for.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time after a failure or a takeover in which the flow entries of other nodes may still arrive.
+const LATE_ENTRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// Runs one search of the flow table at a time, on another thread.
 #[derive(Default)]
@@ -35,6 +40,10 @@ pub(super) struct FlowAudits {
     /// Whether the last search has found stray flows. Their correction may have missed some.
     needs_confirmation: bool,
     failure: Option<Finding>,
+    /// The failures by which flows are judged.
+    flow_failures: FlowFailures,
+    /// The time at which those have last changed, or have come to concern further flows.
+    alerted_at: Option<Instant>,
 }
 
 /// The endpoints that a search has found to be still finishing connections.
@@ -44,6 +53,14 @@ pub(crate) struct EndpointsInUse {
 }
 
 impl FlowAudits {
+    /// Records the present `failures`, and whether this node has just gained addresses with their flows.
+    pub(super) fn record_failures(&mut self, failures: &FlowFailures, has_gained_addresses: bool) {
+        if self.flow_failures != *failures || has_gained_addresses {
+            self.flow_failures.clone_from(failures);
+            self.alerted_at = (*failures != FlowFailures::default()).then(Instant::now);
+        }
+    }
+
     /// Starts a search if the maps have changed, or if flows may have gone astray without that.
     pub(super) fn start_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
         let pause = self.last_cpu_time * PAUSE_TO_CPU_TIME_RATIO;
@@ -53,10 +70,15 @@ impl FlowAudits {
                 && (self.needs_confirmation
                     || node.finishing_endpoints.may_any_have_finished()
                     || list_dsr_frontends_missing_on_peers(node).next().is_some());
-        if is_due
-            && has_passed(pause)
+        // Clients wait for the end of a failed flow, so its first search takes no pause.
+        let is_urgent = self.alerted_at > self.started_at;
+        let awaits_entries = self
+            .alerted_at
+            .is_some_and(|time| time.elapsed() < LATE_ENTRY_PERIOD)
+            && has_passed(REPEAT_INTERVAL / 4);
+        if (is_urgent || (is_due || awaits_entries) && has_passed(pause))
             && self.running.is_empty()
-            && let Some(auditor) = open_auditor(node, datapath)
+            && let Some(auditor) = open_auditor(node, &self.flow_failures, datapath)
         {
             (self.audited_version, self.started_at) =
                 (node.applied.applied_at, Some(Instant::now()));
@@ -97,15 +119,9 @@ impl FlowAudits {
         let mut audit = searched.ok()?;
         let endpoints = std::mem::take(&mut audit.finishing_endpoints);
         if !audit.is_clean()
-            && let Some(auditor) = open_auditor(node, datapath)
+            && let Some(auditor) = open_auditor(node, &self.flow_failures, datapath)
         {
-            let description = "whose backend has left their service".to_owned();
-            let correct = move || auditor.correct_stray_flows(audit);
-            tokio::spawn(endings::reset_connections(
-                correct,
-                Duration::ZERO,
-                description,
-            ));
+            tokio::spawn(endings::end_stray_flows(auditor, audit));
         }
         Some(EndpointsInUse {
             endpoints,
@@ -119,7 +135,11 @@ impl FlowAudits {
 }
 
 /// Returns a handle that judges by the applied services, unless the maps hold others.
-fn open_auditor(node: &LocalNode, datapath: &Datapath) -> Option<FlowAuditor> {
+fn open_auditor(
+    node: &LocalNode,
+    failures: &FlowFailures,
+    datapath: &Datapath,
+) -> Option<FlowAuditor> {
     let (applied, _) = node.applied.last_compile_inputs()?;
     let missing = list_dsr_frontends_missing_on_peers(node).filter_map(|(frontend, peer)| {
         let address =
@@ -130,7 +150,7 @@ fn open_auditor(node: &LocalNode, datapath: &Datapath) -> Option<FlowAuditor> {
             .list_overlapping_frontends(frontend, peer);
         Some(((*frontend, address), overlapping))
     });
-    datapath.open_flow_auditor(applied, missing.collect())
+    datapath.open_flow_auditor(applied, missing.collect(), failures.clone())
 }
 
 fn list_dsr_frontends_missing_on_peers(

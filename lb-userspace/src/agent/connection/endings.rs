@@ -4,10 +4,11 @@ use std::{io, time::Duration};
 
 use lb_common::Tuple;
 use lb_node::{
-    datapath::{Datapath, DatapathError, DeadNode, FailedBackendsByService, FlowReader},
+    compile::flow_failures::{DeadNode, FailedBackendsByService},
+    datapath::{Datapath, FlowAudit, FlowAuditor, FlowReader},
     net,
 };
-use tokio::{spawn, task::spawn_blocking, time::sleep};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::connections::Ending;
 
@@ -23,22 +24,9 @@ const ATTEMPT_DELAYS: [Duration; 3] = [
 const CLIENTS_PER_PROBE: usize = 8;
 
 pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
-    let flows = datapath.open_flow_reader();
     match ending {
-        Ending::ResetThroughNode(name, node, delay) => {
-            let abort = move || flows.abort_connections_through_dead_node(&node);
-            spawn(reset_connections(
-                abort,
-                delay,
-                format!("that depended on node {name}"),
-            ));
-        }
-        Ending::ResetToBackends(failed) => {
-            let abort = move || flows.abort_connections_to_failed_backends(&failed);
-            let description = "of clients to unhealthy backends".to_owned();
-            spawn(reset_connections(abort, Duration::ZERO, description));
-        }
         Ending::ProbeClientsOfNode(node) => {
+            let flows = datapath.open_flow_reader();
             spawn_blocking(move || provoke_client_acks_to_test_lan(&flows, &node));
         }
         Ending::AbortSocketsToBackends(failed) => {
@@ -48,23 +36,6 @@ pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
             spawn_blocking(move || {
                 let aborted = net::abort_sockets(None, |peer, _| frontends.contains(&peer));
                 log_aborted_sockets(aborted, "the API server's address");
-            });
-        }
-        Ending::RemoveUdpFlowsToBackends(failed) => {
-            spawn_blocking(move || flows.remove_udp_flows_to_failed_backends(&failed));
-        }
-        Ending::RemoveDatagramFlowsToNodes(dead_ends) => {
-            spawn_blocking(move || {
-                flows.remove_datagram_flows_by_vip_and_node(|vip, node| {
-                    dead_ends.contains(vip, node)
-                });
-            });
-        }
-        Ending::RemoveDatagramFlowsFromSources(lost) => {
-            spawn_blocking(move || {
-                flows.remove_datagram_flows_by_vip_and_node(|_, source| {
-                    lost.contains(&source.to_ip())
-                });
             });
         }
         Ending::RemoveMasqueradedUdpFlows(addresses) => {
@@ -81,21 +52,19 @@ pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
     }
 }
 
-/// After `delay`, runs `abort`, which invalidates flow entries and returns their clients. Then makes the
-/// idle ones among them send a segment, which the datapath answers with a reset.
-pub(super) async fn reset_connections(
-    abort: impl FnOnce() -> Result<Vec<Tuple>, DatapathError> + Send + 'static,
-    delay: Duration,
-    description: String,
-) {
-    sleep(delay).await;
-    let aborted = spawn_blocking(move || anyhow::Ok(abort()?)).await;
-    let clients = match aborted.map_err(anyhow::Error::from).flatten() {
+/// Corrects the flow entries that `audit` has found. Then makes the idle clients of the aborted connections
+/// send a segment, which the datapath answers with a reset.
+pub(super) async fn end_stray_flows(auditor: FlowAuditor, audit: FlowAudit) {
+    let aborted = spawn_blocking(move || anyhow::Ok(auditor.correct_stray_flows(audit)?)).await;
+    let clients_by_cause = match aborted.map_err(anyhow::Error::from).flatten() {
         Ok(clients) if clients.is_empty() => return,
         Ok(clients) => clients,
-        Err(error) => return tracing::warn!("{error}; the connections {description} may hang"),
+        Err(error) => return tracing::warn!("{error}; connections that cannot continue may hang"),
     };
-    tracing::warn!("resetting {} connections {description}", clients.len());
+    for (cause, clients) in &clients_by_cause {
+        tracing::warn!("resetting {} connections {cause}", clients.len());
+    }
+    let clients: Vec<Tuple> = clients_by_cause.into_values().flatten().collect();
     for delay in ATTEMPT_DELAYS {
         sleep(delay).await;
         if let Err(error) = net::provoke_challenge_acks(&clients) {
@@ -111,12 +80,9 @@ pub(super) async fn reset_connections(
 /// arrival shows that this node's LAN works.
 fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
     let asked = flows
-        .list_connections_through_dead_node(node)
+        .list_connections_through_dead_node(node, CLIENTS_PER_PROBE)
         .map_err(anyhow::Error::from)
-        .and_then(|mut clients| {
-            clients.truncate(CLIENTS_PER_PROBE);
-            Ok(net::provoke_challenge_acks(&clients)?)
-        });
+        .and_then(|clients| Ok(net::provoke_challenge_acks(&clients)?));
     if let Err(error) = asked {
         tracing::debug!("asking clients whether the LAN works: {error}");
     }

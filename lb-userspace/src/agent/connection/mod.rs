@@ -62,7 +62,7 @@ impl Connections {
         }
     }
 
-    /// Starts a search for the flows whose endpoint has left their service, if one is due.
+    /// Starts a search for the flows that cannot stay as they are, if one is due.
     pub(super) fn audit_flows_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
         self.audits.start_if_due(node, datapath);
     }
@@ -118,10 +118,10 @@ impl Connections {
             )
         });
         self.record_event(Event::FloatingAddressesGained(floating.collect()));
-        self.record_event(Event::AddressesGained);
+        self.audits.record_failures(self.rules.failures(), true);
     }
 
-    /// Runs the rules for the queued events, and starts to end the connections that they name.
+    /// Runs the rules for the queued events, and hands their failures to the search for flows.
     pub(super) fn end_dead_connections(
         &mut self,
         node: &LocalNode,
@@ -136,12 +136,7 @@ impl Connections {
             maps: &node.applied.bpf_map_contents,
             ownership: vips.ownership(),
             excluded_nodes: node.peers.excluded_nodes(),
-            list_host_addresses: &|peer| {
-                let addresses = node.list_node_addresses();
-                addresses
-                    .filter_map(|(ip, name)| (name == peer).then_some(ip))
-                    .collect()
-            },
+            list_host_addresses: &|peer| list_own_addresses_of_peer(node, peer),
             api_server_frontends: match datapath.serves_api_server() {
                 true => datapath.socket_frontends().collect(),
                 false => Vec::new(),
@@ -152,6 +147,7 @@ impl Connections {
                 endings::start_ending(ending, datapath);
             }
         }
+        self.audits.record_failures(self.rules.failures(), false);
     }
 
     /// Prepares the datapath for the connections that started on other nodes, and updates which nodes
@@ -311,19 +307,9 @@ fn plan_replication(
         .map(|(name, ip)| (name.clone(), ip.into()))
         .collect();
     let detached = node.peers.dsr_paths().list_peers_that_stopped_answering();
-    let failed: BTreeSet<&String> = vips
-        .ownership()
-        .down_nodes()
-        .iter()
-        .chain(detached)
-        .collect();
-    if !failed.is_empty() {
-        plan.nodes_dropping_datagrams.failed_nodes = node
-            .list_node_addresses()
-            .filter(|(_, name)| failed.contains(name))
-            .map(|(ip, _)| ip.into())
-            .collect();
-    }
+    let failed = vips.ownership().down_nodes().iter().chain(detached);
+    let addresses = failed.flat_map(|name| list_own_addresses_of_peer(node, name));
+    plan.nodes_dropping_datagrams.failed_nodes = addresses.map(Addr::from).collect();
     let without_backend = vips.eligibility().peers_without_backend.iter();
     plan.nodes_dropping_datagrams.nodes_without_backend = without_backend
         .map(|(vip, peer)| (*vip, peer))
@@ -335,6 +321,22 @@ fn plan_replication(
         .filter_map(|(vip, peer)| Some((Addr::from(vip), *plan.peer_addresses.get(peer)?)))
         .collect();
     plan
+}
+
+/// Returns the addresses of a peer that no other member has, also if the source no longer lists that peer.
+fn list_own_addresses_of_peer(node: &LocalNode, peer: &str) -> Vec<IpAddr> {
+    let view = &node.peers.gossip().membership_view;
+    let listed = node
+        .list_node_addresses()
+        .filter_map(|(ip, name)| (name == peer).then_some(ip));
+    let last_state = view.absent_member_states.get(peer).into_iter();
+    let gossiped = last_state.flat_map(|state| state.host_addresses.iter().copied());
+    let is_shared = |ip: &IpAddr| {
+        view.members
+            .iter()
+            .any(|(name, member)| name != peer && member.state.host_addresses.contains(ip))
+    };
+    listed.chain(gossiped).filter(|ip| !is_shared(ip)).collect()
 }
 
 /// Returns whether the previous owner of the floating address `ip` can still reach its clients. It cannot

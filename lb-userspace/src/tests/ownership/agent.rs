@@ -17,7 +17,7 @@ use lb_model::{DesiredState, Mac, Node, ServiceName};
 use lb_node::compile::image::MapImage;
 
 use crate::{
-    connections::{self, ConnectionRules, Ending},
+    connections::{self, ConnectionRules},
     membership::{ExcludedNodes, simulated::SimulatedMember},
 };
 
@@ -179,8 +179,9 @@ impl Agent {
         actions
     }
 
-    /// Runs the timers of the rules that end connections. Clients keep sending, so packets arrive.
-    pub(super) fn end_dead_connections(&mut self, now: Instant) -> Vec<Ending> {
+    /// Runs the timers of the rules that end connections. Clients keep sending, so packets arrive. Returns
+    /// the nodes that have begun to count as dead.
+    pub(super) fn end_dead_connections(&mut self, now: Instant) -> BTreeSet<String> {
         self.excluded_nodes
             .record_whether_tick_received_packets(true);
         self.excluded_nodes
@@ -193,8 +194,19 @@ impl Agent {
             list_host_addresses: &|_| Vec::new(),
             api_server_frontends: Vec::new(),
         };
+        let list_dead = |rules: &ConnectionRules| {
+            BTreeSet::from_iter(
+                rules
+                    .failures()
+                    .dead_nodes
+                    .iter()
+                    .map(|node| node.name.clone()),
+            )
+        };
+        let before = list_dead(&self.connection_rules);
         self.connection_rules
-            .step(&inputs, connections::Event::Tick, now)
+            .step(&inputs, connections::Event::Tick, now);
+        &list_dead(&self.connection_rules) - &before
     }
 
     /// Returns whether `naru status` would mention `ip`.

@@ -11,7 +11,7 @@ use lb_group::ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies};
 use lb_model::{AddressOwnerChange, Mac};
 
 use super::agent::{Agent, Config, node_address, node_mac, node_name};
-use crate::{connections::Ending, membership::simulated::Datagram};
+use crate::membership::simulated::Datagram;
 
 const PROBE_DURATION: Duration = Duration::from_millis(300);
 const POLL_DURATION: Duration = Duration::from_millis(400);
@@ -154,16 +154,14 @@ impl Lan {
         let Some(agent) = machine.agent.as_mut().filter(|_| !machine.is_paused) else {
             return;
         };
-        for ending in agent.end_dead_connections(self.now) {
-            if let Ending::ResetThroughNode(name, ..) = ending {
-                let mut peers = machine.outages_by_peer.iter();
-                let (&peer, outages) = peers.find(|(peer, _)| node_name(**peer) == name).unwrap();
-                assert!(
-                    outages.count_ones() >= MIN_UNREACHABLE_TICKS,
-                    "node {node} resets the connections of node {peer}, whose outages are {outages:08b}"
-                );
-                machine.reset_peers.push(peer);
-            }
+        for name in agent.end_dead_connections(self.now) {
+            let mut peers = machine.outages_by_peer.iter();
+            let (&peer, outages) = peers.find(|(peer, _)| node_name(**peer) == name).unwrap();
+            assert!(
+                outages.count_ones() >= MIN_UNREACHABLE_TICKS,
+                "node {node} resets the connections of node {peer}, whose outages are {outages:08b}"
+            );
+            machine.reset_peers.push(peer);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Finds the flows that their service no longer allows to stay as they are, and corrects their entries.
+//! Finds the flows that their service or a failure no longer allows to stay as they are, and corrects their entries.
 //!
 //! That takes two steps, each with a snapshot of its own. The search also finds flows that are younger
 //! than its snapshot, and so seem to have a foreign backend. The correction judges them again.
@@ -16,7 +16,10 @@ use lb_model::{DesiredState, ServiceName};
 
 use super::reader::FlowReader;
 use crate::{
-    compile::flow_fate::{AppliedServices, FlowFate, MissingFrontends, TrackedFlow},
+    compile::{
+        flow_failures::FlowFailures,
+        flow_fate::{AppliedServices, FlowFate, MissingFrontends, TrackedFlow},
+    },
     datapath::{
         Datapath,
         error::Result,
@@ -56,6 +59,7 @@ impl Datapath {
         &self,
         applied: &DesiredState,
         frontends_missing_on_peers: MissingFrontends,
+        failures: FlowFailures,
     ) -> Option<FlowAuditor> {
         Some(FlowAuditor {
             applied: AppliedServices {
@@ -65,6 +69,7 @@ impl Datapath {
                 lets_removed_endpoints_finish: self.options.removed_backend_policy
                     == RemovedBackendPolicy::Leave,
                 frontends_missing_on_peers,
+                failures,
             },
             flows: self.open_flow_reader(),
             maps: self.maps.clone(),
@@ -95,7 +100,9 @@ impl FlowAuditor {
                         .finishing_endpoints
                         .insert((service.clone(), endpoint));
                 }
-                FlowFate::Ends | FlowFate::Rebinds(_) => audit.strays.push((stored.tuple, flow)),
+                FlowFate::Ends | FlowFate::Fails(_) | FlowFate::Rebinds(_) => {
+                    audit.strays.push((stored.tuple, flow))
+                }
             }
         }
         Ok(audit)
@@ -103,33 +110,39 @@ impl FlowAuditor {
 
     /// Corrects the entries of the flows that `audit` has found, if this handle's snapshot agrees. The
     /// handle must have been opened after that search. Returns the tuples of the established connections
-    /// whose next segment now gets a reset.
+    /// whose next segment now gets a reset, by a description of the cause.
     ///
     /// An entry that a packet changes meanwhile stays as it is, so search again until none is found.
     ///
     /// # Errors
     ///
     /// Fails if the clock cannot be read.
-    pub fn correct_stray_flows(&self, audit: FlowAudit) -> Result<Vec<Tuple>> {
-        let (now, tables, mut reset) = (current_tick()?, &self.flows.flow_tables, Vec::new());
+    pub fn correct_stray_flows(&self, audit: FlowAudit) -> Result<BTreeMap<String, Vec<Tuple>>> {
+        let (now, tables) = (current_tick()?, &self.flows.flow_tables);
+        let mut reset: BTreeMap<String, Vec<Tuple>> = BTreeMap::new();
         for (tuple, flow) in audit.strays {
             let stored = tables.get(&tuple);
-            let Some(stored) = stored.filter(|stored| stored.flow.backend == flow.backend) else {
+            let Some(stored) = stored.filter(|stored| {
+                stored.flow.backend == flow.backend && stored.serving_node() == flow.serving_node
+            }) else {
                 continue;
             };
-            match self.applied.decide_fate(&flow) {
-                FlowFate::Stays | FlowFate::Finishes(..) => {}
-                FlowFate::Rebinds(backend) => _ = tables.replace_backend(&stored, backend),
-                FlowFate::Ends if tuple.protocol != Protocol::Tcp as u8 => {
-                    tables.remove(&stored);
+            let cause = match self.applied.decide_fate(&flow) {
+                FlowFate::Stays | FlowFate::Finishes(..) => continue,
+                FlowFate::Rebinds(backend) => {
+                    _ = tables.replace_backend(&stored, backend);
+                    continue;
                 }
-                FlowFate::Ends => {
-                    if self.flows.abort_connection(&stored, now)
-                        && stored.is_established_client_flow(now)
-                    {
-                        reset.push(tuple);
-                    }
-                }
+                FlowFate::Ends => "whose backend has left their service".to_owned(),
+                FlowFate::Fails(Some(node)) => format!("that depended on node {node}"),
+                FlowFate::Fails(None) => "of clients to unhealthy backends".to_owned(),
+            };
+            if tuple.protocol != Protocol::Tcp as u8 {
+                tables.remove(&stored);
+            } else if self.flows.abort_connection(&stored, now)
+                && stored.is_established_client_flow(now)
+            {
+                reset.entry(cause).or_default().push(tuple);
             }
         }
         Ok(reset)
@@ -162,6 +175,12 @@ fn describe_live_flow(
         destination: Frontend::new(address, tuple.dst_port, tuple.protocol),
         service_index: stored.service_index,
         backend: flow.backend,
+        snat_address: stored
+            .snat_endpoint()
+            .map(|(source, _)| source)
+            .filter(|source| *source != tuple.src),
+        serving_node: stored.serving_node(),
+        is_established: stored.is_established_client_flow(now),
         translated_destination: (stored.reply_tuple)
             .map(|reply| SocketAddr::new(reply.src.to_ip(), reply.src_port.get())),
     })

@@ -13,7 +13,7 @@ use aya::maps::MapData;
 use imbl::OrdMap;
 use lb_common::{Frontend, Port, Protocol, SocketTranslation, port_range::PortRanges};
 
-use super::removal::FailedBackendsByService;
+use crate::compile::flow_failures::FailedBackendsByService;
 use crate::{
     compile::image,
     datapath::{

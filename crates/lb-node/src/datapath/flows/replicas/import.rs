@@ -18,10 +18,8 @@ use lb_common::{
     ServiceClient, SessionAffinityEntry, Slot, Tuple, affinity_link::ServiceBackend, flow, hash,
 };
 
-use super::types::{
-    AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
-    ServiceSnapshot,
-};
+use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ServiceSnapshot};
+use crate::compile::flow_failures::NodesDroppingDatagrams;
 use crate::{
     compile::image,
     datapath::{

@@ -11,8 +11,5 @@ mod types;
 pub use self::{
     export::ReplicaExporter,
     import::ReplicaImporter,
-    types::{
-        AffinityReplica, FlowForwardingPath, FlowReplica, NodesDroppingDatagrams, Replica,
-        ServiceSnapshot,
-    },
+    types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ServiceSnapshot},
 };

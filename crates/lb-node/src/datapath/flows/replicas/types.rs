@@ -136,28 +136,3 @@ impl Datapath {
         }
     }
 }
-
-/// The other nodes that no longer serve the datagram flows that are forwarded to them. Such a flow gets
-/// a new backend, whereas a TCP connection waits for its node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodesDroppingDatagrams {
-    /// The addresses of the nodes that are down, or whose programs are gone.
-    pub failed_nodes: BTreeSet<Addr>,
-    /// Pairs of a VIP and the address of a node that has no backend for it.
-    pub nodes_without_backend: BTreeSet<(Addr, Addr)>,
-}
-
-impl NodesDroppingDatagrams {
-    /// Returns whether `node` would drop a datagram for `vip`.
-    pub fn contains(&self, vip: Addr, node: Addr) -> bool {
-        self.failed_nodes.contains(&node) || self.nodes_without_backend.contains(&(vip, node))
-    }
-
-    /// Returns whether `other` has all these nodes too.
-    pub fn is_subset(&self, other: &Self) -> bool {
-        self.failed_nodes.is_subset(&other.failed_nodes)
-            && self
-                .nodes_without_backend
-                .is_subset(&other.nodes_without_backend)
-    }
-}
