@@ -77,10 +77,20 @@ pub struct Options {
     pub notify_program: Option<PathBuf>,
     /// The settings of the services that do not choose their own.
     pub service_defaults: ServiceDefaults,
+    /// Whether the user has given `--gone-flows`.
+    pub is_removed_backend_policy_set: bool,
     /// Whether the user has chosen the size of the flow table, which a memory limit then does not reduce.
     pub is_max_flows_set: bool,
     /// The source addresses and ports for SNAT of flows to backends on other nodes.
     pub snat: SnatConfig,
     /// Options for loading and pinning the BPF programs and maps.
     pub datapath: datapath::Options,
+}
+
+impl Options {
+    /// Returns whether a pod that leaves its service while it is ready keeps its connections by default.
+    pub(crate) const fn keeps_ready_pods(&self) -> bool {
+        matches!(self.config_source, ConfigSource::Cluster(_))
+            && !self.is_removed_backend_policy_set
+    }
 }

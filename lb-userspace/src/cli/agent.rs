@@ -304,10 +304,10 @@ pub(super) struct Args {
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_ports: RangeInclusive<u16>,
     /// The action for TCP flows whose backend was removed: reset them, or keep forwarding them
-    /// until they end
-    #[arg(long, value_name = "WHAT", default_value = "reset")]
+    /// until they end. By default they are reset, unless a pod of a cluster was still ready
+    #[arg(long, value_name = "WHAT")]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
-    gone_flows: RemovedBackendPolicy,
+    gone_flows: Option<RemovedBackendPolicy>,
     /// Time for which existing Maglev flows keep their backend after a change of backends. A
     /// flow that sends at least one packet in that time keeps its backend until it ends
     #[arg(long, value_name = "DURATION", default_value = "300", value_parser = parse_drain_window)]
@@ -470,6 +470,7 @@ impl Args {
             }),
             preemption_hold_down: self.no_preempt.then_some(self.hold_down),
             ignore_exclude_from_lb_label: self.ignore_exclude_lb,
+            is_removed_backend_policy_set: self.gone_flows.is_some(),
             service_defaults: ServiceDefaults {
                 forwarding_mode: match self.default_mode {
                     DefaultMode::Dsr => ForwardingMode::Dsr,
@@ -495,7 +496,7 @@ impl Args {
                 },
                 max_half_open_flow_growth_per_tick: self.half_open_limit,
                 flow_hash_seed: self.seed,
-                removed_backend_policy: self.gone_flows,
+                removed_backend_policy: self.gone_flows.unwrap_or(RemovedBackendPolicy::Reset),
                 connection_drain_period: self.drain_window,
                 tc_attach_mode: self.tc,
                 stack_bypass_mode: self.local_path,

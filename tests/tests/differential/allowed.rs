@@ -154,8 +154,10 @@ fn is_removed_backend(finding: &Finding<'_>) -> bool {
         return false;
     };
     let target_port = |service: &Service| service.ports[finding.probe.port_index].target_port;
-    !finding.service.endpoints.contains_key(&endpoint)
-        || target_port(finding.service) != target_port(finding.previous)
+    let is_removed = !finding.service.endpoints.contains_key(&endpoint)
+        || target_port(finding.service) != target_port(finding.previous);
+    is_removed
+        && finding.previous.endpoints.get(&endpoint) != Some(&crate::service::EndpointState::Ready)
 }
 
 fn is_removed_frontend(finding: &Finding<'_>) -> bool {

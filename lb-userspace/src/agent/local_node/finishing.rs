@@ -3,6 +3,9 @@
 //!
 //! The configured endpoints of these services are saved too, so that an agent notices the removals that
 //! happened before it started.
+//!
+//! In a cluster, a pod that leaves while it is ready is kept by default: a selector or a route has dropped
+//! it, because one that is deleted terminates first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +30,8 @@ pub(crate) struct FinishingEndpoints {
     /// The time for which an endpoint stays even without a flow entry. Its stateless flows get one during
     /// the drain window, and another node may hand over its connections.
     min_lifetime: Duration,
+    /// Whether the services that have no setting keep the pods that leave while they are ready.
+    keeps_ready_pods: bool,
 }
 
 struct KnownEndpoint {
@@ -37,7 +42,7 @@ struct KnownEndpoint {
 
 impl FinishingEndpoints {
     /// Creates the state with the endpoints that the previous agent has saved.
-    pub(super) fn new(store: &StateStore, drain_window: Duration) -> Self {
+    pub(super) fn new(store: &StateStore, drain_window: Duration, keeps_ready_pods: bool) -> Self {
         let mut endpoints_by_service: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for saved in store.state().finishable_endpoints.clone() {
             let known = KnownEndpoint {
@@ -50,6 +55,7 @@ impl FinishingEndpoints {
             endpoints_by_service,
             recorded_services: PersistentMap::default(),
             min_lifetime: drain_window,
+            keeps_ready_pods,
         }
     }
 
@@ -60,19 +66,32 @@ impl FinishingEndpoints {
         node_facts: &NodeFacts,
         store: &mut StateStore,
     ) {
+        let keeps_ready_pods = self.keeps_ready_pods;
         let find_service = |name: &ServiceName| {
-            (configured.services.get(name)).filter(|service| lets_finish(service))
+            (configured.services.get(name)).filter(|service| {
+                service
+                    .lets_removed_endpoints_finish
+                    .unwrap_or(keeps_ready_pods)
+                    && service.protocol() == Some(Protocol::Tcp)
+            })
         };
         let changed = self.recorded_services.diff_keys(&configured.services);
-        for name in changed.filter(|name| find_service(name).is_some()) {
-            self.endpoints_by_service.entry(name.clone()).or_default();
+        for (name, service) in changed.filter_map(|name| Some((name, find_service(name)?))) {
+            let known = self.endpoints_by_service.entry(name.clone()).or_default();
+            if let Some(previous) = self
+                .recorded_services
+                .get(name)
+                .filter(|_| !keeps_every_endpoint(service))
+            {
+                known.extend(list_dropped_ready_pods(previous, service));
+            }
         }
         self.recorded_services = configured.services.clone();
         self.endpoints_by_service.retain(|name, known| {
-            let service = find_service(name);
-            service
-                .inspect(|service| update_known_endpoints(known, service, node_facts))
-                .is_some()
+            find_service(name).is_some_and(|service| {
+                update_known_endpoints(known, service, node_facts);
+                !known.is_empty()
+            })
         });
         self.save_if_changed(store);
     }
@@ -168,6 +187,9 @@ fn update_known_endpoints(
         known.removed_at.get_or_insert_with(Instant::now);
         !service.endpoints.contains_key(address) && room.next().is_some()
     });
+    if !keeps_every_endpoint(service) {
+        return;
+    }
     for (&address, endpoint) in service.endpoints.iter() {
         // The routes are looked up only for the configured endpoints.
         let node = match compile::is_on_this_node(address, endpoint, node_facts) {
@@ -179,6 +201,65 @@ fn update_known_endpoints(
     }
 }
 
-fn lets_finish(service: &Service) -> bool {
-    service.lets_removed_endpoints_finish == Some(true) && service.protocol() == Some(Protocol::Tcp)
+fn keeps_every_endpoint(service: &Service) -> bool {
+    service.lets_removed_endpoints_finish == Some(true)
+}
+
+/// Returns the ready pods of `previous` that `service` lacks. An endpoint without a node is no pod: a dead API
+/// server, for example, is ready until it is removed.
+fn list_dropped_ready_pods(
+    previous: &Service,
+    service: &Service,
+) -> impl Iterator<Item = (SocketAddr, KnownEndpoint)> {
+    let dropped = previous.endpoints.iter().filter(|(address, endpoint)| {
+        endpoint.condition == EndpointCondition::Ready
+            && endpoint.node.is_some()
+            && !service.endpoints.contains_key(address)
+    });
+    dropped.map(|(&address, endpoint)| {
+        (
+            address,
+            KnownEndpoint {
+                node: endpoint.node.clone(),
+                removed_at: None,
+            },
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pod_that_leaves_while_it_is_ready_is_kept_by_default() {
+        use EndpointCondition::{Draining, Ready, Unhealthy};
+        let endpoints = [
+            (Ready, true),
+            (Ready, true),
+            (Ready, false),
+            (Draining, true),
+            (Unhealthy, true),
+        ];
+        let endpoints = (1..).zip(endpoints).map(|(port, (condition, is_pod))| {
+            let node = is_pod.then(|| "nuc01".to_owned());
+            (
+                SocketAddr::from(([10, 0, 0, 1], port)),
+                Endpoint {
+                    condition,
+                    node,
+                    ..Endpoint::default()
+                },
+            )
+        });
+        let [previous, service] = [5, 1].map(|count| Service {
+            endpoints: endpoints.clone().take(count).collect(),
+            ..Service::default()
+        });
+        let dropped = list_dropped_ready_pods(&previous, &service);
+        assert_eq!(
+            Vec::from_iter(dropped.map(|(address, _)| address.port())),
+            [2]
+        );
+    }
 }

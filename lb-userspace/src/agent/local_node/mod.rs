@@ -84,6 +84,7 @@ impl LocalNode {
             finishing_endpoints: FinishingEndpoints::new(
                 &store,
                 options.datapath.connection_drain_period,
+                options.keeps_ready_pods(),
             ),
             applied: AppliedState::from_pinned_maps(datapath),
             drain_progress: DrainProgressCounter::default(),
