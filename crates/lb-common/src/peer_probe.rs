@@ -13,6 +13,14 @@
 //! Gossip cannot replace these probes. It proves neither that the peer's programs are attached nor
 //! that the switch passes the source MAC address of DSR.
 
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The sources of the probes that test whether the switch admits a client's address from a node, for IPv4 and
+/// IPv6. These dummy addresses belong to no machine (RFC 7600, RFC 9780).
+pub const DUMMY_SOURCES: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8)),
+    IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 1, 0, 0, 0, 1)),
+];
 /// The UDP source port of both the probes that test the DSR path to another node and their replies.
 /// Because a reply does not swap the ports, its tuple is not the reverse of its probe's, and no flow
 /// table takes the two for one flow.

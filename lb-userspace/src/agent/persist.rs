@@ -64,7 +64,7 @@ pub(super) struct PersistedState {
         rename = "behind_netfilter",
         skip_serializing_if = "std::ops::Not::not"
     )]
-    pub(super) is_behind_netfilter_bridge: bool,
+    pub(super) needs_tunnel_on_link: bool,
     /// The addresses allocated from pools, saved so that a restart changes no Service's address.
     #[serde(rename = "addresses")]
     pub(super) address_allocations: AllocationLedger,
@@ -138,7 +138,7 @@ impl PersistedState {
             gue_capable_peers: parse_field_or_default(&fields, "tunnels"),
             peer_features: parse_field_or_default(&fields, "features"),
             peers_without_dsr_path: parse_field_or_default(&fields, "without_dsr"),
-            is_behind_netfilter_bridge: parse_field_or_default(&fields, "behind_netfilter"),
+            needs_tunnel_on_link: parse_field_or_default(&fields, "behind_netfilter"),
             address_allocations: parse_field_or_default(&fields, "addresses"),
             dhcp_leases: parse_field_or_default(&fields, "leases"),
             in_maintenance: parse_field_or_default(&fields, "maintenance"),
@@ -219,7 +219,7 @@ mod tests {
             .expect("ledger"),
             dhcp_leases: [("lan/default/web".to_owned(), DhcpLease::default())].into(),
             peers_without_dsr_path: ["nuc02".to_owned()].into(),
-            is_behind_netfilter_bridge: true,
+            needs_tunnel_on_link: true,
             in_maintenance: true,
         };
         persisted.save(dir.path()).expect("saved");

@@ -395,6 +395,40 @@ fn a_server_at_a_nodes_address_gets_the_default_mode_dsr_and_finishes_in_it() {
 }
 
 #[test]
+fn dsr_takes_the_tunnel_only_behind_a_filter_of_source_addresses() {
+    let hosts = Hosts::build();
+    let agents = hosts.start_pair(&format!(
+        "{{frontend: '{VIP}:80', mode: dsr, backends: ['192.168.56.102:8080']}}"
+    ));
+    let is_served_by_dsr = || {
+        hosts
+            .ask(CLIENT, &format!("tcp {VIP} 80 9"))
+            .is_some_and(|answer| !answer.ends_with(".101"))
+    };
+    let uses_tunnel = || agents[0].read_log().contains("uses the GUE tunnel");
+    wait_until("the first node takes the address", || {
+        agents[1].run_cli(&["maintenance", "on"]).is_ok()
+    });
+    let add_rule = |rule: &str| {
+        let chain = format!("type filter hook egress device eth0 priority 0; {rule}");
+        hosts.run(
+            NODE,
+            &format!("nft 'table netdev switch {{ chain port {{ {chain}; }}; }}'"),
+        );
+    };
+    add_rule("ip saddr 192.0.0.8 counter");
+    wait_until("two probes have had the dummy source", || {
+        let rules = hosts.run(NODE, "nft list table netdev switch");
+        !rules.contains("packets 0 ") && !rules.contains("packets 1 ")
+    });
+    std::thread::sleep(Duration::from_secs(3));
+    assert!(is_served_by_dsr() && !uses_tunnel());
+    add_rule(&format!("ip saddr != {{ 192.168.56.101, {VIP} }} drop"));
+    wait_until("dsr uses the tunnel", uses_tunnel);
+    wait_until("the client is served again", is_served_by_dsr);
+}
+
+#[test]
 fn a_node_joins_the_group_when_its_ipv4_lease_comes_after_ipv6() {
     let hosts = Hosts::build();
     hosts.run(NODE, "ip -4 address flush dev eth0");

@@ -67,7 +67,7 @@ impl Peers {
             forwarding: ForwardingPeers::default(),
             dsr_paths: DsrPathMonitor::new(
                 persisted.peers_without_dsr_path.clone(),
-                persisted.is_behind_netfilter_bridge,
+                persisted.needs_tunnel_on_link,
             ),
             uses_dsr: false,
             missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
@@ -249,9 +249,10 @@ impl Peers {
     /// Tells the datapath whether packets for on-link peers need the GUE tunnel, and makes TCP segments fit
     /// into it if any peer does. `mtu` is the smallest of the interfaces that face clients.
     pub(super) fn configure_tunnel(&self, mtu: Option<u32>, datapath: &Datapath) {
-        let is_bridged = self.dsr_paths.is_behind_netfilter_bridge();
-        datapath.set_on_link_encapsulation(is_bridged);
-        datapath.set_mss_clamp(mtu.filter(|_| is_bridged || self.forwarding.has_tunneled_peers()));
+        let needs_tunnel = self.dsr_paths.needs_tunnel_on_link();
+        datapath.set_on_link_encapsulation(needs_tunnel);
+        datapath
+            .set_mss_clamp(mtu.filter(|_| needs_tunnel || self.forwarding.has_tunneled_peers()));
     }
 
     /// Stores in `node_facts` the endpoints whose nodes do not know them, because their agents are away.
@@ -327,13 +328,13 @@ impl Peers {
                 .peer_supports(name, ForwardingFeature::PeerProbes)
         });
         let failing = self.dsr_paths.failing_peers();
-        let (is_bridged, saved) = (self.dsr_paths.is_behind_netfilter_bridge(), store.state());
-        let has_changed = *failing != saved.peers_without_dsr_path
-            || is_bridged != saved.is_behind_netfilter_bridge;
+        let (needs_tunnel, saved) = (self.dsr_paths.needs_tunnel_on_link(), store.state());
+        let has_changed =
+            *failing != saved.peers_without_dsr_path || needs_tunnel != saved.needs_tunnel_on_link;
         if has_changed {
             store.edit_and_save(|state| {
                 state.peers_without_dsr_path.clone_from(failing);
-                state.is_behind_netfilter_bridge = is_bridged;
+                state.needs_tunnel_on_link = needs_tunnel;
             });
         }
         has_changed

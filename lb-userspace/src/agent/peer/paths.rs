@@ -10,7 +10,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_common::hook_probe::HookProbeToken;
+use lb_common::{hook_probe::HookProbeToken, peer_probe::DUMMY_SOURCES};
 use lb_model::Mac;
 use lb_node::{
     datapath::{Datapath, PeerProbeReply},
@@ -34,6 +34,10 @@ const TRIMMED_REPLIES_BEFORE_ENCAPSULATION: u8 = 2;
 /// Number of consecutive intact replies after which that bridge counts as gone. The tunnel also works
 /// without it, and container engines turn `br_netfilter` on and off.
 const INTACT_REPLIES_BEFORE_PLAIN_DSR: u8 = 30;
+/// Number of answered probes after which a peer also gets one from a dummy address, while a service uses DSR.
+const PROBES_PER_DUMMY_PROBE: u8 = 5;
+/// Number of those that must be lost in a row for the switch to count as filtering source addresses.
+const DUMMY_MISSES_BEFORE_ENCAPSULATION: u8 = 3;
 /// Number of ticks without its agent for which a peer is probed even without DSR. UDP flows stay with a
 /// previous owner for that long, unless `naru detach` has removed its programs.
 const TICKS_OF_FORWARDING_WITHOUT_AGENT: u64 = 120;
@@ -56,8 +60,8 @@ pub(crate) struct DsrPathMonitor {
     /// The names of the peers that packets forwarded by DSR do not reach. A peer stays in this set
     /// across outages and restarts, until it answers a probe.
     peers_unreachable_by_dsr: BTreeSet<String>,
-    /// Whether the frames to all on-link peers cross a bridge with `br_netfilter`.
-    is_behind_netfilter_bridge: bool,
+    /// Whether the frames to on-link peers need GUE, because of `br_netfilter` or a source filter.
+    needs_tunnel_on_link: bool,
     sender: PeerProbeSender,
     tick: u64,
 }
@@ -75,6 +79,10 @@ struct ProbedPeer {
     has_answered: bool,
     /// Whether the last reply has kept its trailer, and the number of consecutive replies that agree.
     trailer_streak: (bool, u8),
+    pending_dummy_probe: Option<HookProbeToken>,
+    probes_until_dummy_probe: u8,
+    /// The number of consecutive probes from a dummy address that were lost although the path works.
+    lost_dummy_probe_count: u8,
 }
 
 impl ProbedPeer {
@@ -87,13 +95,11 @@ impl ProbedPeer {
     }
 
     /// Returns whether further probes of the unchanged path would lead to no new conclusion.
-    fn is_path_known(&self, tick: u64, is_behind_netfilter_bridge: bool) -> bool {
+    fn is_path_known(&self, tick: u64, needs_tunnel_on_link: bool) -> bool {
         let may_be_detached = self.path.as_ref().is_some_and(|path| !path.has_agent)
             && tick < self.path_changed_at_tick + TICKS_OF_FORWARDING_WITHOUT_AGENT;
         let (streak, needed) = match (self.consecutive_lost_probe_count, self.trailer_streak) {
-            (0, (true, count)) if is_behind_netfilter_bridge => {
-                (count, INTACT_REPLIES_BEFORE_PLAIN_DSR)
-            }
+            (0, (true, count)) if needs_tunnel_on_link => (count, INTACT_REPLIES_BEFORE_PLAIN_DSR),
             (0, (true, count)) => (count, 1),
             (0, (false, count)) => (count, TRIMMED_REPLIES_BEFORE_ENCAPSULATION),
             (misses, _) => (misses, MISSES_BEFORE_NAT_FALLBACK),
@@ -101,8 +107,22 @@ impl ProbedPeer {
         streak.min(self.probes_since_path_changed) >= needed && !may_be_detached
     }
 
+    /// Records the fate of a probe from a dummy address. A loss is checked again at once.
+    fn record_dummy_probe(&mut self, is_answered: bool) {
+        self.lost_dummy_probe_count = match is_answered {
+            true => 0,
+            false => self
+                .lost_dummy_probe_count
+                .saturating_add((self.consecutive_lost_probe_count == 0).into()),
+        };
+        if !(1..DUMMY_MISSES_BEFORE_ENCAPSULATION).contains(&self.lost_dummy_probe_count) {
+            self.probes_until_dummy_probe = PROBES_PER_DUMMY_PROBE;
+        }
+    }
+
     fn record_reply(&mut self, PeerProbeReply { has_trailer }: PeerProbeReply) {
         (self.consecutive_lost_probe_count, self.has_answered) = (0, true);
+        self.probes_until_dummy_probe = self.probes_until_dummy_probe.saturating_sub(1);
         self.trailer_streak = match self.trailer_streak {
             (before, count) if before == has_trailer => (has_trailer, count.saturating_add(1)),
             _ => (has_trailer, 1),
@@ -112,9 +132,9 @@ impl ProbedPeer {
 
 impl DsrPathMonitor {
     /// Creates a monitor that begins with the results of the previous agent.
-    pub(crate) fn new(failing: BTreeSet<String>, is_behind_netfilter_bridge: bool) -> Self {
+    pub(crate) fn new(failing: BTreeSet<String>, needs_tunnel_on_link: bool) -> Self {
         Self {
-            is_behind_netfilter_bridge,
+            needs_tunnel_on_link,
             peers_unreachable_by_dsr: failing,
             ..Self::default()
         }
@@ -153,6 +173,9 @@ impl DsrPathMonitor {
                 }
                 None => {}
             }
+            if let Some(token) = peer.pending_dummy_probe.take() {
+                peer.record_dummy_probe(datapath.finish_peer_probe(token)?.is_some());
+            }
             match peer.consecutive_lost_probe_count >= MISSES_BEFORE_NAT_FALLBACK {
                 true => self.peers_unreachable_by_dsr.insert(name.clone()),
                 false => self.peers_unreachable_by_dsr.remove(name),
@@ -186,29 +209,37 @@ impl DsrPathMonitor {
         {
             datapath.set_own_source_mac_for_forwarding(is_filtered);
         }
-        self.detect_netfilter_bridge();
+        self.decide_on_tunnel();
         self.send_probes(&paths, uses_dsr, datapath, netlink).await
     }
 
     /// Concludes from the replies of the on-link peers whether this node's own frames cross a bridge with
     /// `br_netfilter`. If only some replies are trimmed, such a bridge is in front of those peers, and sees
-    /// a packet only once.
-    fn detect_netfilter_bridge(&mut self) {
+    /// a packet only once. The tunnel also passes a switch that admits only the node's own source addresses.
+    fn decide_on_tunnel(&mut self) {
         let peers = self.peers.values();
         let answering = peers.filter(|peer| peer.is_on_link() && peer.has_answered);
         let streaks: Vec<_> = answering.map(|peer| peer.trailer_streak).collect();
-        let was_bridged = self.is_behind_netfilter_bridge;
-        self.is_behind_netfilter_bridge = match was_bridged {
-            true => !(streaks.iter())
-                .any(|streak| matches!(streak, (true, INTACT_REPLIES_BEFORE_PLAIN_DSR..))),
-            false => {
-                !streaks.is_empty()
-                    && (streaks.iter()).all(|streak| {
-                        matches!(streak, (false, TRIMMED_REPLIES_BEFORE_ENCAPSULATION..))
-                    })
-            }
-        };
-        match (was_bridged, self.is_behind_netfilter_bridge) {
+        let used_tunnel = self.needs_tunnel_on_link;
+        let is_filtered = self
+            .peers
+            .values()
+            .any(|peer| peer.lost_dummy_probe_count >= DUMMY_MISSES_BEFORE_ENCAPSULATION);
+        self.needs_tunnel_on_link = is_filtered
+            || match used_tunnel {
+                true => !(streaks.iter())
+                    .any(|streak| matches!(streak, (true, INTACT_REPLIES_BEFORE_PLAIN_DSR..))),
+                false => {
+                    !streaks.is_empty()
+                        && (streaks.iter()).all(|streak| {
+                            matches!(streak, (false, TRIMMED_REPLIES_BEFORE_ENCAPSULATION..))
+                        })
+                }
+            };
+        match (used_tunnel, self.needs_tunnel_on_link) {
+            (false, true) if is_filtered => tracing::info!(
+                "the switch drops frames with other source addresses, so dsr uses the GUE tunnel"
+            ),
             (false, true) => tracing::info!(
                 "frames to the other nodes cross a bridge with br_netfilter, so dsr uses the GUE tunnel"
             ),
@@ -217,9 +248,9 @@ impl DsrPathMonitor {
         }
     }
 
-    /// Returns whether the frames to all on-link peers cross a bridge with `br_netfilter`.
-    pub(crate) const fn is_behind_netfilter_bridge(&self) -> bool {
-        self.is_behind_netfilter_bridge
+    /// Returns whether the frames to on-link peers need GUE, because of `br_netfilter` or a source filter.
+    pub(crate) const fn needs_tunnel_on_link(&self) -> bool {
+        self.needs_tunnel_on_link
     }
 
     async fn send_probes(
@@ -232,7 +263,7 @@ impl DsrPathMonitor {
         // Both maps have the same keys.
         let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
         due.retain(|(peer, _)| {
-            uses_dsr || !peer.is_path_known(self.tick, self.is_behind_netfilter_bridge)
+            uses_dsr || !peer.is_path_known(self.tick, self.needs_tunnel_on_link)
         });
         due.sort_by_key(|(peer, _)| {
             (
@@ -280,6 +311,23 @@ impl DsrPathMonitor {
                 Err(error) => {
                     tracing::debug!("probing the path to {}: {error}", addresses.1);
                     datapath.finish_peer_probe(token)?;
+                }
+            }
+            if let (Some(link), Some(mac)) = (link, peer.find_proven_mac())
+                && uses_dsr
+                && peer.has_answered
+                && peer.probes_until_dummy_probe == 0
+            {
+                let (source, token) = (
+                    DUMMY_SOURCES[usize::from(addresses.1.is_ipv6())],
+                    datapath.register_probe_packet_token()?,
+                );
+                peer.pending_dummy_probe = Some(token);
+                if let Err(error) =
+                    self.sender
+                        .send_on_link(link, (source, addresses.1), mac, token)
+                {
+                    tracing::debug!("probing the path to {} from {source}: {error}", addresses.1);
                 }
             }
         }

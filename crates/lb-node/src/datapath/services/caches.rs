@@ -4,7 +4,7 @@
 use imbl::OrdMap;
 use lb_common::{
     Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, Setting,
-    device::DeviceFlags, filter, flow, frontend_cache::FrontendCacheKey,
+    device::DeviceFlags, filter, flow, frontend_cache::FrontendCacheKey, peer_probe,
 };
 
 use crate::{
@@ -160,8 +160,13 @@ fn address_filter_bits<'a>(
         [Some((Hook::Xdp, addr)), tc_ingress]
     });
     let outbound = local_backends.map(|backend| Some((Hook::TcEgress, &backend.addr)));
-    inbound.chain(outbound).flatten().map(|(hook, addr)| {
-        let (index, bit) = filter::bloom_filter_word_and_mask(hook, addr);
+    let entries = inbound
+        .chain(outbound)
+        .flatten()
+        .map(|(hook, addr)| (hook, *addr));
+    let probe_replies = peer_probe::DUMMY_SOURCES.map(|ip| (Hook::TcIngress, Addr::from(ip)));
+    entries.chain(probe_replies).map(|(hook, addr)| {
+        let (index, bit) = filter::bloom_filter_word_and_mask(hook, &addr);
         (index as usize, bit)
     })
 }
