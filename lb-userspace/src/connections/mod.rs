@@ -97,7 +97,7 @@ impl ConnectionRules {
                 );
             }
             Event::ChecksEnded(results) => {
-                endings = self.failed_backends.record_results(inputs, &results)
+                endings = self.failed_backends.record_results(inputs, &results);
             }
             Event::DeadEndsListed(dead_ends) => self.failures.dead_ends = dead_ends,
             Event::SnatAddressesLost(lost) => {

@@ -101,7 +101,7 @@ impl FlowAuditor {
                         .insert((service.clone(), endpoint));
                 }
                 FlowFate::Ends | FlowFate::Fails(_) | FlowFate::Rebinds(_) => {
-                    audit.strays.push((stored.tuple, flow))
+                    audit.strays.push((stored.tuple, flow));
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! The types of replicas, which are flow entries and session affinities in a form that another node can
 //! use, and the snapshot of services that translates between them and map entries.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
 use lb_common::{
