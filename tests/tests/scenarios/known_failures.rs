@@ -65,6 +65,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "dnat health-check plain-server routed-client cable-pulled",
     "join third-node second-card download powered-off",
     "join udp host-network routed-client udp-flow backends-drained",
+    "join clients-on-owner firewall source-ranges node-client agent-killed",
     "join nat-from-vip chat agent-killed",
     "join nat-from-vip plain-server chat agent-killed",
 ];

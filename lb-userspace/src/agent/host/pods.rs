@@ -14,7 +14,7 @@ use lb_common::{
 };
 use lb_model::Node;
 use lb_node::{
-    datapath::{Datapath, TcMechanism},
+    datapath::{Datapath, DatapathError, TcMechanism},
     net::{
         self, FrontendAliasRoute, Link, LinkKind, NetlinkClient, NetworkSnapshot, TcFilterQdisc,
     },
@@ -97,13 +97,24 @@ impl PodVeths {
     ) {
         self.problems.clear();
         self.is_service_dnat_enabled = inputs.needs_service_dnat;
-        if let Err(error) = self.sync_node_veth(inputs, network, datapath).await {
+        // A new agent's maps are empty, and each program gets packets as soon as it is attached. Those of the
+        // pods read the node's addresses, and those of the node veth read the list of pod veths too.
+        let prepared = match inputs.needs_service_dnat {
+            true => write_node_addresses_and_interfaces(inputs, datapath),
+            false => datapath.remove_node_veth_for_host_processes(),
+        };
+        if let Err(error) = prepared {
             self.problems.push(error.to_string());
         }
         if let Err(error) = self.attach_to_pod_veths(inputs, network, datapath).await {
             self.are_all_attached = false;
             self.problems
                 .push(format!("attaching to the veths of pods failed: {error:#}"));
+        }
+        if inputs.needs_service_dnat
+            && let Err(error) = self.sync_node_veth(inputs, network, datapath).await
+        {
+            self.problems.push(error.to_string());
         }
         self.report_veth_coverage_to_socket_programs(datapath);
     }
@@ -128,13 +139,7 @@ impl PodVeths {
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
-        if !inputs.needs_service_dnat {
-            return Ok(datapath.remove_node_veth_for_host_processes()?);
-        }
-        let podless = inputs.snapshot.list_non_pod_interfaces_with_address();
-        datapath.set_non_pod_interfaces(podless.filter(|_| inputs.serves_unnamed_interfaces))?;
         let routes = select_alias_routes(inputs);
-        datapath.set_node_addresses(&routes, inputs.snapshot.host_addresses().into_iter())?;
         let stack_end = net::find_node_veth().map(|veth| veth.host_stack_end_ifindex);
         let ends = inputs.snapshot.links.values();
         let mut is_intact =
@@ -272,6 +277,16 @@ fn find_host_stack_bypass_blocker(
     } else {
         None
     }
+}
+
+fn write_node_addresses_and_interfaces(
+    inputs: PodVethInputs<'_>,
+    datapath: &mut Datapath,
+) -> Result<(), DatapathError> {
+    let podless = inputs.snapshot.list_non_pod_interfaces_with_address();
+    datapath.set_non_pod_interfaces(podless.filter(|_| inputs.serves_unnamed_interfaces))?;
+    let addresses = inputs.snapshot.host_addresses().into_iter();
+    datapath.set_node_addresses(&select_alias_routes(inputs), addresses)
 }
 
 /// Returns one route per IP family in which the node has an address. It leads to the substitute
