@@ -125,7 +125,8 @@ pub(crate) fn build_default_image() -> Result<BuiltImage> {
 impl BuiltImage {
     /// Builds the image `name` for the given architectures, in place of any earlier image.
     pub(crate) fn build(name: &ImageName, architectures: &BTreeSet<Arch>) -> Result<Self> {
-        // buildah does not overwrite an existing archive.
+        // buildah does not overwrite an existing archive. An interrupted build leaves read-only layers.
+        make_layers_removable()?;
         files::remove_dir_all(&image_dir())?;
         let is_index = architectures.len() > 1;
         for arch in architectures {
@@ -143,6 +144,7 @@ impl BuiltImage {
                 .arg(host::workspace_root().join("deploy/Containerfile"));
             host::run_command(bud.arg(&context_dir))?;
         }
+        make_layers_removable()?;
         let name = name.clone();
         Ok(Self { name, is_index })
     }
@@ -184,6 +186,16 @@ impl BuiltImage {
 
 fn image_dir() -> PathBuf {
     host::target_dir().join("image")
+}
+
+/// Lets an ordinary user remove buildah's storage, in the next build or with `cargo clean`. The `vfs`
+/// driver gives each layer's directory the mode 0555.
+fn make_layers_removable() -> Result<()> {
+    let layers = image_dir().join("store/vfs/dir");
+    if !layers.is_dir() {
+        return Ok(());
+    }
+    host::run_command(Command::new("chmod").args(["-R", "u+w"]).arg(layers))
 }
 
 /// Returns a `buildah` command with private storage. Uses the `vfs` driver, which works
