@@ -6,6 +6,9 @@ set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 source "$PROVISION/lib.sh"
 
+# k3s brings its own containerd, Flannel and CNI plugins. Its Kubernetes is that of kubeadm.sh.
+VERSION=v1.37.2+k3s1
+
 need curl ca-certificates
 # The first interface has the same address on every machine, so k3s and Flannel must not use it.
 args=(--node-ip "$ADDRESS" --flannel-iface "$LAN")
@@ -17,6 +20,6 @@ else
 fi
 token=$(<"$SHARED/cluster.token")
 curl --silent --show-error --fail --location https://get.k3s.io |
-    K3S_TOKEN=$token sh -s - "${args[@]}"
+    INSTALL_K3S_VERSION=$VERSION K3S_TOKEN=$token sh -s - "${args[@]}"
 wait_for 180 "Flannel's interface is there" ip link show flannel.1
 k3s ctr images import "$SHARED/naru.tar"

@@ -5,10 +5,18 @@ set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 source "$PROVISION/lib.sh"
 
-VERSION=v1.34
+# Kubernetes and Flannel have the versions of tests/controlplane/go.mod. Debian 13 has containerd 1.7, and
+# Kubernetes 1.38 will need containerd 2.
+VERSION=v1.37.2
+KUBERNETES=https://dl.k8s.io/release/$VERSION/bin/linux/amd64
 FLANNEL=https://github.com/flannel-io/flannel/releases/download/v0.28.4/kube-flannel.yml
 
-prepare() {
+download() {
+    curl --silent --show-error --fail --location --retry 3 "$1" ||
+        die "cannot download $1: check the machine's internet access, and provision it again"
+}
+
+prepare_kernel() {
     swapoff --all
     sed --in-place '/\sswap\s/d' /etc/fstab
     printf '%s\n' overlay br_netfilter >/etc/modules-load.d/kubernetes.conf
@@ -16,22 +24,61 @@ prepare() {
     printf '%s\n' 'net.bridge.bridge-nf-call-iptables = 1' 'net.ipv4.ip_forward = 1' \
         >/etc/sysctl.d/60-kubernetes.conf
     sysctl --quiet --system
-    need ca-certificates curl gpg containerd
-    mkdir -p /etc/containerd
-    containerd config default | sed 's/SystemdCgroup = false/SystemdCgroup = true/' \
-        >/etc/containerd/config.toml
+}
+
+install_containerd() {
+    need containerd containernetworking-plugins iptables
+    # Flannel installs its plugin in /opt/cni/bin, and that plugin calls Debian's.
+    mkdir -p /etc/containerd /opt/cni/bin
+    ln -sf /usr/lib/cni/{bridge,host-local,loopback,portmap} /opt/cni/bin/
+    cat >/etc/containerd/config.toml <<END
+version = 2
+
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "$(kubeadm config images list --kubernetes-version "$VERSION" | grep /pause:)"
+
+[plugins."io.containerd.grpc.v1.cri".cni]
+bin_dir = "/opt/cni/bin"
+
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+
+[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc.options]
+SystemdCgroup = true
+END
     systemctl restart containerd
 }
 
+# Installs the programs of the release. Unlike its apt repository, they depend on no key that can expire.
 install_kubernetes() {
-    local key=/etc/apt/keyrings/kubernetes.gpg url=https://pkgs.k8s.io/core:/stable:/$VERSION/deb
-    mkdir -p /etc/apt/keyrings
-    curl --silent --show-error --fail --location "$url/Release.key" | gpg --dearmor --yes -o "$key"
-    echo "deb [signed-by=$key] $url/ /" >/etc/apt/sources.list.d/kubernetes.list
-    need kubelet kubeadm kubectl
-    apt-mark hold kubelet kubeadm kubectl >/dev/null
-    # The first interface has the same address on every machine.
-    echo "KUBELET_EXTRA_ARGS=--node-ip=$ADDRESS" >/etc/default/kubelet
+    local name path
+    need ca-certificates curl
+    for name in kubelet kubeadm kubectl; do
+        path=/usr/local/bin/$name
+        [[ ! -e $path ]] || continue
+        download "$KUBERNETES/$name" >"$path.part"
+        chmod 0755 "$path.part"
+        mv "$path.part" "$path"
+    done
+    # kubeadm writes the files that this unit names. The first interface has the same address on every
+    # machine, so the kubelet must not choose its own.
+    cat >/etc/systemd/system/kubelet.service <<END
+[Unit]
+Description=Kubelet of the testbed's cluster
+After=containerd.service
+
+[Service]
+EnvironmentFile=-/var/lib/kubelet/kubeadm-flags.env
+ExecStart=/usr/local/bin/kubelet --node-ip=$ADDRESS --config=/var/lib/kubelet/config.yaml \\
+    --kubeconfig=/etc/kubernetes/kubelet.conf --bootstrap-kubeconfig=/etc/kubernetes/bootstrap-kubelet.conf \\
+    \$KUBELET_KUBEADM_ARGS
+Restart=always
+RestartSec=10
+
+[Install]
+WantedBy=multi-user.target
+END
+    systemctl enable --quiet kubelet
 }
 
 # kubeadm requires its own token format.
@@ -43,19 +90,23 @@ token() {
 
 start_control_plane() {
     kubeadm init --pod-network-cidr "$PODS" --apiserver-advertise-address "$ADDRESS" \
-        --token "$(token)" --token-ttl 0
+        --kubernetes-version "$VERSION" --token "$(token)" --token-ttl 0
+}
+
+configure_cluster() {
     install -D -m 0600 /etc/kubernetes/admin.conf /root/.kube/config
     install -d -o vagrant ~vagrant/.kube
     install -m 0600 -o vagrant /etc/kubernetes/admin.conf ~vagrant/.kube/config
     # By default, Flannel uses the interface of the default route.
-    curl --silent --show-error --fail --location "$FLANNEL" |
+    download "$FLANNEL" |
         sed "s|- --kube-subnet-mgr|&\n        - --iface=$LAN|; s|10.244.0.0/16|$PODS|" |
         kubectl apply -f -
 }
 
-prepare
-ctr -n k8s.io images import "$SHARED/naru.tar"
+prepare_kernel
 install_kubernetes
+install_containerd
+ctr -n k8s.io images import "$SHARED/naru.tar"
 if [[ -e /etc/kubernetes/kubelet.conf ]]; then
     say "the node is in a cluster already"
 elif [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
@@ -66,4 +117,7 @@ else
     kubeadm join "$CONTROL_PLANE:6443" --token "$(token)" \
         --discovery-token-unsafe-skip-ca-verification
 fi
-wait_for 300 "Flannel's interface is there" ip link show flannel.1
+if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
+    configure_cluster
+fi
+wait_for 600 "Flannel's interface is there" ip link show flannel.1

@@ -21,7 +21,7 @@ export LAN SHARED PROVISION
 
 install_package() {
     local deb=$SHARED/naru.deb
-    [[ -f $deb ]] || die "there is no package to install; on the host: cargo xtask package"
+    [[ -f $deb ]] || die "there is no package to install; on the host: cargo xtask testbed"
     say "installing $(dpkg-deb --field "$deb" Package Version | tr '\n' ' ')"
     # dpkg is fast and needs no mirror if all dependencies are installed. The configuration is
     # rewritten below, regardless of manual changes.

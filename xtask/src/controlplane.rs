@@ -11,7 +11,6 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use lb_common::hash::bytes_hash;
 
 use crate::{
     files, host,
@@ -55,8 +54,8 @@ const METALLB_MODULE: &str = "go.universe.tf/metallb";
 const MAX_GO_PACKAGES: usize = 3400;
 /// The number of compiled Go packages between two progress messages.
 const PROGRESS_INTERVAL: usize = 200;
-/// The prefix of the line in `go.mod` that gives the Kubernetes version.
-const KUBERNETES_MODULE: &str = "k8s.io/kubernetes ";
+/// The Go module whose version is that of Kubernetes.
+pub(crate) const KUBERNETES_MODULE: &str = "k8s.io/kubernetes";
 
 /// Returns the directory with the control plane binaries. Builds them first, which takes minutes,
 /// if the cache has none for the current sources.
@@ -64,7 +63,7 @@ pub(crate) fn ensure_control_plane_binaries() -> Result<PathBuf> {
     let sources = host::workspace_root().join("tests/controlplane");
     let dir = host::cache_dir()?
         .join("controlplane")
-        .join(hash_sources(&sources)?);
+        .join(files::hash_dir(&sources)?);
     if missing_binaries(&dir).is_empty() {
         return Ok(dir);
     }
@@ -95,7 +94,7 @@ fn acquire_build_lock() -> Result<File> {
 }
 
 fn build_binaries(sources: &Path, dir: &Path) -> Result<()> {
-    let version = kubernetes_version(sources)?;
+    let version = module_version(sources, KUBERNETES_MODULE)?;
     let go = go::find_go_binary().context("Go is not installed")?;
     println!(
         "building a control plane from Kubernetes {version}; this happens once and takes ten minutes on one core"
@@ -132,9 +131,9 @@ fn build_binaries(sources: &Path, dir: &Path) -> Result<()> {
 /// directory, which takes minutes.
 pub(crate) fn ensure_conformance_tests() -> Result<(PathBuf, String)> {
     let sources = host::workspace_root().join("tests/controlplane");
-    let version = kubernetes_version(&sources)?;
+    let version = module_version(&sources, KUBERNETES_MODULE)?;
     let dir = ensure_control_plane_binaries()?;
-    let digest = hash_sources(&sources.join("conformance"))?;
+    let digest = files::hash_dir(&sources.join("conformance"))?;
     // ginkgo recognises a precompiled suite by the suffix `.test`.
     let tests = dir.join(format!("conformance-{digest}.test"));
     let build: &[&str] = &["build"];
@@ -158,7 +157,7 @@ pub(crate) fn ensure_gateway_conformance_suite() -> Result<[PathBuf; 3]> {
     let dir = ensure_control_plane_binaries()?;
     let suite = dir.join(format!(
         "gateway-{}.test",
-        hash_sources(&sources.join("gateway"))?
+        files::hash_dir(&sources.join("gateway"))?
     ));
     let programs = [
         (&suite, &["test", "-vet=off", "-c"][..], "./gateway"),
@@ -191,7 +190,7 @@ pub(crate) fn ensure_metallb() -> Result<PathBuf> {
 }
 
 /// Downloads a Go module, and returns its directory.
-fn download_go_module(working_dir: &Path, name: &str) -> Result<PathBuf> {
+pub(crate) fn download_go_module(working_dir: &Path, name: &str) -> Result<PathBuf> {
     let go = go::find_go_binary().context("Go is not installed")?;
     host::run_command(
         Command::new(&go)
@@ -300,28 +299,13 @@ fn missing_binaries(dir: &Path) -> Vec<&'static str> {
     REQUIRED_BINARIES.into_iter().filter(is_missing).collect()
 }
 
-/// Returns the Kubernetes version that `go.mod` in `sources` requires.
-fn kubernetes_version(sources: &Path) -> Result<String> {
+/// Returns the version of `module` that `go.mod` in `sources` requires.
+pub(crate) fn module_version(sources: &Path, module: &str) -> Result<String> {
     let text = files::read(&sources.join("go.mod"))?;
     let mut lines = text.lines().map(str::trim);
-    let version = lines.find_map(|line| line.strip_prefix(KUBERNETES_MODULE));
-    let version =
-        version.with_context(|| format!("go.mod does not require {KUBERNETES_MODULE}"))?;
+    let version = lines.find_map(|line| line.strip_prefix(module)?.strip_prefix(' '));
+    let version = version.with_context(|| format!("go.mod does not require {module}"))?;
     Ok(version.to_owned())
-}
-
-/// Returns a hash of the names and contents of the files directly in `sources`, for use as a cache
-/// key.
-fn hash_sources(sources: &Path) -> Result<String> {
-    let mut hash = 0;
-    for file in files::list_dir(sources)?
-        .iter()
-        .filter(|path| path.is_file())
-    {
-        hash = bytes_hash(files::file_name(file).as_bytes(), hash);
-        hash = bytes_hash(files::read(file)?.as_bytes(), hash);
-    }
-    Ok(format!("{hash:016x}"))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use lb_common::hash::bytes_hash;
 
 pub(crate) fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
@@ -50,6 +51,17 @@ pub(crate) fn list_dir(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = entries.with_context(|| format!("cannot read {}", dir.display()))?;
     paths.sort();
     Ok(paths)
+}
+
+/// Returns a hash of the names and contents of the files directly in `dir`, for use as a cache
+/// key.
+pub(crate) fn hash_dir(dir: &Path) -> Result<String> {
+    let mut hash = 0;
+    for file in list_dir(dir)?.iter().filter(|path| path.is_file()) {
+        hash = bytes_hash(file_name(file).as_bytes(), hash);
+        hash = bytes_hash(read(file)?.as_bytes(), hash);
+    }
+    Ok(format!("{hash:016x}"))
 }
 
 /// Copies a file, and creates the destination's parent directories if necessary.

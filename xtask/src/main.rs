@@ -6,6 +6,7 @@ mod arch;
 mod bench;
 mod check;
 mod controlplane;
+mod debian_root;
 mod docs;
 mod files;
 mod host;
@@ -17,6 +18,7 @@ mod release;
 mod run;
 mod setup;
 mod test;
+mod testbed;
 mod tidy;
 
 use std::process::ExitCode;
@@ -71,6 +73,9 @@ enum Command {
     /// Build the container image
     #[command(after_help = image::HELP)]
     Image(image::Args),
+    /// Build the package and the box for the virtual machines of vagrant/
+    #[command(after_help = testbed::HELP)]
+    Testbed,
     /// Build all files of a release, for x86-64 and arm64
     #[command(after_help = release::HELP)]
     Release(release::Args),
@@ -94,6 +99,7 @@ fn main() -> ExitCode {
         Command::Verifier => test::kernel::update_verifier_baseline(),
         Command::Package(args) => package::run(&args),
         Command::Image(args) => image::run(&args),
+        Command::Testbed => testbed::run(),
         Command::Release(args) => release::run(&args),
         Command::Docs => docs::run(),
         Command::Site => docs::site::run(),

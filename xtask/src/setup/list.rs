@@ -103,6 +103,12 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
         "mmdebstrap          mmdebstrap         build a minimal Debian system",
     ),
     (
+        &[Task::Vagrant],
+        "sfdisk              fdisk              partition the disk of the Vagrant box
+         mke2fs              e2fsprogs          format the disk of the Vagrant box
+         qemu-img            qemu-utils         convert that disk for libvirt and VirtualBox",
+    ),
+    (
         &[Task::Package],
         "dpkg-deb            dpkg               build the Debian package",
     ),

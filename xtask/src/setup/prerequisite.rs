@@ -39,7 +39,7 @@ pub(crate) enum Task {
     Linux,
     /// Running the Vagrant testbed in virtual machines.
     Vm,
-    /// Running that testbed with Vagrant and libvirt.
+    /// Building the box of that testbed, and running it with Vagrant and libvirt.
     Vagrant,
     /// Building a fresh Debian root for the README's commands.
     Fresh,

@@ -54,6 +54,7 @@ The tier fresh runs the README's commands on the last commit, in a new Debian 13
 select its steps: missing, demo, tests, fallback, install and guest.
 
 The tier vagrant needs root. It installs Vagrant and libvirt into a Debian 12 root in ~/.cache/naru.
+Words after -- select its tests: plain and kubeadm.
 
 The tier browser installs Chromium (400 MB).
 

@@ -73,7 +73,7 @@ impl TestTier {
             Self::Kernel => kernel::run_kernel_tier(kernel::select_kernels(scope)?, all, test_args),
             Self::Fresh => fresh::run_fresh_tier(test_args),
             Self::Vm => vm::run_vm_tier(test_args),
-            Self::Vagrant => vagrant::run_vagrant_tier(),
+            Self::Vagrant => vagrant::run_vagrant_tier(test_args),
         }
     }
 }

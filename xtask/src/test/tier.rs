@@ -79,8 +79,8 @@ impl TestTier {
             Self::Upgrade => 900,
             Self::Fuzz => 300,
             Self::Kernel => 350,
-            Self::Vm | Self::Vagrant => 1500,
-            Self::Fresh => 3600,
+            Self::Vm => 1500,
+            Self::Vagrant | Self::Fresh => 3600,
         })
     }
 

@@ -27,7 +27,7 @@ const HOST_TOOLS: [&str; 13] = [
 ];
 
 /// The programs that kubeadm runs, each from the image of its name.
-const CONTROL_PLANE_PROGRAMS: [&str; 5] = [
+pub(super) const CONTROL_PLANE_PROGRAMS: [&str; 5] = [
     "etcd",
     "kube-apiserver",
     "kube-controller-manager",
@@ -88,6 +88,8 @@ impl ImageSpec {
             }
             "speaker" => spec(&["tools", "metallb-speaker"], &["/speaker"]),
             "coredns" => spec(&["tools", "cluster"], &["/coredns"]),
+            "flannel" => spec(&["tools", "cluster", "iptables", "flannel"], &[]),
+            "flannel-cni-plugin" => spec(&["tools", "flannel"], &[]),
             "kube-proxy" => spec(&["tools", "cluster", "iptables"], &[]),
             _ if CONTROL_PLANE_PROGRAMS.contains(&base_name) => spec(&["tools", "cluster"], &[]),
             "echo-basic" => spec(&["tools", "echo-basic"], &["/echo-basic"]),
@@ -139,6 +141,10 @@ pub(super) fn build_layer(name: &str, lab_binary: &Path, binary_dir: &Path) -> R
             .add_dir("/var/lib/nginx", 0o755)
             .add_text_file("/etc/nginx/nginx.conf", 0o644, include_str!("nginx.conf"))
             .add_text_file("/nginx", 0o755, include_str!("nginx.sh"))),
+        "flannel" => Ok(layer
+            .add_symlink("/usr/local/bin/flanneld", "/coredns")
+            .add_text_file("/opt/bin/flanneld", 0o755, include_str!("flanneld.sh"))
+            .add_text_file("/flannel", 0o755, include_str!("flannel-cni.sh"))),
         "iptables" => add_iptables(layer),
         "postgres" => add_postgres(layer),
         "agnhost" => {

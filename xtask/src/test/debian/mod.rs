@@ -1,8 +1,7 @@
 //! Downloads and unpacks Debian kernels for virtual machines, and builds the initramfs that boots
-//! them. Also handles Debian roots.
+//! them.
 
 pub(super) mod initramfs;
 pub(super) mod kernel_cache;
 mod mirror;
-pub(super) mod root;
 pub(super) mod series;

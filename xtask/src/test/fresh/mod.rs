@@ -13,11 +13,14 @@ use anyhow::{Context, Result, bail};
 use ebpf_toolchain::Toolchain;
 
 use super::{
-    debian::root::{isolate_script, remove_as_root, script_path},
     kernel,
     results::{TestCounts, TestResults},
 };
-use crate::{files, host, setup::run_with_progress};
+use crate::{
+    debian_root::{isolate_script, remove_as_root},
+    files, host,
+    setup::run_with_progress,
+};
 
 const ROOT_STEPS: [&str; 5] = ["missing", "demo", "tests", "fallback", "install"];
 const GUEST_STEP: &str = "guest";
@@ -86,12 +89,12 @@ fn create_root(dir: &Path) -> Result<PathBuf> {
         "clone",
         git.args(["bundle", "create"]).arg(&bundle).arg("HEAD"),
     )?;
-    let mut create = isolate_script("fresh/create.sh");
+    let mut create = isolate_script("xtask/src/test/fresh/create.sh");
     create
         .args([&root, &bundle, &Toolchain::find()?.sysroot])
         .arg(host::find_executable("rustup").context("rustup is not installed")?)
         .args(host::find_executable("micromamba"))
-        .arg(script_path("fresh/steps.sh"));
+        .arg(host::workspace_root().join("xtask/src/test/fresh/steps.sh"));
     run_with_progress("Debian 13 root", &mut create)?;
     run_as_user(&root, "prepare")?;
     Ok(root)
@@ -99,5 +102,9 @@ fn create_root(dir: &Path) -> Result<PathBuf> {
 
 fn run_as_user(root: &Path, commands: &str) -> Result<()> {
     let script = format!("source steps.sh; {commands}");
-    host::run_command(isolate_script("fresh/enter.sh").arg(root).arg(script))
+    host::run_command(
+        isolate_script("xtask/src/test/fresh/enter.sh")
+            .arg(root)
+            .arg(script),
+    )
 }

@@ -5,4 +5,4 @@
 set -eu
 mmdebstrap --mode=root --variant=apt \
     --include=vagrant,vagrant-libvirt,libvirt-daemon-system,qemu-system-x86,qemu-utils \
-    --include=curl,dnsmasq-base,e2fsprogs,iproute2,iptables,mount bookworm "$1"
+    --include=apt-utils,curl,dnsmasq-base,iproute2,iptables,mount,nginx,openssl bookworm "$1"

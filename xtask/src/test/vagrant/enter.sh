@@ -1,21 +1,20 @@
 #!/bin/sh
 # Runs steps.sh in a disposable overlay of the host's root, in a new network namespace. Runs as root in new
 # mount and PID namespaces, so that no mount and no process outlasts it.
-# Usage: enter.sh HOST BOX SCRATCH WORKSPACE PACKAGE COMMAND...
+# Usage: enter.sh HOST SCRATCH WORKSPACE TARGET TEST COMMAND...
 set -eu
-host=$1 box=$2 scratch=$3 workspace=$4 package=$5
-shift 5
+host=$1 scratch=$2 workspace=$3 target=$4
+shift 4
 mkdir -p "$scratch/upper" "$scratch/work" "$scratch/root"
 mount -t overlay -o "lowerdir=$host,upperdir=$scratch/upper,workdir=$scratch/work" overlay "$scratch/root"
 cd "$scratch/root"
-mkdir -p box naru/vagrant naru/target/debian
-mount --bind -o ro "$box" box
+mkdir -p naru/vagrant naru/target
+mount --bind -o ro "$target" naru/target
 # The developer's own testbed keeps its state in vagrant/, so only the sources are copied.
 for source in Vagrantfile manifests provision topology.json; do
     cp -r "$workspace/vagrant/$source" naru/vagrant/
 done
 cp -r "$workspace/deploy" naru/
-cp "$package" naru/target/debian/
 cp -r "$(dirname "$0")" test
 mount -t proc proc proc
 pivot_root . mnt

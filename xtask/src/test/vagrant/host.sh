@@ -1,4 +1,4 @@
-# Prepares what the manual assumes of a host: a running libvirt, and the box.
+# Prepares what the manual assumes of a host: a running libvirt, and a Vagrant that can use it.
 # shellcheck shell=bash
 
 start_libvirt() {
@@ -16,15 +16,7 @@ start_libvirt() {
     libvirtd --daemon
 }
 
-add_box() (
-    cd "$(mktemp --directory)" || exit
-    mke2fs -q -t ext4 -d /box disk 4G
-    qemu-img convert -O qcow2 disk box.img
-    echo '{"provider": "libvirt", "format": "qcow2", "virtual_size": 4}' >metadata.json
-    cp /test/box.rb Vagrantfile
-    # libvirt and Vagrant each need to own their files, and /box is read-only.
-    cp /box/vmlinuz /box/initrd.img /box/home/vagrant/.ssh/box /srv/
-    tar -cf debian.box metadata.json Vagrantfile box.img
-    vagrant box add --no-tty --name debian/bookworm64 debian.box
-    rm disk box.img debian.box
-)
+configure_vagrant() {
+    export VAGRANT_CHECKPOINT_DISABLE=1
+    install -D -m 0644 /test/host.rb ~/.vagrant.d/Vagrantfile
+}

@@ -1,18 +1,18 @@
 #!/bin/bash
-# Runs lines of docs/lab.md, and checks what the page says of each.
-# Usage: steps.sh LINE...
+# Runs lines of docs/testbed.md, and checks what the page says of each. TEST.sh defines the functions
+# prepare_test, run_and_check_line and print_diagnostics.
+# Usage: steps.sh TEST LINE...
 set -euo pipefail
 
 # shellcheck source-path=SCRIPTDIR source=host.sh
 source /test/host.sh
-
-# An emulated guest stalls for longer than three default heartbeats.
-export AGENT_ARGS='--heartbeat-interval 1s'
-export VAGRANT_CHECKPOINT_DISABLE=1
+# shellcheck source-path=SCRIPTDIR source=plain.sh
+source "/test/$1.sh"
+shift
 
 fail() {
     echo "!!!! $*" >&2
-    vagrant ssh nuc01 -c 'sudo naru status; sudo journalctl --no-pager --lines 40 --unit naru'
+    print_diagnostics
     exit 1
 }
 
@@ -25,31 +25,8 @@ wait_until() {
     done
 }
 
-# Checks that the input is six answers, from exactly the given nodes in turn.
-check_turns() {
-    local answers round
-    answers=$(tr -d '\r' | xargs)
-    echo "answers: $answers"
-    round=$(cut -d' ' -f "1-$#" <<<"$answers")
-    [[ $(xargs -n1 <<<"$round" | sort | xargs) == "$*" && "$answers " =~ ^($round ){$((6 / $#))}$ ]]
-}
-
-request_from_host() {
-    for _ in {1..6}; do
-        curl --silent --max-time 5 http://192.168.56.11/ || echo lost
-    done | check_turns "$@"
-}
-
-request_with_line() {
-    bash -c "$1" | check_turns "${@:2}"
-}
-
 check_output() {
     bash -c "$1" | grep -- "$2"
-}
-
-wait_for_owner() {
-    wait_until check_output "vagrant ssh nuc01 -c 'sudo naru owner 192.168.56.11'" ": $1 announces it"
 }
 
 run_line() {
@@ -58,41 +35,19 @@ run_line() {
 }
 
 start_libvirt
-add_box
+configure_vagrant
+prepare_test
 cd /naru
 for line; do
     echo "---- after $SECONDS s: $line"
     case $line in
-    # The tier has built the package outside.
-    'cargo xtask package') ;;
     'cd '*) eval "$line" ;;
-    'vagrant up')
-        run_line "$line"
-        wait_until request_from_host nuc01 nuc02 nuc03
-        ;;
-    'vagrant ssh client '*) wait_until request_with_line "$line" nuc01 nuc02 nuc03 ;;
-    *'# nuc02 announces it') wait_until check_output "$line" ': nuc02 announces it' ;;
-    *'# nuc03 gets no new requests')
-        run_line "$line"
-        wait_until request_from_host nuc01 nuc02
-        ;;
-    *'# requests go on within a second')
-        run_line "$line"
-        wait_until request_from_host nuc01 nuc02
-        wait_until check_output "vagrant ssh nuc02 -c 'systemctl is-active naru && systemctl show naru'" NRestarts=1
-        wait_for_owner nuc02
-        ;;
-    *'# requests go on without its server')
-        run_line "$line"
-        check_output 'virsh domstate --reason vagrant_nuc02' destroyed || fail "nuc02 has not lost power"
-        wait_until request_from_host nuc01
-        wait_for_owner nuc01
-        ;;
     'vagrant destroy '*)
-        run_line "$line"
+        # A testbed must stay removable after `cargo clean`.
+        CARGO_TARGET_DIR=/cleaned run_line "$line"
         machines=$(virsh list --all --name)
         [[ -z $machines ]] || fail "machines are left: $machines"
         ;;
-    *) fail "the test has no check for this line" ;;
+    *) run_and_check_line "$line" ;;
     esac
 done

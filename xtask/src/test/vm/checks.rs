@@ -17,7 +17,10 @@ pub(super) const CHECKS: &[Check] = &[
 ];
 
 fn check_provision_scripts() -> Result<CheckOutcome> {
-    let mut scripts = files::list_dir(&host::workspace_root().join("vagrant/provision"))?;
+    let mut scripts = Vec::new();
+    for dir in ["vagrant/box", "vagrant/provision", "xtask/src/test/vagrant"] {
+        scripts.extend(files::list_dir(&host::workspace_root().join(dir))?);
+    }
     scripts.retain(|path| path.extension().is_some_and(|extension| extension == "sh"));
     let mut check = Command::new("shellcheck");
     host::run_command(check.arg("--external-sources").args(scripts))?;
