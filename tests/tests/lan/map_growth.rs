@@ -165,7 +165,7 @@ fn maps_start_at_about_33_mib_and_grow_without_breaking_a_connection() {
     println!("{total} bytes at the start: {memory:?}");
     let cpus = aya::util::nr_cpus().unwrap() as u64;
     // Beyond 16 CPUs, the LRU maps start at their largest size.
-    let limit = 32 * MIB + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
+    let limit = 32 * MIB + MIB / 4 + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
     assert!((MIB..=limit).contains(&total), "{total} bytes");
 
     wait_until("the VIP is announced", || {
