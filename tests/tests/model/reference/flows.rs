@@ -233,10 +233,13 @@ impl ModelState {
             return (tcp && !packet.is_initial_syn()).then_some(FlowLookup::BackendRemoved);
         };
         let is_usable = !input.is_dsr_from_peer() || backend.is_local;
+        let awaited_client = !flow.state.client_confirmed && !flow.state.client_rst;
         flow.state = match is_dsr(backend, &flow) {
             true => flow.state.after_client_packet_one_way(packet.tcp_flags()),
             false => flow.state.after_client_packet(packet.tcp_flags()),
         };
+        // The flag also marks a SYN with data, so it ends with the handshake.
+        flow.state.inferred &= !(awaited_client && flow.state.client_confirmed);
         flow.expiry_tick = input.now + flow.state.idle_timeout_ticks(tcp);
         // A lookup refreshes the entry even if the entry is then not used.
         self.flows.insert(tuple, flow);
