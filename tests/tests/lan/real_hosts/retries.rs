@@ -86,7 +86,8 @@ impl Hosts {
     fn request_at_once(&self, machine: &str, frontend: impl Into<SocketAddr>) -> Vec<ErrorKind> {
         let frontend = frontend.into();
         let request_all = || {
-            let clients = [(); CLIENT_COUNT].map(|()| thread::spawn(move || request(frontend)));
+            let clients =
+                [(); CLIENT_COUNT].map(|()| thread::spawn(move || send_request(frontend)));
             let errors = clients
                 .into_iter()
                 .filter_map(|client| client.join().unwrap().err());
@@ -96,7 +97,7 @@ impl Hosts {
     }
 }
 
-fn request(frontend: SocketAddr) -> io::Result<()> {
+fn send_request(frontend: SocketAddr) -> io::Result<()> {
     let (mut stream, mut answer) = (
         TcpStream::connect_timeout(&frontend, TIMEOUT)?,
         String::new(),

@@ -35,8 +35,8 @@ impl Datapath {
             .write_setting(Setting::EncapsulateOnLink, is_needed.into());
     }
 
-    /// Sets the interfaces whose packets of one family a routing rule or a VRF routes in a way of their own.
-    /// Those packets are forwarded only if their interface has forwarding enabled.
+    /// Sets the ingress interfaces, by address family, for which a routing rule or a VRF selects another table.
+    /// The FIB lookup for a packet from such an interface needs forwarding to be enabled on that interface.
     pub fn set_interfaces_with_own_routing(
         &mut self,
         interfaces: &BTreeSet<(u32, Family)>,
