@@ -57,6 +57,9 @@ pub struct Service {
     pub is_announced_only: bool,
     /// Whether the service is a listener of a Gateway, which no other proxy knows.
     pub is_gateway_listener: bool,
+    /// The Service ports that the route of a Gateway's listener refers to, each as `namespace/name` and the
+    /// index of the port.
+    pub route_backends: BTreeSet<(String, usize)>,
     /// Whether the endpoints without a node name are plain servers: machines that run no Naru and see
     /// the client's address. If [`Self::remote_forwarding_mode`] is DSR, they have the VIP configured
     /// and reply directly to the client. Otherwise this node is their gateway, and translates only the
@@ -248,6 +251,7 @@ impl Service {
             remote_forwarding_mode,
             is_announced_only,
             is_gateway_listener,
+            route_backends,
             has_external_servers_without_snat,
             snat_source,
             set_by_user,
@@ -278,6 +282,7 @@ impl Service {
             && *remote_forwarding_mode == other.remote_forwarding_mode
             && *is_announced_only == other.is_announced_only
             && *is_gateway_listener == other.is_gateway_listener
+            && *route_backends == other.route_backends
             && *has_external_servers_without_snat == other.has_external_servers_without_snat
             && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
@@ -416,6 +421,7 @@ impl Default for Service {
             remote_forwarding_mode: ForwardingMode::Nat,
             is_announced_only: false,
             is_gateway_listener: false,
+            route_backends: BTreeSet::new(),
             has_external_servers_without_snat: false,
             snat_source: None,
             set_by_user: ExplicitlySetOptions::default(),

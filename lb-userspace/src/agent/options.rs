@@ -86,11 +86,3 @@ pub struct Options {
     /// Options for loading and pinning the BPF programs and maps.
     pub datapath: datapath::Options,
 }
-
-impl Options {
-    /// Returns whether a pod that leaves its service while it is ready keeps its connections by default.
-    pub(crate) const fn keeps_ready_pods(&self) -> bool {
-        matches!(self.config_source, ConfigSource::Cluster(_))
-            && !self.is_removed_backend_policy_set
-    }
-}

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::Endpoint;
+use naru_lab::{Endpoint, ServiceSpec};
 
 use crate::{
     capture::Capture,
@@ -17,6 +17,36 @@ use crate::{
         json_rows, string_field, wait_until,
     },
 };
+
+/// A Gateway on 192.168.56.12, whose route refers to the Service `BACKEND`.
+const GATEWAY: &str = "apiVersion: metallb.io/v1beta1
+kind: IPAddressPool
+metadata: {name: lan}
+spec: {addresses: [192.168.56.11-192.168.56.13]}
+---
+apiVersion: metallb.io/v1beta1
+kind: L2Advertisement
+metadata: {name: lan}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: GatewayClass
+metadata: {name: naru}
+spec: {controllerName: naru.dev/naru}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: edge}
+spec:
+  gatewayClassName: naru
+  addresses: [{value: 192.168.56.12}]
+  listeners: [{name: web, protocol: TCP, port: 80}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: TCPRoute
+metadata: {name: web}
+spec: {parentRefs: [{name: edge}], rules: [{backendRefs: [{name: BACKEND, port: 80}]}]}
+---
+";
 
 /// Opens connections to the VIP until one reaches `pod`, and returns that connection.
 fn connect_to_pod(scene: &Scene, pod: &str) -> TcpStream {
@@ -190,6 +220,44 @@ fn connections_to_a_removed_endpoint_survive_if_the_agent_is_configured_not_to_r
     let flows = scene.cli_json("flows");
     let mut flows = json_rows(&flows["flows"]).iter();
     assert!(flows.all(|flow| flow["backend"].is_string()));
+}
+
+#[test]
+fn a_pod_keeps_its_connections_when_a_route_drops_it_but_not_when_its_slice_does() {
+    let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
+    let (blue, green) = (scene.first_pod(true), scene.first_pod(false));
+    let green_service = ServiceSpec::new("green", [192, 168, 56, 13].into(), 80, 3000);
+    scene.set_endpoints([&blue]);
+    scene
+        .manifests
+        .write_endpoints(&green_service, [&green])
+        .unwrap();
+    let switch_and_connect = |service: &str, pod: &str| {
+        let objects = GATEWAY.replace("BACKEND", service) + &green_service.to_yaml();
+        scene.manifests.write_file("edge.yaml", &objects).unwrap();
+        wait_until("the route's pod answers", || {
+            let answer = scene.client().get("http://192.168.56.12/");
+            answer.is_ok_and(|answer| answer.pod == pod)
+        });
+        probe::connect(
+            scene.lab.netns("client"),
+            0,
+            ([192, 168, 56, 12], 80).into(),
+        )
+        .unwrap()
+    };
+    let mut to_blue = switch_and_connect("nest-server", &blue.name);
+    let mut to_green = switch_and_connect("green", &green.name);
+
+    scene
+        .manifests
+        .write_endpoints(&green_service, Vec::<Endpoint>::new())
+        .unwrap();
+    wait_until("the removed pod's connection is reset", || {
+        let answer = probe::query_pod_name(&mut to_green);
+        answer.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset)
+    });
+    assert_eq!(probe::query_pod_name(&mut to_blue).unwrap(), blue.name);
 }
 
 #[test]

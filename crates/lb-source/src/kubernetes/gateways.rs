@@ -99,6 +99,9 @@ impl TranslationCache {
                         .and(fail_condition("Invalid", message));
                     service.health_check = None;
                 }
+                service.route_backends = (listener.backends.iter())
+                    .map(|backend| (backend.service.to_string(), backend.service_port_index))
+                    .collect();
                 service.endpoints = listener_endpoints(
                     &listener.backends,
                     &self.translations_by_service,

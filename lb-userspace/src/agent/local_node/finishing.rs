@@ -4,8 +4,9 @@
 //! The configured endpoints of these services are saved too, so that an agent notices the removals that
 //! happened before it started.
 //!
-//! In a cluster, a pod that leaves while it is ready is kept by default: a selector or a route has dropped
-//! it, because one that is deleted terminates first.
+//! A ready pod that a selector or a route drops is kept by default. In a cluster that is every pod that
+//! leaves while it is ready, because one that is deleted terminates first. In manifests, removing an
+//! endpoint from its slice is the way to say that it is gone, so only a route's change counts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,8 +20,9 @@ use lb_model::{
     Service, ServiceName,
 };
 use lb_node::compile;
+use lb_source::ConfigSource;
 
-use crate::agent::{persist::FinishableEndpoint, state_writer::StateStore};
+use crate::agent::{options::Options, persist::FinishableEndpoint, state_writer::StateStore};
 
 /// The endpoints whose connections may finish.
 pub(crate) struct FinishingEndpoints {
@@ -32,6 +34,7 @@ pub(crate) struct FinishingEndpoints {
     min_lifetime: Duration,
     /// Whether the services that have no setting keep the pods that leave while they are ready.
     keeps_ready_pods: bool,
+    is_in_cluster: bool,
 }
 
 struct KnownEndpoint {
@@ -42,7 +45,7 @@ struct KnownEndpoint {
 
 impl FinishingEndpoints {
     /// Creates the state with the endpoints that the previous agent has saved.
-    pub(super) fn new(store: &StateStore, drain_window: Duration, keeps_ready_pods: bool) -> Self {
+    pub(super) fn new(store: &StateStore, options: &Options) -> Self {
         let mut endpoints_by_service: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for saved in store.state().finishable_endpoints.clone() {
             let known = KnownEndpoint {
@@ -54,8 +57,9 @@ impl FinishingEndpoints {
         Self {
             endpoints_by_service,
             recorded_services: PersistentMap::default(),
-            min_lifetime: drain_window,
-            keeps_ready_pods,
+            min_lifetime: options.datapath.connection_drain_period,
+            keeps_ready_pods: !options.is_removed_backend_policy_set,
+            is_in_cluster: matches!(options.config_source, ConfigSource::Cluster(_)),
         }
     }
 
@@ -66,22 +70,21 @@ impl FinishingEndpoints {
         node_facts: &NodeFacts,
         store: &mut StateStore,
     ) {
-        let keeps_ready_pods = self.keeps_ready_pods;
         let find_service = |name: &ServiceName| {
             (configured.services.get(name)).filter(|service| {
-                service
-                    .lets_removed_endpoints_finish
-                    .unwrap_or(keeps_ready_pods)
+                let can_drop_ready_pods = self.is_in_cluster || service.is_gateway_listener;
+                (service.lets_removed_endpoints_finish)
+                    .unwrap_or(self.keeps_ready_pods && can_drop_ready_pods)
                     && service.protocol() == Some(Protocol::Tcp)
             })
         };
         let changed = self.recorded_services.diff_keys(&configured.services);
         for (name, service) in changed.filter_map(|name| Some((name, find_service(name)?))) {
             let known = self.endpoints_by_service.entry(name.clone()).or_default();
-            if let Some(previous) = self
-                .recorded_services
-                .get(name)
-                .filter(|_| !keeps_every_endpoint(service))
+            if let Some(previous) = self.recorded_services.get(name)
+                && !keeps_every_endpoint(service)
+                && (self.is_in_cluster
+                    || !previous.route_backends.is_subset(&service.route_backends))
             {
                 known.extend(list_dropped_ready_pods(previous, service));
             }

@@ -81,11 +81,7 @@ impl LocalNode {
             addresses: ServiceAddresses::new(&options, store.state()),
             backend_health,
             slow_starts: SlowStarts::default(),
-            finishing_endpoints: FinishingEndpoints::new(
-                &store,
-                options.datapath.connection_drain_period,
-                options.keeps_ready_pods(),
-            ),
+            finishing_endpoints: FinishingEndpoints::new(&store, &options),
             applied: AppliedState::from_pinned_maps(datapath),
             drain_progress: DrainProgressCounter::default(),
             store,
