@@ -43,6 +43,7 @@ fn gateway_addresses_and_error(
     let refusal = match assignment
         .errors
         .get(name)
+        .or(assignment.unmet_requests.get(name))
         .or(assignment.dual_stack_errors.get(name))
     {
         _ if assignment.desired_state_with_addresses.pools.is_empty() => {

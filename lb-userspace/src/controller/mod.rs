@@ -237,9 +237,10 @@ impl LeaderState {
             tracing::info!("{change}");
         }
         self.allocation_ledger = assignment.ledger.clone();
-        let errors = plan::allocation_errors(&assignment);
+        let mut errors = plan::allocation_errors(&assignment);
         self.metrics.pools = ipam::pool_usage(&assignment);
         self.metrics.services_without_address_count = errors.len();
+        errors.extend(assignment.unmet_requests.clone());
         let mut events =
             plan::allocation_failure_events(services(), &errors, &self.allocation_errors);
         for event in &events {

@@ -229,3 +229,69 @@ fn pool_with_an_invalid_prefix_or_dhcp_annotation_is_rejected() {
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
+
+#[test]
+fn a_service_stays_with_its_dhcp_client_when_its_sharing_key_changes() {
+    let (granted, lost) = (json!({"Ok": "10.0.0.9"}), json!({"Err": "expired"}));
+    let mut ledger = AllocationLedger::default();
+    for (keys, lease, expected_clients, served_count) in [
+        (&["''"][..], &granted, "home/default/s0", 1),
+        (&["dns"], &granted, "home/default/s0", 1),
+        (&["web"], &granted, "home/default/s0", 1),
+        (&["web", "web"], &granted, "home/default/s0", 2),
+        (&["web", "web"], &lost, "home/default/s0", 0),
+        (&["web", "web"], &granted, "home/default/s0", 2),
+        (
+            &["''", "web"],
+            &granted,
+            "home/default/s0 home/default/s0+2",
+            1,
+        ),
+    ] {
+        let mut manifests = annotated_pool_manifests("dhcp", "10.0.0.0/24");
+        for (number, key) in keys.iter().enumerate() {
+            let ports = format!(", ports: [{{port: 8{number}}}]");
+            manifests = manifests.with_custom_service(
+                &format!("s{number}"),
+                &sharing_key_annotation(key),
+                &ports,
+            );
+        }
+        let leases = json!({"leases": {"home/default/s0": lease}});
+        let assigned = assign_with_dynamic_addresses(
+            &manifests,
+            leases,
+            &ledger,
+            AllocatorIdentity::Standalone,
+        );
+        let clients = Vec::from_iter(required_dhcp_clients(&assigned).into_keys());
+        assert_eq!(clients.join(" "), expected_clients, "{keys:?}");
+        assert_eq!(assigned.addresses.len(), served_count, "{keys:?}");
+        ledger = assigned.ledger;
+    }
+}
+
+#[test]
+fn a_service_that_moves_to_a_dhcp_pool_keeps_its_address_until_it_has_a_lease() {
+    let pools = annotated_pool_manifests("dhcp", "10.0.0.0/24")
+        .with_pool("fixed", "addresses: [10.1.0.1/32]");
+    let ledger = pools
+        .clone()
+        .with_service("web")
+        .assign(&AllocationLedger::default())
+        .ledger;
+    let moved = pools.with_custom_service("web", &pool_annotation("home"), "");
+    for (leases, expected) in [
+        (json!({}), "10.1.0.1"),
+        (json!({"home/default/web": {"Ok": "10.0.0.9"}}), "10.0.0.9"),
+    ] {
+        let assigned = assign_with_dynamic_addresses(
+            &moved,
+            json!({"leases": leases}),
+            &ledger,
+            AllocatorIdentity::Standalone,
+        );
+        assert_eq!(addresses_or_error(&assigned, "web"), expected);
+        assert!(required_dhcp_clients(&assigned).contains_key("home/default/web"));
+    }
+}

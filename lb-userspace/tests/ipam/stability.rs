@@ -90,7 +90,7 @@ fn recreated_service_has_priority_over_a_new_service_for_its_old_address() {
 }
 
 #[test]
-fn changing_load_balancer_ip_moves_a_service_to_that_ip_or_unassigns_it_if_invalid() {
+fn changing_load_balancer_ip_moves_a_service_to_that_ip_unless_it_is_impossible() {
     let requesting = |ip: &str| {
         tutorial_manifests().with_custom_service("a", "", &format!(", loadBalancerIP: {ip}"))
     };
@@ -107,10 +107,10 @@ fn changing_load_balancer_ip_moves_a_service_to_that_ip_or_unassigns_it_if_inval
     );
     let third = requesting("192.168.56.99").assign(&second.ledger);
     assert_eq!(
-        third.errors[&default_namespace_name("a")],
+        third.unmet_requests[&default_namespace_name("a")],
         AllocationError::NotInPool([192, 168, 56, 99].into())
     );
-    assert!(third.desired_state_with_addresses.services.is_empty());
+    assert_eq!(third.addresses, second.addresses);
     // After the request is removed, the Service keeps its current address.
     let fourth = tutorial_manifests()
         .with_service("a")
@@ -327,10 +327,10 @@ fn reallocation_of_a_released_address_reaches_other_nodes_by_gossip() {
     let before = requesting("red", "192.168.56.12")
         .assign(&AllocationLedger::default())
         .ledger;
-    // `red` requests an address outside the pools, and then `blue` requests the old address of
+    // `red` requests another address, and then `blue` requests the old address of
     // `red`.
-    let left = requesting("red", "192.168.56.99").assign(&before).ledger;
-    let both = requesting("red", "192.168.56.99").with_custom_service(
+    let left = requesting("red", "192.168.56.13").assign(&before).ledger;
+    let both = requesting("red", "192.168.56.13").with_custom_service(
         "blue",
         "",
         ", loadBalancerIP: 192.168.56.12",
@@ -393,4 +393,71 @@ fn a_service_keeps_a_shared_address_while_only_peers_still_have_the_other_servic
         .assign_with_allocator(&ledger, leader);
     assert_eq!(addresses_or_error(&assignment, "newer"), "192.168.56.11");
     assert_eq!(assignment.changes, []);
+}
+
+#[test]
+fn two_services_swap_their_addresses_in_two_edits_and_always_have_one() {
+    let mut ledger = AllocationLedger::default();
+    for (requested, expected) in [
+        ([11, 12], [11, 12]),
+        ([12, 12], [11, 12]),
+        ([12, 99], [11, 12]),
+        ([12, 11], [12, 11]),
+    ] {
+        let [a, b] = requested.map(|host| format!(", loadBalancerIP: 192.168.56.{host}"));
+        let manifests = tutorial_manifests()
+            .with_custom_service("a", "", &a)
+            .with_custom_service("b", "", &b);
+        let assigned = manifests.assign(&ledger);
+        assert_eq!(
+            ["a", "b"].map(|name| addresses_or_error(&assigned, name)),
+            expected.map(|host| format!("192.168.56.{host}"))
+        );
+        assert_eq!(assigned.unmet_requests.is_empty(), requested == expected);
+        ledger = assigned.ledger;
+    }
+}
+
+#[test]
+fn a_restarted_controller_and_the_agents_keep_and_explain_the_status_of_a_service_with_an_unknown_pool()
+ {
+    let mut manifests =
+        tutorial_manifests().with_custom_service("a", &super::pool_annotation("typo"), "");
+    manifests.0[1].push_str("status: {loadBalancer: {ingress: [{ip: 192.168.56.12}]}}\n");
+    for allocator in [
+        AllocatorIdentity::Standalone,
+        AllocatorIdentity::ServiceStatus,
+    ] {
+        let assigned = manifests.assign_with_allocator(&AllocationLedger::default(), allocator);
+        assert_eq!(addresses_or_error(&assigned, "a"), "192.168.56.12");
+        assert_eq!(
+            assigned.unmet_requests[&default_namespace_name("a")],
+            AllocationError::UnknownPool("typo".to_owned())
+        );
+    }
+}
+
+#[test]
+fn a_request_for_an_ipv4_address_leaves_the_ipv6_address_alone() {
+    for policy in ["PreferDualStack", "RequireDualStack"] {
+        let mut ledger = AllocationLedger::default();
+        for (requested, expected) in [
+            ("''", "10.0.0.0"),
+            ("10.0.0.0", "10.0.0.0"),
+            ("10.0.0.1", "10.0.0.1"),
+            ("10.9.9.9", "10.0.0.1"),
+        ] {
+            let spec = format!(
+                ", ipFamilies: [IPv4, IPv6], ipFamilyPolicy: {policy}, loadBalancerIP: {requested}"
+            );
+            let pool =
+                Manifests::default().with_pool("first", "addresses: [10.0.0.0/31, 'fd00::/127']");
+            let assigned = pool.with_custom_service("a", "", &spec).assign(&ledger);
+            assert_eq!(
+                addresses_or_error(&assigned, "a"),
+                format!("{expected} fd00::")
+            );
+            ledger = assigned.ledger;
+        }
+    }
 }

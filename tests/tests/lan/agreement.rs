@@ -226,13 +226,8 @@ fn a_vip_released_by_one_service_is_allocated_to_another_service_on_every_node()
     let nodes = GossipCluster::new(&["red", "blue"]);
     nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 22));
     nodes.wait_for_frontend(&ALL_NODES, "red", 22);
-    // This address is outside every pool.
-    nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 99));
-    for name in ALL_NODES {
-        wait_until(&format!("{name} no longer serves red"), || {
-            nodes.list_frontends(name, "red").is_empty()
-        });
-    }
+    nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 21));
+    nodes.wait_for_frontend(&ALL_NODES, "red", 21);
     nodes.write_service(&ALL_NODES, &service_requesting_ip("blue", 22));
     nodes.wait_for_frontend(&ALL_NODES, "blue", 22);
     nodes.assert_served_by_pods("blue", 22, 3);

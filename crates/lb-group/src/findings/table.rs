@@ -85,6 +85,9 @@ findings! {
     NoAddress = "no-address", Trouble, "Service",
         "A Service of type LoadBalancer has no address. A trouble after 5 s.",
         "see `naru pools`";
+    RequestNotMet = "request-not-met", Warning, "Service",
+        "A Service keeps its address, because it cannot have the address or pool that it requests.",
+        "correct the request";
     SecondAddressMissing = "second-address-missing", Warning, "Service",
         "A dual-stack Service has an address of only one family.",
         "add addresses of the other family to its pool";

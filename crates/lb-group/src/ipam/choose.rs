@@ -121,11 +121,17 @@ impl<'a> AddressSelector<'a> {
                 "{ip} is of a family that the Service does not have"
             )));
         }
-        if !request.requested_addresses.is_empty() && !request.requested_addresses.contains(&ip) {
-            return Err(AllocationError::RequestChanged);
-        }
         let mut pools = self.desired.pools.iter();
         let found = pools.find(|(_, pool)| pool.contains(ip));
+        // A request for one family leaves the other family's address alone, if both are of one pool.
+        let is_replaced_by = |requested: &IpAddr| {
+            Family::of(*requested) == Family::of(ip)
+                || found.is_none_or(|(_, pool)| !pool.contains(*requested))
+        };
+        let requested = &request.requested_addresses;
+        if !requested.contains(&ip) && requested.iter().any(is_replaced_by) {
+            return Err(AllocationError::RequestChanged);
+        }
         let (pool_name, pool) = found.ok_or(AllocationError::NotInPool(ip))?;
         if pool.avoid_buggy_ips && ends_in_0_or_255(ip) {
             let pool = pool_name.clone();

@@ -1,35 +1,34 @@
 //! Pools whose IPv4 addresses come from a DHCP server. A Service in such a pool uses the address of
 //! its DHCP lease.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_model::{AddressRequest, DesiredState, LoadBalancerName, Pool};
 
 use super::AllocationError;
 
-/// The configuration of a DHCP client that leases the address of a Service, or of several Services
-/// that share one.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DhcpClientConfig {
-    /// The interface on which the DHCP server is reached.
-    pub interface: String,
-    /// The pool that the leased address must belong to.
-    pub pool: Pool,
-    /// The address to request from the DHCP server: the Service's current or requested address.
-    pub requested_ip: Option<Ipv4Addr>,
+/// Returns the key under which an allocation run finds a Service's lease in `pool`. It is also the usual name
+/// of the DHCP client of a Service without a sharing key.
+pub(super) fn format_lease_key(pool: &str, name: &LoadBalancerName) -> String {
+    format!("{pool}/{name}")
 }
 
-/// Returns the name of a Service's DHCP client. Services with the same sharing key use the same
-/// client and lease.
-pub(super) fn dhcp_client_name(
-    pool: &str,
-    name: &LoadBalancerName,
+/// Returns whether a Service requests another address from the DHCP pool of the one that it holds. A server
+/// offers a client nothing but its lease until that is released.
+pub(super) fn must_release_lease_first(
+    desired: &DesiredState,
     request: &AddressRequest,
-) -> String {
-    match &request.ip_sharing_key {
-        Some(key) => format!("{pool}:{key}"),
-        None => format!("{pool}/{name}"),
-    }
+    held: &BTreeSet<IpAddr>,
+) -> bool {
+    desired.pools.values().any(|pool| {
+        let is_leased =
+            |ip: &IpAddr| pool.dhcp_interface.is_some() && ip.is_ipv4() && pool.contains(*ip);
+        held.iter().any(is_leased)
+            && request
+                .requested_addresses
+                .iter()
+                .any(|ip| is_leased(ip) && !held.contains(ip))
+    })
 }
 
 /// Returns the address of a Service's DHCP lease. While the lease is unknown, falls back to the
@@ -53,7 +52,7 @@ pub(super) fn leased_address(
     match desired
         .dynamic_addresses
         .dhcp_leases
-        .get(&dhcp_client_name(pool, name, request))
+        .get(&format_lease_key(pool, name))
     {
         Some(Ok(ip)) if is_in_pool((*ip).into()) => Ok((*ip).into()),
         Some(Err(reason)) => Err(AllocationError::NoDhcpLease(reason.clone())),

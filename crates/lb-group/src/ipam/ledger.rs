@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::LoadBalancerName;
+use lb_model::{AddressRequest, LoadBalancerName};
 use serde::{Deserialize, Serialize};
 
 use super::choose::SelectedAddresses;
@@ -135,6 +135,18 @@ impl AllocationLedger {
     /// Returns a Service's latest allocation, whether active or released.
     pub fn get(&self, name: &LoadBalancerName) -> Option<&AllocationEntry> {
         self.entries.get(name)
+    }
+
+    /// Returns the addresses of a Service's active entry, or else those in its status.
+    pub(super) fn list_held_addresses(
+        &self,
+        name: &LoadBalancerName,
+        request: &AddressRequest,
+    ) -> BTreeSet<IpAddr> {
+        match self.get(name) {
+            Some(entry) if !entry.released => entry.addresses.clone(),
+            _ => request.status_addresses.iter().copied().collect(),
+        }
     }
 
     /// Removes a Service's entry, so that the next allocation run first tries the addresses in the

@@ -11,13 +11,16 @@
 
 mod choose;
 mod dhcp;
+mod dhcp_clients;
 mod error;
+mod frontends;
 mod gossip;
 mod in_use;
 mod lease;
 mod ledger;
 mod prefix;
 mod run;
+mod unmet;
 mod usage;
 
 use std::{
@@ -26,11 +29,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::Family;
 use lb_model::{DesiredState, Frontend, LoadBalancerName, ServiceName};
 
 pub use self::{
-    dhcp::DhcpClientConfig,
+    dhcp_clients::{DhcpClientConfig, required_dhcp_clients},
     error::AllocationError,
     gossip::{GossipedAllocations, InvalidGossipEntry, PeerAllocations},
     lease::DhcpLease,
@@ -94,6 +96,8 @@ pub struct AddressAssignment {
     pub ledger: AllocationLedger,
     /// The Services that have no address, each with the reason.
     pub errors: BTreeMap<LoadBalancerName, AllocationError>,
+    /// The Services that keep their addresses because they cannot have what they request, each with the reason.
+    pub unmet_requests: BTreeMap<LoadBalancerName, AllocationError>,
     /// The dual-stack Services that have only one of their two addresses, each with the reason.
     pub dual_stack_errors: BTreeMap<LoadBalancerName, AllocationError>,
     /// The external and cluster IPs that are not served because their address was already allocated
@@ -152,44 +156,6 @@ pub fn assign_pool_addresses(
     allocator: AllocatorIdentity<'_>,
 ) -> AddressAssignment {
     run::run_allocation(desired, ledger, allocator)
-}
-
-/// Returns the DHCP clients that are needed to lease the Services' addresses, by client name.
-pub fn required_dhcp_clients(assignment: &AddressAssignment) -> BTreeMap<String, DhcpClientConfig> {
-    let desired = &assignment.desired_state_with_addresses;
-    if desired
-        .pools
-        .values()
-        .all(|pool| pool.dhcp_interface.is_none())
-    {
-        return BTreeMap::new();
-    }
-    let chooser = choose::AddressSelector::new(desired);
-    let clients = desired
-        .address_requests
-        .iter()
-        .filter_map(|(name, request)| {
-            let allocated = assignment.addresses.get(name).into_iter().flatten();
-            let known_ip = allocated.chain(&request.requested_addresses).min().copied();
-            let requested_ip = match known_ip {
-                Some(IpAddr::V4(ip)) => Some(ip),
-                Some(_) if !request.families.contains(&Family::V4) => return None,
-                _ => None,
-            };
-            let (pool_name, pool) = match known_ip {
-                Some(ip) => desired.pools.iter().find(|(_, pool)| pool.contains(ip))?,
-                None => desired
-                    .pools
-                    .get_key_value(chooser.dhcp_pool_for(request)?)?,
-            };
-            let client = DhcpClientConfig {
-                interface: pool.dhcp_interface.clone()?,
-                pool: pool.clone(),
-                requested_ip,
-            };
-            Some((dhcp::dhcp_client_name(pool_name, name, request), client))
-        });
-    clients.collect()
 }
 
 impl AddressAssignment {

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 
 use super::{
     AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses,
-    in_use::reason_services_cannot_share_ip,
+    in_use::reason_services_cannot_share_ip, unmet::is_request_met,
 };
 
 const V4: Family = Family::V4;
@@ -40,7 +40,7 @@ fn auto_assign_pool(ranges: Vec<AddressRange>) -> Pool {
 }
 
 /// Generates one of eight LoadBalancer Services, with a random address request.
-fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequest)> {
+pub(super) fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequest)> {
     let families = prop_oneof![
         Just(vec![]),
         Just(vec![V4]),
@@ -53,34 +53,50 @@ fn arb_address_request() -> impl Strategy<Value = (LoadBalancerName, AddressRequ
         1 => (1..5_u8).prop_map(Some),
     ];
     let key = prop_oneof![2 => Just(None), 1 => Just(Some("k".to_owned()))];
-    (0..8_u8, families, requested, key, any::<bool>(), 80..83_u16).prop_map(
-        |(number, families, requested, sharing_key, one_family_will_do, port)| {
-            let name = format!("ns/s{number}");
-            let ports = BTreeMap::from([(
-                ServiceName(format!("{name}:{port}")),
-                lb_model::FrontendPorts::single(port, Protocol::Tcp),
-            )]);
-            let request = AddressRequest {
-                namespace: "ns".into(),
-                namespace_labels: Labels::new(),
-                labels: Labels::new(),
-                requested_addresses: requested
-                    .map(|last| [10, 0, 0, last].into())
-                    .into_iter()
-                    .collect(),
-                requested_pool: None,
-                status_addresses: Vec::new(),
-                former_addresses: Vec::new(),
-                families,
-                prefer_dual_stack: one_family_will_do,
-                ip_sharing_key: sharing_key,
-                pod_selector: String::new(),
-                external_policy: TrafficPolicy::Cluster,
-                ports,
-            };
-            (LoadBalancerName(name), request)
-        },
+    let pool = prop::option::weighted(0.2, prop::sample::select(&["a", "b", "unknown"][..]));
+    (
+        0..8_u8,
+        families,
+        requested,
+        pool,
+        key,
+        any::<bool>(),
+        80..83_u16,
     )
+        .prop_map(
+            |(number, families, requested, pool, sharing_key, one_family_will_do, port)| {
+                // The source derives the families from a requested address.
+                let families = if families.is_empty() && requested.is_some() {
+                    vec![V4]
+                } else {
+                    families
+                };
+                let name = format!("ns/s{number}");
+                let ports = BTreeMap::from([(
+                    ServiceName(format!("{name}:{port}")),
+                    lb_model::FrontendPorts::single(port, Protocol::Tcp),
+                )]);
+                let request = AddressRequest {
+                    namespace: "ns".into(),
+                    namespace_labels: Labels::new(),
+                    labels: Labels::new(),
+                    requested_addresses: requested
+                        .map(|last| [10, 0, 0, last].into())
+                        .into_iter()
+                        .collect(),
+                    requested_pool: pool.map(str::to_owned),
+                    status_addresses: Vec::new(),
+                    former_addresses: Vec::new(),
+                    families,
+                    prefer_dual_stack: one_family_will_do,
+                    ip_sharing_key: sharing_key,
+                    pod_selector: String::new(),
+                    external_policy: TrafficPolicy::Cluster,
+                    ports,
+                };
+                (LoadBalancerName(name), request)
+            },
+        )
 }
 
 /// Generates a desired state with up to seven Services and two pools, which are small enough to run
@@ -161,7 +177,11 @@ pub(super) fn check_no_address_conflicts(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(512)
+    })]
 
     #[test]
     fn merging_allocation_ledgers_is_commutative_associative_and_idempotent(
@@ -197,12 +217,12 @@ proptest! {
             if !request.families.is_empty() {
                 let required: BTreeSet<_> = request.families.iter().copied().collect();
                 prop_assert!(families.is_subset(&required));
-                let may_be_incomplete = request.prefer_dual_stack || assignment.dual_stack_errors.contains_key(name);
+                let may_be_incomplete = request.prefer_dual_stack
+                    || assignment.dual_stack_errors.contains_key(name)
+                    || assignment.unmet_requests.contains_key(name);
                 prop_assert!(may_be_incomplete || families == required);
             }
-            for ip in &request.requested_addresses {
-                prop_assert!(addresses.contains(ip));
-            }
+            prop_assert_ne!(is_request_met(&desired, request, addresses), assignment.unmet_requests.contains_key(name));
             let mut pools = desired.pools.values();
             prop_assert!(pools.any(|pool| addresses
                 .iter()
@@ -237,7 +257,8 @@ proptest! {
         }
         let new = assign_standalone(&mixed, &old.ledger);
         for name in mixed.address_requests.keys().filter(|name| before.address_requests.contains_key(*name)) {
-            if let Some(addresses) = old.addresses.get(name) {
+            // A removal may free the address that a Service has been waiting for.
+            if let Some(addresses) = old.addresses.get(name).filter(|_| !old.unmet_requests.contains_key(name)) {
                 let current = new.addresses.get(name);
                 prop_assert!(current.is_some_and(|current| addresses.is_subset(current)), "{name} moved");
             }
@@ -245,7 +266,7 @@ proptest! {
         // Revert to the first state: the Services that existed throughout keep their addresses.
         let back = assign_standalone(&before, &new.ledger);
         for (name, addresses) in &new.addresses {
-            if before.address_requests.contains_key(name) {
+            if before.address_requests.contains_key(name) && !new.unmet_requests.contains_key(name) {
                 let current = back.addresses.get(name);
                 prop_assert!(current.is_some_and(|current| addresses.is_subset(current)), "{name} moved");
             }
@@ -292,7 +313,11 @@ proptest! {
             let mut without = desired.clone();
             without.address_requests.remove(name);
             // Skip the case where a Service is waiting, because it would take the released address.
-            if !before.errors.is_empty() {
+            if !before.errors.is_empty() || !before.unmet_requests.is_empty() {
+                continue;
+            }
+            // A new Service that requests an address gets no other.
+            if (1..before.addresses[name].len()).contains(&desired.address_requests[name].requested_addresses.len()) {
                 continue;
             }
             let gone = assign_standalone(&without, &before.ledger);

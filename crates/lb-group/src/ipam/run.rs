@@ -2,20 +2,21 @@
 //! new addresses.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
 use lb_common::Family;
-use lb_model::{AddressRequest, DesiredState, Frontend, LoadBalancerName, Service, ServiceName};
+use lb_model::{AddressRequest, DesiredState, LoadBalancerName};
 
 use super::{
     AddressAssignment, AllocationChange, AllocationEntry, AllocationError, AllocationLedger,
-    AllocatorIdentity, ConflictingFrontend,
+    AllocatorIdentity,
     choose::{self, AddressSelector},
-    dhcp,
+    dhcp, dhcp_clients, frontends,
     in_use::{AddressesInUse, has_ip_sharing_key, serialize_ip_sharing_settings},
-    prefix,
+    prefix, unmet,
 };
 
 /// The number of former addresses that are kept for a Service. The oldest stay, because people know those.
@@ -28,36 +29,19 @@ pub(super) fn run_allocation(
     ledger: &AllocationLedger,
     allocator: AllocatorIdentity<'_>,
 ) -> AddressAssignment {
-    let desired = &*prefix::strip_dynamic_ipv6_prefixes(desired_with_prefixes);
-    let mut run = AllocationRun {
-        desired,
-        allocator,
-        addresses_in_use: AddressesInUse::new(desired),
-        address_selector: AddressSelector::new(desired),
-        addresses: BTreeMap::new(),
-        ledger: ledger.clone(),
-        errors: BTreeMap::new(),
-        changes: Vec::new(),
+    let stripped = prefix::strip_dynamic_ipv6_prefixes(desired_with_prefixes);
+    let desired = &*dhcp_clients::index_leases_by_service(&stripped, ledger);
+    let possible = match allocator.is_this_process() {
+        true => unmet::replace_impossible_requests(desired, ledger, |attempted| {
+            AllocationRun::allocate_addresses(attempted, ledger, allocator).addresses
+        }),
+        false => Cow::Borrowed(desired),
     };
-    let allocates = allocator.is_this_process();
-    if allocator == AllocatorIdentity::ServiceStatus {
-        run.use_addresses_from_service_status();
-    } else if desired.pools.is_empty() {
-        if allocates {
-            run.release_addresses_of_deleted_services();
-        }
-        run.use_addresses_from_frontends();
-    } else {
-        run.retain_existing_allocations();
-        if allocates {
-            run.allocate_missing_dual_stack_addresses();
-            run.allocate_new_addresses();
-        } else {
-            run.mark_services_waiting_for_allocator();
-        }
+    let mut run = AllocationRun::allocate_addresses(&possible, ledger, allocator);
+    AddressAssignment {
+        unmet_requests: run.explain_unmet_requests(desired),
+        ..run.into_assignment(desired_with_prefixes)
     }
-    run.ledger.prune_released_entries();
-    run.into_assignment(desired_with_prefixes)
 }
 
 /// The phases, in order, in which Services without an address get one.
@@ -86,6 +70,69 @@ struct AllocationRun<'a> {
 }
 
 impl<'a> AllocationRun<'a> {
+    fn allocate_addresses(
+        desired: &'a DesiredState,
+        ledger: &AllocationLedger,
+        allocator: AllocatorIdentity<'a>,
+    ) -> Self {
+        let mut run = Self {
+            desired,
+            allocator,
+            addresses_in_use: AddressesInUse::new(desired),
+            address_selector: AddressSelector::new(desired),
+            addresses: BTreeMap::new(),
+            ledger: ledger.clone(),
+            errors: BTreeMap::new(),
+            changes: Vec::new(),
+        };
+        let allocates = allocator.is_this_process();
+        if allocator == AllocatorIdentity::ServiceStatus {
+            run.use_addresses_from_service_status();
+        } else if desired.pools.is_empty() {
+            if allocates {
+                run.release_addresses_of_deleted_services();
+            }
+            run.use_addresses_from_frontends();
+        } else {
+            run.retain_existing_allocations();
+            if allocates {
+                run.allocate_missing_dual_stack_addresses();
+                run.allocate_new_addresses();
+            } else {
+                run.mark_services_waiting_for_allocator();
+            }
+        }
+        run.ledger.prune_released_entries();
+        run
+    }
+
+    /// Returns the Services that have other addresses than they request in `desired`, each with the obstacle.
+    fn explain_unmet_requests(
+        &mut self,
+        desired: &DesiredState,
+    ) -> BTreeMap<LoadBalancerName, AllocationError> {
+        let mut unmet = BTreeMap::new();
+        for (name, request) in desired
+            .address_requests
+            .iter()
+            .filter(|_| !desired.pools.is_empty())
+        {
+            let reasons = match self.addresses.get(name) {
+                Some(addresses) if !unmet::is_request_met(desired, request, addresses) => {
+                    &mut unmet
+                }
+                // The run's own error may be about a replaced request, or predate other allocations.
+                None if self.allocator.is_this_process() => &mut self.errors,
+                _ => continue,
+            };
+            let selected =
+                self.address_selector
+                    .select_addresses(name, request, &self.addresses_in_use);
+            reasons.extend(selected.err().map(|reason| (name.clone(), reason)));
+        }
+        unmet
+    }
+
     /// Lets Services keep their recorded addresses where these are still valid. Older allocations
     /// are checked first and so win conflicts; Services that have changed their IP sharing settings
     /// come last.
@@ -364,6 +411,15 @@ impl<'a> AllocationRun<'a> {
         let previous = match phase {
             AllocationPhase::FromStatus => request.status_addresses.iter().copied().collect(),
             AllocationPhase::PreviouslyReleased => match self.ledger.released_entry(name) {
+                Some(entry)
+                    if !request.requested_addresses.is_empty()
+                        && entry
+                            .addresses
+                            .iter()
+                            .all(|ip| !request.requested_addresses.contains(ip)) =>
+                {
+                    return;
+                }
                 Some(entry) => entry.addresses.clone(),
                 None => BTreeSet::new(),
             },
@@ -518,6 +574,12 @@ impl<'a> AllocationRun<'a> {
         let request = self.desired.address_requests.get(name)?;
         let missing = choose::missing_ip_families(request, addresses).next();
         let missing = missing.filter(|_| !request.prefer_dual_stack)?;
+        let requested = &request.requested_addresses;
+        if !requested.is_empty() {
+            // A requested address that is missing is an unmet request.
+            let is_requested = requested.iter().any(|ip| Family::of(*ip) == missing);
+            return (!is_requested).then_some(AllocationError::FamilyNotRequested(missing));
+        }
         let pool = self.address_selector.dhcp_pool_for(request);
         let lease_error =
             pool.and_then(|pool| dhcp::leased_address(self.desired, pool, name, request).err());
@@ -584,32 +646,10 @@ impl<'a> AllocationRun<'a> {
         }
         let mut displaced = BTreeSet::new();
         if self.allocator == AllocatorIdentity::ServiceStatus || !desired.pools.is_empty() {
-            let mut allocated = BTreeSet::new();
-            for (name, addresses) in &served {
-                let request = self.desired.address_requests.get(name);
-                for (port, numbers) in request.iter().flat_map(|request| &request.ports) {
-                    let frontends = addresses.iter().map(|ip| numbers.to_frontend_at(*ip));
-                    if let Some(service) = desired.services.get_mut(port) {
-                        service.frontends.extend(frontends);
-                        allocated.extend(service.frontends.iter().copied());
-                    }
-                }
-            }
-            allocated.extend(find_external_ips_in_allocated_port_ranges(
-                &desired, &allocated,
-            ));
-            desired.services.update_where(
-                |_, service| {
-                    !allocated.is_disjoint(&service.external_ip_frontends)
-                        || !allocated.is_disjoint(&service.cluster_ip_frontends)
-                },
-                |name, service| {
-                    displaced.extend(remove_conflicting_frontends(name, service, &allocated));
-                },
-            );
-            desired.services.retain(|_, service| service.has_frontend());
+            displaced = frontends::add_allocated_frontends(&mut desired, &served);
         }
         AddressAssignment {
+            unmet_requests: BTreeMap::new(),
             dual_stack_errors: second_family_errors,
             desired_state_with_addresses: desired,
             addresses: self.addresses,
@@ -620,59 +660,4 @@ impl<'a> AllocationRun<'a> {
             changes: self.changes,
         }
     }
-}
-
-/// Returns the `externalIPs` frontends whose address and port fall into a port range among the
-/// `allocated` frontends. They must not be served: any user can set `externalIPs`, and could otherwise
-/// take a port away from the Service that has the range.
-fn find_external_ips_in_allocated_port_ranges(
-    desired: &DesiredState,
-    allocated: &BTreeSet<Frontend>,
-) -> Vec<Frontend> {
-    let mut ranges = allocated
-        .iter()
-        .filter(|frontend| frontend.is_range())
-        .peekable();
-    if ranges.peek().is_none() {
-        return Vec::new();
-    }
-    let services = desired.services.values();
-    let external: BTreeSet<Frontend> = services
-        .flat_map(|service| &service.external_ip_frontends)
-        .copied()
-        .collect();
-    let inside = ranges.flat_map(|range| {
-        let candidates = external.range(range.first_to_last_port_frontends());
-        candidates.filter(|frontend| frontend.overlaps(range))
-    });
-    inside.copied().collect()
-}
-
-/// Removes a service's external and cluster IPs that collide with frontends allocated to other
-/// Services, and returns them. Also removes, without reporting them, external IPs that duplicate
-/// the service's own allocated frontends.
-fn remove_conflicting_frontends(
-    name: &ServiceName,
-    service: &mut Service,
-    allocated: &BTreeSet<Frontend>,
-) -> Vec<ConflictingFrontend> {
-    let own = &service.frontends;
-    let static_frontends = service
-        .external_ip_frontends
-        .union(&service.cluster_ip_frontends)
-        .copied();
-    let displaced =
-        static_frontends.filter(|frontend| allocated.contains(frontend) && !own.contains(frontend));
-    let displaced: BTreeSet<_> = displaced.collect();
-    service
-        .external_ip_frontends
-        .retain(|frontend| !allocated.contains(frontend));
-    service
-        .cluster_ip_frontends
-        .retain(|frontend| !displaced.contains(frontend));
-    let displaced = displaced.into_iter().map(|frontend| ConflictingFrontend {
-        service: name.clone(),
-        frontend,
-    });
-    displaced.collect()
 }

@@ -8,13 +8,16 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::{DesiredState, LoadBalancerName};
+use lb_common::Family;
+use lb_model::{AddressRequest, DesiredState, LoadBalancerName, TrafficPolicy};
 use proptest::{prelude::*, test_runner::RngSeed};
 
 use super::{
     AllocationLedger, AllocatorIdentity, GossipedAllocations, PeerAllocations,
     assign_pool_addresses,
-    properties::{arb_desired, check_no_address_conflicts},
+    in_use::reason_services_cannot_share_ip,
+    properties::{arb_address_request, arb_desired, check_no_address_conflicts},
+    unmet::is_request_met,
 };
 
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -54,10 +57,10 @@ impl fmt::Debug for Manifests {
             let (requested, key) = (&request.requested_addresses, &request.ip_sharing_key);
             let (ports, either) = (request.ports.values(), request.prefer_dual_stack);
             let ports: Vec<_> = ports.map(|ports| ports.first).collect();
-            let families = &request.families;
+            let (families, pool) = (&request.families, &request.requested_pool);
             write!(
                 f,
-                "{name} {ports:?} asks {requested:?} {families:?} either {either} key {key:?}; "
+                "{name} {ports:?} asks {requested:?} {pool:?} {families:?} either {either} key {key:?}; "
             )?;
         }
         Ok(())
@@ -227,6 +230,30 @@ fn arb_event() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// The edits of each field that a user can change. The new value comes from another request.
+const FIELD_EDITS: [fn(&mut AddressRequest, AddressRequest); 9] = [
+    |request, other| request.requested_addresses = other.requested_addresses,
+    |request, other| request.requested_pool = other.requested_pool,
+    |request, other| request.families = other.families,
+    |request, _| request.prefer_dual_stack ^= true,
+    |request, other| request.ip_sharing_key = other.ip_sharing_key,
+    |request, other| {
+        request.ports = request
+            .ports
+            .keys()
+            .cloned()
+            .zip(other.ports.into_values())
+            .collect();
+    },
+    |request, _| request.external_policy = TrafficPolicy::Local,
+    |request, _| request.pod_selector.push('x'),
+    |request, _| {
+        request
+            .labels
+            .extend([("tier".to_owned(), "web".to_owned())]);
+    },
+];
+
 // Set PROPTEST_CASES=10000 to run more event sequences.
 proptest! {
     #![proptest_config(ProptestConfig {
@@ -253,6 +280,37 @@ proptest! {
         }
         cluster.converge_and_check()?;
         prop_assert_eq!(&cluster.nodes[0].addresses, &before);
+    }
+
+    #[test]
+    fn an_edit_takes_no_address_that_it_cannot_replace(
+        manifests in arb_desired().prop_map(Manifests),
+        edits in prop::collection::vec((0..4_usize, 0..FIELD_EDITS.len(), arb_address_request(), arb_node_index()), 1..8),
+    ) {
+        let mut cluster = Cluster::new(manifests.0);
+        cluster.converge_and_check()?;
+        for (service, field, (_, values), node) in edits {
+            let (before, mut edited) = (cluster.nodes[0].addresses.clone(), cluster.manifests.clone());
+            let Some(name) = before.keys().nth(service) else { continue };
+            FIELD_EDITS[field](edited.address_requests.get_mut(name).expect("the Service exists"), values);
+            cluster.apply(Event::EditsManifests(node, Box::new(Manifests(edited))));
+            cluster.converge_and_check()?;
+            let (desired, after) = (&cluster.manifests, &cluster.nodes[0].addresses);
+            for (name, held) in &before {
+                let (request, now) = (&desired.address_requests[name], after.get(name).cloned().unwrap_or_default());
+                let has_moved_on_request =
+                    !is_request_met(desired, request, held) && !now.is_empty() && is_request_met(desired, request, &now);
+                for ip in held.difference(&now) {
+                    let has_dropped_family = !request.families.is_empty() && !request.families.contains(&Family::of(*ip));
+                    let cannot_share = before.iter().any(|(other, addresses)| {
+                        other != name
+                            && addresses.contains(ip)
+                            && reason_services_cannot_share_ip(request, &desired.address_requests[other]).is_some()
+                    });
+                    prop_assert!(has_moved_on_request || has_dropped_family || cannot_share, "{name} loses {ip}");
+                }
+            }
+        }
     }
 
     #[test]

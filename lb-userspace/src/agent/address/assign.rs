@@ -211,6 +211,10 @@ impl AddressAssigner {
             let finding = Finding::from_error(FindingId::NoAddress, name, message);
             findings.push(finding.with_grace_period(ASSIGNMENT_GRACE_PERIOD));
         }
+        for (name, reason) in &assignment.unmet_requests {
+            let message = format!("{name} keeps its present address: {reason}");
+            findings.push(Finding::from_error(FindingId::RequestNotMet, name, message));
+        }
         for (name, reason) in &assignment.dual_stack_errors {
             let message = format!("{name}: {reason}");
             findings.push(Finding::from_error(
