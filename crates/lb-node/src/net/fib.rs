@@ -1,7 +1,7 @@
 //! Queries for whole FIB entries. A plain route lookup returns only one next hop of a multipath route.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
@@ -84,6 +84,27 @@ impl NetlinkClient {
             }
         }
         Ok(routes)
+    }
+
+    /// Counts the next hops of all IPv6 default routes, by interface.
+    pub(super) async fn count_ipv6_default_routers(&self) -> Result<BTreeMap<u32, usize>> {
+        let build_request = || rtnetlink::RouteMessageBuilder::<Ipv6Addr>::new().build();
+        let entries = self
+            .connection
+            .dump("routes", |handle| {
+                handle.route().get(build_request()).execute()
+            })
+            .await?;
+        let mut counts = BTreeMap::new();
+        for entry in entries
+            .iter()
+            .filter(|entry| entry.header.destination_prefix_length == 0)
+        {
+            for index in list_interface_of_each_next_hop(entry) {
+                *counts.entry(index).or_default() += 1;
+            }
+        }
+        Ok(counts)
     }
 
     /// Returns the interfaces of all next hops of the route to an address.
@@ -193,7 +214,11 @@ fn find_overridden_uplinks(
 }
 
 fn egress_interfaces(entry: &RouteMessage) -> BTreeSet<u32> {
-    let mut interfaces = BTreeSet::new();
+    BTreeSet::from_iter(list_interface_of_each_next_hop(entry))
+}
+
+fn list_interface_of_each_next_hop(entry: &RouteMessage) -> Vec<u32> {
+    let mut interfaces = Vec::new();
     for attribute in &entry.attributes {
         match attribute {
             RouteAttribute::Oif(index) => interfaces.extend([*index]),

@@ -5,6 +5,7 @@
 //! [`is_local_endpoint`]). The namespace is that of the thread that calls [`NetlinkClient::open`]
 //! or [`NetlinkClient::subscribe`].
 
+mod abandoned_prefixes;
 mod abort;
 mod blocking_request;
 mod bridges;
@@ -206,7 +207,20 @@ impl NetlinkClient {
         let own_addresses = addresses
             .iter()
             .filter(|message| !floating::is_floating(message));
-        let addresses = own_addresses.filter_map(Address::from_message).collect();
+        let messages = Vec::from_iter(own_addresses);
+        let mut addresses =
+            Vec::from_iter(messages.iter().copied().filter_map(Address::from_message));
+        let unrenewed = abandoned_prefixes::list_unrenewed_addresses(&messages);
+        if !unrenewed.is_empty() {
+            let router_counts = self.count_ipv6_default_routers().await?;
+            for address in &mut addresses {
+                address.is_abandoned_by_router = unrenewed
+                    .contains(&(address.interface, address.addr))
+                    && router_counts
+                        .get(&address.interface)
+                        .is_none_or(|count| *count == 1);
+            }
+        }
         Ok(NetworkSnapshot { links, addresses }.without_ipvs_addresses())
     }
 

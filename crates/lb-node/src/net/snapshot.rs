@@ -157,6 +157,8 @@ pub struct Address {
     pub is_usable_as_source: bool,
     /// The time at which the address was added, in hundredths of a second since boot.
     pub created_at_uptime_centisecs: u32,
+    /// Whether the only router of the link has since advertised another prefix, and not this address's.
+    pub is_abandoned_by_router: bool,
 }
 
 // === impl NetworkSnapshot ===
@@ -224,8 +226,8 @@ impl NetworkSnapshot {
             .map(|address| address.addr)
     }
 
-    /// Returns the IPv6 prefixes of every interface. The newest prefix that is not deprecated comes
-    /// first, because a router that reboots with a new prefix often does not withdraw the old one
+    /// Returns the IPv6 prefixes of every interface. The newest prefix that is not deprecated or abandoned
+    /// comes first, because a router that reboots with a new prefix often does not withdraw the old one
     /// (RFC 8978).
     pub fn ipv6_prefixes(&self) -> InterfacePrefixes {
         let names = self
@@ -245,6 +247,7 @@ impl NetworkSnapshot {
                 is_unique_local(address.addr),
                 !address.is_usable_as_source,
                 address.secondary,
+                address.is_abandoned_by_router,
                 Reverse(address.created_at_uptime_centisecs),
             )
         });
@@ -532,6 +535,7 @@ impl Address {
             secondary: flags.contains(AddressFlags::Secondary),
             is_usable_as_source: !flags.intersects(unusable),
             created_at_uptime_centisecs: created,
+            is_abandoned_by_router: false,
         })
     }
 }

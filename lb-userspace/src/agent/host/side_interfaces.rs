@@ -115,6 +115,7 @@ mod tests {
             secondary: false,
             is_usable_as_source: true,
             created_at_uptime_centisecs: 0,
+            is_abandoned_by_router: false,
         });
         NetworkSnapshot {
             links: links.into_iter().map(|link| (link.index, link)).collect(),

@@ -13,6 +13,7 @@ fn address(interface: u32, addr: &str) -> Address {
         secondary: false,
         is_usable_as_source: true,
         created_at_uptime_centisecs: 0,
+        is_abandoned_by_router: false,
     }
 }
 

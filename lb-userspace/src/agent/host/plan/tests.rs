@@ -93,6 +93,7 @@ impl Host {
                     secondary: false,
                     is_usable_as_source: true,
                     created_at_uptime_centisecs: 0,
+                    is_abandoned_by_router: false,
                 }));
             }
             Change::SetDefaultRoutes(interfaces) => self.default_routes = interfaces,
