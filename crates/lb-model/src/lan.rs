@@ -27,6 +27,9 @@ pub struct Node {
     /// Whether the node has the condition `NetworkUnavailable`. Such a node does not announce
     /// addresses.
     pub network_unavailable: bool,
+    /// Whether the node is unschedulable, as after `kubectl drain`. It then announces only the addresses that
+    /// no other node can.
+    pub is_cordoned: bool,
     /// Whether the node is about to be removed, so that upstream load balancers should stop sending
     /// to it.
     pub is_being_removed: bool,

@@ -50,7 +50,7 @@ pub struct MemberElectionState {
     /// The VIPs that the member currently cannot serve.
     pub unservable_vips: BTreeSet<IpAddr>,
     /// The VIPs that fail the member's self-test (its probes of the backends), so that
-    /// clients would get no reply through this member.
+    /// clients would get no reply through this member. A cordoned member adds those that it leaves to others.
     pub vips_failing_self_test: BTreeSet<IpAddr>,
     /// The VIPs that the member would announce although it has no backend for new connections.
     pub lingering_vips: BTreeSet<IpAddr>,
@@ -137,6 +137,8 @@ pub enum IneligibleReason {
     /// the VIP, and another node is eligible.
     #[serde(rename = "doubted")]
     Degraded,
+    /// The node is passed over because it is cordoned, and another node is eligible.
+    Cordoned,
 }
 
 /// A node's ranking criteria and eligibility in the election of the announcer for a group of VIPs
@@ -205,6 +207,31 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
             .ok_or(NoVipOwnerReason::NoCandidate)
     };
     ElectionOutcome { candidates, winner }
+}
+
+/// Returns whether a node that is not cordoned would serve the VIPs of `group` as well as any.
+pub(crate) fn has_fit_uncordoned_candidate(
+    group: &VipGroup<'_>,
+    context: &ElectionContext<'_>,
+) -> bool {
+    elect_vip_owner(group, context)
+        .candidates
+        .iter()
+        .any(|candidate| {
+            matches!(
+                candidate.ineligible_reason,
+                None | Some(IneligibleReason::HeldDown)
+            ) && !candidate.fails_vip_self_test
+                && !candidate.lacks_ready_local_endpoint
+                && candidate.unservable_vip_count == 0
+                && !context.is_node_cordoned(&candidate.node)
+        })
+}
+
+impl ElectionContext<'_> {
+    fn is_node_cordoned(&self, name: &str) -> bool {
+        self.nodes.get(name).is_some_and(|node| node.is_cordoned)
+    }
 }
 
 impl MemberElectionState {
@@ -335,6 +362,7 @@ impl fmt::Display for IneligibleReason {
                 "it returned a short time ago (--hold-down) or has no configuration yet, and others \
                  can serve the address"
             }
+            Self::Cordoned => "it is cordoned, and others can serve the address; `kubectl uncordon` ends that",
             Self::Degraded => {
                 "clients get no answer from it, and others can serve the address; `naru status` on \
                  that node shows why"
@@ -524,7 +552,10 @@ fn exclude_degraded_and_held_down_candidates(
         let held_down = held_down.then_some(IneligibleReason::HeldDown);
         candidate
             .fails_vip_self_test
-            .then_some(IneligibleReason::Degraded)
+            .then_some(match context.is_node_cordoned(&candidate.node) {
+                true => IneligibleReason::Cordoned,
+                false => IneligibleReason::Degraded,
+            })
             .or(held_down)
     };
     let eligible = candidates.iter();

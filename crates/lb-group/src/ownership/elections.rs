@@ -92,10 +92,10 @@ impl Election {
         let successor =
             second.filter(|second| outcome.winner.is_ok() && second.ineligible_reason.is_none());
         let returning = outcome.candidates.iter().find(|candidate| {
-            use IneligibleReason::{Degraded, HeldDown, Starting, VipUnavailable};
+            use IneligibleReason::{Cordoned, Degraded, HeldDown, Starting, VipUnavailable};
             matches!(
                 candidate.ineligible_reason,
-                Some(Starting | HeldDown | Degraded | VipUnavailable)
+                Some(Starting | HeldDown | Degraded | Cordoned | VipUnavailable)
             )
         });
         let mut candidates = outcome.candidates.iter();

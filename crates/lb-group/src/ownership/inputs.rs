@@ -195,6 +195,14 @@ impl<'a> OwnershipContext<'a> {
         self.inputs.view.failed_members.contains(node)
     }
 
+    pub(super) fn is_node_cordoned(&self, name: &str) -> bool {
+        let node = self
+            .inputs
+            .desired
+            .and_then(|desired| desired.nodes.get(name));
+        node.is_some_and(|node| node.is_cordoned)
+    }
+
     pub(super) fn is_node_down(&self, node: &str) -> bool {
         self.inputs.view.down_since_by_node.contains_key(node)
     }

@@ -44,7 +44,7 @@ pub use self::{
     report::AddressMove,
 };
 use crate::{
-    election::{IneligibleReason, MemberElectionState},
+    election::{self, IneligibleReason, MemberElectionState},
     member::MembershipView,
 };
 
@@ -180,6 +180,7 @@ impl Ownership {
             self.record_network_event(evidence, &situation, now);
         }
         if situation.may_announce() {
+            self.step_back_if_cordoned(&situation);
             actions.election_count = self.run_elections(&situation);
         }
         let (mut to_probe, mut deadlines) = (InterfacesByVip::new(), Vec::new());
@@ -343,6 +344,24 @@ impl Ownership {
                 {
                     interfaces.retain(|index| !changed.contains(index));
                 }
+            }
+        }
+    }
+
+    /// Lets a cordoned node gossip a failed self-test for each address that another node can take. Unlike a new
+    /// rule of the election, that also moves it to an older release, and to a node that has not seen the cordon.
+    fn step_back_if_cordoned(&mut self, situation: &OwnershipContext<'_>) {
+        if !situation.is_node_cordoned(&self.settings.node_name) {
+            return;
+        }
+        let inputs = situation.inputs;
+        let members = self.list_election_states(inputs.view);
+        let context = self
+            .settings
+            .build_election_context(&members, inputs.desired);
+        for (&ip, group) in inputs.election_group_by_address {
+            if election::has_fit_uncordoned_candidate(group, &context) {
+                self.local_election_state.vips_failing_self_test.insert(ip);
             }
         }
     }

@@ -101,6 +101,7 @@ fn explain_why_address_was_gained(
         Some(state) if state.starting => format!("the agent of {node} is starting or hangs"),
         Some(state) if state.in_maintenance => format!("{node} is in maintenance"),
         Some(state) if state.unservable_vips.contains(&ip) => format!("{node} cannot serve it"),
+        Some(_) if situation.is_node_cordoned(node) => format!("{node} is cordoned"),
         Some(state) if state.vips_failing_self_test.contains(&ip) => {
             format!("clients get no answer through {node}")
         }

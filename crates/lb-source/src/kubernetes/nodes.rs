@@ -34,6 +34,10 @@ fn translate_node(node: &Node, reporter: &mut ObjectDiagnostics<'_>) -> lb_model
     let is_tainted = taints.any(|taint| taint.key == TO_BE_DELETED_TAINT);
     let mut translated = lb_model::Node {
         labels: node.metadata.labels.clone().unwrap_or_default(),
+        is_cordoned: node
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.unschedulable == Some(true)),
         is_being_removed: is_tainted || node.metadata.deletion_timestamp.is_some(),
         ..lb_model::Node::default()
     };
