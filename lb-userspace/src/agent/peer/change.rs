@@ -23,12 +23,16 @@ pub(super) struct MembershipChange<'a> {
 impl MembershipChange<'_> {
     /// After a death the announcements go first, because clients wait for the failover. After a return
     /// the maps do, so that the node's endpoints and the way to it exist before any address is claimed.
+    /// They also do when this node joins, because the others release its addresses as soon as it is ready.
     pub(super) fn list_outdated_stages(&self) -> Outdated {
         let (previous, current) = (self.previous, self.current);
         let (was_down, is_down) = (&previous.down_since_by_node, &current.down_since_by_node);
         let has_node_returned = was_down.keys().any(|name| !is_down.contains_key(name));
-        let needs_maps_first =
-            has_node_returned || self.has_forwarding_changed || self.have_drains_changed;
+        let has_joined = !previous.converged && current.converged && current.members.len() > 1;
+        let needs_maps_first = has_joined
+            || has_node_returned
+            || self.has_forwarding_changed
+            || self.have_drains_changed;
         let have_nodes_changed = self.have_exclusions_changed
             || !was_down.keys().eq(is_down.keys())
             || !previous.members.keys().eq(current.members.keys());
@@ -36,7 +40,7 @@ impl MembershipChange<'_> {
             || self.has_forwarding_changed
             || previous.converged != current.converged;
         Outdated::ADDRESSES.when(needs_assignment)
-            | Outdated::MAPS.when(have_nodes_changed || self.have_drains_changed)
+            | Outdated::MAPS.when(has_joined || have_nodes_changed || self.have_drains_changed)
             | Outdated::ANNOUNCEMENTS.when(!needs_maps_first)
             | Outdated::CLAIMS.when(self.has_isolation_ended)
     }
@@ -44,7 +48,9 @@ impl MembershipChange<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::{sync::Arc, time::Instant};
+
+    use lb_group::member::Member;
 
     use super::*;
 
@@ -58,6 +64,17 @@ mod tests {
     #[test]
     fn announcements_go_first_after_a_death_and_maps_after_a_return() {
         let (up, down) = (view_with_down_nodes(&[]), view_with_down_nodes(&["nuc02"]));
+        let member = Member {
+            address: ([192, 0, 2, 1], 7947).into(),
+            generation: 1,
+            state: Arc::default(),
+        };
+        let members = ["nuc01", "nuc02"].map(|name| (name.to_owned(), member.clone()));
+        let joined = MembershipView {
+            converged: true,
+            members: members.into(),
+            ..up.clone()
+        };
         let decide = |previous, current, has_isolation_ended| {
             let change = MembershipChange {
                 previous,
@@ -72,6 +89,10 @@ mod tests {
         };
         let both = Outdated::ANNOUNCEMENTS | Outdated::MAPS;
         assert_eq!(decide(&up, &up, false), Outdated::ANNOUNCEMENTS);
+        assert_eq!(
+            decide(&up, &joined, false),
+            Outdated::ADDRESSES | Outdated::MAPS
+        );
         assert_eq!(decide(&up, &down, false), both);
         assert_eq!(decide(&down, &up, false), Outdated::MAPS);
         assert_eq!(
