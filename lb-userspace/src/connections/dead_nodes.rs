@@ -1,7 +1,7 @@
 //! Decides which nodes can no longer serve their connections.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     time::{Duration, Instant},
 };
@@ -27,9 +27,24 @@ pub(super) struct DeadNodeRules {
     /// The time at which this node has gained each floating address without which its previous owner cannot
     /// send replies to the clients.
     stranded_since_by_address: BTreeMap<IpAddr, Instant>,
+    unplugged_since_by_vip: BTreeMap<IpAddr, Instant>,
 }
 
 impl DeadNodeRules {
+    /// Returns the VIPs for which this node itself has been without a way to the backends for [`RESET_DELAY`].
+    pub(super) fn list_unplugged_vips(
+        &mut self,
+        inputs: &Inputs<'_>,
+        now: Instant,
+    ) -> BTreeSet<Addr> {
+        let since_by_vip = &mut self.unplugged_since_by_vip;
+        since_by_vip.retain(|ip, _| inputs.unplugged_vips.contains(ip));
+        let vips = inputs.unplugged_vips.iter().copied();
+        vips.filter(|ip| now >= *since_by_vip.entry(*ip).or_insert(now) + RESET_DELAY)
+            .map(Addr::from)
+            .collect()
+    }
+
     /// Records the `gained` floating addresses, each with whether its previous owner still reaches the clients.
     pub(super) fn record_stranded_owners(&mut self, gained: &BTreeMap<IpAddr, bool>, now: Instant) {
         for (&ip, reaches_clients) in gained {

@@ -39,6 +39,8 @@ pub(crate) struct Inputs<'a> {
     pub(crate) maps: &'a MapImage,
     pub(crate) ownership: &'a Ownership,
     pub(crate) excluded_nodes: &'a ExcludedNodes,
+    /// The VIPs that another node serves while this one has no carrier towards their backends.
+    pub(crate) unplugged_vips: &'a BTreeSet<IpAddr>,
     /// Returns the addresses of a node's host.
     pub(crate) list_host_addresses: &'a dyn Fn(&str) -> Vec<IpAddr>,
     /// The frontends of the Kubernetes API server, if this agent serves its address.
@@ -112,6 +114,7 @@ impl ConnectionRules {
         });
         self.failures.lost_snat_addresses = self.lost_at_by_snat_address.keys().copied().collect();
         self.failures.dead_nodes = self.dead_nodes.list_dead_nodes(inputs, now);
+        self.failures.unplugged_vips = self.dead_nodes.list_unplugged_vips(inputs, now);
         self.failures.failed_backends = self.failed_backends.list_failed_backends(inputs);
         endings
     }

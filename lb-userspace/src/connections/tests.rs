@@ -15,6 +15,7 @@ struct Bench {
     desired: DesiredState,
     excluded_nodes: ExcludedNodes,
     api_server_frontends: Vec<SocketAddr>,
+    unplugged_vips: BTreeSet<IpAddr>,
     start: Instant,
 }
 
@@ -30,6 +31,7 @@ impl Bench {
             },
             excluded_nodes: ExcludedNodes::default(),
             api_server_frontends: Vec::new(),
+            unplugged_vips: BTreeSet::new(),
             start: Instant::now(),
         }
     }
@@ -51,6 +53,7 @@ impl Bench {
             },
             ownership: &Ownership::new(settings, BTreeMap::new(), std::iter::empty(), self.start),
             excluded_nodes: &self.excluded_nodes,
+            unplugged_vips: &self.unplugged_vips,
             list_host_addresses: &|_| Vec::new(),
             api_server_frontends: self.api_server_frontends.clone(),
         };
@@ -132,4 +135,23 @@ fn stale_sockets_to_the_api_server_are_aborted_once_and_only_after_a_server_has_
         bench.step(0, Event::ChecksEnded(vec![(key, passed)])).len()
     };
     assert_eq!([false, true, true].map(&mut count_endings), [0, 1, 0]);
+}
+
+#[test]
+fn connections_survive_a_cable_to_the_servers_that_returns_within_seven_seconds() {
+    let mut bench = Bench::new([]);
+    let counts = [
+        (0, true),
+        (6, true),
+        (7, false),
+        (8, true),
+        (15, true),
+        (16, false),
+    ]
+    .map(|(seconds, is_unplugged)| {
+        bench.unplugged_vips = BTreeSet::from_iter(is_unplugged.then_some(FAILED.ip()));
+        bench.step(seconds, Event::Tick);
+        bench.rules.failures().unplugged_vips.len()
+    });
+    assert_eq!(counts, [0, 0, 0, 0, 1, 0]);
 }

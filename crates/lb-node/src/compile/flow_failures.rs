@@ -16,6 +16,8 @@ pub struct FlowFailures {
     pub failed_backends: FailedBackendsByService,
     /// The nodes to which no datagram may be forwarded.
     pub dead_ends: NodesDroppingDatagrams,
+    /// The VIPs whose backends this node cannot reach, so that connections with its SNAT address cannot continue.
+    pub unplugged_vips: BTreeSet<Addr>,
     /// The SNAT addresses that this host no longer has.
     pub lost_snat_addresses: BTreeSet<Addr>,
 }

@@ -151,7 +151,12 @@ impl AppliedServices {
             return None;
         }
         let failed = failures.failed_backends.get(&flow.service_index);
-        if failed.is_some_and(|failed| failed.has_connection(flow.serving_node, backend)) {
+        let is_unplugged = failures.unplugged_vips.contains(&vip)
+            && flow.origin == FlowOrigin::External
+            && flow.snat_address.is_some_and(|source| source != vip);
+        if is_unplugged
+            || failed.is_some_and(|failed| failed.has_connection(flow.serving_node, backend))
+        {
             return Some(FlowFate::Fails(None));
         }
         let mut dead_nodes = failures

@@ -136,6 +136,7 @@ impl Connections {
             maps: &node.applied.bpf_map_contents,
             ownership: vips.ownership(),
             excluded_nodes: node.peers.excluded_nodes(),
+            unplugged_vips: &vips.eligibility().unplugged_vips.served_elsewhere,
             list_host_addresses: &|peer| list_own_addresses_of_peer(node, peer),
             api_server_frontends: match datapath.serves_api_server() {
                 true => datapath.socket_frontends().collect(),

@@ -49,6 +49,17 @@ impl BackendRoutes {
         self.services_at_last_update.is_some()
     }
 
+    /// Returns the backends whose routes use no other interfaces than these.
+    pub(crate) fn list_backends_behind(&self, interfaces: &BTreeSet<u32>) -> BTreeSet<IpAddr> {
+        let groups = self.backends_grouped_by_route.iter().filter(|group| {
+            !group.egress_interfaces.is_empty() && group.egress_interfaces.is_subset(interfaces)
+        });
+        groups
+            .flat_map(|group| &group.backend_addresses)
+            .copied()
+            .collect()
+    }
+
     /// Looks up the routes to the endpoints that are new in `services`. Skips the services whose flows
     /// never use SNAT, because their replies need not arrive on an interface with Naru's BPF programs.
     pub(crate) async fn look_up_routes_to_new_endpoints(

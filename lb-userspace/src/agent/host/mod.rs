@@ -84,6 +84,13 @@ impl HostNetwork {
         &self.cache.backend_routes
     }
 
+    /// Returns the backends whose routes lead only through attached interfaces without a carrier.
+    pub(super) fn list_unplugged_backends(&self) -> BTreeSet<IpAddr> {
+        let unplugged =
+            &self.links.attached_interfaces() - &self.links.attached_interfaces_with_carrier();
+        self.cache.backend_routes.list_backends_behind(&unplugged)
+    }
+
     pub(super) const fn silent_interfaces(&self) -> &SilentInterfaceMonitor {
         &self.silent_interfaces
     }

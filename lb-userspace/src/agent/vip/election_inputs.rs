@@ -14,7 +14,7 @@ use lb_group::{
 use lb_model::TrafficPolicy;
 use lb_node::{announce::InterfaceAnnounceSupport, datapath::Datapath};
 
-use super::{Vips, eligibility::AnnouncingInterfaces};
+use super::{Vips, eligibility::AnnouncingInterfaces, unplugged::find_unplugged_vips};
 use crate::agent::{local_node::LocalNode, selftest::dry_run};
 
 impl Vips {
@@ -107,6 +107,18 @@ impl Vips {
             failing.extend(candidacy.health_check_failure.is_some().then_some(ip));
         }
         failing.extend(self.find_addresses_cut_off_from_clients(node, &electable, &groups));
+        if node.host.backend_routes().has_looked_up_routes() {
+            self.eligibility.unplugged_backends = node.host.list_unplugged_backends();
+        }
+        let peers = node
+            .peers
+            .gossip()
+            .other_members()
+            .map(|(_, member)| &member.state.vip_election_state);
+        self.eligibility.unplugged_vips =
+            find_unplugged_vips(&groups, &self.eligibility.unplugged_backends, peers);
+        failing.extend(&self.eligibility.unplugged_vips.all);
+        unservable_vips.extend(&self.eligibility.unplugged_vips.served_elsewhere);
         let inputs = Inputs {
             view: &node.peers.gossip().membership_view,
             is_view_outdated: node.peers.gossip().is_view_outdated(),

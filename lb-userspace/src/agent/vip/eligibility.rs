@@ -11,7 +11,7 @@ use lb_group::{
 };
 use lb_model::{DesiredState, Labels, TrafficPolicy};
 
-use super::self_tests::PathTests;
+use super::{self_tests::PathTests, unplugged::UnpluggedVips};
 use crate::agent::{
     floating::Candidacies,
     host::links::{HostInterfaces, LinkFault},
@@ -33,6 +33,9 @@ pub(crate) struct VipEligibility {
     pub(crate) dry_run_checks: VipDryRunChecks,
     /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
     pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
+    /// The backends without a carrier, as of the last lookup of their routes.
+    pub(crate) unplugged_backends: BTreeSet<IpAddr>,
+    pub(crate) unplugged_vips: UnpluggedVips,
     /// The VIPs that this node reports as unable to announce, because other nodes have a different
     /// configuration and might otherwise elect this node for them.
     pub(crate) vips_declined_due_to_config_mismatch: BTreeSet<IpAddr>,
@@ -176,6 +179,15 @@ impl VipEligibility {
                 format!("{fault}, so this node cannot announce {vips}"),
             )
         });
-        of_vips.chain(of_floating_addresses)
+        let unplugged = self
+            .unplugged_vips
+            .all
+            .iter()
+            .find(|ip| !self.link_faults.contains_key(ip));
+        let of_backends = unplugged.map(|ip| {
+            let cause = format!("the interface that leads to the backends of {ip} has no carrier");
+            Finding::new(FindingId::LinkDown, ip, cause)
+        });
+        of_vips.chain(of_backends).chain(of_floating_addresses)
     }
 }

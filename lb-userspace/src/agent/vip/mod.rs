@@ -14,6 +14,7 @@ mod lingering;
 mod owner_query;
 mod routes;
 mod self_tests;
+mod unplugged;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -191,6 +191,7 @@ impl Agent {
             maps: &MapImage::default(),
             ownership: &self.ownership,
             excluded_nodes: &self.excluded_nodes,
+            unplugged_vips: &BTreeSet::new(),
             list_host_addresses: &|_| Vec::new(),
             api_server_frontends: Vec::new(),
         };
