@@ -41,6 +41,7 @@ impl Bench {
             node_name: "nuc01".to_owned(),
             is_announcing_enabled: true,
             detects_address_conflicts: true,
+            counts_gains: false,
             no_preempt: false,
             ignore_exclude_from_lb_label: false,
         };

@@ -58,6 +58,7 @@ const ANNOUNCED_VIP_PREFIX: &str = "claim/";
 const FLOATING_PREFIX: &str = "floating/";
 const FLOATING_ENTRY_PREFIX: &str = "floating-entry/";
 const FLOATING_CONFLICT_RANK_PREFIX: &str = "floating-standing/";
+const GAIN_COUNT_PREFIX: &str = "gains/";
 const ALLOCATION_PREFIX: &str = "allocation/";
 /// Gossip key prefix for the address allocations of Services that are not in the member's
 /// configuration. It differs from `allocation/`, because older releases treat every allocation under
@@ -121,6 +122,8 @@ pub struct MemberState {
     /// keeps the address if several have it after a network outage. Unlike the announced VIPs, they are
     /// also published while the member is still discovering its peers.
     pub conflict_rank_by_floating_address: BTreeMap<IpAddr, u8>,
+    /// The number of times that the member's agent has gained each address. Only agents with `--notify` count.
+    pub gain_count_by_address: BTreeMap<IpAddr, u64>,
     /// Whether the member reads and publishes findings. Version 0.2.0 and earlier do not.
     pub shares_findings: bool,
     /// The member's most important findings.
@@ -208,6 +211,9 @@ impl MemberState {
                 format!("{FLOATING_ENTRY_PREFIX}{ip}"),
                 first_ip_of_group.to_string(),
             );
+        }
+        for (ip, count) in &self.gain_count_by_address {
+            pairs.insert(format!("{GAIN_COUNT_PREFIX}{ip}"), count.to_string());
         }
         for (ip, rank) in &self.conflict_rank_by_floating_address {
             pairs.insert(
@@ -323,6 +329,9 @@ impl MemberState {
                     } else if let Some(ip) = key.strip_prefix(FLOATING_CONFLICT_RANK_PREFIX) {
                         let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u8>().ok());
                         state.conflict_rank_by_floating_address.extend(entry);
+                    } else if let Some(ip) = key.strip_prefix(GAIN_COUNT_PREFIX) {
+                        let entry = ip.parse::<IpAddr>().ok().zip(value.parse::<u64>().ok());
+                        state.gain_count_by_address.extend(entry);
                     } else if let Some(name) = key.strip_prefix(ALLOCATION_PREFIX) {
                         let wanted = &mut state.address_allocations.of_configured_services;
                         wanted.insert(name.to_owned(), value.to_owned());
@@ -463,7 +472,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, ..MemberState::default() };
+            let state = MemberState { gain_count_by_address: election.announced_vips.iter().copied().zip(1..).collect(), interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, ..MemberState::default() };
             prop_assert_eq!(round_trip(&state), state);
         }
 

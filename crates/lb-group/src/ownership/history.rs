@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use super::gains::GainCounts;
+
 /// Time for which a node still gets an address's flow entries after it has ceased to be the owner or
 /// the runner-up in the election. It covers the gap in which a runner-up has won but does not announce
 /// the address yet.
@@ -28,6 +30,8 @@ pub struct OwnerHistory {
     /// to it the packets of connections that have no flow entry here. If this node was the first owner,
     /// it is the next owner instead.
     pub previous_owner: Option<String>,
+    /// The numbers of gains, if [`super::Settings::counts_gains`] is set.
+    pub gains: GainCounts,
     /// This node's part in the history.
     pub local_ownership: LocalOwnership,
     /// The nodes to which the address's flow entries are replicated. Those that no longer need them

@@ -25,6 +25,8 @@ pub struct Settings {
     /// Whether this node probes for an address by ARP or NDP before announcing it, and gives it up to
     /// another node that answers.
     pub detects_address_conflicts: bool,
+    /// Whether this node keeps [`super::GainCounts`], which cost gossip.
+    pub counts_gains: bool,
     /// Whether a VIP stays on its owner as long as that node can serve it.
     pub no_preempt: bool,
     /// Whether nodes with the label [`election::EXCLUDE_LB_LABEL`] are eligible too.

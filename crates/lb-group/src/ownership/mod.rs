@@ -18,6 +18,7 @@
 //! seed.
 
 mod elections;
+mod gains;
 mod history;
 mod inputs;
 mod record;
@@ -39,6 +40,7 @@ use self::{
     record::{AddressRecord, AnnouncementPhase},
 };
 pub use self::{
+    gains::GainCounts,
     history::{LocalOwnership, OwnerHistory},
     inputs::{AnnounceableAddress, Host, Inputs, NetworkEvent, ProbeReplies, Settings},
     report::AddressMove,
@@ -206,9 +208,19 @@ impl Ownership {
             let is_gained = record.announcing_interfaces().is_some() && !was_claimed
                 || requests.has_become_sole_owner;
             actions.gained_addresses.extend(is_gained.then_some(ip));
-            actions
-                .address_moves
-                .extend(report::detect_address_move(ip, record, &situation));
+            let address_move = report::detect_address_move(ip, record, &situation);
+            if settings.counts_gains {
+                let (is_held, has_moved) = (
+                    record.is_reported_as_owned_by_this_node,
+                    address_move.is_some(),
+                );
+                record.history.gains.own += u64::from(is_held && has_moved);
+                record
+                    .history
+                    .gains
+                    .record_gains_of_members(ip, is_held && !has_moved, &situation);
+            }
+            actions.address_moves.extend(address_move);
             record_owners((ip, record), &situation, now, &mut actions);
             let vacancy = record
                 .period_without_owner

@@ -10,7 +10,7 @@ use std::{
 use lb_model::Mac;
 
 use super::{
-    Ownership,
+    GainCounts, Ownership,
     inputs::OwnershipContext,
     record::{AddressRecord, AnnouncementPhase},
     rival::RELEASE_TIMEOUT,
@@ -110,6 +110,17 @@ fn explain_why_address_was_gained(
 }
 
 impl Ownership {
+    /// Returns one of the counts of each address, unless it is zero.
+    pub fn collect_gain_counts(
+        &self,
+        read_count: impl Fn(&GainCounts) -> u64,
+    ) -> BTreeMap<IpAddr, u64> {
+        let counts = self
+            .list_owner_histories()
+            .map(|(ip, history)| (ip, read_count(&history.gains)));
+        counts.filter(|(_, count)| *count > 0).collect()
+    }
+
     /// Returns the addresses that hosts outside the cluster use, each with that host's MAC address.
     /// They must not be allocated to a Service.
     pub fn list_addresses_of_foreign_hosts(&self) -> BTreeMap<IpAddr, Mac> {

@@ -149,7 +149,10 @@ impl Monitor {
             // Floating addresses stay on their interfaces while this node looks for its peers.
             let held = vips.floating().installer.count_installs_by_address();
             let claimed = claimed.map(|ip| (ip, 0)).chain(held);
-            hook.update_state(claimed.collect(), &node.applied.desired.services);
+            let outlasted = vips
+                .ownership()
+                .collect_gain_counts(|gains| gains.outlasted);
+            hook.update_state(claimed.collect(), outlasted, &node.applied.desired.services);
         }
     }
 

@@ -50,6 +50,8 @@ type TimesAddedToInterfaceByAddress = BTreeMap<IpAddr, u64>;
 #[derive(Clone, Default, PartialEq)]
 struct CurrentVipsAndServices {
     announced_vips: TimesAddedToInterfaceByAddress,
+    /// The number of times that another node has had each address meanwhile. A change repeats `address-gained`.
+    outlasted_owner_counts: BTreeMap<IpAddr, u64>,
     services: PersistentMap<ServiceName, Service>,
 }
 
@@ -57,6 +59,7 @@ struct CurrentVipsAndServices {
 #[derive(Default)]
 struct LastNotifiedState {
     announced_vips: TimesAddedToInterfaceByAddress,
+    outlasted_owner_counts: BTreeMap<IpAddr, u64>,
     services_without_backend: BTreeSet<ServiceName>,
 }
 
@@ -95,10 +98,12 @@ impl NotifyHook {
     pub(crate) fn update_state(
         &self,
         announced_vips: TimesAddedToInterfaceByAddress,
+        outlasted_owner_counts: BTreeMap<IpAddr, u64>,
         services: &PersistentMap<ServiceName, Service>,
     ) {
         let current = CurrentVipsAndServices {
             announced_vips,
+            outlasted_owner_counts,
             services: services.clone(),
         };
         self.state_tx.send_if_modified(|previous| {
@@ -214,10 +219,15 @@ impl LastNotifiedState {
         let lost = notified
             .keys()
             .filter(|ip| notified.get(ip) != announced.get(ip));
-        let gained = announced.keys().filter(|ip| !notified.contains_key(ip));
+        self.outlasted_owner_counts
+            .retain(|ip, _| current.outlasted_owner_counts.contains_key(ip));
+        let gained = announced.keys().filter(|ip| {
+            !notified.contains_key(ip)
+                || self.outlasted_owner_counts.get(ip) != current.outlasted_owner_counts.get(ip)
+        });
         let changed_vips = lost
-            .chain(gained)
-            .map(|ip| (EventSubject::Vip(*ip), !notified.contains_key(ip)));
+            .map(|ip| (EventSubject::Vip(*ip), false))
+            .chain(gained.map(|ip| (EventSubject::Vip(*ip), true)));
         let services = current.services.iter();
         let services = services.filter(|(_, service)| service.has_frontend());
         let changed = services.filter_map(|(name, service)| {
@@ -235,9 +245,12 @@ impl LastNotifiedState {
         current: &CurrentVipsAndServices,
     ) {
         match (subject, is_up) {
-            (EventSubject::Vip(ip), true) => self
-                .announced_vips
-                .extend(current.announced_vips.get_key_value(ip)),
+            (EventSubject::Vip(ip), true) => {
+                self.announced_vips
+                    .extend(current.announced_vips.get_key_value(ip));
+                self.outlasted_owner_counts
+                    .extend(current.outlasted_owner_counts.get_key_value(ip));
+            }
             (EventSubject::Vip(ip), false) => _ = self.announced_vips.remove(ip),
             (EventSubject::Service(name), true) => _ = self.services_without_backend.remove(name),
             (EventSubject::Service(name), false) => {

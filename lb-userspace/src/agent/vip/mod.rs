@@ -115,6 +115,7 @@ impl Vips {
             node_name: options.node_name.clone(),
             is_announcing_enabled: options.announce_vips,
             detects_address_conflicts: options.detect_address_conflicts,
+            counts_gains: options.notify_program.is_some(),
             no_preempt: options.preemption_hold_down.is_some(),
             ignore_exclude_from_lb_label: options.ignore_exclude_from_lb_label,
         };
@@ -470,6 +471,7 @@ impl Vips {
             host_addresses: node.peers.addresses().addresses_to_gossip.clone(),
             vips_unannounced_by_elected_node: vacant.collect(),
             conflict_rank_by_floating_address: self.floating.ownership_conflict_ranks_by_address(),
+            gain_count_by_address: self.ownership.collect_gain_counts(|gains| gains.own),
             findings,
             dsr_frontends: node.peers.services().own_dsr_frontends().clone(),
             service_digests: node.peers.services().own_digests().cloned(),

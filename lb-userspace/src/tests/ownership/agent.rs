@@ -71,6 +71,7 @@ impl Agent {
             node_name: node_name(node),
             is_announcing_enabled: true,
             detects_address_conflicts: true,
+            counts_gains: true,
             no_preempt: config.no_preempt,
             ignore_exclude_from_lb_label: false,
         };

@@ -36,6 +36,7 @@ fn build_state(
             .iter()
             .map(|&n| ([192, 0, 2, n].into(), 0))
             .collect(),
+        outlasted_owner_counts: BTreeMap::new(),
         services: services
             .map(|(name, conditions)| {
                 (
@@ -163,4 +164,19 @@ async fn hanging_notify_program_is_killed_with_its_children() {
     // A killed process either disappears or remains a zombie until it is reaped.
     let is_alive = || fs::read_to_string(&status).is_ok_and(|stat| !stat.contains(") Z"));
     wait_until("the child process is killed", || !is_alive()).await;
+}
+
+#[tokio::test]
+async fn address_gained_is_repeated_once_after_another_node_has_had_the_address_too() {
+    let dir = tempfile::tempdir().unwrap();
+    let (hook, output) = start_hook_with_script(dir.path(), "echo $1");
+    let mut state = build_state(&[1], &[]);
+    hook.state_tx.send_replace(state.clone());
+    wait_until("address-gained is delivered", || output().len() == 1).await;
+    state
+        .outlasted_owner_counts
+        .insert([192, 0, 2, 1].into(), 1);
+    hook.state_tx.send_replace(state);
+    hook.shut_down().await;
+    assert_eq!(output(), ["address-gained"; 2]);
 }
