@@ -237,6 +237,9 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     {
         return action;
     }
+    if pipeline::host_reset::must_drop_packet(frame.context()) {
+        return TcFrame::<true>::DROP;
+    }
     let action = match stage::try_fast_tc_egress(frame.context()) {
         Some(action) => action,
         None => match naru_tc_slow_path_egress(frame.context().raw.cast()) {

@@ -32,9 +32,11 @@ pub enum Setting {
     /// A Bloom filter of the interfaces with [`crate::device::DeviceFlags::SIDE`], which spares all others
     /// a lookup in `DEVICES`. The bit of an interface is its index modulo 64.
     SideInterfaces,
+    /// The last tick in which the host's stack may reset no unknown connection to an address in `RESET_HOLDS`, or zero.
+    HostResetHoldEnd,
 }
 
 impl Setting {
     /// The number of words in the map.
-    pub const COUNT: usize = Self::SideInterfaces as usize + 1;
+    pub const COUNT: usize = Self::HostResetHoldEnd as usize + 1;
 }

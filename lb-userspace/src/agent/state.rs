@@ -372,10 +372,11 @@ impl AgentState {
         self.vips.record_stop_reason(reason);
         self.reconcile_announcements();
         let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
-        while !owned
-            .iter()
-            .all(|ip| self.vips.is_address_handed_over(&self.node, *ip))
-        {
+        while !owned.iter().all(|ip| {
+            self.vips
+                .ownership()
+                .is_address_handed_over(*ip, &self.node.peers.gossip().membership_view)
+        }) {
             if timeout_at(deadline, self.node.peers.wait_for_change())
                 .await
                 .is_err()

@@ -92,7 +92,26 @@ fn check_reset_holds_on_floating_address() {
     }
 }
 
+fn check_hold_of_host_resets() {
+    for family in FAMILIES {
+        let (floating, client) = (parse_addr(family.vip).ip(), family.client_addr(0));
+        let mut node = TestNode::with_floating_address(&[], floating);
+        let mut holds = node.datapath.open_reset_suppression_handle();
+        let reset = tcp(family.vip, &client, RST);
+        hold_resets(&node, &family, Duration::from_secs(30));
+        node.assert_unchanged(TcEgress, &reset, NotOurs);
+        holds
+            .suppress_resets_of_host_stack([floating.into()], Duration::from_secs(30))
+            .unwrap();
+        node.assert_verdict(TcEgress, &reset, RefusalSuppressed);
+        node.assert_unchanged(TcEgress, &tcp(family.vip, &client, RST | ACK), NotOurs);
+        node.assert_unchanged(TcEgress, &tcp(family.remote_backend, &client, RST), NotOurs);
+    }
+}
+
 pub(crate) fn register_tests() {
+    case("replicas: a hold drops only the stack's resets of unknown connections to its address")
+        .register(check_hold_of_host_resets);
     case("replicas: the stack gets no unknown connection of a held floating address")
         .register(check_reset_holds_on_floating_address);
     case("replicas: connections with a floating address as their source continue on another node")

@@ -9,6 +9,7 @@ use lb_model::{AddressOwnerChange, DesiredState, Mac, Node};
 
 use crate::{
     election::{self, ElectionContext, MemberElectionState, VipGroup},
+    floating,
     member::{ForwardingFeature, Member, MembershipView},
 };
 
@@ -311,7 +312,46 @@ impl<'a> OwnershipContext<'a> {
                 }))
     }
 
-    fn is_floating_address(&self, ip: IpAddr) -> bool {
+    /// Returns whether `node` has taken the floating address `ip` while this host seemed down, and will give it back.
+    pub(super) fn will_node_return_address(&self, node: &str, ip: IpAddr) -> bool {
+        let read_rank = |name: &str| {
+            self.inputs
+                .view
+                .members
+                .get(name)?
+                .state
+                .conflict_rank_by_floating_address
+                .get(&ip)
+                .copied()
+        };
+        let ranks = read_rank(node).zip(read_rank(&self.settings.node_name));
+        ranks.is_some_and(|(rank, own_rank)| floating::yields_to_rank(rank, own_rank))
+    }
+
+    /// Returns whether `node` may have released the floating address `ip` for a host that has thawed, but still
+    /// seems down from here.
+    pub(super) fn may_node_have_returned_address(&self, node: &str, ip: IpAddr) -> bool {
+        let mut absent = self.inputs.view.absent_member_states.values();
+        self.is_floating_address(ip)
+            && self.is_live_member(node)
+            && absent.any(|state| state.conflict_rank_by_floating_address.contains_key(&ip))
+    }
+
+    /// Finds a starting member that would take the floating address `ip` from this node.
+    pub(super) fn find_preferred_starting_member(&self, ip: IpAddr) -> Option<&'a String> {
+        let own_priority = self
+            .inputs
+            .local_election_state
+            .priority_by_floating_address
+            .get(&ip)?;
+        self.other_members().find_map(|(name, member)| {
+            let state = &member.state.vip_election_state;
+            (state.starting && state.priority_by_floating_address.get(&ip)? > own_priority)
+                .then_some(name)
+        })
+    }
+
+    pub(super) fn is_floating_address(&self, ip: IpAddr) -> bool {
         let priorities = &self
             .inputs
             .local_election_state

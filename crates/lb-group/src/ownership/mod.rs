@@ -19,6 +19,7 @@
 
 mod elections;
 mod gains;
+mod handover;
 mod history;
 mod inputs;
 mod record;
@@ -113,6 +114,9 @@ pub struct Actions {
     /// The addresses that may have moved, so that packets of unknown connections must not be reset for
     /// a while.
     pub addresses_to_suppress_tcp_resets_for: BTreeSet<IpAddr>,
+    /// The floating addresses that need a [`HOST_RESET_HOLD`](crate::floating::HOST_RESET_HOLD) before they are
+    /// put on an interface.
+    pub addresses_to_hold_host_resets_for: BTreeSet<IpAddr>,
     /// The conflict probe to start.
     pub probe: Option<ConflictProbe>,
     /// The hosts to poll until they stop answering for an address.
@@ -649,6 +653,13 @@ fn record_owners(
         actions.vip_owners_to_ping.extend(winner);
     }
     let is_gained = actions.gained_addresses.contains(&ip);
+    let mut former_owners = record.history.latest_owners.iter();
+    if is_gained
+        && situation.is_floating_address(ip)
+        && former_owners.any(|name| situation.is_node_down(name))
+    {
+        actions.addresses_to_hold_host_resets_for.insert(ip);
+    }
     if record.history.record_owners(&owners, is_gained, now)
         && situation.inputs.vips_in_bpf_maps.contains(&ip)
     {

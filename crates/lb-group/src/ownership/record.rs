@@ -25,6 +25,10 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// before that is reported as a conflict.
 const RESTART_REPORT_DELAY: Duration = Duration::from_secs(30);
 
+/// Longest time for which a floating address that no host has had waits for a preferred host that is starting.
+/// It covers that host's discovery of its peers.
+const FIRST_OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Time for which an address may have no owner before that is reported. Short gaps are normal while
 /// nodes and pods restart.
 const VACANCY_REPORT_DELAY: Duration = Duration::from_secs(5);
@@ -80,6 +84,7 @@ pub(super) struct AddressRecord {
     /// because a host that is not a known node has used it.
     needs_arp_ndp_defence: bool,
     defended_at: Option<Instant>,
+    first_owner_awaited_until: Option<Instant>,
     /// Set once another host has stopped answering ARP or NDP for the address, and cleared when the
     /// address has an owner again. The inner value is that host's node name, or `None` if it is not a
     /// node.
@@ -281,6 +286,7 @@ impl AddressRecord {
             if situation.inputs.is_view_outdated && !was_claimed {
                 return Err(AnnouncementPhase::Listening);
             }
+            self.await_preferred_first_owner(ip, situation, (now, &mut requests))?;
             self.resolve_conflict_with_other_host(ip, situation, (now, &mut requests))?;
             Ok(interfaces)
         });
@@ -321,6 +327,28 @@ impl AddressRecord {
             || restart_deadline.is_some_and(|deadline| now < deadline);
         requests.deadlines.extend(restart_deadline);
         requests
+    }
+
+    /// Leaves a floating address that no host has had to a preferred host that is starting, whose takeover would
+    /// break the first connections. Returns the waiting phase as an error.
+    fn await_preferred_first_owner(
+        &mut self,
+        ip: IpAddr,
+        situation: &OwnershipContext<'_>,
+        (now, requests): (Instant, &mut AddressActions),
+    ) -> Result<(), AnnouncementPhase> {
+        if self.history.latest_owners.is_empty()
+            && self.announcing_interfaces().is_none()
+            && let Some(preferred) = situation.find_preferred_starting_member(ip)
+            && now
+                < *self
+                    .first_owner_awaited_until
+                    .get_or_insert(now + FIRST_OWNER_TIMEOUT)
+        {
+            requests.deadlines.extend(self.first_owner_awaited_until);
+            return Err(AnnouncementPhase::Standby(preferred.clone()));
+        }
+        Ok(())
     }
 
     /// Returns whether the node that had `ip` at the last step restarts its agent, and has not answered
@@ -397,6 +425,9 @@ impl AddressRecord {
             (.., Some(obstacle)) => ineligible(&obstacle.to_string()),
             (Err(reason), ..) => ineligible(reason),
             (Ok(winner), ..) if situation.is_this_node(winner) => Ok(local.interfaces.clone()),
+            (Ok(winner), Some(claim), ..) if situation.will_node_return_address(winner, ip) => {
+                Ok(claim.clone())
+            }
             (Ok(winner), ..) => Err(AnnouncementPhase::Standby(winner.clone())),
         }
     }
@@ -477,9 +508,12 @@ impl AddressRecord {
             .conflicting_host
             .as_ref()
             .and_then(ConflictingHost::node_name);
+        let last_owner = self.history.last_remote_owner.as_ref();
         let needs_fresh_probe = self.announcing_interfaces().is_none()
             && wanted.is_some_and(|interfaces| {
                 is_owner_restarting
+                    || last_owner
+                        .is_some_and(|name| situation.may_node_have_returned_address(name, ip))
                     || responding_node.is_some_and(|name| !situation.is_live_member(name))
                     || situation.may_unreachable_node_answer_for_ip(ip, interfaces)
             });
@@ -488,7 +522,6 @@ impl AddressRecord {
             self.conflict_free_interfaces.clear();
         }
         self.needs_fresh_probe = needs_fresh_probe;
-        let last_owner = self.history.last_remote_owner.as_ref();
         let was_held_by_member = !situation.list_announcing_members(ip).is_empty()
             || local.is_some() && last_owner.is_some_and(|name| !situation.has_member_failed(name));
         let is_known_free = was_held_by_member || local.is_some_and(|local| local.is_snat_source);

@@ -168,6 +168,10 @@ impl Connections {
         let previous_owners = vips.list_previous_owner_addresses(node, is_served);
         let mut result = datapath.set_previous_vip_owners(&previous_owners, gained);
         if let Some(replication) = &self.replication {
+            // The longer hold of an address with services replaces this one's entry.
+            for &ip in &actions.addresses_to_hold_host_resets_for {
+                result = result.and(replication.suppress_resets_of_host_stack(ip.into()));
+            }
             let unsettled = actions.addresses_to_suppress_tcp_resets_for.iter();
             result = result.and(
                 replication.suppress_tcp_resets(&unsettled.copied().map(Addr::from).collect()),

@@ -15,7 +15,6 @@
 mod checks;
 mod installer;
 mod placement;
-mod standing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +22,10 @@ use std::{
     sync::Arc,
 };
 
-use lb_group::findings::{Finding, FindingId};
+use lb_group::{
+    findings::{Finding, FindingId},
+    floating::{LocalFacts, Peers, Standings},
+};
 use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup, InterfacesByVip};
 use lb_node::{
     datapath::ArpResponderDeadline,
@@ -35,7 +37,6 @@ pub(super) use self::installer::AddressInstaller;
 use self::{
     checks::{FloatingAddressHealthChecks, GroupHealth},
     placement::InterfaceSelectionError,
-    standing::{OwnershipHistory, OwnershipObservation},
 };
 use super::{Options, host::links::HostInterfaces, peer::members::GossipState};
 use crate::health::{CheckResult, HealthChecker};
@@ -73,7 +74,7 @@ pub(crate) struct FloatingAddresses {
     /// The floating addresses with a health-checked service that has had no healthy backend since this
     /// node started or last lost all its peers. This node leaves them to their current owner.
     ips_awaiting_healthy_backend: BTreeSet<IpAddr>,
-    history_by_floating_ip: BTreeMap<IpAddr, OwnershipHistory>,
+    pub(super) standings: Standings,
 }
 
 impl FloatingAddresses {
@@ -95,7 +96,7 @@ impl FloatingAddresses {
                 .iter()
                 .flat_map(FloatingAddressGroup::ips)
                 .collect(),
-            history_by_floating_ip: BTreeMap::new(),
+            standings: Standings::default(),
         };
         floating.set_groups(groups);
         (floating, results)
@@ -110,8 +111,7 @@ impl FloatingAddresses {
                 .assume_healthy_for_held_addresses(&self.list_held_ips());
             self.kernel_rejection_reasons.clear();
             let configured: BTreeSet<IpAddr> = self.configured_ips().collect();
-            self.history_by_floating_ip
-                .retain(|ip, _| configured.contains(ip));
+            self.standings.retain_addresses(&configured);
         }
     }
 
@@ -138,24 +138,11 @@ impl FloatingAddresses {
             .collect()
     }
 
-    /// Returns a rank for each floating address that this host has. If two hosts have the same address
-    /// after a network partition, the one with the higher rank keeps it.
-    pub(super) fn ownership_conflict_ranks_by_address(&self) -> BTreeMap<IpAddr, u8> {
-        let history_by_floating_ip = self.history_by_floating_ip.iter();
-        history_by_floating_ip
-            .filter_map(|(ip, possession)| Some((*ip, possession.rank_in_ownership_conflict()?)))
-            .collect()
-    }
-
     /// Updates, once a second, how long each floating address has seen traffic or has waited for its
     /// previous owner. `has_received_packets` says whether a packet has arrived from the LAN since the last
     /// call. Returns whether the ownership of the addresses must be decided again.
     pub(super) fn record_tick(&mut self, has_received_packets: bool) -> bool {
-        let mut has_changed = self.installer.take_address_lost_flag();
-        for possession in self.history_by_floating_ip.values_mut() {
-            has_changed |= possession.record_tick(has_received_packets);
-        }
-        has_changed
+        self.installer.take_address_lost_flag() | self.standings.record_tick(has_received_packets)
     }
 
     /// Updates the set of addresses with a service that has had no healthy backend since this node
@@ -177,33 +164,6 @@ impl FloatingAddresses {
                     && frontends.any(|frontend| frontend.addr.ip() == *ip)
             })
         });
-    }
-
-    /// Returns the reason why this node must leave `ip` to its current or previous owner, or `None` if
-    /// it may take part in the election.
-    fn find_reason_to_yield_address(&self, ip: IpAddr, gossip: &GossipState) -> Option<String> {
-        let possession = self.history_by_floating_ip.get(&ip)?;
-        if possession.awaits_previous_owner() {
-            return Some(format!(
-                "its link has just returned, so it waits a few seconds for the previous owner of {ip}"
-            ));
-        }
-        gossip.other_members().find_map(|(name, member)| {
-            let state = &member.state.vip_election_state;
-            let claims = state.announced_vips.contains(&ip);
-            let rank = member.state.conflict_rank_by_floating_address.get(&ip).copied();
-            // A member that listens has a rank, but no claims.
-            let has_address = claims || rank.is_some();
-            // This node would refuse all clients until its backends have passed their checks.
-            if has_address && !state.leaving && possession.must_yield_for_lack_of_backends(rank) {
-                return Some(format!(
-                    "no backend of a service on {ip} has passed its check since this node started or \
-                     was cut off, so {name} keeps the address; `naru backends` shows the results"
-                ));
-            }
-            let is_outranked = rank.is_some_and(|rank| possession.must_yield_address_to_peer(rank, claims));
-            is_outranked.then(|| format!("{name} has kept {ip} while the two hosts did not hear each other"))
-        })
     }
 
     /// Returns whether the floating address `configured` is on an interface without Naru having added
@@ -228,6 +188,11 @@ impl FloatingAddresses {
     ) -> Candidacies {
         let (held, mut candidacies) = (self.list_held_ips(), Candidacies::new());
         self.checks.assume_healthy_for_held_addresses(&held);
+        let peers = Peers {
+            this_node: &options.node_name,
+            view: &gossip.membership_view,
+            are_being_discovered: !gossip.is_converged(),
+        };
         for group in &self.groups {
             let placements = group.addresses.iter().map(|configured| {
                 match self
@@ -249,21 +214,16 @@ impl FloatingAddresses {
                 _ => None,
             });
             for ip in group.ips() {
-                self.history_by_floating_ip
-                    .entry(ip)
-                    .or_default()
-                    .record_observation(OwnershipObservation {
-                        is_held_by_this_host: held.contains(&ip),
-                        is_link_down: link_fault.is_some(),
-                        is_claimed_elsewhere: is_claimed_elsewhere(ip, gossip),
-                        is_isolated_from_peers: gossip.membership_view.is_isolated(),
-                        is_discovering_peers: !gossip.is_converged(),
-                        awaits_healthy_backend: self.ips_awaiting_healthy_backend.contains(&ip),
-                    });
+                let local = LocalFacts {
+                    is_held: held.contains(&ip),
+                    is_link_down: link_fault.is_some(),
+                    awaits_healthy_backend: self.ips_awaiting_healthy_backend.contains(&ip),
+                };
+                self.standings.record_facts(ip, local, peers);
             }
             let fitness = link_fault
                 .clone()
-                .map_or_else(|| self.check_host_eligibility(group, &held, gossip), Err);
+                .map_or_else(|| self.check_host_eligibility(group, &held, peers), Err);
             let priority = group.priority_of(&options.node_name);
             for (ip, placement) in group.ips().zip(placements) {
                 let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
@@ -295,7 +255,7 @@ impl FloatingAddresses {
         &self,
         group: &FloatingAddressGroup,
         held: &BTreeSet<IpAddr>,
-        gossip: &GossipState,
+        peers: Peers<'_>,
     ) -> Result<Option<String>, String> {
         // After a claim of this host, the next owner would not probe for the other program's copy. The
         // owner stays eligible, or a `--notify` program that adds one would make it flap.
@@ -307,7 +267,7 @@ impl FloatingAddresses {
             return Err(report_address_added_by_other_program(foreign).to_string());
         }
         let is_held_by_this_host = group.ips().any(|ip| held.contains(&ip));
-        let is_vacant = !group.ips().any(|ip| is_claimed_elsewhere(ip, gossip));
+        let is_vacant = group.ips().all(|ip| peers.find_claimant(ip).is_none());
         // A fault that all hosts share reaches their checks at different times. So a standby counts as
         // failing from its first failure, and the owner as passing from its first pass.
         let failure = match (
@@ -333,7 +293,7 @@ impl FloatingAddresses {
         };
         let reason = group
             .ips()
-            .find_map(|ip| self.find_reason_to_yield_address(ip, gossip));
+            .find_map(|ip| self.standings.find_reason_to_yield_address(ip, peers));
         reason.map_or(Ok(failure), Err)
     }
 
@@ -366,10 +326,7 @@ impl FloatingAddresses {
             placed.copied().filter(is_claimed).collect()
         };
         let failures = self.installer.set_addresses(&desired);
-        let held = self.list_held_ips();
-        for (ip, possession) in &mut self.history_by_floating_ip {
-            possession.record_whether_address_is_held(held.contains(ip));
-        }
+        self.standings.record_held_addresses(&self.list_held_ips());
         let mut rejections = BTreeMap::new();
         for (ip, error) in failures {
             let reason = format!(
@@ -430,11 +387,6 @@ impl FloatingAddresses {
             .chain(self.checks.report_unrunnable_checks())
             .collect()
     }
-}
-
-fn is_claimed_elsewhere(ip: IpAddr, gossip: &GossipState) -> bool {
-    let mut members = gossip.other_members();
-    members.any(|(_, member)| member.state.vip_election_state.announced_vips.contains(&ip))
 }
 
 fn report_address_added_by_other_program(configured: &FloatingAddressConfig) -> Finding {

@@ -165,6 +165,14 @@ impl InboundReplicas {
             .suppress_resets_for_vips(vips.iter().copied(), RESET_HOLD_PERIOD)
     }
 
+    pub(super) fn suppress_resets_of_host_stack(
+        &mut self,
+        address: Addr,
+    ) -> Result<(), DatapathError> {
+        self.tcp_reset_suppressions
+            .suppress_resets_of_host_stack([address], lb_group::floating::HOST_RESET_HOLD)
+    }
+
     /// Drops the entries of peers that have stopped sending, and the expired periods in which resets
     /// are suppressed. Also switches to the new BPF maps after a resize.
     pub(super) fn expire_replicas_and_tcp_reset_suppressions(

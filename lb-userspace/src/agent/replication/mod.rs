@@ -100,6 +100,11 @@ impl FlowReplication {
         }
     }
 
+    /// Keeps the host's stack from resetting the unknown connections to a floating address, for a few seconds.
+    pub(super) fn suppress_resets_of_host_stack(&self, address: Addr) -> Result<(), DatapathError> {
+        lock_inbound(&self.inbound).suppress_resets_of_host_stack(address)
+    }
+
     /// Sets which flow entries go to which peer. Also writes the entries that peers have sent for newly
     /// gained VIPs into the BPF maps.
     pub(super) fn set_plan(&self, plan: ReplicationPlan, services: ServiceSnapshot) {

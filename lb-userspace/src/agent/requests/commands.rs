@@ -196,7 +196,9 @@ impl AgentState {
     pub(super) fn build_maintenance_reply(&self) -> ReadyOrDeferredReply {
         let (store, moving) = (
             &self.node.store,
-            self.vips.list_moving_addresses(&self.node),
+            self.vips
+                .ownership()
+                .list_moving_addresses(&self.node.peers.gossip().membership_view),
         );
         let (is_on, moving_addresses) = (store.state().in_maintenance, moving.collect());
         let state_writer = store.writer().clone();

@@ -35,12 +35,7 @@ impl Vips {
             });
             claims.extend(inherited);
         }
-        let can_move = |ip: IpAddr| {
-            let winner = self.ownership.find_election_winner(ip);
-            self.ownership.find_election_runner_up(ip).is_some()
-                || winner.is_some_and(|winner| !node.peers.gossip().is_this_node(winner))
-        };
-        claims.keys().copied().filter(|ip| !can_move(*ip)).collect()
+        self.ownership.select_sole_claims(claims.keys().copied())
     }
 
     /// Returns an address that would have no owner or no route if this node gave it up.
@@ -48,31 +43,9 @@ impl Vips {
         &self,
         node: &LocalNode,
     ) -> Option<IpAddr> {
-        let mut claims = self.ownership.announced_addresses().keys().copied();
-        let claimed = claims.find(|ip| {
-            self.ownership.find_election_winner(*ip).is_some()
-                && self.ownership.find_election_runner_up(*ip).is_none()
-        });
+        let claimed = self.ownership.find_address_without_successor();
         let advertised = self.bgp.advertised_vips.keys().next().copied();
         claimed.or(advertised.filter(|_| is_last_active_cluster_member(node)))
-    }
-
-    /// Returns the addresses that are still on their way from this node or to it.
-    pub(crate) fn list_moving_addresses(&self, node: &LocalNode) -> impl Iterator<Item = IpAddr> {
-        let histories = self.ownership.list_owner_histories();
-        let moving =
-            histories.filter(
-                |(ip, history)| match self.ownership.find_election_winner(*ip) {
-                    Some(winner) if node.peers.gossip().is_this_node(winner) => {
-                        !self.ownership.announced_addresses().contains_key(ip)
-                    }
-                    _ => {
-                        history.local_ownership != LocalOwnership::Never
-                            && !self.is_address_handed_over(node, *ip)
-                    }
-                },
-            );
-        moving.map(|(ip, _)| ip)
     }
 
     /// Makes this node forward unknown connections to the owner of each address in mode `announce` that it has
@@ -111,19 +84,6 @@ impl Vips {
         owned
             .filter(|ip| !(is_restarting && self.floating.installer.is_address_installed(*ip)))
             .collect()
-    }
-
-    /// Returns whether the handover of `ip` is complete: the elected node gossips that it announces the
-    /// address, or there is no elected member to wait for.
-    pub(crate) fn is_address_handed_over(&self, node: &LocalNode, ip: IpAddr) -> bool {
-        self.ownership
-            .find_election_winner(ip)
-            .is_none_or(|winner| {
-                let member = node.peers.gossip().membership_view.members.get(winner);
-                member.is_none_or(|member| {
-                    member.state.vip_election_state.announced_vips.contains(&ip)
-                })
-            })
     }
 
     /// Closes the BGP sessions, and leaves the remaining addresses to the next agent.

@@ -470,7 +470,7 @@ impl Vips {
             interface_macs: macs.collect(),
             host_addresses: node.peers.addresses().addresses_to_gossip.clone(),
             vips_unannounced_by_elected_node: vacant.collect(),
-            conflict_rank_by_floating_address: self.floating.ownership_conflict_ranks_by_address(),
+            conflict_rank_by_floating_address: self.floating.standings.list_conflict_ranks(),
             gain_count_by_address: self.ownership.collect_gain_counts(|gains| gains.own),
             findings,
             dsr_frontends: node.peers.services().own_dsr_frontends().clone(),

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::LazyLock,
     time::Instant,
 };
@@ -10,7 +10,8 @@ use std::{
 use chitchat::ChitchatId;
 use lb_group::{
     election::{MemberElectionState, VipGroup},
-    member::MembershipView,
+    floating::{LocalFacts, Peers, Standings},
+    member::{ForwardingFeatures, MembershipView},
     ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent, Ownership, Settings},
 };
 use lb_model::{DesiredState, Mac, Node, ServiceName};
@@ -22,6 +23,8 @@ use crate::{
 };
 
 const INTERFACE: u32 = 2;
+/// The one address that is a floating address if the configuration has it.
+pub(super) const FLOATING_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 static SERVICE: LazyLock<ServiceName> = LazyLock::new(|| ServiceName("default/web:80".to_owned()));
 
 pub(super) fn node_name(node: usize) -> String {
@@ -42,6 +45,9 @@ pub(super) struct Config {
     pub(super) addresses: BTreeSet<IpAddr>,
     /// A node that this configuration marks as `NetworkUnavailable`.
     pub(super) unavailable_node: Option<usize>,
+    pub(super) cordoned_nodes: BTreeSet<usize>,
+    /// The node with a higher priority for [`FLOATING_IP`] than the others.
+    pub(super) preferred_node: Option<usize>,
     pub(super) no_preempt: bool,
 }
 
@@ -55,7 +61,10 @@ pub(super) struct Agent {
     /// The view of the last step.
     pub(super) view: MembershipView,
     pub(super) evidence: Vec<NetworkEvent>,
+    pub(super) standings: Standings,
+    pub(super) has_floating_address: bool,
     pub(super) is_leaving: bool,
+    pub(super) is_restarting: bool,
     pub(super) is_view_outdated: bool,
 }
 
@@ -82,6 +91,8 @@ impl Agent {
         let claims = inherited.iter().map(|ip| (*ip, [INTERFACE].into()));
         let mut member = SimulatedMember::new(id, seeds.collect(), now.into());
         member.edit_local_state().vip_election_state.starting = true;
+        member.edit_local_state().forwarding_features =
+            ForwardingFeatures::supported_by_this_release();
         member
             .edit_local_state()
             .interface_macs
@@ -95,7 +106,10 @@ impl Agent {
             connection_rules: ConnectionRules::default(),
             view: MembershipView::default(),
             evidence: Vec::new(),
+            standings: Standings::default(),
+            has_floating_address: inherited.contains(&FLOATING_IP),
             is_leaving: false,
+            is_restarting: false,
             is_view_outdated: false,
         }
     }
@@ -118,43 +132,43 @@ impl Agent {
             .update_from_membership_view(&self.view, true, now);
         let build_group = |&ip| (ip, VipGroup::from_address(ip));
         let mut groups: BTreeMap<_, _> = config.addresses.iter().map(build_group).collect();
-        for group in groups.values_mut() {
+        for (&ip, group) in &mut groups {
+            group.floating_ip = (ip == FLOATING_IP).then_some(ip);
             group.service_names.insert(&SERVICE);
         }
         let local = AnnounceableAddress {
             interfaces: [INTERFACE].into(),
             ..AnnounceableAddress::default()
         };
-        let unavailable = Node {
-            network_unavailable: true,
-            ..Node::default()
+        let mut announceable =
+            BTreeMap::from_iter(config.addresses.iter().map(|ip| (*ip, local.clone())));
+        let mut local_election_state = MemberElectionState {
+            starting: !self.view.converged,
+            leaving: self.is_leaving,
+            ..MemberElectionState::default()
         };
-        let desired = DesiredState {
-            nodes: config
-                .unavailable_node
-                .map(|node| (node_name(node), unavailable))
-                .into_iter()
-                .collect(),
-            ..DesiredState::default()
-        };
+        if let Some(floating) = announceable.get_mut(&FLOATING_IP) {
+            self.evaluate_candidacy(config, floating, &mut local_election_state);
+        }
+        let mut desired = DesiredState::default();
+        for &node in config.unavailable_node.iter().chain(&config.cordoned_nodes) {
+            let object = Node {
+                network_unavailable: config.unavailable_node == Some(node),
+                is_cordoned: config.cordoned_nodes.contains(&node),
+                ..Node::default()
+            };
+            desired.nodes.insert(node_name(node), object);
+        }
         let known_nodes = self.view.members.len() + self.view.absent_member_states.len();
         let inputs = Inputs {
             view: &self.view,
             is_view_outdated: self.is_view_outdated,
-            is_restarting: false,
+            is_restarting: self.is_restarting,
             is_expected_node_missing: known_nodes < self.node_count,
-            local_election_state: MemberElectionState {
-                starting: !self.view.converged,
-                leaving: self.is_leaving,
-                ..MemberElectionState::default()
-            },
+            local_election_state,
             desired: Some(&desired),
             election_group_by_address: &groups,
-            announceable_addresses: &config
-                .addresses
-                .iter()
-                .map(|ip| (*ip, local.clone()))
-                .collect(),
+            announceable_addresses: &announceable,
             vips_in_bpf_maps: &config.addresses,
             host: &Host {
                 client_interfaces: [INTERFACE].into(),
@@ -166,18 +180,62 @@ impl Agent {
         let actions = self
             .ownership
             .step(&inputs, std::mem::take(&mut self.evidence), now);
-        self.member.edit_local_state().vip_election_state = MemberElectionState {
-            announced_vips: self
+        self.has_floating_address = match self.view.converged {
+            true => self
                 .ownership
                 .announced_addresses()
-                .keys()
-                .copied()
-                .collect(),
-            ..inputs.local_election_state
+                .contains_key(&FLOATING_IP),
+            false => {
+                self.has_floating_address
+                    && announceable
+                        .get(&FLOATING_IP)
+                        .is_some_and(|floating| floating.unservable_reason.is_none())
+            }
         };
+        self.standings.record_held_addresses(&BTreeSet::from_iter(
+            self.has_floating_address.then_some(FLOATING_IP),
+        ));
+        let mut election_states = self
+            .ownership
+            .list_election_states(&MembershipView::default());
+        let state = self.member.edit_local_state();
+        state.vip_election_state = election_states.remove(&node_name(self.node)).unwrap();
+        state.conflict_rank_by_floating_address = self.standings.list_conflict_ranks();
+        state.gain_count_by_address = self.ownership.collect_gain_counts(|gains| gains.own);
         self.member
             .acknowledge_view(actions.vip_owners_to_ping.clone());
         actions
+    }
+
+    fn evaluate_candidacy(
+        &mut self,
+        config: &Config,
+        floating: &mut AnnounceableAddress,
+        state: &mut MemberElectionState,
+    ) {
+        let peers = Peers {
+            this_node: &node_name(self.node),
+            view: &self.view,
+            are_being_discovered: !self.view.converged,
+        };
+        let facts = LocalFacts {
+            is_held: self.has_floating_address,
+            ..LocalFacts::default()
+        };
+        self.standings.record_facts(FLOATING_IP, facts, peers);
+        floating.is_assigned_to_interface = self.has_floating_address;
+        floating.unservable_reason = self
+            .standings
+            .find_reason_to_yield_address(FLOATING_IP, peers);
+        state
+            .unservable_vips
+            .extend(floating.unservable_reason.is_some().then_some(FLOATING_IP));
+        state.priority_by_floating_address = [(
+            FLOATING_IP,
+            u32::from(config.preferred_node == Some(self.node)),
+        )]
+        .into();
+        state.floating_group_by_address = [(FLOATING_IP, FLOATING_IP)].into();
     }
 
     /// Runs the timers of the rules that end connections. Clients keep sending, so packets arrive. Returns

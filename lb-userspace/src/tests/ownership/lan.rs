@@ -7,10 +7,13 @@ use std::{
 };
 
 use fastrand::Rng;
-use lb_group::ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies};
+use lb_group::{
+    floating::HOST_RESET_HOLD,
+    ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies},
+};
 use lb_model::{AddressOwnerChange, Mac};
 
-use super::agent::{Agent, Config, node_address, node_mac, node_name};
+use super::agent::{Agent, Config, FLOATING_IP, node_address, node_mac, node_name};
 use crate::membership::simulated::Datagram;
 
 const PROBE_DURATION: Duration = Duration::from_millis(300);
@@ -22,6 +25,9 @@ const ARP_NOTICE_DELAY: Duration = Duration::from_secs(1);
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// The delay of frames above which a kernel's answer can miss the verdict, as a lost one does.
 const LONGEST_TIMELY_DELAY: Duration = Duration::from_millis(25);
+/// The time for which a probe or a poll waits for a host whose agent restarts.
+const RESTART_TIMEOUT: Duration = Duration::from_millis(3150);
+const FLOATING_LIFETIME: Duration = Duration::from_secs(15);
 const TICK: Duration = Duration::from_secs(1);
 /// The number of the last eight ticks in which a node must have been unreachable before its connections
 /// are reset. The rules wait 7 s, and a tick can miss a part of an outage at either end.
@@ -34,12 +40,19 @@ pub(super) struct Machine {
     pub(super) config: Config,
     pub(super) is_off: bool,
     pub(super) is_paused: bool,
+    /// Whether the kernel is paused too.
+    pub(super) is_frozen: bool,
     /// The side of the split LAN that the machine is on.
     pub(super) side: bool,
     pub(super) blocks_gossip: bool,
-    /// The addresses in the kernel's map, each with the time since which it is there.
+    /// The addresses in the kernel's map or on an interface, each with the time since which it is there.
     pub(super) claims: BTreeMap<IpAddr, Instant>,
     lease_ends_at: Option<Instant>,
+    /// The claims that outlast the lease, until another host probes for them or announces them.
+    sole_claims: BTreeSet<IpAddr>,
+    floating_address_expires_at: Option<Instant>,
+    pub(super) holds_resets_until: Option<Instant>,
+    awaits_restarting_host: bool,
     polls: BTreeMap<IpAddr, Mac>,
     generation: u64,
     next_round_at: Option<Instant>,
@@ -51,6 +64,8 @@ pub(super) struct Machine {
 }
 
 enum Event {
+    /// A probe or a poll has waited for a restarting host for as long as it may.
+    Overdue(Box<Self>),
     Datagram(usize, Datagram),
     KernelAnswer(usize),
     ProbeEnds(ConflictProbe),
@@ -64,6 +79,8 @@ pub(super) struct Lan {
     pub(super) machines: Vec<Machine>,
     /// The addresses of a host outside the group. It is on the side `false`.
     pub(super) foreign_addresses: BTreeSet<IpAddr>,
+    /// The machines that have begun to answer for an address, however briefly.
+    pub(super) gainers: BTreeSet<usize>,
     pub(super) loss_percent: u8,
     pub(super) max_delay: Duration,
     /// The last time at which the LAN lost frames, or was split or joined.
@@ -85,6 +102,7 @@ impl Lan {
             now,
             machines: (0..node_count).map(new_machine).collect(),
             foreign_addresses: BTreeSet::new(),
+            gainers: BTreeSet::new(),
             loss_percent: 0,
             max_delay: Duration::from_micros(200),
             disturbed_at: now,
@@ -97,7 +115,7 @@ impl Lan {
     pub(super) fn start_agent(&mut self, node: usize) {
         let position = (node, self.machines.len());
         let machine = &mut self.machines[node];
-        (machine.is_off, machine.is_paused) = (false, false);
+        (machine.is_off, machine.is_paused, machine.is_frozen) = (false, false, false);
         machine.generation += 1;
         let inherited = machine.claims.keys().copied().collect();
         machine.agent = Some(Agent::start(
@@ -108,6 +126,35 @@ impl Lan {
         ));
         machine.polls.clear();
         self.step_agent(node);
+    }
+
+    /// Lets an agent hand its addresses over. Before a restart, it keeps the floating one.
+    pub(super) fn begin_stopping_agent(&mut self, node: usize, is_restarting: bool) {
+        if let Some(agent) = &mut self.machines[node].agent {
+            (agent.is_leaving, agent.is_restarting) = (true, is_restarting);
+        }
+        self.step_agent(node);
+    }
+
+    pub(super) fn power_off(&mut self, node: usize) {
+        let machine = &mut self.machines[node];
+        (machine.agent, machine.is_off) = (None, true);
+        machine.claims.clear();
+    }
+
+    pub(super) fn set_frozen(&mut self, node: usize, is_frozen: bool) {
+        let machine = &mut self.machines[node];
+        (machine.is_paused, machine.is_frozen, self.disturbed_at) =
+            (is_frozen, is_frozen, self.now);
+    }
+
+    fn end_sole_claims(&mut self, side: bool, ip: IpAddr) {
+        for machine in &mut self.machines {
+            if machine.side == side && !machine.is_frozen && machine.lease_ends_at <= Some(self.now)
+            {
+                machine.sole_claims.remove(&ip);
+            }
+        }
     }
 
     /// Lets the foreign host take an address, and announce it.
@@ -121,7 +168,10 @@ impl Lan {
         let machines = self.machines.iter().enumerate();
         let nodes = machines.filter(|(_, machine)| {
             machine.side == side
-                && machine.lease_ends_at > Some(self.now)
+                && !machine.is_frozen
+                && (machine.lease_ends_at > Some(self.now)
+                    || ip == FLOATING_IP
+                    || machine.sole_claims.contains(&ip))
                 && machine.claims.contains_key(&ip)
         });
         let foreign = (!side && self.foreign_addresses.contains(&ip)).then_some(FOREIGN_MAC);
@@ -146,14 +196,21 @@ impl Lan {
         for peer in 0..self.machines.len() {
             let is_unreachable = self.is_lossy()
                 || self.machines[peer].is_off
+                || self.machines[peer].is_frozen
+                || self.machines[node].is_frozen
                 || self.machines[peer].side != self.machines[node].side;
             let outages = self.machines[node].outages_by_peer.entry(peer).or_default();
             *outages = *outages << 1 | u8::from(is_unreachable);
         }
         let machine = &mut self.machines[node];
         let Some(agent) = machine.agent.as_mut().filter(|_| !machine.is_paused) else {
+            if machine.floating_address_expires_at < Some(self.now) {
+                machine.claims.remove(&FLOATING_IP);
+            }
             return;
         };
+        machine.floating_address_expires_at = Some(self.now + FLOATING_LIFETIME);
+        let has_standing_changed = agent.standings.record_tick(true);
         for name in agent.end_dead_connections(self.now) {
             let mut peers = machine.outages_by_peer.iter();
             let (&peer, outages) = peers.find(|(peer, _)| node_name(**peer) == name).unwrap();
@@ -162,6 +219,9 @@ impl Lan {
                 "node {node} resets the connections of node {peer}, whose outages are {outages:08b}"
             );
             machine.reset_peers.push(peer);
+        }
+        if has_standing_changed {
+            self.step_agent(node);
         }
     }
 
@@ -215,6 +275,7 @@ impl Lan {
     }
 
     fn broadcast_arp(&mut self, side: bool, ip: IpAddr, sender: Mac) {
+        self.end_sole_claims(side, ip);
         for node in 0..self.machines.len() {
             let machine = &self.machines[node];
             if machine.side == side && node_mac(node) != sender && machine.claims.contains_key(&ip)
@@ -225,8 +286,13 @@ impl Lan {
     }
 
     fn handle_event(&mut self, node: usize, generation: u64, event: Event) {
+        if let Event::PollEnds(ip, _) = event {
+            self.end_sole_claims(self.machines[node].side, ip);
+        }
         let machine = &self.machines[node];
-        if let (Event::Datagram(sender, Datagram::KernelProbe), false) = (&event, machine.is_off) {
+        if let (Event::Datagram(sender, Datagram::KernelProbe), false) =
+            (&event, machine.is_off || machine.is_frozen)
+        {
             return self.send_frame((node, *sender), Event::KernelAnswer(node));
         }
         if machine.agent.is_none() || machine.generation != generation {
@@ -237,7 +303,21 @@ impl Lan {
             let responders = self.list_responders(side, ip).into_iter();
             responders.filter(move |mac| *mac != node_mac(node))
         };
+        let (event, may_wait) = match event {
+            Event::Overdue(event) => (*event, false),
+            event => (event, machine.awaits_restarting_host),
+        };
+        let asks_for_floating_address = matches!(event, Event::PollEnds(FLOATING_IP, _))
+            || matches!(&event, Event::ProbeEnds(probe) if probe.addresses.contains_key(&FLOATING_IP));
+        if may_wait && asks_for_floating_address && find_others(FLOATING_IP).next().is_none() {
+            return self.schedule_event(
+                RESTART_TIMEOUT - PROBE_DURATION,
+                node,
+                Event::Overdue(event.into()),
+            );
+        }
         let evidence = match event {
+            Event::Overdue(_) => return,
             Event::Datagram(..) | Event::KernelAnswer(_) if machine.is_paused => return,
             Event::Datagram(sender, datagram) => {
                 let member = &mut self.machines[node].agent.as_mut().unwrap().member;
@@ -322,14 +402,31 @@ impl Lan {
         let Some(agent) = machine.agent.as_mut().filter(|_| !machine.is_paused) else {
             return;
         };
+        agent.has_floating_address = machine.claims.contains_key(&FLOATING_IP);
         let actions = agent.step(&machine.config, self.now);
-        let claims = agent.ownership.announced_addresses();
-        machine.claims.retain(|ip, _| claims.contains_key(ip));
-        let gained: Vec<IpAddr> = claims
-            .keys()
-            .copied()
-            .filter(|ip| !machine.claims.contains_key(ip))
-            .collect();
+        let mut claims = BTreeSet::from_iter(agent.ownership.announced_addresses().keys().copied());
+        if !agent.ownership.has_begun_announcing() {
+            claims.extend(
+                machine
+                    .sole_claims
+                    .iter()
+                    .filter(|ip| machine.claims.contains_key(ip)),
+            );
+        }
+        claims.remove(&FLOATING_IP);
+        machine.sole_claims = agent.ownership.select_sole_claims(claims.iter().copied());
+        claims.extend(agent.has_floating_address.then_some(FLOATING_IP));
+        machine.floating_address_expires_at = Some(self.now + FLOATING_LIFETIME);
+        machine.awaits_restarting_host = !actions.addresses_kept_during_restart.is_empty();
+        if !actions.addresses_to_hold_host_resets_for.is_empty() {
+            machine.holds_resets_until = Some(self.now + HOST_RESET_HOLD);
+        }
+        machine.claims.retain(|ip, _| claims.contains(ip));
+        let gained = Vec::from_iter(
+            claims
+                .into_iter()
+                .filter(|ip| !machine.claims.contains_key(ip)),
+        );
         machine
             .claims
             .extend(gained.iter().map(|ip| (*ip, self.now)));
@@ -339,6 +436,7 @@ impl Lan {
                 .iter()
                 .for_each(|ip| self.assert_no_settled_owner(node, *ip));
         }
+        self.gainers.extend(gained.first().map(|_| node));
         self.perform_actions(node, actions, &gained);
     }
 
@@ -347,6 +445,9 @@ impl Lan {
             self.broadcast_arp(self.machines[node].side, ip, node_mac(node));
         }
         if let Some(probe) = actions.probe {
+            for &ip in probe.addresses.keys() {
+                self.end_sole_claims(self.machines[node].side, ip);
+            }
             self.schedule_event(PROBE_DURATION, node, Event::ProbeEnds(probe));
         }
         let previous = std::mem::replace(

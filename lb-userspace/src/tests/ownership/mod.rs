@@ -3,6 +3,7 @@
 
 mod agent;
 mod lan;
+mod outages;
 
 use std::{collections::BTreeSet, env, net::IpAddr, thread, time::Duration};
 
@@ -11,7 +12,7 @@ use lb_group::ownership::{NetworkEvent, ProbeReplies};
 use lb_model::AddressOwnerChange;
 
 use self::{
-    agent::{Config, node_mac, node_name},
+    agent::{Config, FLOATING_IP, node_mac, node_name},
     lan::{FOREIGN_MAC, Lan},
 };
 
@@ -34,9 +35,9 @@ fn cause_fault(lan: &mut Lan, addresses: &BTreeSet<IpAddr>) -> String {
     let (node, other) = (lan.rng.usize(..node_count), lan.rng.usize(..node_count));
     let ip = *lan.rng.choice(addresses).unwrap();
     let machine = &mut lan.machines[node];
-    let fault = match lan.rng.u8(..12) {
+    let fault = match lan.rng.u8(..14) {
         0 => {
-            machine.is_paused = !machine.is_paused;
+            machine.is_paused = !machine.is_paused || machine.is_frozen;
             "pause or resume"
         }
         1 => {
@@ -44,19 +45,19 @@ fn cause_fault(lan: &mut Lan, addresses: &BTreeSet<IpAddr>) -> String {
             "kill"
         }
         2 => {
-            (machine.agent, machine.is_off) = (None, true);
-            machine.claims.clear();
+            lan.power_off(node);
             "power off"
         }
         3 => {
-            machine
-                .agent
-                .iter_mut()
-                .for_each(|agent| agent.is_leaving = true);
-            lan.step_agent(node);
+            let is_restarting = lan.rng.bool();
+            lan.begin_stopping_agent(node, is_restarting);
             lan.run_for(Duration::from_millis(200));
             lan.machines[node].agent = None;
-            "stop"
+            if is_restarting {
+                "stop for a restart"
+            } else {
+                "stop"
+            }
         }
         4 => {
             lan.start_agent(node);
@@ -85,6 +86,15 @@ fn cause_fault(lan: &mut Lan, addresses: &BTreeSet<IpAddr>) -> String {
         10 => {
             lan.loss_percent = lan.rng.u8(5..60);
             "lose frames"
+        }
+        11 => {
+            let is_frozen = !machine.is_frozen;
+            lan.set_frozen(node, is_frozen);
+            "freeze or thaw"
+        }
+        12 => {
+            machine.config.cordoned_nodes.insert(node);
+            "cordon"
         }
         _ => {
             (lan.max_delay, lan.disturbed_at) =
@@ -122,8 +132,9 @@ fn end_all_faults(lan: &mut Lan, config: &Config) {
     lan.foreign_addresses.clear();
     lan.disturbed_at = lan.now;
     for node in 0..lan.machines.len() {
+        lan.set_frozen(node, false);
         let machine = &mut lan.machines[node];
-        (machine.side, machine.blocks_gossip, machine.is_paused) = (false, false, false);
+        (machine.side, machine.blocks_gossip) = (false, false);
         machine.config = config.clone();
         match machine.agent {
             Some(_) => lan.step_agent(node),
@@ -136,7 +147,8 @@ fn end_all_faults(lan: &mut Lan, config: &Config) {
 fn simulate_seed(seed: u64, log: &mut Vec<String>) {
     let mut rng = Rng::with_seed(seed);
     let config = Config {
-        addresses: list_addresses(3),
+        addresses: &list_addresses(2) | &[FLOATING_IP].into(),
+        preferred_node: rng.bool().then_some(0),
         no_preempt: rng.u8(..4) == 0,
         ..Config::default()
     };
@@ -177,9 +189,9 @@ fn simulate_seed(seed: u64, log: &mut Vec<String>) {
 }
 
 /// Returns a description of the seed's faults if it fails.
-fn find_failure(seed: u64) -> Option<String> {
+fn find_failure(seed: u64, simulate: fn(u64, &mut Vec<String>)) -> Option<String> {
     let mut log = Vec::new();
-    let run = std::panic::AssertUnwindSafe(|| simulate_seed(seed, &mut log));
+    let run = std::panic::AssertUnwindSafe(|| simulate(seed, &mut log));
     let panic = std::panic::catch_unwind(run).err()?;
     Some(format!(
         "seed {seed}: {:?}\n  {}",
@@ -190,6 +202,10 @@ fn find_failure(seed: u64) -> Option<String> {
 
 #[test]
 fn each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then() {
+    run_seeds(simulate_seed);
+}
+
+fn run_seeds(simulate: fn(u64, &mut Vec<String>)) {
     let seeds = env::var("NARU_SIMULATION_SEEDS").unwrap_or_else(|_| DEFAULT_SEEDS.to_owned());
     let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
     let seeds = first.parse::<u64>().unwrap()..=last.parse().unwrap();
@@ -197,7 +213,11 @@ fn each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then() 
     let failures: Vec<String> = thread::scope(|scope| {
         let spawn = |offset| {
             let seeds = seeds.clone().skip(offset).step_by(thread_count);
-            scope.spawn(|| seeds.filter_map(find_failure).collect::<Vec<_>>())
+            scope.spawn(move || {
+                seeds
+                    .filter_map(|seed| find_failure(seed, simulate))
+                    .collect::<Vec<_>>()
+            })
         };
         let threads: Vec<_> = (0..thread_count).map(spawn).collect();
         threads

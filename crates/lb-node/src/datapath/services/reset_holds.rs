@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use lb_common::{Addr, flow};
+use lb_common::{Addr, Setting, flow};
 
 use crate::datapath::{
     Datapath,
@@ -70,6 +70,24 @@ impl TcpResetSuppression {
         self.suppress_resets_for_vips([flow::DROP_UNMATCHED_REPLIES_KEY], Duration::from_secs(2))
     }
 
+    /// Suppresses the resets for `addresses` as for VIPs, and also those that the host's own stack sends from them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map is full or the clock cannot be read.
+    pub fn suppress_resets_of_host_stack(
+        &mut self,
+        addresses: impl IntoIterator<Item = Addr>,
+        duration: Duration,
+    ) -> Result<()> {
+        self.suppress_resets_for_vips(addresses, duration)?;
+        let last_tick = current_tick()?.wrapping_add(duration_to_ticks(duration));
+        self.maps
+            .prevent_replacement()
+            .write_setting(Setting::HostResetHoldEnd, last_tick.into());
+        Ok(())
+    }
+
     /// Removes the entries of the VIPs whose resets are no longer suppressed.
     ///
     /// # Errors
@@ -81,6 +99,9 @@ impl TcpResetSuppression {
         let last_tick_by_vip = &maps.reset_holds;
         let holds: std::result::Result<Vec<_>, _> = last_tick_by_vip.map.iter().collect();
         let holds = last_tick_by_vip.add_map_name_to_error(holds)?;
+        if holds.is_empty() {
+            maps.write_setting(Setting::HostResetHoldEnd, 0);
+        }
         let mut expired = holds
             .iter()
             .filter(|(_, last)| flow::has_expired(*last, now));

@@ -35,6 +35,7 @@ pub(super) struct OwnershipObservation {
     pub(super) is_held_by_this_host: bool,
     pub(super) is_link_down: bool,
     pub(super) is_claimed_elsewhere: bool,
+    pub(super) is_last_claimant_down: bool,
     pub(super) is_isolated_from_peers: bool,
     pub(super) is_discovering_peers: bool,
     pub(super) awaits_healthy_backend: bool,
@@ -69,7 +70,9 @@ impl OwnershipHistory {
         self.claim_strength = current
             .is_held_by_this_host
             .then_some(match self.claim_strength {
-                None if current.is_isolated_from_peers && self.was_held_elsewhere => {
+                None if (current.is_isolated_from_peers || current.is_last_claimant_down)
+                    && self.was_held_elsewhere =>
+                {
                     OwnershipClaimStrength::Unproven
                 }
                 None => OwnershipClaimStrength::Established,
@@ -155,7 +158,8 @@ impl OwnershipHistory {
     ///
     /// While this host is discovering its peers, it yields to a higher rank, or to an equal one if the
     /// peer claims the address (`does_other_claim`). At other times it yields only to a higher rank,
-    /// and only if it took or held the address while it was isolated. That covers the host that hears
+    /// and only if it took the address from a host that seemed down, or held it while it was isolated.
+    /// That covers the host that hears
     /// the other first after an outage, which skips discovery. An elected owner does not yield then,
     /// because a peer whose agent hangs may still report an address that has long expired.
     pub(super) fn must_yield_address_to_peer(
@@ -167,13 +171,18 @@ impl OwnershipHistory {
             match self.last_observation.is_discovering_peers {
                 true => other_rank > rank || other_rank == rank && does_other_claim,
                 false => {
-                    other_rank > rank
-                        && (self.was_held_in_isolation
-                            || self.claim_strength == Some(OwnershipClaimStrength::Unproven))
+                    other_rank > rank && self.was_held_in_isolation
+                        || yields_to_rank(rank, other_rank)
                 }
             }
         })
     }
+}
+
+/// Returns whether a host with `rank` gives an address up as soon as it hears of one with `other_rank`.
+pub(crate) const fn yields_to_rank(rank: u8, other_rank: u8) -> bool {
+    other_rank > rank
+        && rank % HEALTHY_BACKENDS_RANK_BONUS == OwnershipClaimStrength::Unproven as u8
 }
 
 #[cfg(test)]
@@ -191,6 +200,7 @@ mod tests {
                     is_held_by_this_host: step.contains('h'),
                     is_link_down: step.contains('d'),
                     is_claimed_elsewhere: step.contains('c'),
+                    is_last_claimant_down: false,
                     is_isolated_from_peers: step.contains('i'),
                     is_discovering_peers: step.contains('l'),
                     awaits_healthy_backend: step.contains('b'),
