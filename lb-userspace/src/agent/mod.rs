@@ -5,30 +5,15 @@
 //! background, the gossip thread renews the deadline until which the BPF program answers ARP and
 //! NDP, and a sweeper removes expired entries from the flow table.
 
-mod address;
-mod apply;
 mod connection;
-mod default_files;
 mod events;
-mod floating;
-mod gossip_options;
-mod health;
-mod host;
 mod local_node;
-mod memory_limit;
 mod monitor;
 mod options;
 mod outdated;
-mod peer;
-mod persist;
-mod preflight;
-mod replication;
 mod requests;
-mod selftest;
-mod slow_start;
-mod source;
+mod startup;
 mod state;
-mod state_writer;
 mod stop_signals;
 mod vip;
 
@@ -52,21 +37,24 @@ use tokio::{
 };
 
 pub use self::{
-    default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
-    gossip_options::GossipOptions,
-    host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
-    options::Options,
-    persist::DEFAULT_STATE_DIR,
-    replication::protocol as replication_protocol,
+    connection::replication::protocol as replication_protocol,
+    local_node::{
+        host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
+        persist::DEFAULT_STATE_DIR,
+    },
+    options::{Options, gossip::GossipOptions},
+    startup::default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
 };
 use self::{
-    floating::{AddressInstaller, FloatingAddresses},
-    health::BackendHealth,
-    local_node::LocalNode,
+    local_node::{LocalNode, health::BackendHealth},
     outdated::Outdated,
+    startup::{memory_limit, preflight},
     state::AgentState,
     stop_signals::StopSignals,
-    vip::VipEvent,
+    vip::{
+        VipEvent,
+        floating::{AddressInstaller, FloatingAddresses},
+    },
 };
 use crate::{
     control::server::{MAX_CLIENTS, RunDirLock},

@@ -17,13 +17,12 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     connection::{self, Connections},
     events::EventLog,
-    floating::FloatingAddresses,
     local_node::{INHERITED_CONFIG_DESCRIPTION, LocalNode},
     monitor::Monitor,
     outdated::Outdated,
-    preflight::invalid_configuration_error,
+    startup::preflight::invalid_configuration_error,
     stop_signals::StopReason,
-    vip::Vips,
+    vip::{Vips, floating::FloatingAddresses},
 };
 use crate::{connections::Event, health::CheckResult, membership};
 

@@ -3,6 +3,7 @@
 mod affinity;
 mod audits;
 mod endings;
+pub(super) mod replication;
 mod snat_neighbours;
 
 use std::{
@@ -20,13 +21,13 @@ use lb_group::{
 use lb_node::datapath::{Datapath, FlowAudit};
 use tokio::sync::mpsc;
 
-use self::{affinity::AffinityRenewal, audits::FlowAudits, snat_neighbours::SnatVipNeighbours};
-use super::{
-    local_node::LocalNode,
-    outdated::Outdated,
+use self::{
+    affinity::AffinityRenewal,
+    audits::FlowAudits,
     replication::{FlowReplication, RESET_HOLD_PERIOD, ReplicationPlan},
-    vip::Vips,
+    snat_neighbours::SnatVipNeighbours,
 };
+use super::{local_node::LocalNode, outdated::Outdated, vip::Vips};
 use crate::{
     connections::{ConnectionRules, Event, Inputs},
     membership::{PeerMessage, PeerSender},

@@ -10,8 +10,7 @@ use lb_group::{
 use lb_model::{Endpoint, EndpointCondition, Service, ServiceName};
 use lb_source::ConfigSource;
 
-use super::LocalNode;
-use crate::agent::peer::addresses::NodeNamesByEndpointIp;
+use super::{LocalNode, peer::addresses::NodeNamesByEndpointIp};
 
 /// Maximum number of backends listed in the message about a service that has no usable backend.
 const MAX_LISTED_BACKENDS: usize = 3;

@@ -22,7 +22,8 @@ use lb_model::{
 use lb_node::compile;
 use lb_source::ConfigSource;
 
-use crate::agent::{options::Options, persist::FinishableEndpoint, state_writer::StateStore};
+use super::{persist::FinishableEndpoint, state_writer::StateStore};
+use crate::agent::options::Options;
 
 /// The endpoints whose connections may finish.
 pub(crate) struct FinishingEndpoints {

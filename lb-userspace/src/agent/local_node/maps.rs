@@ -14,8 +14,10 @@ use lb_node::{
 };
 use lb_source::ConfigSource;
 
-use super::LocalNode;
-use crate::agent::host::{HostNetwork, SelectionInputs};
+use super::{
+    LocalNode,
+    host::{HostNetwork, SelectionInputs},
+};
 
 /// The effects of a write of the maps that concern later stages.
 #[derive(Default)]

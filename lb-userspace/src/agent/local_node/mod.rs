@@ -8,13 +8,22 @@
 //! - `effective_desired`: with unhealthy, drained and unreachable backends excluded from new flows.
 //! - `applied_desired` (the field `applied.desired`): the effective state last written to the maps.
 
+mod address;
+pub(super) mod apply;
 mod backends;
 mod desired;
 mod drain_progress;
 mod finishing;
+pub(super) mod health;
+pub(super) mod host;
 mod maps;
 mod node_facts;
+pub(super) mod peer;
+pub(super) mod persist;
 mod shared_addresses;
+mod slow_start;
+mod source;
+mod state_writer;
 
 use std::{
     collections::BTreeSet,
@@ -29,20 +38,20 @@ use lb_group::{
 use lb_node::{datapath::Datapath, net::NetlinkClient};
 use lb_source::ConfigSource;
 
-pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
-use self::{drain_progress::DrainProgressCounter, finishing::FinishingEndpoints};
-use super::{
-    Options,
+use self::{
     address::ServiceAddresses,
     apply::AppliedState,
+    drain_progress::DrainProgressCounter,
+    finishing::FinishingEndpoints,
     health::BackendHealth,
     host::HostNetwork,
-    outdated::Outdated,
     peer::{Peers, addresses::NodeNamesByEndpointIp},
     slow_start::SlowStarts,
     source::ConfigSourceState,
     state_writer::StateStore,
 };
+pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
+use super::{Options, outdated::Outdated};
 
 /// The components that decide what this node forwards. The later stages of the agent only read them.
 pub(super) struct LocalNode {

@@ -23,13 +23,15 @@ use lb_source::ConfigSource;
 
 use crate::agent::{
     Options,
-    host::{
-        backend_routes::BackendRoutes,
-        forwarding::{LOOPBACK, RouteLookups},
-        interfaces,
-        links::HostInterfaces,
+    local_node::{
+        LocalNode,
+        host::{
+            backend_routes::BackendRoutes,
+            forwarding::{LOOPBACK, RouteLookups},
+            interfaces,
+            links::HostInterfaces,
+        },
     },
-    local_node::LocalNode,
 };
 
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.

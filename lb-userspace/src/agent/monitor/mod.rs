@@ -31,10 +31,9 @@ use self::{
 };
 use super::{
     Options,
-    floating::FloatingAddresses,
     local_node::{LocalNode, MapChange},
     outdated::Outdated,
-    vip::Vips,
+    vip::{Vips, floating::FloatingAddresses},
 };
 use crate::{
     control::{FlowTableStatus, StatusFindings},

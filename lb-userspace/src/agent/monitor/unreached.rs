@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use lb_group::findings::{Finding, FindingId};
 
 use crate::agent::{
-    local_node::LocalNode, selftest::attempts::ConnectionAttemptMonitor, vip::Vips,
+    local_node::LocalNode,
+    vip::{Vips, selftest::attempts::ConnectionAttemptMonitor},
 };
 
 /// Seconds for which a BGP session must be up before the lack of clients is worth a hint.

@@ -14,8 +14,10 @@ use lb_group::{
 use lb_model::TrafficPolicy;
 use lb_node::{announce::InterfaceAnnounceSupport, datapath::Datapath};
 
-use super::{Vips, eligibility::AnnouncingInterfaces, unplugged::find_unplugged_vips};
-use crate::agent::{local_node::LocalNode, selftest::dry_run};
+use super::{
+    Vips, eligibility::AnnouncingInterfaces, selftest::dry_run, unplugged::find_unplugged_vips,
+};
+use crate::agent::local_node::LocalNode;
 
 impl Vips {
     /// Updates the self-test results that decide which addresses this node can serve, and runs test

@@ -11,12 +11,13 @@ use lb_group::{
 };
 use lb_model::{DesiredState, Labels, TrafficPolicy};
 
-use super::{self_tests::PathTests, unplugged::UnpluggedVips};
-use crate::agent::{
+use super::{
     floating::Candidacies,
-    host::links::{HostInterfaces, LinkFault},
+    self_tests::PathTests,
     selftest::{dry_run::VipDryRunChecks, fitness::Fitness},
+    unplugged::UnpluggedVips,
 };
+use crate::agent::local_node::host::links::{HostInterfaces, LinkFault};
 
 /// An empty label set, used for a node that the configuration does not list.
 static NO_LABELS: Labels = Labels::new();

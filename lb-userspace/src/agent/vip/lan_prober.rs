@@ -15,7 +15,7 @@ use lb_node::{
 };
 use tokio::task::JoinHandle;
 
-use crate::{agent::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
+use crate::{agent::local_node::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
 
 /// The time by which a host may exceed the heartbeat timeout while its agent restarts. The kernel of a
 /// slow host is silent for seconds while the agent creates the BPF maps and loads the programs.

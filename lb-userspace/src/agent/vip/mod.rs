@@ -8,12 +8,14 @@ mod bgp;
 mod election_inputs;
 mod eligibility;
 mod findings;
+pub(super) mod floating;
 mod handover;
 mod lan_prober;
 mod lingering;
 mod owner_query;
 mod routes;
 mod self_tests;
+pub(super) mod selftest;
 mod unplugged;
 
 use std::{
@@ -39,14 +41,15 @@ use lb_node::{
 use tokio::time::sleep_until;
 
 use self::{
-    bgp::BgpAdvertiser, eligibility::VipEligibility, lan_prober::LanProber,
-    lingering::LingeringVips, self_tests::PathTests,
+    bgp::BgpAdvertiser, eligibility::VipEligibility, floating::FloatingAddresses,
+    lan_prober::LanProber, lingering::LingeringVips, self_tests::PathTests,
 };
 use super::{
     Options,
-    apply::{AppliedState, list_announceable_vips},
-    floating::FloatingAddresses,
-    local_node::LocalNode,
+    local_node::{
+        LocalNode,
+        apply::{AppliedState, list_announceable_vips},
+    },
     outdated::Outdated,
     stop_signals::StopReason,
 };

@@ -11,9 +11,8 @@ use lb_group::findings::{Finding, FindingId};
 use lb_model::{Endpoint, Service, TrafficPolicy};
 use lb_node::{compile::is_on_this_node, datapath::Datapath};
 
-use super::Vips;
-use crate::agent::{
-    local_node::LocalNode,
+use super::{
+    Vips,
     selftest::{
         attempts::{ConnectionAttemptMonitor, Surroundings},
         dry_run,
@@ -22,6 +21,7 @@ use crate::agent::{
         probes::{Occasion, Probe, ProbeQueue},
     },
 };
+use crate::agent::local_node::LocalNode;
 
 /// Maximum time for which a starting agent leaves a VIP with its current owner while no backend
 /// answers this node. After a reboot, the pod network may come up long after the agent.

@@ -1,0 +1,213 @@
+//! The applied state: the contents of the BPF maps, and the inputs from which they were compiled.
+
+use std::{
+    collections::BTreeSet,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use lb_common::{Addr, AddressRoles};
+use lb_group::findings::{Finding, FindingId};
+use lb_model::{DesiredState, NodeFacts};
+use lb_node::{
+    compile::{
+        self,
+        image::{MapEntryShortage, MapImage},
+    },
+    datapath::{Datapath, DatapathError, heap},
+};
+
+/// Bounds of the delay before the agent tries again to write the services for which the BPF maps had no
+/// room. The first retry comes when recently freed map entries may be reused, and the delay then
+/// doubles.
+const MIN_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_SHORTAGE_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Time after the last translation of the configuration into BPF map contents at which freed heap
+/// memory is returned to the OS. Trimming sooner is wasteful, because the next update would need
+/// the memory again.
+const HEAP_TRIM_DELAY: Duration = Duration::from_secs(1);
+
+/// The configuration that is currently applied to the BPF maps.
+pub(crate) struct AppliedState {
+    /// The desired state that was last applied, after health checks and drains.
+    pub(crate) desired: DesiredState,
+    pub(crate) bpf_map_contents: MapImage,
+    /// The node facts from which, together with `desired`, the current BPF map contents were
+    /// computed. `None` if the next compile must not be skipped or done incrementally.
+    node_facts: Option<NodeFacts>,
+    /// Cached intermediate results that speed up the next computation of the BPF map contents.
+    compile_cache: compile::CompileCache,
+    /// The last time at which the BPF maps newly ran out of entries for a service. The retry delay
+    /// grows from then on.
+    map_entry_shortage_began_at: Instant,
+    /// The time at which this agent last applied a configuration to the maps.
+    pub(crate) applied_at: Option<Instant>,
+    /// The time at which the BPF map contents were last computed. Cleared once the heap memory that
+    /// this freed has been returned to the OS.
+    heap_trim_pending_since: Option<Instant>,
+}
+
+impl AppliedState {
+    /// Creates the state from the contents that the previous agent left in the pinned maps.
+    pub(crate) fn from_pinned_maps(datapath: &Datapath) -> Self {
+        Self {
+            desired: DesiredState::default(),
+            bpf_map_contents: datapath.current_map_contents(),
+            node_facts: None,
+            compile_cache: compile::CompileCache::default(),
+            map_entry_shortage_began_at: Instant::now(),
+            applied_at: None,
+            heap_trim_pending_since: None,
+        }
+    }
+
+    /// Returns whether the maps were compiled from exactly these inputs.
+    pub(crate) fn is_up_to_date(
+        &self,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
+    ) -> bool {
+        self.last_compile_inputs() == Some((effective_desired, node_facts))
+    }
+
+    /// Returns whether the given desired state and node information differ from the last applied
+    /// ones in service endpoints, and in nothing else.
+    pub(crate) fn differs_only_in_endpoints(
+        &self,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
+    ) -> bool {
+        self.node_facts.as_ref().is_some_and(|last| {
+            last.eq_ignoring_endpoint_placement(node_facts)
+                && effective_desired
+                    .diff_if_only_endpoints_changed(&self.desired)
+                    .is_some_and(|changes| !changes.is_empty())
+        })
+    }
+
+    /// Translates the desired state into BPF map contents and writes them to the kernel.
+    pub(crate) fn compile_and_apply(
+        &mut self,
+        effective_desired: DesiredState,
+        node_facts: NodeFacts,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        self.heap_trim_pending_since = Some(Instant::now());
+        let (in_use, cache) = (datapath.snapshot_live_map_state(), &mut self.compile_cache);
+        // Take the previous facts: if applying fails, the maps match neither the old nor the new
+        // inputs.
+        let image = match self.node_facts.take() {
+            Some(previous_facts) => compile::compile_incremental(
+                ((&self.desired, &previous_facts), &self.bpf_map_contents),
+                (&effective_desired, &node_facts),
+                &in_use,
+                cache,
+            )?,
+            None => compile::compile_with_cache(&effective_desired, &node_facts, &in_use, cache)?,
+        };
+        let applied = datapath.apply(&image)?;
+        if applied.total() > 0 {
+            tracing::info!(
+                "changed in the kernel: services {}, frontends {}, backends {}, slots {}",
+                applied.services,
+                applied.frontends,
+                applied.backends,
+                applied.slots
+            );
+        }
+        let has_new_shortage = !image
+            .map_entry_shortages
+            .is_subset(&self.bpf_map_contents.map_entry_shortages);
+        self.bpf_map_contents = image;
+        if has_new_shortage {
+            self.map_entry_shortage_began_at = Instant::now();
+        }
+        self.desired = effective_desired;
+        self.node_facts = Some(node_facts);
+        self.applied_at = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Returns a finding for each kind of map entry that has run out, with the first service that did
+    /// not get all it needs.
+    pub(crate) fn list_findings(&self) -> Vec<Finding> {
+        let shortages: Vec<_> = self.bpf_map_contents.map_entry_shortages.iter().collect();
+        let by_kind = shortages.chunk_by(|left, right| left.0 == right.0);
+        let findings = by_kind.filter_map(|services| {
+            let (shortage, name) = services.first()?;
+            let message = match services.len() - 1 {
+                0 => format!("{name}: {}", shortage.describe()),
+                more => format!("{name} and {more} more: {}", shortage.describe()),
+            };
+            let finding = Finding::from_error(FindingId::MapsFull, name, message);
+            Some(finding.demote_unless(*shortage != MapEntryShortage::TableSize))
+        });
+        findings.collect()
+    }
+
+    /// Returns the VIPs on which a service has a usable backend. A VIP may occur several times.
+    pub(crate) fn list_vips_with_usable_backend(&self) -> impl Iterator<Item = IpAddr> {
+        let services = self.desired.services.values();
+        let usable = services.filter(|service| service.has_usable_endpoint());
+        let frontends = usable.flat_map(|service| &service.frontends);
+        frontends.map(|frontend| frontend.addr.ip())
+    }
+
+    pub(crate) fn vip_has_usable_backend(&self, ip: IpAddr) -> bool {
+        self.list_vips_with_usable_backend().any(|vip| vip == ip)
+    }
+
+    /// Returns whether `ip` has this role in the maps.
+    pub(crate) fn has_role(&self, ip: IpAddr, role: AddressRoles) -> bool {
+        let roles = self.bpf_map_contents.addresses.get(&Addr::from(ip));
+        roles.is_some_and(|roles| roles.contains(role))
+    }
+
+    /// Updates only the network interface entries in the BPF maps. Used until a valid configuration
+    /// has been loaded: the services from before the agent's restart stay, but interfaces may have
+    /// changed.
+    pub(crate) fn update_interface_map_entries(
+        &mut self,
+        node_facts: &NodeFacts,
+        datapath: &mut Datapath,
+    ) -> Result<(), DatapathError> {
+        self.bpf_map_contents.devices = compile::build_device_map(node_facts);
+        datapath.apply(&self.bpf_map_contents).map(drop)
+    }
+
+    /// Returns the desired state and the node facts that the maps were compiled from. `None` if the
+    /// last apply failed or the maps are due to be recomputed in full.
+    pub(crate) fn last_compile_inputs(&self) -> Option<(&DesiredState, &NodeFacts)> {
+        Some((&self.desired, self.node_facts.as_ref()?))
+    }
+
+    /// Forces the next reconcile to recompute the BPF maps in full if services that lack map
+    /// entries are due for another attempt. Returns whether it did so.
+    pub(crate) fn force_recompile_if_shortage_retry_due(&mut self) -> bool {
+        let is_due = self.applied_at.is_some_and(|applied_at| {
+            let delay = applied_at.duration_since(self.map_entry_shortage_began_at);
+            applied_at.elapsed() > delay.clamp(MIN_SHORTAGE_RETRY_DELAY, MAX_SHORTAGE_RETRY_DELAY)
+        });
+        is_due
+            && !self.bpf_map_contents.map_entry_shortages.is_empty()
+            && self.node_facts.take().is_some()
+    }
+
+    /// Returns freed heap memory to the OS, once the BPF map contents have not been recomputed for
+    /// `HEAP_TRIM_DELAY`.
+    pub(crate) fn trim_heap_if_idle(&mut self) {
+        let is_idle = |compiled_at: &mut Instant| compiled_at.elapsed() >= HEAP_TRIM_DELAY;
+        if self.heap_trim_pending_since.take_if(is_idle).is_some() {
+            heap::trim_heap();
+        }
+    }
+}
+
+/// Returns the VIPs that the BPF maps mark as eligible for announcement.
+pub(crate) fn list_announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
+    let addresses = datapath.addresses();
+    addresses
+        .filter(|(_, usage)| usage.contains(AddressRoles::ANNOUNCED))
+        .map(|(addr, _)| addr.to_ip())
+        .collect()
+}
