@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::ErrorKind,
+    io::{self, ErrorKind, Write},
     net::{IpAddr, SocketAddr, UdpSocket},
     thread::sleep,
     time::{Duration, Instant},
@@ -52,7 +52,7 @@ fn has_address(lab: &Lab, host: &str, address: &str) -> bool {
 }
 
 /// Starts nginx with these `listen` directives. It answers with its host and the client's address.
-fn start_nginx(lab: &Lab, host: &str, listen: &str) -> Process {
+pub fn start_nginx(lab: &Lab, host: &str, listen: &str) -> Process {
     let base = lab.dir().join(format!("nginx-{host}"));
     let prefix = base.display();
     let temporary_paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
@@ -696,6 +696,48 @@ services: [{{frontend: '192.168.56.12:80', backends: ['{CLIENT_ADDRESS}:80']}}]"
         lab.unblock_traffic(cut_off).unwrap();
         wait_until_served_by(&lab, "nuc01");
     }
+}
+
+#[test]
+fn connections_survive_a_short_freeze_of_the_owner_which_is_then_notified_again() {
+    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
+    let _server = start_nginx(&lab, HOSTS[0], "listen 80; listen [::]:80;");
+    let config =
+        format!("floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]");
+    let [owner, standby] = start_members(&lab, configure_agent(&lab, &config, ""), PAIR_ADDRESSES);
+    wait_until_served_by(&lab, "nuc01");
+    wait_until("the standby watches the owner", || {
+        standby
+            .run_cli(&["owner", VIP6])
+            .unwrap()
+            .contains("nuc01 announces it")
+    });
+    let mut streams = [VIP.into(), VIP6.parse().unwrap()]
+        .map(|ip| probe::connect(lab.netns("client"), 0, SocketAddr::new(ip, 80)).unwrap());
+
+    owner.pause().unwrap();
+    lab.block_traffic("nuc01").unwrap();
+    wait_until("the standby takes over", || {
+        has_address(&lab, "nuc02", VIP6)
+    });
+    sleep(Duration::from_millis(200));
+    for stream in &mut streams {
+        stream
+            .set_read_timeout(Some(Duration::from_secs(15)))
+            .unwrap();
+        stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    }
+    sleep(Duration::from_millis(500));
+    let event_count = read_events(&lab, "nuc01", VIP6).len();
+    lab.unblock_traffic("nuc01").unwrap();
+    owner.resume().unwrap();
+
+    for stream in streams {
+        assert_contains_all(&io::read_to_string(stream).unwrap(), &["nuc01 "]);
+    }
+    wait_until("the owner's program has run last", || {
+        read_events(&lab, "nuc01", VIP6)[event_count..] == ["address-gained"]
+    });
 }
 
 #[test]

@@ -93,6 +93,7 @@ mod reply_path;
 mod routed_cluster_ips;
 mod routine_changes;
 mod self_test;
+mod server_link;
 mod shared_addresses;
 mod shared_resources;
 mod sharing;

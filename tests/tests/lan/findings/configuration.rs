@@ -63,6 +63,16 @@ fn a_missing_ip_family_a_taken_external_ip_and_an_unused_dhcp_interface_are_name
     replace_pool(&scene, &format!("{VIP}/32, 'fd00::11/128'"));
     wait_until_cleared(&scene.agent, "second-address-missing");
 
+    scene.expose_service(
+        &dual_stack
+            .clone()
+            .with_annotation("metallb.io/address-pool", "typo"),
+    );
+    wait_for_own_finding(&scene.agent, "request-not-met", "warning", "default/web");
+    scene.client().get(&dual_stack.url("/")).unwrap();
+    scene.expose_service(&dual_stack);
+    wait_until_cleared(&scene.agent, "request-not-met");
+
     add_second_nic(&scene.lab, "client");
     let pool = "{apiVersion: metallb.io/v1beta1, kind: IPAddressPool, \
                 metadata: {name: leased, annotations: {naru.dev/dhcp: eth1}}, \
