@@ -4,7 +4,7 @@ use crate::{
     compare::{Difference, Fate, Reach, Source},
     machine::{LAN_SUBNET, Machine, format_subnet},
     scenario::{Frontend, Probe},
-    service::Service,
+    service::{EndpointState, Service},
     worker::{Failure, SocketKind},
 };
 
@@ -156,8 +156,8 @@ fn is_removed_backend(finding: &Finding<'_>) -> bool {
     let target_port = |service: &Service| service.ports[finding.probe.port_index].target_port;
     let is_removed = !finding.service.endpoints.contains_key(&endpoint)
         || target_port(finding.service) != target_port(finding.previous);
-    is_removed
-        && finding.previous.endpoints.get(&endpoint) != Some(&crate::service::EndpointState::Ready)
+    let was_ready = finding.previous.endpoints.get(&endpoint) == Some(&EndpointState::Ready);
+    is_removed && !(was_ready && endpoint.node().is_some())
 }
 
 fn is_removed_frontend(finding: &Finding<'_>) -> bool {

@@ -1,4 +1,4 @@
-//! A stand-in for the Kubernetes API server, with the lists and watches that kube-proxy needs.
+//! A stand-in for the Kubernetes API server, with the lists and watches that kube-proxy and Naru need.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,11 @@ use naru_lab::NetNs;
 use serde_json::{Value, json};
 
 /// The served resources: name in the URL, API version and kind.
-const RESOURCES: [(&str, &str, &str); 4] = [
+const RESOURCES: [(&str, &str, &str); 8] = [
+    ("configmaps", "v1", "ConfigMap"),
+    ("secrets", "v1", "Secret"),
+    ("ipaddresspools", "metallb.io/v1beta1", "IPAddressPool"),
+    ("namespaces", "v1", "Namespace"),
     ("nodes", "v1", "Node"),
     ("services", "v1", "Service"),
     ("endpointslices", "discovery.k8s.io/v1", "EndpointSlice"),
@@ -21,7 +25,7 @@ const RESOURCES: [(&str, &str, &str); 4] = [
 const RESPONSE_HEAD: &str =
     "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n";
 
-/// The API server of one node's kube-proxy, on that node's loopback address.
+/// The API server of one node's proxy, on that node's loopback address.
 pub(crate) struct ApiServer {
     pub(crate) address: SocketAddr,
     store: Arc<Mutex<Store>>,
@@ -47,11 +51,20 @@ impl ApiServer {
         thread::spawn(move || {
             for stream in listener.incoming() {
                 let store = Arc::clone(&store);
-                // kube-proxy repeats a request that fails.
+                // A proxy repeats a request that fails.
                 thread::spawn(move || answer_request(stream?, &store));
             }
         });
         server
+    }
+
+    pub(crate) fn format_kubeconfig(&self) -> String {
+        let config = json!({
+            "clusters": [{"name": "lab", "cluster": {"server": format!("http://{}", self.address)}}],
+            "contexts": [{"name": "lab", "context": {"cluster": "lab"}}],
+            "current-context": "lab",
+        });
+        config.to_string()
     }
 
     /// Replaces all objects. Watches get the new and changed objects in the given order, and then
@@ -98,7 +111,7 @@ fn answer_request(mut stream: TcpStream, store: &Mutex<Store>) -> io::Result<()>
     let url = url.unwrap_or_default();
     let (path, query) = url.split_once('?').unwrap_or((url, ""));
     let mut resources = RESOURCES.into_iter();
-    let resource = resources.find(|(name, ..)| path.split('/').any(|part| part == *name));
+    let resource = resources.find(|(name, ..)| path.rsplit('/').take(2).any(|part| part == *name));
     let Some((name, api_version, kind)) = resource else {
         return stream.write_all(b"HTTP/1.1 404 Not Found\r\nConnection: close\r\n\r\n");
     };

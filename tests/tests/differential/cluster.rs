@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    fs,
     io::{BufRead, BufReader, Write},
     path::Path,
     process::{Child, ChildStdout, Stdio},
@@ -9,7 +10,7 @@ use std::{
 };
 
 use lb_common::Protocol;
-use naru_lab::{Agent, AgentOptions, Cgroup, Lab, Manifests, Process, retry_until_ok};
+use naru_lab::{Agent, AgentOptions, Cgroup, Lab, Process, retry_until_ok};
 use serde_json::{Value, json};
 
 use crate::{
@@ -33,7 +34,7 @@ pub(crate) struct Cluster {
 
 enum Proxies {
     KubeProxy(Vec<(Machine, Process, ApiServer)>),
-    Naru(Vec<Agent>, Manifests),
+    Naru(Vec<(Agent, ApiServer)>),
 }
 
 struct Worker {
@@ -71,16 +72,19 @@ impl Cluster {
 
     pub(crate) fn start_with_naru() -> Self {
         Self::start_with(|lab, cgroups| {
-            let manifests = Manifests::create(lab.dir().join("manifests")).unwrap();
-            manifests.write_nodes(lab.topology()).unwrap();
             let start = |node: Machine| {
+                let server = ApiServer::start_in(lab.netns(&node.name()));
+                server.replace_objects(build_base_objects_for_naru().iter());
+                let kubeconfig = lab.dir().join(format!("{}.kubeconfig", node.name()));
+                fs::write(&kubeconfig, server.format_kubeconfig()).unwrap();
                 let options = AgentOptions::new(naru_tests::naru_binary())
-                    .with_manifests(&manifests)
+                    .args(["--kubernetes", "--kubeconfig"])
+                    .arg(kubeconfig)
                     .args(["--no-announce", "--cgroup"])
                     .arg(cgroups[&node].path());
-                lab.start_agent(&node.name(), options).unwrap()
+                (lab.start_agent(&node.name(), options).unwrap(), server)
             };
-            Proxies::Naru(Machine::NODES.map(start).into(), manifests)
+            Proxies::Naru(Machine::NODES.map(start).into())
         })
     }
 
@@ -130,10 +134,10 @@ impl Cluster {
                     server.replace_objects(build_base_objects(*node).iter().chain(objects));
                 }
             }
-            Proxies::Naru(_, manifests) => {
-                let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
-                let written = manifests.write_file("services.json", &list.to_string());
-                written.unwrap();
+            Proxies::Naru(agents) => {
+                for (_, server) in agents {
+                    server.replace_objects(build_base_objects_for_naru().iter().chain(objects));
+                }
             }
         }
     }
@@ -192,7 +196,7 @@ impl Cluster {
     fn read_logs(&self) -> String {
         match &self.proxies {
             Proxies::KubeProxy(proxies) => proxies.iter().map(|proxy| proxy.1.read_log()).collect(),
-            Proxies::Naru(agents, _) => agents.iter().map(|agent| agent.read_log()).collect(),
+            Proxies::Naru(agents) => agents.iter().map(|(agent, _)| agent.read_log()).collect(),
         }
     }
 }
@@ -244,6 +248,18 @@ fn build_base_objects(node: Machine) -> [Value; 2] {
             "spec": {"cidrs": FAMILIES.map(|family| format_subnet(SERVICE_CIDR, family))},
         }),
     ]
+}
+
+/// Returns all Nodes, and a pool with the load balancer addresses.
+fn build_base_objects_for_naru() -> [Value; 3] {
+    let [[first_node, _], [second_node, _]] = Machine::NODES.map(build_base_objects);
+    let pool = json!({
+        "apiVersion": "metallb.io/v1beta1",
+        "kind": "IPAddressPool",
+        "metadata": {"name": "lan", "namespace": "naru-system"},
+        "spec": {"addresses": ["172.20.0.0/14", "fd00::ac14:0/110"]},
+    });
+    [first_node, second_node, pool]
 }
 
 fn build_sentinel(generation: u8) -> Service {
