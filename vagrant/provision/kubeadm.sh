@@ -10,6 +10,9 @@ source "$PROVISION/lib.sh"
 VERSION=v1.37.2
 KUBERNETES=https://dl.k8s.io/release/$VERSION/bin/linux/amd64
 FLANNEL=https://github.com/flannel-io/flannel/releases/download/v0.28.4/kube-flannel.yml
+CONFIG=/etc/kubeadm.yaml
+# On a slow host, the API server needs longer to start than kubeadm's one minute for a call.
+TIMEOUTS='{kubernetesAPICall: 10m, controlPlaneComponentHealthCheck: 10m, discovery: 15m, tlsBootstrap: 10m}'
 
 download() {
     curl --silent --show-error --fail --location --retry 3 "$1" ||
@@ -89,8 +92,35 @@ token() {
 }
 
 start_control_plane() {
-    kubeadm init --pod-network-cidr "$PODS" --apiserver-advertise-address "$ADDRESS" \
-        --kubernetes-version "$VERSION" --token "$(token)" --token-ttl 0
+    # A sole controller manager or scheduler needs no lease, and would exit whenever it renews one late.
+    install -m 0600 /dev/stdin "$CONFIG" <<END
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: InitConfiguration
+bootstrapTokens: [{token: "$(token)", ttl: 0s}]
+localAPIEndpoint: {advertiseAddress: $ADDRESS}
+timeouts: $TIMEOUTS
+---
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+kubernetesVersion: $VERSION
+networking: {podSubnet: $PODS}
+controllerManager: {extraArgs: [{name: leader-elect, value: "false"}]}
+scheduler: {extraArgs: [{name: leader-elect, value: "false"}]}
+END
+    kubeadm init --config "$CONFIG"
+}
+
+join_cluster() {
+    # With libvirt, Vagrant provisions all machines at once.
+    wait_for 1200 "the API server listens" bash -c ": </dev/tcp/$CONTROL_PLANE/6443"
+    install -m 0600 /dev/stdin "$CONFIG" <<END
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: JoinConfiguration
+discovery:
+  bootstrapToken: {apiServerEndpoint: "$CONTROL_PLANE:6443", token: "$(token)", unsafeSkipCAVerification: true}
+timeouts: $TIMEOUTS
+END
+    kubeadm join --config "$CONFIG"
 }
 
 configure_cluster() {
@@ -112,12 +142,9 @@ if [[ -e /etc/kubernetes/kubelet.conf ]]; then
 elif [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
     start_control_plane
 else
-    # With libvirt, Vagrant provisions all machines at once.
-    wait_for 1200 "the API server listens" bash -c ": </dev/tcp/$CONTROL_PLANE/6443"
-    kubeadm join "$CONTROL_PLANE:6443" --token "$(token)" \
-        --discovery-token-unsafe-skip-ca-verification
+    join_cluster
 fi
 if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
     configure_cluster
 fi
-wait_for 600 "Flannel's interface is there" ip link show flannel.1
+wait_for 1200 "Flannel's interface is there" ip link show flannel.1

@@ -7,11 +7,12 @@
 #   CLUSTER         none, k3s or kubeadm
 #   CONTROL_PLANE   the address of the node that runs the API server
 #   PODS            the pod CIDR
+#   SHARED          the folder that the host shares, /vagrant by default
 #   VIP             the address of the service that all nodes serve, or the first of a cluster's pool
 set -euo pipefail
 
 export ADDRESS CLUSTER=${CLUSTER:-none} CONTROL_PLANE PODS VIP
-SHARED=/vagrant
+SHARED=${SHARED:-/vagrant}
 PROVISION=$SHARED/provision
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 source "$PROVISION/lib.sh"

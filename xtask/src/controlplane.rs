@@ -55,7 +55,7 @@ const MAX_GO_PACKAGES: usize = 3400;
 /// The number of compiled Go packages between two progress messages.
 const PROGRESS_INTERVAL: usize = 200;
 /// The Go module whose version is that of Kubernetes.
-pub(crate) const KUBERNETES_MODULE: &str = "k8s.io/kubernetes";
+const KUBERNETES_MODULE: &str = "k8s.io/kubernetes";
 
 /// Returns the directory with the control plane binaries. Builds them first, which takes minutes,
 /// if the cache has none for the current sources.
@@ -300,7 +300,7 @@ fn missing_binaries(dir: &Path) -> Vec<&'static str> {
 }
 
 /// Returns the version of `module` that `go.mod` in `sources` requires.
-pub(crate) fn module_version(sources: &Path, module: &str) -> Result<String> {
+fn module_version(sources: &Path, module: &str) -> Result<String> {
     let text = files::read(&sources.join("go.mod"))?;
     let mut lines = text.lines().map(str::trim);
     let version = lines.find_map(|line| line.strip_prefix(module)?.strip_prefix(' '));

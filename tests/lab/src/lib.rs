@@ -66,7 +66,6 @@ pub use controlplane::ControlPlane;
 pub use cpu_load::CpuBurners;
 pub use error::{Error, Result};
 pub use fault::Fault;
-pub use images::export_kubeadm_images;
 pub use ip_families::IpFamilies;
 pub use kubernetes::{
     DeployedAgent, KubeCluster, KubeOptions, KubeProxyMode, KubeadmCluster, OWN_REGISTRY,

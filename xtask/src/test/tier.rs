@@ -137,7 +137,8 @@ impl TestTier {
             Self::Upgrade => &["upgrade"],
             Self::Kernel => &["packet", "kernel"],
             Self::Vm => &["vm"],
-            Self::Lint | Self::Unit | Self::Lan | Self::Fuzz | Self::Vagrant | Self::Fresh => &[],
+            Self::Vagrant => &["testbed"],
+            Self::Lint | Self::Unit | Self::Lan | Self::Fuzz | Self::Fresh => &[],
         }
     }
 

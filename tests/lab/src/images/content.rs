@@ -27,7 +27,7 @@ const HOST_TOOLS: [&str; 13] = [
 ];
 
 /// The programs that kubeadm runs, each from the image of its name.
-pub(super) const CONTROL_PLANE_PROGRAMS: [&str; 5] = [
+const CONTROL_PLANE_PROGRAMS: [&str; 5] = [
     "etcd",
     "kube-apiserver",
     "kube-controller-manager",

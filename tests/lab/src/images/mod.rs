@@ -8,12 +8,10 @@
 //! | `postgres` | PostgreSQL |
 //! | `busybox`, `curl` and other tools | a shell |
 //! | `agnhost`, `coredns`, `echo-basic`, `metrics-server`, `naru`, MetalLB's and kubeadm's images | the real program |
-//! | `flannel`, `flannel-cni-plugin` | the lab's flanneld, and a script in place of the CNI plugin |
 //! | `hpa-example` | the lab's web server, with 2 ms of CPU time per request |
 //! | any other | the lab's web server, which responds with the pod's name |
 
 mod content;
-mod export;
 mod layer;
 mod serve;
 
@@ -26,7 +24,6 @@ use std::{
 
 use serde_json::{Value, json};
 
-pub use self::export::export_kubeadm_images;
 pub(crate) use self::serve::REGISTRY_ADDRESS;
 use self::{content::ImageSpec, layer::Blob};
 use crate::error::{Error, Result};

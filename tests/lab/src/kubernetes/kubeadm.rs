@@ -120,10 +120,16 @@ impl KubeadmCluster {
         self.run_on_node(node, &join).map(drop)
     }
 
-    /// Applies the single manifest of a release, with each node's own cgroup.
-    pub fn install_naru(&self) -> Result<()> {
+    /// Writes the single manifest of a release, with each node's own cgroup, and returns its path.
+    pub fn write_naru_manifest(&self) -> Result<PathBuf> {
         let path = self.lab.dir().join("naru.yaml");
         write_private_file(&path, &replace_root_cgroup(NARU_MANIFEST)?)?;
+        Ok(path)
+    }
+
+    /// Applies the manifest of [`Self::write_naru_manifest`].
+    pub fn install_naru(&self) -> Result<()> {
+        let path = self.write_naru_manifest()?;
         self.kubectl(&format!("apply -f {}", path.display()))
             .map(drop)
     }
@@ -215,6 +221,12 @@ impl KubeadmCluster {
             "etcd": { "local": patient_etcd },
             "proxy": { "disabled": self.options.kube_proxy == KubeProxyMode::None },
         });
+        let [kubelet, kube_proxy] = self.build_node_configs();
+        [cluster, kubelet, kube_proxy]
+    }
+
+    /// Returns the configurations of the kubelet and of kube-proxy for nodes that share a kernel.
+    pub fn build_node_configs(&self) -> [Value; 2] {
         let kubelet = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
@@ -234,7 +246,7 @@ impl KubeadmCluster {
             "conntrack": { "maxPerCore": 0 },
             "oomScoreAdj": 0,
         });
-        [cluster, kubelet, kube_proxy]
+        [kubelet, kube_proxy]
     }
 }
 

@@ -1,6 +1,4 @@
 # The test host's ~/.vagrant.d/Vagrantfile, which Vagrant merges with the testbed's. It selects emulation.
-has_cluster = ENV.key?("CLUSTER")
-
 Vagrant.configure("2") do |config|
   config.vm.boot_timeout = 900
   config.vm.provider "libvirt" do |provider, override|
@@ -10,8 +8,7 @@ Vagrant.configure("2") do |config|
     # See vagrant/box/grub.cfg.
     provider.qemuargs value: "-smbios"
     provider.qemuargs value: "type=1,product=emulated"
-    # On a busy machine, a guest's CPUs spend their time waiting for each other. kubeadm demands two.
-    override.vm.provider("libvirt") { |overridden| overridden.cpus = 1 } unless has_cluster
+    # On a busy machine, a guest's CPUs spend their time waiting for each other.
+    override.vm.provider("libvirt") { |overridden| overridden.cpus = 1 }
   end
-  config.vm.provision "shell", path: "/test/redirect-downloads.sh" if has_cluster
 end

@@ -2,22 +2,25 @@
 //! emulation.
 //!
 //! These programs run in a Debian 12 root, the host, which has no route to the machine's network. Only
-//! the page's `cargo xtask` commands run outside it.
+//! the page's `cargo xtask` commands run outside it. The part about kubeadm runs on the lab's nodes.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
     path::{Path, PathBuf},
-    process::Command,
     time::Instant,
 };
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::results::{TestCounts, TestResults};
+use super::{
+    cargo_test::CargoTest,
+    results::{TestCounts, TestResults},
+    tier::TestTier,
+};
 use crate::{
     controlplane,
     debian_root::{isolate_script, remove_as_root},
-    files, host,
+    files, host, image,
     setup::{self, Task, run_with_progress},
 };
 
@@ -29,43 +32,63 @@ const FLANNEL_MODULE: &str = "github.com/flannel-io/flannel";
 
 /// Runs the tests that `selection` names, or both if it is empty.
 pub(super) fn run_vagrant_tier(selection: &[String]) -> Result<TestResults> {
-    let page = files::read(&host::workspace_root().join(PAGE))?;
-    let (plain, kubeadm) = page
-        .split_once(CLUSTER_HEADING)
-        .with_context(|| format!("{PAGE} lacks the heading {CLUSTER_HEADING:?}"))?;
-    let tests = [("plain", plain), ("kubeadm", kubeadm)];
-    let is_unknown = |word: &&String| tests.iter().all(|(name, _)| name != word);
-    if let Some(unknown) = selection.iter().find(is_unknown) {
+    if let Some(unknown) = selection
+        .iter()
+        .find(|word| *word != "plain" && *word != "kubeadm")
+    {
         bail!("there is no test {unknown:?}; choose from plain, kubeadm");
     }
+    let is_selected = |name| selection.is_empty() || selection.iter().any(|word| word == name);
     let mut results = TestResults::default();
-    for (name, text) in tests {
-        if !selection.is_empty() && selection.iter().all(|word| word != name) {
-            continue;
-        }
+    if is_selected("plain") {
         let started = Instant::now();
-        match run_test(name, text) {
+        match run_plain_test() {
             Ok(()) => results.counts += TestCounts::ONE_PASSED,
             Err(error) => {
                 results.counts += TestCounts::ONE_FAILED;
-                results.failure_outputs.push(format!("{name}: {error:#}"));
+                results.failure_outputs.push(format!("plain: {error:#}"));
             }
         }
-        results.durations.push((started.elapsed(), name.to_owned()));
+        results
+            .durations
+            .push((started.elapsed(), "plain".to_owned()));
+    }
+    if is_selected("kubeadm") {
+        results += run_kubeadm_test()?;
     }
     Ok(results)
 }
 
-/// Runs the commands in `text`, a part of the page, with the checks of the script `NAME.sh`.
-fn run_test(name: &str, text: &str) -> Result<()> {
+fn run_kubeadm_test() -> Result<TestResults> {
+    setup::ensure_prerequisites(&[Task::Lab, Task::ControlPlane, Task::Image])?;
+    let sources = host::workspace_root().join("tests/controlplane");
+    let mut test = CargoTest::for_tier(TestTier::Vagrant)?
+        .with_root_privileges()
+        .with_test_durations();
+    test.set_binary_dir(&host::build_debug_binaries()?)
+        .set_env(
+            "NARU_CONTROLPLANE",
+            controlplane::ensure_control_plane_binaries()?,
+        )
+        .set_env(
+            "NARU_FLANNEL",
+            controlplane::download_go_module(&sources, FLANNEL_MODULE)?,
+        )
+        .set_env("NARU_IMAGE", image::build_default_image()?.write_archive()?);
+    test.run_tests(&[])
+}
+
+/// Runs the page's commands for plain nodes, with the checks of `plain.sh`.
+fn run_plain_test() -> Result<()> {
+    let page = files::read(&host::workspace_root().join(PAGE))?;
+    let (text, _) = page
+        .split_once(CLUSTER_HEADING)
+        .with_context(|| format!("{PAGE} lacks the heading {CLUSTER_HEADING:?}"))?;
     // The files belong to root, so `cargo clean` would fail on them in the target directory.
     let cache = host::cache_dir()?.join("vagrant");
     let root = ensure_created(&cache, "host")?;
-    let scratch = cache.join("scratch").join(name);
+    let scratch = cache.join("scratch");
     remove_as_root(&scratch)?;
-    if name == "kubeadm" {
-        collect_downloads(&cache, &scratch.join("upper/downloads"))?;
-    }
     let mut host_commands = Vec::new();
     for command in extract_commands(text)? {
         match command.strip_prefix("cargo xtask ") {
@@ -75,7 +98,7 @@ fn run_test(name: &str, text: &str) -> Result<()> {
     }
     let mut enter = isolate_script(&format!("{SCRIPT_DIR}/enter.sh"));
     enter.args([&root, &scratch, host::workspace_root(), &host::target_dir()]);
-    let outcome = host::run_command(enter.arg(name).args(host_commands));
+    let outcome = host::run_command(enter.arg("plain").args(host_commands));
     remove_as_root(&scratch)?;
     outcome
 }
@@ -90,42 +113,6 @@ fn extract_commands(text: &str) -> Result<Vec<&str>> {
         ensure!(is_present, "a part of {PAGE} does not run `{required}`");
     }
     Ok(commands)
-}
-
-/// Writes the replacements for all downloads of a kubeadm node into `dir`. The paths contain the lab's
-/// versions, so the test fails if the provisioning asks for others.
-fn collect_downloads(cache: &Path, dir: &Path) -> Result<()> {
-    setup::ensure_prerequisites(&[Task::Lab, Task::ControlPlane])?;
-    for package in files::list_dir(&ensure_created(cache, "mirror")?)? {
-        files::copy(
-            &package,
-            &dir.join("debian").join(files::file_name(&package)),
-        )?;
-    }
-
-    let programs = controlplane::ensure_control_plane_binaries()?;
-    let sources = host::workspace_root().join("tests/controlplane");
-    let version = controlplane::module_version(&sources, controlplane::KUBERNETES_MODULE)?;
-    let release = dir.join(format!("release/{version}/bin/linux/amd64"));
-    files::copy(&programs.join("kubelet"), &release.join("kubelet"))?;
-    // The lab's kubelet is a large multi-call binary, which an emulated node should download only once.
-    for name in ["kubeadm", "kubectl"] {
-        let script = format!("#!/bin/bash\nexec -a {name} kubelet \"$@\"\n");
-        files::write(&release.join(name), script)?;
-    }
-
-    let version = controlplane::module_version(&sources, FLANNEL_MODULE)?;
-    let flannel = controlplane::download_go_module(&sources, FLANNEL_MODULE)?;
-    let release = dir.join(format!("flannel-io/flannel/releases/download/{version}"));
-    let manifest = flannel.join("Documentation/kube-flannel.yml");
-    files::copy(&manifest, &release.join("kube-flannel.yml"))?;
-
-    let mut export = Command::new(host::build_debug_binaries()?.join("naru-lab"));
-    host::run_command(
-        export
-            .arg("testbed-images")
-            .args([programs, dir.join("images")]),
-    )
 }
 
 /// Returns the directory that `create-NAME.sh` builds. Runs the script unless its current version has run.

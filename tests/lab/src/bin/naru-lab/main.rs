@@ -51,14 +51,6 @@ enum Command {
         /// The output directory.
         dir: PathBuf,
     },
-    /// Write the images that the testbed's kubeadm nodes pull, as files for a web server.
-    #[command(hide = true)]
-    TestbedImages {
-        /// The directory of the Kubernetes binaries.
-        binary_dir: PathBuf,
-        /// The output directory.
-        dir: PathBuf,
-    },
     /// Run the HTTP and UDP server of a pod.
     #[command(hide = true)]
     Pod(server::Args),
@@ -88,9 +80,6 @@ fn main() -> ExitCode {
         Command::Testbed { dir } => {
             naru_lab::testbed::write_files(&Topology::three_nodes_five_pods(), &dir)
                 .with_context(|| format!("cannot write below {}", dir.display()))
-        }
-        Command::TestbedImages { binary_dir, dir } => {
-            naru_lab::export_kubeadm_images(&binary_dir, &dir).map_err(Into::into)
         }
         Command::Pod(args) => server::run(args),
         Command::Reach(args) => reach::run(&args),
