@@ -22,6 +22,9 @@ pub(super) struct Election {
     /// The best node that may become eligible by itself at any moment, and then win without having been the
     /// runner-up.
     pub(super) returning_node: Option<String>,
+    /// The eligible owner that has lost only because the winner serves more of the group's VIPs, as when it lacks
+    /// one IP family.
+    pub(super) partly_outranked_owner: Option<String>,
     /// The reason why this node is not eligible.
     pub(super) local_ineligible_reason: Option<IneligibleReason>,
 }
@@ -100,12 +103,24 @@ impl Election {
         });
         let mut candidates = outcome.candidates.iter();
         let local = candidates.find(|candidate| candidate.node == this_node);
+        let partly_outranked = outcome.candidates.first().and_then(|best| {
+            outcome.candidates.iter().find(|owner| {
+                owner.is_announcing
+                    && owner.ineligible_reason.is_none()
+                    && (owner.on_link_vip_count > 0 || best.on_link_vip_count == 0)
+                    && (owner.on_link_vip_count < best.on_link_vip_count
+                        || owner.unservable_vip_count > best.unservable_vip_count)
+            })
+        });
         let explain = |_| outcome.explain_no_owner().unwrap_or_default();
         Some(Self {
             vip_group_inputs: terms,
             winner: outcome.winner.clone().map_err(explain),
             runner_up: successor.map(|candidate| candidate.node.clone()),
             returning_node: returning.map(|candidate| candidate.node.clone()),
+            partly_outranked_owner: partly_outranked
+                .filter(|_| !group.is_floating())
+                .map(|owner| owner.node.clone()),
             local_ineligible_reason: local.and_then(|candidate| candidate.ineligible_reason),
         })
     }

@@ -1,5 +1,7 @@
 //! The state of one address on this node, and its transitions.
 
+mod delays;
+
 use std::{
     collections::BTreeSet,
     net::IpAddr,
@@ -24,10 +26,6 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which another node may keep answering for a floating address while its agent restarts,
 /// before that is reported as a conflict.
 const RESTART_REPORT_DELAY: Duration = Duration::from_secs(30);
-
-/// Longest time for which a floating address that no host has had waits for a preferred host that is starting.
-/// It covers that host's discovery of its peers.
-const FIRST_OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for which an address may have no owner before that is reported. Short gaps are normal while
 /// nodes and pods restart.
@@ -85,6 +83,7 @@ pub(super) struct AddressRecord {
     needs_arp_ndp_defence: bool,
     defended_at: Option<Instant>,
     first_owner_awaited_until: Option<Instant>,
+    partly_outranked_since: Option<Instant>,
     /// Set once another host has stopped answering ARP or NDP for the address, and cleared when the
     /// address has an owner again. The inner value is that host's node name, or `None` if it is not a
     /// node.
@@ -265,8 +264,9 @@ impl AddressRecord {
         self.identify_conflicting_host(situation);
         let is_owner_restarting = self.is_restarting_owner_unprobed(ip, situation);
         let previous_claimant = self.other_announcing_member.take();
-        let mut wanted = self
-            .select_interfaces_to_announce_on(ip, situation)
+        let mut wanted = self.select_interfaces_to_announce_on(ip, situation);
+        wanted = self
+            .delay_move_for_other_family(wanted, situation, now, &mut requests)
             .and_then(|interfaces| {
                 self.resolve_conflict_with_members(
                     ip,
@@ -286,7 +286,7 @@ impl AddressRecord {
             if situation.inputs.is_view_outdated && !was_claimed {
                 return Err(AnnouncementPhase::Listening);
             }
-            self.await_preferred_first_owner(ip, situation, (now, &mut requests))?;
+            self.await_preferred_first_owner(ip, situation, now, &mut requests)?;
             self.resolve_conflict_with_other_host(ip, situation, (now, &mut requests))?;
             Ok(interfaces)
         });
@@ -327,28 +327,6 @@ impl AddressRecord {
             || restart_deadline.is_some_and(|deadline| now < deadline);
         requests.deadlines.extend(restart_deadline);
         requests
-    }
-
-    /// Leaves a floating address that no host has had to a preferred host that is starting, whose takeover would
-    /// break the first connections. Returns the waiting phase as an error.
-    fn await_preferred_first_owner(
-        &mut self,
-        ip: IpAddr,
-        situation: &OwnershipContext<'_>,
-        (now, requests): (Instant, &mut AddressActions),
-    ) -> Result<(), AnnouncementPhase> {
-        if self.history.latest_owners.is_empty()
-            && self.announcing_interfaces().is_none()
-            && let Some(preferred) = situation.find_preferred_starting_member(ip)
-            && now
-                < *self
-                    .first_owner_awaited_until
-                    .get_or_insert(now + FIRST_OWNER_TIMEOUT)
-        {
-            requests.deadlines.extend(self.first_owner_awaited_until);
-            return Err(AnnouncementPhase::Standby(preferred.clone()));
-        }
-        Ok(())
     }
 
     /// Returns whether the node that had `ip` at the last step restarts its agent, and has not answered

@@ -181,7 +181,8 @@ impl Ownership {
                 return None;
             }
             if let Some((node, since)) = &record.other_announcing_member {
-                return (now >= *since + RELEASE_TIMEOUT).then(|| {
+                let due_at = record.find_time_of_delayed_move().unwrap_or(*since);
+                return (now >= due_at + RELEASE_TIMEOUT).then(|| {
                     let cause = format!("{node} announces {ip}, but this node elects itself");
                     Finding::new(FindingId::ElectionsDiffer, ip, cause)
                 });

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::LazyLock,
     time::Instant,
 };
@@ -25,6 +25,8 @@ use crate::{
 const INTERFACE: u32 = 2;
 /// The one address that is a floating address if the configuration has it.
 pub(super) const FLOATING_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+/// An address in the group of every VIP, which is not announced itself.
+const IPV6_VIP: IpAddr = IpAddr::V6(Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1));
 static SERVICE: LazyLock<ServiceName> = LazyLock::new(|| ServiceName("default/web:80".to_owned()));
 
 pub(super) fn node_name(node: usize) -> String {
@@ -48,6 +50,8 @@ pub(super) struct Config {
     pub(super) cordoned_nodes: BTreeSet<usize>,
     /// The node with a higher priority for [`FLOATING_IP`] than the others.
     pub(super) preferred_node: Option<usize>,
+    /// Whether this node cannot serve [`IPV6_VIP`].
+    pub(super) lacks_ipv6: bool,
     pub(super) no_preempt: bool,
 }
 
@@ -134,6 +138,9 @@ impl Agent {
         let mut groups: BTreeMap<_, _> = config.addresses.iter().map(build_group).collect();
         for (&ip, group) in &mut groups {
             group.floating_ip = (ip == FLOATING_IP).then_some(ip);
+            group
+                .addresses
+                .extend((ip != FLOATING_IP).then_some(IPV6_VIP));
             group.service_names.insert(&SERVICE);
         }
         let local = AnnounceableAddress {
@@ -145,6 +152,7 @@ impl Agent {
         let mut local_election_state = MemberElectionState {
             starting: !self.view.converged,
             leaving: self.is_leaving,
+            unservable_vips: BTreeSet::from_iter(config.lacks_ipv6.then_some(IPV6_VIP)),
             ..MemberElectionState::default()
         };
         if let Some(floating) = announceable.get_mut(&FLOATING_IP) {

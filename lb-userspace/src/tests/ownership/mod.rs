@@ -348,3 +348,30 @@ fn a_starting_node_gets_the_flow_entries_before_it_can_take_an_address() {
     let mut recipients = history.list_flow_replication_targets(lan.now);
     assert!(recipients.any(|name| *name == node_name(1)));
 }
+
+#[test]
+fn an_ipv4_address_moves_only_if_its_owner_alone_lacks_ipv6_for_five_seconds() {
+    let config = Config {
+        addresses: list_addresses(1),
+        ..Config::default()
+    };
+    let mut lan = Lan::new(Rng::with_seed(0), 2, &config);
+    (0..2).for_each(|node| lan.start_agent(node));
+    lan.run_for(Duration::from_secs(3));
+    let owner = usize::from(lan.machines[0].claims.is_empty());
+    lan.gainers.clear();
+    let steps = [
+        (owner, true, 4),
+        (1 - owner, true, 9),
+        (1 - owner, false, 4),
+        (owner, false, 9),
+        (owner, true, 6),
+    ];
+    let move_counts = steps.map(|(node, lacks_ipv6, seconds)| {
+        lan.machines[node].config.lacks_ipv6 = lacks_ipv6;
+        lan.step_agent(node);
+        lan.run_for(Duration::from_secs(seconds));
+        lan.gainers.len()
+    });
+    assert_eq!(move_counts, [0, 0, 0, 0, 1]);
+}
