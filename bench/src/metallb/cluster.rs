@@ -17,6 +17,7 @@ use nix::{
 use serde_json::json;
 
 use super::{
+    lost_requests::LostRequests,
     memory::ContainerMemory,
     outage::{ARP_CLIENT, CLIENT, Outage},
 };
@@ -113,7 +114,7 @@ impl Event {
 // === impl Cluster ===
 
 impl Cluster {
-    /// Starts three nodes with `balancer`, a pool and two backends.
+    /// Starts three nodes with `balancer`, a pool and three backends.
     pub(super) fn start(args: &MetallbArgs, balancer: Balancer) -> Result<Self> {
         let kube = KubeCluster::start(KubeOptions {
             topology: Topology::three_nodes_no_pods().with_client(ARP_CLIENT),
@@ -131,7 +132,7 @@ impl Cluster {
             "apiVersion": "apps/v1",
             "kind": "Deployment",
             "metadata": {"name": "web", "namespace": "default"},
-            "spec": {"replicas": 2, "selector": {"matchLabels": labels}, "template": {
+            "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": {
                 "metadata": {"labels": labels},
                 "spec": {"nodeName": STABLE_NODE, "containers": [{"name": "web", "image": "nest-server"}]},
             }},
@@ -182,7 +183,10 @@ impl Cluster {
             "spec": {
                 "type": "LoadBalancer",
                 "selector": {"app": "web"},
-                "ports": [{"port": SERVICE_PORT, "targetPort": POD_PORT, "protocol": "UDP"}],
+                "ports": [
+                    {"name": "udp", "port": SERVICE_PORT, "targetPort": POD_PORT, "protocol": "UDP"},
+                    {"name": "tcp", "port": SERVICE_PORT, "targetPort": POD_PORT, "protocol": "TCP"},
+                ],
             },
         })])?;
         let accepted_at = *accepted_at.first().context("the Service was not written")? - start;
@@ -211,7 +215,7 @@ impl Cluster {
         let (vip, owner) = self.find_vip_away_from_stable_node()?;
         let frontend = SocketAddrV4::new(vip, SERVICE_PORT);
         let outage = Outage::measure_during_event(self.kube.lab(), frontend, || match event {
-            Event::AgentKilled => self.kill_agent(&owner),
+            Event::AgentKilled => kill_and_await_restart(|| self.find_agent(&owner)),
             Event::Upgrade => self
                 .run_rollout_command("restart")
                 .and_then(|()| self.wait_for_agents()),
@@ -225,15 +229,28 @@ impl Cluster {
         Ok(outage)
     }
 
-    /// Kills the agent of `node`, and waits until the kubelet has started another.
-    fn kill_agent(&self, node: &str) -> Result<()> {
-        let pid = self.find_agent(node)?;
-        kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL).context("killing the agent")?;
-        retry_until_ok(WAIT_TIMEOUT, || {
-            ensure!(
-                self.find_agent(node)? != pid,
-                "{node}: the agent still runs"
-            );
+    /// Kills the server in one pod, and counts the requests that fail until the pod is ready again. The pods
+    /// take turns, because the kubelet delays a container's second restart.
+    pub(super) fn measure_killed_pod(&self, round: usize) -> Result<LostRequests> {
+        let (vip, _) = self.find_vip_away_from_stable_node()?;
+        let pods = self
+            .kube
+            .kubectl("get pods -l app=web -o jsonpath={.items[*].metadata.name}")?;
+        let pod = pods
+            .split_whitespace()
+            .cycle()
+            .nth(round)
+            .context("the Deployment has no pod")?;
+        let node = self.kube.node_cgroup(STABLE_NODE)?;
+        let find_server = || {
+            let pid = node.find_process(&["naru-lab", "pod", "--log", "--name", pod]);
+            pid.with_context(|| format!("{pod}: no server runs"))
+        };
+        let client = self.kube.lab().netns(CLIENT);
+        LostRequests::count_during_event(client, (vip, SERVICE_PORT).into(), || {
+            kill_and_await_restart(find_server)?;
+            self.kube
+                .kubectl(&format!("wait --for=condition=Ready pod/{pod}"))?;
             Ok(())
         })
     }
@@ -268,6 +285,17 @@ impl Cluster {
         }
         bail!("{STABLE_NODE} announces every address")
     }
+}
+
+/// Kills a container's process, and waits until the kubelet has started another.
+fn kill_and_await_restart(find_pid: impl Fn() -> Result<u32>) -> Result<()> {
+    let pid = find_pid()?;
+    kill(Pid::from_raw(pid.try_into()?), Signal::SIGKILL)
+        .with_context(|| format!("killing process {pid}"))?;
+    retry_until_ok(WAIT_TIMEOUT, || {
+        ensure!(find_pid()? != pid, "process {pid} still runs");
+        Ok(())
+    })
 }
 
 /// Moves a controller away from the nodes that lose power, and waits for its rollout.

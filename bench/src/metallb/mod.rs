@@ -4,6 +4,7 @@
 //! The clusters run one after the other, because two control planes would take the cores from each other.
 
 mod cluster;
+mod lost_requests;
 mod memory;
 mod outage;
 
@@ -11,6 +12,7 @@ use anyhow::{Context, Result};
 
 use self::{
     cluster::{Balancer, Cluster, Event},
+    lost_requests::LostRequests,
     outage::Outage,
 };
 use crate::{
@@ -23,6 +25,7 @@ use crate::{
 
 /// The number of Services whose creation is timed.
 const NEW_SERVICES: u8 = 9;
+const KILLED_POD_TITLE: &str = "One of three pods is killed";
 
 pub(crate) fn run_benchmark(args: &MetallbArgs) -> Result<Report> {
     let mut report = Report::default();
@@ -44,6 +47,9 @@ fn measure_balancer(args: &MetallbArgs, balancer: Balancer) -> Result<Vec<Row>> 
     let first_answers_ms = first_answers_ms.collect::<Result<_>>()?;
     // After a restart, the kernel charges Naru's pinned maps to a cgroup that is gone.
     let memory = cluster.read_node_memory()?;
+    print_progress(&format!("{name}: {KILLED_POD_TITLE}"));
+    let losses = (0..args.rounds).map(|round| cluster.measure_killed_pod(round.into()));
+    let losses: Vec<_> = losses.collect::<Result<_>>().context(KILLED_POD_TITLE)?;
     let mut outages = Event::ALL.map(|event| (event, Vec::new()));
     for round in 1..=args.rounds {
         for (event, outages) in &mut outages {
@@ -56,6 +62,7 @@ fn measure_balancer(args: &MetallbArgs, balancer: Balancer) -> Result<Vec<Row>> 
         .iter()
         .map(|(event, outages)| build_outage_row(*event, name, outages));
     let mut rows = Vec::from_iter(outage_rows);
+    rows.push(build_killed_pod_row(name, &losses));
     let row = Row::new("A new Service", name);
     rows.push(add_median_and_worst(
         row,
@@ -83,4 +90,18 @@ fn build_outage_row(event: Event, name: &str, outages: &[Outage]) -> Row {
     let row = add_median_and_worst(row, "without an answer, ms", "gap_ms", gaps);
     let arp_gaps = list_ms(|outage| outage.time_without_arp_reply_ms);
     add_median_and_worst(row, "without an ARP reply, ms", "arp_gap_ms", arp_gaps)
+}
+
+fn build_killed_pod_row(name: &str, losses: &[LostRequests]) -> Row {
+    let list = |read: fn(&LostRequests) -> u64| losses.iter().map(read).collect();
+    let row = Row::new(KILLED_POD_TITLE, name).with_number("runs", "runs", losses.len() as f64);
+    let row = add_median_and_worst(row, "requests", "requests", list(|lost| lost.sent));
+    let failed_connects = list(|lost| lost.failed_connects);
+    let row = add_median_and_worst(row, "failed connects", "failed_connects", failed_connects);
+    add_median_and_worst(
+        row,
+        "unanswered",
+        "unanswered",
+        list(|lost| lost.unanswered),
+    )
 }
