@@ -354,7 +354,9 @@ fn the_owner_keeps_its_address_through_restarts_edits_and_outages_of_the_switch(
     wait_until("each host has the address", || holds("nuc01"));
     lab.replace_switch_table("outage", "").unwrap();
     wait_until_settled();
-    assert_eq!(events()[1], "address-lost address-gained");
+    wait_until("the owner is notified again after the split", || {
+        events()[1] == "address-lost address-gained address-gained"
+    });
 
     // The switch restarts, and the port of the owner comes up last.
     for host in HOSTS {

@@ -83,6 +83,8 @@ fn a_firewall_that_drops_client_packets_to_a_pod_is_reported_until_it_is_removed
             vip_problem(&scene).is_none()
         });
         wait_until_cleared(&scene.agent, "host-firewall-drops");
+        // Until a client is served, the agent would blame the next firewall for the last failure.
+        assert!(scene.client().get(URL).is_ok());
     }
 }
 

@@ -10,9 +10,12 @@ use naru_lab::ServiceSpec;
 use naru_tests::METALLB_CONFIG_MAP;
 use serde_json::json;
 
-use crate::scene::{
-    NODE, Scene, assert_contains_all, count_responses, find_row, json_rows, naru_command,
-    wait_until,
+use crate::{
+    finding_queries::wait_for_own_finding,
+    scene::{
+        NODE, Scene, assert_contains_all, count_responses, find_row, json_rows, naru_command,
+        wait_until,
+    },
 };
 
 /// The pool of [`METALLB_CONFIG_MAP`] as custom resources, plus a pool that allocates only on
@@ -181,10 +184,17 @@ fn custom_resource_pools_support_automatic_requested_and_shared_addresses() {
     wait_until("the old address is released", || {
         scene.client().resolve_mac(chosen.address.into()).is_err()
     });
-    // Requesting an address that another Service uses fails.
+    // A Service that requests the address of another keeps its own.
     scene.expose_service(&service_requesting_ip("chooser", 11));
     let reason = "192.168.56.11 is in use by default/web";
-    assert_allocation_fails(&scene, "chooser", reason);
+    let finding = wait_for_own_finding(
+        &scene.agent,
+        "request-not-met",
+        "warning",
+        "default/chooser",
+    );
+    assert_contains_all(&finding.to_string(), &[reason]);
+    scene.client().get(&moved.url("/")).unwrap();
     assert_allocated_and_served(&scene, &web);
     // The request succeeds if both Services have the same sharing key and different ports.
     let share = |service: ServiceSpec| service.with_annotation("metallb.io/allow-shared-ip", "one");
