@@ -38,12 +38,13 @@ use tokio::{
 
 pub use self::{
     connection::replication::protocol as replication_protocol,
-    local_node::{
-        host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
-        persist::DEFAULT_STATE_DIR,
+    local_node::persist::DEFAULT_STATE_DIR,
+    options::{
+        Options, StaggerAttach,
+        default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
+        gossip::GossipOptions,
+        interfaces::InterfaceSelector,
     },
-    options::{Options, gossip::GossipOptions},
-    startup::default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
 };
 use self::{
     local_node::{LocalNode, health::BackendHealth},

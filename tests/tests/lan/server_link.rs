@@ -48,7 +48,7 @@ fn an_address_leaves_a_host_without_a_carrier_to_its_servers_and_its_connections
 
     servers.run_ip_batch("link set inner2 down").unwrap();
     wait_for_source("10.50.0.1");
-    wait_for_own_finding(&owner, "link-down", "warning", &VIP.to_string());
+    wait_for_own_finding(&owner, "link-down", "warning", VIP);
     stream
         .set_read_timeout(Some(Duration::from_secs(20)))
         .unwrap();

@@ -22,16 +22,15 @@ use lb_node::{
 use lb_source::ConfigSource;
 
 use crate::agent::{
-    Options,
     local_node::{
         LocalNode,
         host::{
             backend_routes::BackendRoutes,
             forwarding::{LOOPBACK, RouteLookups},
-            interfaces,
             links::HostInterfaces,
         },
     },
+    options::{Options, interfaces},
 };
 
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.

@@ -1,6 +1,8 @@
 //! The agent's configuration.
 
+pub(super) mod default_files;
 pub(super) mod gossip;
+pub(super) mod interfaces;
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -12,11 +14,19 @@ use lb_node::{
 };
 use lb_source::ConfigSource;
 
-use self::gossip::GossipOptions;
-use super::{
-    local_node::host::{attach_turns::StaggerAttach, interfaces::InterfaceSelector},
-    startup::default_files::DefaultFiles,
-};
+use self::{default_files::DefaultFiles, gossip::GossipOptions, interfaces::InterfaceSelector};
+
+/// Selects the interfaces whose first attachment waits for this node's turn.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum StaggerAttach {
+    /// Wait if the interface's driver is known to reset the link.
+    #[default]
+    Auto,
+    /// Wait with any driver.
+    Always,
+    /// Attach at once.
+    Never,
+}
 
 /// The agent's configuration, built from its command line.
 #[derive(Clone, Debug)]

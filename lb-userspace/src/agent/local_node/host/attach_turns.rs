@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use lb_model::DesiredState;
 use lb_node::{datapath::DriverWithResetOnXdpAttach, net::Link};
 
-use crate::agent::Options;
+use crate::agent::options::{Options, StaggerAttach};
 
 /// The length of the time slot in which one node attaches native XDP while the others wait.
 const TURN_LENGTH: Duration = Duration::from_secs(10);
@@ -24,18 +24,6 @@ const ATTACH_WINDOW: Duration = Duration::from_secs(4);
 /// The largest number of time slots for attaching, which limits the wait. In a larger cluster, nodes
 /// share a slot.
 const MAX_TURNS: usize = 4;
-
-/// Selects the interfaces whose first attachment waits for this node's turn.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum StaggerAttach {
-    /// Wait if the interface's driver is known to reset the link.
-    #[default]
-    Auto,
-    /// Wait with any driver.
-    Always,
-    /// Attach at once.
-    Never,
-}
 
 /// The recurring time slot in which a node may attach native XDP, so that the nodes do not reset their
 /// links at once. The cycle of slots starts at the Unix epoch.

@@ -8,10 +8,8 @@ use std::{
 use ipnet::IpNet;
 use lb_node::net::{DefaultRoutes, Link, NetworkSnapshot};
 
-use super::{
-    backend_routes::BackendRoutes,
-    interfaces::{self, InterfaceSelector},
-};
+use super::backend_routes::BackendRoutes;
+use crate::agent::options::interfaces::{self, InterfaceSelector};
 
 /// The reason for attaching the BPF programs to an interface, which determines the VIPs announced
 /// on it. The variants are ordered: each allows everything that the earlier ones allow.

@@ -8,7 +8,6 @@ mod conntrack;
 pub(crate) mod discovery;
 pub(crate) mod forwarding;
 mod hooks;
-pub(crate) mod interfaces;
 pub(crate) mod links;
 mod netlink_cache;
 mod plan;
@@ -43,7 +42,10 @@ use self::{
     silence::SilentInterfaceMonitor,
 };
 use super::source::ConfigSourceState;
-use crate::agent::{Options, outdated::Outdated};
+use crate::agent::{
+    options::{Options, interfaces},
+    outdated::Outdated,
+};
 
 /// The host's network as the agent knows it, and the attachments of the programs.
 pub(crate) struct HostNetwork {

@@ -20,10 +20,12 @@ use lb_node::{
 use super::{
     attach_mode::{HookPolicy, WantedHook, is_card},
     discovery::{self, InterfaceDiscoveryInputs, InterfaceRole, Roles},
-    interfaces::{InterfaceSelector, is_discovery_enabled},
     side_interfaces,
 };
-use crate::agent::options::gossip::GossipOptions;
+use crate::agent::options::{
+    gossip::GossipOptions,
+    interfaces::{InterfaceSelector, is_discovery_enabled},
+};
 
 /// The options of the agent that a plan depends on.
 #[derive(Clone, Copy, Debug)]

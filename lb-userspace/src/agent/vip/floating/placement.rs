@@ -4,11 +4,8 @@ use lb_model::FloatingAddressConfig;
 use lb_node::net::{FloatingAddress, Link, NetworkSnapshot};
 
 use crate::agent::{
-    Options,
-    local_node::host::{
-        interfaces::suggest_flags_to_add_interface,
-        links::{HostInterfaces, LinkFault},
-    },
+    local_node::host::links::{HostInterfaces, LinkFault},
+    options::{Options, interfaces::suggest_flags_to_add_interface},
 };
 
 /// The reason why this host cannot have an address.

@@ -14,8 +14,8 @@ use lb_node::net::{
 };
 
 use super::paths::{Host, lacks_forwarding};
-use crate::agent::local_node::host::{
-    interfaces::suggest_flags_to_add_interface, links::HostInterfaces,
+use crate::agent::{
+    local_node::host::links::HostInterfaces, options::interfaces::suggest_flags_to_add_interface,
 };
 
 /// A client's connection to a backend that the host's stack delivers to.

@@ -15,7 +15,7 @@ use lb_node::net::{
 };
 use lb_source::ConfigSource;
 
-use crate::agent::local_node::{LocalNode, host::interfaces::InterfaceSelector};
+use crate::agent::{local_node::LocalNode, options::interfaces::InterfaceSelector};
 
 /// The facts about this host that a check needs.
 #[derive(PartialEq)]
