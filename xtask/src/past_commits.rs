@@ -125,7 +125,11 @@ fn imitate_nightly_toolchain(dir: &Path) -> Result<OsString> {
         &dir.join("rustup"),
         format!("#!/bin/sh\necho {}\n", shell_quote(dir)),
     )?;
-    files::create_dir_all(&dir.join(LIBRARY_SOURCE_DIR).join("core"))?;
+    // Later commits ask the same `rustup`, and compile `core` from the directory that it names.
+    let library = dir.join(LIBRARY_SOURCE_DIR);
+    files::create_dir_all(&library.with_file_name(""))?;
+    std::os::unix::fs::symlink(toolchain.find_library_source()?, &library)
+        .with_context(|| format!("cannot create {}", library.display()))?;
     let first = [
         dir.to_owned(),
         Linker::in_cache()?.path().with_file_name(""),
