@@ -10,9 +10,9 @@ use lb_group::election::{MemberElectionState, VipGroup};
 /// The VIPs of which this node reaches no backend.
 #[derive(Debug, Default)]
 pub(crate) struct UnpluggedVips {
-    /// Elections prefer other nodes for these. They stay if all nodes have lost the servers' switch.
+    /// Every such VIP. Elections prefer other nodes for it, but it stays if no node reaches a backend.
     pub(crate) all: BTreeSet<IpAddr>,
-    /// Those that another node serves by now, so that their clients fare better with a new connection.
+    /// The unplugged VIPs that another node serves, where a client's new connection would succeed.
     pub(crate) served_elsewhere: BTreeSet<IpAddr>,
 }
 
