@@ -22,7 +22,7 @@ use crate::{
         protocol::is_unicast,
         simple::FastPathPacket,
     },
-    respond::{arp_ndp, icmp},
+    respond::{arp_ndp, icmp, probe},
     service::{affinity, new_flow, port_range},
     support::{
         counters,
@@ -132,8 +132,12 @@ pub fn classify_ingress(
                     return Ok(SlowPathStep::LookupFlow.into_intermediate_plan());
                 }
                 // A DHCP server answers a renewal by unicast to the VIP. The agent's packet socket
-                // gets the answer between XDP and TC ingress, which drops it.
-                if ctx.hook == Hook::Xdp && is_dhcp_reply(&headers.tuple) {
+                // gets the answer between XDP and TC ingress, which drops it. TC ingress also records the
+                // reply to a peer probe from the VIP.
+                if ctx.hook == Hook::Xdp
+                    && (is_dhcp_reply(&headers.tuple)
+                        || probe::has_peer_probe_ports(&headers.tuple))
+                {
                     return Err(verdict_when_no_service_matches(usage, Verdict::LeftToTc));
                 }
                 if may_be_reply_of_unreplicated_flow(headers, scratch) {

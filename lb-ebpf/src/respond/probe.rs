@@ -3,7 +3,7 @@
 //! one (peer probes).
 
 use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
-use lb_common::{Family, Hook, Protocol, hook_probe, peer_probe, tunnel};
+use lb_common::{Family, Hook, Protocol, Tuple, hook_probe, peer_probe, tunnel};
 
 use crate::{
     maps::{HOOK_PROBES, PEERS},
@@ -38,6 +38,14 @@ pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
     unsafe { *seen |= hook_probe::SEEN_AT_EGRESS };
     // SAFETY: the helper takes only integers.
     Some(unsafe { bpf_redirect(ctx.ifindex, BPF_F_INGRESS.into()) } as i32)
+}
+
+/// Returns whether a datagram has the ports of a peer probe or its reply.
+#[inline(always)]
+pub fn has_peer_probe_ports(tuple: &Tuple) -> bool {
+    tuple.protocol == Protocol::Udp as u8
+        && tuple.dst_port == tunnel::PORT
+        && tuple.src_port.get() == peer_probe::SOURCE_PORT
 }
 
 /// Answers another node's probe of the DSR path, or records the reply to this node's own probe, see

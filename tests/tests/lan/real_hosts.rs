@@ -18,6 +18,7 @@ use crate::{
 };
 
 mod retries;
+mod return_paths;
 
 const CLIENT: &str = "client";
 /// A machine without an agent, unless a test starts one.
@@ -64,7 +65,12 @@ impl Hosts {
     }
 
     fn start_pair(&self, services: &str) -> [Agent; 2] {
-        let options = write_config(&self.lab, &format!("{NODES}\nservices: [{services}]"));
+        self.start_pair_with(services, &[])
+    }
+
+    fn start_pair_with(&self, services: &str, args: &[&str]) -> [Agent; 2] {
+        let options =
+            write_config(&self.lab, &format!("{NODES}\nservices: [{services}]")).args(args);
         let options = join_group(&self.lab, options, &[]);
         [NODE, SERVER].map(|node| self.lab.start_agent(node, options.clone()).unwrap())
     }

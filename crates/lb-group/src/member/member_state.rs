@@ -80,6 +80,7 @@ const DSR_FRONTEND_PREFIX: &str = "dsr/";
 const CONFIG_PREFIX: &str = "config/";
 /// Gossip key that is present if the member publishes its configuration. It travels after those keys.
 const CONFIGURED_KEY: &str = "configured";
+const UNROUTED_CLIENT_PREFIX: &str = "unrouted/";
 const DRAIN_PREFIX: &str = "drain/";
 const DRAIN_PROGRESS_PREFIX: &str = "draining/";
 
@@ -130,6 +131,8 @@ pub struct MemberState {
     pub findings: Vec<ReportedFinding>,
     /// The frontends whose packets peers may forward to the member by DSR.
     pub dsr_frontends: Arc<BTreeSet<Frontend>>,
+    /// Some clients of those frontends to which the member has no route.
+    pub unrouted_clients: BTreeSet<IpAddr>,
     /// The member's services, if it reads them from files of its own.
     pub service_digests: Option<Arc<ServiceDigests>>,
     /// The drains of the group, as far as the member knows them.
@@ -252,6 +255,9 @@ impl MemberState {
         for frontend in self.dsr_frontends.iter() {
             pairs.insert(format!("{DSR_FRONTEND_PREFIX}{frontend}"), String::new());
         }
+        for client in &self.unrouted_clients {
+            pairs.insert(format!("{UNROUTED_CLIENT_PREFIX}{client}"), String::new());
+        }
         if let Some(digests) = &self.service_digests {
             pairs.insert(CONFIGURED_KEY.to_owned(), String::new());
             for (frontend, digest) in digests.iter() {
@@ -364,6 +370,8 @@ impl MemberState {
                         unwanted.insert(name.to_owned(), value.to_owned());
                     } else if let Some(frontend) = key.strip_prefix(DSR_FRONTEND_PREFIX) {
                         dsr_frontends.extend(Frontend::parse(frontend));
+                    } else if let Some(ip) = key.strip_prefix(UNROUTED_CLIENT_PREFIX) {
+                        state.unrouted_clients.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(frontend) = key.strip_prefix(CONFIG_PREFIX) {
                         service_digests
                             .extend(Frontend::parse(frontend).zip(ServiceDigest::parse(value)));

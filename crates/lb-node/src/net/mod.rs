@@ -77,7 +77,7 @@ pub use self::{
     },
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
-    route_lookup::look_up_packet_route,
+    route_lookup::{lacks_route_to, look_up_packet_route},
     snapshot::{Address, Card, Link, LinkKind, NetworkSnapshot, SnatConfig},
     tc_filters::{TcFilter, list_tc_filters},
     xdp_features::XdpFeatures,

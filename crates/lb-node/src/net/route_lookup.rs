@@ -47,6 +47,24 @@ pub fn look_up_packet_route(
     Ok(request_route(request)?.map_or(Route::UNREACHABLE, Route::from))
 }
 
+/// Returns whether no route matches `destination`. One of type unreachable, prohibit or blackhole matches,
+/// and may be a ban.
+///
+/// # Errors
+///
+/// Fails if the kernel cannot be asked.
+pub fn lacks_route_to(destination: IpAddr) -> io::Result<bool> {
+    let request = RouteNetlinkMessage::GetRoute(Route::lookup_request(destination));
+    let Err(error) = send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request)
+    else {
+        return Ok(false);
+    };
+    match error.raw_os_error().map(Errno::from_raw) {
+        Some(errno) if Route::is_unreachable_errno(errno) => Ok(errno == Errno::ENETUNREACH),
+        _ => Err(error),
+    }
+}
+
 /// Returns the FIB entry that a socket would use for `destination` if it were bound to `egress`.
 pub(super) fn look_up_fib_entry_via(
     destination: IpAddr,

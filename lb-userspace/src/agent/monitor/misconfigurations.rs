@@ -351,6 +351,16 @@ fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) 
             format!("endpoints on node {peer} have changed while its agent was away"),
             "start naru there",
         )
+    } else if let Some(client) = node
+        .peers
+        .return_obstacles()
+        .unrouted_client_by_peer
+        .get(peer)
+    {
+        (
+            format!("node {peer} has no route to the client {client}"),
+            "add a route there",
+        )
     } else if facts.is_some_and(|facts| facts.peers_unreachable_by_dsr.contains(peer)) {
         (
             format!("node {peer} does not answer the probes of mode dsr"),

@@ -6,11 +6,13 @@ pub(crate) mod members;
 mod missed_changes;
 mod paths;
 mod reachability;
+mod return_paths;
 mod services;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -24,9 +26,14 @@ use lb_node::{
 use tokio::sync::mpsc;
 
 use self::{
-    addresses::NodeAddresses, change::MembershipChange, members::GossipState,
-    missed_changes::EndpointChangesMissedByPeers, paths::DsrPathMonitor,
-    reachability::ForwardingPeers, services::GroupServices,
+    addresses::NodeAddresses,
+    change::MembershipChange,
+    members::GossipState,
+    missed_changes::EndpointChangesMissedByPeers,
+    paths::DsrPathMonitor,
+    reachability::ForwardingPeers,
+    return_paths::{ReturnObstacles, ReturnPathMonitor},
+    services::GroupServices,
 };
 use super::{
     host::{HostNetwork, links::HostInterfaces},
@@ -47,7 +54,8 @@ pub(crate) struct Peers {
     excluded_nodes: ExcludedNodes,
     forwarding: ForwardingPeers,
     dsr_paths: DsrPathMonitor,
-    /// Whether an applied service reaches backends on nodes by DSR.
+    return_paths: ReturnPathMonitor,
+    /// Whether an applied service uses DSR from this node or to it.
     uses_dsr: bool,
     missed_changes: EndpointChangesMissedByPeers,
     services: GroupServices,
@@ -67,6 +75,7 @@ impl Peers {
                 persisted.peers_without_dsr_path.clone(),
                 persisted.needs_tunnel_on_link,
             ),
+            return_paths: ReturnPathMonitor::default(),
             uses_dsr: false,
             missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
             services: GroupServices::default(),
@@ -93,6 +102,23 @@ impl Peers {
         &self.dsr_paths
     }
 
+    pub(crate) const fn return_obstacles(&self) -> &ReturnObstacles {
+        self.return_paths.obstacles()
+    }
+
+    /// Returns the frontends whose packets the peers may forward to this node by DSR.
+    pub(crate) fn list_own_dsr_frontends(&self) -> Arc<BTreeSet<Frontend>> {
+        let (mut frontends, filtered) = (
+            Arc::clone(self.services.own_dsr_frontends()),
+            &self.return_obstacles().filtered_vips,
+        );
+        if !filtered.is_empty() {
+            Arc::make_mut(&mut frontends)
+                .retain(|frontend| !filtered.contains(&frontend.addr.ip()));
+        }
+        frontends
+    }
+
     pub(crate) const fn missed_changes(&self) -> &EndpointChangesMissedByPeers {
         &self.missed_changes
     }
@@ -108,13 +134,15 @@ impl Peers {
         applied: &DesiredState,
         frontends: BTreeSet<Frontend>,
     ) {
-        self.uses_dsr = applied.services.values().any(|service| {
-            service.remote_forwarding_mode == ForwardingMode::Dsr
-                && service
-                    .endpoints
-                    .values()
-                    .any(|endpoint| endpoint.node.is_some())
-        });
+        self.uses_dsr = !frontends.is_empty()
+            || applied.services.values().any(|service| {
+                service.remote_forwarding_mode == ForwardingMode::Dsr
+                    && service
+                        .endpoints
+                        .values()
+                        .any(|endpoint| endpoint.node.is_some())
+            });
+        self.return_paths.record_frontends(&frontends, applied);
         self.services.record_own_dsr_frontends(frontends);
     }
 
@@ -239,7 +267,11 @@ impl Peers {
             )
             .await?;
         self.forwarding.copy_peer_reachability_into(node_facts);
-        node_facts.peers_unreachable_by_dsr = self.dsr_paths.failing_peers().clone();
+        let without_route = self.return_obstacles().unrouted_client_by_peer.keys();
+        node_facts.peers_unreachable_by_dsr = without_route
+            .chain(self.dsr_paths.failing_peers())
+            .cloned()
+            .collect();
         node_facts.dsr_frontends_by_peer = self.services.dsr_frontends_by_peer().clone();
         Ok(())
     }
@@ -292,7 +324,8 @@ impl Peers {
             .await
             .is_err();
         let have_endpoints_moved = self.addresses.record_peer_addresses(&self.gossip, source);
-        let have_paths_changed = self.probe_dsr_paths(host, store, datapath).await;
+        let have_paths_changed = self.probe_dsr_paths(host, store, datapath).await
+            | self.check_return_paths(host, datapath).await;
         self.excluded_nodes
             .record_whether_tick_received_packets(host.silent_interfaces().has_received_packets());
         let have_exclusions_changed = self.update_excluded_nodes(host.links());
@@ -338,6 +371,20 @@ impl Peers {
         has_changed
     }
 
+    /// Checks whether replies can go straight to the clients. Returns whether the result has changed.
+    async fn check_return_paths(&mut self, host: &HostNetwork, datapath: &mut Datapath) -> bool {
+        let before = self.return_obstacles().clone();
+        let probed = self.return_paths.probe_from_vips(&self.dsr_paths, datapath);
+        let checked = self
+            .return_paths
+            .check_routes_to_clients(&self.gossip, host, datapath)
+            .await;
+        if let Err(error) = probed.and(checked) {
+            tracing::warn!("checking the way back to the clients: {error:#}");
+        }
+        *self.return_obstacles() != before
+    }
+
     /// Makes this node gossip that it leaves. If it `is_restarting`, it keeps its floating addresses.
     pub(crate) const fn begin_leaving(&mut self, is_restarting: bool) {
         (self.gossip.is_shutting_down, self.gossip.is_restarting) = (true, is_restarting);
@@ -361,6 +408,7 @@ impl Peers {
     ) -> Vec<Finding> {
         let mut findings = self.gossip.list_findings(source);
         findings.extend(self.services.list_findings(&self.gossip, applied_desired));
+        findings.extend(self.return_paths.list_findings());
         findings
     }
 }

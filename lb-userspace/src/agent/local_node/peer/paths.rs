@@ -351,6 +351,23 @@ impl DsrPathMonitor {
         (peer.path.as_ref()?.link.as_ref()?.index == index).then_some(peer.mac?)
     }
 
+    /// Returns the link, the address and the MAC address of a peer that answers this node's own address, but
+    /// not a dummy one.
+    pub(super) fn find_peer_behind_source_filter(&self) -> Option<(&Link, IpAddr, Mac)> {
+        let mut filtered = self
+            .peers
+            .values()
+            .filter(|peer| peer.lost_dummy_probe_count >= DUMMY_MISSES_BEFORE_ENCAPSULATION);
+        filtered.find_map(|peer| {
+            let path = peer.path.as_ref()?;
+            Some((
+                path.link.as_ref()?,
+                path.local_and_peer_address.1,
+                peer.find_proven_mac()?,
+            ))
+        })
+    }
+
     /// Returns the peers that DSR does not reach.
     pub(crate) const fn failing_peers(&self) -> &BTreeSet<String> {
         &self.peers_unreachable_by_dsr
