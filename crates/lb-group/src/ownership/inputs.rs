@@ -111,6 +111,8 @@ pub enum NetworkEvent {
 pub struct ProbeReplies {
     /// The host that has answered for each address in use.
     pub responder_mac_by_address: BTreeMap<IpAddr, Mac>,
+    /// The silent addresses whose host restarts, and may stay silent for longer. They need another probe.
+    pub undecided_addresses: BTreeSet<IpAddr>,
     /// The name and the address of each node that has answered for its own address.
     pub node_name_and_address_by_mac: BTreeMap<Mac, (String, IpAddr)>,
     /// Whether the agents of other nodes may still be starting, so that a host with an unknown MAC

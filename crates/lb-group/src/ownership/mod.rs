@@ -320,7 +320,11 @@ impl Ownership {
                 let Some(probe) = self.pending_probe.take() else {
                     return;
                 };
-                for (ip, interfaces) in probe.addresses {
+                let decided = probe
+                    .addresses
+                    .into_iter()
+                    .filter(|(ip, _)| !replies.undecided_addresses.contains(ip));
+                for (ip, interfaces) in decided {
                     match (
                         self.address_records.get_mut(&ip),
                         replies.responder_mac_by_address.get(&ip),

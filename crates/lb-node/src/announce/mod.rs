@@ -14,19 +14,18 @@
 //!         └─► speaker per interface: frames ◄─► discovery (ARP, NDP)
 //! ```
 
-mod acd;
 mod arp;
 mod burst;
 mod discovery;
 mod groups;
 mod host_prober;
-mod monitor;
 mod ndp;
 mod prober;
 mod socket;
 mod speaker;
 mod status;
 mod supervisor;
+mod watcher;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,10 +40,9 @@ use tokio::{sync::watch, task::JoinHandle};
 pub(crate) use self::socket::LinkSocket;
 use self::status::AnnounceStatusTable;
 pub use self::{
-    acd::probe_for_conflicts,
     host_prober::{HostProber, LocalSubnet},
-    monitor::AddressOwnerMonitor,
     status::{AnnounceState, AnnounceStatus, SkipReason},
+    watcher::{AddressWatcher, QueryReplies, WatchEvent},
 };
 use crate::net::{Link, NetError, NetlinkClient};
 

@@ -10,10 +10,9 @@ use std::{
 use lb_group::ownership::{ConflictProbe, NetworkEvent, ProbeReplies};
 use lb_model::Mac;
 use lb_node::{
-    announce::{self, AddressOwnerMonitor},
+    announce::{AddressWatcher, WatchEvent},
     net::Link,
 };
-use tokio::task::JoinHandle;
 
 use crate::{agent::local_node::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
 
@@ -24,49 +23,48 @@ const RESTART_ALLOWANCE: Duration = Duration::from_secs(3);
 /// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
 /// results for the ownership state machine.
 pub(crate) struct LanProber {
-    running_probe: Option<JoinHandle<ProbeReplies>>,
-    owner_monitor: AddressOwnerMonitor,
+    watcher: AddressWatcher,
+    /// The nodes that the running probe asks for their own addresses.
+    probed_nodes: ProbedNodes,
     /// The time without a reply after which a host whose agent restarts loses its floating address.
     restart_timeout: Duration,
-    /// The addresses to which `restart_timeout` applies, in probes as in polls.
-    extended_timeouts: BTreeMap<IpAddr, Duration>,
     pub(crate) pending_lan_events: Vec<NetworkEvent>,
+}
+
+/// The other nodes, whose replies for their own addresses reveal their MAC addresses.
+#[derive(Default)]
+pub(crate) struct ProbedNodes {
+    pub(crate) name_by_address: BTreeMap<IpAddr, String>,
+    pub(crate) may_have_agents_still_starting: bool,
 }
 
 impl LanProber {
     pub(crate) fn new(heartbeat_interval: Duration) -> Self {
         Self {
-            running_probe: None,
-            owner_monitor: AddressOwnerMonitor::default(),
+            watcher: AddressWatcher::default(),
+            probed_nodes: ProbedNodes::default(),
             restart_timeout: MISSED_HEARTBEATS * heartbeat_interval + RESTART_ALLOWANCE,
-            extended_timeouts: BTreeMap::new(),
             pending_lan_events: Vec::new(),
         }
     }
 
-    /// Sends ARP and NDP probes for the addresses of `probe` in the background. The `nodes` are asked
-    /// for their own addresses, which reveals their MAC addresses.
+    /// Starts to send ARP and NDP probes for the addresses of `probe` and of the `nodes`.
     pub(crate) fn start_probe(
         &mut self,
         probe: ConflictProbe,
-        (nodes, expects_more_agents): (BTreeMap<IpAddr, String>, bool),
+        nodes: ProbedNodes,
         links: &HostInterfaces,
     ) {
         let interfaces = links.client_facing_interfaces();
-        let node_targets = nodes.keys().map(|ip| (*ip, interfaces.clone()));
-        let targets = node_targets.chain(probe.addresses).collect();
-        let links = links.by_index.clone();
-        let timeouts = self.extended_timeouts.clone();
-        self.running_probe = Some(tokio::spawn(async move {
-            let macs = announce::probe_for_conflicts(&targets, &timeouts, &links).await;
-            let nodes = nodes.into_iter();
-            let nodes = nodes.filter_map(|(ip, name)| Some((*macs.get(&ip)?, (name, ip))));
-            ProbeReplies {
-                node_name_and_address_by_mac: nodes.collect(),
-                responder_mac_by_address: macs,
-                may_have_agents_still_starting: expects_more_agents,
-            }
-        }));
+        let node_targets = nodes
+            .name_by_address
+            .keys()
+            .map(|ip| (*ip, interfaces.clone()));
+        self.watcher.start_query(
+            node_targets.chain(probe.addresses).collect(),
+            &links.by_index,
+        );
+        self.probed_nodes = nodes;
     }
 
     /// Sets the hosts that are polled by ARP or NDP to detect when they release an address. `polls`
@@ -79,11 +77,10 @@ impl LanProber {
         links: &HostInterfaces,
     ) {
         let interfaces = links.client_facing_interfaces();
-        self.owner_monitor
-            .set_monitored_addresses(polls, &interfaces, &links.by_index);
+        self.watcher
+            .set_polled_hosts(polls, &interfaces, &links.by_index);
         let timeouts = restarting.iter().map(|ip| (*ip, self.restart_timeout));
-        self.extended_timeouts = timeouts.collect();
-        self.owner_monitor.extend_timeouts(&self.extended_timeouts);
+        self.watcher.extend_timeouts(timeouts.collect());
     }
 
     /// Notes the links that have gone down, flapped or disappeared.
@@ -105,24 +102,23 @@ impl LanProber {
 
     /// Waits until the probe ends or a polled host stops answering. Cancel safe.
     pub(crate) async fn wait_for_lan_event(&mut self) {
-        let probe = async {
-            match &mut self.running_probe {
-                Some(probe) => probe.await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            replies = probe => {
-                self.running_probe = None;
-                self.pending_lan_events.push(NetworkEvent::ProbeFinished(replies.unwrap_or_else(|error| {
-                    tracing::error!("probing the LAN for an address: {error}");
-                    ProbeReplies::default()
-                })));
-            }
-            changes = self.owner_monitor.next_owner_changes() => {
-                let stopped = changes.into_iter().map(|(ip, change)| NetworkEvent::HostStopped(ip, change));
-                self.pending_lan_events.extend(stopped);
-            }
+        for event in self.watcher.wait_for_events().await {
+            self.pending_lan_events.push(match event {
+                WatchEvent::HostStopped(ip, change) => NetworkEvent::HostStopped(ip, change),
+                WatchEvent::QueryEnded(replies) => {
+                    let nodes = std::mem::take(&mut self.probed_nodes.name_by_address).into_iter();
+                    let nodes = nodes
+                        .filter_map(|(ip, name)| Some((*replies.responders.get(&ip)?, (name, ip))));
+                    NetworkEvent::ProbeFinished(ProbeReplies {
+                        node_name_and_address_by_mac: nodes.collect(),
+                        responder_mac_by_address: replies.responders,
+                        undecided_addresses: replies.undecided,
+                        may_have_agents_still_starting: self
+                            .probed_nodes
+                            .may_have_agents_still_starting,
+                    })
+                }
+            });
         }
     }
 }

@@ -41,8 +41,12 @@ use lb_node::{
 use tokio::time::sleep_until;
 
 use self::{
-    bgp::BgpAdvertiser, eligibility::VipEligibility, floating::FloatingAddresses,
-    lan_prober::LanProber, lingering::LingeringVips, self_tests::PathTests,
+    bgp::BgpAdvertiser,
+    eligibility::VipEligibility,
+    floating::FloatingAddresses,
+    lan_prober::{LanProber, ProbedNodes},
+    lingering::LingeringVips,
+    self_tests::PathTests,
 };
 use super::{
     Options,
@@ -407,16 +411,15 @@ impl Vips {
     }
 
     fn start_lan_probe(&mut self, node: &LocalNode, probe: ConflictProbe) {
-        let nodes = match probe.also_probes_node_addresses {
-            true => node.peers.gossip().other_nodes_by_address(&node.source),
-            false => BTreeMap::new(),
+        let gossip = node.peers.gossip();
+        let nodes = ProbedNodes {
+            name_by_address: match probe.also_probes_node_addresses {
+                true => gossip.other_nodes_by_address(&node.source),
+                false => BTreeMap::new(),
+            },
+            may_have_agents_still_starting: gossip.may_have_agents_still_starting(&node.source),
         };
-        let expects_more_agents = node
-            .peers
-            .gossip()
-            .may_have_agents_still_starting(&node.source);
-        self.lan_prober
-            .start_probe(probe, (nodes, expects_more_agents), node.host.links());
+        self.lan_prober.start_probe(probe, nodes, node.host.links());
     }
 
     /// Extends the deadline until which the BPF program answers ARP and NDP. Called every second

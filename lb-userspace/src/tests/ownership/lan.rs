@@ -53,6 +53,7 @@ pub(super) struct Machine {
     floating_address_expires_at: Option<Instant>,
     pub(super) holds_resets_until: Option<Instant>,
     awaits_restarting_host: bool,
+    silence_of_restarting_host: Duration,
     polls: BTreeMap<IpAddr, Mac>,
     generation: u64,
     next_round_at: Option<Instant>,
@@ -307,9 +308,8 @@ impl Lan {
             Event::Overdue(event) => (*event, false),
             event => (event, machine.awaits_restarting_host),
         };
-        let asks_for_floating_address = matches!(event, Event::PollEnds(FLOATING_IP, _))
-            || matches!(&event, Event::ProbeEnds(probe) if probe.addresses.contains_key(&FLOATING_IP));
-        if may_wait && asks_for_floating_address && find_others(FLOATING_IP).next().is_none() {
+        let is_host_awaited = may_wait && find_others(FLOATING_IP).next().is_none();
+        if is_host_awaited && matches!(event, Event::PollEnds(FLOATING_IP, _)) {
             return self.schedule_event(
                 RESTART_TIMEOUT - PROBE_DURATION,
                 node,
@@ -334,9 +334,16 @@ impl Lan {
             _ if machine.is_paused => return self.schedule_event(POLL_DURATION, node, event),
             Event::Arp(ip, mac) => NetworkEvent::AddressUsed(ip, mac),
             Event::ProbeEnds(probe) => {
+                let silence =
+                    Some(machine.silence_of_restarting_host + PROBE_DURATION).filter(|silence| {
+                        is_host_awaited
+                            && probe.addresses.contains_key(&FLOATING_IP)
+                            && *silence < RESTART_TIMEOUT
+                    });
                 let addresses = probe.addresses.into_keys();
                 let nodes = (0..self.machines.len()).filter(|_| probe.also_probes_node_addresses);
-                NetworkEvent::ProbeFinished(ProbeReplies {
+                let replies = ProbeReplies {
+                    undecided_addresses: silence.map(|_| FLOATING_IP).into_iter().collect(),
                     responder_mac_by_address: addresses
                         .filter_map(|ip| Some((ip, find_others(ip).next()?)))
                         .collect(),
@@ -344,7 +351,9 @@ impl Lan {
                         .map(|peer| (node_mac(peer), (node_name(peer), node_address(peer).ip())))
                         .collect(),
                     may_have_agents_still_starting: false,
-                })
+                };
+                self.machines[node].silence_of_restarting_host = silence.unwrap_or_default();
+                NetworkEvent::ProbeFinished(replies)
             }
             Event::PollEnds(ip, mac) if machine.polls.get(&ip) != Some(&mac) => return,
             Event::PollEnds(ip, mac) => {

@@ -305,6 +305,7 @@ fn a_node_that_releases_an_address_is_its_previous_owner_although_the_claim_come
     config.unavailable_node = Some(1);
     let agent = lan.machines[0].agent.as_mut().unwrap();
     let speaker_replies = NetworkEvent::ProbeFinished(ProbeReplies {
+        undecided_addresses: [].into(),
         responder_mac_by_address: [(ip, node_mac(1))].into(),
         node_name_and_address_by_mac: [].into(),
         may_have_agents_still_starting: false,
