@@ -2,13 +2,17 @@
 
 use std::{thread::sleep, time::Duration};
 
-use naru_lab::{LoadGenerator, LoadOptions, LongLivedConnections, Topology, UPLINK};
+use aya::maps::{Array, HashMap, Map, MapData};
+use lb_common::{Addr, PodVeth, Setting};
+use naru_lab::{
+    Agent, AgentOptions, LoadGenerator, LoadOptions, LongLivedConnections, Topology, UPLINK,
+};
 
 use crate::{
     probe,
     scene::{
-        NODE, Scene, URL, VIP, assert_connections_alive, assert_round_robin, assert_same_pods,
-        services,
+        self, NODE, Scene, URL, VIP, assert_connections_alive, assert_round_robin,
+        assert_same_pods, services,
     },
 };
 
@@ -46,7 +50,7 @@ impl BackgroundTraffic {
         };
         let before = response_count();
         sleep(period);
-        crate::scene::wait_until("requests are answered", || response_count() > before);
+        scene::wait_until("requests are answered", || response_count() > before);
     }
 
     /// Kills the agent and restarts it two seconds later, asserting that responses keep arriving
@@ -189,4 +193,71 @@ fn switching_between_attach_modes_keeps_connections_working() {
         assert_eq!(probe::query_pod_name(&mut stream).unwrap(), pod);
         assert_same_pods(&scene.udp_responders(20_000..20_010), scene.pods());
     }
+}
+
+/// Returns the sorted keys of a hash map that each agent creates anew.
+fn list_keys<K: aya::Pod + Ord, V: aya::Pod>(agent: &Agent, name: &str) -> Vec<K> {
+    let map = Map::HashMap(MapData::from_pin(agent.pin_dir().join("v1").join(name)).unwrap());
+    let mut keys = Vec::from_iter(
+        HashMap::<_, K, V>::try_from(map)
+            .unwrap()
+            .keys()
+            .map(Result::unwrap),
+    );
+    keys.sort();
+    assert!(!keys.is_empty(), "{name}");
+    keys
+}
+
+#[test]
+fn the_maps_that_describe_the_host_are_complete_before_the_uplink_is_attached() {
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
+    let cgroup = lab.create_cgroup(NODE).unwrap();
+    let options = AgentOptions::new(scene::naru_binary())
+        .with_manifests(&manifests)
+        .arg("--cgroup")
+        .arg(cgroup.path());
+    let rules = format!("ip rule add iif {UPLINK} lookup 100; ip rule add from {VIP} lookup 100");
+    lab.netns(NODE).run_shell(&rules).unwrap();
+    let read_maps = |agent: &Agent| {
+        let settings = Map::Array(MapData::from_pin(agent.pin_dir().join("v1/SETTINGS")).unwrap());
+        let settings = Array::<_, u64>::try_from(settings).unwrap();
+        (
+            list_keys::<Addr, Addr>(agent, "NODE_ADDRESSES"),
+            list_keys::<u32, PodVeth>(agent, "POD_VETHS"),
+            list_keys::<u32, u8>(agent, "OWN_ROUTING"),
+            [
+                Setting::BypassingVeths,
+                Setting::PolicyRouting,
+                Setting::RulesMatchIngress,
+            ]
+            .map(|setting| settings.get(&(setting as u32), 0).unwrap()),
+        )
+    };
+    let mut agent = lab.start_agent(NODE, options.clone()).unwrap();
+    let read_map_id = |agent: &Agent| {
+        aya::maps::MapInfo::from_pin(agent.pin_dir().join("v1/SETTINGS"))
+            .unwrap()
+            .id()
+    };
+    let (reconciled, first_id) = (read_maps(&agent), read_map_id(&agent));
+
+    // With another XDP program there, the next agent exits when it attaches, and leaves its maps as they are then.
+    let program = lab.dir().join("other.o");
+    std::fs::write(
+        &program,
+        naru_lab::build_constant_program("xdp", 2).unwrap(),
+    )
+    .unwrap();
+    lab.netns(NODE)
+        .run_shell(&format!(
+            "ip link set {UPLINK} xdpdrv obj {} sec xdp",
+            program.display()
+        ))
+        .unwrap();
+    agent
+        .restart_with(options.args(["--attach", "native"]))
+        .unwrap_err();
+    assert_ne!(read_map_id(&agent), first_id);
+    assert_eq!(read_maps(&agent), reconciled);
 }

@@ -16,7 +16,7 @@ use lb_source::ConfigSource;
 
 use super::{
     LocalNode,
-    host::{HostNetwork, SelectionInputs},
+    host::{HostConfig, HostNetwork, SelectionInputs},
 };
 
 /// The effects of a write of the maps that concern later stages.
@@ -63,14 +63,8 @@ impl LocalNode {
         snapshot: &NetworkSnapshot,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
-        // These maps are empty in a new agent, and its programs get packets as soon as they are attached.
-        // The first reconcile writes them again, and reports a failure.
-        let vlans = self.host.links().write_attached_vlans(snapshot, datapath);
-        let routing = self.host.sync_policy_routing_of_replies(datapath).await;
-        for error in [vlans.map_err(Into::into), routing]
-            .into_iter()
-            .filter_map(Result::err)
-        {
+        let config = HostConfig::new(&self.options, &self.source);
+        if let Err(error) = self.host.write_maps_at_startup(config, datapath).await {
             tracing::warn!("{error:#}; trying again");
         }
         let selected: Vec<u32> = self
@@ -81,7 +75,6 @@ impl LocalNode {
         for error in datapath.replace_inherited_ingress_programs(&selected) {
             tracing::warn!("{error}; trying again");
         }
-        let config = (&self.options, &self.source);
         let failures = self
             .host
             .attach_to_interfaces(snapshot, config, datapath)
@@ -108,7 +101,7 @@ impl LocalNode {
     ) -> Result<(), NetError> {
         let (host, inputs) = self.borrow_for_selection(datapath);
         host.select_interfaces(snapshot, &inputs).await?;
-        let config = (&self.options, &self.source);
+        let config = HostConfig::new(&self.options, &self.source);
         for failure in self.host.attach_to_interfaces(snapshot, config, datapath) {
             failures.push(Finding::from_error(
                 FindingId::AttachFailed,
@@ -127,7 +120,7 @@ impl LocalNode {
     /// Attaches the programs to new pod veths ahead of the next reconcile, because a pod's first
     /// connection may follow within milliseconds.
     pub(crate) async fn attach_to_new_pods(&mut self, datapath: &mut Datapath) {
-        let config = (&self.options, &self.source);
+        let config = HostConfig::new(&self.options, &self.source);
         if datapath.serves_internal_clients()
             && let Err(error) = self.host.attach_to_ports_and_veths(config, datapath).await
         {
@@ -150,7 +143,7 @@ impl LocalNode {
             .iter()
             .filter(|index| self.host.links().is_client_facing(**index));
         let mtus = client_facing.filter_map(|index| Some(snapshot.links.get(index)?.mtu));
-        self.peers.configure_tunnel(mtus.min(), datapath);
+        self.peers.configure_forwarding(mtus.min(), datapath);
         self.host
             .prepare_route_lookups(&node_facts, datapath)
             .await?;
@@ -194,7 +187,7 @@ impl LocalNode {
     ) -> anyhow::Result<()> {
         if self.host.are_pod_veths_outdated(&self.options, datapath) {
             self.host
-                .attach_to_ports_and_veths((&self.options, &self.source), datapath)
+                .attach_to_ports_and_veths(HostConfig::new(&self.options, &self.source), datapath)
                 .await?;
         }
         self.host.sync_policy_routing_of_replies(datapath).await?;

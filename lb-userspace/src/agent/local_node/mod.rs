@@ -44,7 +44,7 @@ use self::{
     drain_progress::DrainProgressCounter,
     finishing::FinishingEndpoints,
     health::BackendHealth,
-    host::HostNetwork,
+    host::{HostConfig, HostNetwork},
     peer::{Peers, addresses::NodeNamesByEndpointIp},
     slow_start::SlowStarts,
     source::ConfigSourceState,
@@ -161,7 +161,7 @@ impl LocalNode {
         }
         self.applied.trim_heap_if_idle();
         self.host
-            .on_tick((&self.options, &self.source), datapath)
+            .on_tick(HostConfig::new(&self.options, &self.source), datapath)
             .await
             | self
                 .peers

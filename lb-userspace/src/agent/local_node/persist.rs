@@ -65,6 +65,12 @@ pub(crate) struct PersistedState {
         skip_serializing_if = "std::ops::Not::not"
     )]
     pub(crate) needs_tunnel_on_link: bool,
+    /// Whether the switch filters source MAC addresses, which a restarted agent must know at once.
+    #[serde(
+        rename = "behind_mac_filter",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub(crate) needs_own_source_mac: bool,
     /// The addresses allocated from pools, saved so that a restart changes no Service's address.
     #[serde(rename = "addresses")]
     pub(crate) address_allocations: AllocationLedger,
@@ -139,6 +145,7 @@ impl PersistedState {
             peer_features: parse_field_or_default(&fields, "features"),
             peers_without_dsr_path: parse_field_or_default(&fields, "without_dsr"),
             needs_tunnel_on_link: parse_field_or_default(&fields, "behind_netfilter"),
+            needs_own_source_mac: parse_field_or_default(&fields, "behind_mac_filter"),
             address_allocations: parse_field_or_default(&fields, "addresses"),
             dhcp_leases: parse_field_or_default(&fields, "leases"),
             in_maintenance: parse_field_or_default(&fields, "maintenance"),

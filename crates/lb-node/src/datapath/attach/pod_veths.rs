@@ -131,13 +131,8 @@ impl Datapath {
         delete_node_veth_if_owned_by_pin_dir(&self.options.pin_dir)
     }
 
-    /// Attaches the programs to the host ends of the given pod veths, by interface index, and
-    /// detaches them from all other pods. Returns the error of each veth that exists but could not
-    /// get the programs.
-    pub fn attach_to_pod_veths(
-        &mut self,
-        veths: &BTreeMap<u32, PodVeth>,
-    ) -> Result<Vec<DatapathError>> {
+    /// Writes the host ends of the pods' veths, by interface index, and detaches the programs from all other pods.
+    pub fn set_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Result<()> {
         let node_veth = HostTrafficVethPair::from_word(self.maps.node_veth.get(0));
         let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
         if node_veth != HostTrafficVethPair::default() {
@@ -153,14 +148,19 @@ impl Datapath {
         entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
         let before = self.mirrored_maps.pod_veths.entries.clone();
         self.mirrored_maps.pod_veths.apply_diff(&before, &entries)?;
-        let failures = veths.keys().filter_map(|&index| {
-            self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
-        });
-        let failures = failures.collect();
         let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
         self.maps
             .write_setting(Setting::BypassingVeths, bypassing.count() as u64);
-        Ok(failures)
+        Ok(())
+    }
+
+    /// Attaches the programs to the veths that [`Self::set_pod_veths`] has written. Returns the error of each
+    /// veth that exists but could not get the programs.
+    pub fn attach_to_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Vec<DatapathError> {
+        let failures = veths.keys().filter_map(|&index| {
+            self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
+        });
+        failures.collect()
     }
 
     /// Tells the cgroup socket programs which pods have TC programs on their veth, and so need no load

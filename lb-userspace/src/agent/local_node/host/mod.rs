@@ -24,7 +24,7 @@ use std::{
 
 use lb_common::AddressRoles;
 use lb_group::findings::{Finding, FindingId};
-use lb_model::NodeFacts;
+use lb_model::{DesiredState, Node, NodeFacts};
 use lb_node::{
     datapath::Datapath,
     net::{Link, NetError, NetlinkClient, NetworkSnapshot, Route, is_local_endpoint},
@@ -58,6 +58,42 @@ pub(crate) struct HostNetwork {
     silent_interfaces: SilentInterfaceMonitor,
     route_lookups: RouteLookups,
     conntrack_findings: Vec<Finding>,
+}
+
+/// The configuration on which the attachments depend.
+#[derive(Clone, Copy)]
+pub(crate) struct HostConfig<'a> {
+    options: &'a Options,
+    desired: Option<&'a DesiredState>,
+    /// This node's Node object, if the configuration has one.
+    node: Option<&'a Node>,
+}
+
+impl<'a> HostConfig<'a> {
+    pub(crate) fn new(options: &'a Options, source: &'a ConfigSourceState) -> Self {
+        Self {
+            options,
+            desired: source.desired_with_network_facts.as_ref(),
+            node: source.find_node(&options.node_name),
+        }
+    }
+
+    fn build_pod_veth_inputs(
+        self,
+        snapshot: &'a NetworkSnapshot,
+        links: &'a HostInterfaces,
+        default_route_interfaces: &'a [u32],
+        datapath: &Datapath,
+    ) -> PodVethInputs<'a> {
+        PodVethInputs {
+            snapshot,
+            links,
+            default_route_interfaces,
+            node: self.node,
+            needs_service_dnat: needs_dnat_for_internal_clients(self.options, datapath),
+            serves_unnamed_interfaces: interfaces::is_discovery_enabled(&self.options.interfaces),
+        }
+    }
 }
 
 impl HostNetwork {
@@ -156,22 +192,42 @@ impl HostNetwork {
         Ok(local.map(|(ip, _)| ip).collect())
     }
 
+    /// Writes the maps that describe this host. They are empty in a new agent, whose programs get packets as soon
+    /// as they are attached. Each reconcile writes them again, and reports a failure.
+    pub(crate) async fn write_maps_at_startup(
+        &mut self,
+        config: HostConfig<'_>,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        let snapshot = self.snapshot().await?;
+        let uplinks = self
+            .cache
+            .find_default_routes(&self.netlink)
+            .await?
+            .list_interfaces();
+        let inputs = config.build_pod_veth_inputs(&snapshot, &self.links, &uplinks, datapath);
+        self.pod_veths
+            .write_maps(inputs, &self.netlink, datapath)
+            .await;
+        self.links.write_attached_vlans(&snapshot, datapath)?;
+        self.sync_policy_routing_of_replies(datapath).await
+    }
+
     /// Attaches the programs to the selected interfaces, and detaches them from all others.
     pub(crate) fn attach_to_interfaces(
         &mut self,
         snapshot: &NetworkSnapshot,
-        (options, source): (&Options, &ConfigSourceState),
+        config: HostConfig<'_>,
         datapath: &mut Datapath,
     ) -> Vec<AttachFailure> {
-        let desired = source.desired_with_network_facts.as_ref();
         self.links
-            .sync_attachments(options, desired, datapath, snapshot)
+            .sync_attachments(config.options, config.desired, datapath, snapshot)
     }
 
     /// Attaches the programs to the ports of the attached bridges, to the pods' veths and to the node veth.
     pub(crate) async fn attach_to_ports_and_veths(
         &mut self,
-        (options, source): (&Options, &ConfigSourceState),
+        config: HostConfig<'_>,
         datapath: &mut Datapath,
     ) -> Result<(), NetError> {
         let snapshot = self.snapshot().await?;
@@ -181,18 +237,12 @@ impl HostNetwork {
         self.bridge_ports
             .sync_attachments(interfaces, &self.netlink, datapath)
             .await;
-        let inputs = PodVethInputs {
-            snapshot: &snapshot,
-            links: &self.links,
-            default_route_interfaces: &self
-                .cache
-                .find_default_routes(&self.netlink)
-                .await?
-                .list_interfaces(),
-            node: source.find_node(&options.node_name),
-            needs_service_dnat: needs_dnat_for_internal_clients(options, datapath),
-            serves_unnamed_interfaces: interfaces::is_discovery_enabled(&options.interfaces),
-        };
+        let uplinks = self
+            .cache
+            .find_default_routes(&self.netlink)
+            .await?
+            .list_interfaces();
+        let inputs = config.build_pod_veth_inputs(&snapshot, &self.links, &uplinks, datapath);
         self.pod_veths
             .sync_attachments(inputs, &self.netlink, datapath)
             .await;
@@ -239,8 +289,8 @@ impl HostNetwork {
             }
         };
         self.cache.interfaces_with_own_routing = Some(own_routing.clone());
-        let with_programs = self.links.list_interfaces_with_programs();
-        own_routing.retain(|(index, _)| with_programs.contains(index));
+        let wanted = BTreeSet::from_iter(self.links.list_wanted_interfaces());
+        own_routing.retain(|(index, _)| wanted.contains(index));
         datapath.set_interfaces_with_own_routing(&own_routing)?;
         self.route_lookups.enable(
             &self.links,
@@ -290,7 +340,7 @@ impl HostNetwork {
     /// Checks and repairs the hooks of the programs, and scans the bridge ports and the pods' veths if that is due.
     pub(crate) async fn on_tick(
         &mut self,
-        config: (&Options, &ConfigSourceState),
+        config: HostConfig<'_>,
         datapath: &mut Datapath,
     ) -> Outdated {
         self.raise_conntrack_limits(datapath);

@@ -87,6 +87,32 @@ impl PodVeths {
         attach_times.any(|time| Some(*time) > self.last_scan_at)
     }
 
+    /// Writes the node's addresses and the pods' veths to the maps, and returns the veths that need the programs.
+    pub(crate) async fn write_maps(
+        &mut self,
+        inputs: PodVethInputs<'_>,
+        network: &NetlinkClient,
+        datapath: &mut Datapath,
+    ) -> BTreeMap<u32, PodVeth> {
+        self.problems.clear();
+        self.is_service_dnat_enabled = inputs.needs_service_dnat;
+        let prepared = match inputs.needs_service_dnat {
+            true => write_node_addresses_and_interfaces(inputs, datapath),
+            false => datapath.remove_node_veth_for_host_processes(),
+        };
+        if let Err(error) = prepared {
+            self.problems.push(error.to_string());
+        }
+        self.write_pod_veths(inputs, network, datapath)
+            .await
+            .unwrap_or_else(|error| {
+                self.are_all_attached = false;
+                self.problems
+                    .push(format!("attaching to the veths of pods failed: {error:#}"));
+                BTreeMap::new()
+            })
+    }
+
     /// Attaches the programs to the pod veths and the node veth, and detaches them where they are
     /// no longer needed.
     pub(crate) async fn sync_attachments(
@@ -95,22 +121,11 @@ impl PodVeths {
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) {
-        self.problems.clear();
-        self.is_service_dnat_enabled = inputs.needs_service_dnat;
-        // A new agent's maps are empty, and each program gets packets as soon as it is attached. Those of the
-        // pods read the node's addresses, and those of the node veth read the list of pod veths too.
-        let prepared = match inputs.needs_service_dnat {
-            true => write_node_addresses_and_interfaces(inputs, datapath),
-            false => datapath.remove_node_veth_for_host_processes(),
-        };
-        if let Err(error) = prepared {
-            self.problems.push(error.to_string());
-        }
-        if let Err(error) = self.attach_to_pod_veths(inputs, network, datapath).await {
-            self.are_all_attached = false;
-            self.problems
-                .push(format!("attaching to the veths of pods failed: {error:#}"));
-        }
+        let veths = self.write_maps(inputs, network, datapath).await;
+        let failures = datapath.attach_to_pod_veths(&veths);
+        self.are_all_attached &= failures.is_empty();
+        self.problems
+            .extend(failures.iter().map(ToString::to_string));
         if inputs.needs_service_dnat
             && let Err(error) = self.sync_node_veth(inputs, network, datapath).await
         {
@@ -168,12 +183,12 @@ impl PodVeths {
         Ok(())
     }
 
-    async fn attach_to_pod_veths(
+    async fn write_pod_veths(
         &mut self,
         inputs: PodVethInputs<'_>,
         network: &NetlinkClient,
         datapath: &mut Datapath,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<BTreeMap<u32, PodVeth>> {
         let pods: Vec<&Link> = select_pod_veths(inputs).collect();
         let uses_clsact = datapath.tc_mechanism() == TcMechanism::Clsact;
         let mut links = inputs.snapshot.links.values();
@@ -231,11 +246,8 @@ impl PodVeths {
                 veths.insert(link.index, veth);
             }
         }
-        let failures = datapath.attach_to_pod_veths(&veths)?;
-        self.are_all_attached &= failures.is_empty();
-        self.problems
-            .extend(failures.iter().map(ToString::to_string));
-        Ok(())
+        datapath.set_pod_veths(&veths)?;
+        Ok(veths)
     }
 }
 

@@ -71,10 +71,7 @@ impl Peers {
             addresses: NodeAddresses::default(),
             excluded_nodes: ExcludedNodes::default(),
             forwarding: ForwardingPeers::default(),
-            dsr_paths: DsrPathMonitor::new(
-                persisted.peers_without_dsr_path.clone(),
-                persisted.needs_tunnel_on_link,
-            ),
+            dsr_paths: DsrPathMonitor::new(persisted),
             return_paths: ReturnPathMonitor::default(),
             uses_dsr: false,
             missed_changes: EndpointChangesMissedByPeers::new(heartbeat_interval),
@@ -276,10 +273,12 @@ impl Peers {
         Ok(())
     }
 
-    /// Tells the datapath whether packets for on-link peers need the GUE tunnel, and makes TCP segments fit
-    /// into it if any peer does. `mtu` is the smallest of the interfaces that face clients.
-    pub(crate) fn configure_tunnel(&self, mtu: Option<u32>, datapath: &Datapath) {
+    /// Tells the datapath whether packets for on-link peers need this node's own MAC address or the GUE
+    /// tunnel, and makes TCP segments fit into the tunnel if any peer needs it.
+    /// `mtu` is the smallest of the interfaces that face clients.
+    pub(crate) fn configure_forwarding(&self, mtu: Option<u32>, datapath: &Datapath) {
         let needs_tunnel = self.dsr_paths.needs_tunnel_on_link();
+        datapath.set_own_source_mac_for_forwarding(self.dsr_paths.needs_own_source_mac());
         datapath.set_on_link_encapsulation(needs_tunnel);
         datapath
             .set_mss_clamp(mtu.filter(|_| needs_tunnel || self.forwarding.has_tunneled_peers()));
@@ -358,17 +357,7 @@ impl Peers {
             self.gossip
                 .peer_supports(name, ForwardingFeature::PeerProbes)
         });
-        let failing = self.dsr_paths.failing_peers();
-        let (needs_tunnel, saved) = (self.dsr_paths.needs_tunnel_on_link(), store.state());
-        let has_changed =
-            *failing != saved.peers_without_dsr_path || needs_tunnel != saved.needs_tunnel_on_link;
-        if has_changed {
-            store.edit_and_save(|state| {
-                state.peers_without_dsr_path.clone_from(failing);
-                state.needs_tunnel_on_link = needs_tunnel;
-            });
-        }
-        has_changed
+        self.dsr_paths.save_results(store)
     }
 
     /// Checks whether replies can go straight to the clients. Returns whether the result has changed.

@@ -18,6 +18,8 @@ use lb_node::{
     peer_probe::{PeerProbeSender, send_routed_probe},
 };
 
+use crate::agent::local_node::{persist::PersistedState, state_writer::StateStore};
+
 /// Number of peers that are probed in one tick. Those with missed replies come first.
 const PROBES_PER_TICK: usize = 32;
 /// Number of DSR probes that every on-link peer must leave unanswered before this node concludes that
@@ -62,6 +64,8 @@ pub(crate) struct DsrPathMonitor {
     peers_unreachable_by_dsr: BTreeSet<String>,
     /// Whether the frames to on-link peers need GUE, because of `br_netfilter` or a source filter.
     needs_tunnel_on_link: bool,
+    /// Whether the switch admits only this node's own source MAC address.
+    needs_own_source_mac: bool,
     sender: PeerProbeSender,
     tick: u64,
 }
@@ -132,12 +136,35 @@ impl ProbedPeer {
 
 impl DsrPathMonitor {
     /// Creates a monitor that begins with the results of the previous agent.
-    pub(crate) fn new(failing: BTreeSet<String>, needs_tunnel_on_link: bool) -> Self {
+    pub(crate) fn new(saved: &PersistedState) -> Self {
         Self {
-            needs_tunnel_on_link,
-            peers_unreachable_by_dsr: failing,
+            peers_unreachable_by_dsr: saved.peers_without_dsr_path.clone(),
+            needs_tunnel_on_link: saved.needs_tunnel_on_link,
+            needs_own_source_mac: saved.needs_own_source_mac,
             ..Self::default()
         }
+    }
+
+    /// Saves the results for the next agent, and returns whether they have changed.
+    pub(super) fn save_results(&self, store: &mut StateStore) -> bool {
+        let saved = store.state();
+        let has_changed = self.peers_unreachable_by_dsr != saved.peers_without_dsr_path
+            || self.needs_tunnel_on_link != saved.needs_tunnel_on_link
+            || self.needs_own_source_mac != saved.needs_own_source_mac;
+        if has_changed {
+            store.edit_and_save(|state| {
+                state
+                    .peers_without_dsr_path
+                    .clone_from(&self.peers_unreachable_by_dsr);
+                state.needs_tunnel_on_link = self.needs_tunnel_on_link;
+                state.needs_own_source_mac = self.needs_own_source_mac;
+            });
+        }
+        has_changed
+    }
+
+    pub(super) const fn needs_own_source_mac(&self) -> bool {
+        self.needs_own_source_mac
     }
 
     /// Forgets the failures of the peers for which `answers_probes` is false, such as one that was
@@ -207,7 +234,7 @@ impl DsrPathMonitor {
             .any(|peer| peer.is_on_link() && peer.find_proven_mac().is_some())
             || is_filtered
         {
-            datapath.set_own_source_mac_for_forwarding(is_filtered);
+            self.needs_own_source_mac = is_filtered;
         }
         self.decide_on_tunnel();
         self.send_probes(&paths, uses_dsr, datapath, netlink).await

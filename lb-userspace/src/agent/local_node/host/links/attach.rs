@@ -94,7 +94,8 @@ impl HostInterfaces {
         failures
     }
 
-    fn list_wanted_interfaces(&self) -> impl Iterator<Item = u32> {
+    /// Returns the interfaces that have the programs, or are about to get them.
+    pub(crate) fn list_wanted_interfaces(&self) -> impl Iterator<Item = u32> {
         let side_interfaces = self.plan.side_interfaces.iter().copied();
         side_interfaces.chain(self.interfaces_selected_for_attachment())
     }
