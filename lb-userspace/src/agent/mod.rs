@@ -47,7 +47,7 @@ pub use self::{
     },
 };
 use self::{
-    local_node::{LocalNode, health::BackendHealth},
+    local_node::{LocalNode, health::BackendHealth, state_writer::StateStore},
     outdated::Outdated,
     startup::{memory_limit, preflight},
     state::AgentState,
@@ -114,6 +114,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
             return Ok(());
         }
     };
+    let store = StateStore::open(options.state_dir.clone())?;
     let pin_dir = options.datapath.pin_dir.clone();
     let is_first_attach = !datapath::has_pinned_links(&pin_dir);
     let mut datapath_options = options.datapath.clone();
@@ -160,10 +161,16 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         tokio::spawn(offload_requests.serve());
     }
     tokio::spawn(datapath.create_neighbour_updater()?.serve());
-    let mut node = LocalNode::new(options, network, backend_health, &datapath)?;
+    let mut node = LocalNode::new(
+        options,
+        network,
+        backend_health,
+        store,
+        datapath.current_map_contents(),
+    );
     node.source.has_saved_manifests = has_saved_manifests;
     let is_in_cluster = matches!(node.options.config_source, ConfigSource::Cluster(_));
-    let mut state = AgentState::new(node, floating, announcer, (datapath, pin_lifetime));
+    let mut state = AgentState::new(node, floating, announcer, datapath, pin_lifetime);
     state.monitor.memory_limit_finding = memory_finding;
     while let Err(error) = state.start_datapath(first_outcome.clone()).await {
         if is_netlink_timeout(&error) && !stop_signals.has_arrived() {

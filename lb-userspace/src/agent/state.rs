@@ -49,11 +49,12 @@ impl AgentState {
         node: LocalNode,
         floating: FloatingAddresses,
         announcer: Announcer,
-        (mut datapath, pin_lifetime): (Datapath, PinLifetime),
+        mut datapath: Datapath,
+        pin_lifetime: PinLifetime,
     ) -> Self {
         Self {
             events: EventLog::default(),
-            monitor: Monitor::start(&node.options, &floating, (&mut datapath, pin_lifetime)),
+            monitor: Monitor::start(&node.options, &floating, &mut datapath, pin_lifetime),
             vips: Vips::new(&node.options, floating, announcer, &datapath),
             connections: Connections::default(),
             failures: Vec::new(),
@@ -181,7 +182,8 @@ impl AgentState {
     pub(super) fn on_membership_change(&mut self) -> Outdated {
         let node = &mut self.node;
         node.peers.on_membership_change(
-            (&node.source, node.host.links()),
+            &node.source,
+            node.host.links(),
             &mut node.store,
             &mut self.events,
         )
@@ -205,7 +207,7 @@ impl AgentState {
     pub(super) async fn on_tick(&mut self) -> Outdated {
         let (node, vips, datapath) = (&mut self.node, &mut self.vips, &mut self.datapath);
         vips.renew_arp_responder_deadline(node);
-        let prepared = self.connections.on_tick((node, vips), datapath).await;
+        let prepared = self.connections.on_tick(node, vips, datapath).await;
         self.failures.extend(
             prepared
                 .err()
@@ -284,9 +286,13 @@ impl AgentState {
         self.vips.record_links(&snapshot, &previous_links);
         self.node
             .record_host_addresses(&snapshot, self.vips.ownership());
-        let links = (&*snapshot, &previous_links);
         self.node
-            .attach_programs(links, &mut self.datapath, &mut self.failures)
+            .attach_programs(
+                &snapshot,
+                &previous_links,
+                &mut self.datapath,
+                &mut self.failures,
+            )
             .await?;
         let attached = self.node.host.links().bpf_attachments.values();
         let attached = attached.map(|attachment| (attachment.ifindex, attachment.is_native_xdp));
@@ -322,7 +328,7 @@ impl AgentState {
         let actions = &decision.actions;
         let prepared = self
             .connections
-            .prepare_for_failover(actions, (node, vips), datapath);
+            .prepare_for_failover(actions, node, vips, datapath);
         let errors = vips
             .announce(&decision, node, datapath)
             .into_iter()
@@ -349,7 +355,7 @@ impl AgentState {
         findings.extend(vips.list_findings(node, &self.datapath));
         findings.extend(self.connections.list_findings());
         findings.extend_from_slice(&self.failures);
-        if self.monitor.update_findings(findings, (node, vips)) {
+        if self.monitor.update_findings(findings, node, vips) {
             self.publish_gossip_state();
         }
     }

@@ -115,7 +115,7 @@ impl Connections {
             (
                 ip,
                 previous_owner
-                    .is_none_or(|name| can_previous_owner_reach_clients((node, vips), name, ip)),
+                    .is_none_or(|name| can_previous_owner_reach_clients(node, vips, name, ip)),
             )
         });
         self.record_event(Event::FloatingAddressesGained(floating.collect()));
@@ -158,7 +158,8 @@ impl Connections {
     pub(super) fn prepare_for_failover(
         &mut self,
         actions: &Actions,
-        (node, vips): (&LocalNode, &Vips),
+        node: &LocalNode,
+        vips: &Vips,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         let (gained, services) = (&actions.gained_addresses, datapath.snapshot_services());
@@ -195,15 +196,15 @@ impl Connections {
     /// Runs the timers of the rules, of the session affinities, of replication and of the previous owners.
     pub(super) async fn on_tick(
         &mut self,
-        (node, vips): (&LocalNode, &Vips),
+        node: &LocalNode,
+        vips: &Vips,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         self.affinity_renewal.start_if_due(datapath);
         let mut result = Ok(());
         if self.replication.is_some() {
-            result = self.prepare_for_failover(&Actions::default(), (node, vips), datapath);
-            self.refresh_snat_vip_neighbours((node, vips), datapath)
-                .await;
+            result = self.prepare_for_failover(&Actions::default(), node, vips, datapath);
+            self.refresh_snat_vip_neighbours(node, vips, datapath).await;
         }
         self.record_event(Event::Tick);
         self.end_dead_connections(node, vips, datapath);
@@ -212,7 +213,8 @@ impl Connections {
 
     async fn refresh_snat_vip_neighbours(
         &mut self,
-        (node, vips): (&LocalNode, &Vips),
+        node: &LocalNode,
+        vips: &Vips,
         datapath: &Datapath,
     ) {
         let (claims, services) = (
@@ -347,11 +349,7 @@ fn list_own_addresses_of_peer(node: &LocalNode, peer: &str) -> Vec<IpAddr> {
 
 /// Returns whether the previous owner of the floating address `ip` can still reach its clients. It cannot
 /// if neither it nor this host has an address of its own on their link.
-fn can_previous_owner_reach_clients(
-    (node, vips): (&LocalNode, &Vips),
-    name: &str,
-    ip: IpAddr,
-) -> bool {
+fn can_previous_owner_reach_clients(node: &LocalNode, vips: &Vips, name: &str, ip: IpAddr) -> bool {
     let member = node.peers.gossip().membership_view.members.get(name);
     let candidacies = &vips.eligibility().candidacy_by_floating_address;
     let placements = candidacies

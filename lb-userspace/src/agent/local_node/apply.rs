@@ -49,10 +49,10 @@ pub(crate) struct AppliedState {
 
 impl AppliedState {
     /// Creates the state from the contents that the previous agent left in the pinned maps.
-    pub(crate) fn from_pinned_maps(datapath: &Datapath) -> Self {
+    pub(crate) fn from_pinned_maps(bpf_map_contents: MapImage) -> Self {
         Self {
             desired: DesiredState::default(),
-            bpf_map_contents: datapath.current_map_contents(),
+            bpf_map_contents,
             node_facts: None,
             compile_cache: compile::CompileCache::default(),
             map_entry_shortage_began_at: Instant::now(),

@@ -22,7 +22,7 @@ impl LocalNode {
         self.source.record_diagnostics(&loaded);
         let (mut desired, gossip) = (loaded.desired, self.peers.gossip());
         self.addresses
-            .add_network_facts(&mut desired, (gossip, ownership), &mut self.store);
+            .add_network_facts(&mut desired, gossip, ownership, &mut self.store);
         let previous = self.source.desired_with_network_facts.as_ref();
         let affects_health_checks = |previous: &DesiredState| {
             let changes = desired.services.diff_values(&previous.services);
@@ -43,11 +43,12 @@ impl LocalNode {
         let desired = self.source.desired_with_network_facts.as_mut();
         let have_facts_changed = desired.is_some_and(|desired| {
             self.addresses
-                .add_network_facts(desired, (gossip, ownership), &mut self.store)
+                .add_network_facts(desired, gossip, ownership, &mut self.store)
         });
         if is_outdated || have_facts_changed {
             self.addresses.assign_pool_addresses(
-                (&self.options, &self.source),
+                &self.options,
+                &self.source,
                 gossip,
                 &mut self.store,
             );

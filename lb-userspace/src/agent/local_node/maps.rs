@@ -95,7 +95,8 @@ impl LocalNode {
     /// pods' veths. Adds a finding to `failures` for each interface that lacks them.
     pub(crate) async fn attach_programs(
         &mut self,
-        (snapshot, previous_links): (&NetworkSnapshot, &BTreeMap<u32, Link>),
+        snapshot: &NetworkSnapshot,
+        previous_links: &BTreeMap<u32, Link>,
         datapath: &mut Datapath,
         failures: &mut Vec<Finding>,
     ) -> Result<(), NetError> {
@@ -113,7 +114,7 @@ impl LocalNode {
             .attach_to_ports_and_veths(config, datapath)
             .await?;
         self.peers
-            .follow_links(snapshot, (self.host.links(), previous_links));
+            .follow_links(snapshot, self.host.links(), previous_links);
         Ok(())
     }
 

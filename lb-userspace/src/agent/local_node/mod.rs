@@ -23,7 +23,7 @@ pub(super) mod persist;
 mod shared_addresses;
 mod slow_start;
 mod source;
-mod state_writer;
+pub(super) mod state_writer;
 
 use std::{
     collections::BTreeSet,
@@ -35,11 +35,11 @@ use lb_group::{
     findings::{Finding, FindingId},
     ownership::Ownership,
 };
-use lb_node::{datapath::Datapath, net::NetlinkClient};
+use lb_node::{compile::image::MapImage, datapath::Datapath, net::NetlinkClient};
 use lb_source::ConfigSource;
 
 use self::{
-    address::ServiceAddresses,
+    address::{ServiceAddresses, TimerInputs},
     apply::AppliedState,
     drain_progress::DrainProgressCounter,
     finishing::FinishingEndpoints,
@@ -80,10 +80,10 @@ impl LocalNode {
         options: Options,
         netlink: NetlinkClient,
         backend_health: BackendHealth,
-        datapath: &Datapath,
-    ) -> anyhow::Result<Self> {
-        let store = StateStore::open(options.state_dir.clone())?;
-        Ok(Self {
+        store: StateStore,
+        inherited_maps: MapImage,
+    ) -> Self {
+        Self {
             source: ConfigSourceState::new(&options.config_source),
             host: HostNetwork::new(netlink),
             peers: Peers::new(&options, store.state()),
@@ -91,11 +91,11 @@ impl LocalNode {
             backend_health,
             slow_starts: SlowStarts::default(),
             finishing_endpoints: FinishingEndpoints::new(&store, &options),
-            applied: AppliedState::from_pinned_maps(datapath),
+            applied: AppliedState::from_pinned_maps(inherited_maps),
             drain_progress: DrainProgressCounter::default(),
             store,
             options,
-        })
+        }
     }
 
     /// Returns the addresses of all nodes, each with the node's name.
@@ -116,11 +116,14 @@ impl LocalNode {
 
     /// Starts the DHCP exchanges that are due, and notices the timers that can change an address.
     pub(super) fn run_address_timers(&mut self, ownership: &Ownership) -> Outdated {
-        self.addresses.run_timers(
-            (&self.source, &self.store),
-            (self.peers.gossip(), ownership),
-            (self.host.links(), &self.applied.bpf_map_contents),
-        )
+        self.addresses.run_timers(TimerInputs {
+            source: &self.source,
+            store: &self.store,
+            gossip: self.peers.gossip(),
+            ownership,
+            links: self.host.links(),
+            maps: &self.applied.bpf_map_contents,
+        })
     }
 
     /// Looks for attached interfaces that receive nothing. `list_vips` returns the addresses that nodes

@@ -74,9 +74,14 @@ impl LocalNode {
         self.host
             .links()
             .complete_device_facts(&mut node_facts, options);
-        let local = (&ethernet_interfaces, &snapshot.host_addresses());
         self.peers
-            .discover_forwarding_paths(&self.source, local, &mut self.host, &mut node_facts)
+            .discover_forwarding_paths(
+                &self.source,
+                &ethernet_interfaces,
+                &snapshot.host_addresses(),
+                &mut self.host,
+                &mut node_facts,
+            )
             .await?;
         node_facts.maglev_seed = options.datapath.flow_hash_seed;
         node_facts.socket_lb_enabled = options.socket_lb_cgroup.is_some();

@@ -78,11 +78,7 @@ impl KubernetesReporter {
 
     /// Derives the problems of the Services from the findings of the whole group. Only one node reports
     /// them. During an upgrade, older agents also write their own Events.
-    pub(super) fn derive_problems(
-        &mut self,
-        own: &FindingRegistry,
-        (node, vips): (&LocalNode, &Vips),
-    ) {
+    pub(super) fn derive_problems(&mut self, own: &FindingRegistry, node: &LocalNode, vips: &Vips) {
         let assignment = node.addresses.assigner().latest_assignment.as_ref();
         let gossip = node.peers.gossip();
         let is_writer = gossip.is_this_node_ranked_first_by(|state| !state.shares_findings);

@@ -103,16 +103,29 @@ fn find_misconfigurations(
     let (options, links, desired) = (&node.options, node.host.links(), &node.applied.desired);
     let mut findings = BTreeSet::from_iter(node.report_refused_snat_sources());
     let image = &keep_only_backends_needing_forwarding(&node.applied.bpf_map_contents, desired);
-    let host = (snapshot, node.host.route_lookups());
-    check_ip_forwarding(sysctls, image, host, &mut findings);
+    check_ip_forwarding(
+        sysctls,
+        image,
+        snapshot,
+        node.host.route_lookups(),
+        &mut findings,
+    );
     check_snat_addresses(options, links, snapshot, &mut findings);
     findings
         .extend(check_ipvs_strict_arp(sysctls, links, snapshot).filter(|_| options.announce_vips));
     check_dsr_fallback_to_nat(node, image, &mut findings);
     findings.extend(report_services_broken_by_ecmp(desired));
     findings.extend(report_unselected_dhcp_interfaces(options, desired, links));
-    let routes = (links, node.host.backend_routes());
-    check_backend_routes(options, image, desired, snapshot, routes, &mut findings);
+    let routes = node.host.backend_routes();
+    check_backend_routes(
+        options,
+        image,
+        desired,
+        snapshot,
+        links,
+        routes,
+        &mut findings,
+    );
     let mut selected = links.interfaces_selected_for_attachment();
     if links.plan().missing_interfaces.is_empty()
         && !selected.any(|index| links.is_client_facing(index))
@@ -178,7 +191,8 @@ fn report_missing_uplink(options: &Options, snapshot: &NetworkSnapshot) -> Findi
 fn check_ip_forwarding(
     sysctls: &mut SysctlSnapshot,
     image: &MapImage,
-    (snapshot, route_lookups): (&NetworkSnapshot, &RouteLookups),
+    snapshot: &NetworkSnapshot,
+    route_lookups: &RouteLookups,
     findings: &mut BTreeSet<Finding>,
 ) {
     let host_addresses = snapshot.host_addresses();
@@ -482,7 +496,8 @@ fn check_backend_routes(
     image: &MapImage,
     applied_desired: &DesiredState,
     snapshot: &NetworkSnapshot,
-    (links, backend_routes): (&HostInterfaces, &BackendRoutes),
+    links: &HostInterfaces,
+    backend_routes: &BackendRoutes,
     findings: &mut BTreeSet<Finding>,
 ) {
     findings.extend(report_direct_mode_backends_behind_routers(

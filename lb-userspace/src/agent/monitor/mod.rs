@@ -64,7 +64,8 @@ impl Monitor {
     pub(super) fn start(
         options: &Options,
         floating: &FloatingAddresses,
-        (datapath, pin_lifetime): (&mut Datapath, PinLifetime),
+        datapath: &mut Datapath,
+        pin_lifetime: PinLifetime,
     ) -> Self {
         let (name, proxy) = (&options.node_name, &options.kube_proxy_detector);
         let notify_hook = options.notify_program.clone().map(|program| {
@@ -190,7 +191,8 @@ impl Monitor {
     pub(super) fn update_findings(
         &mut self,
         mut findings: Vec<Finding>,
-        (node, vips): (&LocalNode, &Vips),
+        node: &LocalNode,
+        vips: &Vips,
     ) -> bool {
         let attempts = &vips.path_tests().attempts;
         let failing_backends: Vec<Finding> = attempts.list_findings().collect();
@@ -217,8 +219,7 @@ impl Monitor {
             .chain(self.misconfigurations.list_findings())
             .chain(self.flow_table.list_findings())
             .chain(unreached::report_addresses_outside_subnets(
-                (node, vips),
-                attempts,
+                node, vips, attempts,
             ))
             .chain(unreached::report_unused_routes(vips, attempts))
             .chain((self.pin_lifetime == PinLifetime::MountNamespace).then(report_private_pins))
@@ -239,7 +240,7 @@ impl Monitor {
             self.gossiped_findings = self.findings.list_findings_to_gossip();
         }
         if let Some(kubernetes) = &mut self.kubernetes {
-            kubernetes.derive_problems(&self.findings, (node, vips));
+            kubernetes.derive_problems(&self.findings, node, vips);
         }
         has_changed
     }

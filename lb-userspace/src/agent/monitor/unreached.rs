@@ -16,7 +16,8 @@ const ROUTE_HINT_DELAY_SECS: u64 = 10;
 /// Returns a finding for each address that this node announces only by ARP or NDP, although no host of
 /// its subnets would ask for it.
 pub(super) fn report_addresses_outside_subnets(
-    (node, vips): (&LocalNode, &Vips),
+    node: &LocalNode,
+    vips: &Vips,
     attempts: &ConnectionAttemptMonitor,
 ) -> Vec<Finding> {
     let (links, bgp) = (node.host.links(), vips.bgp());

@@ -65,7 +65,8 @@ impl BgpAdvertiser {
         &mut self,
         snapshot: &NetworkSnapshot,
         client_facing: Vec<u32>,
-        (node_name, node): (&str, Option<&Node>),
+        node_name: &str,
+        node: Option<&Node>,
     ) {
         self.next_hop_candidates.clear();
         for (interface, preferred) in snapshot.preferred_source_addresses(client_facing.into_iter())

@@ -11,13 +11,13 @@ use lb_group::{
     election::{MemberElectionState, VipGroup},
     ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent},
 };
-use lb_model::TrafficPolicy;
 use lb_node::{announce::InterfaceAnnounceSupport, datapath::Datapath};
 
 use super::{
-    Vips, eligibility::AnnouncingInterfaces, selftest::dry_run, unplugged::find_unplugged_vips,
+    Vips, eligibility::AnnouncingInterfaces, other_members::OtherMembers, selftest::dry_run,
+    unplugged::find_unplugged_vips,
 };
-use crate::agent::local_node::LocalNode;
+use crate::agent::local_node::{LocalNode, peer::members::GossipState};
 
 impl Vips {
     /// Updates the self-test results that decide which addresses this node can serve, and runs test
@@ -65,9 +65,10 @@ impl Vips {
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let served: BTreeMap<IpAddr, AddressRoles> =
             served.map(|(addr, roles)| (addr.to_ip(), roles)).collect();
-        let desired = node.addresses.desired();
+        let (desired, gossip) = (node.addresses.desired(), node.peers.gossip());
+        let peers = OtherMembers::from_gossip(gossip);
         let mut groups = node.addresses.assigner().build_vip_groups();
-        let lingering = self.find_lingering_vips(node, (&served, announceable), &groups, datapath);
+        let lingering = self.find_lingering_vips(gossip, &served, announceable, &groups, datapath);
         self.eligibility.vips_cut_off_from_endpoints =
             find_vips_cut_off_from_endpoints(node, &groups);
         let interfaces =
@@ -86,8 +87,13 @@ impl Vips {
         });
         let electable: BTreeMap<IpAddr, AnnounceableAddress> = electable.collect();
         self.add_groups_for_vips_left_by_previous_agent(node, &mut groups, electable.keys());
-        self.eligibility.vips_declined_due_to_config_mismatch =
-            self.find_vips_wrongly_expected_of_this_node(node, &groups);
+        self.eligibility.vips_declined_due_to_config_mismatch = peers
+            .find_vips_wrongly_expected_of_this_node(
+                self.ownership.announced_addresses().keys(),
+                &self.eligibility.vips_declined_due_to_config_mismatch,
+                &groups,
+                |ip| self.ownership.is_excluded_by_configuration(ip),
+            );
         unservable_vips.extend(&self.eligibility.vips_declined_due_to_config_mismatch);
         // The other nodes' files may have backends where this node's file has none.
         let kept = served
@@ -112,28 +118,24 @@ impl Vips {
         if node.host.backend_routes().has_looked_up_routes() {
             self.eligibility.unplugged_backends = node.host.list_unplugged_backends();
         }
-        let peers = node
-            .peers
-            .gossip()
-            .other_members()
-            .map(|(_, member)| &member.state.vip_election_state);
-        self.eligibility.unplugged_vips =
-            find_unplugged_vips(&groups, &self.eligibility.unplugged_backends, peers);
+        self.eligibility.unplugged_vips = find_unplugged_vips(
+            &groups,
+            &self.eligibility.unplugged_backends,
+            peers.list_election_states(),
+        );
         failing.extend(&self.eligibility.unplugged_vips.all);
         unservable_vips.extend(&self.eligibility.unplugged_vips.served_elsewhere);
         let inputs = Inputs {
-            view: &node.peers.gossip().membership_view,
-            is_view_outdated: node.peers.gossip().is_view_outdated(),
-            is_restarting: node.peers.gossip().is_restarting,
-            is_expected_node_missing: node
-                .peers
-                .gossip()
+            view: &gossip.membership_view,
+            is_view_outdated: gossip.is_view_outdated(),
+            is_restarting: gossip.is_restarting,
+            is_expected_node_missing: gossip
                 .list_nodes_never_heard_from(&node.source)
                 .next()
                 .is_some(),
             local_election_state: MemberElectionState {
-                starting: !node.peers.gossip().is_converged(),
-                leaving: node.peers.gossip().is_shutting_down,
+                starting: !gossip.is_converged(),
+                leaving: gossip.is_shutting_down,
                 // Without a configuration, this node's elections may differ from those of the others.
                 in_rejoin_hold_down: desired.is_none(),
                 in_maintenance: node.store.state().in_maintenance,
@@ -160,7 +162,11 @@ impl Vips {
         let conflicts = self.announcer.drain_address_conflicts().into_iter();
         evidence.extend(conflicts.map(|(ip, mac)| NetworkEvent::AddressUsed(ip, mac)));
         let actions = self.ownership.step(&inputs, evidence, Instant::now());
-        self.eligibility.peers_without_backend = self.find_peers_without_backend(node, &groups);
+        self.eligibility.peers_without_backend = peers.find_peers_without_backend(
+            gossip.known_peers.keys(),
+            self.ownership.announced_addresses().keys(),
+            &groups,
+        );
         actions
     }
 
@@ -173,17 +179,13 @@ impl Vips {
     /// VIP.
     fn find_lingering_vips(
         &mut self,
-        node: &LocalNode,
-        (served, announceable): (&BTreeMap<IpAddr, AddressRoles>, &BTreeSet<IpAddr>),
+        gossip: &GossipState,
+        served: &BTreeMap<IpAddr, AddressRoles>,
+        announceable: &BTreeSet<IpAddr>,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
         datapath: &Datapath,
     ) -> BTreeSet<IpAddr> {
-        let may_linger = node
-            .peers
-            .gossip()
-            .membership_view
-            .failed_members
-            .is_empty();
+        let may_linger = gossip.membership_view.failed_members.is_empty();
         let without_backend = served.iter().filter(|(ip, roles)| {
             may_linger && !announceable.contains(ip) && !roles.contains(AddressRoles::HOST)
         });
@@ -198,90 +200,12 @@ impl Vips {
         });
         let tenures = with_endpoints.map(|(ip, history)| (ip, history.local_ownership));
         self.lingering.update(&Vec::from_iter(tenures), datapath);
-        let may_be_served_elsewhere = |ip: &IpAddr| {
-            node.peers.gossip().other_members().any(|(_, member)| {
-                let state = &member.state.vip_election_state;
-                !(state.starting || state.leaving || state.unservable_vips.contains(ip))
-            })
-        };
+        let peers = OtherMembers::from_gossip(gossip);
         kept.into_keys()
-            .filter(|ip| !(has_no_endpoint(groups, ip) && may_be_served_elsewhere(ip)))
+            .filter(|ip| !(has_no_endpoint(groups, ip) && peers.may_serve_vip(**ip)))
             .chain(&self.lingering.vips)
             .copied()
             .collect()
-    }
-
-    /// Returns the VIPs for which another member may wrongly elect this node because their
-    /// configurations differ. Considers the VIPs that the member still needs and has reported as not
-    /// announced by the election's winner, and those in the member's files that this node has owned.
-    /// Such a VIP is returned in two cases: this node's
-    /// configuration lacks it, or this node's configuration forbids announcing it here while that
-    /// member has no configuration.
-    fn find_vips_wrongly_expected_of_this_node(
-        &self,
-        node: &LocalNode,
-        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
-    ) -> BTreeSet<IpAddr> {
-        let owned = self.ownership.announced_addresses().keys();
-        let abandoned: Vec<&IpAddr> = owned
-            .chain(&self.eligibility.vips_declined_due_to_config_mismatch)
-            .filter(|ip| !groups.contains_key(ip))
-            .collect();
-        let declined = node.peers.gossip().other_members().flat_map(|(_, member)| {
-            let state = &member.state.vip_election_state;
-            let still_announced = self
-                .eligibility
-                .vips_declined_due_to_config_mismatch
-                .intersection(&state.announced_vips);
-            let frontends = member
-                .state
-                .service_digests
-                .iter()
-                .flat_map(|digests| digests.keys());
-            let still_configured = abandoned
-                .iter()
-                .copied()
-                .filter(move |ip| frontends.clone().any(|frontend| frontend.addr.ip() == **ip));
-            still_announced
-                .chain(still_configured)
-                .chain(&member.state.vips_unannounced_by_elected_node)
-                .filter(|ip| {
-                    groups.get(ip).is_none_or(|group| {
-                        state.in_rejoin_hold_down
-                            && !group.announce_scope.is_empty()
-                            && self.ownership.is_excluded_by_configuration(**ip)
-                    })
-                })
-        });
-        declined.copied().collect()
-    }
-
-    /// Returns pairs of a VIP that this node owns and a peer that has no backend for it. A peer has
-    /// none if the traffic policy is `Local` and no endpoint runs there, or if its self-tests of the
-    /// VIP fail.
-    fn find_peers_without_backend(
-        &self,
-        node: &LocalNode,
-        groups: &BTreeMap<IpAddr, VipGroup<'_>>,
-    ) -> Vec<(IpAddr, String)> {
-        let mut pairs = Vec::new();
-        let owned = self.ownership.announced_addresses().keys();
-        for (&vip, group) in owned.filter_map(|vip| groups.get_key_value(vip)) {
-            let is_local = group.external_traffic_policy == TrafficPolicy::Local;
-            let reports_fault = |state: &MemberElectionState| {
-                // In these states, a node declines addresses whose flows it still serves.
-                let declines =
-                    state.starting || state.leaving || state.in_maintenance || group.is_floating();
-                !declines && state.unservable_vips.contains(&vip)
-            };
-            let peers = node.peers.gossip().known_peers.keys().filter(|name| {
-                let member = node.peers.gossip().membership_view.members.get(*name);
-                is_local && !group.has_serving_endpoint_on(name)
-                    || member.is_some_and(|member| reports_fault(&member.state.vip_election_state))
-            });
-            pairs.extend(peers.map(|name| (vip, name.clone())));
-        }
-        pairs
     }
 
     /// Returns the addresses that clients cannot reach on this node, because their interfaces have a

@@ -7,12 +7,37 @@ use lb_group::{member::ForwardingFeature, ownership::LocalOwnership};
 use lb_model::InterfacesByVip;
 use lb_node::datapath::Datapath;
 
-use super::{STANDALONE_ARP_GRACE_PERIOD, Vips};
+use super::{STANDALONE_ARP_GRACE_PERIOD, Vips, other_members::OtherMembers};
 use crate::agent::local_node::LocalNode;
 
 /// Time for which the BPF program keeps answering ARP and NDP after the agent exits, for the VIPs that no
 /// other node could take, if a node that returns meanwhile would send no probe that ends it.
 const UNPROBED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The way in which other nodes would take an address that this agent leaves behind.
+#[derive(Clone, Copy)]
+enum Successors {
+    /// The node is standalone.
+    None,
+    /// They probe for the address first, which ends a sole claim.
+    Probing,
+    /// They claim the address without a probe.
+    Silent,
+}
+
+impl Successors {
+    /// Returns the time for which the announce lease outlives the agent. The BPF program holds resets for a while
+    /// after its end, unless the result is `None`.
+    const fn select_lease_at_exit(self, keeps_addresses: bool) -> Option<Duration> {
+        match (self, keeps_addresses) {
+            (Self::None, false) => None,
+            (Self::None, true) => Some(STANDALONE_ARP_GRACE_PERIOD),
+            (Self::Silent, true) => Some(UNPROBED_ARP_GRACE_PERIOD),
+            // Sole claims outlast the lease.
+            (Self::Silent, false) | (Self::Probing, _) => Some(Duration::ZERO),
+        }
+    }
+}
 
 impl Vips {
     /// Returns the addresses in `claims` that no other node can take, and that must therefore outlive this
@@ -45,7 +70,14 @@ impl Vips {
     ) -> Option<IpAddr> {
         let claimed = self.ownership.find_address_without_successor();
         let advertised = self.bgp.advertised_vips.keys().next().copied();
-        claimed.or(advertised.filter(|_| is_last_active_cluster_member(node)))
+        // A standalone node cannot know whether other hosts advertise the same addresses.
+        let gossip = node.peers.gossip();
+        let is_last = !gossip.is_standalone()
+            && OtherMembers::from_gossip(gossip)
+                .list_advertisers(true)
+                .next()
+                .is_none();
+        claimed.or(advertised.filter(|_| is_last))
     }
 
     /// Makes this node forward unknown connections to the owner of each address in mode `announce` that it has
@@ -109,14 +141,13 @@ impl Vips {
             .keys()
             .filter(needs_lease)
             .count();
-        let grace_period = match (remaining_vips, node.peers.gossip().is_standalone()) {
-            (0, true) => return self.arp_responder_deadline.expire_now(),
-            // The BPF program holds resets for a while after this deadline, as the VIPs have moved.
-            (0, false) => Duration::ZERO,
-            (_, true) => STANDALONE_ARP_GRACE_PERIOD,
-            // These are sole claims, which outlast the deadline.
-            (_, false) if do_peers_probe_before_claiming(node) => Duration::ZERO,
-            (_, false) => UNPROBED_ARP_GRACE_PERIOD,
+        let successors = match node.peers.gossip().is_standalone() {
+            true => Successors::None,
+            false if do_peers_probe_before_claiming(node) => Successors::Probing,
+            false => Successors::Silent,
+        };
+        let Some(grace_period) = successors.select_lease_at_exit(remaining_vips > 0) else {
+            return self.arp_responder_deadline.expire_now();
         };
         match self.arp_responder_deadline.renew(grace_period) {
             Ok(()) if remaining_vips == 0 => {}
@@ -149,14 +180,17 @@ pub(super) fn sync_multicast_filters(datapath: &mut Datapath) {
     }
 }
 
-/// Returns whether every other gossip member is starting, leaving or in maintenance, so that only
-/// this node could advertise BGP routes. Returns false on a standalone node, which cannot know
-/// whether other hosts advertise the same addresses.
-fn is_last_active_cluster_member(node: &LocalNode) -> bool {
-    let mut others = node.peers.gossip().other_members();
-    !node.peers.gossip().is_standalone()
-        && others.all(|(_, member)| {
-            let state = &member.state.vip_election_state;
-            state.starting || state.leaving || state.in_maintenance
-        })
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lease_outlives_the_agent_only_for_addresses_that_no_sole_claim_covers() {
+        let list_seconds = |keeps_addresses| {
+            [Successors::None, Successors::Silent, Successors::Probing]
+                .map(|successors| Some(successors.select_lease_at_exit(keeps_addresses)?.as_secs()))
+        };
+        assert_eq!(list_seconds(true), [Some(60), Some(10), Some(0)]);
+        assert_eq!(list_seconds(false), [None, Some(0), Some(0)]);
+    }
 }

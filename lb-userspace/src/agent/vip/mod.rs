@@ -12,6 +12,7 @@ pub(super) mod floating;
 mod handover;
 mod lan_prober;
 mod lingering;
+mod other_members;
 mod owner_query;
 mod routes;
 mod self_tests;
@@ -223,11 +224,8 @@ impl Vips {
             .links()
             .list_client_facing_interfaces_uplinks_first(attached);
         let name = &node.options.node_name;
-        self.bgp.update_host_addresses(
-            snapshot,
-            client_facing,
-            (name, node.source.find_node(name)),
-        );
+        self.bgp
+            .update_host_addresses(snapshot, client_facing, name, node.source.find_node(name));
     }
 
     /// Waits for the next background event. Cancel safe.
@@ -486,7 +484,7 @@ impl Vips {
             progress_by_drain: node.drain_progress.latest().clone(),
             ..node
                 .addresses
-                .build_member_state((&node.source, &node.store), links)
+                .build_member_state(&node.source, &node.store, links)
         });
         membership.acknowledge_view(gossip.membership_view.sequence);
     }

@@ -19,7 +19,7 @@ use lb_group::{
 use lb_model::{DesiredState, Node, TrafficPolicy};
 use lb_node::datapath::{Datapath, DatapathError};
 
-use super::{Vips, bgp};
+use super::{Vips, bgp, other_members::OtherMembers};
 use crate::agent::{Options, local_node::LocalNode, stop_signals::StopReason};
 
 impl Vips {
@@ -201,8 +201,7 @@ pub(super) fn has_routed_service_of_proxy(node: &LocalNode) -> bool {
             .is_some_and(|desired| !desired.bgp_peers.is_empty())
 }
 
-/// Returns those of the advertised `vips` that another member can advertise too. A member that still
-/// starts will soon do so, but too late for an agent that `is_stopping`.
+/// Returns those of the advertised `vips` that another member can advertise too.
 fn select_shared_routes(
     node: &LocalNode,
     desired: &DesiredState,
@@ -213,13 +212,10 @@ fn select_shared_routes(
     if vips.is_empty() {
         return BTreeSet::new();
     }
-    let others = gossip.other_members().filter_map(|(name, member)| {
-        let (state, object) = (
-            &member.state.vip_election_state,
-            desired.nodes.get(name).unwrap_or(&default_node),
-        );
-        let is_active = !(state.starting && is_stopping || state.leaving || state.in_maintenance);
-        (is_active && may_node_advertise(object, &node.options)).then_some((name, object))
+    let members = OtherMembers::from_gossip(gossip);
+    let others = members.list_advertisers(is_stopping).filter_map(|name| {
+        let object = desired.nodes.get(name).unwrap_or(&default_node);
+        may_node_advertise(object, &node.options).then_some((name, object))
     });
     let groups = node.addresses.assigner().build_vip_groups();
     let sole = bgp::find_vips_without_advertiser(desired, &groups, &others.collect());

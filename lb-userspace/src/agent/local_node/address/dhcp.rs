@@ -153,7 +153,8 @@ impl DhcpLeases {
         desired_with_network_facts: &DesiredState,
         gossip: &GossipState,
         links: &HostInterfaces,
-        (is_served, is_announced_here): (impl Fn(IpAddr) -> bool, impl Fn(IpAddr) -> bool),
+        is_served: impl Fn(IpAddr) -> bool,
+        is_announced_here: impl Fn(IpAddr) -> bool,
     ) {
         let open_client = |client: &str, interface: &str| {
             let link = links.by_index.values().find(|link| link.name == interface);

@@ -33,6 +33,17 @@ pub(crate) struct ServiceAddresses {
     unusable: UnusableAddresses,
 }
 
+/// The state on which the DHCP exchanges and the other timers of addresses depend.
+#[derive(Clone, Copy)]
+pub(crate) struct TimerInputs<'a> {
+    pub(crate) source: &'a ConfigSourceState,
+    pub(crate) store: &'a StateStore,
+    pub(crate) gossip: &'a GossipState,
+    pub(crate) ownership: &'a Ownership,
+    pub(crate) links: &'a HostInterfaces,
+    pub(crate) maps: &'a MapImage,
+}
+
 impl ServiceAddresses {
     pub(crate) fn new(options: &Options, persisted: &PersistedState) -> Self {
         Self {
@@ -76,7 +87,8 @@ impl ServiceAddresses {
     pub(crate) fn add_network_facts(
         &mut self,
         desired_with_network_facts: &mut DesiredState,
-        (gossip, ownership): (&GossipState, &Ownership),
+        gossip: &GossipState,
+        ownership: &Ownership,
         store: &mut StateStore,
     ) -> bool {
         if self.assigner.latest_assignment.is_some() {
@@ -119,7 +131,8 @@ impl ServiceAddresses {
     /// Assigns pool addresses to the configured Services.
     pub(crate) fn assign_pool_addresses(
         &mut self,
-        (options, source): (&Options, &ConfigSourceState),
+        options: &Options,
+        source: &ConfigSourceState,
         gossip: &GossipState,
         store: &mut StateStore,
     ) {
@@ -140,9 +153,14 @@ impl ServiceAddresses {
     /// Starts the DHCP exchanges that are due, and notices the timers that can change an address.
     pub(crate) fn run_timers(
         &mut self,
-        (source, store): (&ConfigSourceState, &StateStore),
-        (gossip, ownership): (&GossipState, &Ownership),
-        (links, maps): (&HostInterfaces, &MapImage),
+        TimerInputs {
+            source,
+            store,
+            gossip,
+            ownership,
+            links,
+            maps,
+        }: TimerInputs<'_>,
     ) -> Outdated {
         let Some(desired) = &source.desired_with_network_facts else {
             return Outdated::NOTHING;
@@ -152,10 +170,8 @@ impl ServiceAddresses {
             desired,
             gossip,
             links,
-            (
-                |ip| maps.addresses.contains_key(&Addr::from(ip)),
-                |ip| ownership.announced_addresses().contains_key(&ip),
-            ),
+            |ip| maps.addresses.contains_key(&Addr::from(ip)),
+            |ip| ownership.announced_addresses().contains_key(&ip),
         );
         // This node may have waited long enough for the others, and may now allocate alone.
         let has_become_allocator = self.assigner.is_waiting_for_allocating_node
@@ -172,7 +188,8 @@ impl ServiceAddresses {
     /// Returns the part of this node's gossiped state that concerns addresses.
     pub(crate) fn build_member_state(
         &self,
-        (source, store): (&ConfigSourceState, &StateStore),
+        source: &ConfigSourceState,
+        store: &StateStore,
         links: &HostInterfaces,
     ) -> MemberState {
         let configured = source.desired_with_network_facts.as_ref();

@@ -65,7 +65,8 @@ impl BackendRoutes {
     pub(crate) async fn look_up_routes_to_new_endpoints(
         &mut self,
         services: &PersistentMap<ServiceName, Service>,
-        (node_name, serves_internal_clients): (&str, bool),
+        node_name: &str,
+        serves_internal_clients: bool,
         network: &NetlinkClient,
     ) -> Result<(), NetError> {
         // The node's own TCP sockets connect straight to a backend, but its other flows use SNAT.

@@ -36,12 +36,13 @@ impl BridgePorts {
     /// it from all others.
     pub(crate) async fn sync_attachments(
         &mut self,
-        interfaces: (&NetworkSnapshot, &BTreeSet<u32>),
+        snapshot: &NetworkSnapshot,
+        attached: &BTreeSet<u32>,
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) {
         self.problems = self
-            .attach_to_ports(interfaces, network, datapath)
+            .attach_to_ports(snapshot, attached, network, datapath)
             .await
             .unwrap_or_else(|error| vec![format!("attaching to bridge ports failed: {error:#}")]);
     }
@@ -49,7 +50,8 @@ impl BridgePorts {
     /// Returns a message for each port that did not get the program.
     async fn attach_to_ports(
         &mut self,
-        (snapshot, attached): (&NetworkSnapshot, &BTreeSet<u32>),
+        snapshot: &NetworkSnapshot,
+        attached: &BTreeSet<u32>,
         network: &NetlinkClient,
         datapath: &mut Datapath,
     ) -> anyhow::Result<Vec<String>> {

@@ -233,9 +233,9 @@ impl HostNetwork {
         let snapshot = self.snapshot().await?;
         // The ports come first: a veth's programs take a container on an attached bridge for a pod
         // until its port is in `BRIDGE_PORTS`.
-        let interfaces = (&*snapshot, &self.links.list_interfaces_with_programs());
+        let attached = self.links.list_interfaces_with_programs();
         self.bridge_ports
-            .sync_attachments(interfaces, &self.netlink, datapath)
+            .sync_attachments(&snapshot, &attached, &self.netlink, datapath)
             .await;
         let uplinks = self
             .cache

@@ -81,10 +81,8 @@ impl HostNetwork {
             backends
                 .look_up_routes_to_new_endpoints(
                     &desired_with_addresses.services,
-                    (
-                        &inputs.options.node_name,
-                        inputs.datapath.serves_internal_clients(),
-                    ),
+                    &inputs.options.node_name,
+                    inputs.datapath.serves_internal_clients(),
                     network,
                 )
                 .await?;

@@ -185,7 +185,8 @@ impl Peers {
     /// Fetches the new membership view, and draws the conclusions that concern only the peers.
     pub(crate) fn on_membership_change(
         &mut self,
-        (source, links): (&ConfigSourceState, &HostInterfaces),
+        source: &ConfigSourceState,
+        links: &HostInterfaces,
         store: &mut StateStore,
         events: &mut EventLog,
     ) -> Outdated {
@@ -225,7 +226,8 @@ impl Peers {
     pub(crate) fn follow_links(
         &mut self,
         snapshot: &NetworkSnapshot,
-        (links, previous_links): (&HostInterfaces, &BTreeMap<u32, Link>),
+        links: &HostInterfaces,
+        previous_links: &BTreeMap<u32, Link>,
     ) {
         self.gossip
             .update_local_address_and_subnets(snapshot, links.plan().gossip_address);
@@ -250,7 +252,8 @@ impl Peers {
     pub(crate) async fn discover_forwarding_paths(
         &mut self,
         source: &ConfigSourceState,
-        (ethernet_interfaces, host_addresses): (&BTreeSet<u32>, &BTreeSet<IpAddr>),
+        ethernet_interfaces: &BTreeSet<u32>,
+        host_addresses: &BTreeSet<IpAddr>,
         host: &mut HostNetwork,
         node_facts: &mut NodeFacts,
     ) -> Result<(), NetError> {
@@ -259,7 +262,8 @@ impl Peers {
             .discover_peers(
                 desired,
                 &self.gossip,
-                (ethernet_interfaces, host_addresses),
+                ethernet_interfaces,
+                host_addresses,
                 host,
             )
             .await?;

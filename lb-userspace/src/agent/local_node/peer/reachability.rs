@@ -148,7 +148,8 @@ impl ForwardingPeers {
         &mut self,
         desired_with_network_facts: Option<&DesiredState>,
         gossip: &GossipState,
-        (attached, host_addresses): (&BTreeSet<u32>, &BTreeSet<IpAddr>),
+        attached: &BTreeSet<u32>,
+        host_addresses: &BTreeSet<IpAddr>,
         host: &mut HostNetwork,
     ) -> Result<(), NetError> {
         let mut on_link_peers = BTreeMap::new();

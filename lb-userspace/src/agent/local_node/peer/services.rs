@@ -165,12 +165,7 @@ impl GroupServices {
                 let of_frontend = later.take_while(|((other, _), _)| *other == frontend);
                 for ((_, peer), (difference, since)) in of_frontend {
                     if since.elapsed() >= DIFFERENCE_GRACE_PERIOD {
-                        findings.push(report_difference(
-                            gossip,
-                            (name, frontend),
-                            peer,
-                            *difference,
-                        ));
+                        findings.push(report_difference(gossip, name, frontend, peer, *difference));
                     }
                 }
             }
@@ -189,7 +184,8 @@ fn compare_digests(own: &ServiceDigest, theirs: Option<&ServiceDigest>) -> Optio
 
 fn report_difference(
     gossip: &GossipState,
-    (name, frontend): (&ServiceName, Frontend),
+    name: &ServiceName,
+    frontend: Frontend,
     peer: &str,
     difference: Difference,
 ) -> Finding {

@@ -82,8 +82,8 @@ impl HostInterfaces {
         (self.hook_choices).retain(|index, _| self.plan.interfaces.contains_key(index));
         for (index, planned) in planned {
             if let Some(link) = snapshot.links.get(&index) {
-                let config = (options, desired);
-                let attached = self.sync_attachment((link, planned), config, datapath, snapshot);
+                let attached =
+                    self.sync_attachment(link, planned, options, desired, datapath, snapshot);
                 failures.extend(attached.err());
             }
         }
@@ -113,8 +113,10 @@ impl HostInterfaces {
     /// Attaches to an interface, unless it is attached in the mode that suits it.
     fn sync_attachment(
         &mut self,
-        (link, planned): (&Link, PlannedInterface),
-        (options, desired): (&Options, Option<&DesiredState>),
+        link: &Link,
+        planned: PlannedInterface,
+        options: &Options,
+        desired: Option<&DesiredState>,
         datapath: &mut Datapath,
         snapshot: &NetworkSnapshot,
     ) -> Result<(), AttachFailure> {
