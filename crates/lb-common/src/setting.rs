@@ -18,9 +18,9 @@ pub enum Setting {
     /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. Zero
     /// disables MSS clamping.
     TunnelMss,
-    /// Nonzero while the agent switches the programs to flow tables of another size. No flow entry may
-    /// be created then, because the programs that use the next tables would not find it.
-    InsertsPaused,
+    /// The tick before which no flow entry may be created, because the agent switches the programs to flow
+    /// tables of another size. It is a deadline, so that a killed agent leaves no pause behind.
+    InsertsPausedUntil,
     /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only
     /// the others. The word is a [`crate::internal::PodsWithTcPrograms`].
     PodsWithTcPrograms,

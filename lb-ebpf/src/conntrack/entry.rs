@@ -351,6 +351,12 @@ pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
     table::free_entry_if_owned_by_flow(&REPLIES, reply_index, flow_index);
 }
 
+/// Returns whether the agent is switching to flow tables of another size at tick `now`.
+#[inline(always)]
+pub fn are_inserts_paused(now: u32) -> bool {
+    u64::from(now) < read_setting(Setting::InsertsPausedUntil)
+}
+
 /// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
 /// tracked. [`is_reply_tuple_available`] must have checked the reply tuple first.
 #[inline(always)]
@@ -358,7 +364,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     if is_dry_run() {
         return Ok(());
     }
-    if read_setting(Setting::InsertsPaused) != 0 {
+    if are_inserts_paused(scratch.classification.arrival_time_ticks) {
         return Err(Verdict::TupleClash);
     }
     evict_conflicting_flow(scratch);

@@ -3,7 +3,7 @@
 
 use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use lb_common::{
-    BackendId, Flow, FlowOrigin, FlowState, FlowTuples, Protocol, Setting, SlotTable,
+    BackendId, Flow, FlowOrigin, FlowState, FlowTuples, Protocol, SlotTable,
     flow::tcp_flag,
     retry::{RetryKey, RetryRecord, RetryStage},
     service::dsr_lookup_table_index,
@@ -11,7 +11,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{attempts, entry, flow, table},
-    maps::{RETRIES, is_dry_run, read_setting},
+    maps::{RETRIES, is_dry_run},
     packet::{
         frame::{Context, Frame},
         headers::{Headers, PayloadKind},
@@ -151,7 +151,7 @@ fn select_next_backend(
 ) -> Option<BackendId> {
     // The flow of a backend that is known to have failed starts anew, and keeps its retry.
     flow::lookup_healthy_backend(flow.backend)?;
-    if read_setting(Setting::InsertsPaused) != 0 {
+    if entry::are_inserts_paused(flow::flow_clock_now()) {
         return None;
     }
     let other = select_other_backend(table_index, flow.backend);

@@ -99,6 +99,25 @@ fn check_removed_affinity() {
     assert_eq!(send_segment(&mut node, 1, SYN).1, SUCCESSOR);
 }
 
+fn check_death_after_commit() {
+    const PINS: [&str; 3] = ["FLOWS", "ENDS", "REPLIES"];
+    let mut node = start_node(SMALL).restart_agent_after(|maps, options| {
+        let empty_tables = options.pin_dir.join("empty");
+        fs::create_dir(&empty_tables).unwrap();
+        for name in PINS {
+            fs::rename(maps.join(name), empty_tables.join(name)).unwrap();
+        }
+    });
+    let mut connections = Connections::new();
+    (0..50).for_each(|client| open_connection(&mut node, &mut connections, client));
+    let mut node = node.restart_agent_after(|_, options| {
+        fs::rename(options.pin_dir.join("empty"), options.pin_dir.join("v3")).unwrap();
+    });
+    assert_eq!(node.flow_and_reply_counts(), (0, 0));
+    node.datapath.copy_flows_of_interrupted_resize().unwrap();
+    assert_connections_continue(&mut node, &connections);
+}
+
 pub(crate) fn register_tests() {
     case("resize: a session affinity that is removed during the copy stays removed")
         .register_expensive(check_removed_affinity);
@@ -106,7 +125,9 @@ pub(crate) fn register_tests() {
         let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
         let translated = send_segment(&mut node, 0, SYN);
         let mut settings: Array<_, u64> = node.datapath.open_agent_map("SETTINGS");
-        settings.set(Setting::InsertsPaused as u32, 1, 0).unwrap();
+        settings
+            .set(Setting::InsertsPausedUntil as u32, u64::from(u32::MAX), 0)
+            .unwrap();
         assert_eq!(send_segment(&mut node, 0, ACK), translated);
         send_segment(&mut node, 1, SYN);
         assert_eq!(
@@ -116,7 +137,14 @@ pub(crate) fn register_tests() {
             1
         );
         assert_eq!(node.flow_and_reply_counts(), (1, 1));
+        settings
+            .set(Setting::InsertsPausedUntil as u32, 1, 0)
+            .unwrap();
+        send_segment(&mut node, 1, SYN);
+        assert_eq!(node.flow_and_reply_counts(), (2, 2));
     });
+    case("resize: the next agent takes over the flows that began after an unfinished switch")
+        .register_expensive(check_death_after_commit);
     case("resize: flows that start, restart or end during the copy arrive as they are")
         .register_expensive(|| {
             let (mut node, mut connections) = (start_node(SMALL), Connections::new());

@@ -16,7 +16,7 @@ use super::{
     maps::{
         capacity::MapCapacities,
         dirs::{self, maps_dir},
-        flow_tables::{FLOW_TABLES, random_secret},
+        flow_tables::{FLOW_TABLES, FlowTableCopy, FlowTables, random_secret},
         mirrors::Mirrors,
         shared::{CurrentMaps, MapSet},
         spec::MapSpec,
@@ -72,6 +72,17 @@ impl Datapath {
         let find_pin = |map: &MapSpec| dirs::pin_path(pin_dir, map);
         tether::detach_if_node_left_cluster(pin_dir)?;
         let lock = lock_pin_dir(pin_dir)?;
+        // The pins are moved only after all links have been switched.
+        let is_unmoved = |map: &MapSpec| {
+            dirs::committed_resize_dir(pin_dir)
+                .join(map.pin_name)
+                .exists()
+        };
+        let replaced_flow_tables = FLOW_TABLES
+            .iter()
+            .all(is_unmoved)
+            .then(|| FlowTables::open(pin_dir))
+            .transpose()?;
         dirs::clean_up_after_previous_agent(pin_dir)?;
         create_private_dir(&maps_dir(pin_dir))?;
         create_private_dir(&pin_dir.join(LINKS_DIR))?;
@@ -146,6 +157,8 @@ impl Datapath {
         };
         datapath.interfaces_inherited_without_native_xdp =
             datapath.list_interfaces_without_native_xdp()?;
+        datapath.map_resize_state.interrupted_flow_copy = replaced_flow_tables
+            .map(|tables| FlowTableCopy::new(tables.into(), datapath.flow_tables()));
         datapath.rebuild_address_filter_if_stale();
         datapath.sync_all_cluster_ips()?;
         datapath.rebuild_device_cache();

@@ -72,6 +72,7 @@ impl LocalNode {
             .links()
             .interfaces_selected_for_attachment()
             .collect();
+        datapath.copy_flows_of_interrupted_resize()?;
         for error in datapath.replace_inherited_ingress_programs(&selected) {
             tracing::warn!("{error}; trying again");
         }
@@ -87,6 +88,7 @@ impl LocalNode {
         self.host
             .attach_to_ports_and_veths(config, datapath)
             .await?;
+        datapath.copy_flows_of_interrupted_resize()?;
         datapath.attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
         Ok(datapath.remove_maps_of_other_abi_versions()?)
     }

@@ -57,7 +57,7 @@ pub(crate) fn resize_staging_dir(pin_dir: &Path) -> PathBuf {
 }
 
 /// Returns the path to which a resize renames its staging directory once the new maps are complete.
-fn committed_resize_dir(pin_dir: &Path) -> PathBuf {
+pub(crate) fn committed_resize_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v3")
 }
 

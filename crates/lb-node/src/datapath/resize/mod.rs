@@ -12,8 +12,8 @@
 //! 5. The agent merges what the old programs have written in the meantime.
 //!
 //! If the agent dies before step 4, the next agent discards the staged maps. If it dies after the
-//! rename, the next agent adopts them. No flow is lost either way, because flow creation stays paused
-//! until the next agent has attached its own programs.
+//! rename, the next agent adopts them. The pause ends by itself, so that agent also copies the flows
+//! that the old programs have created since.
 
 mod demand;
 mod links;
@@ -36,8 +36,9 @@ use super::{
     Datapath,
     error::{DatapathError, Result},
     heap,
+    kernel::clock::current_tick,
     load::SK_LOOKUP_PROGRAM,
-    maps::{dirs, spec::MapGroup},
+    maps::{dirs, flow_tables::FlowTableCopy, spec::MapGroup},
     upgrade::abi::move_max_capacity_maps_to_older_abi_dir,
 };
 
@@ -47,6 +48,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STAGING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after a failed resize until the next attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// The number of ticks after which the programs create flows again by themselves. The first may be nearly over.
+const MAX_PAUSE_TICKS: u64 = 2;
 /// Time to wait for running BPF programs to finish. It is longer than any single run.
 const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 
@@ -57,6 +60,8 @@ pub(super) struct ResizeState {
     /// The number of other nodes' flow entries and session affinities that this node would import in a
     /// failover. The maps must have room for them.
     pub(super) failover_import_entry_count: Arc<AtomicUsize>,
+    /// The copy from the flow tables that the previous agent was replacing when it died.
+    pub(super) interrupted_flow_copy: Option<FlowTableCopy>,
     map_staging_thread: Option<MapStagingThread>,
     /// Whether a link still runs a program that uses replaced maps.
     has_links_to_old_programs: bool,
@@ -99,6 +104,15 @@ impl Datapath {
         }
     }
 
+    /// Takes over the latest flows of programs that a dead agent has left on replaced flow tables. Call it
+    /// before and after replacing those programs.
+    pub fn copy_flows_of_interrupted_resize(&mut self) -> Result<()> {
+        if let Some(copy) = &mut self.map_resize_state.interrupted_flow_copy {
+            copy.copy_all_changes(current_tick()?);
+        }
+        Ok(())
+    }
+
     /// Returns whether a resize has begun and is not finished.
     pub fn is_resizing_maps(&self) -> bool {
         self.map_resize_state.map_staging_thread.is_some()
@@ -125,6 +139,7 @@ impl Datapath {
     }
 
     fn advance_resize(&mut self) -> Result<()> {
+        self.map_resize_state.interrupted_flow_copy = None;
         if let Some(staging) = &self.map_resize_state.map_staging_thread {
             let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
             // A sweep of the flow table would keep the caller waiting.
@@ -221,14 +236,18 @@ impl Datapath {
         copies.copy_flow_changes_except_timeout_refreshes()?;
 
         let paused_at = copies.flows.is_some().then(Instant::now);
-        self.maps
-            .write_setting(Setting::InsertsPaused, paused_at.is_some().into());
+        if paused_at.is_some() {
+            self.maps.write_setting(
+                Setting::InsertsPausedUntil,
+                u64::from(current_tick()?) + MAX_PAUSE_TICKS,
+            );
+        }
         let committed = copies
             .complete_flow_copy()
             .and_then(|()| dirs::commit_staged_maps(pin_dir));
         let switched = committed
             .map(|()| links::switch_links_to_new_programs(pin_dir, &links, &mut staged.ebpf));
-        self.maps.write_setting(Setting::InsertsPaused, 0);
+        self.maps.write_setting(Setting::InsertsPausedUntil, 0);
         let pause = paused_at.map(|paused_at| paused_at.elapsed());
         let switched = switched?;
 
