@@ -209,7 +209,8 @@ pub static DEVICE_CACHE: SingleValueArray<CachedDevice, { CachedDevice::LEN }> =
 #[btf_map]
 pub static SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }> =
     SingleValueArray::new();
-/// Cached next hops towards remote backends, by backend index.
+/// Cached next hops towards remote backends, by backend index. The value holds only
+/// [`NEXT_HOP_COUNT`] elements.
 #[btf_map]
 pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
     SingleValueArray::new();
@@ -362,6 +363,12 @@ pub static NODE: Global<u64> = Global::new(0);
 /// The number of buckets in `FLOWS`.
 #[unsafe(no_mangle)]
 pub static BUCKETS: Global<u32> = Global::new(DEFAULT_BUCKETS as u32);
+/// The number of buckets in `DROPPED_SYNS`.
+#[unsafe(no_mangle)]
+pub static SYN_BUCKETS: Global<u32> = Global::new(DROPPED_SYN_BUCKETS as u32);
+/// The number of elements in `BACKEND_NEXT_HOPS`.
+#[unsafe(no_mangle)]
+pub static NEXT_HOP_COUNT: Global<u64> = Global::new(MAX_BACKENDS as u64);
 /// The number of slots in `SLOTS`.
 #[unsafe(no_mangle)]
 pub static SLOT_COUNT: Global<u64> = Global::new(MAX_SLOTS as u64);

@@ -26,6 +26,10 @@ pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
 pub const BUCKETS: &str = "BUCKETS";
 /// Name of the `u64` global that holds the number of slots in the `SLOTS` map.
 pub const SLOT_COUNT: &str = "SLOT_COUNT";
+/// Name of the `u64` global that holds the number of elements in `BACKEND_NEXT_HOPS`.
+pub const NEXT_HOP_COUNT: &str = "NEXT_HOP_COUNT";
+/// Name of the `u32` global that holds the number of buckets in `DROPPED_SYNS`.
+pub const SYN_BUCKETS: &str = "SYN_BUCKETS";
 /// Name of the `u32` global that holds the threshold of the SYN flood defence. Once a service's
 /// half-open connections have grown by this number within about a second, the service accepts only
 /// retransmitted SYNs.

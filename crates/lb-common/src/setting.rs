@@ -34,9 +34,11 @@ pub enum Setting {
     SideInterfaces,
     /// The last tick in which the host's stack may reset no unknown connection to an address in `RESET_HOLDS`, or zero.
     HostResetHoldEnd,
+    /// Nonzero if the agent will enlarge a full flow table. A new flow then waits, and evicts no idle connection.
+    FlowTableMayGrow,
 }
 
 impl Setting {
     /// The number of words in the map.
-    pub const COUNT: usize = Self::HostResetHoldEnd as usize + 1;
+    pub const COUNT: usize = Self::FlowTableMayGrow as usize + 1;
 }

@@ -11,7 +11,7 @@ use crate::{Tuple, flow::has_expired, hash};
 /// share a counter.
 pub const HALF_OPEN_COUNTERS: usize = 1 << 12;
 
-/// Number of entries in the `DROPPED_SYNS` map, which takes 4 MiB. At a million SYNs per second,
+/// Number of entries in the grown `DROPPED_SYNS` map, which takes 4 MiB. At a million SYNs per second,
 /// more than 99 % of them are still remembered a second later.
 pub const DROPPED_SYN_BUCKETS: usize = 1 << 19;
 
@@ -62,13 +62,13 @@ impl DroppedSynKey {
     /// Hashes the fields that a retransmitted SYN repeats. The hash is keyed with the node's
     /// `secret`, so that a sender cannot choose SYNs that look like retransmissions.
     #[inline(always)]
-    pub const fn new(tuple: &Tuple, sequence_number: u32, secret: u64) -> Self {
+    pub const fn new(tuple: &Tuple, sequence_number: u32, secret: u64, bucket_count: u32) -> Self {
         let hash = hash::mix_word_and_finalize_hash(
             hash::tuple_hash(tuple, secret),
             sequence_number as u64,
         );
         Self {
-            bucket: hash::reduce_to_range(hash, DROPPED_SYN_BUCKETS as u32),
+            bucket: hash::reduce_to_range(hash, bucket_count),
             fingerprint: 1 + hash::reduce_to_range(hash << 32, DroppedSyns::FIELD_MAX) as u64,
         }
     }
@@ -115,7 +115,12 @@ mod tests {
     fn key_of_syn(number: u32) -> DroppedSynKey {
         let (client, vip) = (Addr::from_v4_word(number), Addr::from_v4_word(1));
         let tuple = Tuple::new(client, Port::new(40_000), vip, Port::new(80), 6);
-        DroppedSynKey::new(&tuple, number.wrapping_mul(0x9e37_79b1), 7)
+        DroppedSynKey::new(
+            &tuple,
+            number.wrapping_mul(0x9e37_79b1),
+            7,
+            DROPPED_SYN_BUCKETS as u32,
+        )
     }
 
     #[test]

@@ -8,7 +8,7 @@ use lb_common::{
 
 use crate::{
     conntrack::table,
-    maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, is_dry_run},
+    maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, SYN_BUCKETS, is_dry_run},
     packet::{frame::Context, protocol::TCP_SEQUENCE_NUMBER_OFFSET},
     support::{atomic::fetch_add, block},
 };
@@ -35,6 +35,7 @@ pub fn must_drop_syn_until_retransmitted(
         tuple,
         sequence_number.unwrap_or_default(),
         table::hash_secret(),
+        SYN_BUCKETS.load(),
     );
     let Some(bucket) = DROPPED_SYNS.get_ptr_mut(key.bucket) else {
         return false;

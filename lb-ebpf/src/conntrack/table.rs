@@ -10,19 +10,22 @@
 //! sides of every branch.
 
 use lb_common::{
-    FlowState, PackedTableEntry, ReverseNatData, Tuple,
+    FlowState, PackedTableEntry, ReverseNatData, Setting, Tuple,
     flow::{MAX_TIMEOUT_BITS, is_active_branchless, ticks_left},
     flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
 
 use crate::{
-    maps::{BUCKETS, BucketTable, FLOWS, HASH_SECRET, WEAK_ORDER},
+    maps::{BUCKETS, BucketTable, FLOWS, HASH_SECRET, WEAK_ORDER, read_setting},
     packet::view::hide_from_optimiser,
     support::atomic::{compare_and_swap, fetch_add},
 };
 
 /// The eviction cost of an entry that must not be evicted.
 const COST_NOT_EVICTABLE: u64 = 1 << 40;
+/// The highest eviction cost that a table accepts while it can still grow: that of a new half-open or closed
+/// flow, with a tick for a lagging clock.
+const MAX_COST_BEFORE_GROWTH: u64 = FlowState::NEW.idle_timeout_ticks(true) as u64 + 2;
 /// Number of bits needed to identify one entry among the two candidate buckets.
 const CANDIDATE_BITS: u32 = 4;
 
@@ -189,7 +192,9 @@ pub fn lock_flow_to_evict(key: &HashedTuple, now: u32) -> Option<TableEntrySnaps
     let second = find_cheapest_flow_to_evict(key.second_bucket, start_way, now)? | u64::from(WAYS);
     let cheapest = branchless_min(first, second);
     let (cost, candidate) = (cheapest >> CANDIDATE_BITS, cheapest as u32 & (2 * WAYS - 1));
-    if cost >= COST_NOT_EVICTABLE {
+    if cost >= COST_NOT_EVICTABLE
+        || cost > MAX_COST_BEFORE_GROWTH && read_setting(Setting::FlowTableMayGrow) != 0
+    {
         return None;
     }
     let second_bucket_mask =

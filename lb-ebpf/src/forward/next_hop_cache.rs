@@ -13,7 +13,7 @@ use lb_common::{
 
 use crate::{
     forward::fib::{self, FibResult},
-    maps::{BACKEND_NEXT_HOPS, BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, read_setting},
+    maps::{BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::{
         block,
@@ -107,7 +107,7 @@ fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tun
     let generation = scratch.classification.next_hop_cache_generation;
     let (Some(cached), Some(entry)) = (
         CachedNextHop::new(hop, ctx.ifindex, inner_mtu, generation),
-        block::element_ptr(&BACKEND_NEXT_HOPS, backend_index),
+        block::backend_next_hop_ptr(backend_index),
     ) else {
         return;
     };
@@ -124,7 +124,8 @@ pub fn lookup_backend_next_hop(
     len: u32,
     backend_id: BackendId,
 ) -> Option<NextHop> {
-    block::read_element(&BACKEND_NEXT_HOPS, backend_id.index())?
+    // SAFETY: any bit pattern is a valid entry, and a torn one is detected.
+    unsafe { *block::backend_next_hop_ptr(backend_id.index())? }
         .get_if_valid(next_hop_cache_generation(), ctx.ifindex, len)
         .filter(|hop| can_fast_path_send_via_interface(ctx, hop.egress_ifindex))
 }

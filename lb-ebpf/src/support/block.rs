@@ -5,10 +5,10 @@
 //! store. Here the map key is always 0, and the index is added to a base address that is already
 //! known.
 
-use lb_common::Slot;
+use lb_common::{CachedNextHop, Slot};
 
 use crate::{
-    maps::{SLOT_COUNT, SLOTS, SingleValueArray},
+    maps::{BACKEND_NEXT_HOPS, NEXT_HOP_COUNT, SLOT_COUNT, SLOTS, SingleValueArray},
     packet::view::hide_from_optimiser,
 };
 
@@ -50,4 +50,10 @@ pub fn read_element<T: Copy, const N: usize>(
 pub fn read_slot(index: u32) -> Option<Slot> {
     // SAFETY: a slot is one word, and any bit pattern is valid.
     element_ptr_within_len(&SLOTS, index, SLOT_COUNT.load()).map(|slot| unsafe { *slot })
+}
+
+/// Returns a pointer to the element at `index` in `BACKEND_NEXT_HOPS`, whose length is known only at load time.
+#[inline(always)]
+pub fn backend_next_hop_ptr(index: u32) -> Option<*mut CachedNextHop> {
+    element_ptr_within_len(&BACKEND_NEXT_HOPS, index, NEXT_HOP_COUNT.load())
 }

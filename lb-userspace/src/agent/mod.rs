@@ -49,7 +49,7 @@ pub use self::{
 use self::{
     local_node::{LocalNode, health::BackendHealth, state_writer::StateStore},
     outdated::Outdated,
-    startup::{memory_limit, preflight},
+    startup::{flow_table, preflight},
     state::AgentState,
     stop_signals::StopSignals,
     vip::{
@@ -125,8 +125,11 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     if prepared.tries_native_xdp {
         datapath_options.preloaded_programs = datapath::PreloadedPrograms::WithXdp;
     }
-    let memory_finding =
-        memory_limit::fit_into_own_cgroup(&mut datapath_options, options.is_max_flows_set);
+    let memory_finding = flow_table::choose_sizes(
+        &mut datapath_options,
+        &options,
+        store.state().flow_table_size,
+    );
     // The kernel may kill the agent before it reports its findings.
     if let Some(finding) = &memory_finding {
         tracing::warn!("{finding}");
@@ -218,6 +221,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut network_batch_end = None;
+    state.datapath.stop_waiting_for_growth();
     let mut next_map_check_at = Instant::now();
     let stop_reason = loop {
         let (mut accepted_request, mut has_reloaded) = (None, false);

@@ -251,15 +251,15 @@ pub(super) struct Args {
     #[arg(long)]
     #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     ignore_exclude_lb: bool,
-    /// Number of entries in the flow table, at about 370 bytes each. If the table is full, a new
-    /// flow evicts an idle or unestablished one, or else is dropped. A restart with another value
-    /// keeps the connections [default: 262144, or fewer to fit a memory limit]
+    /// Allocate this many entries for the flow table at once, at about 370 bytes each. If the table is full, a
+    /// new flow evicts an idle or unestablished one, or else is dropped. A restart with another value keeps the
+    /// connections [default: grow with need to 262144, or to fewer under a memory limit]
     #[arg(long, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1024..=16_777_216))]
     #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     max_flows: Option<u32>,
-    /// Save memory: start with a small flow table, and let it grow to --max-flows with need. New
-    /// flows are dropped for a moment when it grows
+    /// Start with a small flow table that grows with need, even with --max-flows, on a large machine or under
+    /// tight limits
     #[arg(long, conflicts_with = "preallocate_maps")]
     #[arg(help_heading = heading::FLOW_TABLE, hide_short_help = true)]
     grow_flow_table: bool,
@@ -481,6 +481,7 @@ impl Args {
                 // The manifests of earlier releases rely on this, and do not have the field.
                 close_connections_when_unhealthy: self.api_server,
             },
+            always_grows_flow_table: self.grow_flow_table,
             is_max_flows_set: self.max_flows.is_some(),
             snat: SnatConfig {
                 dedicated_addresses: self.snat_address,
@@ -489,7 +490,10 @@ impl Args {
             datapath: datapath::Options {
                 pin_dir: dirs.pin_dir().to_owned(),
                 max_flows: self.max_flows.unwrap_or(config::DEFAULT_MAX_FLOWS as u32),
-                preallocated_map_groups: match (self.preallocate_maps, self.grow_flow_table) {
+                preallocated_map_groups: match (
+                    self.preallocate_maps,
+                    self.grow_flow_table || self.max_flows.is_none(),
+                ) {
                     (true, _) => datapath::MapGroup::ALL.into(),
                     (false, false) => [datapath::MapGroup::Flows].into(),
                     (false, true) => [].into(),

@@ -143,7 +143,7 @@ fn numbered_service(number: u8) -> ServiceSpec {
 }
 
 #[test]
-fn maps_start_at_about_33_mib_and_grow_without_breaking_a_connection() {
+fn maps_start_at_about_28_mib_and_grow_without_breaking_a_connection() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let pods = lab.topology().pods.clone();
     for service in (0..8).map(numbered_service) {
@@ -152,8 +152,11 @@ fn maps_start_at_about_33_mib_and_grow_without_breaking_a_connection() {
     }
     let cgroup = lab.create_cgroup(NODE).unwrap();
     let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
-    let options = options.args(["--grow-flow-table", "--cgroup"]);
-    let options = options.arg(cgroup.path());
+    let cpus = aya::util::nr_cpus().unwrap() as u64;
+    let options = options
+        .args((cpus > 16).then_some("--grow-flow-table"))
+        .arg("--cgroup")
+        .arg(cgroup.path());
     let scene = Scene {
         agent: lab.start_agent(NODE, options).unwrap(),
         manifests,
@@ -163,9 +166,8 @@ fn maps_start_at_about_33_mib_and_grow_without_breaking_a_connection() {
     let memory = read_map_memory(&scene);
     let total: u64 = memory.values().sum();
     println!("{total} bytes at the start: {memory:?}");
-    let cpus = aya::util::nr_cpus().unwrap() as u64;
     // Beyond 16 CPUs, the LRU maps start at their largest size.
-    let limit = 32 * MIB + MIB / 4 + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
+    let limit = 27 * MIB + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
     assert!((MIB..=limit).contains(&total), "{total} bytes");
 
     wait_until("the VIP is announced", || {
@@ -176,7 +178,7 @@ fn maps_start_at_about_33_mib_and_grow_without_breaking_a_connection() {
     let churn = ConnectionChurn::start(&[client, client, pod]);
     open_udp_flows(scene.node(), 4_500, (CLIENT_ADDRESS, 9).into());
     open_udp_flows(client, 8_000, (VIP, 80).into());
-    wait_for_map_size(&scene, "FLOWS", |bytes| bytes > 6 * MIB);
+    wait_for_map_size(&scene, "FLOWS", |bytes| bytes > MIB);
     wait_for_map_size(&scene, "HOST_FLOWS", |bytes| bytes >= MIB);
 
     // This one change needs more slots and more backends than the small maps have.
@@ -214,6 +216,12 @@ fn maps_start_at_about_33_mib_and_grow_without_breaking_a_connection() {
     assert_no_resize_failed(&scene);
     let total: u64 = read_map_memory(&scene).values().sum();
     println!("{total} bytes after growing");
+
+    // A reboot leaves only the state file.
+    scene.agent.detach().unwrap();
+    scene.manifests.write_file("large.yaml", "").unwrap();
+    scene.agent.restart().unwrap();
+    wait_for_map_size(&scene, "FLOWS", |bytes| bytes > MIB);
 }
 
 #[test]

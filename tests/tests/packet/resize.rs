@@ -118,7 +118,34 @@ fn check_death_after_commit() {
     assert_connections_continue(&mut node, &connections);
 }
 
+fn check_eviction_before_growth() {
+    let mut node = start_node(SMALL);
+    node.stop_recording_outputs();
+    let establish = |node: &mut TestNode, client| {
+        let (source, backend) = send_segment(node, client, SYN);
+        node.send_unchecked(&tcp(&backend, &source, SYN | ACK));
+        send_segment(node, client, ACK);
+    };
+    (0..100).for_each(|client| establish(&mut node, client));
+    node.age_flows(3_600);
+    let mut settings: Array<_, u64> = node.datapath.open_agent_map("SETTINGS");
+    for (may_grow, clients) in [(true, 100..700), (false, 700..750)] {
+        settings
+            .set(Setting::FlowTableMayGrow as u32, u64::from(may_grow), 0)
+            .unwrap();
+        clients.for_each(|client| establish(&mut node, client));
+        let evictions = node.datapath.flow_eviction_counts_by_state().unwrap();
+        assert_eq!(
+            evictions.values().sum::<u64>() == 0,
+            may_grow,
+            "{evictions:?}"
+        );
+    }
+}
+
 pub(crate) fn register_tests() {
+    case("resize: a full table that can still grow evicts no idle connection")
+        .register_expensive(check_eviction_before_growth);
     case("resize: a session affinity that is removed during the copy stays removed")
         .register_expensive(check_removed_affinity);
     case("resize: during the switch, new flows are dropped and others continue").register(|| {

@@ -24,6 +24,10 @@ pub enum DatapathError {
     )]
     UserNamespace,
     #[error(
+        "the BPF maps must grow for the latest change, which takes a few seconds; wait for that"
+    )]
+    MapsGrowing,
+    #[error(
         "this kernel ({release}) cannot load Naru's programs: it lacks {missing}; use Linux 6.1 or \
          newer, or a kernel with these features backported"
     )]

@@ -130,7 +130,8 @@ pub(super) fn load_live_and_dry_run_objects(
 ) -> Result<(Ebpf, DryRunObject)> {
     let object = &omit_line_info_unless(options.keeps_line_info, adapt_object_to_kernel(object)?)?;
     let slot_count = u64::from(capacities.get(&table::SLOTS));
-    create_slots_map(&find_pin(&table::SLOTS), capacities.get(&table::SLOTS))?;
+    let next_hop_count = u64::from(capacities.get(&table::BACKEND_NEXT_HOPS));
+    let syn_buckets = capacities.get(&table::DROPPED_SYNS);
     let fast = u8::from(options.has_fast_path && !options.log_packets);
     let offload = u8::from(fast == 1 && options.is_stack_bypass_enabled());
     let forward_to_removed =
@@ -155,6 +156,8 @@ pub(super) fn load_live_and_dry_run_objects(
         .override_global(config::SERVES_API_SERVER, &api_server, true)
         .override_global(config::BUCKETS, &buckets, true)
         .override_global(config::SLOT_COUNT, &slot_count, true)
+        .override_global(config::NEXT_HOP_COUNT, &next_hop_count, true)
+        .override_global(config::SYN_BUCKETS, &syn_buckets, true)
         .override_global(
             config::HALF_OPEN_LIMIT,
             &options.max_half_open_flow_growth_per_tick,
@@ -164,11 +167,14 @@ pub(super) fn load_live_and_dry_run_objects(
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
-    for (name, capacity) in capacities
-        .iter()
-        .filter(|(name, _)| *name != table::SLOTS.name)
-    {
-        loader.map_max_entries(name, capacity);
+    for map in table::ALL {
+        match (capacities.get(map), map.element_size) {
+            (0, _) => {}
+            (capacity, None) => _ = loader.map_max_entries(map.name, capacity),
+            (capacity, Some(size)) => {
+                create_single_value_map(map.name, &find_pin(map), capacity * size)?;
+            }
+        }
     }
     if options.max_half_open_flow_growth_per_tick == 0 {
         loader.map_max_entries(table::DROPPED_SYNS.name, 1);
@@ -210,15 +216,13 @@ pub(super) fn load_live_and_dry_run_objects(
     Ok((ebpf, DryRunObject(Arc::new(Mutex::new(dry_run_ebpf)))))
 }
 
-/// Creates and pins `SLOTS` unless it exists. Its capacity is the size of its value, which aya's
-/// loader cannot change.
-fn create_slots_map(pin: &Path, slot_count: u32) -> Result<()> {
+/// Creates and pins an array of one value unless it exists. aya's loader cannot change the size of a value.
+fn create_single_value_map(name: &'static str, pin: &Path, bytes: u32) -> Result<()> {
     if pin.exists() {
         return Ok(());
     }
-    let (array, bytes) = (bpf_map_type::BPF_MAP_TYPE_ARRAY as u32, slot_count * 8);
+    let array = bpf_map_type::BPF_MAP_TYPE_ARRAY as u32;
     let definition = aya_obj::Map::new_from_params(array, 4, bytes, 1, BPF_F_MMAPABLE);
-    let name = table::SLOTS.name;
     let map =
         MapData::create(definition, name, None).map_err(DatapathError::from_map_error(name))?;
     map.pin(pin).map_err(pin_error_converter(pin))
@@ -323,7 +327,7 @@ pub(super) fn check_pinned_maps(object: &[u8], pin_dir: &Path) -> Result<()> {
             .any(|flow_table| flow_table.has_same_name_as(map))
         {
             capacity = info.max_entries();
-        } else if map.has_same_name_as(&table::SLOTS) {
+        } else if map.element_size.is_some() {
             value_size = value_size.min(info.value_size());
         } else if map.growth_group_and_max_capacity.is_some() {
             capacity = capacity.min(info.max_entries());

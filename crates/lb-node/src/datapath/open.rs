@@ -100,6 +100,7 @@ impl Datapath {
         let capacities = MapCapacities::read_pinned_or_choose_initial(
             pin_dir,
             &options.preallocated_map_groups,
+            options.initial_flows,
             options.max_flows,
         )?;
         let loaded = load_live_and_dry_run_objects(object, &options, &capacities, find_pin);

@@ -24,6 +24,8 @@ pub struct Options {
     pub pin_dir: PathBuf,
     /// The number of flows up to which the flow tables grow.
     pub max_flows: u32,
+    /// The number of flows for which new flow tables are created, unless they are preallocated.
+    pub initial_flows: u32,
     /// The groups of maps that get their largest capacity at once, instead of growing as they fill.
     /// With [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
     pub preallocated_map_groups: BTreeSet<MapGroup>,
@@ -101,6 +103,7 @@ impl Default for Options {
         Self {
             pin_dir: DEFAULT_PIN_DIR.into(),
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
+            initial_flows: lb_common::config::INITIAL_FLOWS as u32,
             preallocated_map_groups: [MapGroup::Flows].into(),
             max_half_open_flow_growth_per_tick: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
             flow_hash_seed: lb_common::config::DEFAULT_SEED,

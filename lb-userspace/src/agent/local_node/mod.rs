@@ -24,6 +24,7 @@ mod shared_addresses;
 mod slow_start;
 mod source;
 pub(super) mod state_writer;
+mod table_size;
 
 use std::{
     collections::BTreeSet,
@@ -49,6 +50,7 @@ use self::{
     slow_start::SlowStarts,
     source::ConfigSourceState,
     state_writer::StateStore,
+    table_size::TableSizePeak,
 };
 pub(super) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
 use super::{Options, outdated::Outdated};
@@ -63,6 +65,7 @@ pub(super) struct LocalNode {
     pub(super) addresses: ServiceAddresses,
     pub(super) backend_health: BackendHealth,
     slow_starts: SlowStarts,
+    table_size_peak: TableSizePeak,
     pub(super) finishing_endpoints: FinishingEndpoints,
     pub(super) applied: AppliedState,
     pub(super) drain_progress: DrainProgressCounter,
@@ -90,6 +93,7 @@ impl LocalNode {
             addresses: ServiceAddresses::new(&options, store.state()),
             backend_health,
             slow_starts: SlowStarts::default(),
+            table_size_peak: TableSizePeak(Instant::now()),
             finishing_endpoints: FinishingEndpoints::new(&store, &options),
             applied: AppliedState::from_pinned_maps(inherited_maps),
             drain_progress: DrainProgressCounter::default(),
@@ -161,6 +165,16 @@ impl LocalNode {
         }
         if let Err(error) = datapath.reassign_per_cpu_traffic_counters(Instant::now()) {
             tracing::warn!("reassigning per-CPU counters failed, and will be tried again: {error}");
+        }
+        let remembered = self.store.state().flow_table_size;
+        let size = self.table_size_peak.record_need(
+            remembered,
+            datapath.needed_flow_table_size(),
+            Instant::now(),
+        );
+        if size != remembered {
+            self.store
+                .edit_and_save(|state| state.flow_table_size = size);
         }
         self.applied.trim_heap_if_idle();
         self.host

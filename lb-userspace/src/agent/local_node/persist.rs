@@ -78,6 +78,9 @@ pub(crate) struct PersistedState {
     /// unreachable.
     #[serde(rename = "leases")]
     pub(crate) dhcp_leases: BTreeMap<String, DhcpLease>,
+    /// The size of the flow table that this node has recently needed, if it is more than the initial one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) flow_table_size: Option<u32>,
     /// Whether `naru maintenance on` has taken this node out of the elections.
     #[serde(rename = "maintenance", skip_serializing_if = "std::ops::Not::not")]
     pub(crate) in_maintenance: bool,
@@ -148,6 +151,7 @@ impl PersistedState {
             needs_own_source_mac: parse_field_or_default(&fields, "behind_mac_filter"),
             address_allocations: parse_field_or_default(&fields, "addresses"),
             dhcp_leases: parse_field_or_default(&fields, "leases"),
+            flow_table_size: parse_field_or_default(&fields, "flow_table_size"),
             in_maintenance: parse_field_or_default(&fields, "maintenance"),
         };
         let source = match fs::rename(&path, state_dir.join(DAMAGED_STATE_FILE)) {
@@ -200,6 +204,8 @@ mod tests {
         );
         let drained = ["10.0.0.1:80", "10.0.0.2", "default/web-0"];
         let persisted = PersistedState {
+            flow_table_size: Some(80_000),
+            needs_own_source_mac: true,
             drained_backends: drained.map(|text| text.parse().expect("target")).into(),
             group_drains: serde_json::from_str(r#"{"10.0.0.2": {"stamp": 1, "drained": true}}"#)
                 .expect("drains"),

@@ -18,7 +18,7 @@ use crate::control::{FlowTableStatus, SnatPortUsage};
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.
 const WARNING_PERCENT: u64 = 80;
-/// The average number of flow table entries to scan per second. The table's capacity divided by this is
+/// The average number of flow table entries to scan per second. The table's largest capacity divided by this is
 /// the interval between scans, which bounds the CPU time that a large table costs.
 const ENTRIES_SCANNED_PER_SECOND: u32 = 1 << 16;
 /// The longest interval between scans.
@@ -89,7 +89,7 @@ impl FlowTableMonitor {
         let now = Instant::now();
         if self.running_scan.is_none() && self.next_scan_at.is_none_or(|due| due <= now) {
             let tables = datapath.flow_tables();
-            let seconds = tables.capacity() / ENTRIES_SCANNED_PER_SECOND;
+            let seconds = datapath.max_flow_table_capacity() / ENTRIES_SCANNED_PER_SECOND;
             self.next_scan_at =
                 Some(now + Duration::from_secs(seconds.into()).min(MAX_SCAN_INTERVAL));
             let scan = move || FlowTableUsage::measure(&tables);

@@ -93,6 +93,8 @@ pub struct Options {
     pub is_removed_backend_policy_set: bool,
     /// Whether the user has chosen the size of the flow table, which a memory limit then does not reduce.
     pub is_max_flows_set: bool,
+    /// Whether the flow table starts small even where growth may come late.
+    pub always_grows_flow_table: bool,
     /// The source addresses and ports for SNAT of flows to backends on other nodes.
     pub snat: SnatConfig,
     /// Options for loading and pinning the BPF programs and maps.

@@ -1,4 +1,5 @@
 //! The steps before the programs are loaded: checking the host and sizing the maps.
 
-pub(super) mod memory_limit;
+mod cgroup_limits;
+pub(super) mod flow_table;
 pub(super) mod preflight;

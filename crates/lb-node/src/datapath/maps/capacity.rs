@@ -1,6 +1,6 @@
 //! The capacities of the maps that start small and grow with need.
 //!
-//! Each such map has only two sizes, an initial and a maximum one, because every resize is expensive:
+//! Apart from the flow tables, each has only an initial and a maximum size, because every resize is expensive:
 //! all programs must pass the verifier again. The maps of a [`MapGroup`] grow together.
 //!
 //! A map of maps would let the agent swap a table in one step, but every lookup of every packet
@@ -13,7 +13,7 @@ use std::{
 
 use aya::maps::MapInfo;
 use lb_common::{
-    FULL_CAPACITY_ABI_VERSION, Slot, config,
+    FULL_CAPACITY_ABI_VERSION, config,
     flow_table::{WAYS, flow_bucket_count, reply_bucket_count},
 };
 use lb_model::DesiredState;
@@ -82,8 +82,7 @@ impl MapGroup {
 
     const fn initial_capacity(self, largest: usize) -> usize {
         match self {
-            Self::Flows => config::INITIAL_FLOWS,
-            Self::Connections | Self::Slots => largest / 8,
+            Self::Flows | Self::Connections | Self::Slots => largest / 8,
             Self::Services => largest / 16,
             Self::LegacySockets => 1,
         }
@@ -100,9 +99,21 @@ impl MapCapacities {
     pub(crate) fn read_pinned_or_choose_initial(
         pin_dir: &Path,
         preallocated: &BTreeSet<MapGroup>,
+        initial_flows: u32,
         max_flows: u32,
     ) -> Result<Self> {
         let mut full_groups = preallocated.clone();
+        let flows = match preallocated.contains(&MapGroup::Flows) {
+            true => max_flows,
+            false => max_flows.min(initial_flows),
+        };
+        let buckets =
+            read_pinned_capacity(pin_dir, &table::FLOWS)?.unwrap_or(flow_bucket_count(flows));
+        if buckets >= flow_bucket_count(max_flows)
+            || buckets > flow_bucket_count(config::INITIAL_FLOWS as u32)
+        {
+            full_groups.insert(MapGroup::Flows);
+        }
         if pinned_abi_version(pin_dir) == FULL_CAPACITY_ABI_VERSION {
             full_groups.extend(list_growing_maps().map(|(_, group, _)| group));
         }
@@ -123,12 +134,7 @@ impl MapCapacities {
             };
             capacities.0.entry(map.name).or_insert(capacity as u32);
         }
-        let flows = match full_groups.contains(&MapGroup::Flows) {
-            true => max_flows,
-            false => max_flows.min(config::INITIAL_FLOWS as u32),
-        };
-        let pinned_buckets = read_pinned_capacity(pin_dir, &table::FLOWS)?;
-        capacities.set_flow_table_bucket_count(pinned_buckets.unwrap_or(flow_bucket_count(flows)));
+        capacities.set_flow_table_bucket_count(buckets);
         Ok(capacities)
     }
 
@@ -137,33 +143,26 @@ impl MapCapacities {
         self.0.get(map.name).copied().unwrap_or_default()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, u32)> {
-        self.0.iter().map(|(name, capacity)| (*name, *capacity))
-    }
-
     pub(crate) fn flow_table_bucket_count(&self) -> u32 {
         self.get(&table::FLOWS)
     }
 
     /// Returns whether all maps of `group` have their largest capacity. The flow tables are not
-    /// checked, so this is always true for their group.
+    /// checked.
     pub(crate) fn is_full_size(&self, group: MapGroup) -> bool {
         let mut maps = list_growing_maps().filter(|(_, own_group, _)| *own_group == group);
         maps.all(|(map, _, largest)| self.get(map) as usize == largest)
     }
 
-    /// Returns the capacities of all maps after the maps in `groups` have been resized to their maximum.
-    pub(crate) fn with_max_capacity_for(
-        &self,
-        groups: &BTreeSet<MapGroup>,
-        max_flows: u32,
-    ) -> Self {
+    /// Returns the capacities of all maps after the maps in `groups` have been resized to their maximum,
+    /// and the flow tables among them for `flows`.
+    pub(crate) fn with_max_capacity_for(&self, groups: &BTreeSet<MapGroup>, flows: u32) -> Self {
         let mut resized = self.clone();
         let maps = list_growing_maps().filter(|(_, group, _)| groups.contains(group));
         let largest = maps.map(|(map, _, largest)| (map.name, largest as u32));
         resized.0.extend(largest);
         if groups.contains(&MapGroup::Flows) {
-            resized.set_flow_table_bucket_count(flow_bucket_count(max_flows));
+            resized.set_flow_table_bucket_count(flow_bucket_count(flows));
         }
         resized
     }
@@ -193,9 +192,7 @@ pub(super) fn read_pinned_capacity(pin_dir: &Path, map: &MapSpec) -> Result<Opti
         return Ok(None);
     }
     let info = MapInfo::from_pin(pin).map_err(DatapathError::from_map_error(map.name))?;
-    // The slots are the elements of a single value.
-    Ok(Some(match map.has_same_name_as(&table::SLOTS) {
-        true => info.value_size() / size_of::<Slot>() as u32,
-        false => info.max_entries(),
-    }))
+    Ok(Some(map.element_size.map_or(info.max_entries(), |size| {
+        info.value_size() / size
+    })))
 }

@@ -12,6 +12,10 @@ pub(crate) struct MapSpec {
     /// For a map that starts small and grows, the group of maps that it grows with and its largest
     /// capacity. It is `None` for the flow tables, whose size the operator chooses.
     pub(crate) growth_group_and_max_capacity: Option<(MapGroup, usize)>,
+    /// For a growing map that has all its elements in one value, the size of an element.
+    pub(crate) element_size: Option<u32>,
+    /// Whether the programs refill the map by themselves, so that a resize copies nothing.
+    pub(crate) is_cache: bool,
 }
 
 /// Whether a BPF map survives a restart of the agent, and whether it is shared with the second copy of
@@ -29,7 +33,7 @@ pub(crate) enum MapLifetime {
 /// A set of maps that grow together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MapGroup {
-    /// The flow tables.
+    /// The flow tables, and the memory of the SYN flood defence.
     Flows,
     /// The LRU maps of the host's own connections, connections to pod IPs and session affinities.
     Connections,
@@ -48,6 +52,8 @@ impl MapSpec {
             pin_name: name,
             lifetime,
             growth_group_and_max_capacity: None,
+            element_size: None,
+            is_cache: false,
         }
     }
 
@@ -59,6 +65,20 @@ impl MapSpec {
         let growth = Some((group, largest));
         Self {
             growth_group_and_max_capacity: growth,
+            ..self
+        }
+    }
+
+    pub(super) const fn with_elements_in_one_value(self, size: usize) -> Self {
+        Self {
+            element_size: Some(size as u32),
+            ..self
+        }
+    }
+
+    pub(super) const fn refilled_by_programs(self) -> Self {
+        Self {
+            is_cache: true,
             ..self
         }
     }

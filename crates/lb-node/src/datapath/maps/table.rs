@@ -6,15 +6,16 @@
 use std::{path::PathBuf, sync::Arc};
 
 use lb_common::{
-    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CpuState, Device,
-    DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue, HostStackConnection,
-    LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ServiceClient,
-    SessionAffinityEntry, Setting, TrafficCounters, Tuple, VerdictCount,
+    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedNextHop,
+    CpuState, Device, DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue,
+    HostStackConnection, LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth,
+    ServiceClient, SessionAffinityEntry, Setting, Slot, TrafficCounters, Tuple, VerdictCount,
     affinity_link::ServiceBackend,
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
     config, hook_probe,
     port_range::PortRanges,
     stats::CounterId,
+    syn_flood::DROPPED_SYN_BUCKETS,
 };
 
 use super::{
@@ -59,7 +60,8 @@ declare_maps! {
     NODE_PORTS: Host.growing_with_group(Services, config::MAX_FRONTENDS) => node_ports: HashHandle<Frontend, NodePortState>;
     PORT_RANGES: Host => port_ranges: HashHandle<Frontend, PortRanges>;
     SERVICES: Host => services: MmapArray;
-    SLOTS: Host.growing_with_group(Slots, config::MAX_SLOTS) => slots: MmapArray;
+    SLOTS: Host.growing_with_group(Slots, config::MAX_SLOTS).with_elements_in_one_value(size_of::<Slot>())
+        => slots: MmapArray;
     BACKENDS: Host.growing_with_group(Services, config::MAX_BACKENDS) => backends: ArrayHandle<Backend>;
     SOURCE_RANGES: Host.pinned_as("SOURCES") => source_ranges: LpmTrieHandle<ServiceClient, u32>;
     RR_COUNTERS: Host.pinned_as("TURNS") => rr_counters: ArrayHandle<u64>;
@@ -90,7 +92,7 @@ declare_maps! {
     FRAGMENTS: Host;
     HALF_OPEN: Agent;
     RETRIES: Agent;
-    DROPPED_SYNS: AgentAndDryRun;
+    DROPPED_SYNS: AgentAndDryRun.growing_with_group(Flows, DROPPED_SYN_BUCKETS).refilled_by_programs();
     LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;
     POD_IP_FLOWS: Host.pinned_as("DIRECT").growing_with_group(Connections, config::MAX_POD_IP_CONNECTIONS)
@@ -112,7 +114,8 @@ declare_maps! {
     TETHER: Agent;
 
     // Next hops and host bypass
-    BACKEND_NEXT_HOPS: AgentAndDryRun;
+    BACKEND_NEXT_HOPS: AgentAndDryRun.growing_with_group(Services, config::MAX_BACKENDS)
+        .with_elements_in_one_value(size_of::<CachedNextHop>()).refilled_by_programs();
     CLIENT_NEXT_HOPS: Agent;
     OFFLOADS: AgentAndDryRun => offloads: MmapArray;
     BYPASS_REQUESTS: Agent;

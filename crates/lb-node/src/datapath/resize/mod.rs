@@ -62,6 +62,9 @@ pub(super) struct ResizeState {
     pub(super) failover_import_entry_count: Arc<AtomicUsize>,
     /// The copy from the flow tables that the previous agent was replacing when it died.
     pub(super) interrupted_flow_copy: Option<FlowTableCopy>,
+    /// The number of flows at the last check, with the entries of other nodes.
+    latest_flow_count: usize,
+    refuses_images_while_growing: bool,
     map_staging_thread: Option<MapStagingThread>,
     /// Whether a link still runs a program that uses replaced maps.
     has_links_to_old_programs: bool,
@@ -98,6 +101,9 @@ impl Datapath {
             );
             self.map_resize_state.last_failure_time_and_message = Some((Instant::now(), message));
         }
+        let may_grow = self.may_flow_table_grow() && self.last_resize_failure().is_none();
+        self.maps
+            .write_setting(Setting::FlowTableMayGrow, may_grow.into());
         match self.is_resizing_maps() {
             true => STAGING_POLL_INTERVAL,
             false => CHECK_INTERVAL,
@@ -134,7 +140,7 @@ impl Datapath {
             tracing::warn!("resizing the BPF maps failed, and will be tried again: {error}");
         }
         groups.retain(|group| !self.capacities.is_full_size(*group));
-        self.start_resize(groups)?;
+        self.start_resize(groups, self.options.max_flows)?;
         self.finish_resize()
     }
 
@@ -161,16 +167,16 @@ impl Datapath {
         if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
             return Ok(());
         }
-        let groups = self.find_groups_to_resize()?;
+        let (groups, flow_table_size) = self.find_groups_to_resize()?;
         if groups.is_empty() {
             self.map_resize_state.last_failure_time_and_message = None;
         }
-        self.start_resize(groups)
+        self.start_resize(groups, flow_table_size)
     }
 
     /// Starts the thread that creates and fills the resized maps of `groups`. Does nothing if `groups`
     /// is empty.
-    fn start_resize(&mut self, groups: BTreeSet<MapGroup>) -> Result<()> {
+    fn start_resize(&mut self, groups: BTreeSet<MapGroup>, flow_table_size: u32) -> Result<()> {
         if groups.is_empty() {
             return Ok(());
         }
@@ -183,7 +189,7 @@ impl Datapath {
             current_capacities: self.capacities.clone(),
             new_capacities: self
                 .capacities
-                .with_max_capacity_for(&groups, self.options.max_flows),
+                .with_max_capacity_for(&groups, flow_table_size),
             flow_tables: self.flow_tables(),
             program_names: loaded.map(|(name, _)| name.to_owned()).collect(),
         };

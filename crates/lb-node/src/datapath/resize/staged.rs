@@ -71,10 +71,9 @@ impl ResizePlan {
             flows: is_staged(&table::FLOWS).then(copy_flows),
             maps: Vec::new(),
         };
-        for map in table::ALL
-            .iter()
-            .filter(|map| map.growth_group_and_max_capacity.is_some() && is_staged(map))
-        {
+        for map in table::ALL.iter().filter(|map| {
+            map.growth_group_and_max_capacity.is_some() && !map.is_cache && is_staged(map)
+        }) {
             let source = RawMap::open(map.name, &dirs::pin_path(pin_dir, map))?;
             let target = RawMap::open(map.name, &find_pin(map))?;
             copies.maps.push(MapCopy::new(source, target));

@@ -1,13 +1,14 @@
-//! Fits the flow table to the memory limit of the agent's cgroup.
+//! Chooses the first and the largest size of the flow table, for the machine and the limits of the agent's cgroup.
 //!
 //! The kernel charges a map to the cgroup that has created it. An agent that inherits its maps therefore runs
 //! with a limit under which it could not start after a reboot, so the plan is always made for a cold start.
 
-use std::{fs, path::Path};
-
 use lb_common::config::INITIAL_FLOWS;
 use lb_group::findings::{Finding, FindingId};
 use lb_node::datapath::{self, MapGroup};
+
+use super::cgroup_limits::CgroupLimits;
+use crate::agent::Options;
 
 const MIB: u64 = 1 << 20;
 /// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.
@@ -18,6 +19,19 @@ const BYTES_PER_FLOW: u64 = 370;
 /// The smallest flow table that the agent chooses by itself.
 const MIN_FLOWS: u32 = 8192;
 
+/// The number of CPUs above which a burst may fill a small table before it has grown.
+const MAX_CPUS_FOR_SMALL_TABLE: usize = 16;
+/// The CPU limit below which a resize may stall the agent. Linux 6.18 lets the verifier overdraw the quota, and
+/// then stops all threads until that is repaid.
+const MIN_MILLICORES_TO_GROW: u64 = 1000;
+
+/// The consequences of the cgroup's limits.
+struct Fit {
+    /// Whether they allow for a resize, with both tables and a second set of programs.
+    has_room_to_grow: bool,
+    finding: Option<Finding>,
+}
+
 /// The size of the flow table under a memory limit, and the finding if that limit matters.
 #[derive(Debug, PartialEq, Eq)]
 struct MemoryPlan {
@@ -27,14 +41,38 @@ struct MemoryPlan {
     finding: Option<Finding>,
 }
 
-/// Reduces the flow table and the number of loader threads in `options` to fit this process's limit. The flow
-/// table keeps its size if the user has set it.
-pub(crate) fn fit_into_own_cgroup(
-    options: &mut datapath::Options,
-    is_max_flows_set: bool,
+/// Sets the sizes of the flow table in `datapath`. `remembered_size` is the one that earlier agents have needed.
+/// Returns a finding if the memory limit matters.
+pub(crate) fn choose_sizes(
+    datapath: &mut datapath::Options,
+    options: &Options,
+    remembered_size: Option<u32>,
 ) -> Option<Finding> {
-    let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit = read_limit(&memberships, Path::new("/sys/fs/cgroup"))?;
+    let fit = fit_into_limits(datapath, CgroupLimits::read_own(), options.is_max_flows_set);
+    let is_large_machine = datapath.preloaded_programs == datapath::PreloadedPrograms::WithXdp
+        || std::thread::available_parallelism()
+            .is_ok_and(|cpus| cpus.get() > MAX_CPUS_FOR_SMALL_TABLE);
+    if !options.always_grows_flow_table && (is_large_machine || !fit.has_room_to_grow) {
+        datapath.initial_flows = datapath.max_flows;
+    } else if fit.has_room_to_grow {
+        datapath.initial_flows = datapath
+            .initial_flows
+            .max(remembered_size.unwrap_or_default());
+    }
+    fit.finding
+}
+
+/// Reduces the flow table and the number of loader threads in `options` to fit the `limits`. The flow table keeps
+/// its size if the user has set it.
+fn fit_into_limits(
+    options: &mut datapath::Options,
+    limits: CgroupLimits,
+    is_max_flows_set: bool,
+) -> Fit {
+    let limit = limits.memory_bytes.unwrap_or(u64::MAX);
+    let is_throttled = limits
+        .millicores
+        .is_some_and(|millicores| millicores < MIN_MILLICORES_TO_GROW);
     let groups = &options.preallocated_map_groups;
     let other_bytes = BYTES_AT_START
         + BYTES_PER_POSSIBLE_CPU * datapath::count_possible_cpus()
@@ -54,11 +92,25 @@ pub(crate) fn fit_into_own_cgroup(
         }
     };
     options.max_flows = plan.max_flows;
-    let threads = 1 + plan.spare_bytes / BYTES_PER_FURTHER_LOADER_THREAD;
+    // The table before the last has at most half its size.
+    let bytes_while_growing = other_bytes
+        + BYTES_PER_FLOW * u64::from(plan.max_flows) * 3 / 2
+        + BYTES_PER_FURTHER_LOADER_THREAD;
+    let spare_while_growing = limit.checked_sub(bytes_while_growing);
+    let threads = match is_throttled {
+        // A single thread verifies all programs before the agent is ready.
+        true => 1,
+        false => {
+            1 + spare_while_growing.unwrap_or(plan.spare_bytes) / BYTES_PER_FURTHER_LOADER_THREAD
+        }
+    };
     options.max_loader_threads = options
         .max_loader_threads
         .min(usize::try_from(threads).unwrap_or(usize::MAX));
-    plan.finding
+    Fit {
+        has_room_to_grow: spare_while_growing.is_some() && !is_throttled,
+        finding: plan.finding,
+    }
 }
 
 /// Returns the bytes that a group of maps takes beyond its initial size, apart from the flow table.
@@ -69,26 +121,6 @@ const fn estimate_growth(group: MapGroup) -> u64 {
         MapGroup::Services => 36,
         MapGroup::Slots => 14,
     }
-}
-
-/// Returns the lowest memory limit of the cgroups in `memberships` and of their ancestors, for cgroup v1 and
-/// v2. In a container the mount at `root` may begin anywhere on that path, so missing files do not count.
-fn read_limit(memberships: &str, root: &Path) -> Option<u64> {
-    let cgroups =
-        memberships
-            .lines()
-            .filter_map(|line| match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-                [_, "", path] => Some((root.to_owned(), path, "memory.max")),
-                [_, "memory", path] => Some((root.join("memory"), path, "memory.limit_in_bytes")),
-                _ => None,
-            });
-    let files = cgroups.flat_map(|(mount, path, file)| {
-        let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
-        ancestors.map(move |dir| mount.join(dir).join(file))
-    });
-    files
-        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
-        .min()
 }
 
 /// Halves the flow table until it fits into `limit` beside `other_bytes`.
@@ -158,23 +190,37 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_on_the_path_counts_in_both_versions_of_cgroups() {
-        let root = tempfile::tempdir().unwrap();
-        let write = |file: &str, text: &str| {
-            let path = root.path().join(file);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
+    fn the_table_starts_small_only_where_it_can_grow_in_time() {
+        let find_initial_size = |limits| {
+            let mut options = datapath::Options {
+                preallocated_map_groups: [].into(),
+                ..datapath::Options::default()
+            };
+            let fit = fit_into_limits(&mut options, limits, false);
+            if fit.has_room_to_grow {
+                options.initial_flows
+            } else {
+                options.max_flows
+            }
         };
-        write("pods/agent/memory.max", "max\n");
-        assert_eq!(read_limit("0::/pods/agent\n", root.path()), None);
-        write("pods/memory.max", "200\n");
-        write("memory.max", "300\n");
-        assert_eq!(read_limit("0::/pods/agent\n", root.path()), Some(200));
-        assert_eq!(read_limit("0::/\n", root.path()), Some(300));
-        write("memory/memory.limit_in_bytes", "100\n");
+        let cpu_bytes = BYTES_PER_POSSIBLE_CPU * datapath::count_possible_cpus();
+        let limit_memory = |mib| CgroupLimits {
+            memory_bytes: Some(mib * MIB + cpu_bytes),
+            ..CgroupLimits::default()
+        };
         assert_eq!(
-            read_limit("4:memory:/docker/abc\n3:cpu:/\n", root.path()),
-            Some(100)
+            [100, 200, 256].map(limit_memory).map(find_initial_size),
+            [65_536, 262_144, 20_000]
+        );
+        let limit_cpu = |millicores| CgroupLimits {
+            millicores,
+            ..CgroupLimits::default()
+        };
+        assert_eq!(
+            [Some(100), Some(1000), None]
+                .map(limit_cpu)
+                .map(find_initial_size),
+            [262_144, 20_000, 20_000]
         );
     }
 }
