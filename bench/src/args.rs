@@ -449,7 +449,7 @@ pub(crate) struct MetallbArgs {
 pub(crate) struct ScaleArgs {
     /// Run only these parts of the benchmark
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "packets,flood")]
+    #[arg(default_value = "packets,flood,burst")]
     pub(crate) part: Vec<ScalePart>,
     /// For `--part packets`: configuration sizes (services x backends per service); the first is
     /// the baseline
@@ -477,6 +477,8 @@ pub(crate) enum ScalePart {
     Packets,
     /// Established and new connections during a SYN flood
     Flood,
+    /// A cold node that suddenly gets many lasting connections
+    Burst,
 }
 
 /// Arguments of the `failover` benchmark.
@@ -527,7 +529,7 @@ pub(crate) struct GossipArgs {
     /// Cluster sizes to measure, in nodes
     #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "20",
           default_value_if("quick", "true", "5"),
-          value_parser = clap::value_parser!(u8).range(4..=50))]
+          value_parser = clap::value_parser!(u8).range(3..=50))]
     pub(crate) nodes: Vec<u8>,
     /// Size of a further group whose membership is only simulated; 0 for none
     #[arg(long, value_name = "N", default_value_t = 250, default_value_if("quick", "true", "50"),

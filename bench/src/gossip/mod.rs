@@ -120,8 +120,7 @@ fn measure_idle_cluster(args: &GossipArgs, node_count: u8) -> Result<Vec<NodeCos
         ServiceSpec::new(&format!("web-{index}"), vip, 80, 3000)
     });
     let options = ClusterOptions::new(crate::select_naru_binary(args.naru.as_deref())?)
-        .with_services(services.collect::<Vec<_>>())
-        .with_agent_args(["--max-flows", "16384"]);
+        .with_services(services.collect::<Vec<_>>());
     println!("{node_count} nodes: building the LAN and starting an agent on each …");
     let cluster = Cluster::start(topology, &options)?;
     retry_until_ok(CONVERGENCE_TIMEOUT, || {

@@ -32,8 +32,14 @@ use crate::{
     rounds::quantile,
 };
 
-/// The cases in the order of the table, which starts with the default settings.
-const CASES: [SynFloodCase; 6] = [
+/// The cases in the order of the table, which starts with the default settings. Only the first one finds
+/// a node that remembers no size for its flow table.
+const CASES: [SynFloodCase; 7] = [
+    SynFloodCase::new(
+        Algorithm::RoundRobin,
+        ForwardingMode::Nat,
+        NodeState::GrowingTable,
+    ),
     SynFloodCase::new(
         Algorithm::RoundRobin,
         ForwardingMode::Nat,

@@ -62,6 +62,8 @@ pub(super) enum NodeState {
     DrainWindowOpen,
     /// The nodes use conntrack and drop packets in state `invalid`.
     Conntrack,
+    /// The flow table has its initial size, and grows during the flood.
+    GrowingTable,
 }
 
 /// One SYN flood scenario: Naru's algorithm and forwarding mode, and the state of the nodes.
@@ -120,6 +122,7 @@ impl SynFloodCase {
             NodeState::Steady => "plain",
             NodeState::DrainWindowOpen => "drain window open",
             NodeState::Conntrack => "conntrack",
+            NodeState::GrowingTable => "growing table",
         };
         format!("{name}, {condition}")
     }
@@ -153,7 +156,12 @@ impl<'a> DeployedService<'a> {
         // Start with a short drain window, so that the backends become stable quickly. If the case
         // needs an open window, the agents are then restarted with a long one.
         let options = |manifests: &Manifests, node: &str, window| {
-            lan::native_agent_options(naru, manifests, node).args(["--drain-window", window])
+            lan::native_agent_options(naru, manifests, node)
+                .args(["--drain-window", window])
+                .arg(match case.node_state {
+                    NodeState::GrowingTable => "--grow-flow-table",
+                    _ => "--max-flows=262144",
+                })
         };
         let nodes: &[&str] = match case.mode {
             ForwardingMode::Dsr => &[REMOTE_DSR_NODE, NARU_NODE],
