@@ -53,6 +53,9 @@ const MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE: usize = 4;
 /// second.
 const PINGS_PER_COSTLY_PROBE: u32 = 5;
 
+/// The fraction of a heartbeat interval by which a peer's ping may be late, before this node sends its own.
+const HEARTBEAT_SLACK_DIVISOR: u32 = 10;
+
 /// The liveness of a peer's agent and kernel, as this node's failure detector has determined it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PeerStatus {
@@ -205,6 +208,29 @@ impl FailureDetector {
         }
     }
 
+    /// Lets a ping from a watched owner stand in for this node's next one, so that two owners who watch each other
+    /// need only one exchange. The ping must echo a datagram of the last interval, which proves both directions.
+    pub(super) fn record_ping_from_peer(
+        &mut self,
+        sender: SocketAddr,
+        echo_age: Duration,
+        now: Instant,
+    ) {
+        let slack = self.heartbeat_interval / HEARTBEAT_SLACK_DIVISOR;
+        if let Some(peer) = self.peers.get_mut(&sender)
+            && (peer.status, peer.ping_reason) == (PeerStatus::Live, Some(PingReason::Owner))
+            && peer
+                .agent_probes
+                .pending_probe_send_time_and_timeout
+                .is_none()
+            && !peer.agent_probes.is_due(now)
+            && echo_age <= self.heartbeat_interval + slack
+        {
+            peer.agent_probes.next_probe_at = Some(now + self.heartbeat_interval + slack);
+            peer.agent_probes.time_without_answer = slack;
+        }
+    }
+
     /// Notes that the peer's agent has answered a recent ping.
     pub(super) fn record_ping_answer(&mut self, address: SocketAddr, now: Instant) {
         let Some(peer) = self.peers.get_mut(&address) else {
@@ -318,6 +344,9 @@ impl FailureDetector {
                 let misses = peer.agent_probes.missed_probe_count;
                 let wait = if is_absent {
                     absent_interval
+                } else if misses == 0 {
+                    // The wait for the peer's own ping must not delay the takeover.
+                    retry_interval.saturating_sub(peer.agent_probes.time_without_answer)
                 } else {
                     retry_interval
                 };
@@ -407,7 +436,7 @@ impl UnansweredProbes {
     /// Schedules a probe for now, unless one awaits its answer.
     fn start_probing(&mut self, now: Instant) {
         if self.pending_probe_send_time_and_timeout.is_none() {
-            self.next_probe_at = Some(now);
+            (self.next_probe_at, self.time_without_answer) = (Some(now), Duration::ZERO);
         }
     }
 

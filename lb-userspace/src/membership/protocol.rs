@@ -268,6 +268,11 @@ impl Protocol {
                 }
             }
             Message::Control(control) => {
+                if let (FailureDetectorMessage::Ping { requester: None }, Freshness::EchoAge(age)) =
+                    (control, freshness)
+                {
+                    self.detector.record_ping_from_peer(sender, age, now);
+                }
                 if matches!(freshness, Freshness::EchoAge(age) if age < MAX_ANSWER_AGE)
                     || !matches!(
                         control,

@@ -122,6 +122,11 @@ impl SimulatedMember {
                 }
             }
             Datagram::Control(FailureDetectorMessage::Ping { requester }) => {
+                // Simulated datagrams have no echo.
+                if requester.is_none() {
+                    self.detector
+                        .record_ping_from_peer(sender, Duration::ZERO, now);
+                }
                 if let Some(responder) = self.roster.local_identity_for_ping_answer() {
                     self.send_failure_detector_message(
                         sender,

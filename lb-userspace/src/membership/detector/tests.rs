@@ -149,3 +149,28 @@ fn a_node_that_goes_down_causes_a_check_of_the_nodes_that_nobody_watches() {
             .contains(&ProbeOrFailureReport::Agent(unwatched))
     );
 }
+
+#[test]
+fn an_owners_own_pings_replace_those_to_it_and_delay_no_verdict() {
+    let after_last_answer =
+        Simulation::new(Some(PingReason::Owner)).run_for(300, Answering::Nobody);
+    // An old echo means that the peer may not hear this node.
+    for (echo_age, own_pings) in [(HEARTBEAT, 0), (2 * HEARTBEAT, 20)] {
+        let mut simulation = Simulation::new(Some(PingReason::Owner));
+        for round in 0..=20 {
+            let arrived_at = simulation.now - Duration::from_millis(1);
+            simulation
+                .detector
+                .record_ping_from_peer(simulation.peer, echo_age, arrived_at);
+            simulation.run_for(if round < 20 { 50 } else { 0 }, Answering::Agent);
+        }
+        assert_eq!(
+            simulation.count_probes(ProbeOrFailureReport::Agent),
+            own_pings
+        );
+        assert_eq!(
+            simulation.run_for(300, Answering::Nobody),
+            after_last_answer
+        );
+    }
+}
