@@ -59,7 +59,7 @@ impl NaruNode {
             Path::new(BPFFS_ROOT).join(format!("{PIN_DIR_PREFIX}{}-{name}", std::process::id()));
         datapath::check_bpf_prerequisites(&pin_dir)?;
         let datapath = Datapath::open(
-            lb_object::OBJECT,
+            lb_object::COMPRESSED_OBJECT,
             Options {
                 pin_dir: pin_dir.clone(),
                 max_flows: spec.max_flows,

@@ -8,5 +8,5 @@ use clap::Parser;
 fn main() -> ExitCode {
     naru::build_info::register(env!("NARU_COMMIT"), option_env!("NARU_IMAGE_REPOSITORY"));
     naru::cli::print_shell_completions_if_requested();
-    naru::cli::run(naru::cli::Cli::parse(), lb_object::OBJECT)
+    naru::cli::run(naru::cli::Cli::parse(), lb_object::COMPRESSED_OBJECT)
 }

@@ -52,8 +52,9 @@ impl Node {
             connection_drain_period: Duration::ZERO,
             ..Options::default()
         };
-        self.datapath =
-            Some(Datapath::open(lb_object::OBJECT, options).expect("cannot load the program"));
+        self.datapath = Some(
+            Datapath::open(lb_object::COMPRESSED_OBJECT, options).expect("cannot load the program"),
+        );
     }
 
     fn datapath(&mut self) -> &mut Datapath {

@@ -79,7 +79,7 @@ impl LoadedProgram {
     pub(crate) fn load(variant: Variant) -> Self {
         let pin_dir = PinDir::new("model", 0);
         let mut datapath = Datapath::open(
-            lb_object::OBJECT,
+            lb_object::COMPRESSED_OBJECT,
             Options {
                 pin_dir: pin_dir.0.clone(),
                 // Keep the flow table small, because it may be read in full after every packet.

@@ -102,7 +102,7 @@ impl LoadedDatapath {
             ..options
         };
         Self {
-            datapath: Datapath::open(lb_object::OBJECT, options.clone()).unwrap(),
+            datapath: Datapath::open(lb_object::COMPRESSED_OBJECT, options.clone()).unwrap(),
             options,
             pins,
         }
@@ -146,7 +146,7 @@ impl PooledDatapath {
         drop(datapath);
         modify(&pins.maps_dir(), &mut options);
         Self(Some(LoadedDatapath {
-            datapath: Datapath::open(lb_object::OBJECT, options.clone()).unwrap(),
+            datapath: Datapath::open(lb_object::COMPRESSED_OBJECT, options.clone()).unwrap(),
             options,
             pins,
         }))

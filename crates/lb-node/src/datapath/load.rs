@@ -101,6 +101,13 @@ pub(super) fn netns_cookie() -> u64 {
     if status == 0 { cookie } else { 0 }
 }
 
+pub(super) fn decompress_object(compressed: &[u8]) -> Result<Vec<u8>> {
+    zstd::decode_all(compressed).map_err(|error| DatapathError::Load {
+        program: "object".into(),
+        reason: error.to_string(),
+    })
+}
+
 /// Returns the BPF object adapted to the running kernel. Context arguments are tagged if the kernel
 /// accepts that, see [`btf`].
 pub fn adapt_object_to_kernel(object: &[u8]) -> Result<Vec<u8>> {

@@ -11,7 +11,7 @@ use super::{
     heap,
     load::{
         DryRunObject, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
-        load_live_and_dry_run_objects, load_programs,
+        decompress_object, load_live_and_dry_run_objects, load_programs,
     },
     maps::{
         capacity::MapCapacities,
@@ -34,7 +34,7 @@ use super::{
 /// The loaded BPF programs and their maps.
 pub struct Datapath {
     pub(super) options: Options,
-    /// The compiled object, from which the programs are loaded again for maps of another size.
+    /// The compressed object, from which the programs are loaded again for maps of another size.
     pub(super) bpf_object_bytes: &'static [u8],
     pub(super) ebpf: Ebpf,
     /// A second copy of the XDP program, for dry runs: it shares the pinned maps, but only reports what
@@ -65,7 +65,7 @@ impl Datapath {
     /// Loads the programs without attaching them. Maps pinned below `options.pin_dir` are reused,
     /// and missing ones are created. Reused maps keep their size until [`Self::resize_maps_if_needed`].
     ///
-    /// `object` is the compiled BPF object, `lb_object::OBJECT`. Call
+    /// `object` is the compiled BPF object, `lb_object::COMPRESSED_OBJECT`. Call
     /// [`super::check_bpf_prerequisites`] first.
     pub fn open(object: &'static [u8], options: Options) -> Result<Self> {
         let pin_dir = &options.pin_dir;
@@ -86,7 +86,8 @@ impl Datapath {
         dirs::clean_up_after_previous_agent(pin_dir)?;
         create_private_dir(&maps_dir(pin_dir))?;
         create_private_dir(&pin_dir.join(LINKS_DIR))?;
-        check_pinned_maps(object, pin_dir)?;
+        let elf = decompress_object(object)?;
+        check_pinned_maps(&elf, pin_dir)?;
         let pending_map_conversions =
             PendingConversions::find_and_unpin_stale_new_layout_maps(pin_dir)?;
         let maps_are_new = !find_pin(&table::BACKENDS).exists();
@@ -103,7 +104,8 @@ impl Datapath {
             options.initial_flows,
             options.max_flows,
         )?;
-        let loaded = load_live_and_dry_run_objects(object, &options, &capacities, find_pin);
+        let loaded = load_live_and_dry_run_objects(&elf, &options, &capacities, find_pin);
+        drop(elf);
         if flow_tables_are_new && loaded.is_err() {
             // Otherwise the next start would reuse their size and need as much memory again.
             unpin_flow_tables()?;

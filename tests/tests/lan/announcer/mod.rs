@@ -179,7 +179,7 @@ impl Responder {
             pin_dir: pins.0.clone(),
             ..datapath::Options::default()
         };
-        let mut datapath = Datapath::open(lb_object::OBJECT, options).unwrap();
+        let mut datapath = Datapath::open(lb_object::COMPRESSED_OBJECT, options).unwrap();
         let snapshot = node.net.snapshot().await.unwrap();
         let attached = BTreeMap::from([(node.eth0_index, false)]);
         let choice = SnatConfig::default();

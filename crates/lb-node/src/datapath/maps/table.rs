@@ -116,7 +116,7 @@ declare_maps! {
     // Next hops and host bypass
     BACKEND_NEXT_HOPS: AgentAndDryRun.growing_with_group(Services, config::MAX_BACKENDS)
         .with_elements_in_one_value(size_of::<CachedNextHop>()).refilled_by_programs();
-    CLIENT_NEXT_HOPS: Agent;
+    CLIENT_NEXT_HOPS: AgentAndDryRun;
     OFFLOADS: AgentAndDryRun => offloads: MmapArray;
     BYPASS_REQUESTS: Agent;
     NEIGHBOUR_REPORTS: Agent;

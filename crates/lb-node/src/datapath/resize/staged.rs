@@ -9,7 +9,7 @@ use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::datapath::{
     error::{DatapathError, Result},
     kernel::clock::current_tick,
-    load::{DryRunObject, load_live_and_dry_run_objects, load_programs},
+    load::{DryRunObject, decompress_object, load_live_and_dry_run_objects, load_programs},
     maps::{
         capacity::MapCapacities,
         dirs::{self, resize_staging_dir},
@@ -60,7 +60,7 @@ impl ResizePlan {
             false => dirs::pin_path(pin_dir, map),
         };
         let (mut ebpf, dry_run_ebpf) = load_live_and_dry_run_objects(
-            self.bpf_object_bytes,
+            &decompress_object(self.bpf_object_bytes)?,
             &self.options,
             &self.new_capacities,
             find_pin,
