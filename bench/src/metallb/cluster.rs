@@ -18,7 +18,6 @@ use serde_json::json;
 
 use super::{
     lost_requests::LostRequests,
-    memory::ContainerMemory,
     outage::{ARP_CLIENT, CLIENT, Outage},
 };
 use crate::{args::MetallbArgs, failover::wait_for_stable_vip_owner};
@@ -204,10 +203,10 @@ impl Cluster {
         }
     }
 
-    /// Reads the memory of the agent on a node that announces a VIP.
-    pub(super) fn read_node_memory(&self) -> Result<ContainerMemory> {
+    /// Returns the process ID of the agent on a node that announces a VIP.
+    pub(super) fn find_announcing_agent(&self) -> Result<u32> {
         let (_, owner) = self.find_vip_away_from_stable_node()?;
-        ContainerMemory::read_for_pid(self.find_agent(&owner)?)
+        self.find_agent(&owner)
     }
 
     /// Measures what clients see of `event`, and then waits until the cluster is whole again.

@@ -4,6 +4,7 @@
 //! The clusters run one after the other, because two control planes would take the cores from each other.
 
 mod cluster;
+mod idle;
 mod lost_requests;
 mod memory;
 mod outage;
@@ -12,7 +13,9 @@ use anyhow::{Context, Result};
 
 use self::{
     cluster::{Balancer, Cluster, Event},
+    idle::IdleCost,
     lost_requests::LostRequests,
+    memory::ContainerMemory,
     outage::Outage,
 };
 use crate::{
@@ -45,8 +48,10 @@ fn measure_balancer(args: &MetallbArgs, balancer: Balancer) -> Result<Vec<Row>> 
     let mut cluster = Cluster::start(args, balancer)?;
     let first_answers_ms = (0..NEW_SERVICES).map(|_| cluster.time_new_service_ms());
     let first_answers_ms = first_answers_ms.collect::<Result<_>>()?;
+    let agent = cluster.find_announcing_agent()?;
     // After a restart, the kernel charges Naru's pinned maps to a cgroup that is gone.
-    let memory = cluster.read_node_memory()?;
+    let memory = ContainerMemory::read_for_pid(agent)?;
+    let idle = IdleCost::measure_beside_agent(agent)?;
     print_progress(&format!("{name}: {KILLED_POD_TITLE}"));
     let losses = (0..args.rounds).map(|round| cluster.measure_killed_pod(round.into()));
     let losses: Vec<_> = losses.collect::<Result<_>>().context(KILLED_POD_TITLE)?;
@@ -78,6 +83,15 @@ fn measure_balancer(args: &MetallbArgs, balancer: Balancer) -> Result<Vec<Row>> 
                 "total, MiB",
                 "total_mib",
                 memory.process_mib + memory.kernel_mib,
+            ),
+    );
+    rows.push(
+        Row::new("CPU time of an idle node", name)
+            .with_number("agent, ms/s", "agent_ms_per_s", idle.agent_ms_per_second)
+            .with_number(
+                "kube-proxy, ms/s",
+                "kube_proxy_ms_per_s",
+                idle.kube_proxy_ms_per_second,
             ),
     );
     Ok(rows)
