@@ -88,6 +88,8 @@ pub struct Service {
     /// Whether the TCP connections of a removed endpoint continue until they end. `None` leaves that to
     /// the agent's `--gone-flows`.
     pub lets_removed_endpoints_finish: Option<bool>,
+    /// Whether some endpoints come from host names, which each node resolves for itself.
+    pub has_named_backends: bool,
     /// Whether a flow that its endpoint refuses or does not answer gets another. `None` retries where the
     /// other settings allow it.
     pub retries_failed_flows: Option<bool>,
@@ -262,6 +264,7 @@ impl Service {
             affinity_group,
             source_ranges,
             lets_removed_endpoints_finish,
+            has_named_backends,
             keeps_addresses_without_endpoints,
             health_check,
             health_check_node_port,
@@ -293,6 +296,7 @@ impl Service {
             && *affinity_group == other.affinity_group
             && *source_ranges == other.source_ranges
             && *lets_removed_endpoints_finish == other.lets_removed_endpoints_finish
+            && *has_named_backends == other.has_named_backends
             && *keeps_addresses_without_endpoints == other.keeps_addresses_without_endpoints
             && *health_check == other.health_check
             && *health_check_node_port == other.health_check_node_port
@@ -432,6 +436,7 @@ impl Default for Service {
             affinity_group: None,
             source_ranges: Vec::new(),
             lets_removed_endpoints_finish: None,
+            has_named_backends: false,
             keeps_addresses_without_endpoints: false,
             health_check: None,
             health_check_node_port: None,

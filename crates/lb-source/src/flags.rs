@@ -1,10 +1,11 @@
 //! Defines services from the command-line flags `--vip` and `--backend`.
 
-use std::{collections::BTreeMap, net::SocketAddr, str::FromStr};
+use std::{collections::BTreeMap, str::FromStr};
 
 use lb_common::Algorithm;
 use lb_model::{Frontend, Service};
 
+pub use super::rules::BackendAddress;
 use super::{Diagnostics, LoadResult, SourceLocation, rules, standalone};
 
 /// The services defined by flags. Every `--vip` forwards to all of the backends.
@@ -22,11 +23,11 @@ pub struct ServiceFlags {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Vip(pub Frontend);
 
-/// The value of `--backend`: `IP:PORT`, `IP:PORT=WEIGHT`, or `IP:PORT=backup`. The port may be `*`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The value of `--backend`: `HOST:PORT`, `HOST:PORT=WEIGHT`, or `HOST:PORT=backup`. The port may be `*`.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backend {
-    /// The IP address and port that the backend listens on.
-    pub addr: SocketAddr,
+    /// The host and port that the backend listens on.
+    pub addr: BackendAddress,
     /// The backend's relative share of new flows. Defaults to 1.
     pub weight: u32,
     /// Whether the backend is used only when no regular backend is available.
@@ -78,7 +79,7 @@ impl ServiceFlags {
         let backends = self.backends.iter().map(|backend| {
             let endpoint =
                 standalone::new_endpoint(backend.weight, backend.backup.then_some(1), None);
-            (SourceLocation::CommandLine, backend.addr, endpoint)
+            (SourceLocation::CommandLine, backend.addr.clone(), endpoint)
         });
         let entry = |vip: &Vip| standalone::ServiceDefinition {
             origin: SourceLocation::CommandLine,

@@ -18,6 +18,7 @@ pub mod kubernetes;
 mod lease;
 pub mod manifest;
 pub mod metallb;
+pub mod names;
 mod object;
 mod reader;
 mod redact;
@@ -31,7 +32,7 @@ pub mod text;
 pub mod watch;
 mod yaml;
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use lb_model::{DesiredState, escape_control_characters};
 use tokio::{
@@ -73,12 +74,12 @@ impl ConfigSource {
         }
     }
 
-    /// Loads the source once. Blocks on file I/O, or until the API server has responded.
+    /// Loads the source once. Blocks on file I/O and on the resolver, or until the API server has responded.
     pub fn load(&self) -> LoadResult {
         match self {
             Self::Manifests(dir) => manifest::load(dir),
-            Self::Config(file) => config::load(file),
-            Self::Flags(flags) => flags.load(),
+            Self::Config(file) => config::load(file).map(names::resolve_once),
+            Self::Flags(flags) => flags.load().map(names::resolve_once),
             Self::Cluster(cluster) => cluster.load(),
         }
     }
@@ -100,7 +101,12 @@ impl ConfigSource {
         reload: Arc<Notify>,
         state_dir: Option<PathBuf>,
     ) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
-        watch::spawn_config_source_watcher(self, reload, state_dir)
+        let may_have_names = matches!(self, Self::Config(_) | Self::Flags(_));
+        let updates = watch::spawn_config_source_watcher(self, reload, state_dir.clone());
+        match may_have_names {
+            true => names::follow_names(updates, state_dir),
+            false => updates,
+        }
     }
 }
 
@@ -136,6 +142,10 @@ pub struct LoadedSource {
     pub desired: DesiredState,
     /// Warnings for the user, sorted by file and line.
     pub warnings: Vec<ConfigWarning>,
+    /// The backends that have a host name. [`ConfigSource`] adds their addresses to `desired`.
+    pub named_backends: Vec<names::NamedBackend>,
+    /// The host names whose latest lookup has failed, each with the cause and its effect.
+    pub unresolved_names: BTreeMap<String, String>,
 }
 
 impl LoadedSource {
@@ -475,7 +485,7 @@ impl Diagnostics {
         if self.problems.is_empty() {
             let mut loaded = LoadedSource {
                 desired,
-                warnings: Vec::new(),
+                ..LoadedSource::default()
             };
             loaded.add_warnings(self.warnings);
             Ok(loaded)

@@ -314,20 +314,69 @@ pub(crate) fn parse_frontend(text: &str) -> Result<Frontend, ValidationError> {
     }
 }
 
-/// Parses a backend address in the form `IP:PORT`, or `IP:*`, which gives the port 0.
-pub(crate) fn parse_backend(text: &str) -> Result<SocketAddr, ValidationError> {
-    let (ip, port) = split_ip_and_port(text, "10.0.0.11:8080", |port| match port {
+/// The address of a backend as the user has written it. Port 0 is the one to which the client has connected.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackendAddress {
+    /// An IP address and a port.
+    Ip(SocketAddr),
+    /// A host name and a port.
+    Name(String, u16),
+}
+
+/// Parses a backend address in the form `HOST:PORT`, or `HOST:*`, which gives the port 0.
+pub(crate) fn parse_backend(text: &str) -> Result<BackendAddress, ValidationError> {
+    if is_host_name(text.trim()) {
+        let name = text.trim();
+        return Err(ValidationError::new(
+            format!("{name}: the port is missing"),
+            format!("write {name}:8080"),
+        ));
+    }
+    let (host, port) = split_ip_and_port(text, "10.0.0.11:8080", |port| match port {
         ALL_PORTS => Ok(0),
         _ => parse_port_number(port),
     })?;
-    Ok(SocketAddr::new(parse_endpoint_ip(&ip)?, port))
+    parse_backend_host(host.trim(), port)
 }
 
-/// Parses a backend address like [`parse_backend`], and takes an IP address alone as `IP:*`.
-pub(crate) fn parse_backend_with_optional_port(text: &str) -> Result<SocketAddr, ValidationError> {
-    match text.trim().parse::<IpAddr>() {
-        Ok(_) => Ok(SocketAddr::new(parse_endpoint_ip(text)?, 0)),
-        Err(_) => parse_backend(text),
+fn parse_backend_host(host: &str, port: u16) -> Result<BackendAddress, ValidationError> {
+    let ip = match host {
+        "localhost" => "127.0.0.1",
+        name if is_host_name(name) => return Ok(BackendAddress::Name(name.to_owned(), port)),
+        ip => ip,
+    };
+    Ok(BackendAddress::Ip(SocketAddr::new(
+        parse_endpoint_ip(ip)?,
+        port,
+    )))
+}
+
+/// Returns whether `text` is a host name (RFC 1123), with underscores as containers have them. A mistyped IPv4
+/// address is none, because its last label begins with a digit or all its others are numbers.
+fn is_host_name(text: &str) -> bool {
+    let labels = Vec::from_iter(text.strip_suffix('.').unwrap_or(text).split('.'));
+    let is_valid = |label: &&str| {
+        (1..=63).contains(&label.len())
+            && !label.starts_with('-')
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    let resembles_address = labels
+        .last()
+        .is_some_and(|last| last.starts_with(|first: char| first.is_ascii_digit()))
+        || labels.len() == 4 && labels[..3].iter().all(|label| label.parse::<u32>().is_ok());
+    text.len() <= 254 && labels.iter().all(is_valid) && !resembles_address
+}
+
+/// Parses a backend address like [`parse_backend`], and takes a host alone as `HOST:*`.
+pub(crate) fn parse_backend_with_optional_port(
+    text: &str,
+) -> Result<BackendAddress, ValidationError> {
+    let host = text.trim();
+    match host.parse::<IpAddr>().is_ok() || is_host_name(host) {
+        true => parse_backend_host(host, 0),
+        false => parse_backend(text),
     }
 }
 

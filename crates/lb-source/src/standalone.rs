@@ -2,18 +2,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use lb_common::port_range::PortRanges;
+use lb_common::{Protocol, port_range::PortRanges};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, FrontendPorts, Node, Service, ServiceName,
 };
 
 use super::{
     Diagnostics, LoadResult, SourceLocation,
-    rules::{self, ValidationError},
+    names::NamedBackend,
+    rules::{self, BackendAddress, ValidationError},
 };
+
+/// The address that stands for a host name while the port of its backend is checked.
+const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::BROADCAST);
 
 /// A service as the user defined it, with its addresses already parsed.
 #[derive(Clone, Debug)]
@@ -28,7 +32,7 @@ pub(super) struct ServiceDefinition {
     pub(super) settings: Service,
     /// The backends, each with the location of its definition. Port 0 means that the backend listens on the
     /// port to which the client connected.
-    pub(super) backends: Vec<(SourceLocation, SocketAddr, Endpoint)>,
+    pub(super) backends: Vec<(SourceLocation, BackendAddress, Endpoint)>,
 }
 
 /// Creates an endpoint with the given weight. One with a `backup_order` is used only when no regular
@@ -59,16 +63,29 @@ impl ServiceDefinition {
         ServiceName(format!("-/{name}:{}", ports.trim_end_matches("/tcp")))
     }
 
-    /// Builds the service for one frontend. A backend without a port gets that of the frontend.
-    fn build_service(&self, frontend: Frontend, diagnostics: &mut Diagnostics) -> Service {
+    /// Builds the service for one frontend. A backend without a port gets that of the frontend. Those with
+    /// a host name are added to `named` instead.
+    fn build_service(
+        &self,
+        frontend: Frontend,
+        named: &mut Vec<NamedBackend>,
+        diagnostics: &mut Diagnostics,
+    ) -> Service {
         let object = format!("service {frontend}");
         let mut service = self.settings.clone();
         service.frontends = BTreeSet::from([frontend]);
         if let ([first, _, ..], Some(_)) = (&self.frontends[..], service.affinity_timeout) {
             service.affinity_group = Some(self.service_name(first).0);
         }
-        for (origin, addr, endpoint) in &self.backends {
-            let (mut addr, port) = (*addr, frontend.addr.port());
+        let mut names = BTreeSet::new();
+        for (origin, address, endpoint) in &self.backends {
+            let port = frontend.addr.port();
+            let (mut addr, host) = match address {
+                BackendAddress::Ip(addr) => (*addr, None),
+                BackendAddress::Name(host, port) => {
+                    (SocketAddr::new(UNRESOLVED_IP, *port), Some(host))
+                }
+            };
             if addr.port() == 0 && !frontend.is_range() {
                 addr.set_port(port);
             }
@@ -76,9 +93,27 @@ impl ServiceDefinition {
             let checked = rules::validate_endpoint_for_frontend(addr, &frontend).and_then(|()| {
                 rules::reject_port_rewrite_in_direct_mode(&service, (&addr, endpoint), port)
             });
-            reporter.ok_or_report(checked);
-            if service.endpoints.insert(addr, endpoint.clone()).is_some() {
-                let message = format!("backend {addr} is named twice");
+            let name_host = |text: String| match host {
+                Some(host) => text.replace(&UNRESOLVED_IP.to_string(), host),
+                None => text,
+            };
+            reporter.ok_or_report(checked.map_err(|error| {
+                ValidationError::new(name_host(error.message), name_host(error.remedy))
+            }));
+            named.extend(host.map(|host| NamedBackend {
+                service: self.service_name(&frontend),
+                frontend,
+                host: host.clone(),
+                port: addr.port(),
+                endpoint: endpoint.clone(),
+                origin: origin.clone(),
+            }));
+            let is_repeated = match host {
+                Some(host) => !names.insert((host, addr.port())),
+                None => service.endpoints.insert(addr, endpoint.clone()).is_some(),
+            };
+            if is_repeated {
+                let message = name_host(format!("backend {addr} is named twice"));
                 reporter.add_problem(
                     message,
                     "name it once, with a larger weight if it is to get more flows",
@@ -86,7 +121,12 @@ impl ServiceDefinition {
             }
         }
         let mut reporter = diagnostics.reporter_for(&self.origin, &object);
-        if service.endpoints.is_empty() {
+        if !names.is_empty() {
+            service.has_named_backends = true;
+            if frontend.protocol == Protocol::Tcp {
+                service.lets_removed_endpoints_finish.get_or_insert(true);
+            }
+        } else if service.endpoints.is_empty() {
             reporter.warn("it has no backends, so clients are refused");
         } else if service
             .endpoints
@@ -187,7 +227,7 @@ pub(super) fn build_desired_state(
         nodes,
         ..DesiredState::default()
     };
-    let mut taken = DefinedFrontends::default();
+    let (mut taken, mut named_backends) = (DefinedFrontends::default(), Vec::new());
     for entry in &entries {
         for &frontend in &entry.frontends {
             let object = format!("service {frontend}");
@@ -199,7 +239,7 @@ pub(super) fn build_desired_state(
                 continue;
             }
             let name = entry.service_name(&frontend);
-            let service = entry.build_service(frontend, &mut diagnostics);
+            let service = entry.build_service(frontend, &mut named_backends, &mut diagnostics);
             if desired.services.insert(name.clone(), service).is_some() {
                 let message = format!("two services are called {name}");
                 let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
@@ -207,5 +247,8 @@ pub(super) fn build_desired_state(
             }
         }
     }
-    diagnostics.into_result(desired)
+    Ok(crate::LoadedSource {
+        named_backends,
+        ..diagnostics.into_result(desired)?
+    })
 }

@@ -227,9 +227,10 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         let (mut accepted_request, mut has_reloaded) = (None, false);
         let interfaces_with_carrier = state.node.host.links().attached_interfaces_with_carrier();
         let outdated = tokio::select! {
-            update = recv_latest_config_update(&mut source) => {
+            updates = recv_latest_config_updates(&mut source) => {
                 has_reloaded = std::mem::take(&mut is_reloading);
-                state.on_source_update(update.context("the watch of the source ended unexpectedly")?)
+                let updates = updates.context("the watch of the source ended unexpectedly")?.into_iter();
+                updates.fold(Outdated::NOTHING, |outdated, update| outdated | state.on_source_update(update))
             }
             changes = network_events.wait_for_changes_or_carrier_loss(interfaces_with_carrier) => {
                 let changes = changes.context("watching for network changes")?;
@@ -380,16 +381,21 @@ async fn run_flow_sweeper(
     }
 }
 
-/// Waits for an update from the configuration source. If several are queued, returns the content of
-/// the newest with the timestamp of the oldest.
-async fn recv_latest_config_update(
+/// Waits for an update from the configuration source. If several are queued, returns the newest valid one with
+/// the timestamp of the oldest, and then the newest rejection that has followed it.
+async fn recv_latest_config_updates(
     source: &mut mpsc::Receiver<SourceUpdate<LoadResult>>,
-) -> Option<SourceUpdate<LoadResult>> {
-    let mut update = source.recv().await?;
-    while let Ok(newer) = source.try_recv() {
-        update.new_config = newer.new_config;
+) -> Option<Vec<SourceUpdate<LoadResult>>> {
+    let first = source.recv().await?;
+    let (detected_at, mut updates) = (first.detected_at, vec![first]);
+    while let Ok(SourceUpdate { new_config, .. }) = source.try_recv() {
+        updates.retain(|earlier| earlier.new_config.is_ok() && new_config.is_err());
+        updates.push(SourceUpdate {
+            new_config,
+            detected_at,
+        });
     }
-    Some(update)
+    Some(updates)
 }
 
 /// Forwards the BPF program's log records to the agent's log, if packet logging is enabled.

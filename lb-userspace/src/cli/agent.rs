@@ -101,11 +101,11 @@ pub(super) struct Args {
     )]
     #[arg(help_heading = heading::SOURCE)]
     vip: Vec<Vip>,
-    /// A backend server of the --vip; repeatable
+    /// A backend server of the --vip, by IP address or name; repeatable
     ///
-    /// A backup gets flows only while no other server is available. With IP:*, the server gets the
+    /// A backup gets flows only while no other server is available. With HOST:*, the server gets the
     /// port that the client asked for, as a --vip with a port range (IP:FIRST-LAST) needs
-    #[arg(long, value_name = "IP:PORT[=WEIGHT|=backup]", requires = "vip")]
+    #[arg(long, value_name = "HOST:PORT[=WEIGHT|=backup]", requires = "vip")]
     #[arg(help_heading = heading::SOURCE)]
     backend: Vec<Backend>,
     /// The load-balancing algorithm that selects the backend for a new flow to a --vip

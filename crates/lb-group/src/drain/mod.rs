@@ -28,7 +28,7 @@ pub enum DrainTarget {
     Pod {
         /// The pod's namespace.
         namespace: Option<String>,
-        /// The pod's name.
+        /// The name of the pod or host, optionally with `:PORT`.
         name: String,
     },
 }
@@ -69,10 +69,15 @@ impl DrainTarget {
             Self::IpAndPort(socket) => *socket == addr,
             Self::Ip(ip) => *ip == addr.ip(),
             Self::Pod { namespace, name } => {
-                endpoint.name.as_ref() == Some(name)
-                    && namespace
-                        .as_deref()
-                        .is_none_or(|namespace| namespace == namespace_of(service))
+                let suffix = endpoint
+                    .name
+                    .as_ref()
+                    .and_then(|own| name.strip_prefix(own.as_str()));
+                suffix.is_some_and(|suffix| {
+                    suffix.is_empty() || suffix == format!(":{}", addr.port())
+                }) && namespace
+                    .as_deref()
+                    .is_none_or(|namespace| namespace == namespace_of(service))
             }
         }
     }
@@ -107,7 +112,8 @@ impl DrainTarget {
         let pods: Vec<Self> = namespaces
             .into_iter()
             .map(|namespace| Self::Pod {
-                namespace: Some(namespace.to_owned()),
+                // The services of a configuration file have no namespace.
+                namespace: (namespace != "-").then(|| namespace.to_owned()),
                 name: name.clone(),
             })
             .collect();

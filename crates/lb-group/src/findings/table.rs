@@ -67,6 +67,9 @@ findings! {
     ConfigRejected = "config-rejected", Warning, "source",
         "The source, or a manifest in it, is invalid. The last valid version stays in effect.",
         "correct the error; `naru check` tests a file";
+    NameUnresolved = "name-unresolved", Warning, "host name",
+        "The name of a backend has no usable address. The backend keeps its last ones, if it had any.",
+        "correct the name, or add it to DNS or /etc/hosts";
     ReconcileFailed = "reconcile-failed", Trouble, "step",
         "The agent cannot apply the configuration. A trouble after 10 s.",
         "look at the agent's log, and restart the agent if this stays";

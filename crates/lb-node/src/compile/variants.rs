@@ -404,6 +404,7 @@ impl ServiceVariant<'_> {
         let mut endpoints = self.endpoints.iter();
         let all_nodes_agree = self.policy == TrafficPolicy::Cluster
             && self.service.remote_forwarding_mode == ForwardingMode::Dsr
+            && !self.service.has_named_backends
             // With topology hints, each node selects different endpoints.
             && endpoints.all(|endpoint| endpoint.endpoint.hints.is_none());
         self.service.algorithm.is_hash_based()

@@ -67,6 +67,7 @@ impl TranslationCache {
         let LoadedSource {
             mut desired,
             mut warnings,
+            ..
         } = self.last_output.take()?;
         let keys = list_affected_services(services, slices)?;
         if !keys.is_disjoint(&self.legacy_endpoints_keys) {

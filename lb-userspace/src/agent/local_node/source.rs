@@ -20,8 +20,9 @@ pub(crate) struct ConfigSourceState {
     pub(crate) status: ConfigSourceStatus,
     /// Whether the previous agent saved the last valid versions of the manifest objects.
     pub(crate) has_saved_manifests: bool,
-    /// A finding for each Gateway and listener of the latest configuration that is not served.
-    unserved_gateways: Vec<Finding>,
+    /// A finding for each Gateway and listener of the latest configuration that is not served, and for each
+    /// name that does not resolve.
+    unserved_entries: Vec<Finding>,
     /// An incrementally updated index of the endpoints that have no `nodeName`.
     endpoints_without_node_name: EndpointCounts,
     /// The arrival time of the oldest configuration change that is not yet applied to the BPF maps.
@@ -49,7 +50,7 @@ impl ConfigSourceState {
                 ..ConfigSourceStatus::default()
             },
             has_saved_manifests: false,
-            unserved_gateways: Vec::new(),
+            unserved_entries: Vec::new(),
             endpoints_without_node_name: EndpointCounts::with_filter(|endpoint| {
                 endpoint.node.is_none()
             }),
@@ -131,11 +132,14 @@ impl ConfigSourceState {
         self.status.has_invalid_pool_or_advertisement = loaded.has_rejected_cluster_wide_object();
         let already_logged: BTreeSet<_> = self.status.non_fatal_diagnostics.drain(..).collect();
         self.status.validation_errors.clear();
-        self.unserved_gateways.clear();
+        let names = loaded.unresolved_names.iter();
+        self.unserved_entries = names
+            .map(|(name, cause)| Finding::new(FindingId::NameUnresolved, name, cause.clone()))
+            .collect();
         for diagnostic in &loaded.warnings {
             let text = diagnostic.to_string();
             if diagnostic.concerns_unserved_gateway() {
-                self.unserved_gateways.push(Finding::from_error(
+                self.unserved_entries.push(Finding::from_error(
                     FindingId::GatewayNotAccepted,
                     &diagnostic.object_name,
                     format!("clients are not served because of {text}"),
@@ -180,6 +184,6 @@ impl ConfigSourceState {
         errors
             .map(move |error| Finding::from_error(FindingId::ConfigRejected, source, error))
             .chain(missing)
-            .chain(self.unserved_gateways.iter().cloned())
+            .chain(self.unserved_entries.iter().cloned())
     }
 }

@@ -296,8 +296,9 @@ fn a_reload_reports_the_same_errors_as_a_fresh_load_until_the_file_is_fixed() {
 /// Reloads the directory. Returns the services as `name frontend`, and the warnings about rejected
 /// objects.
 fn reload_and_summarize(directory: &mut ManifestDirectory) -> (Vec<String>, Vec<String>) {
-    let LoadedSource { desired, warnings } =
-        directory.reload(&ChangedFiles::All).expect("valid in part");
+    let LoadedSource {
+        desired, warnings, ..
+    } = directory.reload(&ChangedFiles::All).expect("valid in part");
     let services = desired.services.iter();
     let services = services.flat_map(|(name, service)| {
         service
