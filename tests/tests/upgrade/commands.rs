@@ -18,7 +18,8 @@ use crate::{
 
 /// Flags whose default was changed on purpose. The old value must still be accepted. The tag of
 /// `--image` follows the version. `--max-flows` is lower only under a memory limit.
-const CHANGED_DEFAULTS: [&str; 3] = ["--snat-ports", "--image", "--max-flows"];
+/// `--gone-flows` resets no connection of a pod that is still ready, unless it is given.
+const CHANGED_DEFAULTS: [&str; 4] = ["--gone-flows", "--snat-ports", "--image", "--max-flows"];
 
 /// The exit code for a command-line usage error.
 const USAGE_EXIT_CODE: i32 = 2;
