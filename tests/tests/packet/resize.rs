@@ -11,13 +11,17 @@ use std::{
 };
 
 use aya::maps::{Array, HashMap, Map, MapData};
-use lb_common::flow_table::{WAYS, flow_bucket_count};
+use lb_common::{
+    flow_table::{WAYS, flow_bucket_count},
+    hash::reduce_to_range,
+};
 use lb_node::datapath::MapGroup;
 
 use crate::prelude::*;
 
 const SMALL: u32 = 300;
 const LARGE: u32 = 5_000;
+const FLOW_TABLE_PINS: [&str; 3] = ["FLOWS", "ENDS", "REPLIES"];
 
 /// The source and destination after NAT of each open connection, by the number of its client.
 type Connections = BTreeMap<u16, (String, String)>;
@@ -100,11 +104,10 @@ fn check_removed_affinity() {
 }
 
 fn check_death_after_commit() {
-    const PINS: [&str; 3] = ["FLOWS", "ENDS", "REPLIES"];
     let mut node = start_node(SMALL).restart_agent_after(|maps, options| {
         let empty_tables = options.pin_dir.join("empty");
         fs::create_dir(&empty_tables).unwrap();
-        for name in PINS {
+        for name in FLOW_TABLE_PINS {
             fs::rename(maps.join(name), empty_tables.join(name)).unwrap();
         }
     });
@@ -143,7 +146,45 @@ fn check_eviction_before_growth() {
     }
 }
 
+fn check_dropped_syns_after_growth() {
+    let mut pin = PathBuf::new();
+    let mut node = start_node(SMALL).restart_agent_after(|maps, options| {
+        for name in FLOW_TABLE_PINS {
+            fs::remove_file(maps.join(name)).unwrap();
+        }
+        options.preallocated_map_groups.remove(&MapGroup::Flows);
+        options.max_flows = 50_000;
+        options.max_half_open_flow_growth_per_tick = 1_000;
+        pin = options.pin_dir.join("v1/DROPPED_SYNS");
+    });
+    let open_buckets =
+        || Array::<_, u64>::try_from(Map::Array(MapData::from_pin(&pin).unwrap())).unwrap();
+    let hashes = (1..=100).map(|step| u64::MAX / 100 * step);
+    let mut small = open_buckets();
+    for hash in hashes.clone() {
+        small
+            .set(reduce_to_range(hash, small.len()), hash, 0)
+            .unwrap();
+    }
+    let importer = node.datapath.create_replica_importer();
+    importer.reserve_room_for_replicas(10_000);
+    node.datapath.resize_maps_if_needed();
+    while node.datapath.is_resizing_maps() {
+        sleep(node.datapath.resize_maps_if_needed());
+    }
+    let grown = open_buckets();
+    assert!(grown.len() > small.len());
+    for hash in hashes {
+        assert_eq!(
+            grown.get(&reduce_to_range(hash, grown.len()), 0).unwrap(),
+            hash
+        );
+    }
+}
+
 pub(crate) fn register_tests() {
+    case("resize: the flood defence remembers the SYNs that it has dropped")
+        .register_expensive(check_dropped_syns_after_growth);
     case("resize: a full table that can still grow evicts no idle connection")
         .register_expensive(check_eviction_before_growth);
     case("resize: a session affinity that is removed during the copy stays removed")

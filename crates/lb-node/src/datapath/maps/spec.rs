@@ -14,7 +14,7 @@ pub(crate) struct MapSpec {
     pub(crate) growth_group_and_max_capacity: Option<(MapGroup, usize)>,
     /// For a growing map that has all its elements in one value, the size of an element.
     pub(crate) element_size: Option<u32>,
-    /// Whether the programs refill the map by themselves, so that a resize copies nothing.
+    /// Whether the programs refill the map by themselves, so that a resize need not follow its changes.
     pub(crate) is_cache: bool,
 }
 

@@ -86,6 +86,25 @@ impl RawMap {
         })
     }
 
+    /// Fills this array from a smaller one, by repeating each element. A hash that is scaled to the
+    /// length of the array thus finds the same value in both.
+    pub(super) fn stretch_array_from(&self, source: &Self) -> Result<()> {
+        let factor = self.capacity / source.capacity;
+        let mut values = Vec::with_capacity(self.capacity * self.value_size);
+        for (_, value) in source.read_entries(source.capacity)?.iter() {
+            (0..factor).for_each(|_| values.extend_from_slice(value));
+        }
+        let keys = Vec::from_iter(0..(values.len() / self.value_size) as u32);
+        let mut attr = create_zeroed_attr();
+        attr.batch.map_fd = self.data.fd().as_fd().as_raw_fd() as u32;
+        attr.batch.keys = keys.as_ptr() as u64;
+        attr.batch.values = values.as_ptr() as u64;
+        attr.batch.count = keys.len() as u32;
+        // SAFETY: the buffers hold `count` indices and values, and the kernel only reads them.
+        let written = unsafe { call_bpf(bpf_cmd::BPF_MAP_UPDATE_BATCH, &mut attr) };
+        self.convert_result_to_key_found(written).map(drop)
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let (is_found, value) =
             self.run_bpf_command_on_entry(bpf_cmd::BPF_MAP_LOOKUP_ELEM, key, Some(&[]))?;

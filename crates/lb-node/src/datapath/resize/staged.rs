@@ -71,12 +71,14 @@ impl ResizePlan {
             flows: is_staged(&table::FLOWS).then(copy_flows),
             maps: Vec::new(),
         };
+        let open_source = |map: &MapSpec| RawMap::open(map.name, &dirs::pin_path(pin_dir, map));
+        let open_target = |map: &MapSpec| RawMap::open(map.name, &find_pin(map));
         for map in table::ALL.iter().filter(|map| {
             map.growth_group_and_max_capacity.is_some() && !map.is_cache && is_staged(map)
         }) {
-            let source = RawMap::open(map.name, &dirs::pin_path(pin_dir, map))?;
-            let target = RawMap::open(map.name, &find_pin(map))?;
-            copies.maps.push(MapCopy::new(source, target));
+            copies
+                .maps
+                .push(MapCopy::new(open_source(map)?, open_target(map)?));
         }
         // The first pass comes before the verification, during which a full LRU map loses entries.
         copies.copy_all_changes(false)?;
@@ -89,6 +91,11 @@ impl ResizePlan {
         // The event loop must not wait for the verifier after the switch.
         dry_run_ebpf.load_program()?;
         copies.copy_all_changes(false)?;
+        // A flood makes the table grow, and a client whose dropped SYN is forgotten needs a third one.
+        let dropped_syns = &table::DROPPED_SYNS;
+        if is_staged(dropped_syns) {
+            open_target(dropped_syns)?.stretch_array_from(&open_source(dropped_syns)?)?;
+        }
         Ok(StagedDatapath {
             capacities: self.new_capacities,
             ebpf,
