@@ -232,9 +232,9 @@ fn a_dedicated_snat_address_supports_thirty_thousand_flows_to_one_backend() {
     topology.pods.retain(|pod| pod.node == "nuc02");
     topology.pods.truncate(1);
     let (lab, manifests) = build_lab(topology);
-    // Use the default flow table size, which holds all the flows.
+    // The table is preallocated, because a resize drops new flows and this client never retransmits.
     let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
-    let options = options.args(["--snat-address", SNAT_ADDRESS]);
+    let options = options.args(["--snat-address", SNAT_ADDRESS, "--max-flows", "262144"]);
     let agent = lab.start_agent(NODE, options).unwrap();
     let (client, vip) = (lab.netns("client"), probe::socket_addr(VIP, 80));
     // Use UDP: a flow that got a reply stays for two minutes, even after its socket is closed.
