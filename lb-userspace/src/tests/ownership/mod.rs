@@ -17,8 +17,9 @@ use self::{
 };
 
 const DEFAULT_SEEDS: &str = "0-199";
-/// Time after the last fault at which a wrong number of owners must be reported.
-const REPORT_DEADLINE: Duration = Duration::from_secs(7);
+/// Time after the last fault at which a wrong number of owners must be reported. The group may need 3 s to
+/// settle. An owner then probes for two addresses every 3 s, so it finds a silent rival for its third after 6.6 s.
+const REPORT_DEADLINE: Duration = Duration::from_secs(10);
 /// Time after the faults have ended at which each address must have one owner. An address that a foreign
 /// host has used is probed again only after five seconds.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(6);
