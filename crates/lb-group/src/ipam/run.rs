@@ -411,15 +411,6 @@ impl<'a> AllocationRun<'a> {
         let previous = match phase {
             AllocationPhase::FromStatus => request.status_addresses.iter().copied().collect(),
             AllocationPhase::PreviouslyReleased => match self.ledger.released_entry(name) {
-                Some(entry)
-                    if !request.requested_addresses.is_empty()
-                        && entry
-                            .addresses
-                            .iter()
-                            .all(|ip| !request.requested_addresses.contains(ip)) =>
-                {
-                    return;
-                }
                 Some(entry) => entry.addresses.clone(),
                 None => BTreeSet::new(),
             },
@@ -440,7 +431,13 @@ impl<'a> AllocationRun<'a> {
                 selector.select_addresses(name, request, in_use)
             }
         };
+        let requested = &request.requested_addresses;
         match chosen {
+            // Without a requested address, the Service has no claim to its old one of the other family.
+            Ok((addresses, _))
+                if phase == AllocationPhase::PreviouslyReleased
+                    && !requested.is_empty()
+                    && !requested.iter().any(|ip| addresses.contains(ip)) => {}
             Ok((addresses, pool)) => {
                 let choice = (addresses.clone(), pool);
                 let has_quorum = self.allocator.has_quorum();
