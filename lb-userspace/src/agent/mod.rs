@@ -221,7 +221,7 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
     let mut tick = interval(TICK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut network_batch_end = None;
-    state.datapath.stop_waiting_for_growth();
+    state.datapath.stop_waiting_for_verifier();
     let mut next_map_check_at = Instant::now();
     let stop_reason = loop {
         let (mut accepted_request, mut has_reloaded) = (None, false);

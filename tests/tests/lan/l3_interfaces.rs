@@ -133,3 +133,33 @@ fn clients_behind_an_l3_tunnel_interface_reach_all_pods() {
         "UDP is refused by an ICMP error"
     );
 }
+
+#[test]
+fn the_agent_answers_while_it_loads_the_programs_for_a_later_tunnel() {
+    let (lab, manifests) = crate::scene::build_lab(Topology::three_nodes_five_pods());
+    let scene = Scene::start_agent(
+        lab,
+        manifests,
+        &["--interface", UPLINK, "--interface", TUNNEL],
+    );
+    let client = scene.lab.netns("client");
+    let client_end = create_tun_device(client, CLIENT_TUNNEL_IP);
+    let node_end = create_tun_device(scene.lab.netns(NODE), NODE_TUNNEL_IP);
+    spawn_relay(
+        client_end.try_clone().unwrap(),
+        node_end.try_clone().unwrap(),
+    );
+    spawn_relay(node_end, client_end);
+    wait_until("the status tells of the load", || {
+        scene.status()["findings"]
+            .to_string()
+            .contains("the kernel verifies")
+    });
+    wait_until("the tunnel is attached", || {
+        json_rows(&scene.status()["attachments"]).len() == 2
+    });
+    client
+        .run_ip_batch(&format!("route add {VIP} via {NODE_TUNNEL_IP}"))
+        .unwrap();
+    assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
+}

@@ -28,6 +28,10 @@ pub enum DatapathError {
     )]
     MapsGrowing,
     #[error(
+        "the kernel verifies the programs for a new kind of interface, which takes a few seconds; wait for that"
+    )]
+    ProgramsLoading,
+    #[error(
         "this kernel ({release}) cannot load Naru's programs: it lacks {missing}; use Linux 6.1 or \
          newer, or a kernel with these features backported"
     )]

@@ -30,7 +30,7 @@ use crate::datapath::{
         syscall,
         tc_mechanism::TcMechanism,
     },
-    load::{XDP, load_error, load_xdp_program},
+    load::{TC_EGRESS_L3, TC_INGRESS_L3, XDP, XDP_GENERIC, load_error, load_xdp_program},
     options::Options,
     pin_dir::{LINKS_DIR, list_pins},
 };
@@ -138,6 +138,16 @@ impl Datapath {
         self.options.serves_api_server
     }
 
+    /// Fails while [`Self::attach`] with this `mode` would wait for the verifier.
+    pub fn prepare_attachment(&mut self, mode: Option<AttachMode>) -> Result<()> {
+        self.request_programs(match mode {
+            None => &[TC_INGRESS_L3, TC_EGRESS_L3],
+            Some(AttachMode::Tc) => &[],
+            Some(AttachMode::Generic) => &[XDP_GENERIC],
+            Some(AttachMode::Auto | AttachMode::Native) => &[XDP],
+        })
+    }
+
     /// Attaches the programs to an interface, or replaces those of a previous agent without losing
     /// a packet. The program for replies is attached first. `mode` is `None` for a layer 3
     /// interface, which gets no XDP program. [`AttachMode::Auto`] tries native XDP on any driver.
@@ -164,7 +174,7 @@ impl Datapath {
             self.attach_tc_program(AttachRole::Interface.hook(ifindex, direction))?;
         }
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
-        self.import_existing_host_connections(&self.current_map_contents_without_slots());
+        self.import_existing_host_connections(&self.current_map_contents_without_slots())?;
         // TC ingress now does everything that XDP does, so XDP can go without a gap.
         let mode = self.attach_xdp(interface, ifindex, mode)?;
         Ok(InterfaceAttachment {

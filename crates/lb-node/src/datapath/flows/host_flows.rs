@@ -151,16 +151,18 @@ impl Datapath {
     /// Naru intercept packets to their addresses.
     ///
     /// Returns whether netfilter carries any connection to a frontend. A failure must not keep
-    /// Services from working, so it is only logged.
-    pub(crate) fn import_existing_host_connections(&mut self, image: &MapImage) -> bool {
-        let adopted = self.try_import_existing_host_connections(image);
-        adopted.unwrap_or_else(|error| {
-            tracing::warn!(
-                "{error}; connections that were open before Naru served their address may break \
-                 (the kernel needs the modules nf_conntrack_netlink and inet_diag)"
-            );
-            false
-        })
+    /// Services from working, so it is only logged, unless a later attempt will find room.
+    pub(crate) fn import_existing_host_connections(&mut self, image: &MapImage) -> Result<bool> {
+        match self.try_import_existing_host_connections(image) {
+            result @ (Ok(_) | Err(DatapathError::MapsGrowing)) => result,
+            Err(error) => {
+                tracing::warn!(
+                    "{error}; connections that were open before Naru served their address may break \
+                     (the kernel needs the modules nf_conntrack_netlink and inet_diag)"
+                );
+                Ok(false)
+            }
+        }
     }
 
     fn try_import_existing_host_connections(&mut self, image: &MapImage) -> Result<bool> {
@@ -173,12 +175,22 @@ impl Datapath {
             .and(net::for_each_socket_connection(&mut collect));
         // Half of the map stays for the entries that it has already.
         let made_room = self.ensure_map_capacity(&[(table::HOST_FLOWS, 2 * found.len())]);
+        if matches!(made_room, Err(DatapathError::MapsGrowing))
+            && self.last_resize_failure().is_none()
+        {
+            return Err(DatapathError::MapsGrowing);
+        }
         let to_frontends = self.maps.import_existing_connections(found, image)?;
         listed.map_err(|error| DatapathError::Map {
             map: table::HOST_FLOWS.name,
             reason: format!("listing the host's connections: {error}"),
         })?;
-        made_room.map(|()| to_frontends)
+        made_room
+            .map(|()| to_frontends)
+            .map_err(|error| DatapathError::Map {
+                map: table::HOST_FLOWS.name,
+                reason: error.to_string(),
+            })
     }
 }
 

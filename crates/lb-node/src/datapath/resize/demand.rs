@@ -51,7 +51,7 @@ impl Datapath {
     }
 
     /// Ensures that the BPF maps can hold their current contents and the desired contents `image`
-    /// together. A map that is too small grows before this returns, unless [`Self::stop_waiting_for_growth`]
+    /// together. A map that is too small grows before this returns, unless [`Self::stop_waiting_for_verifier`]
     /// was called.
     pub(crate) fn ensure_map_capacity_for_image(&mut self, image: &MapImage) -> Result<()> {
         let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
@@ -63,7 +63,7 @@ impl Datapath {
         let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
         let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
-        let too_small = self.request_map_capacity(&[
+        self.ensure_map_capacity(&[
             (
                 table::ADDRESSES,
                 mirrors.addresses.entries.len() + image.addresses.len(),
@@ -80,17 +80,13 @@ impl Datapath {
                 table::SLOTS,
                 last_table.map_or(0, |(offset, slots)| *offset as usize + slots.len()),
             ),
-        ]);
-        if self.map_resize_state.refuses_images_while_growing && !too_small.is_empty() {
-            return Err(DatapathError::MapsGrowing);
-        }
-        self.grow_maps_now(too_small)
+        ])
     }
 
-    /// Makes [`Self::apply`] fail while the maps are too small, instead of blocking until they have grown. The
+    /// Makes each call fail that needs larger maps or another program, instead of blocking until they are ready. The
     /// caller must from now on call [`Self::resize_maps_if_needed`].
-    pub const fn stop_waiting_for_growth(&mut self) {
-        self.map_resize_state.refuses_images_while_growing = true;
+    pub const fn stop_waiting_for_verifier(&mut self) {
+        self.map_resize_state.must_not_block = true;
     }
 
     /// Returns the size of a flow table that would not grow at the latest load.
@@ -101,11 +97,21 @@ impl Datapath {
         )
     }
 
-    /// Ensures that each map in `demands` has room for the given number of entries. A map that is too
-    /// small grows before this returns, and one that will be nearly full grows in the background.
+    /// Ensures that each map in `demands` has room for the given number of entries, or fails while it grows.
     pub(crate) fn ensure_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
         let too_small = self.request_map_capacity(demands);
+        if self.map_resize_state.must_not_block && !too_small.is_empty() {
+            return Err(DatapathError::MapsGrowing);
+        }
         self.grow_maps_now(too_small)
+    }
+
+    /// Lets the maps in `demands` grow, for a caller that meanwhile writes the entries that fit.
+    pub(crate) fn prepare_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
+        match self.ensure_map_capacity(demands) {
+            Err(DatapathError::MapsGrowing) => Ok(()),
+            result => result,
+        }
     }
 
     /// Asks for the growth of the maps that `demands` nearly fill. Returns the groups that are too small already.

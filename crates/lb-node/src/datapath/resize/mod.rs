@@ -16,6 +16,7 @@
 //! that the old programs have created since.
 
 mod demand;
+mod late_programs;
 mod links;
 mod map_copy;
 mod raw_map;
@@ -64,7 +65,8 @@ pub(super) struct ResizeState {
     pub(super) interrupted_flow_copy: Option<FlowTableCopy>,
     /// The number of flows at the last check, with the entries of other nodes.
     latest_flow_count: usize,
-    refuses_images_while_growing: bool,
+    must_not_block: bool,
+    late_programs: late_programs::LatePrograms,
     map_staging_thread: Option<MapStagingThread>,
     /// Whether a link still runs a program that uses replaced maps.
     has_links_to_old_programs: bool,
@@ -146,6 +148,9 @@ impl Datapath {
 
     fn advance_resize(&mut self) -> Result<()> {
         self.map_resize_state.interrupted_flow_copy = None;
+        if self.poll_late_load()? {
+            return Ok(());
+        }
         if let Some(staging) = &self.map_resize_state.map_staging_thread {
             let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
             // A sweep of the flow table would keep the caller waiting.
@@ -165,11 +170,12 @@ impl Datapath {
         }
         let failure = self.map_resize_state.last_failure_time_and_message.as_ref();
         if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
-            return Ok(());
+            return self.start_late_load();
         }
         let (groups, flow_table_size) = self.find_groups_to_resize()?;
         if groups.is_empty() {
             self.map_resize_state.last_failure_time_and_message = None;
+            return self.start_late_load();
         }
         self.start_resize(groups, flow_table_size)
     }

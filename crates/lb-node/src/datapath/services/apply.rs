@@ -455,8 +455,8 @@ impl Datapath {
             .iter()
             .any(is_new)
             || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
-        let takes_over_from_netfilter =
-            (adds_frontends || ends_announce_mode) && self.import_existing_host_connections(image);
+        let takes_over_from_netfilter = (adds_frontends || ends_announce_mode)
+            && self.import_existing_host_connections(image)?;
         self.rebuild_frontend_cache(Some(change.desired));
         let stored = self.write_frontends_and_addresses(change, applied);
         // Rebuild the cache even after a failure, so that it matches the frontends that were
@@ -466,7 +466,7 @@ impl Datapath {
         self.invalidate_next_hops();
         if takes_over_from_netfilter {
             // Netfilter may have accepted more connections before the frontends were written.
-            self.import_existing_host_connections(image);
+            self.import_existing_host_connections(image)?;
         }
         stored
     }

@@ -81,7 +81,7 @@ impl Datapath {
         });
         let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
         let sole_claim_count = self.cached_map_state.sole_claims.len();
-        self.ensure_map_capacity(&[(table::CLAIMS, desired.len() + sole_claim_count)])?;
+        self.prepare_map_capacity(&[(table::CLAIMS, desired.len() + sole_claim_count)])?;
         let before = self.cached_map_state.arp_ndp_responder_keys.clone();
         for claim in before.difference(&desired) {
             self.maps.claims.remove(claim)?;
@@ -112,7 +112,7 @@ impl Datapath {
         }
         let addresses = addresses.iter().take(MAX_SOLE_CLAIMS);
         let claim_count = self.cached_map_state.arp_ndp_responder_keys.len();
-        self.ensure_map_capacity(&[(table::CLAIMS, claim_count + addresses.len())])?;
+        self.prepare_map_capacity(&[(table::CLAIMS, claim_count + addresses.len())])?;
         for ip in addresses.filter(|ip| !before.contains(ip)) {
             self.maps
                 .claims
@@ -173,7 +173,7 @@ impl Datapath {
         previous_owners: &BTreeMap<IpAddr, IpAddr>,
         gained: &BTreeSet<IpAddr>,
     ) -> Result<()> {
-        self.ensure_map_capacity(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
+        self.prepare_map_capacity(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
         let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
             .iter()
             .partition(|ip| previous_owners.contains_key(ip));
@@ -213,7 +213,7 @@ impl Datapath {
         &mut self,
         relays: &BTreeMap<IpAddr, PacketTooBigRelayTargets>,
     ) -> Result<()> {
-        self.ensure_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
+        self.prepare_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
         let desired = relays.iter().map(|(&vip, &relay)| (Addr::from(vip), relay));
         let mirror = &mut self.mirrored_maps.path_mtu_relays;
         let before = mirror.entries.clone();

@@ -149,6 +149,9 @@ impl HostInterfaces {
             self.hook_choices.insert(link.index, choice);
             return request_outcome;
         }
+        datapath
+            .prepare_attachment(link.mac.map(|_| choice.mode))
+            .map_err(AttachFailure::non_fatal)?;
         // TC keeps serving an attached interface until its turn.
         let turn = match is_attached {
             true => XdpAttachTimeSlot::find_for_link(options, desired, link),
@@ -212,7 +215,12 @@ impl HostInterfaces {
             else {
                 continue;
             };
-            match datapath.attach(&link.name, link.index, link.mac.map(|_| AttachMode::Tc)) {
+            let mode = link.mac.map(|_| AttachMode::Tc);
+            if let Err(error) = datapath.prepare_attachment(mode) {
+                failures.push(AttachFailure::non_fatal(error));
+                continue;
+            }
+            match datapath.attach(&link.name, link.index, mode) {
                 Ok(attachment) => {
                     tracing::info!("using interface {}: clients may be behind it", link.name);
                     entry.insert(attachment);
