@@ -108,6 +108,13 @@ pub const fn snat_addr_for_host_process_flows(family: Family) -> Addr {
     address_in_frontend_alias_prefix(family, 2)
 }
 
+/// Returns the SNAT address for flows to a backend on a loopback address. Such a server can only reply to an
+/// address that is routed to the loopback interface, as the aliases are.
+#[inline(always)]
+pub const fn snat_addr_for_loopback_backends(family: Family) -> Addr {
+    address_in_frontend_alias_prefix(family, 4)
+}
+
 /// The index of the loopback interface, in every network namespace.
 pub const LOOPBACK_IFINDEX: u32 = 1;
 /// The capacity of the `NODE_ADDRESSES` map, which holds the node's own IP addresses.

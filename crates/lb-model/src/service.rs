@@ -383,6 +383,11 @@ impl Service {
         check.is_some_and(|check| check.close_connections_when_unhealthy == Some(true))
     }
 
+    /// Whether an endpoint has a loopback address. Only the configuration file and flags can name one.
+    pub fn has_loopback_endpoint(&self) -> bool {
+        self.endpoints.keys().any(|addr| addr.ip().is_loopback())
+    }
+
     /// Whether any endpoint can receive new flows.
     pub fn has_usable_endpoint(&self) -> bool {
         self.endpoints.values().any(Endpoint::is_usable)

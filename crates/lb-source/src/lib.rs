@@ -59,6 +59,11 @@ pub enum ConfigSource {
 }
 
 impl ConfigSource {
+    /// Returns whether the source has no Kubernetes objects, so that Naru stands for a program such as HAProxy.
+    pub const fn is_plain(&self) -> bool {
+        matches!(self, Self::Config(_) | Self::Flags(_))
+    }
+
     /// Detects whether `path` holds Kubernetes manifests or a configuration file, and returns the
     /// matching source.
     pub fn from_path(path: PathBuf) -> Self {

@@ -340,15 +340,34 @@ pub(crate) fn parse_backend(text: &str) -> Result<BackendAddress, ValidationErro
 }
 
 fn parse_backend_host(host: &str, port: u16) -> Result<BackendAddress, ValidationError> {
-    let ip = match host {
-        "localhost" => "127.0.0.1",
-        name if is_host_name(name) => return Ok(BackendAddress::Name(name.to_owned(), port)),
-        ip => ip,
+    if is_host_name(host) {
+        return Ok(BackendAddress::Name(host.to_owned(), port));
+    }
+    let ip = match parse_ip(host)? {
+        ip if ip.is_loopback() => ip,
+        _ => parse_endpoint_ip(host)?,
     };
-    Ok(BackendAddress::Ip(SocketAddr::new(
-        parse_endpoint_ip(ip)?,
-        port,
-    )))
+    Ok(BackendAddress::Ip(SocketAddr::new(ip, port)))
+}
+
+/// Rejects the settings that a backend on a loopback address cannot have.
+pub(crate) fn validate_loopback_backend(
+    endpoint: &Endpoint,
+    protocol: Protocol,
+) -> Result<(), ValidationError> {
+    match (&endpoint.node, protocol) {
+        (Some(node), _) => Err(ValidationError::new(
+            format!(
+                "a backend on localhost is on whichever host gets the client, and not only on {node}"
+            ),
+            "remove `node`, or write that host's address",
+        )),
+        (None, Protocol::Sctp) => Err(ValidationError::new(
+            "SCTP cannot reach a backend on localhost",
+            "end the frontend with /tcp or /udp, or write the host's address",
+        )),
+        (None, _) => Ok(()),
+    }
 }
 
 /// Returns whether `text` is a host name (RFC 1123), with underscores as containers have them. A mistyped IPv4

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use lb_common::{Protocol, port_range::PortRanges};
+use lb_common::{Addr, Family, Protocol, port_range::PortRanges};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, FrontendPorts, Node, Service, ServiceName,
 };
@@ -80,8 +80,14 @@ impl ServiceDefinition {
         let mut names = BTreeSet::new();
         for (origin, address, endpoint) in &self.backends {
             let port = frontend.addr.port();
+            let mut endpoint = endpoint.clone();
             let (mut addr, host) = match address {
                 BackendAddress::Ip(addr) => (*addr, None),
+                BackendAddress::Name(host, port) if host.eq_ignore_ascii_case("localhost") => {
+                    endpoint.name = Some(host.clone());
+                    let ip = Addr::loopback(Family::of(frontend.addr.ip())).to_ip();
+                    (SocketAddr::new(ip, *port), None)
+                }
                 BackendAddress::Name(host, port) => {
                     (SocketAddr::new(UNRESOLVED_IP, *port), Some(host))
                 }
@@ -91,7 +97,14 @@ impl ServiceDefinition {
             }
             let mut reporter = diagnostics.reporter_for(origin, &object);
             let checked = rules::validate_endpoint_for_frontend(addr, &frontend).and_then(|()| {
-                rules::reject_port_rewrite_in_direct_mode(&service, (&addr, endpoint), port)
+                match addr.ip().is_loopback() {
+                    true => rules::validate_loopback_backend(&endpoint, frontend.protocol),
+                    false => rules::reject_port_rewrite_in_direct_mode(
+                        &service,
+                        (&addr, &endpoint),
+                        port,
+                    ),
+                }
             });
             let name_host = |text: String| match host {
                 Some(host) => text.replace(&UNRESOLVED_IP.to_string(), host),
@@ -110,7 +123,7 @@ impl ServiceDefinition {
             }));
             let is_repeated = match host {
                 Some(host) => !names.insert((host, addr.port())),
-                None => service.endpoints.insert(addr, endpoint.clone()).is_some(),
+                None => service.endpoints.insert(addr, endpoint).is_some(),
             };
             if is_repeated {
                 let message = name_host(format!("backend {addr} is named twice"));

@@ -16,6 +16,7 @@ use crate::{
     maps::{BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::{
+        addresses::is_translated_for_loopback_backend,
         block,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
@@ -53,6 +54,14 @@ pub fn resolve_next_hop(
         (fib.ifindex, fib.dmac, fib.smac) =
             (hop.egress_ifindex, unpack_mac(hop.mac), unpack_mac(own_mac));
         return Ok(plan);
+    }
+    if plan.next_step == SlowPathStep::RewriteAndForward
+        && is_translated_for_loopback_backend(&scratch.translated.src, &scratch.translated.dst)
+    {
+        return match ctx.hook {
+            Hook::Xdp => Err(Verdict::LeftToTc),
+            _ => Ok(SlowPathStep::RewriteAndDeliverToNode.into_plan_with_verdict(plan.verdict)),
+        };
     }
     let plan = fib::resolve_next_hop(ctx, headers, scratch, plan)?;
     let mode = match plan.verdict {

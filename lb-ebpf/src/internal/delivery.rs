@@ -19,6 +19,7 @@ use crate::{
         headers::Headers,
     },
     support::{
+        addresses::{is_loopback, is_translated_for_loopback_backend},
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
     },
@@ -32,37 +33,43 @@ const PACKET_OTHERHOST: u32 = 3;
 /// The translated addresses must be in [`Scratch::translated`].
 #[inline(always)]
 pub fn plan_delivery_to_backend(original: &Tuple, scratch: &mut Scratch) -> PacketPlan {
-    let step = if scratch.internal_client.origin == FlowOrigin::Pod as u32 {
-        match scratch.translated.dst.nonzero_if_different(&original.src) {
-            0 => SlowPathStep::RewriteAndReflect,
-            _ => SlowPathStep::RewriteAndPass,
-        }
-    } else if internal::is_frontend_alias_addr(&scratch.translated.src)
-        || scratch
-            .translated
-            .src
-            .nonzero_if_different(&scratch.translated.dst)
-            == 0
-    {
-        SlowPathStep::RewriteAndDeliverToNode
-    } else {
-        SlowPathStep::RewriteAndForward
-    };
+    let step =
+        if is_translated_for_loopback_backend(&scratch.translated.src, &scratch.translated.dst) {
+            SlowPathStep::RewriteAndDeliverToNode
+        } else if scratch.internal_client.origin == FlowOrigin::Pod as u32 {
+            match scratch.translated.dst.nonzero_if_different(&original.src) {
+                0 => SlowPathStep::RewriteAndReflect,
+                _ => SlowPathStep::RewriteAndPass,
+            }
+        } else if internal::is_frontend_alias_addr(&scratch.translated.src)
+            || scratch
+                .translated
+                .src
+                .nonzero_if_different(&scratch.translated.dst)
+                == 0
+        {
+            SlowPathStep::RewriteAndDeliverToNode
+        } else {
+            SlowPathStep::RewriteAndForward
+        };
     scratch.route_dst = scratch.translated.dst.copy_by_words();
     step.into_intermediate_plan()
 }
 
 /// Decides how a reply that a backend pod sends through its veth reaches the client. The reply gets
-/// reverse NAT on this veth only if the client is a process of the node, or the backend pod itself.
+/// reverse NAT on this veth only if the client is a process of the node, or the backend pod itself,
+/// or if the backend is on a loopback address.
 /// Otherwise returns `Err`, and the reply gets reverse NAT on the interface through which it leaves.
 #[inline(always)]
 pub fn plan_delivery_to_client(
     origin: FlowOrigin,
     original: &Tuple,
     reply: &Tuple,
+    is_on_node_veth: bool,
 ) -> Result<PacketPlan, Verdict> {
     let step = match origin {
         FlowOrigin::Node => SlowPathStep::RewriteAndDeliverToNode,
+        _ if is_on_node_veth && is_loopback(&reply.src) => SlowPathStep::RewriteAndForward,
         FlowOrigin::Pod if reply.src.nonzero_if_different(&original.src) == 0 => {
             SlowPathStep::RewriteAndReflect
         }

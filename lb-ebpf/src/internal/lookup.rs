@@ -180,6 +180,11 @@ pub fn resolve_requested_frontend(ctx: Context<'_>, headers: &Headers, scratch: 
     *key = Frontend::new(addr.copy_by_words(), tuple.dst_port, tuple.protocol);
 }
 
+#[inline(always)]
+const fn is_on_node_veth(scratch: &Scratch) -> bool {
+    scratch.internal_client.origin == FlowOrigin::Node as u32
+}
+
 /// Resets the scratch memory for a new packet, and returns the current tick.
 #[inline(always)]
 fn reset_scratch_for_packet(scratch: &mut Scratch) -> u32 {
@@ -221,8 +226,14 @@ pub fn lookup_reply_from_backend(
     };
     let reply = reply_entry.rev_nat_data;
     let (origin, _) = FlowOrigin::unpack_origin_and_service_index(reply.service_index);
-    let plan = delivery::plan_delivery_to_client(origin, &reply.client_tuple, &headers.tuple)?;
+    let plan = delivery::plan_delivery_to_client(
+        origin,
+        &reply.client_tuple,
+        &headers.tuple,
+        is_on_node_veth(scratch),
+    )?;
     prepare_reverse_nat(&reply_entry, headers, scratch)?;
+    scratch.route_dst = scratch.translated.dst.copy_by_words();
     Ok(plan)
 }
 
@@ -329,8 +340,14 @@ pub fn lookup_quoted_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Pa
     scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
     let Some((_, tuples)) = entry::find_flow_entry(&scratch.reply_tuple) else {
         let origin = prepare_icmp_error_to_client(headers, scratch)?;
+        scratch.route_dst = scratch.translated.dst.copy_by_words();
         let original = &scratch.translated_icmp_quote;
-        return delivery::plan_delivery_to_client(origin, original, &scratch.reply_tuple);
+        return delivery::plan_delivery_to_client(
+            origin,
+            original,
+            &scratch.reply_tuple,
+            is_on_node_veth(scratch),
+        );
     };
     if FlowOrigin::unpack_origin_and_service_index(tuples.service_index).0 as u32
         != scratch.internal_client.origin

@@ -18,6 +18,7 @@ use crate::{
         simple,
     },
     support::{
+        addresses::{is_loopback, is_translated_for_loopback_backend},
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
     },
@@ -27,15 +28,6 @@ use crate::{
 const FRAGMENTATION_NEEDED: [u8; 2] = [3, 4];
 /// The type and code of ICMPv6's "packet too big".
 const PACKET_TOO_BIG: [u8; 2] = [2, 0];
-
-/// Returns whether `addr` is in 127.0.0.0/8, or is ::1.
-#[inline(always)]
-pub fn is_loopback(addr: &Addr) -> bool {
-    match addr.family() {
-        Family::V4 => addr.v4_word().to_ne_bytes()[0] == 127,
-        Family::V6 => addr.nonzero_if_different(&Addr::loopback(Family::V6)) == 0,
-    }
-}
 
 /// Returns whether `addr` is an address of the node outside the loopback range.
 #[inline(always)]
@@ -62,6 +54,7 @@ pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict
     let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;
     let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
     let is_for_loopback = src.nonzero_if_different(&dst) == 0
+        || is_translated_for_loopback_backend(&src, &dst)
         || frontend::resolve_alias_to_frontend_address(&src).is_some()
             && (is_loopback(&dst) || is_node_address(&dst));
     match is_for_loopback {

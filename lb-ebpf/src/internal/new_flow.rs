@@ -30,6 +30,7 @@ use crate::{
     },
     service::{affinity, new_flow, port_range, slots},
     support::{
+        addresses::is_loopback,
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
     },
@@ -196,7 +197,12 @@ pub fn prepare_dnat_flow(
         .pending_stats
         .set_service_and_backend(StatsDirection::Request, service, backend.id);
     let tagged_service = FlowOrigin::Pod.pack_with_service_index(service);
-    if scratch.internal_client.origin == FlowOrigin::Node as u32 {
+    if is_loopback(&backend.addr) {
+        set_snat_address_and_non_ephemeral_ports(
+            &internal::snat_addr_for_loopback_backends(tuple.family()),
+            scratch,
+        );
+    } else if scratch.internal_client.origin == FlowOrigin::Node as u32 {
         select_snat_source_for_node_flow(ctx, headers, backend, scratch)?;
     } else if backend.addr.nonzero_if_different(&tuple.src) == 0 {
         // A pod would not send the reply to its own address through its veth.

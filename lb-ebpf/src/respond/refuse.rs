@@ -15,6 +15,7 @@ use crate::{
         },
     },
     support::{
+        addresses::is_translated_for_loopback_backend,
         counters::{self, ErrorResponse},
         scratch::Scratch,
     },
@@ -67,7 +68,8 @@ fn check_error_response_allowed(headers: &Headers, kind: ErrorResponse) -> Resul
     if headers.payload_kind != PayloadKind::Ports
         || headers.tcp_flags & tcp_flag::RST != 0
         || headers.fragment_kind == FragmentKind::Later
-        || !is_unicast(&headers.tuple.src)
+        || !(is_unicast(&headers.tuple.src)
+            || is_translated_for_loopback_backend(&headers.tuple.dst, &headers.tuple.src))
         || headers.l4_offset() - headers.l3_offset() > MAX_QUOTED_IP_HEADER_LEN
     {
         return Err(Verdict::RefusalSuppressed);

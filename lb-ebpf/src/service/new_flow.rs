@@ -2,7 +2,8 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, NodePortState, Slot,
-    SlotTable, SnatSource, Tuple, Verdict, config::MAX_SERVICES, service::dsr_lookup_table_index,
+    SlotTable, SnatSource, Tuple, Verdict, config::MAX_SERVICES, internal,
+    service::dsr_lookup_table_index,
 };
 
 use crate::{
@@ -25,6 +26,7 @@ use crate::{
         slots::{self, BackendSlotWithIndex},
     },
     support::{
+        addresses::is_loopback,
         counters,
         plan::{PacketPlan, SlowPathStep, verdict_when_no_service_matches},
         scratch::{
@@ -615,6 +617,10 @@ pub fn select_snat_source(
 ) -> Result<SnatSource, Verdict> {
     if let Some(hop) = next_hop_cache::lookup_nat_backend_next_hop(ctx, headers, backend.id) {
         scratch.fib.ifindex = hop.egress_ifindex;
+    } else if is_loopback(&backend.addr) {
+        return Ok(SnatSource::remapping_port_only(
+            internal::snat_addr_for_loopback_backends(backend.addr.family()),
+        ));
     } else {
         scratch.translated = headers.tuple;
         scratch.translated.src = Addr::UNSPECIFIED;

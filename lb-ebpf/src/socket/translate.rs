@@ -35,7 +35,7 @@ use crate::{
     },
     maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
     service::{affinity, slots},
-    support::counters,
+    support::{addresses::is_loopback, counters},
 };
 
 /// For each TCP socket whose `connect()` was rewritten to a backend, the frontend that the application
@@ -249,7 +249,10 @@ impl SockAddrSyscall {
                 }
                 backend
             });
-            if let Some(backend) = candidate {
+            // In a container, a loopback address is the container's own.
+            if let Some(backend) =
+                candidate.filter(|backend| cookie == NODE.load() || !is_loopback(&backend.addr))
+            {
                 affinity::update_affinity(client, service, table, backend.id, now);
                 counters::count_new_flow(service, backend.id);
                 return Some(backend);

@@ -23,6 +23,7 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_model::Service;
 use lb_node::{
     announce::Announcer,
     datapath::{self, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup},
@@ -84,7 +85,7 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Fails if the agent cannot start: missing privileges, an unsupported kernel, unusable interfaces,
 /// or an invalid source when no previous agent has left a configuration in the maps. Most later
 /// errors are only logged and shown in `naru status`.
-pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> {
+pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<()> {
     let mut stop_signals = StopSignals::register()?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     let pin_lifetime = datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
@@ -101,6 +102,15 @@ pub async fn run(options: Options, object: &'static [u8]) -> anyhow::Result<()> 
         _ = stop_signals.wait() => return Ok(()),
     };
     let loaded = first_outcome.as_ref().ok();
+    // The node veth leads to the backends on localhost, also without --cgroup.
+    options.datapath.serves_internal_clients |= !options.datapath.serves_api_server
+        && loaded.is_some_and(|loaded| {
+            loaded
+                .desired
+                .services
+                .values()
+                .any(Service::has_loopback_endpoint)
+        });
     let floating_address_groups =
         loaded.map_or(&[][..], |loaded| &loaded.desired.floating_address_groups);
     // On a slow host, loading the programs outlasts the lifetime of a floating address.

@@ -17,6 +17,7 @@ use crate::{
     scene::{NATIVE_XDP_ARGS, NODE, VIP, cli_json, json_rows, string_field, wait_until},
 };
 
+mod localhost;
 mod names;
 mod retries;
 mod return_paths;

@@ -475,6 +475,9 @@ fn select_forwarding_path(
     endpoint: &Endpoint,
     node_facts: &NodeFacts,
 ) -> ForwardingPath {
+    if addr.ip().is_loopback() {
+        return ForwardingPath::Nat;
+    }
     if is_on_this_node(addr, endpoint, node_facts) {
         return ForwardingPath::Local;
     }
@@ -546,11 +549,13 @@ fn list_frontends_in_family_of(
 }
 
 /// Returns whether an endpoint is on this node. If the endpoint has a node name, that name decides.
-/// Otherwise its IP address must belong to the host or be routed to a local pod.
+/// Otherwise its IP address must belong to the host or be routed to a local pod. A loopback address counts
+/// as another machine's, because its flows need SNAT and do not enter the stack on the client's interface.
 pub fn is_on_this_node(addr: SocketAddr, endpoint: &Endpoint, node_facts: &NodeFacts) -> bool {
     let ip = &addr.ip();
     match &endpoint.node {
         Some(node) => *node == node_facts.node_name,
+        None if ip.is_loopback() => false,
         None => {
             node_facts.host_addresses.contains(ip) || node_facts.local_endpoint_ips.contains(ip)
         }

@@ -262,7 +262,6 @@ mod tests {
             ("80", "10.0.0.300:80", "not an IP address"),
             ("80", "10.0.0.x:80", "not an IP address"),
             ("80", "'web 1:80'", "not an IP address"),
-            ("80", "localhost:80", "loopback"),
             ("80", "web:80, web:80", "backend web:80 is named twice"),
             ("80-90", "web:80", "write web:*"),
         ] {

@@ -101,7 +101,15 @@ impl LocalNode {
             Finding::new(FindingId::DrainedBackendMissing, target, cause)
                 .with_remedy(format!("`naru drain {target} --undo` removes the entry"))
         });
-        unserved.chain(stale).collect()
+        let mut services = desired.services.values();
+        let localhost = (self.lacks_path_to_localhost() && services.any(Service::has_loopback_endpoint)).then(|| {
+            let cause = "the backends on localhost get no clients, because the agent has started without the programs for them";
+            Finding::new(FindingId::BackendUnreachable, "localhost", cause).with_remedy(match self.options.datapath.serves_api_server {
+                true => "write the host's address instead",
+                false => "restart the agent",
+            })
+        });
+        unserved.chain(stale).chain(localhost).collect()
     }
 
     fn report_no_usable_backend(

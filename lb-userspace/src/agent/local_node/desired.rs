@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use lb_group::{drain, ownership::Ownership};
-use lb_model::DesiredState;
+use lb_model::{DesiredState, EndpointCondition};
 use lb_node::net::NetworkSnapshot;
 use lb_source::LoadedSource;
 
@@ -120,6 +120,11 @@ impl LocalNode {
         }
     }
 
+    /// Returns whether the file can gain a backend on localhost that the loaded programs do not reach.
+    pub(super) const fn lacks_path_to_localhost(&self) -> bool {
+        !self.options.datapath.serves_internal_clients && self.options.config_source.is_plain()
+    }
+
     /// Marks endpoints as unhealthy if none of the `attached` interfaces leads to them, so that
     /// they get no new flows.
     fn exclude_unreachable_backends(
@@ -127,6 +132,20 @@ impl LocalNode {
         effective_desired: &mut DesiredState,
         attached: &BTreeSet<u32>,
     ) {
+        if self.lacks_path_to_localhost() {
+            effective_desired.services.update_where(
+                |_, service| service.has_loopback_endpoint(),
+                |_, service| {
+                    for (_, endpoint) in service
+                        .endpoints
+                        .iter_mut()
+                        .filter(|(addr, _)| addr.ip().is_loopback())
+                    {
+                        endpoint.condition = EndpointCondition::Unhealthy;
+                    }
+                },
+            );
+        }
         let peers = self.peers.forwarding();
         let is_dsr_peer = |node: &str| {
             peers.gue_tunnels.contains_key(node)

@@ -320,7 +320,9 @@ fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut 
     {
         let endpoints = service.endpoints.iter();
         for (addr, endpoint) in endpoints.filter(|(addr, endpoint)| {
-            endpoint.weight > 0 && nat.contains(&(addr.ip(), addr.port()))
+            endpoint.weight > 0
+                && !addr.ip().is_loopback()
+                && nat.contains(&(addr.ip(), addr.port()))
         }) {
             match &endpoint.node {
                 Some(peer) if node.peers.gossip().is_converged() => {

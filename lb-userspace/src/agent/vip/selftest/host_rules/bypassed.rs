@@ -56,7 +56,7 @@ impl ForwardedFrontend {
             let backend = self
                 .remote_backend
                 .or(self.local_backend)
-                .filter(|_| faces_clients);
+                .filter(|backend| faces_clients && !backend.ip().is_loopback());
             let translated =
                 backend.map(|backend| host.translate_like_kube_proxy(&to_listener, backend));
             let translated = translated

@@ -13,7 +13,6 @@ use lb_node::net::{
     Route, RouteKind, is_forwarding_off, look_up_packet_route,
     nftables::{EPHEMERAL_PORT, Interface, PacketKind, TracedPacket},
 };
-use lb_source::ConfigSource;
 
 use crate::agent::{local_node::LocalNode, options::interfaces::InterfaceSelector};
 
@@ -47,10 +46,7 @@ impl Host {
             names_by_index: names.collect(),
             served_interfaces: &upper.collect() | &attached,
             selectors: node.options.interfaces.clone(),
-            is_plain: matches!(
-                node.options.config_source,
-                ConfigSource::Config(_) | ConfigSource::Flags(_)
-            ),
+            is_plain: node.options.config_source.is_plain(),
         }
     }
 
