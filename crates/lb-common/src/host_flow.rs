@@ -97,6 +97,8 @@ impl NodePortState {
     /// kube-proxy has taken the node port over, or the frontend is in mode `announce`. Naru keeps
     /// forwarding its existing flows, and passes all other packets to the host's stack.
     pub const DRAINING: Self = Self(2);
+    /// The frontend stands for a wildcard. Naru serves it unless a socket of the host listens there.
+    pub const WILDCARD: Self = Self(3);
 }
 
 #[cfg(test)]

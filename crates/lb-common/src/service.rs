@@ -21,6 +21,12 @@ pub struct Frontend {
 }
 
 impl Frontend {
+    /// Returns the port, the protocol and the last 32 bits of the address as one word.
+    #[inline(always)]
+    pub const fn pack_for_sample(addr: &Addr, port: Port, protocol: u8) -> u64 {
+        (addr.words()[3] as u64) << 32 | (protocol as u64) << 16 | port.get() as u64
+    }
+
     /// Creates the key of a frontend with a single port.
     #[inline(always)]
     pub const fn new(addr: Addr, port: Port, protocol: u8) -> Self {

@@ -36,9 +36,12 @@ pub enum Setting {
     HostResetHoldEnd,
     /// Nonzero if the agent will enlarge a full flow table. A new flow then waits, and evicts no idle connection.
     FlowTableMayGrow,
+    /// The destination of a new flow that was dropped at a VIP, from [`crate::Frontend::pack_for_sample`]. The
+    /// program writes it only while it is zero, so that a port scan does not keep invalidating the cache line.
+    DroppedDestination,
 }
 
 impl Setting {
     /// The number of words in the map.
-    pub const COUNT: usize = Self::FlowTableMayGrow as usize + 1;
+    pub const COUNT: usize = Self::DroppedDestination as usize + 1;
 }

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     ops::RangeInclusive,
 };
 
+use itertools::Itertools;
 use lb_common::{Family, Protocol};
 
 #[cfg(doc)]
@@ -23,11 +24,33 @@ pub struct NodePort {
     /// Whether kube-proxy serves this port. If Naru served it until now, Naru keeps forwarding its
     /// existing flows, because kube-proxy does not know them.
     pub left_to_kube_proxy: bool,
+    /// Whether the user has written it as a wildcard, such as `:80`. It then has the service's source ranges, and
+    /// leaves the port to a program of the host that listens there.
+    pub is_wildcard: bool,
+}
+
+impl NodePort {
+    /// Returns the port at the unspecified address of each of its families, if it is a wildcard.
+    pub fn list_wildcards(&self) -> impl Iterator<Item = Frontend> {
+        self.families
+            .iter()
+            .filter(|_| self.is_wildcard)
+            .map(|family| {
+                let ip = match family {
+                    Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
+                    Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
+                };
+                Frontend::new(SocketAddr::new(ip, self.port), self.protocol)
+            })
+    }
 }
 
 impl std::fmt::Display for NodePort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node port {}/{}", self.port, self.protocol)
+        match self.is_wildcard {
+            true => write!(f, "{}", self.list_wildcards().format(", ")),
+            false => write!(f, "node port {}/{}", self.port, self.protocol),
+        }
     }
 }
 
@@ -80,6 +103,11 @@ impl Frontend {
             protocol: self.protocol,
             last: self.last_port,
         }
+    }
+
+    /// Returns whether the frontend stands for all addresses of the host in its family.
+    pub const fn is_wildcard(&self) -> bool {
+        self.addr.ip().is_unspecified()
     }
 
     /// Returns whether the frontend is a port range.

@@ -404,6 +404,16 @@ impl Service {
                 .is_some()
     }
 
+    /// Returns the service's wildcards. Its [`Self::frontends`] are then those on floating addresses.
+    pub fn list_wildcards(&self) -> impl Iterator<Item = Frontend> {
+        self.node_port.iter().flat_map(NodePort::list_wildcards)
+    }
+
+    /// Returns whether the service has a wildcard.
+    pub fn has_wildcard(&self) -> bool {
+        self.list_wildcards().next().is_some()
+    }
+
     /// Returns the service's node port, unless kube-proxy serves it.
     pub fn node_port_unless_left_to_kube_proxy(&self) -> Option<&NodePort> {
         let node_port = self.node_port.as_ref();

@@ -30,6 +30,7 @@ pub mod state_file;
 pub mod tcp_table;
 pub mod text;
 pub mod watch;
+mod wildcard;
 mod yaml;
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};

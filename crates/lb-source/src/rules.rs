@@ -287,11 +287,27 @@ pub(crate) fn parse_ports(text: &str) -> Result<Vec<FrontendPorts>, ValidationEr
 }
 
 /// Parses `IP:PORT`, `IP:FIRST-LAST` or `IP:*`, optionally followed by a protocol, into one frontend
-/// for each protocol.
+/// for each protocol. A wildcard gets the unspecified address.
 pub(crate) fn parse_frontends(text: &str) -> Result<Vec<Frontend>, ValidationError> {
     let (addr, protocols) = split_off_protocol_suffix(text)?;
+    // As in HAProxy and nginx, these two forms mean IPv4.
+    let addr = match addr.trim().rsplit_once(':') {
+        Some(("" | "*", port)) => &format!("0.0.0.0:{port}"),
+        _ => addr,
+    };
     let (ip, (first, last)) = split_ip_and_port(addr, "192.168.56.11:80", parse_port_or_range)?;
-    let ip = parse_vip(&ip)?;
+    let ip = match parse_ip(&ip)? {
+        wildcard if wildcard.is_unspecified() => {
+            if last.is_some() || protocols.contains(&Protocol::Sctp) {
+                return Err(ValidationError::new(
+                    format!("`{text}`: a wildcard has one TCP or UDP port"),
+                    "write an address before the colon, or list single ports in `frontends`",
+                ));
+            }
+            wildcard
+        }
+        _ => parse_vip(&ip)?,
+    };
     let with_protocol = |&protocol| {
         FrontendPorts {
             first,
@@ -658,7 +674,11 @@ mod tests {
                 65535
             192.168.56.11:0 | `192.168.56.11:0`: `0` is not a port; use a port from 1 to 65535
             example.org:80 | `example.org` is not an IP address; write it as 192.168.56.11
-            :80 | `:80`: the address is missing; write it as 192.168.56.11:80
+            :80 | 0.0.0.0:80/tcp
+            *:53/udp | 0.0.0.0:53/udp
+            [::]:80 | [::]:80/tcp
+            :80-90 | `:80-90`: a wildcard has one TCP or UDP port; write an address before the colon, or list \
+                single ports in `frontends`
             [2001:db8::1]:80 | [2001:db8::1]:80/tcp
             2001:db8::1 | 2001:db8::1: the port is missing; write [2001:db8::1]:80
             [::ffff:192.168.56.11]:80 | ::ffff:192.168.56.11 is an IPv4-mapped IPv6 address; write it as 192.168.56.11

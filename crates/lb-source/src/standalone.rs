@@ -14,6 +14,7 @@ use super::{
     Diagnostics, LoadResult, SourceLocation,
     names::NamedBackend,
     rules::{self, BackendAddress, ValidationError},
+    wildcard,
 };
 
 /// The address that stands for a host name while the port of its backend is checked.
@@ -57,7 +58,10 @@ impl ServiceDefinition {
     /// absent Kubernetes namespace. Appends the protocol unless it is TCP, since protocols can share
     /// a port.
     fn service_name(&self, frontend: &Frontend) -> ServiceName {
-        let ip = frontend.addr.ip().to_string();
+        let ip = match frontend.addr.ip() {
+            IpAddr::V6(ip) if ip.is_unspecified() => "[::]".to_owned(),
+            ip => ip.to_string(),
+        };
         let name = self.name.as_deref().unwrap_or(&ip);
         let ports = frontend.ports().to_string();
         ServiceName(format!("-/{name}:{}", ports.trim_end_matches("/tcp")))
@@ -73,7 +77,13 @@ impl ServiceDefinition {
     ) -> Service {
         let object = format!("service {frontend}");
         let mut service = self.settings.clone();
-        service.frontends = BTreeSet::from([frontend]);
+        if frontend.is_wildcard() {
+            diagnostics
+                .reporter_for(&self.origin, &object)
+                .ok_or_report(wildcard::add_wildcard(&mut service, frontend));
+        } else {
+            service.frontends = BTreeSet::from([frontend]);
+        }
         if let ([first, _, ..], Some(_)) = (&self.frontends[..], service.affinity_timeout) {
             service.affinity_group = Some(self.service_name(first).0);
         }
@@ -242,6 +252,7 @@ pub(super) fn build_desired_state(
     };
     let (mut taken, mut named_backends) = (DefinedFrontends::default(), Vec::new());
     for entry in &entries {
+        let mut own_names = BTreeSet::new();
         for &frontend in &entry.frontends {
             let object = format!("service {frontend}");
             let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
@@ -253,7 +264,12 @@ pub(super) fn build_desired_state(
             }
             let name = entry.service_name(&frontend);
             let service = entry.build_service(frontend, &mut named_backends, &mut diagnostics);
-            if desired.services.insert(name.clone(), service).is_some() {
+            let is_own_name = !own_names.insert(name.clone());
+            let is_added = match desired.services.get_mut(&name) {
+                Some(earlier) => is_own_name && wildcard::try_merge_families(earlier, service),
+                None => desired.services.insert(name.clone(), service).is_none(),
+            };
+            if !is_added {
                 let message = format!("two services are called {name}");
                 let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
                 reporter.add_problem(message, "give each a name of its own");

@@ -5,11 +5,13 @@
 use core::ffi::c_void;
 
 use aya_ebpf::bindings::BPF_NOEXIST;
-use lb_common::{Addr, AddressRoles, Frontend, FrontendMapValue, Port, Tuple, internal};
+use lb_common::{
+    Addr, AddressRoles, Frontend, FrontendMapValue, NodePortState, Port, Tuple, internal,
+};
 
 use crate::{
     conntrack::host_socket,
-    maps::{ADDRESSES, ALIASES, CLUSTER_IPS, FRONTENDS, SOCKET_FRONTENDS},
+    maps::{ADDRESSES, ALIASES, CLUSTER_IPS, FRONTENDS, NODE_PORTS, SOCKET_FRONTENDS},
     service::port_range,
 };
 
@@ -37,14 +39,22 @@ pub fn lookup_service_index(key: &mut Frontend) -> Option<u32> {
     }
 }
 
-/// Returns whether `key` is a port range on one of the host's own addresses. There, the host's own
-/// sockets take precedence over the range.
+/// Returns whether the host's own sockets take precedence over the frontend `key`: a wildcard, or a port range on
+/// one of the host's addresses.
 #[inline(always)]
-pub fn is_port_range_on_host_address(key: &Frontend) -> bool {
-    // SAFETY: the value is one word, so it cannot be torn.
-    key.is_range()
-        && unsafe { ADDRESSES.get(&key.addr) }
-            .is_some_and(|roles| roles.contains(AddressRoles::HOST))
+pub fn yields_to_host_sockets(key: &Frontend, kind: FrontendKind) -> bool {
+    // SAFETY: the values are one word, so they cannot be torn.
+    unsafe {
+        match key.is_range() {
+            true => ADDRESSES
+                .get(&key.addr)
+                .is_some_and(|roles| roles.contains(AddressRoles::HOST)),
+            false => {
+                !matches!(kind, FrontendKind::ClusterIp)
+                    && NODE_PORTS.get(key) == Some(&NodePortState::WILDCARD)
+            }
+        }
+    }
 }
 
 /// Returns the index of the service that pods and the node's own processes reach at `frontend`, and the

@@ -86,7 +86,7 @@ pub fn match_frontend(
         .nonzero_if_different(&tuple.dst)
         == 0;
     if may_be_for_host
-        && frontend::is_port_range_on_host_address(&scratch.internal_client.frontend)
+        && frontend::yields_to_host_sockets(&scratch.internal_client.frontend, kind)
         && port_range::is_packet_for_host_stack(
             ctx.raw,
             headers,

@@ -2,8 +2,8 @@
 //! node.
 
 use lb_common::{
-    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, SnatSource,
-    Tuple, Verdict,
+    AddressRoles, Frontend, FrontendMapValue, Hook, NodePortState, Port, Protocol, Setting,
+    SnatSource, Tuple, Verdict,
     device::DeviceFlags,
     flow::{DROP_UNMATCHED_REPLIES_KEY, has_expired, tcp_flag},
 };
@@ -15,7 +15,7 @@ use crate::{
         host_flow, local_backend, pod_ip,
     },
     forward::next_hop_cache,
-    maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS},
+    maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS, SETTINGS, is_dry_run, read_setting},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers, PayloadKind},
@@ -107,9 +107,12 @@ pub fn classify_ingress(
                 // SAFETY: the value is one word, so it cannot be torn.
                 let entry = match unsafe { FRONTENDS.get(&*frontend) } {
                     Some(entry) => Some(*entry),
-                    None => match_port_range(ctx, headers, frontend, scratch),
+                    None if is_dhcp_reply(&headers.tuple) => None,
+                    None => port_range::lookup_range(frontend),
                 };
-                if let Some(entry) = entry {
+                if let Some(entry) = entry
+                    && !yields_to_host(ctx, headers, frontend, scratch)
+                {
                     if let Some(plan) =
                         host_flow::track_inbound_host_packet(ctx, headers, (true, None), scratch)
                     {
@@ -123,12 +126,6 @@ pub fn classify_ingress(
                         return Err(Verdict::SourceDenied);
                     }
                     scratch.classification.frontend = entry;
-                    if usage.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP))
-                        // SAFETY: the value is one word, so it cannot be torn.
-                        && let Some(node_port) = unsafe { NODE_PORTS.get(&*frontend) }
-                    {
-                        scratch.classification.node_port = *node_port;
-                    }
                     return Ok(SlowPathStep::LookupFlow.into_intermediate_plan());
                 }
                 // A DHCP server answers a renewal by unicast to the VIP. The agent's packet socket
@@ -161,6 +158,7 @@ pub fn classify_ingress(
                     return Ok(SlowPathStep::ForwardToPreviousOwner
                         .into_plan_with_verdict(Verdict::Returned));
                 }
+                sample_dropped_destination(headers, usage);
             }
             if ctx.hook != Hook::Xdp
                 && usage != AddressRoles::LOCAL_BACKEND
@@ -192,6 +190,22 @@ pub fn classify_ingress(
         usage,
         headers.payload_kind.drop_verdict_if_no_service(),
     ))
+}
+
+/// Tells the agent which port of a VIP a client has asked for in vain.
+#[inline(always)]
+fn sample_dropped_destination(headers: &Headers, usage: AddressRoles) {
+    let tuple = &headers.tuple;
+    if verdict_when_no_service_matches(usage, Verdict::VipPort) == Verdict::VipPort
+        && (headers.is_initial_syn() || !headers.is_tcp())
+        && !is_dry_run()
+        && !is_dhcp_reply(tuple)
+        && read_setting(Setting::DroppedDestination) == 0
+        && let Some(word) = SETTINGS.get_ptr_mut(Setting::DroppedDestination as u32)
+    {
+        // SAFETY: the pointer is to a map value of one word.
+        unsafe { *word = Frontend::pack_for_sample(&tuple.dst, tuple.dst_port, tuple.protocol) };
+    }
 }
 
 /// Returns whether a packet may be a backend's TCP reply in a flow whose SNAT address is the VIP.
@@ -244,28 +258,27 @@ fn select_host_flow_cache_direction(
     }
 }
 
-/// Looks up the port range that contains the destination port of a packet that matches no single-port
-/// frontend. Returns `None` for a DHCP reply and for the host's own traffic. The lookup overwrites
-/// `key`.
+/// Returns whether the host gets a packet that matches `frontend`, because a wildcard or a port range takes no
+/// port from its sockets. Also stores the frontend's [`NodePortState`].
 #[inline(always)]
-fn match_port_range(
+fn yields_to_host(
     ctx: Context<'_>,
     headers: &Headers,
-    key: &mut Frontend,
-    scratch: &Scratch,
-) -> Option<FrontendMapValue> {
-    let range = port_range::lookup_range(key)?;
-    if is_dhcp_reply(&headers.tuple) {
-        return None;
+    frontend: &Frontend,
+    scratch: &mut Scratch,
+) -> bool {
+    let classification = &mut scratch.classification;
+    let roles = classification.dst_address_roles;
+    if !roles.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP)) {
+        return false;
     }
-    let classification = &scratch.classification;
-    let is_packet_for_host_stack = (classification.dst_address_roles).contains(AddressRoles::HOST)
-        && port_range::is_packet_for_host_stack(
-            ctx.raw,
-            headers,
-            classification.arrival_time_ticks,
-        );
-    (!is_packet_for_host_stack).then_some(range)
+    // SAFETY: the value is one word, so it cannot be torn.
+    classification.node_port = unsafe { NODE_PORTS.get(frontend) }
+        .copied()
+        .unwrap_or_default();
+    roles.contains(AddressRoles::HOST)
+        && (frontend.is_range() || classification.node_port == NodePortState::WILDCARD)
+        && port_range::is_packet_for_host_stack(ctx.raw, headers, classification.arrival_time_ticks)
 }
 
 /// Fills in the per-CPU headers and classification for a packet that the fast path has matched to

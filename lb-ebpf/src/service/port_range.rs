@@ -33,7 +33,7 @@ pub fn lookup_range(key: &mut Frontend) -> Option<FrontendMapValue> {
 }
 
 /// Returns whether a packet is for the host itself, although its destination, a host address, matches a
-/// service's port range. That is so if a socket of the host would receive it, or if it answers a
+/// port range or a wildcard. That is so if a socket of the host would receive it, or if it answers a
 /// connection that netfilter has masqueraded. An existing flow to the service stays with the service,
 /// even if a socket is bound to its port later.
 #[inline(always)]

@@ -287,8 +287,7 @@ impl SockAddrSyscall {
         let Some((service, kind)) = frontend::lookup_service_index_and_frontend_kind(key) else {
             return ALLOW;
         };
-        if frontend::is_port_range_on_host_address(key)
-            && self.may_reach_socket_of_host(&addr, port)
+        if frontend::yields_to_host_sockets(key, kind) && self.may_reach_socket_of_host(&addr, port)
         {
             return ALLOW;
         }

@@ -92,7 +92,7 @@ pub(super) struct Args {
     load_balancer_class: Option<String>,
     #[command(flatten)]
     in_cluster: in_cluster::Args,
-    /// Serve this virtual IP and port; repeatable
+    /// Serve this virtual IP and port, or with :PORT all of the host's IPv4 addresses; repeatable
     #[arg(
         long,
         value_name = "IP:PORT[/udp]",

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use lb_node::{datapath::has_third_party_connect_programs, net::list_tcp_listeners};
+use lb_common::Protocol;
+use lb_node::{datapath::has_third_party_connect_programs, net::list_listeners};
 use lb_source::tcp_table;
 use nix::net::if_::if_nametoindex;
 
@@ -96,7 +97,7 @@ impl ServiceProxyDetector {
 
     fn find_kube_proxy(&mut self, check_sync: bool) -> Option<DetectedProxy> {
         // `/proc` needs no kernel module, but takes milliseconds to walk the hash table of all connections.
-        let listeners = list_tcp_listeners().or_else(|_| tcp_table::listening_addresses());
+        let listeners = list_listeners(Protocol::Tcp).or_else(|_| tcp_table::listening_addresses());
         let listeners = listeners.unwrap_or_else(|error| {
             if !std::mem::replace(&mut self.warned_tcp_sockets_unreadable, true) {
                 tracing::warn!("cannot look for kube-proxy's ports in /proc/net/tcp: {error}");

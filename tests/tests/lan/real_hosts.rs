@@ -21,6 +21,7 @@ mod localhost;
 mod names;
 mod retries;
 mod return_paths;
+mod wildcards;
 
 const CLIENT: &str = "client";
 /// A machine without an agent, unless a test starts one.

@@ -20,6 +20,7 @@ fn with_node_port(service: Service, left_to_kube_proxy: bool) -> Service {
         protocol: service.protocol().unwrap(),
         families: [Family::V4, Family::V6].into(),
         left_to_kube_proxy,
+        is_wildcard: false,
     };
     Service {
         node_port: Some(node_port),

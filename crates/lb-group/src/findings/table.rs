@@ -155,6 +155,12 @@ findings! {
     HealthPortUnavailable = "health-port-unavailable", Warning, "Service",
         "The agent cannot listen on a Service's `healthCheckNodePort`.",
         "check that no other program, such as kube-proxy, listens there";
+    PortInUse = "port-in-use", Warning, "service port",
+        "A program of this host listens on the port of a wildcard, and keeps its clients.",
+        "stop that program, after which Naru serves the port at once, or give the service another port";
+    HostPortDropped = "host-port-dropped", Hint, "address",
+        "In the last 5 min, a client has asked a virtual IP for a port that no service has, but a program of this host.",
+        "if that program should serve them, list the address in `floating_addresses` too";
     SnatAddressUnusable = "snat-address-unusable", Warning, "address",
         "A --snat-address, or the address of `snat_source: vip`, cannot be a source.",
         "give an address that nothing else uses";

@@ -208,6 +208,7 @@ fn compile_full<'a>(
         // As with kube-proxy, source ranges apply only to load balancer addresses, and only the
         // ranges of the same family count.
         let is_load_balancer_frontend = service.frontends.contains(&frontend)
+            || service.has_wildcard()
             || service.external_ip_frontends.contains(&frontend)
                 && (service.ips_of_other_load_balancers).contains(&frontend.addr.ip());
         let node_port = variants::node_port_state_of_frontend(service, &frontend);
@@ -230,6 +231,11 @@ fn compile_full<'a>(
         );
     }
     for (frontend, variant_key) in variant_by_socket_frontend {
+        if variants[&variant_key].service.has_wildcard() {
+            image
+                .node_ports
+                .insert(frontend_key(&frontend), NodePortState::WILDCARD);
+        }
         image
             .socket_lb_frontends
             .insert(frontend_key(&frontend), service_indices[&variant_key]);

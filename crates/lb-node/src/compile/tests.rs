@@ -471,6 +471,7 @@ fn vip_wins_over_a_node_port_on_the_same_address_and_duplicate_node_ports_are_re
         protocol: Protocol::Tcp,
         families: BTreeSet::from([Family::V4]),
         left_to_kube_proxy: false,
+        is_wildcard: false,
     });
     let mut desired = desired_from_numbered(&BTreeMap::from([
         (1, simple_service(1)),

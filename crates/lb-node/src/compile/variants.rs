@@ -343,7 +343,9 @@ fn build_service_variant<'a>(
 /// Returns whether `frontend` is the service's node port, and whether Naru only forwards its existing flows
 /// because kube-proxy serves it.
 pub(super) fn node_port_state_of_frontend(service: &Service, frontend: &Frontend) -> NodePortState {
-    if service.is_only_announced_at(frontend) {
+    if service.has_wildcard() {
+        NodePortState::WILDCARD
+    } else if service.is_only_announced_at(frontend) {
         NodePortState::DRAINING
     } else if service.frontends.contains(frontend)
         || service.external_ip_frontends.contains(frontend)
@@ -367,6 +369,10 @@ pub(super) fn node_port_frontends<'a>(
         addresses
             .filter(|&&ip| node_port.families.contains(&Family::of(ip)))
             .map(|&ip| Frontend::new(SocketAddr::new(ip, node_port.port), node_port.protocol))
+            // The health checks of such a backend would reach the other ones while it is down.
+            .filter(|frontend| {
+                !(node_port.is_wildcard && service.endpoints.contains_key(&frontend.addr))
+            })
     })
 }
 

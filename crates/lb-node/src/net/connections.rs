@@ -155,13 +155,17 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
     Ok(())
 }
 
-/// Returns the addresses on which TCP sockets of this network namespace listen.
+/// Returns the addresses on which sockets of this network namespace listen, or for UDP are bound without a peer.
 ///
 /// # Errors
 ///
 /// Fails if the kernel refuses the dump, as it does without the module `tcp_diag`.
-pub fn list_tcp_listeners() -> io::Result<Vec<SocketAddr>> {
-    let dump = |family| dump_sockets(family, Protocol::Tcp, StateFlags::LISTEN);
+pub fn list_listeners(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
+    let state = match protocol {
+        Protocol::Udp => StateFlags::CLOSE,
+        _ => StateFlags::LISTEN,
+    };
+    let dump = |family| dump_sockets(family, protocol, state.clone());
     let sockets = dump(AF_INET)?.chain(dump(AF_INET6)?);
     Ok(sockets
         .map(|id| SocketAddr::new(id.source_address.to_canonical(), id.source_port))
@@ -231,7 +235,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let client = std::net::TcpStream::connect(address).unwrap();
-        let listeners = list_tcp_listeners().unwrap();
+        let listeners = list_listeners(Protocol::Tcp).unwrap();
         assert!(listeners.contains(&address));
         assert!(!listeners.contains(&client.local_addr().unwrap()));
     }

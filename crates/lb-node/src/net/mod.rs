@@ -59,7 +59,7 @@ pub(crate) use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour
 pub use self::{
     abort::abort_sockets,
     connections::{
-        Connection, for_each_conntrack_entry, for_each_socket_connection, list_tcp_listeners,
+        Connection, for_each_conntrack_entry, for_each_socket_connection, list_listeners,
         relax_conntrack_for_bridged_connections, remove_masqueraded_udp_entries,
     },
     conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},

@@ -64,7 +64,7 @@ use self::{
 };
 use crate::{
     Diagnostics, LoadResult, RejectedSource, SourceLocation, rules::ValidationError, standalone,
-    text, yaml,
+    text, wildcard, yaml,
 };
 
 const SERVICE_EXAMPLE: &str =
@@ -199,6 +199,7 @@ pub fn parse_config(file: &str, text: &str) -> LoadResult {
     let mut loaded = standalone::build_desired_state(entries, nodes, diagnostics)?;
     (loaded.desired.bgp_peers, loaded.desired.bgp_advertisements) = (routers, routes);
     loaded.desired.floating_address_groups = floating_address_groups;
+    wildcard::add_floating_frontends(&mut loaded.desired);
     standalone::warn_of_unusable_snat_sources(&file, &mut loaded);
     Ok(loaded)
 }

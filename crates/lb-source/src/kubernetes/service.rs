@@ -302,6 +302,7 @@ fn build_node_port(
         protocol: port.protocol,
         families,
         left_to_kube_proxy: addresses.node_ports_left_to_kube_proxy,
+        is_wildcard: false,
     })
 }
 

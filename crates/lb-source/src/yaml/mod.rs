@@ -87,6 +87,14 @@ fn describe_parser_error(error: &serde_saphyr::Error, text: &str, first_line: u6
             "YAML reads an IPv6 address in brackets as a list".to_owned(),
             Some(format!("quote it: \"{address}\"")),
         ),
+        None if let Some(wildcard) =
+            find_unquoted_wildcard(text_of_file_line(text, first_line, line)) =>
+        {
+            (
+                "YAML reads a value that starts with * as an alias".to_owned(),
+                Some(format!("quote it: \"{wildcard}\"")),
+            )
+        }
         None if message == "reference to unknown value" => (
             message,
             Some("define the anchor first, or quote a value that starts with *".to_owned()),
@@ -110,6 +118,17 @@ fn text_of_file_line(text: &str, first_line: u64, line: Option<u64>) -> &str {
     index
         .and_then(|index| text.lines().nth(index))
         .unwrap_or("")
+}
+
+/// Finds a frontend such as `*:80` that has no quotes.
+fn find_unquoted_wildcard(line: &str) -> Option<&str> {
+    let mut words = line.split(" #").next()?.split([' ', ',', '[', ']', '}']);
+    words.find(|word| {
+        let port = word
+            .strip_prefix("*:")
+            .and_then(|rest| rest.split('/').next());
+        port.is_some_and(|port| port.parse::<u16>().is_ok())
+    })
 }
 
 /// Finds an IPv6 address with a port, such as `[fd00::11]:80` or `[fd00::11]:53/udp`, that starts a

@@ -5,6 +5,7 @@ mod flow_table;
 mod health_node_port;
 mod health_ports;
 mod healthz;
+mod host_ports;
 mod kubernetes_status;
 mod misconfigurations;
 mod notify;
@@ -26,8 +27,9 @@ use tokio::net::TcpListener;
 
 use self::{
     flow_table::FlowTableMonitor, health_node_port::HealthCheckNodePorts,
-    health_ports::HealthPortBinder, healthz::HealthzServer, kubernetes_status::KubernetesReporter,
-    misconfigurations::MisconfigurationCheck, notify::NotifyHook,
+    health_ports::HealthPortBinder, healthz::HealthzServer, host_ports::HostPorts,
+    kubernetes_status::KubernetesReporter, misconfigurations::MisconfigurationCheck,
+    notify::NotifyHook,
 };
 use super::{
     Options,
@@ -48,6 +50,7 @@ pub(super) struct Monitor {
     /// The findings as this node gossips them.
     gossiped_findings: Vec<ReportedFinding>,
     misconfigurations: MisconfigurationCheck,
+    host_ports: HostPorts,
     flow_table: FlowTableMonitor,
     pin_lifetime: PinLifetime,
     /// The effect of the memory limit that the agent has started with, if it has one.
@@ -84,6 +87,7 @@ impl Monitor {
             findings_updated_at: Instant::now(),
             gossiped_findings: Vec::new(),
             misconfigurations: MisconfigurationCheck::default(),
+            host_ports: HostPorts::default(),
             flow_table: FlowTableMonitor::default(),
             pin_lifetime,
             memory_limit_finding: None,
@@ -173,6 +177,10 @@ impl Monitor {
         self.healthz_server
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
         self.flow_table.poll(datapath, maps).await;
+        if node.options.config_source.is_plain() {
+            self.host_ports
+                .poll(&node.applied.desired, datapath.take_dropped_destination());
+        }
         if let Some(snapshot) = snapshot {
             self.misconfigurations
                 .run_deferred_check_if_due(node, snapshot);
@@ -217,6 +225,7 @@ impl Monitor {
             .map(weigh)
             .chain(failing_backends)
             .chain(self.misconfigurations.list_findings())
+            .chain(self.host_ports.list_findings())
             .chain(self.flow_table.list_findings())
             .chain(unreached::report_addresses_outside_subnets(
                 node, vips, attempts,

@@ -173,6 +173,7 @@ fn with_frontends(
             protocol,
             families: [lb_common::Family::V4].into(),
             left_to_kube_proxy: false,
+            is_wildcard: false,
         }),
         maglev_slots: maglev::TABLE_SIZES[0],
         ..service

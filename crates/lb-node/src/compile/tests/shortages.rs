@@ -143,6 +143,7 @@ fn node_port_service(port: u16, created_at: i64) -> Service {
         protocol: Protocol::Tcp,
         families: [Family::V4].into(),
         left_to_kube_proxy: false,
+        is_wildcard: false,
     };
     Service {
         node_port: Some(node_port),

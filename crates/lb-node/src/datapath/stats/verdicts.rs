@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_common::{Hook, Verdict, VerdictCount};
+use lb_common::{AddressRoles, Frontend, Hook, Port, Protocol, Setting, Verdict, VerdictCount};
 
 use crate::datapath::{Datapath, error::Result};
 
@@ -27,6 +27,22 @@ impl Datapath {
     pub fn count_packets_with_verdict(&self, verdict: Verdict) -> Result<u64> {
         let counts = Hook::ALL.map(|hook| self.read_verdict_count(hook, verdict));
         counts.into_iter().map(|count| Ok(count?.packets)).sum()
+    }
+
+    /// Returns a port of a VIP at which a new flow has been dropped since the last call, because no service has it.
+    pub fn take_dropped_destination(&self) -> Option<lb_model::Frontend> {
+        let word =
+            Some(self.maps.read_setting(Setting::DroppedDestination)).filter(|word| *word != 0)?;
+        self.maps.write_setting(Setting::DroppedDestination, 0);
+        let (port, protocol) = (word as u16, (word >> 16) as u8);
+        let (vip, _) = self.addresses().find(|(addr, roles)| {
+            roles.contains(AddressRoles::VIP)
+                && Frontend::pack_for_sample(addr, Port::new(port), protocol) == word
+        })?;
+        Some(lb_model::Frontend::new(
+            (vip.to_ip(), port).into(),
+            Protocol::from_number(protocol)?,
+        ))
     }
 
     fn read_verdict_count(&self, hook: Hook, verdict: Verdict) -> Result<VerdictCount> {

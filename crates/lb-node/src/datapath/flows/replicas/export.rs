@@ -363,7 +363,8 @@ fn find_frontend_per_service_with_affinity(services: &ServiceSnapshot) -> BTreeM
     let with_affinity = frontends.filter(|(frontend, value)| {
         let table = services.slot_tables.get(&value.service_index());
         let may_be_floating = services.has_role(frontend.addr, AddressRoles::HOST)
-            && !services.node_ports.contains_key(*frontend);
+            && !services.node_ports.contains_key(*frontend)
+            || services.has_role(frontend.addr, AddressRoles::FLOATING);
         table.is_some_and(|table| table.has_affinity())
             && (may_be_floating || services.has_role(frontend.addr, AddressRoles::ANNOUNCED))
     });
