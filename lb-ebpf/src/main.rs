@@ -232,10 +232,14 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     if vlan::should_pass_to_vlan_device_at_tc(frame.context(), Hook::TcEgress) {
         return TcFrame::<true>::PASS;
     }
-    if is_internal_client_nat_active()
-        && let Some(action) = internal_path::divert_cluster_ip_packet_to_node_veth(frame.context())
-    {
-        return action;
+    if is_internal_client_nat_active() {
+        if let Some(action) = pipeline::own_ping::turn_frame_around(frame.context()) {
+            return action;
+        }
+        if let Some(action) = internal_path::divert_cluster_ip_packet_to_node_veth(frame.context())
+        {
+            return action;
+        }
     }
     if pipeline::host_reset::must_drop_packet(frame.context()) {
         return TcFrame::<true>::DROP;

@@ -6,8 +6,8 @@
 //! answers the retransmission of that segment with a reset. It waits for the retransmission because
 //! kube-proxy's rules also skip a single segment that conntrack regards as invalid.
 //!
-//! This needs a route to the cluster IP, such as the default route. For a VIP that this node
-//! announces, the reset comes after a few seconds, when the node's ARP requests for it have failed.
+//! This needs a route to the cluster IP, such as the default route. For a VIP that no node
+//! answers for, the reset comes after a few seconds, when the node's ARP requests for it have failed.
 
 use lb_common::{Family, Protocol, Tuple};
 
@@ -48,8 +48,7 @@ pub fn record_untranslated_segment(ctx: Context<'_>, tuple: &Tuple, l4_offset: u
 }
 
 /// Stores the TCP segment that an ICMP error quotes in `UNKNOWN_SEGMENTS`, if the error is this node's
-/// own "host unreachable" for a virtual IP. That shows that the segment stayed untranslated: nobody
-/// answers the node's ARP request for an address that it announces itself.
+/// own "host unreachable" for a virtual IP. That shows that the segment stayed untranslated.
 #[inline(always)]
 pub fn remember_undeliverable_segment(ctx: Context<'_>, headers: &Headers) {
     let quote = &headers.icmp_quoted_tuple;

@@ -73,6 +73,8 @@ pub enum TcIndexFlag {
     /// The packet's destination was already a local backend when it entered the host stack. That
     /// address is thus not the result of netfilter's DNAT.
     AddressedToBackend = 1 << 6,
+    /// TC egress has turned this frame of the host around. No switch has reflected it.
+    TurnedAround = 1 << 5,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.

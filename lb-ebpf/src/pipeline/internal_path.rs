@@ -337,7 +337,8 @@ fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
 /// A packet for a cluster IP is still untranslated here if it comes from an SCTP socket, from a UDP
 /// socket that is older than its Service or from an interface without Naru's programs, or if its
 /// connection has lost its NAT state. A packet for an alias gets here if its socket names the egress
-/// interface, which overrides the route for aliases.
+/// interface, which overrides the route for aliases. A VIP that this node announces counts as a cluster IP,
+/// because no other machine would take the packet.
 #[inline(always)]
 pub fn divert_cluster_ip_packet_to_node_veth(ctx: Context<'_>) -> Option<i32> {
     let action = naru_tc_divert_cluster_ip(ctx.raw.cast());
@@ -349,9 +350,11 @@ pub fn divert_cluster_ip_packet_to_node_veth(ctx: Context<'_>) -> Option<i32> {
 extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     let ctx = frame.context();
-    let is_diverted = simple::read_destination(ctx.view)
-        .is_some_and(|dst| internal::is_frontend_alias_addr(&dst) || frontend::is_cluster_ip(&dst))
-        && !ctx.has_tc_index_flag(TcIndexFlag::SkipHostTracking)
+    let is_diverted = simple::read_destination(ctx.view).is_some_and(|dst| {
+        internal::is_frontend_alias_addr(&dst)
+            || frontend::is_cluster_ip(&dst)
+            || super::own_ping::is_for_own_vip(ctx, dst)
+    }) && !ctx.has_tc_index_flag(TcIndexFlag::SkipHostTracking)
         && !offload::is_from_attached_interface(ctx);
     match is_diverted {
         true => node_veth::redirect_to_node_veth_for_nat(frame).unwrap_or(VethFrame::PASS),

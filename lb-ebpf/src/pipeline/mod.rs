@@ -8,6 +8,7 @@ pub mod fast_path;
 pub mod host_reset;
 pub mod internal_path;
 pub mod local_fast_path;
+pub mod own_ping;
 pub mod pod_fast_path;
 pub mod pod_ip_ingress;
 pub mod slow_path;

@@ -8,7 +8,7 @@ use crate::{
     forward::neighbours,
     maps::{ARP_DEADLINE, CLAIMS, DEVICES, is_dry_run},
     packet::{
-        frame::{Context, Frame},
+        frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
         protocol::{
             ETH_HEADER_LEN, ETHERTYPE_IPV6, ICMPV6, IPV6_HEADER_LEN, VLAN_TAG_LEN, is_unicast,
@@ -23,10 +23,11 @@ use crate::{
     },
 };
 
+pub const ETHERTYPE_ARP: u16 = 0x0806_u16.to_be();
 const BROADCAST_MAC: [u8; 6] = [0xff; 6];
 /// The EtherType and fixed header fields of an ARP packet for IPv4 over Ethernet.
 const ARP_PREFIX: [u16; 4] = [
-    0x0806_u16.to_be(),
+    ETHERTYPE_ARP,
     1_u16.to_be(),
     0x0800_u16.to_be(),
     0x0604_u16.to_be(),
@@ -36,7 +37,7 @@ const ARP_REPLY: u16 = 2_u16.to_be();
 /// Offset of the ARP operation field from the start of the Ethernet frame.
 const ARP_OPERATION_OFFSET: usize = 20;
 const ARP_SENDER_MAC_OFFSET: usize = 22;
-const ARP_SENDER_IP_OFFSET: usize = 28;
+pub const ARP_SENDER_IP_OFFSET: usize = 28;
 const ARP_TARGET_IP_OFFSET: usize = 38;
 
 /// Offset of the ICMPv6 header. Solicitations with VLAN tags or extension headers are not answered.
@@ -77,7 +78,7 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let sender_ip: u32 = ctx.view.load(ARP_SENDER_IP_OFFSET).ok_or(Verdict::NotIp)?;
     let is_probe = sender_ip == 0;
     check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp)?;
-    if !is_probe {
+    if !is_probe && !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround) {
         neighbours::report_sender_of_request(Addr::from_v4_word(sender_ip), scratch);
     }
     frame.pop_priority_tag()?;
@@ -90,7 +91,7 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
 /// that this node announces on the interface. It does not validate the request.
 #[inline(always)]
 pub fn is_vlan_tagged_request_for_vip(ctx: Context<'_>, scratch: &mut Scratch) -> bool {
-    let Some(addr) = read_target_of_tagged_request(ctx.view) else {
+    let Some(addr) = read_target_of_request(ctx.view, VLAN_TAG_LEN) else {
         return false;
     };
     scratch.arp_ndp_target.addr = addr;
@@ -98,15 +99,16 @@ pub fn is_vlan_tagged_request_for_vip(ctx: Context<'_>, scratch: &mut Scratch) -
     CLAIMS.get_ptr(&scratch.arp_ndp_target).is_some()
 }
 
+/// Returns the address for which an ARP request or a neighbour solicitation asks, behind `tags_len` bytes of VLAN tags.
 #[inline(always)]
-fn read_target_of_tagged_request(view: PacketView<'_>) -> Option<Addr> {
-    let [ethertype, _, _, _, operation]: [u16; 5] = view.load(VLAN_TAG_LEN + 12)?;
+pub fn read_target_of_request(view: PacketView<'_>, tags_len: usize) -> Option<Addr> {
+    let [ethertype, _, _, _, operation]: [u16; 5] = view.load(tags_len + 12)?;
     if ethertype == ARP_PREFIX[0] && operation == ARP_REQUEST {
-        let target = view.load(VLAN_TAG_LEN + ARP_TARGET_IP_OFFSET)?;
+        let target = view.load(tags_len + ARP_TARGET_IP_OFFSET)?;
         return Some(Addr::from_v4_word(target));
     }
-    let next_header: u8 = view.load(VLAN_TAG_LEN + ETH_HEADER_LEN + 6)?;
-    let [first, _, a, b, c, d]: [u32; 6] = view.load(VLAN_TAG_LEN + ICMPV6_OFFSET)?;
+    let next_header: u8 = view.load(tags_len + ETH_HEADER_LEN + 6)?;
+    let [first, _, a, b, c, d]: [u32; 6] = view.load(tags_len + ICMPV6_OFFSET)?;
     let [icmp_type, code, ..] = first.to_ne_bytes();
     let is_solicitation =
         ethertype == ETHERTYPE_IPV6 && next_header == ICMPV6 && [icmp_type, code] == SOLICITATION;
@@ -168,7 +170,7 @@ pub fn plan_ndp_response(
     let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
     let is_probe = headers.tuple.src.is_unspecified();
     check_target_is_announced_here(ctx, scratch, (multicast_mac, is_probe), Verdict::NotOurs)?;
-    if !is_probe {
+    if !is_probe && !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround) {
         neighbours::report_sender_of_request(headers.tuple.src.copy_by_words(), scratch);
     }
     Ok(SlowPathStep::SendNeighbourAdvertisement.into_plan_with_verdict(Verdict::NdpAnswered))
@@ -345,8 +347,8 @@ fn is_unicast_mac(mac: [u8; 6]) -> bool {
 /// Checks that an ARP or NDP request should be answered, and counts it.
 ///
 /// This node must announce the target address on this interface, the frame must be addressed to the
-/// interface or to `multicast_mac`, and it must come neither from a VLAN nor from the interface
-/// itself; otherwise the error is `pass_verdict`. Also fails if the agent has not renewed
+/// interface or to `multicast_mac`, and it must neither come from a VLAN nor be a reflection of the
+/// interface's own request; otherwise the error is `pass_verdict`. Also fails if the agent has not renewed
 /// `ARP_DEADLINE` in time, unless no other node can take the address.
 #[inline(always)]
 fn check_target_is_announced_here(
@@ -365,6 +367,7 @@ fn check_target_is_announced_here(
     let dst_mac: [u8; 6] = ctx.view.load(0).ok_or(pass_verdict)?;
     if dst_mac != device.mac && dst_mac != multicast_mac
         || scratch.dst_and_src_macs[0] == device.mac
+            && !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround)
         || ctx.vlan_id_in_skb() != 0
     {
         return Err(pass_verdict);

@@ -545,3 +545,22 @@ fn dsr_serves_clients_whom_the_host_of_the_nodes_bridge_forwards_to_the_vip() {
         assert_eq!(answers, ["nuc01 10.8.0.2", "nuc02 10.8.0.2"], "{protocol}");
     }
 }
+
+#[test]
+fn the_owner_pings_its_virtual_ips_and_takes_its_own_answers_for_no_conflict() {
+    let hosts = Hosts::build();
+    let (cgroup, (config, vips)) = (
+        hosts.lab.create_cgroup(NODE).unwrap(),
+        configure_both_families(),
+    );
+    let agent = hosts.start_agent(&config, &["--cgroup", cgroup.path().to_str().unwrap()]);
+    for vip in vips {
+        hosts.wait_until_served(CLIENT, &format!("tcp {vip} 80 9"));
+        let report = hosts.run(NODE, &format!("ping -c3 -W2 {vip}"));
+        assert!(report.contains("3 received, 0%"), "{report}");
+    }
+    assert_eq!(
+        cli_json(&agent, "status")["findings"],
+        serde_json::json!([])
+    );
+}

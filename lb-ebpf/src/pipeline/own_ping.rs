@@ -1,0 +1,100 @@
+//! Lets the owner of a VIP ping it.
+//!
+//! No interface has a VIP, so the host asks the LAN for it, and a switch returns no frame to its sender. TC egress
+//! therefore turns these frames around: the host's requests to TC ingress, and the answers to the stack.
+
+use aya_ebpf::{
+    bindings::{__sk_buff, BPF_F_INGRESS},
+    helpers::generated::{bpf_clone_redirect, bpf_redirect},
+    programs::TcContext,
+};
+use lb_common::{Addr, ArpNdpResponderKey};
+
+use crate::{
+    maps::CLAIMS,
+    packet::{
+        frame::{Context, Frame, TcIndexFlag},
+        protocol::{ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, ICMP, ICMPV6},
+        simple,
+        tc::TcFrame,
+    },
+    respond::arp_ndp::{self, ARP_SENDER_IP_OFFSET, ETHERTYPE_ARP},
+};
+
+type EgressFrame = TcFrame<true>;
+const AF_PACKET: u32 = 17;
+
+/// Returns the TC action for an outgoing frame that is turned around.
+#[inline(always)]
+pub fn turn_frame_around(ctx: Context<'_>) -> Option<i32> {
+    let is_arp_or_icmp = match ctx.view.load::<u16>(12)? {
+        ETHERTYPE_IPV4 => ctx.view.load(ETH_HEADER_LEN + 9) == Some(ICMP),
+        ETHERTYPE_IPV6 => ctx.view.load(ETH_HEADER_LEN + 6) == Some(ICMPV6),
+        ethertype => ethertype == ETHERTYPE_ARP,
+    };
+    if !is_arp_or_icmp {
+        return None;
+    }
+    Some(naru_tc_turn_frame_around(ctx.raw.cast())).filter(|action| *action != EgressFrame::PASS)
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn naru_tc_turn_frame_around(raw: *mut __sk_buff) -> i32 {
+    // SAFETY: the pointer is this program's context, and the socket is checked for null.
+    let socket = unsafe { (*raw).__bindgen_anon_2.sk.as_ref() };
+    // The agent's probes must find other hosts.
+    if socket.is_some_and(|socket| socket.family == AF_PACKET) {
+        return EgressFrame::PASS;
+    }
+    let frame = EgressFrame::from_ethernet(TcContext::new(raw));
+    let ctx = frame.context();
+    let is_request = is_claimed(ctx, arp_ndp::read_target_of_request(ctx.view, 0));
+    if is_request {
+        ctx.add_tc_index_flag(TcIndexFlag::TurnedAround);
+    }
+    if is_for_own_mac(ctx)
+        && (is_request
+            || is_claimed(ctx, simple::read_destination(ctx.view))
+            || is_claimed(ctx, read_sender(ctx)))
+    {
+        // SAFETY: the helper takes only integers.
+        return unsafe { bpf_redirect(ctx.ifindex, BPF_F_INGRESS.into()) } as i32;
+    }
+    if is_request {
+        // SAFETY: the helper gets this program's context. If it fails, the stack asks again.
+        unsafe { bpf_clone_redirect(raw, ctx.ifindex, BPF_F_INGRESS.into()) };
+        ctx.clear_tc_index_flag(TcIndexFlag::TurnedAround);
+    }
+    EgressFrame::PASS
+}
+
+/// Returns whether the host sends an outgoing frame to itself, because it has resolved `dst`, its own VIP.
+#[inline(always)]
+pub fn is_for_own_vip(ctx: Context<'_>, dst: Addr) -> bool {
+    is_for_own_mac(ctx) && is_claimed(ctx, Some(dst))
+}
+
+#[inline(always)]
+fn is_for_own_mac(ctx: Context<'_>) -> bool {
+    let macs = ctx.view.load::<[u16; 6]>(0);
+    macs.is_some_and(|[a, b, c, d, e, f]| (a ^ d) | (b ^ e) | (c ^ f) == 0)
+}
+
+#[inline(always)]
+fn read_sender(ctx: Context<'_>) -> Option<Addr> {
+    match ctx.view.load::<u16>(12)? {
+        ETHERTYPE_ARP => ctx.view.load(ARP_SENDER_IP_OFFSET).map(Addr::from_v4_word),
+        _ => simple::read_source(ctx.view),
+    }
+}
+
+#[inline(always)]
+fn is_claimed(ctx: Context<'_>, addr: Option<Addr>) -> bool {
+    let ifindex = ctx.ifindex;
+    addr.is_some_and(|addr| {
+        CLAIMS
+            .get_ptr(ArpNdpResponderKey { addr, ifindex })
+            .is_some()
+    })
+}
