@@ -37,6 +37,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
+pub(crate) use self::vip::selftest::host_rules::preview::preview_bypassed_rules;
 pub use self::{
     connection::replication::protocol as replication_protocol,
     local_node::persist::DEFAULT_STATE_DIR,

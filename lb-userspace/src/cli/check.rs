@@ -12,6 +12,7 @@ use super::check_details::{
     describe_bgp_peer, describe_floating_group, describe_service, format_community,
     join_with_commas,
 };
+use crate::agent::preview_bypassed_rules;
 
 /// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]
@@ -23,6 +24,9 @@ pub(crate) struct CheckReport {
     pub address_assignment: Option<AddressAssignment>,
     /// The Services that would be served. Empty if the source is invalid.
     pub service_admission: Admission,
+    /// The rules of this host that the services would pass by. They change no exit status, because the file may be
+    /// meant for another host.
+    pub firewall_advice: Vec<String>,
 }
 
 /// Loads `source`, assigns pool addresses, and determines which Services fit into the BPF maps. Does
@@ -50,10 +54,31 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
         load_result,
         address_assignment: assignment,
         service_admission: admission,
+        firewall_advice: Vec::new(),
     }
 }
 
 impl CheckReport {
+    /// Compares the services with the rules of this host's firewall.
+    pub(crate) fn add_firewall_advice(&mut self) {
+        let desired = &self.service_admission.admitted;
+        if desired.services.is_empty() {
+            return;
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let findings = runtime
+            .map_err(anyhow::Error::from)
+            .and_then(|runtime| runtime.block_on(preview_bypassed_rules(desired)));
+        self.firewall_advice = match findings {
+            Ok(findings) => findings.iter().map(ToString::to_string).collect(),
+            Err(error) => vec![format!(
+                "this host's rules were not compared with the services: {error:#}"
+            )],
+        };
+    }
+
     /// Returns the report as JSON, with the keys `valid`, `services`, `problems` and `notes`. The
     /// keys `addresses` and `without_address` map each Service of type LoadBalancer to its
     /// addresses or to the reason why it has none.
@@ -76,6 +101,7 @@ impl CheckReport {
             "services": services,
             "problems": problems,
             "notes": notes,
+            "firewall": self.firewall_advice,
             "addresses": self.address_assignment.as_ref().map(|assignment| &assignment.addresses),
             "without_address": self.services_without_address().collect::<BTreeMap<_, _>>(),
         })
@@ -150,6 +176,9 @@ impl fmt::Display for CheckReport {
                 }
                 for (name, reason) in self.services_without_address() {
                     write_escaped_line(f, &format!("note: {name} has no address: {reason}"))?;
+                }
+                for advice in &self.firewall_advice {
+                    write_escaped_line(f, &format!("firewall: {advice}"))?;
                 }
                 write_service_summary(f, &self.service_admission.admitted)
             }
@@ -305,6 +334,34 @@ bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communitie
         communities of bgp: 1:7
         valid: 1 service, 1 floating address
         ");
+    }
+
+    #[test]
+    fn mistakes_with_wildcards_and_localhost_get_their_remedies() {
+        for (entry, remedy) in [
+            (
+                "frontend: *:80\n  backends: 10.0.0.1:80",
+                "quote it: \"*:80\"",
+            ),
+            (
+                "{frontend: ':80', mode: direct, backends: 10.0.0.1:80}",
+                "write the address before the colon",
+            ),
+            (
+                "{frontends: [':80', '*:80'], backends: 10.0.0.1:80}",
+                "already taken",
+            ),
+            (
+                "{frontend: ':80', backends: {address: localhost:81, node: a}}",
+                "remove `node`",
+            ),
+        ] {
+            let report = check_config(&format!("services:\n- {entry}"));
+            assert!(
+                !report.is_valid() && report.to_string().contains(remedy),
+                "{report}"
+            );
+        }
     }
 
     #[test]

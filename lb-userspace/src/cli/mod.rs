@@ -117,6 +117,7 @@ enum Command {
 The exit status is 0 if the source is valid, and 1 if it has problems. If an object in a directory
 of manifests is invalid, the agent still applies the others. It rejects an invalid configuration
 file as a whole.
+For a configuration file, root also learns which rules of this host's firewall a service would pass by.
 
 Examples:
   naru check /etc/naru/manifests
@@ -401,7 +402,11 @@ fn print_crds() -> anyhow::Result<ExitCode> {
 }
 
 fn run_check_command(path: PathBuf, strict: bool, format: OutputFormat) -> ExitCode {
-    let report = check::validate_config_source(&ConfigSource::from_path(path));
+    let source = ConfigSource::from_path(path);
+    let mut report = check::validate_config_source(&source);
+    if source.is_plain() {
+        report.add_firewall_advice();
+    }
     match format {
         OutputFormat::Table => print!("{report}"),
         OutputFormat::Json => output::print_json(&report.to_json().to_string()),

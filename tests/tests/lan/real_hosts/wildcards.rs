@@ -5,7 +5,7 @@ use naru_lab::IpFamilies;
 use super::{CLIENT, FAR, Hosts, SERVER, start_server};
 use crate::{
     finding_queries::{wait_for_finding, wait_until_cleared},
-    group::write_config,
+    group::{write_config, write_file},
     scene::{NODE, VIP, string_field},
 };
 
@@ -87,4 +87,38 @@ fn the_status_names_a_port_of_the_host_that_clients_ask_a_virtual_ip_for() {
     );
     hosts.wait_until_served(CLIENT, &format!("tcp {VIP} 8080 9"));
     wait_until_cleared(&agent, "host-port-dropped");
+}
+
+#[test]
+fn naru_check_offers_the_source_ranges_that_do_what_the_firewall_did() {
+    let hosts = Hosts::build();
+    hosts.run(
+        NODE,
+        "nft 'add table inet host; add chain inet host input { type filter hook input priority 0; }
+              add rule inet host input ip saddr 192.168.56.103 tcp dport 80 accept
+              add rule inet host input ip saddr 10.8.0.0/16 accept
+              add rule inet host input tcp dport 80 drop'",
+    );
+    let check = |setting: &str| {
+        let config =
+            format!("services: [{{frontend: ':80', backends: [localhost:8080], {setting}}}]");
+        let file = write_file(&hosts.lab, "checked.yaml", &config);
+        hosts.run(
+            NODE,
+            &format!(
+                "{} check --strict {}",
+                naru_tests::naru_binary().display(),
+                file.display()
+            ),
+        )
+    };
+    let (offer, report) = (
+        r#"source_ranges: ["10.8.0.0/16", "192.168.56.103/32"]"#,
+        check(""),
+    );
+    assert!(
+        report.starts_with("firewall: ") && report.contains(offer),
+        "{report}"
+    );
+    assert!(!check(offer).contains("firewall"));
 }

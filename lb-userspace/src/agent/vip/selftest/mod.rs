@@ -8,5 +8,5 @@
 pub(crate) mod attempts;
 pub(super) mod dry_run;
 pub(super) mod fitness;
-pub(super) mod host_rules;
+pub(crate) mod host_rules;
 pub(super) mod probes;

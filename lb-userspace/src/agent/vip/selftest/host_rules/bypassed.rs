@@ -10,16 +10,21 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::{
-    Protocol,
+    ForwardingMode, Protocol,
     internal::{ALIAS_HOST_BITS, LOOPBACK_IFINDEX},
 };
 use lb_group::findings::{Finding, FindingId};
-use lb_model::{Frontend, ServiceName};
+use lb_model::{DesiredState, Frontend, NodeFacts, ServiceName, TrafficPolicy};
+use lb_node::compile::is_on_this_node;
 use lb_node::net::nftables::{
     DroppingRule, EPHEMERAL_PORT, FilterStage, FilterTracer, PacketKind, TracedPacket,
 };
 
 use super::paths::{Host, lacks_forwarding};
+use crate::agent::vip::selftest::probes::resolve_server;
+
+/// The number of networks that are traced to find the accepted ones. Halving them never decides a set or a rate limit.
+const MAX_TRACES_PER_OFFER: usize = 1024;
 
 /// A frontend that Naru forwards, with one backend that it reaches through the host's stack and one that it
 /// reaches past it.
@@ -32,15 +37,105 @@ pub(super) struct ForwardedFrontend {
     pub(super) remote_backend: Option<SocketAddr>,
 }
 
+/// Returns the frontends whose packets Naru forwards. A wildcard stands at each of the host's addresses.
+pub(super) fn list_forwarded_frontends(
+    desired: &DesiredState,
+    facts: &NodeFacts,
+) -> Vec<ForwardedFrontend> {
+    let mut frontends = Vec::new();
+    for (name, service) in desired
+        .services
+        .iter()
+        .filter(|(_, service)| !service.is_announced_only)
+    {
+        let is_dnat = service.has_external_servers_without_snat
+            && service.remote_forwarding_mode != ForwardingMode::Dsr;
+        let of_wildcards = service.list_wildcards().flat_map(|wildcard| {
+            let addresses = facts
+                .client_facing_addresses
+                .iter()
+                .filter(move |ip| ip.is_ipv4() == wildcard.addr.is_ipv4());
+            addresses.map(move |ip| wildcard.ports().to_frontend_at(*ip))
+        });
+        for frontend in service
+            .load_balancer_and_external_ip_frontends()
+            .copied()
+            .chain(of_wildcards)
+        {
+            let find_backend = |is_local: bool| {
+                let (&found, _) = service.endpoints.iter().find(|&(&addr, endpoint)| {
+                    let passes_stack = is_on_this_node(addr, endpoint, facts)
+                        || is_dnat && endpoint.node.is_none();
+                    addr.is_ipv4() == frontend.addr.is_ipv4()
+                        && endpoint.is_usable()
+                        && passes_stack == is_local
+                })?;
+                Some(resolve_server(found, frontend.addr.port()))
+            };
+            frontends.push(ForwardedFrontend {
+                service: name.clone(),
+                frontend,
+                source_ranges: service.source_ranges.clone(),
+                local_backend: find_backend(true),
+                remote_backend: find_backend(false)
+                    .filter(|_| service.external_policy == TrafficPolicy::Cluster),
+            });
+        }
+    }
+    frontends
+}
+
+/// Gives `finding` the source ranges that admit the same clients as the host's rules do for `packet`.
+pub(super) fn offer_source_ranges(
+    finding: Finding,
+    packet: &TracedPacket,
+    tracer: &mut FilterTracer,
+) -> io::Result<Finding> {
+    let (mut undecided, mut accepted) =
+        (vec![cover_family_of(packet.destination.ip())], Vec::new());
+    for _ in 0..MAX_TRACES_PER_OFFER {
+        let Some(sources) = undecided.pop() else {
+            break;
+        };
+        let trace = tracer.trace_packet(&TracedPacket {
+            sources,
+            ..packet.clone()
+        })?;
+        match (trace.possible_drop, trace.certain_drop) {
+            (None, _) => accepted.push(sources),
+            (Some(_), None) => undecided.extend(
+                sources
+                    .subnets(sources.prefix_len() + 1)
+                    .into_iter()
+                    .flatten(),
+            ),
+            (Some(_), Some(_)) => {}
+        }
+    }
+    if !undecided.is_empty() || accepted.is_empty() {
+        return Ok(finding);
+    }
+    let ranges = Vec::from_iter(
+        IpNet::aggregate(&accepted)
+            .iter()
+            .map(|range| format!("\"{range}\"")),
+    );
+    Ok(finding.with_remedy(format!(
+        "to admit the same clients, give the service `source_ranges: [{}]`",
+        ranges.join(", ")
+    )))
+}
+
 impl ForwardedFrontend {
-    /// Returns a finding if a chain would filter the clients on an interface differently without Naru.
+    /// Returns a finding if a chain would filter the clients on an interface differently without Naru, and
+    /// the packet that it would see then.
     pub(super) fn report_bypassed_chain(
         &self,
         host: &Host,
         ingress: u32,
         faces_clients: bool,
         tracer: &mut FilterTracer,
-    ) -> io::Result<Option<Finding>> {
+    ) -> io::Result<Option<(Finding, TracedPacket)>> {
         let Self {
             service, frontend, ..
         } = self;
@@ -75,11 +170,8 @@ impl ForwardedFrontend {
                     let cause = format!(
                         "{rule} drops clients of {frontend} ({service}) on {interface}, {effect}"
                     );
-                    return Ok(Some(Finding::new(
-                        FindingId::FilterBypassed,
-                        rule.chain,
-                        cause,
-                    )));
+                    let finding = Finding::new(FindingId::FilterBypassed, rule.chain, cause);
+                    return Ok(Some((finding, without_naru.clone())));
                 }
             }
         }

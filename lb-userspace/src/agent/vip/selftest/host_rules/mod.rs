@@ -5,6 +5,7 @@ mod bypassed;
 mod faults;
 mod job;
 mod paths;
+pub(crate) mod preview;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,13 +14,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{BackendId, ForwardingMode, Protocol, internal::frontend_alias_prefix};
+use lb_common::{BackendId, Protocol, internal::frontend_alias_prefix};
 use lb_group::findings::Finding;
-use lb_model::{ServiceName, TrafficPolicy};
-use lb_node::{
-    compile::is_on_this_node,
-    net::nftables::{EPHEMERAL_PORT, FilterTracer, PacketKind},
-};
+use lb_model::ServiceName;
+use lb_node::net::nftables::{EPHEMERAL_PORT, FilterTracer, PacketKind};
 use lb_source::ConfigSource;
 
 pub(crate) use self::faults::{ClientPath, FaultKind, HostFault, list_entrances};
@@ -28,7 +26,6 @@ use self::{
     job::{CheckJob, RuleCheck},
     paths::Host,
 };
-use super::probes::resolve_server;
 use crate::agent::local_node::LocalNode;
 
 const FRONTEND_CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -160,7 +157,7 @@ impl RuleCheck for FrontendCheck {
             for &(ingress, faces_clients) in &self.entrances {
                 let finding =
                     forwarded.report_bypassed_chain(host, ingress, faces_clients, tracer)?;
-                findings.extend(finding.map(|finding| match self.is_in_cluster {
+                findings.extend(finding.map(|(finding, _)| match self.is_in_cluster {
                     true => finding.with_remedy(REMEDY_IN_CLUSTER),
                     false => finding,
                 }));
@@ -202,10 +199,13 @@ impl FrontendCheck {
         });
         let links = node.host.links();
         let entrances = links.list_interfaces_with_programs().into_iter();
-        let frontends = list_forwarded_frontends(node).into_iter().map(|forwarded| {
-            let path = build_path_of_ordinary_client(&forwarded, node);
-            (forwarded, path)
-        });
+        let inputs = node.applied.last_compile_inputs().into_iter();
+        let frontends = inputs
+            .flat_map(|(desired, facts)| bypassed::list_forwarded_frontends(desired, facts))
+            .map(|forwarded| {
+                let path = build_path_of_ordinary_client(&forwarded, node);
+                (forwarded, path)
+            });
         Self {
             host: Host::describe_node(node),
             entrances: entrances
@@ -216,42 +216,6 @@ impl FrontendCheck {
             is_in_cluster: matches!(node.options.config_source, ConfigSource::Cluster(_)),
         }
     }
-}
-
-fn list_forwarded_frontends(node: &LocalNode) -> Vec<ForwardedFrontend> {
-    let mut frontends = Vec::new();
-    let Some((desired, facts)) = node.applied.last_compile_inputs() else {
-        return frontends;
-    };
-    for (name, service) in desired
-        .services
-        .iter()
-        .filter(|(_, service)| !service.is_announced_only)
-    {
-        let is_dnat = service.has_external_servers_without_snat
-            && service.remote_forwarding_mode != ForwardingMode::Dsr;
-        for &frontend in service.load_balancer_and_external_ip_frontends() {
-            let find_backend = |is_local: bool| {
-                let (&found, _) = service.endpoints.iter().find(|&(&addr, endpoint)| {
-                    let passes_stack = is_on_this_node(addr, endpoint, facts)
-                        || is_dnat && endpoint.node.is_none();
-                    addr.is_ipv4() == frontend.addr.is_ipv4()
-                        && endpoint.is_usable()
-                        && passes_stack == is_local
-                })?;
-                Some(resolve_server(found, frontend.addr.port()))
-            };
-            frontends.push(ForwardedFrontend {
-                service: name.clone(),
-                frontend,
-                source_ranges: service.source_ranges.clone(),
-                local_backend: find_backend(true),
-                remote_backend: find_backend(false)
-                    .filter(|_| service.external_policy == TrafficPolicy::Cluster),
-            });
-        }
-    }
-    frontends
 }
 
 /// Returns the path from the first other address of the LAN. All nodes judge their rules by it, so that a

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use lb_common::Family;
 use lb_model::Frontend;
 use lb_node::net::{
-    Route, RouteKind, is_forwarding_off, look_up_packet_route,
+    NetworkSnapshot, Route, RouteKind, is_forwarding_off, look_up_packet_route,
     nftables::{EPHEMERAL_PORT, Interface, PacketKind, TracedPacket},
 };
 
@@ -47,6 +47,21 @@ impl Host {
             served_interfaces: &upper.collect() | &attached,
             selectors: node.options.interfaces.clone(),
             is_plain: node.options.config_source.is_plain(),
+        }
+    }
+
+    /// Describes a host on which an agent would serve every interface with an address.
+    pub(super) fn describe_plain_host(snapshot: &NetworkSnapshot) -> Self {
+        let addresses = snapshot.addresses.iter().filter(|address| address.global);
+        Self {
+            names_by_index: snapshot
+                .links
+                .values()
+                .map(|link| (link.index, link.name.clone()))
+                .collect(),
+            served_interfaces: addresses.map(|address| address.interface).collect(),
+            selectors: Vec::new(),
+            is_plain: true,
         }
     }
 
