@@ -473,6 +473,14 @@ fn has_broken_after_handshake(request: &Request) -> bool {
 
 /// Returns the address that a backend sees of an external client while the first node is the owner.
 fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
+    if scenario.has(Localhost) {
+        let documented = if scenario.has(Ipv6) {
+            "100::6e61:4"
+        } else {
+            "247.78.0.4"
+        };
+        return documented.parse().unwrap();
+    }
     let backends = scenario.backends();
     let is_local = backends
         .iter()

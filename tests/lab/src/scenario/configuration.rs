@@ -225,7 +225,12 @@ impl Configuration<'_> {
     }
 
     fn render_frontends(&self, vip: IpAddr) -> Vec<String> {
-        let mut frontend = SocketAddr::new(vip, self.scenario.frontend().port()).to_string();
+        let port = self.scenario.frontend().port();
+        let mut frontend = match (self.has(Wildcard), self.has(Ipv6)) {
+            (true, true) => format!("[::]:{port}"),
+            (true, false) => format!(":{port}"),
+            (false, _) => SocketAddr::new(vip, port).to_string(),
+        };
         if self.has_range() {
             frontend += &format!("-{LAST_PORT}");
         }
@@ -237,12 +242,17 @@ impl Configuration<'_> {
 
     fn render_backend(&self, backend: &Backend) -> String {
         let address = self.scenario.backend_address(backend);
+        let name = self
+            .if_has(Localhost, "localhost")
+            .or(self.if_has(NamedBackends, &backend.name));
+        let with_port = name.map_or_else(
+            || address.to_string(),
+            |name| format!("{name}:{BACKEND_PORT}"),
+        );
         match self.has_range() {
-            true if self.has(Flags) => address
-                .to_string()
-                .replace(&format!(":{BACKEND_PORT}"), ":*"),
-            true => address.ip().to_string(),
-            false => address.to_string(),
+            true if self.has(Flags) => with_port.replace(&format!(":{BACKEND_PORT}"), ":*"),
+            true => name.map_or_else(|| address.ip().to_string(), str::to_owned),
+            false => with_port,
         }
     }
 

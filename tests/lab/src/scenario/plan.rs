@@ -11,7 +11,7 @@
 //!
 //! Each IPv4 address has an IPv6 counterpart, see [`IpFamilies::map_address`].
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::{IpNet, Ipv4Net};
 use sha2::{Digest, Sha256};
@@ -118,7 +118,12 @@ impl Scenario {
 
     /// Returns the address and port on which a backend listens.
     pub fn backend_address(self, backend: &Backend) -> SocketAddr {
-        (self.ip(backend.address), BACKEND_PORT).into()
+        let ip = match (self.has(Value::Localhost), self.has(Value::Ipv6)) {
+            (true, true) => Ipv6Addr::LOCALHOST.into(),
+            (true, false) => Ipv4Addr::LOCALHOST.into(),
+            (false, _) => self.ip(backend.address),
+        };
+        (ip, BACKEND_PORT).into()
     }
 
     /// Returns the index of the node that a client belongs to, if any.
@@ -165,7 +170,7 @@ impl Scenario {
         let to_servers = [1, 101 + node].map(|host| host_in(SERVER_NETWORK, host));
         let to_pods = [1, 254].map(|host| host_in(pod_subnet(node), host));
         let mut addresses = on_lan.into_iter().chain(to_servers).chain(to_pods);
-        addresses.any(|own| self.ip(own) == address)
+        address.is_loopback() || addresses.any(|own| self.ip(own) == address)
     }
 
     pub(super) fn node_with_clients(self) -> u8 {

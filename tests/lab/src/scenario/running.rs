@@ -69,6 +69,7 @@ impl RunningScenario {
             network,
         };
         write_gossip_key(&running.key_path())?;
+        running.write_hosts_file()?;
         for backend in scenario.backends() {
             let log = running.lab().dir().join(format!("{}.log", backend.name));
             let server = Process::new(&backend.name, log);
@@ -325,7 +326,22 @@ impl RunningScenario {
         let marker = self.lab().dir().join(DISK_FULL_MARKER);
         let script = r#"trap '' XFSZ; [ ! -e "$0" ] || ulimit -S -f 0; exec "$@""#;
         let launcher = ["sh", "-c", script, &marker.to_string_lossy()].map(str::to_owned);
-        let options = AgentOptions::new(naru).with_launcher(launcher.into());
+        let mut launcher = Vec::from(launcher);
+        if self.scenario().has(Value::NamedBackends) {
+            let script = r#"mount --bind "$0" /etc/hosts; exec "$@""#;
+            launcher.extend(
+                [
+                    "unshare",
+                    "--mount",
+                    "sh",
+                    "-ec",
+                    script,
+                    &self.hosts_path().to_string_lossy(),
+                ]
+                .map(str::to_owned),
+            );
+        }
+        let options = AgentOptions::new(naru).with_launcher(launcher);
         let options = options.args(configuration.render_arguments(node, &file, &key));
         match self.cgroup(node) {
             Some(cgroup) => options.arg("--cgroup").arg(cgroup.path()),
@@ -368,6 +384,23 @@ impl RunningScenario {
             true => Err(server.make_error("does not listen yet")),
             false => Ok(()),
         })
+    }
+
+    fn write_hosts_file(&self) -> Result<()> {
+        let (scenario, path) = (self.scenario(), self.hosts_path());
+        let backends = scenario.backends().into_iter();
+        let lines = backends.map(|backend| {
+            format!(
+                "{} {}\n",
+                scenario.backend_address(&backend).ip(),
+                backend.name
+            )
+        });
+        fs::write(&path, String::from_iter(lines)).map_err(Error::io(path.display()))
+    }
+
+    fn hosts_path(&self) -> PathBuf {
+        self.lab().dir().join("hosts")
     }
 
     fn key_path(&self) -> PathBuf {

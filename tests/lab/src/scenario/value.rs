@@ -86,6 +86,12 @@ pub enum Value {
     SourceRanges,
     /// A TCP health check
     HealthCheck,
+    /// The frontend is a wildcard
+    Wildcard,
+    /// The backends have host names
+    NamedBackends,
+    /// The backend listens only on localhost
+    Localhost,
 
     /// An IPv4 service
     Ipv4,
@@ -236,6 +242,11 @@ pub(super) const NEEDS: &[(&[Value], &[Value])] = &[
     (&[Direct, Dnat], &[PlainServer]),
     // In a group, the servers' gateway has to move with the virtual IP.
     (&[Dnat], &[File, FloatingService]),
+    // The judges need an address that has an owner.
+    (&[Wildcard], &[FloatingService]),
+    // In a group, no client would reach the other hosts' backends.
+    (&[Localhost], &[File, Flags]),
+    (&[Localhost], &[HostNetwork]),
     (&[VpnClient], &[Vpn]),
     (&[BridgedGuest], &[BridgedUplink]),
     (&[Chat, Download, Upload, BusyThenIdle, HalfClosed], &[Tcp]),
@@ -250,6 +261,13 @@ pub(super) const EXCLUDES: &[(&[Value], &[Value])] = &[
     (&[Flags], &[Direct, ServiceAdded, PortWidened]),
     (&[Floating], &[PortRange, PortWidened, BackendsDrained]),
     (&[PortRange], &[PortWidened]),
+    (
+        &[Wildcard],
+        &[PortRange, PortWidened, Dsr, Direct, NatFromVip],
+    ),
+    (&[NamedBackends], &[Manifests, Floating, Localhost]),
+    // These rules do not see the loopback interface, or see one source for all clients there.
+    (&[Localhost], &[RateLimit, FirewallClosed, DataBlocked]),
     (&[Dsr], &[PlainServer]),
     // The user's own checks would use up the limit.
     (&[RateLimit], &[HealthCheck, Floating]),
