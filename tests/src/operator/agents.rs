@@ -139,45 +139,11 @@ impl<'a> Group<'a> {
             .unwrap()
     }
 
-    /// Does what the operator does. A command may be refused, and an agent may fail to start: only the
-    /// clients judge.
     fn carry_out(&mut self, step: &Step, intent: &Intent) {
         self.write_files(intent);
-        let report = |result: naru_lab::Result<()>| {
-            result.unwrap_or_else(|error| println!("{step:?}: {error}"));
-        };
-        match *step {
-            Step::Drain {
-                host,
-                server,
-                is_drained,
-                is_local,
-            } => {
-                let mut words = vec!["drain".to_owned(), server_address(server).to_string()];
-                words.extend((!is_drained).then(|| "--undo".to_owned()));
-                words.extend(is_local.then(|| "--local".to_owned()));
-                report(self.agents[host].run_cli(&words).map(drop));
-            }
-            Step::Maintenance { host, is_on } => {
-                let words = ["maintenance", if is_on { "on" } else { "off" }];
-                report(self.agents[host].run_cli(&words).map(drop));
-            }
-            Step::Edit(..) | Step::Typo(_) => sleep(EDIT_DELAY),
-            Step::Restart(ref hosts) => {
-                (self.agents[hosts.clone()].iter())
-                    .for_each(|agent| report(agent.restart_like_systemd()));
-            }
-            Step::Reboot(ref hosts) => {
-                (self.agents[hosts.clone()].iter())
-                    .for_each(|agent| report(agent.detach().and_then(|()| agent.restart())));
-            }
+        match step {
             Step::AddHost => self.agents.push(self.start_agent(HOST_COUNT - 1)),
-            Step::RemoveHost => {
-                let agent = self.agents.pop().unwrap();
-                report(agent.detach());
-                // The host comes back as a new one.
-                fs::remove_dir_all(agent.state_dir()).unwrap();
-            }
+            step => command_agents(&mut self.agents, step, server_address),
         }
     }
 
@@ -189,7 +155,7 @@ impl<'a> Group<'a> {
             let connect = || {
                 let mut stream =
                     TcpStream::connect_timeout(&SocketAddr::from((VIP, port)), CONNECT_TIMEOUT)?;
-                send_request(&mut stream, CONNECT_TIMEOUT).map(|()| stream)
+                send_request(&mut stream, CONNECT_TIMEOUT).map(|_| stream)
             };
             let round =
                 run_at_once((0..CLIENTS_PER_ROUND).map(|_| || client.run_inside(connect).unwrap()));
@@ -253,7 +219,53 @@ impl<'a> Group<'a> {
     }
 }
 
-fn run_at_once<T: Send>(tasks: impl Iterator<Item = impl FnOnce() -> T + Send>) -> Vec<T> {
+/// Does what the operator does to the running `agents`. A command may be refused, and an agent may fail to start:
+/// only the clients judge.
+pub(super) fn command_agents(
+    agents: &mut Vec<Agent>,
+    step: &Step,
+    server_address: impl Fn(usize) -> SocketAddr,
+) {
+    let report = |result: naru_lab::Result<()>| {
+        result.unwrap_or_else(|error| println!("{step:?}: {error}"));
+    };
+    match *step {
+        Step::Drain {
+            host,
+            server,
+            is_drained,
+            is_local,
+        } => {
+            let mut words = vec!["drain".to_owned(), server_address(server).to_string()];
+            words.extend((!is_drained).then(|| "--undo".to_owned()));
+            words.extend(is_local.then(|| "--local".to_owned()));
+            report(agents[host].run_cli(&words).map(drop));
+        }
+        Step::Maintenance { host, is_on } => {
+            let words = ["maintenance", if is_on { "on" } else { "off" }];
+            report(agents[host].run_cli(&words).map(drop));
+        }
+        Step::Edit(..) | Step::Typo(_) => sleep(EDIT_DELAY),
+        Step::Restart(ref hosts) => {
+            (agents[hosts.clone()].iter()).for_each(|agent| report(agent.restart_like_systemd()));
+        }
+        Step::Reboot(ref hosts) => {
+            (agents[hosts.clone()].iter())
+                .for_each(|agent| report(agent.detach().and_then(|()| agent.restart())));
+        }
+        Step::AddHost => {}
+        Step::RemoveHost => {
+            let agent = agents.pop().unwrap();
+            report(agent.detach());
+            // The host comes back as a new one.
+            fs::remove_dir_all(agent.state_dir()).unwrap();
+        }
+    }
+}
+
+pub(super) fn run_at_once<T: Send>(
+    tasks: impl Iterator<Item = impl FnOnce() -> T + Send>,
+) -> Vec<T> {
     thread::scope(|scope| {
         let threads = Vec::from_iter(tasks.map(|task| scope.spawn(task)));
         threads
@@ -263,8 +275,8 @@ fn run_at_once<T: Send>(tasks: impl Iterator<Item = impl FnOnce() -> T + Send>) 
     })
 }
 
-/// Sends a request, and reads the whole answer, which ends with the server's name and a newline.
-fn send_request(stream: &mut TcpStream, timeout: Duration) -> io::Result<()> {
+/// Sends a request, and returns the server's name, which ends the answer together with a newline.
+pub(super) fn send_request(stream: &mut TcpStream, timeout: Duration) -> io::Result<String> {
     stream.set_read_timeout(Some(timeout))?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: test\r\n\r\n")?;
     let (mut answer, mut buffer) = (Vec::new(), [0; 1024]);
@@ -274,11 +286,15 @@ fn send_request(stream: &mut TcpStream, timeout: Duration) -> io::Result<()> {
             length => answer.extend(&buffer[..length]),
         }
     }
-    Ok(())
+    Ok(String::from_utf8_lossy(&answer)
+        .split_whitespace()
+        .last()
+        .unwrap_or_default()
+        .to_owned())
 }
 
 /// Replaces a file in one step, as an editor does.
-fn write_private_file(path: &Path, text: &str) {
+pub(super) fn write_private_file(path: &Path, text: &str) {
     let draft = path.with_extension("draft");
     fs::write(&draft, text).unwrap();
     fs::set_permissions(&draft, fs::Permissions::from_mode(0o600)).unwrap();

@@ -20,7 +20,7 @@ pub(super) struct Config {
     pub(super) host_count: usize,
     pub(super) weight_by_server: BTreeMap<usize, u32>,
     uses_dsr: bool,
-    uses_maglev: bool,
+    pub(super) uses_maglev: bool,
     has_second_port: bool,
     /// The servers of another service, which clients on the LAN do not use.
     servers_of_other_service: BTreeSet<usize>,

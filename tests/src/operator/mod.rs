@@ -2,9 +2,11 @@
 //! all, typos, restarts, reboots, and hosts that come and go.
 //!
 //! One rule judges them: while a usable backend exists, new clients are served, and no connection hangs.
-//! [`model`] runs a sequence through `compile` without root, and [`agents`] with real agents.
+//! [`model`] runs a sequence through `compile` without root, and [`agents`] with real agents. [`control`] lets
+//! keepalived and HAProxy judge instead.
 
 pub mod agents;
+pub mod control;
 mod files;
 pub mod model;
 

@@ -160,7 +160,7 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
     ),
     (
         &[Task::Bench],
-        "haproxy             haproxy            benchmark against another load balancer",
+        "haproxy             haproxy            compare Naru with another load balancer",
     ),
     (
         &[Task::Lab],

@@ -30,6 +30,8 @@ pub(crate) enum TestTier {
     Conformance,
     /// Random Services and traffic, compared between Naru and the real kube-proxy
     Differential,
+    /// An operator's sequences and failing servers, compared between Naru and keepalived with HAProxy
+    Control,
     /// Gateway API tests in a cluster, including the upstream conformance suite
     Gateway,
     /// Upgrades from the released versions, and downgrades to them
@@ -75,7 +77,7 @@ impl TestTier {
             Self::Cluster => 3600,
             Self::Conformance => 7200,
             Self::Differential => 300,
-            Self::Gateway => 900,
+            Self::Control | Self::Gateway => 900,
             Self::Upgrade => 900,
             Self::Fuzz => 300,
             Self::Kernel => 350,
@@ -97,6 +99,7 @@ impl TestTier {
                 &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
             }
             Self::Differential => &[Task::Build, Task::Lab, Task::ControlPlane],
+            Self::Control => &[Task::Build, Task::Lab, Task::Bench],
             Self::Fuzz => &[Task::Build, Task::Fuzz],
             Self::Kernel => &[Task::Build, Task::Kernel],
             Self::Vm => &[Task::Build, Task::Package, Task::Image, Task::Vm],
@@ -115,6 +118,7 @@ impl TestTier {
                 | Self::Cluster
                 | Self::Conformance
                 | Self::Differential
+                | Self::Control
                 | Self::Gateway
                 | Self::Upgrade
                 | Self::Kernel
@@ -133,6 +137,7 @@ impl TestTier {
             Self::Cluster => &["cluster"],
             Self::Conformance => &["conformance"],
             Self::Differential => &["differential"],
+            Self::Control => &["control"],
             Self::Gateway => &["gateway"],
             Self::Upgrade => &["upgrade"],
             Self::Kernel => &["packet", "kernel"],
