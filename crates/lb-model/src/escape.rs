@@ -25,6 +25,24 @@ pub fn escape_control_characters(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
+/// Returns `word` as one argument of a shell command. Control characters become the escape sequences of `$'…'`,
+/// so that the command still works after it has been printed.
+pub fn quote_shell_word(word: &str) -> Cow<'_, str> {
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "-_./:".contains(character))
+    {
+        word.into()
+    } else if word.contains(is_control_character) {
+        // A shell without `$'…'` would take `\'` for the end of the word.
+        let word = word.replace('\\', r"\\").replace('\'', r"\x27");
+        format!("$'{}'", escape_control_characters(&word)).into()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''")).into()
+    }
+}
+
 /// Returns whether a character is a C0 or C1 control, a line or paragraph separator, or changes the
 /// direction of the text after it.
 fn is_control_character(character: char) -> bool {
@@ -34,6 +52,33 @@ fn is_control_character(character: char) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn bash_reads_a_printed_word_as_the_original() {
+        for word in [
+            "default/web-1",
+            "",
+            "x;echo hello",
+            "`id` $HOME *",
+            "it's \\",
+            "a'\n\\n\x1b\u{202e}0",
+        ] {
+            let script = format!(
+                "printf '[%s]' {}",
+                escape_control_characters(&quote_shell_word(word))
+            );
+            let mut bash = std::process::Command::new("bash");
+            let output = bash
+                .env("LC_ALL", "C.UTF-8")
+                .args(["-c", &script])
+                .output()
+                .unwrap();
+            assert_eq!(
+                String::from_utf8(output.stdout).unwrap(),
+                format!("[{word}]")
+            );
+        }
+    }
 
     #[test]
     fn controls_are_escaped_once_and_other_text_is_kept() {

@@ -8,6 +8,7 @@ mod announce_mode;
 mod announcement;
 mod bgp;
 mod dhcp;
+mod diagnosis;
 mod dynamic_addresses;
 mod endpoint;
 mod endpoint_counts;
@@ -41,6 +42,7 @@ pub use self::{
         PeerAsn, RouteAttributes,
     },
     dhcp::{GrantedLease, derive_client_mac},
+    diagnosis::Diagnosis,
     dynamic_addresses::{
         DynamicAddresses, InterfacePrefixes, ipv6_slash64_prefix, is_ipv6_with_zero_prefix,
         with_ipv6_prefix,
@@ -48,7 +50,7 @@ pub use self::{
     endpoint::*,
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
-    escape::escape_control_characters,
+    escape::{escape_control_characters, quote_shell_word},
     floating::{FloatingAddressConfig, FloatingAddressGroup, FloatingPriority},
     frontend::*,
     health_check::*,
@@ -86,8 +88,8 @@ pub struct DesiredState {
     pub address_requests: PersistentMap<LoadBalancerName, AddressRequest>,
     /// The address pools, by name. If there are none, services get the addresses that they request.
     pub pools: BTreeMap<String, Pool>,
-    /// The names of the pools that are defined, but have no valid version.
-    pub rejected_pools: BTreeSet<String>,
+    /// The pools that are defined, but have no valid version, each with an error of its definition.
+    pub rejected_pools: BTreeMap<String, Diagnosis>,
     /// Addresses in the status of Services that are not in [`Self::address_requests`], because they
     /// belong to another load balancer or are currently invalid. These addresses are never
     /// allocated.

@@ -60,6 +60,8 @@ pub struct Service {
     /// The Service ports that the route of a Gateway's listener refers to, each as `namespace/name` and the
     /// index of the port.
     pub route_backends: BTreeSet<(String, usize)>,
+    /// The reason why no route gives a Gateway's listener a backend.
+    pub route_fault: Option<Box<crate::Diagnosis>>,
     /// Whether the endpoints without a node name are plain servers: machines that run no Naru and see
     /// the client's address. If [`Self::remote_forwarding_mode`] is DSR, they have the VIP configured
     /// and reply directly to the client. Otherwise this node is their gateway, and translates only the
@@ -254,6 +256,7 @@ impl Service {
             is_announced_only,
             is_gateway_listener,
             route_backends,
+            route_fault,
             has_external_servers_without_snat,
             snat_source,
             set_by_user,
@@ -286,6 +289,7 @@ impl Service {
             && *is_announced_only == other.is_announced_only
             && *is_gateway_listener == other.is_gateway_listener
             && *route_backends == other.route_backends
+            && *route_fault == other.route_fault
             && *has_external_servers_without_snat == other.has_external_servers_without_snat
             && *snat_source == other.snat_source
             && *set_by_user == other.set_by_user
@@ -441,6 +445,7 @@ impl Default for Service {
             is_announced_only: false,
             is_gateway_listener: false,
             route_backends: BTreeSet::new(),
+            route_fault: None,
             has_external_servers_without_snat: false,
             snat_source: None,
             set_by_user: ExplicitlySetOptions::default(),

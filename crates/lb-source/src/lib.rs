@@ -35,7 +35,7 @@ mod yaml;
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use lb_model::{DesiredState, escape_control_characters};
+use lb_model::{DesiredState, Diagnosis, escape_control_characters};
 use tokio::{
     sync::{Notify, mpsc},
     time::Instant,
@@ -165,14 +165,15 @@ impl LoadedSource {
             .iter()
             .filter(|warning| warning.object_rejected);
         let pools = rejected.filter_map(|warning| {
-            warning
+            let name = warning
                 .object_name
                 .strip_prefix("IPAddressPool ")?
                 .rsplit('/')
-                .next()
+                .next()?;
+            Some((name.to_owned(), warning.diagnose()))
         });
-        let missing = pools.filter(|name| !self.desired.pools.contains_key(*name));
-        self.desired.rejected_pools = missing.map(str::to_owned).collect();
+        let missing = pools.filter(|(name, _)| !self.desired.pools.contains_key(name));
+        self.desired.rejected_pools = missing.collect();
     }
 
     /// Returns the warnings about manifest objects that were rejected as invalid. The last valid
@@ -280,10 +281,20 @@ pub struct ConfigProblem {
     pub conflicting_object_name: String,
 }
 
+impl ConfigProblem {
+    /// Returns the message after its location and its object, and the remedy.
+    pub fn diagnose(&self) -> Diagnosis {
+        locate_diagnosis(
+            &self.origin,
+            &self.object_name,
+            Diagnosis::new(&self.message, &self.remedy),
+        )
+    }
+}
+
 impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let message = format!("{}; {}", self.message, self.remedy);
-        write_diagnostic(f, &self.origin, &self.object_name, &message)
+        self.diagnose().fmt(f)
     }
 }
 
@@ -297,6 +308,10 @@ pub struct ConfigWarning {
     pub object_name: String,
     /// The text of the warning.
     pub message: String,
+    /// The steps that end it. Empty for a note about something that may be intended.
+    pub remedy: String,
+    /// Whether the object is a Service of type LoadBalancer that has no address because of this error.
+    pub withholds_address: bool,
     /// Whether the current version of the object was rejected as invalid.
     pub object_rejected: bool,
     /// Whether the warning is about a configuration entry that cannot work as intended, such as an IPv4
@@ -306,6 +321,44 @@ pub struct ConfigWarning {
 }
 
 impl ConfigWarning {
+    /// Creates a warning about an object that stays in use.
+    pub fn new(
+        origin: SourceLocation,
+        object_name: impl Into<String>,
+        diagnosis: Diagnosis,
+    ) -> Self {
+        Self {
+            origin,
+            object_name: object_name.into(),
+            message: diagnosis.cause,
+            remedy: diagnosis.remedy,
+            withholds_address: false,
+            object_rejected: false,
+            fails_config_check: false,
+        }
+    }
+
+    /// Creates a warning about an object whose current version is not used.
+    pub fn new_rejection(
+        origin: SourceLocation,
+        object_name: impl Into<String>,
+        diagnosis: Diagnosis,
+    ) -> Self {
+        Self {
+            object_rejected: true,
+            ..Self::new(origin, object_name, diagnosis)
+        }
+    }
+
+    /// Returns the message after its location and its object, and the remedy.
+    pub fn diagnose(&self) -> Diagnosis {
+        locate_diagnosis(
+            &self.origin,
+            &self.object_name,
+            Diagnosis::new(&self.message, &self.remedy),
+        )
+    }
+
     /// Returns whether the warning reports a Gateway, or a listener of one, that is not served.
     pub fn concerns_unserved_gateway(&self) -> bool {
         self.fails_config_check && self.object_name.starts_with("Gateway ")
@@ -320,22 +373,20 @@ impl ConfigWarning {
 
 impl fmt::Display for ConfigWarning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_diagnostic(f, &self.origin, &self.object_name, &self.message)
+        self.diagnose().fmt(f)
     }
 }
 
-/// Writes a diagnostic as one line, whatever characters its file name, object or message contain.
-fn write_diagnostic(
-    f: &mut fmt::Formatter<'_>,
-    origin: &SourceLocation,
-    object: &str,
-    message: &str,
-) -> fmt::Result {
-    let line = match object {
-        "" => format!("{origin}: {message}"),
-        _ => format!("{origin}: {object}: {message}"),
+/// Adds the location and the object to a diagnosis. The result is one line, whatever characters they contain.
+fn locate_diagnosis(origin: &SourceLocation, object: &str, diagnosis: Diagnosis) -> Diagnosis {
+    let Diagnosis { cause, remedy } = match object {
+        "" => diagnosis.with_context(origin),
+        _ => diagnosis.with_context(object).with_context(origin),
     };
-    f.write_str(&escape_control_characters(&line))
+    Diagnosis::new(
+        escape_control_characters(&cause),
+        escape_control_characters(&remedy),
+    )
 }
 
 /// Records problems and warnings for one object, adding the object's name and origin to each.
@@ -355,6 +406,12 @@ impl ObjectDiagnostics<'_> {
     pub(crate) fn warn(&mut self, message: impl Into<String>) {
         self.diagnostics
             .warn(self.origin, self.object_name, message);
+    }
+
+    /// Records a mistake that leaves the object valid.
+    pub(crate) fn warn_of_mistake(&mut self, diagnosis: Diagnosis) {
+        let warning = ConfigWarning::new(self.origin.clone(), self.object_name, diagnosis);
+        self.diagnostics.warnings.push(warning);
     }
 
     /// Returns a reporter for the same object that attributes its diagnostics to the file and line
@@ -433,13 +490,11 @@ impl Diagnostics {
         object: &str,
         message: impl Into<String>,
     ) {
-        self.warnings.push(ConfigWarning {
-            origin: origin.clone(),
-            object_name: object.to_owned(),
-            message: message.into(),
-            object_rejected: false,
-            fails_config_check: false,
-        });
+        self.warnings.push(ConfigWarning::new(
+            origin.clone(),
+            object,
+            Diagnosis::new(message, ""),
+        ));
     }
 
     /// Records a warning about a configuration entry that cannot work as intended. It makes `naru check`
@@ -452,11 +507,8 @@ impl Diagnostics {
         remedy: &str,
     ) {
         self.warnings.push(ConfigWarning {
-            origin: origin.clone(),
-            object_name: object.to_owned(),
-            message: format!("{message}; {remedy}"),
-            object_rejected: false,
             fails_config_check: true,
+            ..ConfigWarning::new(origin.clone(), object, Diagnosis::new(message, remedy))
         });
         self.misconfigured_entry_problems.push(ConfigProblem {
             origin: origin.clone(),

@@ -11,7 +11,7 @@ use lb_node::{
     datapath::{Datapath, PinLifetime, heap},
     net::NetworkSnapshot,
 };
-use lb_source::{LoadResult, LoadedSource, SourceUpdate};
+use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -89,7 +89,9 @@ impl AgentState {
                     && source.may_drop_service_with_invalid_manifest(&loaded) =>
             {
                 source.reject_update(
-                    loaded.rejected_manifest_object_warnings(),
+                    loaded
+                        .rejected_manifest_object_warnings()
+                        .map(ConfigWarning::diagnose),
                     INHERITED_CONFIG_DESCRIPTION,
                 );
             }
@@ -98,7 +100,10 @@ impl AgentState {
                 self.node.reconcile_addresses(self.vips.ownership(), true);
             }
             Err(rejected) if has_inherited_config => {
-                source.reject_update(&rejected.problems, INHERITED_CONFIG_DESCRIPTION);
+                source.reject_update(
+                    rejected.problems.iter().map(ConfigProblem::diagnose),
+                    INHERITED_CONFIG_DESCRIPTION,
+                );
             }
             Err(rejected) => return Err(invalid_configuration_error(&rejected)),
         }
@@ -160,7 +165,9 @@ impl AgentState {
         match update.new_config {
             Ok(loaded) if source.may_drop_service_with_invalid_manifest(&loaded) => {
                 source.reject_update(
-                    loaded.rejected_manifest_object_warnings(),
+                    loaded
+                        .rejected_manifest_object_warnings()
+                        .map(ConfigWarning::diagnose),
                     INHERITED_CONFIG_DESCRIPTION,
                 );
             }
@@ -169,7 +176,10 @@ impl AgentState {
                 self.store_configuration(loaded);
                 return Outdated::ADDRESSES;
             }
-            Err(rejected) => source.reject_update(&rejected.problems, "the last valid state"),
+            Err(rejected) => source.reject_update(
+                rejected.problems.iter().map(ConfigProblem::diagnose),
+                "the last valid state",
+            ),
         }
         Outdated::NOTHING
     }

@@ -88,7 +88,14 @@ const fn find_place_in_older_lists(id: FindingId) -> (ProblemKind, bool) {
             (ProblemKind::Other, false)
         }
         // Set-ups that work can have these, and scripts may expect no warning from them.
-        AddressOutsideSubnets | PinsPrivate | ConfigsDiffer => (ProblemKind::Other, false),
+        AddressOutsideSubnets
+        | SourceUnreachable
+        | SettingIneffective
+        | ExternalIpUnannounced
+        | BackendUnhealthy
+        | DuplicateNodeAddress
+        | PinsPrivate
+        | ConfigsDiffer => (ProblemKind::Other, false),
         _ => (ProblemKind::Other, true),
     }
 }
@@ -150,6 +157,8 @@ impl StatusFindings {
             since: String::new(),
             cause: text.to_owned(),
             remedy: String::new(),
+            command: None,
+            cause_group: None,
         };
         let troubles = self.problems.iter().map(|problem| {
             convert(
@@ -177,6 +186,8 @@ mod tests {
             since: String::new(),
             cause: id.name().to_owned(),
             remedy: "remedy".to_owned(),
+            command: None,
+            cause_group: None,
         }
     }
 

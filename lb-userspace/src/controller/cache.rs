@@ -164,6 +164,8 @@ mod tests {
                 message: "is odd".to_owned(),
                 object_rejected: true,
                 fails_config_check: false,
+                remedy: String::new(),
+                withholds_address: false,
             });
         assert!(!cache_assignment(&snapshot).try_reuse_for_snapshot(&with_diagnostic));
     }

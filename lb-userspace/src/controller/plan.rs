@@ -17,7 +17,7 @@ use k8s_openapi::{
 use kube::Resource;
 use lb_common::Family;
 use lb_group::ipam::{self, AddressAssignment, AllocationError, PoolUsage};
-use lb_model::{DesiredState, LoadBalancerName};
+use lb_model::{DesiredState, Diagnosis, LoadBalancerName};
 use lb_source::{
     ConfigWarning,
     cluster::ClusterSnapshot,
@@ -305,7 +305,7 @@ pub(super) fn invalid_object_events(
             regarding: objects.get(&diagnostic.object_name)?.clone(),
             reason: "Invalid",
             is_warning: true,
-            note: diagnostic.message.clone(),
+            note: Diagnosis::new(&diagnostic.message, &diagnostic.remedy).to_string(),
         })
     });
     events.collect()
@@ -324,7 +324,9 @@ pub(super) fn allocation_errors(
         let error = assignment.errors.get(name).cloned();
         (
             name.clone(),
-            error.unwrap_or(AllocationError::NoPoolsDefined),
+            error.unwrap_or_else(|| {
+                AllocationError::explain_lack_of_pools(&assignment.desired_state_with_addresses)
+            }),
         )
     });
     errors.collect()

@@ -151,7 +151,7 @@ fn service_in_a_dhcp_pool_gets_only_its_leased_address() {
         (
             json!({"Err": "now"}),
             AllocatorIdentity::OtherNode("nuc01"),
-            "waiting",
+            "it has no lease now",
         ),
         (
             json!({"Ok": "10.0.0.9"}),

@@ -84,7 +84,7 @@ fn drain_rejects_unknown_backends_and_warns_when_the_last_backend_is_drained() {
     }
     let output = scene.cli_text("drain 10.244.1.2:3000");
     assert_contains_all(&output, &["default/nest-server:80 has no backend left"]);
-    let remedy = "10.244.1.2:3000 is drained (`naru drain 10.244.1.2:3000 --undo`)";
+    let remedy = "undo the drain with `naru drain 10.244.1.2:3000 --undo`";
     assert_contains_all(&scene.cli_text("status"), &[remedy]);
 }
 

@@ -9,8 +9,8 @@ use crate::{
     agreement::write_gossip_key,
     discovery::{add_default_route, add_second_nic},
     finding_queries::{
-        extract_clause, extract_quoted_remedy, extract_remedy, wait_for_finding,
-        wait_for_own_finding, wait_until_cleared,
+        extract_quoted_remedy, extract_remedy, wait_for_finding, wait_for_own_finding,
+        wait_until_cleared,
     },
     probe,
     scene::{self, NODE, Scene, VIP, json_rows, wait_until},
@@ -147,11 +147,7 @@ fn applying_the_fixes_that_warnings_suggest_makes_a_misconfigured_node_announce_
 
     let mut args = scene.wait_for_remedy("no-uplink", ", add ");
     let finding = wait_for_own_finding(&scene.agent, "no-owner", "trouble", service.address);
-    // Each node can have another reason, so the cause has the remedy beside each reason.
-    args.extend(extract_clause(
-        scene::string_field(&finding, "cause"),
-        "start all agents with ",
-    ));
+    args.extend(extract_remedy(&finding, "start all agents with "));
     // The card has another XDP program. It appears after the start, so the agent keeps running.
     args.extend(split_args("--interface late0"));
     scene.restart_with_remedy(&[&args[..], &split_args("--attach native")].concat());

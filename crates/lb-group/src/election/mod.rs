@@ -21,7 +21,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{Node, TrafficPolicy};
+use lb_model::{Diagnosis, Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
 pub use self::vip_group::{
@@ -277,16 +277,21 @@ impl MemberElectionState {
 impl ElectionOutcome {
     /// Describes why no node was elected, including each node's reason for being ineligible.
     /// Returns `None` if there is a winner.
-    pub fn explain_no_owner(&self) -> Option<String> {
+    pub fn explain_no_owner(&self) -> Option<Diagnosis> {
         let no_owner_reason = self.winner.as_ref().err()?;
         if *no_owner_reason != NoVipOwnerReason::NoCandidate {
-            return Some(no_owner_reason.to_string());
+            return Some(no_owner_reason.diagnose());
         }
         let mut nodes_by_reason: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        let mut remedies = BTreeSet::new();
         for candidate in &self.candidates {
-            let reason = candidate.ineligible_reason.map(|reason| reason.to_string());
+            let Diagnosis { cause, remedy } = candidate
+                .ineligible_reason
+                .map(IneligibleReason::diagnose)
+                .unwrap_or_default();
+            remedies.extend((!remedy.is_empty()).then_some(remedy));
             nodes_by_reason
-                .entry(reason.unwrap_or_default())
+                .entry(cause)
                 .or_default()
                 .push(&candidate.node);
         }
@@ -294,7 +299,10 @@ impl ElectionOutcome {
         let clauses =
             clauses.map(|(reason, nodes)| format!("not by {}: {reason}", nodes.join(", ")));
         let clauses: Vec<_> = clauses.collect();
-        Some(clauses.join("; "))
+        Some(Diagnosis::new(
+            clauses.join("; "),
+            Vec::from_iter(remedies).join(", or "),
+        ))
     }
 }
 
@@ -312,62 +320,84 @@ pub fn rank_nodes_by_hash(
     nodes.into_iter().map(|(digest, node)| (node, digest))
 }
 
+impl NoVipOwnerReason {
+    fn diagnose(self) -> Diagnosis {
+        let (cause, remedy) = match self {
+            Self::NoEndpoint => ("no endpoint of its services is ready or serving", ""),
+            Self::NotAdvertised => (
+                "no L2Advertisement selects both its pool and its service",
+                "add one",
+            ),
+            Self::BgpOnly => ("every node that serves it advertises it by BGP", ""),
+            Self::NodeAddress => (
+                "it is a node's own address, so that node serves it and no election applies",
+                "",
+            ),
+            Self::NoCandidate => ("no node can announce it, for the reasons below", ""),
+            Self::NoService => ("no known service has it", ""),
+            Self::NotYetAnnounced => (
+                "the first node below is elected, but does not announce it yet",
+                "",
+            ),
+        };
+        Diagnosis::new(cause, remedy)
+    }
+}
+
 impl fmt::Display for NoVipOwnerReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NoEndpoint => "no endpoint of its services is ready or serving",
-            Self::NotAdvertised => {
-                "no L2Advertisement selects both its pool and its service; add one"
-            }
-            Self::BgpOnly => {
-                "every node that serves it advertises it by BGP; `naru bgp` shows the sessions"
-            }
-            Self::NodeAddress => {
-                "it is a node's own address, so that node serves it and no election applies"
-            }
-            Self::NoCandidate => "no node can announce it, for the reasons below",
-            Self::NoService => "no known service has it",
-            Self::NotYetAnnounced => {
-                "the first node below is elected, but does not announce it yet"
-            }
-        })
+        self.diagnose().fmt(f)
+    }
+}
+
+impl IneligibleReason {
+    fn diagnose(self) -> Diagnosis {
+        let (cause, remedy) = match self {
+            Self::NotLive => ("its agent does not run, or gossip does not reach it", ""),
+            Self::Starting => ("it has just started, and listens for other nodes first", ""),
+            Self::Leaving => ("about to stop", ""),
+            Self::Maintenance => (
+                "it is in maintenance",
+                "`naru maintenance off` there ends that",
+            ),
+            Self::NetworkUnavailable => ("its Node has the condition NetworkUnavailable", ""),
+            Self::ExcludedByLabel => (
+                "its Node has the label node.kubernetes.io/exclude-from-external-load-balancers",
+                "remove the label, or start all agents with --ignore-exclude-lb",
+            ),
+            Self::NotSelected => ("no L2Advertisement of the pool selects it", ""),
+            Self::NotConfigured => ("its configuration does not have this floating address", ""),
+            Self::EntryOwnedElsewhere => (
+                "another address of its entry is on a node that cannot take this one",
+                "give all \
+                 nodes the same entry",
+            ),
+            Self::NoLocalEndpoint => (
+                "externalTrafficPolicy is Local, and it has no serving endpoint",
+                "",
+            ),
+            Self::VipUnavailable => ("it cannot serve the address", ""),
+            Self::HeldDown => (
+                "it returned a short time ago (--hold-down) or has no configuration yet, and others \
+                 can serve the address",
+                "",
+            ),
+            Self::Cordoned => (
+                "it is cordoned, and others can serve the address",
+                "`kubectl uncordon` ends that",
+            ),
+            Self::Degraded => (
+                "clients get no answer from it, and others can serve the address",
+                "",
+            ),
+        };
+        Diagnosis::new(cause, remedy)
     }
 }
 
 impl fmt::Display for IneligibleReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NotLive => "its agent does not run, or gossip does not reach it",
-            Self::Starting => "it has just started, and listens for other nodes first",
-            Self::Leaving => "about to stop",
-            Self::Maintenance => "it is in maintenance; `naru maintenance off` there ends that",
-            Self::NetworkUnavailable => "its Node has the condition NetworkUnavailable",
-            Self::ExcludedByLabel => {
-                "its Node has the label node.kubernetes.io/exclude-from-external-load-balancers; \
-                 remove the label, or start all agents with --ignore-exclude-lb"
-            }
-            Self::NotSelected => "no L2Advertisement of the pool selects it",
-            Self::NotConfigured => "its configuration does not have this floating address",
-            Self::EntryOwnedElsewhere => {
-                "another address of its entry is on a node that cannot take this one; give all \
-                 nodes the same entry"
-            }
-            Self::NoLocalEndpoint => {
-                "externalTrafficPolicy is Local, and it has no serving endpoint"
-            }
-            Self::VipUnavailable => {
-                "it cannot serve the address; `naru owner` on that node shows why"
-            }
-            Self::HeldDown => {
-                "it returned a short time ago (--hold-down) or has no configuration yet, and others \
-                 can serve the address"
-            }
-            Self::Cordoned => "it is cordoned, and others can serve the address; `kubectl uncordon` ends that",
-            Self::Degraded => {
-                "clients get no answer from it, and others can serve the address; `naru status` on \
-                 that node shows why"
-            }
-        })
+        self.diagnose().fmt(f)
     }
 }
 

@@ -501,7 +501,8 @@ fn error_suggests_the_ignore_exclude_lb_flag_when_all_nodes_have_the_exclude_lab
         .explain_no_owner()
         .unwrap();
     assert!(
-        explanation.contains("not by cp") && explanation.contains("--ignore-exclude-lb"),
+        explanation.cause.contains("not by cp")
+            && explanation.remedy.contains("--ignore-exclude-lb"),
         "{explanation}"
     );
     let context = ElectionContext {

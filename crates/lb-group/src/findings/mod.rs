@@ -8,13 +8,16 @@
 //! A component derives its findings from its present state whenever it is asked. It neither logs them
 //! nor remembers what it has reported.
 
+mod causes;
 mod registry;
 mod table;
 
 use std::{fmt, time::Duration};
 
+use lb_model::{Diagnosis, escape_control_characters, quote_shell_word};
 use serde::{Deserialize, Serialize};
 
+pub use self::causes::{Cause, Symptom, group_by_cause};
 pub use self::registry::FindingRegistry;
 pub use self::table::{Declaration, FindingId};
 
@@ -51,6 +54,10 @@ pub struct Finding {
     severity: Severity,
     cause: String,
     remedy: String,
+    /// The shell command with which the remedy ends.
+    command: Option<String>,
+    /// The links to the findings that cause this one, or that it causes.
+    symptoms: Vec<Symptom>,
     /// Counts that support the cause. They are apart from it, because a changed cause is logged and
     /// gossiped again.
     evidence: Option<String>,
@@ -76,19 +83,39 @@ impl Finding {
             severity: declaration.severity,
             cause: cause.into(),
             remedy: declaration.remedy.to_owned(),
+            command: None,
+            symptoms: Vec::new(),
             evidence: None,
             grace_period: Duration::ZERO,
         }
     }
 
-    /// Creates a finding from an error. Naru's errors put their remedy, if they have one, after a
-    /// semicolon.
-    pub fn from_error(id: FindingId, subject: impl ToString, error: impl fmt::Display) -> Self {
-        let message = format!("{error:#}");
-        match message.rsplit_once("; ") {
-            Some((cause, remedy)) => Self::new(id, subject, cause).with_remedy(remedy),
-            None => Self::new(id, subject, message),
+    /// Creates a finding with the remedy of `diagnosis`, or else that of the table.
+    pub fn from_diagnosis(id: FindingId, subject: impl ToString, diagnosis: Diagnosis) -> Self {
+        let finding = Self::new(id, subject, diagnosis.cause);
+        match diagnosis.remedy.is_empty() {
+            true => finding,
+            false => finding.with_remedy(diagnosis.remedy),
         }
+    }
+
+    /// Creates a finding from an error that exists only as text.
+    pub fn from_error(id: FindingId, subject: impl ToString, error: impl fmt::Display) -> Self {
+        Self::from_diagnosis(id, subject, Diagnosis::from_message(&format!("{error:#}")))
+    }
+
+    /// Replaces the remedy with `purpose` and a command to paste into a shell. Each word stays one argument.
+    pub fn with_command(mut self, purpose: &str, words: &[&str]) -> Self {
+        let command = Vec::from_iter(words.iter().map(|word| quote_shell_word(word))).join(" ");
+        self.remedy = format!("{purpose} with `{command}`");
+        self.command = Some(command);
+        self
+    }
+
+    /// Links the finding to the others that have one of these symptoms.
+    pub fn with_symptoms(mut self, symptoms: impl IntoIterator<Item = Symptom>) -> Self {
+        self.symptoms.extend(symptoms);
+        self
     }
 
     /// Replaces the table's remedy with one that names the objects at hand.
@@ -169,13 +196,17 @@ pub struct ReportedFinding {
     pub cause: String,
     /// The steps that end the finding.
     pub remedy: String,
+    /// The shell command with which the remedy ends. No other part of a finding may be presented as a command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<String>,
+    /// A number that findings with a common cause share. The first of them in the table names that cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause_group: Option<u32>,
 }
 
 impl fmt::Display for ReportedFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.remedy.as_str() {
-            "" => f.write_str(&self.cause),
-            remedy => write!(f, "{}; {remedy}", self.cause),
-        }
+        let text = Diagnosis::new(&self.cause, &self.remedy).to_string();
+        f.write_str(&escape_control_characters(&text))
     }
 }

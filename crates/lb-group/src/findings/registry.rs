@@ -7,7 +7,7 @@ use std::{
 
 use k8s_openapi::jiff::Timestamp;
 
-use super::{Finding, FindingId, ReportedFinding, Severity};
+use super::{Finding, FindingId, ReportedFinding, Severity, causes::assign_cause_groups};
 
 /// Maximum number of findings that a node gossips.
 const MAX_GOSSIPED: usize = 32;
@@ -123,6 +123,9 @@ impl FindingRegistry {
         });
         findings.truncate(MAX_GOSSIPED);
         for finding in &mut findings {
+            finding
+                .command
+                .take_if(|_| finding.remedy.len() > MAX_GOSSIPED_TEXT_LEN);
             for text in [
                 &mut finding.subject,
                 &mut finding.cause,
@@ -135,6 +138,8 @@ impl FindingRegistry {
     }
 
     fn report_each(&self, describe_cause: impl Fn(&Finding) -> String) -> Vec<ReportedFinding> {
+        let findings = Vec::from_iter(self.entries.values().flat_map(|entry| &entry.findings));
+        let mut cause_groups = assign_cause_groups(&findings).into_iter();
         let mut reported = Vec::new();
         for ((id, subject), entry) in &self.entries {
             reported.extend(entry.findings.iter().map(|finding| ReportedFinding {
@@ -145,6 +150,8 @@ impl FindingRegistry {
                 since: format!("{:.0}", entry.since),
                 cause: describe_cause(finding),
                 remedy: finding.remedy.clone(),
+                command: finding.command.clone(),
+                cause_group: cause_groups.next().flatten(),
             }));
         }
         reported.sort_by_key(|finding| finding.severity);
@@ -155,6 +162,7 @@ impl FindingRegistry {
 fn strip_evidence(finding: &Finding) -> Finding {
     Finding {
         evidence: None,
+        symptoms: Vec::new(),
         ..finding.clone()
     }
 }

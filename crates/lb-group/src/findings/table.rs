@@ -64,15 +64,21 @@ findings! {
     FileUnused = "file-unused", Warning, "file",
         "The command line names no source, and /etc/naru holds a file or a key that the agent does not use.",
         "restart the agent";
-    ConfigRejected = "config-rejected", Warning, "source",
-        "The source, or a manifest in it, is invalid. The last valid version stays in effect.",
-        "correct the error; `naru check` tests a file";
+    ConfigRejected = "config-rejected", Warning, "source, or object of a cluster",
+        "The source, or an object in it, is invalid. The last valid version stays in effect.",
+        "correct the error";
+    SourceUnreachable = "source-unreachable", Warning, "source",
+        "The agent cannot watch the API server. Its last answer stays in effect.",
+        "check that the API server runs, and that it admits Naru";
+    SettingIneffective = "setting-ineffective", Warning, "object",
+        "A valid object has a part that cannot work, such as a misspelt annotation or a route to a missing Service.",
+        "correct that part";
     NameUnresolved = "name-unresolved", Warning, "host name",
         "The name of a backend has no usable address. The backend keeps its last ones, if it had any.",
         "correct the name, or add it to DNS or /etc/hosts";
     ReconcileFailed = "reconcile-failed", Trouble, "step",
         "The agent cannot apply the configuration. A trouble after 10 s.",
-        "look at the agent's log, and restart the agent if this stays";
+        "restart the agent if this stays";
     OverLimit = "over-limit", Trouble, "Service",
         "A Service exceeds a limit, and is not served.",
         "give it fewer ports, addresses or endpoints";
@@ -87,7 +93,7 @@ findings! {
         "correct the Gateway";
     NoAddress = "no-address", Trouble, "Service",
         "A Service of type LoadBalancer has no address. A trouble after 5 s.",
-        "see `naru pools`";
+        "check its request, its pool and the node or controller that assigns addresses";
     RequestNotMet = "request-not-met", Warning, "Service",
         "A Service keeps its address, because it cannot have the address or pool that it requests.",
         "correct the request";
@@ -115,7 +121,7 @@ findings! {
         "create it, or correct --interface";
     AttachFailed = "attach-failed", Warning, "interfaces",
         "The programs are not attached to an interface, a bridge port or a pod's veth.",
-        "look at the agent's log; it keeps trying";
+        "remove that obstacle; the agent keeps trying";
     LinkDown = "link-down", Trouble, "address",
         "The interface of an address is down or has no carrier. A trouble if this node also reaches no backend.",
         "check the cable and `ip link`";
@@ -189,10 +195,13 @@ findings! {
 
     NoOwner = "no-owner", Trouble, "address",
         "For 5 s no node is eligible to announce an address; for 1 s if it is a floating address.",
-        "`naru owner` shows each node's reason";
+        "remove that obstacle on one node";
     AddressOutsideSubnets = "address-outside-subnets", Warning, "address",
         "An address that only ARP or NDP announces is in no subnet of its owner, and has had no client there.",
         "use a free address of the nodes' subnet, or give the clients' router an on-link route to it";
+    ExternalIpUnannounced = "external-ip-unannounced", Warning, "address",
+        "An external IP is in a subnet of this node, but is no node's address and has had no client. A hint unless it is in a pool.",
+        "request it with the annotation metallb.io/loadBalancerIPs instead, or put it on a node";
     AddressInUse = "address-in-use", Trouble, "address",
         "A host outside the group answers ARP or NDP for an address.",
         "choose another address, or, if a router answers ARP for every address, start the agent with --no-conflict-detection";
@@ -217,7 +226,7 @@ findings! {
 
     BgpSessionDown = "bgp-session-down", Trouble, "BGP peer",
         "A BGP session has been down for 5 s. A warning if other routers have all its routes.",
-        "compare `naru bgp` with the router's configuration";
+        "check that the router has this node as a neighbour, with the same AS numbers and password";
     BfdSessionDown = "bfd-session-down", Warning, "BGP peer",
         "A BFD session has been down for 5 s.",
         "compare the BFD profile with the router's configuration";
@@ -226,7 +235,7 @@ findings! {
         "enable that family on the router and with dualStackAddressFamily";
     NoAdvertiser = "no-advertiser", Trouble, "address",
         "An address depends on BGP, but no running node may advertise it.",
-        "it needs a valid BGPPeer and a BGPAdvertisement that select a running node, and with externalTrafficPolicy Local one that has a pod; see `naru bgp`";
+        "it needs a valid BGPPeer and a BGPAdvertisement that select a running node, and with externalTrafficPolicy Local one that has a pod";
     AggregateDrawsClients = "aggregate-draws-clients", Trouble, "address",
         "An aggregated route leads clients to this node, which does not serve their address.",
         "add a BGPAdvertisement without aggregationLength, or use the policy Cluster";
@@ -252,6 +261,9 @@ findings! {
     RepliesBypassNaru = "replies-bypass-naru", Trouble, "address",
         "A backend's replies leave by an interface that Naru is not attached to. A warning until a client fails.",
         "attach Naru there with --interface, or correct the routes";
+    BackendUnhealthy = "backend-unhealthy", Warning, "service port",
+        "A backend fails its health check, and others take its clients.",
+        "start or repair that server, or remove it from the service";
     BackendRefuses = "backend-refuses", Trouble, "service port",
         "A backend refuses its clients' connections.",
         "check that the server runs and listens on this port (in Kubernetes, the targetPort) and that no firewall rejects them, and give the service a health check";
@@ -262,15 +274,18 @@ findings! {
         "A backend answers, but its clients do not get the replies.",
         "check the route to the clients, and the firewalls on it";
     RouterDropsHandshakes = "router-drops-handshakes", Warning, "service port",
-        "Clients on the node's LAN reach a routed address, but complete no handshake. The replies bypass the router, whose stateful firewall then drops the rest.",
+        "Clients on a LAN of the node reach an address through a router, but complete no handshake. The replies bypass the router, whose stateful firewall then drops the rest.",
         "let the router accept or masquerade their packets";
     DataUnacknowledged = "data-unacknowledged", Trouble, "service port",
         "A backend accepts connections, but acknowledges no data.",
         "look for a firewall or NAT rule that hits open connections, and for a smaller MTU on the way";
 
+    DuplicateNodeAddress = "duplicate-node-address", Warning, "address",
+        "Several nodes have the same InternalIP, as behind the NAT adapter of VirtualBox.",
+        "give each node its address on the common LAN, with --node-ip of the kubelet or of k3s";
     NodeLost = "node-lost", Warning, "node",
         "The agent of another node has stopped answering.",
-        "check its power and its cables, and run `naru status` there";
+        "check its power and its cables";
     OwnerUnheard = "owner-unheard", Warning, "node",
         "A node keeps answering for its addresses, but its agent is not heard.",
         "check that it runs, and that no firewall drops gossip between the nodes";
@@ -297,7 +312,7 @@ findings! {
         "give all nodes that flag";
     ReplicationStalled = "replication-stalled", Warning, "node",
         "Another node does not confirm this node's connections.",
-        "check that UDP on the gossip port passes between the two, and `naru status` there";
+        "check that UDP on the gossip port passes between the two";
     ReplicaStoreFull = "replica-store-full", Warning, "node",
         "The other nodes have more connections than this one can take over.",
         "raise --max-flows";

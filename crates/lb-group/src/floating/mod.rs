@@ -141,7 +141,7 @@ impl Standings {
             if has_address && !state.leaving && history.must_yield_for_lack_of_backends(rank) {
                 return Some(format!(
                     "no backend of a service on {ip} has passed its check since this node started or \
-                     was cut off, so {name} keeps the address; `naru backends` shows the results"
+                     was cut off, so {name} keeps the address"
                 ));
             }
             let is_outranked = rank.is_some_and(|rank| history.must_yield_address_to_peer(rank, claims));

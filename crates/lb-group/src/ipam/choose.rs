@@ -378,12 +378,13 @@ impl<'a> AddressSelector<'a> {
         let pools = &self.desired.pools;
         if let Some(requested_pool) = &request.requested_pool {
             let found = pools.get_key_value(requested_pool);
-            let (name, pool) = found.ok_or_else(|| {
-                match self.desired.rejected_pools.contains(requested_pool) {
-                    true => AllocationError::RejectedPool(requested_pool.clone()),
-                    false => AllocationError::UnknownPool(requested_pool.clone()),
-                }
-            })?;
+            let (name, pool) =
+                found.ok_or_else(|| match self.desired.rejected_pools.get(requested_pool) {
+                    Some(error) => {
+                        AllocationError::RejectedPool(requested_pool.clone(), error.clone())
+                    }
+                    None => AllocationError::UnknownPool(requested_pool.clone()),
+                })?;
             if !pool_admits_service(pool, request) {
                 return Err(AllocationError::ExcludedFromPool(requested_pool.clone()));
             }
@@ -397,11 +398,12 @@ impl<'a> AddressSelector<'a> {
             .collect();
         eligible.sort();
         if eligible.is_empty() {
-            let rejected = self.desired.rejected_pools.first().cloned();
-            return Err(rejected.map_or(
-                AllocationError::NoEligiblePool,
-                AllocationError::RejectedPool,
-            ));
+            let rejected = self.desired.rejected_pools.first_key_value();
+            return Err(
+                rejected.map_or(AllocationError::NoEligiblePool, |(pool, error)| {
+                    AllocationError::RejectedPool(pool.clone(), error.clone())
+                }),
+            );
         }
         Ok(eligible.into_iter().map(|(_, name)| name).collect())
     }

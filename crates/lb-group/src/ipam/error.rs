@@ -3,46 +3,27 @@
 use std::net::{IpAddr, SocketAddr};
 
 use lb_common::Family;
-use lb_model::{Frontend, LoadBalancerName, ServiceName};
+use lb_model::{DesiredState, Diagnosis, Frontend, LoadBalancerName, ServiceName};
 
-/// The reason why a Service of type LoadBalancer has no address or loses one. Most messages include
-/// a remedy.
+/// The reason why a Service of type LoadBalancer has no address or loses one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.diagnose())]
 pub enum AllocationError {
     /// The Service has no address yet, because the named node, which allocates addresses for the
     /// cluster, has not allocated one.
-    #[error("waiting for {0} to assign an address")]
     WaitingForAllocator(String),
     /// The controller has not written an address to the Service's status.
-    #[error("`naru controller` has not given it an address; `kubectl describe service` shows why")]
     NotAssignedByController,
     /// No pool with `autoAssign` admits the Service.
-    #[error(
-        "no pool assigns addresses to it automatically; request a pool with the annotation \
-         metallb.io/address-pool, or change autoAssign or serviceAllocation of a pool"
-    )]
     NoEligiblePool,
     /// The requested pool does not exist.
-    #[error(
-        "it requests pool {0}, which does not exist; request another pool \
-             (metallb.io/address-pool), or define this one"
-    )]
     UnknownPool(String),
     /// The pool that the Service needs is defined, but has never been valid.
-    #[error("pool {0} is not valid; correct it, `naru status` shows the error")]
-    RejectedPool(String),
+    RejectedPool(String, Diagnosis),
     /// The named pool's `serviceAllocation` excludes the Service.
-    #[error(
-        "the serviceAllocation of pool {0} excludes it; request another pool, or change the \
-             serviceAllocation"
-    )]
     ExcludedFromPool(String),
     /// The eligible pools have no allocatable address, although no Service uses them: their
     /// addresses are reserved or unusable.
-    #[error(
-        "no {families} address of pool {pools} can be assigned: nodes or other hosts use them, or \
-         they are the network's own; add addresses"
-    )]
     NoAllocatableAddress {
         /// The names of the eligible pools, formatted for the message.
         pools: String,
@@ -50,10 +31,6 @@ pub enum AllocationError {
         families: String,
     },
     /// The only free address of the eligible pools is that of a node.
-    #[error(
-        "pool {pools} has no free address but {ip}, which is a node's own and is given only on request; \
-         request it with `loadBalancerIP: {ip}`, or add addresses"
-    )]
     OnlyNodeAddress {
         /// The names of the eligible pools, formatted for the message.
         pools: String,
@@ -61,10 +38,6 @@ pub enum AllocationError {
         ip: IpAddr,
     },
     /// All eligible pools have run out of free addresses.
-    #[error(
-        "no {families} address is left in pool {pools}; add addresses, or remove Services that use \
-         them"
-    )]
     PoolsExhausted {
         /// The names of the eligible pools, formatted for the message.
         pools: String,
@@ -72,17 +45,9 @@ pub enum AllocationError {
         families: String,
     },
     /// The Service's requested or current address belongs to no pool.
-    #[error(
-        "it requests {0}, which is in no pool; request an address of a pool, or add this one \
-             to a pool"
-    )]
     NotInPool(IpAddr),
     /// The Service requests both an address and a pool, but the address belongs to a different
     /// pool.
-    #[error(
-        "it requests address {ip} and pool {requested_pool}, but the address is in pool {actual_pool}; request \
-             only one of the two"
-    )]
     PoolMismatch {
         /// The requested address.
         ip: IpAddr,
@@ -92,10 +57,8 @@ pub enum AllocationError {
         actual_pool: String,
     },
     /// The requested addresses belong to two different pools.
-    #[error("its addresses are in two pools, {0} and {1}; request addresses of one pool")]
     AddressesSpanPools(String, String),
     /// The address ends in .0 or .255, and its pool has `avoidBuggyIPs` set.
-    #[error("pool {pool} excludes {ip} (avoidBuggyIPs); request another address")]
     BuggyIpExcluded {
         /// The excluded address.
         ip: IpAddr,
@@ -104,14 +67,11 @@ pub enum AllocationError {
     },
     /// The Service requests two addresses of one IP family, or an address of a family that it does
     /// not have.
-    #[error("{0}: a Service has one address of each of its families; correct the request")]
     FamilyMismatch(String),
     /// The Service requires dual-stack, but requests no address of this IP family.
-    #[error("it also needs an {0} address (RequireDualStack); request one of each family")]
     FamilyNotRequested(Family),
     /// The address cannot be allocated to any Service, for example because another host answers for
     /// it.
-    #[error("{ip} cannot be assigned: {reason}; request another address")]
     UnusableAddress {
         /// The unusable address.
         ip: IpAddr,
@@ -120,16 +80,11 @@ pub enum AllocationError {
     },
     /// The Service's previous address is in this pool, which has `autoAssign` off, and the Service
     /// no longer requests it.
-    #[error("pool {0} assigns addresses only to Services that request one")]
     PoolNotRequested(String),
     /// The Service requires dual-stack and has one address, but its pool has no free address of
     /// this IP family.
-    #[error(
-        "it also needs an {0} address (RequireDualStack), but its pool has none left; add addresses"
-    )]
     SecondFamilyExhausted(Family),
     /// Another Service uses the address, and the two cannot share it.
-    #[error("{ip} is in use by {holder} and cannot be shared: {reason}; request another address")]
     AddressInUse {
         /// The address that is in use.
         ip: IpAddr,
@@ -139,7 +94,6 @@ pub enum AllocationError {
         reason: String,
     },
     /// The address is another service's cluster IP, and that service uses the same port and protocol.
-    #[error("{frontend} is the cluster IP of {owner}; request another address")]
     ClusterIpConflict {
         /// The conflicting address, port and protocol.
         frontend: Frontend,
@@ -147,24 +101,14 @@ pub enum AllocationError {
         owner: ServiceName,
     },
     /// The address and port would equal one of the Service's own endpoints, so packets would loop.
-    #[error("{0} is its own endpoint, so packets would loop; request another address")]
     EndpointLoop(SocketAddr),
     /// The pool takes its IPv6 prefix from the named interface, and no usable prefix is known.
-    #[error(
-        "its pool needs an IPv6 prefix on {0} that overlaps no fixed range, and none is known; \
-         check `ip -6 address show dev {0}` on the nodes"
-    )]
     NoPrefix(String),
     /// The Service is waiting for a DHCP lease; no server has replied yet.
-    #[error("waiting for an agent to get a lease by DHCP")]
     WaitingForDhcpLease,
     /// The Service has lost its DHCP lease or cannot get one, for the given reason.
-    #[error("it has no lease {0}")]
     NoDhcpLease(String),
     /// The Service's DHCP lease is for a different address than the one that it has or requests.
-    #[error(
-        "the DHCP server gives it {leased}, not {ip}; to have a fixed address, reserve it at the server"
-    )]
     DhcpLeaseMismatch {
         /// The address that the Service has or requests.
         ip: IpAddr,
@@ -172,15 +116,152 @@ pub enum AllocationError {
         leased: IpAddr,
     },
     /// The Service was deleted, or is no longer of type LoadBalancer.
-    #[error("there is no such Service of type LoadBalancer any more")]
     ServiceDeleted,
     /// The configuration defines no address pool.
-    #[error("no pool is defined any more")]
     NoPoolsDefined,
     /// The Service returns to this address, which it had lost by a change of the pools.
-    #[error("it gets its former address {0} back")]
     FormerAddressRegained(IpAddr),
     /// The Service now requests different addresses from those that it has.
-    #[error("it requests other addresses")]
     RequestChanged,
+}
+
+impl AllocationError {
+    /// Returns the error of every Service while `desired` has no valid pool.
+    pub fn explain_lack_of_pools(desired: &DesiredState) -> Self {
+        let rejected = desired.rejected_pools.first_key_value();
+        rejected.map_or(Self::NoPoolsDefined, |(pool, error)| {
+            Self::RejectedPool(pool.clone(), error.clone())
+        })
+    }
+
+    /// Returns the reason in words, with its remedy.
+    pub fn diagnose(&self) -> Diagnosis {
+        match self {
+            Self::WaitingForAllocator(node) => {
+                Diagnosis::new(format!("waiting for {node} to assign an address"), "")
+            }
+            Self::NotAssignedByController => Diagnosis::new(
+                "an address is free, but no controller has assigned it",
+                "start `naru controller` (the Deployment naru-controller), with the same load \
+                 balancer class",
+            ),
+            Self::NoEligiblePool => Diagnosis::new(
+                "no pool assigns addresses to it automatically",
+                "request a pool with the annotation metallb.io/address-pool, or change \
+                 autoAssign or serviceAllocation of a pool",
+            ),
+            Self::UnknownPool(pool) => Diagnosis::new(
+                format!("it requests pool {pool}, which does not exist"),
+                "request another pool (metallb.io/address-pool), or define this one",
+            ),
+            Self::RejectedPool(pool, error) => error
+                .clone()
+                .with_context(format_args!("pool {pool} is not valid")),
+            Self::ExcludedFromPool(pool) => Diagnosis::new(
+                format!("the serviceAllocation of pool {pool} excludes it"),
+                "request another pool, or change the serviceAllocation",
+            ),
+            Self::NoAllocatableAddress { pools, families } => Diagnosis::new(
+                format!(
+                    "no {families} address of pool {pools} can be assigned: nodes or other hosts \
+                 use them, or they are the network's own"
+                ),
+                "add addresses",
+            ),
+            Self::OnlyNodeAddress { pools, ip } => Diagnosis::new(
+                format!(
+                    "pool {pools} has no free address but {ip}, which is a node's own and is \
+                 given only on request"
+                ),
+                format!("request it with `loadBalancerIP: {ip}`, or add addresses"),
+            ),
+            Self::PoolsExhausted { pools, families } => Diagnosis::new(
+                format!("no {families} address is left in pool {pools}"),
+                "add addresses, or remove Services that use them",
+            ),
+            Self::NotInPool(ip) => Diagnosis::new(
+                format!("it requests {ip}, which is in no pool"),
+                "request an address of a pool, or add this one to a pool",
+            ),
+            Self::PoolMismatch {
+                ip,
+                requested_pool,
+                actual_pool,
+            } => Diagnosis::new(
+                format!(
+                    "it requests address {ip} and pool {requested_pool}, but the address is in \
+                 pool {actual_pool}"
+                ),
+                "request only one of the two",
+            ),
+            Self::AddressesSpanPools(first, second) => Diagnosis::new(
+                format!("its addresses are in two pools, {first} and {second}"),
+                "request addresses of one pool",
+            ),
+            Self::BuggyIpExcluded { ip, pool } => Diagnosis::new(
+                format!("pool {pool} excludes {ip} (avoidBuggyIPs)"),
+                "request another address",
+            ),
+            Self::FamilyMismatch(mismatch) => Diagnosis::new(
+                format!("{mismatch}: a Service has one address of each of its families"),
+                "correct the request",
+            ),
+            Self::FamilyNotRequested(family) => Diagnosis::new(
+                format!("it also needs an {family} address (RequireDualStack)"),
+                "request one of each family",
+            ),
+            Self::UnusableAddress { ip, reason } => Diagnosis::new(
+                format!("{ip} cannot be assigned: {reason}"),
+                "request another address",
+            ),
+            Self::PoolNotRequested(pool) => Diagnosis::new(
+                format!("pool {pool} assigns addresses only to Services that request one"),
+                "",
+            ),
+            Self::SecondFamilyExhausted(family) => Diagnosis::new(
+                format!(
+                    "it also needs an {family} address (RequireDualStack), but its pool has none \
+                 left"
+                ),
+                "add addresses",
+            ),
+            Self::AddressInUse { ip, holder, reason } => Diagnosis::new(
+                format!("{ip} is in use by {holder} and cannot be shared: {reason}"),
+                "request another address",
+            ),
+            Self::ClusterIpConflict { frontend, owner } => Diagnosis::new(
+                format!("{frontend} is the cluster IP of {owner}"),
+                "request another address",
+            ),
+            Self::EndpointLoop(endpoint) => Diagnosis::new(
+                format!("{endpoint} is its own endpoint, so packets would loop"),
+                "request another address",
+            ),
+            Self::NoPrefix(interface) => Diagnosis::new(
+                format!(
+                    "its pool needs an IPv6 prefix on {interface} that overlaps no fixed range, \
+                 and none is known"
+                ),
+                format!("check `ip -6 address show dev {interface}` on the nodes"),
+            ),
+            Self::WaitingForDhcpLease => {
+                Diagnosis::new("waiting for an agent to get a lease by DHCP", "")
+            }
+            Self::NoDhcpLease(reason) => {
+                Diagnosis::from_message(&format!("it has no lease {reason}"))
+            }
+            Self::DhcpLeaseMismatch { ip, leased } => Diagnosis::new(
+                format!("the DHCP server gives it {leased}, not {ip}"),
+                "to have a fixed address, reserve it at the server",
+            ),
+            Self::ServiceDeleted => {
+                Diagnosis::new("there is no such Service of type LoadBalancer any more", "")
+            }
+            Self::NoPoolsDefined => Diagnosis::new("no pool is defined", "create an IPAddressPool"),
+            Self::FormerAddressRegained(ip) => {
+                Diagnosis::new(format!("it gets its former address {ip} back"), "")
+            }
+            Self::RequestChanged => Diagnosis::new("it requests other addresses", ""),
+        }
+    }
 }

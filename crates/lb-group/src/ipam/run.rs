@@ -123,6 +123,17 @@ impl<'a> AllocationRun<'a> {
                 }
                 // The run's own error may be about a replaced request, or predate other allocations.
                 None if self.allocator.is_this_process() => &mut self.errors,
+                // The allocator elsewhere meets the same obstacle.
+                None if matches!(
+                    self.errors.get(name),
+                    Some(
+                        AllocationError::NotAssignedByController
+                            | AllocationError::WaitingForAllocator(_)
+                    )
+                ) =>
+                {
+                    &mut self.errors
+                }
                 _ => continue,
             };
             let selected =
@@ -462,7 +473,10 @@ impl<'a> AllocationRun<'a> {
     fn use_addresses_from_service_status(&mut self) {
         let desired = self.desired;
         for (name, request) in desired.address_requests.iter() {
-            let mut reason = AllocationError::NotAssignedByController;
+            let mut reason = match desired.pools.is_empty() {
+                true => AllocationError::explain_lack_of_pools(desired),
+                false => AllocationError::NotAssignedByController,
+            };
             let mut status_ips: BTreeSet<IpAddr> =
                 request.status_addresses.iter().copied().collect();
             status_ips.retain(|ip| {

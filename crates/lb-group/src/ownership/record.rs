@@ -401,7 +401,7 @@ impl AddressRecord {
                 Ok(claim.clone())
             }
             (.., Some(obstacle)) => ineligible(&obstacle.to_string()),
-            (Err(reason), ..) => ineligible(reason),
+            (Err(reason), ..) => ineligible(&reason.to_string()),
             (Ok(winner), ..) if situation.is_this_node(winner) => Ok(local.interfaces.clone()),
             (Ok(winner), Some(claim), ..) if situation.will_node_return_address(winner, ip) => {
                 Ok(claim.clone())

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_model::Mac;
+use lb_model::{Diagnosis, Mac};
 
 use super::{
     GainCounts, Ownership,
@@ -15,7 +15,10 @@ use super::{
     record::{AddressRecord, AnnouncementPhase},
     rival::RELEASE_TIMEOUT,
 };
-use crate::findings::{Finding, FindingId};
+use crate::{
+    election::IneligibleReason,
+    findings::{Finding, FindingId},
+};
 
 /// This node's gain or loss of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,7 +88,7 @@ fn explain_why_address_was_gained(
     situation: &OwnershipContext<'_>,
 ) -> String {
     if let Some(host) = &record.released_by {
-        let host = host.as_deref().unwrap_or("another host");
+        let host = host.as_deref().unwrap_or("its previous holder");
         return format!("{host} no longer answers for it");
     }
     let mut owners = record.history.latest_owners.iter();
@@ -149,11 +152,20 @@ impl Ownership {
             })
     }
 
+    /// Returns the first reason why this node cannot be elected for `ip`.
+    pub fn find_local_ineligible_reason(&self, ip: IpAddr) -> Option<IneligibleReason> {
+        self.address_records
+            .get(&ip)?
+            .election
+            .as_ref()?
+            .local_ineligible_reason
+    }
+
     /// Returns the addresses for which no node has been elected for too long, each with a message.
     pub fn list_addresses_without_elected_node(
         &self,
         now: Instant,
-    ) -> impl Iterator<Item = (IpAddr, String)> {
+    ) -> impl Iterator<Item = (IpAddr, Diagnosis)> {
         self.address_records
             .iter()
             .filter_map(move |(&ip, record)| {
@@ -164,10 +176,10 @@ impl Ownership {
                 let reason = record.election.as_ref()?.winner.as_ref().err()?;
                 Some((
                     ip,
-                    format!(
-                        "no node announces {}: {reason}",
+                    reason.clone().with_context(format_args!(
+                        "no node announces {}",
                         vacancy.address_description
-                    ),
+                    )),
                 ))
             })
     }

@@ -5,12 +5,14 @@ use std::{
     borrow::Cow,
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
 };
 
 use k8s_openapi::{
     api::core::v1::{Endpoints, Namespace, Node, Service},
     apimachinery::pkg::apis::meta::v1::Time,
 };
+use lb_model::Diagnosis;
 
 use super::{
     ConfigProblem, LoadResult, LoadedSource, RejectedSource, kubernetes, sanitize,
@@ -22,7 +24,9 @@ use super::{
 use crate::{
     ConfigWarning, SourceLocation,
     gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
-    kubernetes::{CompactEndpointSlice, KubernetesObjects, TranslateOptions, TranslationCache},
+    kubernetes::{
+        CompactEndpointSlice, KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin,
+    },
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
@@ -387,18 +391,32 @@ impl ObjectStore {
                 }
                 InvalidObjectFallback::Ignored => "until then it is ignored",
             };
-            warnings
-                .entry(label.clone())
-                .or_default()
-                .push(ConfigWarning {
-                    origin: problem.origin.clone(),
-                    object_name: label,
-                    message: format!("{message}; {}; {consequence}", problem.remedy),
-                    object_rejected: true,
-                    fails_config_check: false,
-                });
+            let diagnosis = Diagnosis::new(message, format!("{}; {consequence}", problem.remedy));
+            let warning = ConfigWarning {
+                withholds_address: self.is_address_withheld(&label, fallbacks),
+                ..ConfigWarning::new_rejection(problem.origin.clone(), &label, diagnosis)
+            };
+            warnings.entry(label).or_default().push(warning);
         }
         warnings
+    }
+
+    /// Returns whether `label` names a Service that asks Naru for an address, while its replacement does not.
+    fn is_address_withheld(&self, label: &str, fallbacks: &FallbacksByObjectName) -> bool {
+        let asks_for_address = |service: &Arc<WithOrigin<Service>>| {
+            service.object.spec.as_ref().is_some_and(|spec| {
+                spec.type_.as_deref() == Some("LoadBalancer")
+                    && self.options.matches_load_balancer_class(spec)
+            })
+        };
+        self.services
+            .find_by_display_name(label)
+            .is_some_and(|(key, current)| {
+                let replacement = self
+                    .services
+                    .current_or_fallback_version(key, current, fallbacks);
+                asks_for_address(current) && !replacement.is_some_and(asks_for_address)
+            })
     }
 
     /// Returns the name (`Kind namespace/name`) of the object to reject for a validation error. Of
@@ -484,16 +502,14 @@ impl ObjectStore {
     /// Returns warnings about the watches that are failing.
     fn watch_warnings(&self) -> Vec<ConfigWarning> {
         let failing = self.watch_states().filter(|(_, _, error)| error.is_some());
-        let warnings = group_kinds_by_error(failing).map(|(error, kinds)| ConfigWarning {
-            origin: SourceLocation::Cluster,
-            object_name: String::new(),
-            message: format!(
+        let warnings = group_kinds_by_error(failing).map(|(error, kinds)| {
+            let cause = format!(
                 "{kinds} objects cannot be watched: {}; the last answer of the API server stays in \
                  effect",
                 error.unwrap_or_default()
-            ),
-            object_rejected: false,
-            fails_config_check: false,
+            );
+            let remedy = "check that the API server runs, and that it admits Naru";
+            ConfigWarning::new(SourceLocation::Cluster, "", Diagnosis::new(cause, remedy))
         });
         warnings.collect()
     }

@@ -8,6 +8,7 @@ use std::{
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::{self, Event};
+use lb_model::Diagnosis;
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -129,17 +130,15 @@ impl<T: KubeObject> ObjectTable<T> {
             if stored.is_some_and(|stored| stored.origin == object.origin) {
                 std::mem::swap(first, &mut duplicate);
             }
-            warnings.push(ConfigWarning {
-                origin: duplicate.origin.clone(),
-                object_name: format_kind_and_name::<T>(&key),
-                message: format!(
-                    "it is already defined at {}; remove or rename one of the two; until then it \
-                     is ignored",
-                    first.origin
-                ),
-                object_rejected: true,
-                fails_config_check: false,
-            });
+            let diagnosis = Diagnosis::new(
+                format!("it is already defined at {}", first.origin),
+                "remove or rename one of the two; until then it is ignored",
+            );
+            warnings.push(ConfigWarning::new_rejection(
+                duplicate.origin.clone(),
+                format_kind_and_name::<T>(&key),
+                diagnosis,
+            ));
         }
         let _ = self.apply_event(Ok(Event::InitDone));
     }
@@ -193,15 +192,12 @@ impl<T: KubeObject> ObjectTable<T> {
                 true => "Naru keeps using its last valid version",
                 false => "until then it is ignored",
             };
-            ConfigWarning {
-                origin: SourceLocation::Cluster,
-                object_name: format_kind_and_name::<T>(key),
-                message: format!(
-                    "{error}; correct that field, or delete the object; {consequence}"
-                ),
-                object_rejected: true,
-                fails_config_check: false,
-            }
+            let remedy = format!("correct that field, or delete the object; {consequence}");
+            ConfigWarning::new_rejection(
+                SourceLocation::Cluster,
+                format_kind_and_name::<T>(key),
+                Diagnosis::new(error, remedy),
+            )
         })
     }
 
@@ -325,7 +321,10 @@ impl<T: KubeObject> ObjectTable<T> {
     }
 
     /// Looks up an object by its kind and name, written as in `Service default/web`.
-    fn find_by_display_name(&self, label: &str) -> Option<(&ObjectKey, &Arc<WithOrigin<T>>)> {
+    pub(super) fn find_by_display_name(
+        &self,
+        label: &str,
+    ) -> Option<(&ObjectKey, &Arc<WithOrigin<T>>)> {
         let name = label.strip_prefix(&*T::kind_name())?.strip_prefix(' ')?;
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
         self.objects.get_key_value(&ObjectKey {
@@ -351,7 +350,7 @@ impl<T: KubeObject> ObjectTable<T> {
         effective.cloned().collect()
     }
 
-    fn current_or_fallback_version<'a>(
+    pub(super) fn current_or_fallback_version<'a>(
         &'a self,
         key: &ObjectKey,
         object: &'a Arc<WithOrigin<T>>,

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     object::{WithOrigin, creation_time, is_valid_kubernetes_name},
-    rules,
+    rules::{self, ValidationError},
 };
 
 /// The condition reason for listeners that use the same port and transport protocol.
@@ -31,13 +31,19 @@ pub(super) fn validate_gateway(
         .collect();
     let addresses: ConditionResult<Vec<_>> = spec.addresses.iter().map(parse_address).collect();
     let accepted = if spec.infrastructure.parameters_ref.is_some() {
-        let message = "Naru has no parameters; remove spec.infrastructure.parametersRef";
-        fail_condition("InvalidParameters", message)
+        fail_condition(
+            "InvalidParameters",
+            "Naru has no parameters",
+            "remove spec.infrastructure.parametersRef",
+        )
     } else if let Err(fault) = &addresses {
         Err(fault.clone())
     } else if listeners.iter().all(|listener| listener.accepted.is_err()) {
-        let message = "no listener is valid; add one with protocol TCP or UDP";
-        fail_condition("ListenersNotValid", message)
+        fail_condition(
+            "ListenersNotValid",
+            "no listener is valid",
+            "add one with protocol TCP or UDP",
+        )
     } else {
         class_accepted.clone()
     };
@@ -58,14 +64,22 @@ pub(super) fn validate_gateway(
 }
 
 fn parse_address(address: &GatewayAddress) -> ConditionResult<Option<IpAddr>> {
-    let reject =
-        |message| fail_condition("UnsupportedAddress", format!("spec.addresses: {message}"));
+    let reject = |cause, remedy: &str| {
+        fail_condition(
+            "UnsupportedAddress",
+            format!("spec.addresses: {cause}"),
+            remedy,
+        )
+    };
     match (address.r#type.as_deref(), address.value.as_str()) {
         (None | Some("IPAddress"), "") => Ok(None),
         (None | Some("IPAddress"), ip) => rules::parse_vip(ip)
             .map(Some)
-            .or_else(|error| reject(error.to_string())),
-        (Some(other), _) => reject(format!("Naru does not support type {other}; use IPAddress")),
+            .or_else(|error| reject(error.message, &error.remedy)),
+        (Some(other), _) => reject(
+            format!("Naru does not support type {other}"),
+            "use IPAddress",
+        ),
     }
 }
 
@@ -87,8 +101,9 @@ fn validate_listener(listener: &types::Listener, all: &[types::Listener]) -> Lis
         other.port == *port && transport_protocol(other) == transport_protocol(listener)
     });
     let namespaces = parse_namespace_selector(&allowed_routes.namespaces);
-    let reject =
-        |reason, message: &str| fail_condition(reason, format!("listener {name}: {message}"));
+    let reject = |reason, cause: &str, remedy: &str| {
+        fail_condition(reason, format!("listener {name}: {cause}"), remedy)
+    };
     let accepted = match (
         supported,
         conflicting,
@@ -97,24 +112,25 @@ fn validate_listener(listener: &types::Listener, all: &[types::Listener]) -> Lis
     ) {
         (None, ..) => reject(
             "UnsupportedProtocol",
-            &format!("Naru does not support protocol {protocol}; use TCP or UDP"),
+            &format!("Naru does not support protocol {protocol}"),
+            "use TCP or UDP",
         ),
         (_, Some(conflicting), ..) => reject(
             PROTOCOL_CONFLICT,
-            &format!(
-                "listener {} also uses port {port}; change one of the two",
-                conflicting.name
-            ),
+            &format!("listener {} also uses port {port}", conflicting.name),
+            "change one of the two",
         ),
-        (_, _, Err(error), _) => reject("PortUnavailable", &error.to_string()),
+        (_, _, Err(error), _) => reject("PortUnavailable", &error.message, &error.remedy),
         (.., Err(error)) => reject(
             "UnsupportedValue",
-            &format!("allowedRoutes.namespaces: {error}"),
+            &format!("allowedRoutes.namespaces: {}", error.message),
+            &error.remedy,
         ),
         _ if !is_valid_kubernetes_name(name) || others().any(|other| other.name == *name) => {
             reject(
                 "UnsupportedValue",
-                "the name is invalid or not unique; use lower-case letters, digits and `-`",
+                "the name is invalid or not unique",
+                "use lower-case letters, digits and `-`",
             )
         }
         (Some((protocol, _)), _, Ok(port), _) => Ok((port, protocol)),
@@ -127,10 +143,8 @@ fn validate_listener(listener: &types::Listener, all: &[types::Listener]) -> Lis
         true => Ok(()),
         false => fail_condition(
             "InvalidRouteKinds",
-            format!(
-                "listener {name}: allowedRoutes.kinds has an unsupported kind; use TCPRoute with \
-                 TCP, and UDPRoute with UDP"
-            ),
+            format!("listener {name}: allowedRoutes.kinds has an unsupported kind"),
+            "use TCPRoute with TCP, and UDPRoute with UDP",
         ),
     };
     Listener {
@@ -143,6 +157,7 @@ fn validate_listener(listener: &types::Listener, all: &[types::Listener]) -> Lis
         namespace_selector: namespaces.unwrap_or_default(),
         routes: Vec::new(),
         backends: Vec::new(),
+        route_error: None,
     }
 }
 
@@ -153,16 +168,17 @@ fn transport_protocol(listener: &types::Listener) -> &str {
     }
 }
 
-fn parse_namespace_selector(allowed: &RouteNamespaces) -> Result<Option<Selector>, String> {
+fn parse_namespace_selector(
+    allowed: &RouteNamespaces,
+) -> Result<Option<Selector>, ValidationError> {
     match (allowed.from.as_deref(), &allowed.selector) {
         (None | Some("Same"), _) => Ok(None),
         (Some("All"), _) => Ok(Some(Selector::default())),
-        (Some("Selector"), Some(selector)) => crate::metallb::parse_selector(selector)
-            .map(Some)
-            .map_err(|error| error.to_string()),
-        (Some("Selector"), None) => Err("the selector is missing; add one".to_owned()),
-        (Some(other), _) => Err(format!(
-            "`{other}` does not exist; write Same, All or Selector"
+        (Some("Selector"), Some(selector)) => crate::metallb::parse_selector(selector).map(Some),
+        (Some("Selector"), None) => Err(ValidationError::new("the selector is missing", "add one")),
+        (Some(other), _) => Err(ValidationError::new(
+            format!("`{other}` does not exist"),
+            "write Same, All or Selector",
         )),
     }
 }

@@ -17,6 +17,7 @@ pub mod types;
 use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::Service;
+use lb_model::Diagnosis;
 
 use self::{
     plan::{CONTROLLER_NAME, ObjectIdentityAndStatus, fail_condition},
@@ -56,10 +57,11 @@ pub(crate) fn evaluate_gateway_objects(
         let spec = &class.object.spec;
         if spec.controller_name == CONTROLLER_NAME {
             let accepted = spec.parameters_ref.as_ref().map_or(Ok(()), |_| {
-                let message = format!(
-                    "Naru has no parameters; remove parametersRef from GatewayClass {name}"
-                );
-                fail_condition("InvalidParameters", message)
+                fail_condition(
+                    "InvalidParameters",
+                    "Naru has no parameters",
+                    &format!("remove parametersRef from GatewayClass {name}"),
+                )
             });
             plan.classes
                 .push((ObjectIdentityAndStatus::from_resource(class), accepted));
@@ -72,11 +74,10 @@ pub(crate) fn evaluate_gateway_objects(
                 .push(listeners::validate_gateway(gateway, accepted));
         } else if !inputs.classes.keys().any(|key| key.name == *class) {
             let object = ObjectIdentityAndStatus::from_resource(gateway);
-            let message = format!(
-                "ignored: there is no GatewayClass `{class}`; for Naru, create it with \
-                 controllerName {CONTROLLER_NAME}"
-            );
-            diagnostics.warnings.push(object.warning(&message));
+            diagnostics.warnings.push(object.warning(Diagnosis::new(
+                format!("ignored: there is no GatewayClass `{class}`"),
+                format!("for Naru, create it with controllerName {CONTROLLER_NAME}"),
+            )));
             plan.gateways_without_class.push(object);
         }
     }

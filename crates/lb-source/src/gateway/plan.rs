@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use kube_core::Selector;
 use lb_common::Protocol;
-use lb_model::{Labels, LoadBalancerName};
+use lb_model::{Diagnosis, Labels, LoadBalancerName};
 use serde_json::Value;
 
 use super::types::{GatewayApiObject, GatewayApiReference, ResourceSpec};
@@ -56,16 +56,23 @@ pub(crate) struct ConditionFailure {
     pub(super) reason: &'static str,
     /// The condition's `message`: the cause and how to fix it.
     pub(super) message: String,
+    /// The parts of the message.
+    pub(super) diagnosis: Diagnosis,
 }
 
 pub(crate) type ConditionResult<T = ()> = Result<T, ConditionFailure>;
 
 pub(crate) fn fail_condition<T>(
     reason: &'static str,
-    message: impl ToString,
+    cause: impl Into<String>,
+    remedy: &str,
 ) -> ConditionResult<T> {
-    let message = message.to_string();
-    Err(ConditionFailure { reason, message })
+    let diagnosis = Diagnosis::new(cause, remedy);
+    Err(ConditionFailure {
+        reason,
+        message: diagnosis.to_string(),
+        diagnosis,
+    })
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -99,6 +106,8 @@ pub(crate) struct Listener {
     /// The valid backends of the oldest route that is attached to this listener. Only that route gets
     /// traffic.
     pub(crate) backends: Vec<Backend>,
+    /// The error of that route or, if none is attached, that of a route which may have been meant for this listener.
+    pub(super) route_error: Option<Diagnosis>,
 }
 
 /// A resolved `backendRef`: a Service port and its relative share of new flows.
@@ -143,6 +152,26 @@ impl Gateway {
     }
 }
 
+impl Listener {
+    /// Returns the reason why the listener has no backend, or `None` if it has one.
+    pub(crate) fn diagnose_routes(&self) -> Option<Diagnosis> {
+        let kind = self.route_kind.unwrap_or("route");
+        self.backends
+            .is_empty()
+            .then(|| match (&self.route_error, self.routes.first()) {
+                (Some(error), _) => error.clone(),
+                (None, Some(route)) => Diagnosis::new(
+                    format!("{kind} {route} has no backendRefs"),
+                    "add a Service there",
+                ),
+                (None, None) => Diagnosis::new(
+                    "no route is attached to it",
+                    format!("create a {kind} that names the Gateway in parentRefs"),
+                ),
+            })
+    }
+}
+
 /// Iterates over a JSON array. Yields nothing if the value is missing or not an array.
 pub(super) fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
@@ -164,23 +193,21 @@ impl ObjectIdentityAndStatus {
         }
     }
 
-    pub(super) fn warning(&self, message: &str) -> ConfigWarning {
-        ConfigWarning {
-            origin: self.origin.clone(),
-            object_name: format!("{} {}", self.kind, self.key),
-            message: message.to_owned(),
-            // If this were true, a restarted agent would apply no file, in order to preserve an
-            // earlier version.
-            object_rejected: false,
-            fails_config_check: false,
-        }
+    /// Returns a warning that is no rejection. After one, a restarted agent would apply no file, in order to
+    /// preserve an earlier version.
+    pub(super) fn warning(&self, diagnosis: Diagnosis) -> ConfigWarning {
+        ConfigWarning::new(
+            self.origin.clone(),
+            format!("{} {}", self.kind, self.key),
+            diagnosis,
+        )
     }
 
     fn failed_condition_warning<T>(&self, check: &ConditionResult<T>) -> Option<ConfigWarning> {
         check
             .as_ref()
             .err()
-            .map(|failure| self.warning(&failure.message))
+            .map(|failure| self.warning(failure.diagnosis.clone()))
     }
 
     /// Returns the warning about a failed condition that takes a Gateway or a listener out of service.
@@ -192,7 +219,7 @@ impl ObjectIdentityAndStatus {
         Some(ConfigWarning {
             // A Gateway that exceeds a limit is reported with the Services that do.
             fails_config_check: failure.reason != OVER_LIMIT,
-            ..self.warning(&failure.message)
+            ..self.warning(failure.diagnosis.clone())
         })
     }
 }
@@ -225,7 +252,7 @@ impl GatewayEvaluation {
                     accepted
                         .iter()
                         .flatten()
-                        .map(|message| object.warning(message)),
+                        .map(|message| object.warning(Diagnosis::new(message, ""))),
                 );
             }
         }

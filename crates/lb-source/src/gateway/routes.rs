@@ -1,7 +1,7 @@
 //! Attaches routes to listeners and resolves their backends.
 
 use kube_core::SelectorExt;
-use lb_model::Labels;
+use lb_model::{Diagnosis, Labels};
 
 use super::{
     GatewayInputs, ObjectIndex,
@@ -60,11 +60,21 @@ pub(super) fn attach_routes<const UDP: bool>(
                     &labels,
                     &backends,
                 );
+                if let Err(failure) = &accepted {
+                    let error = object.warning(failure.diagnosis.clone()).diagnose();
+                    for listener in &mut plan.gateways[index].listeners {
+                        if listener.routes.is_empty() && listener.route_kind == Some(object.kind) {
+                            listener.route_error.get_or_insert_with(|| error.clone());
+                        }
+                    }
+                }
                 parents.push((parent.clone(), accepted));
             } else if !inputs.gateways.contains_key(&name) {
-                let message =
-                    format!("there is no Gateway {name}; create it, or correct parentRefs");
-                diagnostics.warnings.push(object.warning(&message));
+                let diagnosis = Diagnosis::new(
+                    format!("there is no Gateway {name}"),
+                    "create it, or correct parentRefs",
+                );
+                diagnostics.warnings.push(object.warning(diagnosis));
             }
         }
         let resolved = backends
@@ -96,8 +106,8 @@ fn attach_to_gateway(
             && parent.port.is_none_or(|port| port == listener.port)
     };
     if !gateway.listeners.iter().any(selected) {
-        let message = format!("Gateway {name} has no such listener; correct sectionName or port");
-        return fail_condition("NoMatchingParent", message);
+        let message = format!("Gateway {name} has no such listener");
+        return fail_condition("NoMatchingParent", message, "correct sectionName or port");
     }
     let allows = |listener: &Listener| {
         let admitted = match &listener.namespace_selector {
@@ -108,11 +118,14 @@ fn attach_to_gateway(
     };
     if !gateway.listeners.iter().any(allows) {
         let message = format!(
-            "no selected listener of Gateway {name} allows a {kind} from namespace {}; change the \
-             listener's protocol or allowedRoutes",
+            "no selected listener of Gateway {name} allows a {kind} from namespace {}",
             key.namespace
         );
-        return fail_condition("NotAllowedByListeners", message);
+        return fail_condition(
+            "NotAllowedByListeners",
+            message,
+            "change the listener's protocol or allowedRoutes",
+        );
     }
     let mut remark = None;
     for listener in gateway
@@ -121,7 +134,12 @@ fn attach_to_gateway(
         .filter(|listener| allows(listener))
     {
         match listener.routes.first() {
-            None => listener.backends = backends.iter().flatten().cloned().collect(),
+            None => {
+                listener.backends = backends.iter().flatten().cloned().collect();
+                let failure = backends.iter().find_map(|backend| backend.as_ref().err());
+                listener.route_error =
+                    failure.map(|failure| route.warning(failure.diagnosis.clone()).diagnose());
+            }
             Some(first) if first == key => {}
             Some(first) => {
                 remark = Some(format!(
@@ -146,30 +164,41 @@ fn resolve_backend(
     inputs: &GatewayInputs<'_>,
 ) -> ConditionResult<Backend> {
     let service = reference.target_key(&route.key);
-    let reject =
-        |reason, message: &str| fail_condition(reason, format!("backend {service}: {message}"));
+    let reject = |reason, cause: &str, remedy: &str| {
+        fail_condition(reason, format!("backend {service}: {cause}"), remedy)
+    };
     if !reference.matches_kind("", "Service") {
-        return reject("InvalidKind", "Naru supports only Services; refer to one");
+        return reject("InvalidKind", "Naru supports only Services", "refer to one");
     }
     // Check permission before the lookup, so that the status does not reveal which Services exist.
     if !is_reference_permitted(&service, route, inputs) {
-        let message = "it is in another namespace; create a ReferenceGrant there";
-        return reject("RefNotPermitted", message);
+        return reject(
+            "RefNotPermitted",
+            "it is in another namespace",
+            "create a ReferenceGrant there",
+        );
     }
     let found = inputs.services.get(&service);
     let Some(spec) = found.and_then(|service| service.object.spec.as_ref()) else {
-        let message = "there is no such Service; create it, or correct the name";
-        return reject("BackendNotFound", message);
+        return reject(
+            "BackendNotFound",
+            "there is no such Service",
+            "create it, or correct the name",
+        );
     };
     // Naru does not watch the EndpointSlices of headless Services.
     if spec.cluster_ip.as_deref() == Some("None") || spec.type_.as_deref() == Some("ExternalName") {
-        let message = "the Service is headless or of type ExternalName; use one with a cluster IP";
-        return reject("InvalidKind", message);
+        return reject(
+            "InvalidKind",
+            "the Service is headless or of type ExternalName",
+            "use one with a cluster IP",
+        );
     }
     let Some(number) = reference.port else {
         return reject(
             "BackendNotFound",
-            "the port is missing; add it to the route",
+            "the port is missing",
+            "add it to the route",
         );
     };
     let mut ports = spec.ports.iter().flatten();
@@ -177,9 +206,8 @@ fn resolve_backend(
         port.port == number && port.protocol.as_deref().unwrap_or("TCP") == protocol
     });
     let Some(port) = port else {
-        let message =
-            format!("the Service has no {protocol} port {number}; use one of its spec.ports");
-        return reject("BackendNotFound", &message);
+        let message = format!("the Service has no {protocol} port {number}");
+        return reject("BackendNotFound", &message, "use one of its spec.ports");
     };
     let weight = reference.weight.unwrap_or(1);
     Ok(Backend {

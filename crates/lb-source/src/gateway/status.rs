@@ -128,12 +128,13 @@ impl StatusBuilder<'_> {
     ) -> Option<StatusPatch> {
         let requests_address = gateway.requested_addresses.iter().any(Option::is_some);
         let programmed = match (&gateway.accepted, allocation.error) {
-            (Err(error), _) => fail_condition("Invalid", &error.message),
-            (_, Some(error)) if requests_address => fail_condition("AddressNotUsable", error),
-            (_, Some(error)) => fail_condition("AddressNotAssigned", error),
+            (Err(error), _) => fail_condition("Invalid", &error.message, ""),
+            (_, Some(error)) if requests_address => fail_condition("AddressNotUsable", error, ""),
+            (_, Some(error)) => fail_condition("AddressNotAssigned", error, ""),
             _ if allocation.addresses.len() < gateway.requested_addresses.len() => fail_condition(
                 "AddressNotAssigned",
-                "a Gateway gets one address of each family; remove the others from spec.addresses",
+                "a Gateway gets one address of each family",
+                "remove the others from spec.addresses",
             ),
             _ => Ok(()),
         };
@@ -160,8 +161,8 @@ impl StatusBuilder<'_> {
 
     fn listener_status(&self, listener: &Listener, gateway: &ConditionResult) -> Value {
         let programmed = match (&listener.accepted, gateway) {
-            (Err(error), _) => fail_condition("Invalid", &error.message),
-            (_, Err(error)) => fail_condition("Pending", &error.message),
+            (Err(error), _) => fail_condition("Invalid", &error.message, ""),
+            (_, Err(error)) => fail_condition("Pending", &error.message, ""),
             _ => Ok(()),
         };
         let conflicted = match &listener.accepted {

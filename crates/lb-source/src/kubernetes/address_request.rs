@@ -7,7 +7,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServiceSpec};
 use lb_common::Family;
-use lb_model::{AddressRequest, Labels, TrafficPolicy};
+use lb_model::{AddressRequest, Diagnosis, Labels, TrafficPolicy};
 
 use super::ObjectKey;
 use crate::{ObjectDiagnostics, rules};
@@ -26,6 +26,24 @@ pub(crate) fn is_annotation_value_validated(annotation: &str) -> bool {
     let mut prefixes = METALLB_PREFIXES.iter();
     annotation.starts_with(super::annotations::PREFIX)
         || prefixes.any(|prefix| annotation.strip_prefix(prefix) == Some(IPS_ANNOTATION))
+}
+
+/// Returns the name of MetalLB's annotation that `key` is probably meant to be, unless it is that annotation.
+/// Other load balancers use the same names with their own prefixes.
+fn correct_annotation_name(key: &str) -> Option<&'static str> {
+    let (prefix, name) = key.split_at(key.find('/')? + 1);
+    let is_similar = |text: &str, known: &str| {
+        text.len() <= 2 * known.len()
+            && 4 * strsim::damerau_levenshtein(&text.to_lowercase(), &known.to_lowercase())
+                <= known.len()
+    };
+    if !is_similar(prefix.split(['.', '/']).next()?, "metallb") {
+        return None;
+    }
+    let known = [IPS_ANNOTATION, POOL_ANNOTATION, SHARING_ANNOTATION]
+        .into_iter()
+        .find(|known| is_similar(name, known))?;
+    (name != known || !METALLB_PREFIXES.contains(&prefix)).then_some(known)
 }
 
 /// Parses which load balancer IPs, pool and sharing key a Service requests. The caller fills in the
@@ -47,6 +65,14 @@ pub(super) fn parse_load_balancer_ip_request(
             Some((key, value)).filter(|(_, value)| !value.is_empty())
         })
     };
+    for key in annotations.into_iter().flat_map(BTreeMap::keys) {
+        if let Some(name) = correct_annotation_name(key).filter(|name| annotated(name).is_none()) {
+            reporter.warn_of_mistake(Diagnosis::new(
+                format!("the annotation {key} is unknown, and has no effect"),
+                format!("write metallb.io/{name}"),
+            ));
+        }
+    }
     let value = |name: &str| annotated(name).map(|(_, value)| value.to_owned());
     let field = spec.load_balancer_ip.as_deref().filter(|ip| !ip.is_empty());
     let requested_ips: Vec<&str> = match (field, annotated(IPS_ANNOTATION)) {
@@ -148,4 +174,28 @@ pub(super) fn families_needing_load_balancer_ip(
     let mut families: Vec<_> = families.into_iter().collect();
     families.sort_by_key(|family| first.is_some_and(|name| name != family.name()));
     families
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_near_misses_of_metallbs_annotations_are_corrected() {
+        for (key, correction) in [
+            ("metallb.io/loadBalancerIP", Some(IPS_ANNOTATION)),
+            ("metallb.universe.tf/loadbalancerips", Some(IPS_ANNOTATION)),
+            ("metalb.io/address-pool", Some(POOL_ANNOTATION)),
+            (
+                "metallb.universe.io/allow-shared-ip",
+                Some(SHARING_ANNOTATION),
+            ),
+            ("metallb.universe.tf/address-pool", None),
+            ("metallb.io/ip-allocated-from-pool", None),
+            ("kube-vip.io/loadbalancerIPs", None),
+            ("purelb.io/allow-shared-ip", None),
+        ] {
+            assert_eq!(correct_annotation_name(key), correction, "{key}");
+        }
+    }
 }

@@ -183,8 +183,10 @@ impl ExternalIpOwners {
             object_name: format!("Service {key}"),
             message: format!(
                 "it is not served at {frontend}, which is already taken as {role} of Service \
-                 {owner}{others}; use another external IP or port"
+                 {owner}{others}"
             ),
+            remedy: "use another external IP or port".to_owned(),
+            withholds_address: false,
             // The controller publishes an Event for a rejection. In a file, a rejection would mark
             // the whole configuration as not applied.
             object_rejected: *origin == SourceLocation::Cluster,

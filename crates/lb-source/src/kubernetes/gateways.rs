@@ -46,8 +46,11 @@ impl TranslationCache {
         for gateway in &mut plan.gateways {
             let (mut balancer, template) = parse_gateway_settings(gateway);
             if gateway.accepted.is_ok() && !pools_only {
-                let message = "a Gateway gets its address from a pool; define an IPAddressPool";
-                gateway.accepted = fail_condition("Pending", message);
+                gateway.accepted = fail_condition(
+                    "Pending",
+                    "a Gateway gets its address from a pool",
+                    "define an IPAddressPool",
+                );
             }
             if gateway.accepted.is_err() {
                 continue;
@@ -67,7 +70,7 @@ impl TranslationCache {
             self.backends_and_over_limit_flag_per_gateway
                 .push((backends, checked.is_err()));
             if let Err(refusal) = checked {
-                gateway.accepted = fail_condition(OVER_LIMIT, &refusal);
+                gateway.accepted = fail_condition(OVER_LIMIT, &refusal, "");
                 desired
                     .refused_services
                     .insert(gateway.load_balancer_name(), refusal);
@@ -90,15 +93,16 @@ impl TranslationCache {
                     .map(|check| health::require_tcp_port_for_health_check(check, protocol))
                 {
                     let message = format!(
-                        "listener {} ignores naru.dev/health-check: {error}",
-                        listener.name
+                        "listener {} ignores naru.dev/health-check: {}",
+                        listener.name, error.message
                     );
                     gateway.annotation_validation_result = gateway
                         .annotation_validation_result
                         .clone()
-                        .and(fail_condition("Invalid", message));
+                        .and(fail_condition("Invalid", message, &error.remedy));
                     service.health_check = None;
                 }
+                service.route_fault = listener.diagnose_routes().map(Box::new);
                 service.route_backends = (listener.backends.iter())
                     .map(|backend| (backend.service.to_string(), backend.service_port_index))
                     .collect();
@@ -240,14 +244,23 @@ fn parse_gateway_settings(gateway: &mut Gateway) -> (AddressRequest, lb_model::S
         .clone()
         .and(condition_from_diagnostics("InvalidParameters", &fatal));
     gateway.annotation_validation_result = condition_from_diagnostics("Invalid", &fatal)
-        .and(condition_from_diagnostics("Invalid", &minor));
+        .and(condition_from_diagnostics("Invalid", &minor))
+        .and(
+            fatal
+                .warnings
+                .iter()
+                .find(|warning| !warning.remedy.is_empty())
+                .map_or(Ok(()), |mistake| {
+                    fail_condition("Invalid", &mistake.message, &mistake.remedy)
+                }),
+        );
     (request, template)
 }
 
 fn condition_from_diagnostics(reason: &'static str, diagnostics: &Diagnostics) -> ConditionResult {
     let first = diagnostics.problems.first();
     first.map_or(Ok(()), |problem| {
-        fail_condition(reason, format!("{}; {}", problem.message, problem.remedy))
+        fail_condition(reason, &problem.message, &problem.remedy)
     })
 }
 

@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use lb_model::Diagnosis;
+
 use crate::{
     ConfigProblem, ConfigWarning, Diagnostics, LoadResult, RejectedSource, SourceLocation,
     cluster::store::ObjectStore,
@@ -96,12 +98,13 @@ fn origin_file_name(origin: &SourceLocation) -> Option<&str> {
 }
 
 fn to_rejection_warning(problem: ConfigProblem) -> ConfigWarning {
-    let (message, remedy) = (problem.message, problem.remedy);
-    ConfigWarning {
-        origin: problem.origin,
-        object_name: problem.object_name,
-        message: format!("{message}; {remedy}; Naru keeps using the last valid version"),
-        object_rejected: true,
-        fails_config_check: false,
-    }
+    let remedy = format!(
+        "{}; Naru keeps using the last valid version",
+        problem.remedy
+    );
+    ConfigWarning::new_rejection(
+        problem.origin,
+        problem.object_name,
+        Diagnosis::new(problem.message, remedy),
+    )
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use lb_common::Family;
 use lb_group::{
     drain::DrainTarget,
-    findings::{Finding, FindingId},
+    findings::{Finding, FindingId, Symptom},
 };
 use lb_model::{Endpoint, EndpointCondition, Service, ServiceName};
 use lb_source::ConfigSource;
@@ -98,8 +98,7 @@ impl LocalNode {
             let cause = format!(
                 "{target} is drained, but there is no such backend now; if it returns, it takes no new flows"
             );
-            Finding::new(FindingId::DrainedBackendMissing, target, cause)
-                .with_remedy(format!("`naru drain {target} --undo` removes the entry"))
+            advise_to_undo_drain(Finding::new(FindingId::DrainedBackendMissing, target, cause), target)
         });
         let mut services = desired.services.values();
         let localhost = (self.lacks_path_to_localhost() && services.any(Service::has_loopback_endpoint)).then(|| {
@@ -109,7 +108,42 @@ impl LocalNode {
                 false => "restart the agent",
             })
         });
-        unserved.chain(stale).chain(localhost).collect()
+        let checked = desired
+            .services
+            .iter()
+            .filter(|(_, service)| service.health_check.is_some() && service.has_usable_endpoint());
+        let unhealthy = checked
+            .flat_map(|(name, service)| self.report_unhealthy_backends(name, service, &hosts));
+        unserved
+            .chain(unhealthy)
+            .chain(stale)
+            .chain(localhost)
+            .collect()
+    }
+
+    /// Returns findings for the first backends that fail Naru's own check. A pod that is not ready is part of
+    /// every rollout.
+    fn report_unhealthy_backends(
+        &self,
+        name: &ServiceName,
+        service: &Service,
+        hosts: &NodeNamesByEndpointIp,
+    ) -> Vec<Finding> {
+        let unusable = service
+            .endpoints
+            .iter()
+            .filter(|(_, endpoint)| !endpoint.is_usable());
+        let findings = unusable.filter_map(|(&address, endpoint)| {
+            let BackendState::Unhealthy = self.find_backend_state(name, (address, endpoint), hosts) else {
+                return None;
+            };
+            let error = self.backend_health.tracker().get(&(name.clone(), address))?.last_error.as_ref()?;
+            let label = endpoint.name.as_ref().map(|label| format!(" ({label})")).unwrap_or_default();
+            let cause = format!("backend {address}{label} of {name} fails its health check, so the others take its clients");
+            let finding = Finding::new(FindingId::BackendUnhealthy, name, cause);
+            Some(finding.with_evidence(error.to_string()).with_symptoms([Symptom::BackendFails(address)]))
+        });
+        findings.take(MAX_LISTED_BACKENDS).collect()
     }
 
     fn report_no_usable_backend(
@@ -122,10 +156,27 @@ impl LocalNode {
             let cause = format!(
                 "{name} has no backend that takes connections, so clients cannot connect: {reason}"
             );
+            let addresses = service.frontends.iter().map(|frontend| frontend.addr.ip());
             Finding::new(FindingId::NoBackend, name, cause)
+                .with_symptoms(addresses.map(Symptom::NoBackendAt))
         };
-        if service.endpoints.is_empty() {
-            return report("it has no endpoints").with_remedy(match self.options.config_source {
+        if let Some(fault) = &service.route_fault {
+            return report(&fault.cause)
+                .with_remedy(&fault.remedy)
+                .with_symptoms([Symptom::Error(fault.cause.clone())]);
+        }
+        if service
+            .endpoints
+            .keys()
+            .all(|address| self.finishing_endpoints.contains(name, *address))
+        {
+            let reason = match service.route_backends.first() {
+                Some((target, _)) => {
+                    format!("its route leads to Service {target}, which has no endpoints")
+                }
+                None => "it has no endpoints".to_owned(),
+            };
+            return report(&reason).with_remedy(match self.options.config_source {
                 ConfigSource::Cluster(_) => {
                     "start its pods, or compare its selector and targetPort with their labels and ports"
                 }
@@ -141,7 +192,15 @@ impl LocalNode {
             .collect();
         let omitted = service.endpoints.len() - reasons.len();
         reasons.extend((omitted > 0).then(|| format!("and {omitted} more")));
-        report(&reasons.join(", "))
+        let finding = report(&reasons.join(", "));
+        for (&address, endpoint) in &service.endpoints {
+            if let BackendState::Drained(target) =
+                self.find_backend_state(name, (address, endpoint), hosts)
+            {
+                return advise_to_undo_drain(finding, target);
+            }
+        }
+        finding
     }
 
     fn explain_unusable_backend(
@@ -162,9 +221,6 @@ impl LocalNode {
             self.find_backend_state(name, (address, endpoint), hosts),
             error,
         ) {
-            (BackendState::Drained(target), _) => {
-                format!("{address} is drained (`naru drain {target} --undo`)")
-            }
             (BackendState::Unhealthy, Some(error)) => format!("{address} is unhealthy ({error})"),
             (BackendState::Unhealthy, None) if is_unready_in_source() => {
                 format!("{address} is not ready in its EndpointSlice")
@@ -174,6 +230,13 @@ impl LocalNode {
             (state, _) => format!("{address} is {}", state.name()),
         }
     }
+}
+
+fn advise_to_undo_drain(finding: Finding, target: &DrainTarget) -> Finding {
+    finding.with_command(
+        "undo the drain",
+        &["naru", "drain", &target.to_string(), "--undo"],
+    )
 }
 
 /// Returns a finding if an external address of `service` has no usable backend of its IP family.
@@ -193,7 +256,7 @@ fn report_family_without_backend(name: &ServiceName, service: &Service) -> Optio
     let cause = format!(
         "{name} has no {family} backend that takes connections, so clients cannot connect to {ip}"
     );
-    Some(Finding::new(FindingId::NoBackend, name, cause).with_remedy(
+    Some(Finding::new(FindingId::NoBackend, name, cause).with_symptoms([Symptom::NoBackendAt(ip)]).with_remedy(
         "add one, in Kubernetes with ipFamilyPolicy: PreferDualStack on the pods' Service, or remove that address",
     ))
 }

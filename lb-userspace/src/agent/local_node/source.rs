@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_group::findings::{Finding, FindingId};
-use lb_model::{DesiredState, EndpointCounts, Node};
-use lb_source::{ConfigSource, LoadedSource};
+use itertools::Itertools;
+use lb_group::findings::{Finding, FindingId, Symptom};
+use lb_model::{DesiredState, Diagnosis, EndpointCounts, Node};
+use lb_source::{ConfigSource, ConfigWarning, LoadedSource, SourceLocation};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
@@ -20,9 +21,10 @@ pub(crate) struct ConfigSourceState {
     pub(crate) status: ConfigSourceStatus,
     /// Whether the previous agent saved the last valid versions of the manifest objects.
     pub(crate) has_saved_manifests: bool,
-    /// A finding for each Gateway and listener of the latest configuration that is not served, and for each
-    /// name that does not resolve.
-    unserved_entries: Vec<Finding>,
+    /// The mistakes in the configuration that is in effect.
+    mistakes: Vec<Finding>,
+    /// The errors for which the latest update, or files of it, are not in effect.
+    rejections: Vec<Diagnosis>,
     /// An incrementally updated index of the endpoints that have no `nodeName`.
     endpoints_without_node_name: EndpointCounts,
     /// The arrival time of the oldest configuration change that is not yet applied to the BPF maps.
@@ -50,7 +52,8 @@ impl ConfigSourceState {
                 ..ConfigSourceStatus::default()
             },
             has_saved_manifests: false,
-            unserved_entries: Vec::new(),
+            mistakes: Vec::new(),
+            rejections: Vec::new(),
             endpoints_without_node_name: EndpointCounts::with_filter(|endpoint| {
                 endpoint.node.is_none()
             }),
@@ -132,21 +135,18 @@ impl ConfigSourceState {
         self.status.has_invalid_pool_or_advertisement = loaded.has_rejected_cluster_wide_object();
         let already_logged: BTreeSet<_> = self.status.non_fatal_diagnostics.drain(..).collect();
         self.status.validation_errors.clear();
+        self.rejections.clear();
         let names = loaded.unresolved_names.iter();
-        self.unserved_entries = names
+        self.mistakes = names
             .map(|(name, cause)| Finding::new(FindingId::NameUnresolved, name, cause.clone()))
+            .chain(report_duplicate_node_addresses(&loaded.desired))
             .collect();
         for diagnostic in &loaded.warnings {
             let text = diagnostic.to_string();
-            if diagnostic.concerns_unserved_gateway() {
-                self.unserved_entries.push(Finding::from_error(
-                    FindingId::GatewayNotAccepted,
-                    &diagnostic.object_name,
-                    format!("clients are not served because of {text}"),
-                ));
-            }
+            self.mistakes.extend(report_mistake(diagnostic));
             if diagnostic.concerns_rejected_manifest_object() {
                 self.status.validation_errors.push(text);
+                self.rejections.push(diagnostic.diagnose());
                 continue;
             }
             match diagnostic.object_rejected || diagnostic.fails_config_check {
@@ -162,11 +162,11 @@ impl ConfigSourceState {
     /// `active_config` describes the configuration that stays in effect.
     pub(crate) fn reject_update(
         &mut self,
-        problems: impl IntoIterator<Item = impl ToString>,
+        problems: impl IntoIterator<Item = Diagnosis>,
         active_config: &str,
     ) {
-        let problems = problems.into_iter().map(|problem| problem.to_string());
-        self.status.validation_errors = problems.collect();
+        self.rejections = Vec::from_iter(problems);
+        self.status.validation_errors = self.rejections.iter().map(ToString::to_string).collect();
         self.status.is_latest_config_applied = false;
         tracing::error!("refused; {active_config} remains in effect");
     }
@@ -178,12 +178,75 @@ impl ConfigSourceState {
                 "this agent has no valid configuration from {source}, so it follows no change and \
                  checks no backend"
             );
-            Finding::new(FindingId::NoConfiguration, source, cause)
+            match self.rejections.first() {
+                Some(error) => report_error(
+                    FindingId::NoConfiguration,
+                    source,
+                    &format!("{cause}: "),
+                    error,
+                ),
+                None => Finding::new(FindingId::NoConfiguration, source, cause),
+            }
         });
-        let errors = self.status.validation_errors.iter();
+        let errors = self.rejections.iter();
         errors
-            .map(move |error| Finding::from_error(FindingId::ConfigRejected, source, error))
+            .map(move |error| report_error(FindingId::ConfigRejected, source, "", error))
             .chain(missing)
-            .chain(self.unserved_entries.iter().cloned())
+            .chain(self.mistakes.iter().cloned())
     }
+}
+
+/// Returns a finding that quotes an error of the source after the words `effect`.
+fn report_error(id: FindingId, subject: &str, effect: &str, error: &Diagnosis) -> Finding {
+    let diagnosis = Diagnosis::new(format!("{effect}{}", error.cause), &error.remedy);
+    Finding::from_diagnosis(id, subject, diagnosis)
+        .with_symptoms([Symptom::Error(error.cause.clone())])
+}
+
+/// Returns the finding for a warning of the source, unless it is a mere note or counts as a rejected file.
+fn report_mistake(warning: &ConfigWarning) -> Option<Finding> {
+    let object = warning.object_name.as_str();
+    let report = |id, subject: &str, effect: &str| {
+        Some(report_error(id, subject, effect, &warning.diagnose()))
+    };
+    if warning.concerns_unserved_gateway() {
+        report(
+            FindingId::GatewayNotAccepted,
+            object,
+            "clients are not served because of ",
+        )
+    } else if warning.withholds_address {
+        let name = object.trim_start_matches("Service ");
+        report(
+            FindingId::NoAddress,
+            name,
+            &format!("{name} has no address: "),
+        )
+    } else if warning.remedy.is_empty() || warning.concerns_rejected_manifest_object() {
+        None
+    } else if warning.object_rejected {
+        report(FindingId::ConfigRejected, object, "")
+    } else if object.is_empty() && warning.origin == SourceLocation::Cluster {
+        report(FindingId::SourceUnreachable, "the cluster", "")
+    } else {
+        report(FindingId::SettingIneffective, object, "")
+    }
+}
+
+fn report_duplicate_node_addresses(desired: &DesiredState) -> impl Iterator<Item = Finding> {
+    let nodes = desired.nodes.iter();
+    let names_by_address = nodes
+        .flat_map(|(name, node)| node.addresses.iter().map(move |ip| (ip, name)))
+        .into_group_map();
+    names_by_address
+        .into_iter()
+        .filter(|(_, names)| names.len() > 1)
+        .map(|(ip, names)| {
+            let cause = format!(
+                "the nodes {} have the same InternalIP {ip}, so they cannot reach each other by it",
+                names.iter().join(", ")
+            );
+            Finding::new(FindingId::DuplicateNodeAddress, ip, cause)
+                .with_symptoms(names.into_iter().cloned().map(Symptom::NodeUnheard))
+        })
 }

@@ -10,7 +10,7 @@ use std::{
 use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
 use lb_group::{
-    findings::{FindingId, FindingRegistry, ReportedFinding, Severity},
+    findings::{FindingId, FindingRegistry, ReportedFinding, Severity, group_by_cause},
     ownership::AddressMove,
 };
 use lb_model::{LoadBalancerName, ServiceName};
@@ -196,6 +196,19 @@ fn select_service_problems(
     subjects: &Subjects<'_>,
     now: Timestamp,
 ) -> ServiceProblems {
+    let causes = group_by_cause(findings.iter().copied()).into_iter();
+    let cause_by_group = BTreeMap::from_iter(
+        causes.filter_map(|cause| Some((cause.finding.cause_group?, cause.finding))),
+    );
+    let describe = |finding: &ReportedFinding| match finding
+        .cause_group
+        .and_then(|group| cause_by_group.get(&group))
+    {
+        Some(cause) if cause.remedy != finding.remedy => {
+            format!("{}. The cause: {cause}", finding.cause)
+        }
+        _ => finding.to_string(),
+    };
     let known = findings
         .into_iter()
         .filter_map(|finding| Some((FindingId::from_name(&finding.id)?, finding)));
@@ -249,7 +262,7 @@ fn select_service_problems(
                 listed.push(ServiceProblem {
                     finding_id: id.name(),
                     event_reason,
-                    message: format!("on node {:?}, {finding}", finding.node),
+                    message: format!("on node {:?}, {}", finding.node, describe(finding)),
                 });
             }
         }
@@ -273,6 +286,8 @@ mod tests {
                 since: Timestamp::UNIX_EPOCH.to_string(),
                 cause: "cause".to_owned(),
                 remedy: "remedy".to_owned(),
+                command: None,
+                cause_group: None,
             });
         let findings: Vec<_> = findings.collect();
         let addresses = [("shop/web", 1), ("shop/dns", 1), ("shop/db", 2)].map(|(name, last)| {

@@ -11,7 +11,7 @@ use std::{
 
 use lb_common::{Backend, Family, ForwardingMode, device::DeviceFlags};
 use lb_group::{
-    findings::{Finding, FindingId},
+    findings::{Finding, FindingId, Symptom},
     member::ForwardingFeature,
 };
 use lb_model::DesiredState;
@@ -243,6 +243,12 @@ fn check_ip_forwarding(
             let device = image.devices.get(index);
             let is_in_use = device.is_some_and(|device| !device.flags.contains(DeviceFlags::SIDE));
             let finding = Finding::new(FindingId::ForwardingOff, name, cause).with_remedy(remedy);
+            let cut_off = backends.iter().filter(|backend| {
+                is_in_use && (obstacle.is_some() || backend.mode() == ForwardingMode::Local)
+            });
+            let finding = finding.with_symptoms(cut_off.map(|backend| {
+                Symptom::BackendFails((backend.addr.to_ip(), backend.port.get()).into())
+            }));
             findings.insert(finding.demote_unless(obstacle.is_some() && is_in_use));
         }
     }

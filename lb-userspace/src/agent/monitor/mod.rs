@@ -230,6 +230,9 @@ impl Monitor {
             .chain(unreached::report_addresses_outside_subnets(
                 node, vips, attempts,
             ))
+            .chain(unreached::report_unannounced_external_ips(
+                node, vips, attempts,
+            ))
             .chain(unreached::report_unused_routes(vips, attempts))
             .chain((self.pin_lifetime == PinLifetime::MountNamespace).then(report_private_pins))
             .chain(proxy.and_then(ServiceProxyHandle::report_leftover_kube_proxy_rules))

@@ -1,8 +1,9 @@
 //! Finds addresses that clients probably cannot reach for a reason outside this node. The node cannot
 //! test its routers, so the first client of such an address ends the finding.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
+use lb_common::AddressRoles;
 use lb_group::findings::{Finding, FindingId};
 
 use crate::agent::{
@@ -44,6 +45,47 @@ pub(super) fn report_addresses_outside_subnets(
                 subnet.trunc()
             )),
             None => finding,
+        }
+    });
+    findings.collect()
+}
+
+/// Returns a finding for each external IP for which the hosts of a LAN would ask in vain. Kubernetes leaves it to
+/// the user to bring such an address to a node, which another program may do.
+pub(super) fn report_unannounced_external_ips(
+    node: &LocalNode,
+    vips: &Vips,
+    attempts: &ConnectionAttemptMonitor,
+) -> Vec<Finding> {
+    let desired = &node.applied.desired;
+    let external = desired.services.iter().flat_map(|(name, service)| {
+        service
+            .external_ip_frontends
+            .iter()
+            .map(move |frontend| (frontend.addr.ip(), name))
+    });
+    let mut unreached = BTreeMap::from_iter(external.filter(|&(ip, _)| {
+        vips.bgp().is_on_link(ip)
+            && !attempts.has_seen_client_of(ip)
+            && !node.applied.has_role(ip, AddressRoles::HOST)
+    }));
+    if !unreached.is_empty() {
+        let announced = node.addresses.assigner().build_vip_groups();
+        for ip in desired
+            .nodes
+            .values()
+            .flat_map(|node| &node.addresses)
+            .chain(announced.keys())
+        {
+            unreached.remove(ip);
+        }
+    }
+    let findings = unreached.into_iter().map(|(ip, name)| {
+        let cause = format!("{name} has {ip} in externalIPs, which Naru does not announce, and no client has reached it");
+        let finding = Finding::new(FindingId::ExternalIpUnannounced, ip, cause);
+        match desired.pools.values().any(|pool| pool.contains(ip)) {
+            true => finding,
+            false => finding.into_hint(),
         }
     });
     findings.collect()

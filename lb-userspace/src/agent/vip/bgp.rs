@@ -272,6 +272,14 @@ impl BgpAdvertiser {
         self.advertised_vips.contains_key(&ip) && !self.is_on_link(ip)
     }
 
+    /// Returns whether `client` is in one of this node's subnets, but needs a router to reach `vip`.
+    pub(crate) fn is_neighbour_routed_to(&self, client: IpAddr, vip: IpAddr) -> bool {
+        let mut networks = self.host_networks.iter();
+        self.is_on_link(client)
+            && (self.advertised_vips.contains_key(&vip) || self.is_on_link(vip))
+            && !networks.any(|network| network.contains(&client) && network.contains(&vip))
+    }
+
     /// Returns whether `ip` is in one of this node's subnets, where clients need no route to it.
     pub(crate) fn is_on_link(&self, ip: IpAddr) -> bool {
         self.host_networks

@@ -7,7 +7,7 @@ use std::{
 
 use lb_group::{
     election::VipGroup,
-    findings::{Finding, FindingId},
+    findings::{Finding, FindingId, Symptom},
 };
 use lb_model::{DesiredState, Labels, TrafficPolicy};
 
@@ -179,6 +179,7 @@ impl VipEligibility {
                 ip,
                 format!("{fault}, so this node cannot announce {vips}"),
             )
+            .with_symptoms([Symptom::Error(fault.clone())])
         });
         let unplugged = self
             .unplugged_vips

@@ -2,7 +2,10 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
 
-use lb_group::findings::{Finding, FindingId};
+use lb_group::{
+    election::IneligibleReason,
+    findings::{Finding, FindingId, Symptom},
+};
 use lb_model::TrafficPolicy;
 use lb_node::datapath::Datapath;
 
@@ -25,7 +28,10 @@ impl Vips {
         let floating = &self.eligibility.candidacy_by_floating_address;
         unreachable
             .map(|(ip, finding)| {
-                finding.demote_unless(floating.contains_key(&ip) || with_backend.contains(&ip))
+                let is_needed = floating.contains_key(&ip) || with_backend.contains(&ip);
+                let symptom = (!is_needed && finding.id() == FindingId::NoOwner)
+                    .then_some(Symptom::NoBackendAt(ip));
+                finding.demote_unless(is_needed).with_symptoms(symptom)
             })
             .chain(self.ownership.report_election_disagreements(Instant::now()))
             .chain(self.list_latent_faults())
@@ -45,11 +51,22 @@ impl Vips {
         let ownerless = self
             .ownership
             .list_addresses_without_elected_node(Instant::now());
-        ownerless.map(|(ip, mut message)| {
-            message += &format!("; `naru owner {ip}` shows each node");
-            let finding = Finding::from_error(FindingId::NoOwner, ip, message);
-            match self.eligibility.explain_fault(ip, &self.path_tests) {
-                Some(fault) => (ip, finding.with_evidence(format!("on this node, {fault}"))),
+        ownerless.map(|(ip, diagnosis)| {
+            let finding = Finding::from_diagnosis(FindingId::NoOwner, ip, diagnosis);
+            // Without an advertisement, no interface may announce the address, which is no fault of this node.
+            let is_selected = self.ownership.find_local_ineligible_reason(ip)
+                != Some(IneligibleReason::NotSelected);
+            match self
+                .eligibility
+                .explain_fault(ip, &self.path_tests)
+                .filter(|_| is_selected)
+            {
+                Some(fault) => (
+                    ip,
+                    finding
+                        .with_evidence(format!("on this node, {fault}"))
+                        .with_symptoms([Symptom::Error(fault)]),
+                ),
                 None => (ip, finding),
             }
         })

@@ -165,8 +165,10 @@ impl Vips {
             },
             do_replies_bypass_router: &|attempt| {
                 let tuple = &attempt.sample.tuple;
-                self.bgp.is_reached_only_by_route(tuple.dst.to_ip())
-                    && self.bgp.is_on_link(tuple.src.to_ip())
+                !attempt.is_internal
+                    && self
+                        .bgp
+                        .is_neighbour_routed_to(tuple.src.to_ip(), tuple.dst.to_ip())
             },
         });
         if let Err(error) = judged {

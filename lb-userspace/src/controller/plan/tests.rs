@@ -201,6 +201,8 @@ fn each_invalid_object_gets_one_warning_event() {
         message: format!("what is wrong with {object}"),
         object_rejected: refused,
         fails_config_check: false,
+        remedy: String::new(),
+        withholds_address: false,
     };
     let (web, pool_label) = ("Service default/web", "IPAddressPool naru-system/pool");
     let config = "ConfigMap metallb-system/config";

@@ -286,7 +286,7 @@ impl Agent {
         let unelected = self
             .ownership
             .list_addresses_without_elected_node(now)
-            .map(|(_, message)| message);
+            .map(|(_, message)| message.to_string());
         let mut messages = conflicts.chain(unelected).chain(
             self.ownership
                 .report_election_disagreements(now)

@@ -161,9 +161,7 @@ fn an_invalid_service_keeps_its_last_valid_version_and_a_new_one_is_not_served()
             .warnings
             .iter()
             .filter(move |warning| warning.object_rejected && warning.object_name == label);
-        warnings
-            .map(|warning| warning.message.clone())
-            .collect::<Vec<_>>()
+        warnings.map(ToString::to_string).collect::<Vec<_>>()
     };
     assert_eq!(rejections_for("a").len(), 2, "{:?}", after.warnings);
     assert!(
@@ -336,7 +334,7 @@ fn a_service_that_was_never_valid_is_served_without_its_invalid_fields() {
     );
     assert!(loaded.desired.address_requests.is_empty());
     let is_expected = |warning: &ConfigWarning| {
-        warning.object_rejected && warning.message.contains("its cluster IP, its node ports")
+        warning.object_rejected && warning.remedy.contains("its cluster IP, its node ports")
     };
     assert!(
         loaded.warnings.iter().any(is_expected),

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use lb_common::ForwardingMode;
 use lb_group::{
     election::{self, VipGroup},
-    findings::{Finding, FindingId},
+    findings::{Finding, FindingId, Symptom},
     ipam::{self, AddressAssignment, AllocatorIdentity, DhcpClientConfig},
     member::ForwardingFeature,
 };
@@ -209,22 +209,35 @@ impl AddressAssigner {
         let Some(assignment) = &self.latest_assignment else {
             return findings;
         };
+        let report = |id, name: &LoadBalancerName, effect: &str, reason: &ipam::AllocationError| {
+            let finding = Finding::from_diagnosis(
+                id,
+                name,
+                reason
+                    .diagnose()
+                    .with_context(format_args!("{name}{effect}")),
+            );
+            match reason {
+                ipam::AllocationError::RejectedPool(_, error) => {
+                    finding.with_symptoms([Symptom::Error(error.cause.clone())])
+                }
+                _ => finding,
+            }
+        };
         for (name, reason) in &assignment.errors {
-            let message = format!("{name} has no address: {reason}");
-            let finding = Finding::from_error(FindingId::NoAddress, name, message);
+            let finding = report(FindingId::NoAddress, name, " has no address", reason);
             findings.push(finding.with_grace_period(ASSIGNMENT_GRACE_PERIOD));
         }
         for (name, reason) in &assignment.unmet_requests {
-            let message = format!("{name} keeps its present address: {reason}");
-            findings.push(Finding::from_error(FindingId::RequestNotMet, name, message));
+            findings.push(report(
+                FindingId::RequestNotMet,
+                name,
+                " keeps its present address",
+                reason,
+            ));
         }
         for (name, reason) in &assignment.dual_stack_errors {
-            let message = format!("{name}: {reason}");
-            findings.push(Finding::from_error(
-                FindingId::SecondAddressMissing,
-                name,
-                message,
-            ));
+            findings.push(report(FindingId::SecondAddressMissing, name, "", reason));
         }
         for conflict in &assignment.conflicting_frontends {
             findings.push(Finding::from_error(

@@ -69,8 +69,8 @@ pub(crate) enum LinkFault {
     HookLost(String),
     /// No attached interface may announce the VIP and supports ARP or NDP.
     #[error(
-        "no interface can answer ARP or NDP for the address; compare --interface and the interfaces \
-         of the L2Advertisement with `naru status`"
+        "no interface can answer ARP or NDP for the address; name one of this node's Ethernet \
+         interfaces in --interface and in the interfaces of the L2Advertisement"
     )]
     NoInterface,
 }

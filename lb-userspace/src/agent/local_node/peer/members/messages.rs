@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lb_group::{
-    findings::{Finding, FindingId, ReportedFinding},
+    findings::{Finding, FindingId, ReportedFinding, Symptom},
     member::MembershipView,
 };
 
@@ -77,7 +77,10 @@ impl GossipState {
         if self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY {
             for node in self.list_nodes_never_heard_from(source_state) {
                 let cause = format!("node {node} has never been heard");
-                findings.push(Finding::new(FindingId::NodeNeverHeard, node, cause));
+                findings.push(
+                    Finding::new(FindingId::NodeNeverHeard, &node, cause)
+                        .with_symptoms([Symptom::NodeUnheard(node.clone())]),
+                );
             }
         }
         if let Some(namesake) = view.host_with_same_node_name {

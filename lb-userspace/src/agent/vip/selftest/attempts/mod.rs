@@ -179,8 +179,12 @@ impl ConnectionAttemptMonitor {
             return Ok(path);
         };
         let attempt = &failure.last_failed_attempt;
-        let mut findings =
-            Vec::from_iter(expects_reply.then(|| failure.build_finding(name, backend)));
+        let proxy = around.node.options.kube_proxy_detector.as_ref();
+        let is_beside_kube_proxy = !of_backend.service.is_gateway_listener
+            && proxy.is_some_and(|proxy| !proxy.status.borrow().is_served_by_naru());
+        let mut findings = Vec::from_iter(
+            expects_reply.then(|| failure.build_finding(name, backend, is_beside_kube_proxy)),
+        );
         if judge.is_failure_confirmed {
             self.findings.extend(findings);
             self.host_faults.extend(confirmed_fault.cloned());
@@ -199,9 +203,9 @@ impl ConnectionAttemptMonitor {
         if expects_reply && failure.kind == FailureKind::NoReply {
             let answers_host = outcome.is_some() && is_tcp(attempt) && !attempt.is_internal;
             let cause = fault.map(|fault| fault.finding.clone());
-            findings.extend(
-                cause.or_else(|| answers_host.then(|| failure.report_drop_behind_host(backend))),
-            );
+            findings.extend(cause.or_else(|| {
+                answers_host.then(|| failure.report_drop_behind_host(backend, is_beside_kube_proxy))
+            }));
         }
         let has_answered_since = result
             .is_some_and(|result| read_at - result.sent_at < attempt.time_since_last_transmission);

@@ -3,14 +3,18 @@
 use std::net::SocketAddr;
 
 use lb_common::{Backend, ForwardingMode};
-use lb_group::findings::{Finding, FindingId};
+use lb_group::findings::{Finding, FindingId, Symptom};
 use lb_model::ServiceName;
 
 use super::judge::{BackendFailure, FailureKind};
 
 impl BackendFailure {
     /// Returns the finding for a backend that answers this node's probe, but not its clients.
-    pub(super) fn report_drop_behind_host(&self, backend: &Backend) -> Finding {
+    pub(super) fn report_drop_behind_host(
+        &self,
+        backend: &Backend,
+        is_beside_kube_proxy: bool,
+    ) -> Finding {
         let (vip, server) = (
             self.last_failed_attempt.sample.tuple.dst.to_ip(),
             self.find_server(backend),
@@ -18,7 +22,15 @@ impl BackendFailure {
         let cause = format!(
             "clients of {vip} get no answer from backend {server}, though it answers this host"
         );
-        Finding::new(FindingId::DroppedBehindHost, vip, cause)
+        let finding = Finding::new(FindingId::DroppedBehindHost, vip, cause)
+            .with_symptoms([Symptom::BackendFails(server)]);
+        match backend.mode() {
+            ForwardingMode::Local => finding.with_remedy(format!(
+                "look for a firewall or a NetworkPolicy on the way; {}",
+                advise_on_client_addresses(is_beside_kube_proxy)
+            )),
+            _ => finding,
+        }
     }
 
     fn find_server(&self, backend: &Backend) -> SocketAddr {
@@ -27,7 +39,12 @@ impl BackendFailure {
     }
 
     /// Returns the finding for the backend of the service `name`.
-    pub(super) fn build_finding(&self, name: &ServiceName, backend: &Backend) -> Finding {
+    pub(super) fn build_finding(
+        &self,
+        name: &ServiceName,
+        backend: &Backend,
+        is_beside_kube_proxy: bool,
+    ) -> Finding {
         let (tuple, reply) = (
             self.last_failed_attempt.sample.tuple,
             self.last_failed_attempt.reply_tuple,
@@ -68,8 +85,10 @@ impl BackendFailure {
             }
             FailureKind::NoReply if backend.mode() == ForwardingMode::Local && snat_source.is_none() => {
                 report(FindingId::BackendSilent, "does not answer").with_remedy(
-                    "check that the server runs and that no firewall drops the packets; it sees the clients' own \
-                     addresses, so let it admit their networks and route its replies through this node",
+                    format!(
+                        "check that the server runs and that no firewall drops the packets; {}",
+                        advise_on_client_addresses(is_beside_kube_proxy)
+                    ),
                 )
             }
             FailureKind::NoReply if is_unchanged => {
@@ -107,8 +126,24 @@ impl BackendFailure {
         } else {
             ""
         };
+        // An answer of any kind shows that the clients' packets are not dropped.
+        let is_silent = matches!(self.kind, FailureKind::NoReply | FailureKind::Stalled);
+        let finding = finding.with_symptoms(is_silent.then_some(Symptom::BackendFails(server)));
         finding.with_evidence(format!(
             "{failed} of {judged} recent attempts, the last from {client}{sequel}"
         ))
     }
+}
+
+/// Returns the remedy for a server that may ignore clients from other networks, as Pi-hole does.
+fn advise_on_client_addresses(is_beside_kube_proxy: bool) -> String {
+    let alternative = match is_beside_kube_proxy {
+        true => {
+            ", or annotate the Service with naru.dev/mode=announce, so that kube-proxy masquerades them"
+        }
+        false => "",
+    };
+    format!(
+        "it sees the clients' own addresses, so let it admit their networks and route its replies through this node{alternative}"
+    )
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_group::findings::{Finding, FindingId};
+use lb_group::findings::{Finding, FindingId, Symptom};
 use lb_model::Frontend;
 use lb_node::net::{
     RouteKind, look_up_packet_route,
@@ -254,6 +254,8 @@ impl ClientPath {
         };
         let cause = format!("clients of {vip} get no answer from backend {backend}: {cause}");
         let finding = Finding::new(id, vip, cause).with_remedy(remedy);
+        let finding = finding
+            .with_symptoms((kind != FaultKind::Possible).then_some(Symptom::BackendFails(backend)));
         let finding = finding.with_evidence(format!("traced for {}", self.client.ip()));
         HostFault {
             kind,
