@@ -104,7 +104,7 @@ fn print_findings(status: &Status, severity: Severity) {
                 format!(" [{}, for {}]", finding.id, format_duration(age))
             },
         );
-        println!("{label}: {}{suffix}", status.describe_finding(finding));
+        println!("{label}: {}{suffix}", finding);
     }
 }
 

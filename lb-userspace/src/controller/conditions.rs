@@ -7,6 +7,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{Condition, Time},
     jiff::Timestamp,
 };
+use lb_model::escape_control_characters;
 use serde_json::json;
 
 use super::plan::{StatusWrite, namespaced_name};
@@ -36,7 +37,7 @@ pub(super) fn plan_condition_write(
             type_: CONDITION_TYPE.to_owned(),
             status: "True".to_owned(),
             reason: convert_to_camel_case(id),
-            message: message.clone(),
+            message: escape_control_characters(message).into_owned(),
             last_transition_time: current
                 .map_or(Time(now), |current| current.last_transition_time.clone()),
             observed_generation: None,

@@ -7,6 +7,7 @@ use kube::{
     api::{Patch, PatchParams},
     runtime::events::{self, EventType, Recorder, Reporter},
 };
+use lb_model::escape_control_characters;
 use lb_source::{cluster::format_kube_error, metallb::types::IpAddressPool};
 use serde::de::DeserializeOwned;
 
@@ -135,8 +136,9 @@ impl ApiWriter {
             regarding,
             reason,
             is_warning,
-            mut note,
+            note,
         } = event;
+        let mut note = escape_control_characters(&note).into_owned();
         note.truncate(note.floor_char_boundary(MAX_NOTE_BYTES));
         let recorder = Recorder::new(self.client.clone(), self.reporter.clone());
         let published = events::Event {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube_core::ApiResource;
-use lb_model::LoadBalancerName;
+use lb_model::{LoadBalancerName, escape_control_characters};
 use serde_json::{Value, json};
 
 use super::{
@@ -246,6 +246,7 @@ impl StatusBuilder<'_> {
                 Some(old) if old["status"] == status => old["lastTransitionTime"].clone(),
                 _ => json!(self.now),
             };
+            let message = escape_control_characters(message);
             let condition = json!({
                 "type": name,
                 "status": status,

@@ -7,7 +7,7 @@ use kube::{
     api::ListParams,
     runtime::events::{Event, EventType, Recorder, Reporter},
 };
-use lb_model::LoadBalancerName;
+use lb_model::{LoadBalancerName, escape_control_characters};
 use lb_source::{
     gateway::{self, types::Gateway},
     metallb::bgp::BgpPeer,
@@ -85,6 +85,7 @@ impl EventPublisher {
             controller: FIELD_MANAGER.to_owned(),
             instance: Some(self.node.clone()),
         };
+        let note = escape_control_characters(note);
         let event = Event {
             type_,
             reason: reason.to_owned(),

@@ -1,6 +1,27 @@
 //! Formats numbers, durations and states as human-readable text.
 
+use lb_group::findings::{Cause, Severity};
+
 use crate::control::ConfigSourceStatus;
+
+/// Formats the verdict on a group with these causes, such as `2 problems, 1 warning`.
+pub(crate) fn format_verdict(causes: &[Cause]) -> String {
+    let counts = [
+        (Severity::Trouble, "problem"),
+        (Severity::Warning, "warning"),
+    ]
+    .map(|(severity, noun)| {
+        let count = causes
+            .iter()
+            .filter(|cause| cause.severity() == severity)
+            .count();
+        (count > 0).then(|| format_count(count as u64, noun))
+    });
+    match counts {
+        [None, None] => "No problems".to_owned(),
+        counts => Vec::from_iter(counts.into_iter().flatten()).join(", "),
+    }
+}
 
 /// Describes whether the source's configuration is applied or was rejected.
 pub(crate) fn format_config_source_state(source: &ConfigSourceStatus) -> String {

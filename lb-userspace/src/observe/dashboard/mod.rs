@@ -110,13 +110,11 @@ impl Dashboard {
     /// Returns the texts of the group's findings that have this severity.
     pub(crate) fn describe_findings(&self, severity: Severity) -> Vec<String> {
         let status = &self.latest_sample.status.value;
-        let findings = status.list_findings();
-        let findings = findings
-            .iter()
-            .filter(|finding| finding.severity == severity);
-        findings
-            .map(|finding| status.describe_finding(finding))
-            .collect()
+        let causes = status
+            .list_causes()
+            .into_iter()
+            .filter(|cause| cause.severity() == severity);
+        causes.map(|cause| status.describe_cause(&cause)).collect()
     }
 }
 
@@ -182,17 +180,12 @@ fn track_vip_owners(
     let mut owners: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
     let served = sample.services.value.iter().flat_map(service_vips);
     owners.extend(served.map(|ip| (ip, None)));
-    let local_claims = status.announced_vips.iter();
-    let local_claims = local_claims.filter(|claim| claim.state == "answering");
-    owners.extend(local_claims.map(|claim| (claim.vip, Some(status.node_name.clone()))));
-    for (node, member) in status.gossip.iter().flat_map(|gossip| &gossip.members) {
-        owners.extend(
-            member
-                .announced_vips
-                .iter()
-                .map(|ip| (*ip, Some(node.clone()))),
-        );
-    }
+    owners.extend(
+        status
+            .list_owners()
+            .into_iter()
+            .map(|(ip, node)| (ip, Some(node.clone()))),
+    );
     let with_history = |(ip, owner): (IpAddr, Option<String>)| {
         let known = previous.and_then(|dashboard| dashboard.vip_owners.get(&ip));
         let unchanged = known.filter(|ownership| ownership.owner == owner).cloned();

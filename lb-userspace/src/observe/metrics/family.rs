@@ -1,7 +1,8 @@
 //! Encodes a metric family from a list of labelled values.
 
-use std::fmt;
+use std::{borrow::Cow, fmt};
 
+use lb_model::escape_control_characters;
 use prometheus_client::{
     encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
@@ -33,7 +34,12 @@ pub(super) fn encode_metric_family(
         MetricKind::Gauge => MetricType::Gauge,
     };
     let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
-    for (labels, value) in rows {
+    for (mut labels, value) in rows {
+        for (_, text) in &mut labels {
+            if let Cow::Owned(escaped) = escape_control_characters(text) {
+                *text = escaped;
+            }
+        }
         let row = metric.encode_family(&labels)?;
         match kind {
             MetricKind::Counter => ConstCounter::new(value).encode(row)?,

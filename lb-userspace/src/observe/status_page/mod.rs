@@ -15,6 +15,7 @@ use hyper::{
     body::Incoming,
     header::{self, HeaderName, HeaderValue},
 };
+use lb_model::escape_control_characters;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use sha2::{Digest, Sha256};
 use tokio::{
@@ -181,8 +182,16 @@ fn render_page(
     query: &ServiceQuery,
     local_addr: Option<SocketAddr>,
 ) -> Markup {
-    let node = &dashboard.latest_sample.status.value.node_name;
+    let node = escape_control_characters(&dashboard.latest_sample.status.value.node_name);
     let alerts = overview::Alerts::new(dashboard);
+    let content = html! {
+        (alerts.render_section())
+        (nodes::render_nodes_section(dashboard, local_addr))
+        (overview::render_traffic(dashboard))
+        (overview::render_bgp_sessions(dashboard))
+        (services::render_services_section(dashboard, query))
+        (overview::render_footer(dashboard))
+    };
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -202,14 +211,7 @@ fn render_page(
                     button #pause type="button" hidden { "Pause" }
                 }
                 p #silence role="alert" hidden {}
-                main {
-                    (alerts.render_section())
-                    (nodes::render_nodes_section(dashboard, local_addr))
-                    (overview::render_traffic(dashboard))
-                    (overview::render_bgp_sessions(dashboard))
-                    (services::render_services_section(dashboard, query))
-                    (overview::render_footer(dashboard))
-                }
+                main { (PreEscaped(escape_control_characters(&content.into_string()))) }
                 script { (PreEscaped(SCRIPT)) }
             }
         }

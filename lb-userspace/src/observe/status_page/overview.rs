@@ -1,13 +1,19 @@
 //! The status page's sections on alerts, total traffic and BGP sessions, and its footer.
 
 use k8s_openapi::jiff::Timestamp;
-use lb_group::findings::Severity;
-use maud::{Markup, html};
+use lb_group::findings::{Cause, Severity};
+use maud::{Markup, Render, html};
 
 use super::render_icon;
-use crate::observe::dashboard::{
-    Dashboard, TrafficRates,
-    format::{format_config_source_state, format_count, format_duration, format_with_si_prefix},
+use crate::{
+    control::Status,
+    observe::dashboard::{
+        Dashboard, TrafficRates,
+        format::{
+            format_config_source_state, format_count, format_duration, format_verdict,
+            format_with_si_prefix,
+        },
+    },
 };
 
 /// Maximum number of messages shown for each severity.
@@ -15,78 +21,80 @@ const MAX_LISTED_MESSAGES: usize = 5;
 
 /// The problems, warnings and notes shown at the top of the status page.
 pub(super) struct Alerts<'a> {
-    problems: Vec<String>,
-    warnings: Vec<String>,
-    hints: Vec<String>,
-    config_diagnostics: &'a [String],
+    status: &'a Status,
+    causes: Vec<Cause>,
 }
 
 impl<'a> Alerts<'a> {
     pub(super) fn new(dashboard: &'a Dashboard) -> Self {
         let status = &dashboard.latest_sample.status.value;
         Self {
-            problems: dashboard.describe_findings(Severity::Trouble),
-            warnings: dashboard.describe_findings(Severity::Warning),
-            hints: dashboard.describe_findings(Severity::Hint),
-            config_diagnostics: &status.config_source.non_fatal_diagnostics,
+            status,
+            causes: status.list_causes(),
         }
     }
 
-    /// Returns a short summary for the page title and heading, such as `2 problems, 1 warning`.
+    /// Returns a short summary for the page title and heading.
     pub(super) fn summary(&self) -> String {
-        let problems = format_count(self.problems.len() as u64, "problem");
-        let warnings = format_count(self.warnings.len() as u64, "warning");
-        match (self.problems.is_empty(), self.warnings.is_empty()) {
-            (true, true) => "No problems".to_owned(),
-            (true, false) => warnings,
-            (false, true) => problems,
-            (false, false) => format!("{problems}, {warnings}"),
-        }
+        format_verdict(&self.causes)
     }
 
     pub(super) fn render_section(&self) -> Markup {
-        let (icon, class) = match (self.problems.is_empty(), self.warnings.is_empty()) {
-            (true, true) => ("well", "calm"),
-            (true, false) => ("warns", "odd"),
-            (false, _) => ("fails", "bad"),
+        let (icon, class) = match self.causes.first().map(Cause::severity) {
+            Some(Severity::Trouble) => ("fails", "bad"),
+            Some(Severity::Warning) => ("warns", "odd"),
+            Some(Severity::Hint) | None => ("well", "calm"),
         };
+        let render_causes = |icon, severity| {
+            let causes = self
+                .causes
+                .iter()
+                .filter(|cause| cause.severity() == severity);
+            render_message_list(
+                icon,
+                &Vec::from_iter(causes.map(|cause| self.render_cause(cause))),
+            )
+        };
+        let notes = &self.status.config_source.non_fatal_diagnostics;
         html! {
             section.alerts.(class) aria-labelledby="alerts" {
                 div role="status" { h2 #alerts { (render_icon(icon)) (self.summary()) } }
-                (render_message_list("fails", &self.problems))
-                (render_message_list("warns", &self.warnings))
-                (render_message_list("waits", &self.hints))
-                @if !self.config_diagnostics.is_empty() {
+                (render_causes("fails", Severity::Trouble))
+                (render_causes("warns", Severity::Warning))
+                (render_causes("waits", Severity::Hint))
+                @if !notes.is_empty() {
                     details data-key="notes" {
-                        summary { (format_count(self.config_diagnostics.len() as u64, "note")) " about the source" }
-                        (render_message_list("waits", self.config_diagnostics))
+                        summary { (format_count(notes.len() as u64, "note")) " about the source" }
+                        (render_message_list("waits", notes))
                     }
                 }
             }
         }
     }
+
+    /// Renders a cause. Only its own command becomes code, because any other backticks may be a user's.
+    fn render_cause(&self, cause: &Cause) -> Markup {
+        let text = self.status.describe_cause(cause);
+        match &cause.finding.command {
+            Some(command) if let Some(rest) = text.strip_suffix(&format!("`{command}`")) => {
+                html! { (rest) code { (command) } }
+            }
+            _ => html! { (text) },
+        }
+    }
 }
 
 /// Renders the first few messages as a list, each with the given icon.
-fn render_message_list(icon: &str, messages: &[impl AsRef<str>]) -> Markup {
+fn render_message_list(icon: &str, messages: &[impl Render]) -> Markup {
     let more = messages.len().saturating_sub(MAX_LISTED_MESSAGES);
     html! {
         @if !messages.is_empty() {
             ul {
                 @for message in messages.iter().take(MAX_LISTED_MESSAGES) {
-                    li { (render_icon(icon)) span { (render_inline_code(message.as_ref())) } }
+                    li { (render_icon(icon)) span { (message) } }
                 }
                 @if more > 0 { li { span { "and " (more) " more: see " code { "naru status" } } } }
             }
-        }
-    }
-}
-
-/// Renders a message, with the text between backticks formatted as code.
-fn render_inline_code(text: &str) -> Markup {
-    html! {
-        @for (index, part) in text.split('`').enumerate() {
-            @if index % 2 == 1 { code { (part) } } @else { (part) }
         }
     }
 }

@@ -92,3 +92,20 @@ fn page_without_services_explains_how_to_add_one() {
         "{page}"
     );
 }
+
+#[test]
+fn only_the_command_of_a_finding_becomes_code_and_no_control_character_passes() {
+    let mut dashboard = dashboard_with_services(1);
+    let findings = json!({"warnings": [], "findings": [{
+        "id": "no-backend", "subject": "web", "severity": "trouble", "node": "nuc\u{202e}", "since": "",
+        "cause": "`reboot` is drained", "remedy": "undo it with `naru drain '`x`'`", "command": "naru drain '`x`'",
+    }]});
+    dashboard.latest_sample.status.value.findings = timestamped_from_json(findings).value;
+    dashboard.latest_sample.backends.value[0].name = Some("pod\x1b[31m".to_owned());
+    let page = render_with_query(&dashboard, "");
+    assert!(
+        page.contains("`reboot` is drained; undo it with <code>naru drain '`x`'</code>"),
+        "{page}"
+    );
+    assert!(!page.contains(['\x1b', '\u{202e}']));
+}
