@@ -43,7 +43,7 @@ A verdict says what Naru did with a packet. Every packet that Naru's programs se
 verdict has a counter for each hook (`xdp`, `tc-ingress`, `tc-egress`):
 
 ```
-naru status                 # counters since the programs were first loaded
+naru status --verbose       # counters since the programs were first loaded
 naru status -o json         # the same for scripts, in the field `verdicts`
 naru top --view verdicts    # packets a second, the most frequent verdicts first
 naru explain CLIENT VIP     # the verdict on one packet, without sending it

@@ -11,6 +11,7 @@ mod detach;
 mod dirs;
 mod drain;
 mod election_report;
+mod events;
 mod heading;
 mod in_cluster;
 mod maintenance;
@@ -19,15 +20,17 @@ mod output;
 mod owner;
 mod pools;
 mod prepare_node;
+mod service_names;
 mod show;
 mod status;
+mod status_report;
 mod table;
 mod top;
 
 use std::{
     ffi::OsString,
     io::IsTerminal,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -61,7 +64,7 @@ Examples:
   # Show the state, and which backend a client would get.
   naru status
   naru top
-  naru explain 192.168.56.1:40000 192.168.56.11:80
+  naru explain 192.168.56.1 192.168.56.11:80
   # Take a server out of service for maintenance, and put it back.
   naru drain 10.0.0.11
   naru drain 10.0.0.11 --undo
@@ -131,7 +134,7 @@ Examples:
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show the agent's state: problems, interfaces, announced addresses, packets by verdict
+    /// Show whether clients are served: problems with their remedies, services and nodes
     Status(status::Args),
     /// Show this node's BGP sessions, and how many routes it advertises to each peer
     Bgp(OutputArgs),
@@ -144,7 +147,12 @@ backend is listed while its connections may finish. HEALTH is the result of Naru
 - means that there is none.
 The counters are those of an address and port. Services with the same backend share them. Replies in
 mode dsr do not pass this node, and are not counted.")]
-    Backends(OutputArgs),
+    Backends {
+        /// Only those of this service, such as default/web
+        service: Option<String>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
     /// Show services, backends, owners and verdicts live in the terminal
     Top(top::Args),
     /// List the entries of the flow table
@@ -169,11 +177,11 @@ Examples:
 The answer ends where the packet leaves Naru. It does not test whether the backend answers.
 
 Examples:
-  naru explain 192.168.56.1:40000 192.168.56.11:80
+  naru explain 192.168.56.1 192.168.56.11:80
   naru explain 192.168.56.1:40000 192.168.56.11:53/udp -o json")]
     Explain {
-        /// Address and port of the client
-        #[arg(value_name = "CLIENT:PORT")]
+        /// Address of the client. With its port, the answer is that for an existing flow or a hash
+        #[arg(value_name = "CLIENT[:PORT]", value_parser = parse_client)]
         client: SocketAddr,
         /// Virtual IP and port
         #[arg(value_name = "VIP:PORT[/udp]")]
@@ -189,7 +197,7 @@ Examples:
     /// Move all addresses off this node, or let them return
     Maintenance(maintenance::Args),
     /// List the latest moves of addresses, and the changes of nodes' and backends' health
-    Events(OutputArgs),
+    Events(events::Args),
     /// List the address pools and the Services that use their addresses
     #[command(after_help = "\
 Examples:
@@ -283,9 +291,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         }
         Command::Owner(args) => owner::run(args, run_dir),
         Command::Maintenance(args) => maintenance::run(&args, run_dir),
-        Command::Events(output) => {
-            query_agent_and_print_reply(run_dir, &Request::Events, output.output)
-        }
+        Command::Events(args) => events::run(&args, run_dir),
         Command::Convert { file } => pools::convert_metallb_configmap(&file),
         Command::Crds => print_crds(),
         Command::ApiServerManifest(args) => api_server::print_manifest(args),
@@ -299,8 +305,8 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Services(output) => {
             query_agent_and_print_reply(run_dir, &Request::Services, output.output)
         }
-        Command::Backends(output) => {
-            query_agent_and_print_reply(run_dir, &Request::Backends, output.output)
+        Command::Backends { service, output } => {
+            run_backends_command(run_dir, service.as_deref(), output.output)
         }
         Command::Top(args) => top::run(&args, run_dir),
         Command::Flows { limit, output } => {
@@ -374,6 +380,32 @@ fn query_agent_and_print_reply(
     let reply = control::client::send_request(run_dir, request)?;
     show::print_reply(&reply, format)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn run_backends_command(
+    run_dir: &Path,
+    service: Option<&str>,
+    format: OutputFormat,
+) -> anyhow::Result<ExitCode> {
+    let mut reply = control::client::send_request(run_dir, &Request::Backends)?;
+    if let (Some(typed), Reply::Backends(backends)) = (service, &mut reply) {
+        service_names::fetch_named_services(run_dir, typed)?;
+        backends.retain(|backend| service_names::matches_service_port(typed, &backend.service));
+    }
+    show::print_reply(&reply, format)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn parse_client(text: &str) -> Result<SocketAddr, &'static str> {
+    /// Neither Linux nor Windows chooses this port, so no existing flow decides the answer.
+    const UNUSED_CLIENT_PORT: u16 = 20_000;
+    let without_port = text
+        .trim_matches(['[', ']'])
+        .parse()
+        .map(|ip: IpAddr| (ip, UNUSED_CLIENT_PORT).into());
+    text.parse()
+        .or(without_port)
+        .map_err(|_| "write it as 192.168.56.1 or 192.168.56.1:40000")
 }
 
 fn run_explain_command(

@@ -1,7 +1,12 @@
 //! `naru owner`: shows which node announces a VIP, by querying the agent or by running the election
 //! offline.
 
-use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, process::ExitCode};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    process::ExitCode,
+};
 
 use lb_group::{
     election::{self, ElectionContext, MemberElectionState, VipGroup},
@@ -10,8 +15,11 @@ use lb_group::{
 use lb_model::DesiredState;
 use lb_source::ConfigSource;
 
-use super::{OutputArgs, query_agent_and_print_reply, show};
-use crate::control::{ElectionReport, Reply, Request};
+use super::{OutputArgs, query_agent_and_print_reply, service_names, show};
+use crate::{
+    control::{ElectionReport, Reply, Request},
+    observe::dashboard::service_vips,
+};
 
 const EXAMPLES: &str = "\
 The order is MetalLB's. Nodes that the L2Advertisements prefer come first. Among equals, the lowest
@@ -20,6 +28,7 @@ sha256(NODE#ADDRESS) wins.
 Examples:
   # Ask the agent for the current owner.
   naru owner 192.168.56.11
+  naru owner default/web
   # Show the owner if only these nodes were up.
   naru owner 192.168.56.11 --nodes nuc01,nuc02
   # Elect without an agent: by manifests, or by the nodes' names alone.
@@ -30,8 +39,9 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
-    /// The virtual IP to look up
-    ip: IpAddr,
+    /// A virtual IP, or a service such as default/web. A service gets one result for each of its addresses
+    #[arg(value_name = "IP|SERVICE")]
+    target: String,
     /// Run the election among these nodes, instead of the live nodes
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     nodes: Option<Vec<String>>,
@@ -55,7 +65,7 @@ pub(super) struct Args {
 /// Fails if no agent replies, or if the manifests are invalid.
 pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitCode> {
     let Args {
-        ip,
+        target,
         nodes,
         manifests,
         offline,
@@ -74,11 +84,23 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
         }
         None if offline => DesiredState::default(),
         None => {
-            return query_agent_and_print_reply(
-                run_dir,
-                &Request::Owner { ip, nodes },
-                output.output,
-            );
+            let addresses = resolve_target(&target, || {
+                Ok(service_names::fetch_named_services(run_dir, &target)?
+                    .iter()
+                    .flat_map(service_vips)
+                    .collect())
+            })?;
+            for ip in addresses {
+                query_agent_and_print_reply(
+                    run_dir,
+                    &Request::Owner {
+                        ip,
+                        nodes: nodes.clone(),
+                    },
+                    output.output,
+                )?;
+            }
+            return Ok(ExitCode::SUCCESS);
         }
     };
     let nodes = nodes.unwrap_or_else(|| desired.nodes.keys().cloned().collect());
@@ -86,9 +108,33 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
         !nodes.is_empty(),
         "the manifests have no Node objects: name the nodes with --nodes"
     );
-    let report = simulate_election(ip, &nodes, &desired, ignore_exclude_lb);
-    show::print_reply(&Reply::Owner(report), output.output)?;
+    let named = desired
+        .services
+        .iter()
+        .filter(|(name, _)| service_names::matches_service_port(&target, &name.0));
+    let frontends = named.flat_map(|(_, service)| &service.frontends);
+    for ip in resolve_target(&target, || {
+        Ok(frontends.map(|frontend| frontend.addr.ip()).collect())
+    })? {
+        let report = simulate_election(ip, &nodes, &desired, ignore_exclude_lb);
+        show::print_reply(&Reply::Owner(report), output.output)?;
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns `target` if it is an address, and otherwise the addresses of the service with that name.
+fn resolve_target(
+    target: &str,
+    list_addresses: impl FnOnce() -> anyhow::Result<BTreeSet<IpAddr>>,
+) -> anyhow::Result<BTreeSet<IpAddr>> {
+    let addresses = target
+        .parse()
+        .map_or_else(|_| list_addresses(), |ip| Ok([ip].into()))?;
+    anyhow::ensure!(
+        !addresses.is_empty(),
+        "{target} is neither an IP address nor a service with a virtual IP"
+    );
+    Ok(addresses)
 }
 
 /// Runs the election for `ip` among `nodes`, assuming that all of them are live and healthy.

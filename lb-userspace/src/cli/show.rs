@@ -1,12 +1,6 @@
 //! Prints the agent's replies as tables or as JSON.
 
-use std::collections::BTreeMap;
-
-use k8s_openapi::jiff::Timestamp;
-use lb_group::{
-    findings::Severity,
-    ipam::{AddressCount, PoolUsage},
-};
+use lb_group::ipam::{AddressCount, PoolUsage};
 
 use super::{
     OutputFormat, election_report,
@@ -16,11 +10,10 @@ use super::{
 use crate::{
     bgp::SessionStatus,
     control::{
-        AddressPoolReport, Backend, DrainResult, Event, FloatingAddressStatus, FlowTableListing,
-        GossipStatus, HealthCheckStatus, MaintenanceStatus, PacketTrace, Reply, Service, Status,
-        TrafficCounters,
+        AddressPoolReport, Backend, DrainResult, Event, FlowTableListing, HealthCheckStatus,
+        MaintenanceStatus, PacketTrace, Reply, Service, TrafficCounters,
     },
-    observe::dashboard::format::{format_config_source_state, format_count, format_duration},
+    observe::dashboard::format::{format_count, format_duration},
 };
 
 /// Prints a reply from the agent in the given output format.
@@ -44,14 +37,13 @@ pub(super) fn print_reply(reply: &Reply, format: OutputFormat) -> anyhow::Result
         return Ok(());
     }
     match &escape_controls_in_strings(reply)? {
-        Reply::Status(status) => print_status(status),
         Reply::Services(services) => print_services(services),
         Reply::Backends(backends) => print_backends(backends),
         Reply::Pools(pools) => print_pools(pools),
         Reply::Owner(report) => election_report::print_election_report(report),
         Reply::Flows(flows) => print_flows(flows),
-        // Only shell completion requests connection counts, so they have no table.
-        Reply::Connections(_) => {}
+        // Only shell completion requests connection counts, and the text of the status needs several replies.
+        Reply::Connections(_) | Reply::Status(_) => {}
         Reply::Explain(explanation) => print_packet_trace(explanation),
         Reply::Drained(drained) => {
             print_drain_result(drained);
@@ -89,167 +81,6 @@ fn print_warning(warning: Option<&String>) {
     }
 }
 
-/// Prints the findings of one severity, each with its id and its age.
-fn print_findings(status: &Status, severity: Severity) {
-    let (label, now) = (severity.name().to_uppercase(), Timestamp::now());
-    for finding in status
-        .list_findings()
-        .iter()
-        .filter(|finding| finding.severity == severity)
-    {
-        let suffix = finding.since.parse().map_or_else(
-            |_| String::new(),
-            |since| {
-                let age = now.duration_since(since).as_secs().max(0).unsigned_abs();
-                format!(" [{}, for {}]", finding.id, format_duration(age))
-            },
-        );
-        println!("{label}: {}{suffix}", finding);
-    }
-}
-
-fn print_status(status: &Status) {
-    print_findings(status, Severity::Trouble);
-    let commit = match status.commit.as_str() {
-        "" => String::new(),
-        commit => format!(" ({commit})"),
-    };
-    println!(
-        "naru {}{commit} on {}, pid {}, up {}",
-        status.version,
-        status.node_name,
-        status.pid,
-        format_duration(status.uptime_secs)
-    );
-    if status.in_maintenance {
-        println!("in maintenance: this node announces nothing until `naru maintenance off`");
-    }
-    let state = format_config_source_state(&status.config_source);
-    println!("source: {}, {state}", status.config_source.description);
-    for note in &status.config_source.non_fatal_diagnostics {
-        println!("  note: {note}");
-    }
-    println!(
-        "applied: {}, {}; pinned in {} (ABI {})",
-        format_count(status.service_count as u64, "service port"),
-        format_count(status.backend_count as u64, "backend"),
-        status.bpf_pin_dir.display(),
-        status.map_abi_version
-    );
-    if let Some(table) = &status.flow_table {
-        println!(
-            "flow table: {} of {} entries, {} established, {} evicted, {} retried",
-            table.entries,
-            table.max_flows,
-            table.established,
-            table.evicted_by_state.values().sum::<u64>(),
-            table.retries
-        );
-    }
-    match &status.socket_lb_cgroup {
-        Some(cgroup) => println!("sockets: processes in {}", cgroup.display()),
-        None if status.service_proxy.is_none() => println!(
-            "sockets: not served, so this host's own processes do not reach the addresses that it \
-             announces; add --cgroup /sys/fs/cgroup"
-        ),
-        None => {}
-    }
-    if let Some(proxy) = &status.service_proxy {
-        let (holder, reason) = (&proxy.active_proxy_name, &proxy.selection_reason);
-        println!("cluster IPs and node ports: served by {holder} ({reason})");
-    }
-    if !status.drained_backends.is_empty() {
-        println!("drained by hand: {}", status.drained_backends.join(", "));
-    }
-    print_findings(status, Severity::Warning);
-    print_findings(status, Severity::Hint);
-
-    println!();
-    let mut interfaces = new_table(&["INTERFACE", "INDEX", "XDP", "TC"], 9);
-    for attachment in status
-        .attached_interfaces
-        .iter()
-        .chain(&status.side_interfaces)
-    {
-        let index = attachment.ifindex.to_string();
-        interfaces.add_row([
-            &attachment.interface,
-            &index,
-            attachment.xdp_mode_name(),
-            attachment.tc_mechanism.name(),
-        ]);
-    }
-    print_table(&interfaces);
-    print_pod_stack_bypass_status(&status.pod_interface_bypass_errors);
-    if let Some(gossip) = &status.gossip {
-        print_gossip_members(gossip);
-    }
-    if !status.floating_addresses.is_empty() {
-        println!();
-        print_floating_addresses(&status.floating_addresses);
-    }
-    if !status.announced_vips.is_empty() {
-        println!();
-        let header = &[
-            "VIP",
-            "INTERFACE",
-            "STATE",
-            "REQUESTS",
-            "REPLIES",
-            "GRATUITOUS",
-            "CONFLICTS",
-        ];
-        let mut announced = new_table(header, 3);
-        for entry in &status.announced_vips {
-            announced.add_row([
-                entry.vip.to_string(),
-                entry.interface.clone(),
-                entry.state.clone(),
-                entry.arp_ndp_requests_received.to_string(),
-                entry.arp_ndp_replies_sent.to_string(),
-                entry.gratuitous_arp_ndp_sent.to_string(),
-                entry.address_conflict_frames.to_string(),
-            ]);
-        }
-        print_table(&announced);
-    }
-    if !status.bgp_sessions.is_empty() {
-        println!();
-        print_bgp_table(&status.bgp_sessions);
-    }
-    if !status.packet_verdict_counts.is_empty() {
-        println!();
-        let mut verdicts = new_table(&["HOOK", "VERDICT", "PACKETS", "BYTES"], 2);
-        for count in &status.packet_verdict_counts {
-            verdicts.add_row([
-                &count.hook,
-                &count.verdict,
-                &count.packets.to_string(),
-                &count.bytes.to_string(),
-            ]);
-        }
-        print_table(&verdicts);
-    }
-}
-
-fn print_floating_addresses(addresses: &[FloatingAddressStatus]) {
-    let mut rows = new_table(&["FLOATING ADDRESS", "OWNER", "PRIORITY", "THIS NODE"], 9);
-    for entry in addresses {
-        let candidacy = match (&entry.ineligible_reason, &entry.failing_check) {
-            (Some(reason), _) => format!("not eligible: {reason}"),
-            (None, Some(failure)) => format!("eligible only if all hosts fail: {failure}"),
-            (None, None) => format!("eligible on {}", entry.interface.as_deref().unwrap_or("-")),
-        };
-        rows.add_row([
-            entry.address.to_string(),
-            entry.owner.as_deref().unwrap_or("-").to_owned(),
-            entry.priority.to_string(),
-            candidacy,
-        ]);
-    }
-    print_table(&rows);
-}
-
 /// Prints the status of the BGP sessions in the given output format.
 pub(super) fn print_bgp_sessions(
     sessions: &[SessionStatus],
@@ -263,7 +94,7 @@ pub(super) fn print_bgp_sessions(
     Ok(())
 }
 
-fn print_bgp_table(sessions: &[SessionStatus]) {
+pub(super) fn print_bgp_table(sessions: &[SessionStatus]) {
     let has_bfd = sessions.iter().any(|session| session.bfd.is_some());
     let columns = &["ROUTER", "ADDRESS", "BGP", "ROUTES", "BFD"][..4 + usize::from(has_bfd)];
     let mut rows = new_table(columns, 3);
@@ -388,56 +219,6 @@ fn print_backends(backends: &[Backend]) {
         );
     }
     print_table(&table);
-}
-
-/// Prints whether packets to local pods bypass the network stack, and the reason for each interface
-/// where they do not.
-fn print_pod_stack_bypass_status(pods: &BTreeMap<String, Option<String>>) {
-    let bypassed = pods.values().filter(|reason| reason.is_none()).count();
-    if bypassed > 0 {
-        println!("\npackets go past the network stack to pods on {bypassed} interfaces");
-    }
-    for (name, reason) in pods {
-        if let Some(reason) = reason {
-            println!("packets go through the network stack to pods on {name}: {reason}");
-        }
-    }
-}
-
-fn print_gossip_members(gossip: &GossipStatus) {
-    println!();
-    let mut members = new_table(&["NODE", "GOSSIP", "STATE", "VERSION", "ANNOUNCES"], 9);
-    for (name, member) in &gossip.members {
-        let announces: Vec<_> = member
-            .announced_vips
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        let address = member.address.to_string();
-        let version = member.version.as_deref().unwrap_or("-");
-        members.add_row([name, &address, &member.state, version, &announces.join(" ")]);
-    }
-    for (name, state) in gossip.list_absent_nodes() {
-        let state = match state {
-            "unreachable" => "LOST",
-            "lost" => "LOST (only its agent)",
-            other => other,
-        };
-        members.add_row([name, "-", state, "-", ""]);
-    }
-    print_table(&members);
-    if !gossip.running {
-        println!("WARNING: gossip has ended; restart the agent");
-    } else if !gossip.is_ready_for_elections {
-        println!("looking for other nodes; this node announces nothing until then");
-    }
-    if gossip.authentication_failures > 0 {
-        println!(
-            "{} datagrams were ignored: other nodes use another gossip key, or the sender forges \
-             gossip",
-            gossip.authentication_failures
-        );
-    }
 }
 
 fn print_pools(report: &AddressPoolReport) {

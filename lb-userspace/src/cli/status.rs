@@ -1,14 +1,17 @@
 //! `naru status`, including the exit statuses of `--check` for monitoring.
 
-use std::{process::ExitCode, time::Duration};
+use std::{path::Path, process::ExitCode, time::Duration};
 
 use lb_group::findings::{FindingId, Severity};
 use lb_node::datapath;
 
-use super::{OutputArgs, dirs::AgentDirs, output, show};
-use crate::control::{
-    Reply, Request, Status,
-    client::{self, ClientError},
+use super::{OutputArgs, OutputFormat, dirs::AgentDirs, output, show, status_report};
+use crate::{
+    control::{
+        Reply, Request, Status,
+        client::{self, ClientError},
+    },
+    observe::dashboard::UNEXPECTED_REPLY,
 };
 
 /// Time to wait for the agent's reply, chosen so that a hung agent is reported within two seconds.
@@ -20,8 +23,9 @@ const EXIT_AGENT_HUNG: u8 = 5;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Lines with TROUBLE come first: the findings that keep clients from being served, on this node or
-on another one of its group. Each ends with its id, which the page Findings of the manual explains.
+The verdict comes first, then a line for each cause, on this node or on another one of its group.
+Those with TROUBLE keep clients from being served. Each ends with its id, which the page Findings of
+the manual explains. READY counts the backends that can take connections.
 If the agent does not run or hangs, an error says so, and whether the kernel keeps balancing.
 
 Examples:
@@ -38,6 +42,9 @@ pub(super) struct Args {
     /// applied no configuration, or its memory limit is too low. For the probe of a pod
     #[arg(long, conflicts_with_all = ["check", "output"])]
     ready: bool,
+    /// Also show the effects of each cause, the interfaces, the flow table and the packets by verdict
+    #[arg(short, long, conflicts_with = "ready")]
+    verbose: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -51,7 +58,12 @@ pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
     if let (true, Reply::Status(status)) = (args.ready, &reply) {
         return Ok(report_readiness(status));
     }
-    show::print_reply(&reply, args.output.output)?;
+    match (&reply, args.output.output) {
+        (Reply::Status(status), OutputFormat::Table) => {
+            print_report(status, dirs.run_dir(), args.verbose)?;
+        }
+        (reply, format) => show::print_reply(reply, format)?,
+    }
     let has_trouble = |status: &Status| {
         status.list_findings().iter().any(|finding| {
             finding.severity == Severity::Trouble
@@ -64,6 +76,28 @@ pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
         }
         _ => Ok(ExitCode::SUCCESS),
     }
+}
+
+fn print_report(status: &Status, run_dir: &Path, is_verbose: bool) -> anyhow::Result<()> {
+    let status = &output::escape_controls_in_strings(status)?;
+    status_report::print_verdict(status, is_verbose);
+    let ask = |request| -> anyhow::Result<Reply> {
+        let reply = client::send_request_with_timeout(REPLY_TIMEOUT, run_dir, &request)?;
+        Ok(output::escape_controls_in_strings(&reply)?)
+    };
+    // The exit status depends on the findings alone, however long the lists of a large cluster take.
+    match ask(Request::Services).and_then(|services| Ok((services, ask(Request::Backends)?))) {
+        Ok((Reply::Services(services), Reply::Backends(backends))) => {
+            status_report::print_services(status, &services, &backends, is_verbose);
+        }
+        Ok(_) => anyhow::bail!(UNEXPECTED_REPLY),
+        Err(error) => println!("\nthe services are unknown: {error}"),
+    }
+    status_report::print_nodes(status);
+    if is_verbose {
+        status_report::print_internals(status);
+    }
+    Ok(())
 }
 
 /// Prints the findings for which a rollout must not go on to the next node. None of them concerns a single

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// An entry of `naru events`: this node has started or stopped announcing an address, or the state of
 /// another node or of a backend has changed.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The time of the event, in the format of RFC 3339.
     pub time: String,

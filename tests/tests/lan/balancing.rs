@@ -57,7 +57,7 @@ fn maglev_spreads_flows_evenly_and_always_maps_a_client_port_to_the_same_pod() {
     let tally = RequestStats::from_results(&scene.client().get_many(URL, 1000).unwrap());
     let counts = (tally.succeeded, tally.failed);
     // If a connection is reset, the verdict counters show whether Naru sent the reset.
-    let status_text = || scene.cli_text("status");
+    let status_text = || scene.cli_text("status --verbose");
     assert_eq!(counts, (1000, 0), "{:?}\n{}", tally.failures, status_text());
     assert_same_pods(tally.responses_by_pod.keys(), scene.pods());
 

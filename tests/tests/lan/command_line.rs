@@ -119,7 +119,7 @@ fn flows_are_listed_with_their_states_and_counted_per_service_and_backend() {
         flow(30_000)["state"] == "closed"
     });
     for (command, expected) in [
-        ("status", "eth0"),
+        ("status --verbose", "eth0"),
         ("services", TCP_SERVICE),
         ("backends", "ready"),
         ("flows", "established"),

@@ -38,7 +38,8 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
     assert_eq!(check().0, 0);
     scene.set_endpoints::<Endpoint>([]);
     let (code, text) = check();
-    let problem = "TROUBLE: default/nest-datagrams:80 has no backend that takes connections";
+    let problem =
+        "2 problems\nTROUBLE: default/nest-datagrams:80 has no backend that takes connections";
     assert!(code == 4 && text.starts_with(problem), "{code}: {text}");
     wait_for_own_finding(&scene.agent, "no-backend", "trouble", TCP_SERVICE);
     let metric = |row: String| {
@@ -76,9 +77,10 @@ fn status_and_metrics_report_a_service_without_backends_and_an_unannounced_vip()
     link("down");
     wait_until("the unannounced VIP is reported", || check().0 == 4);
     let (code, text) = run_status(&scene, &[]);
-    let problem = format!("TROUBLE: no node announces {VIP} of");
-    assert!(code == 0 && text.starts_with(&problem), "{code}: {text}");
-    assert_eq!(text.matches("no node announces").count(), 1, "{text}");
+    let problem =
+        format!("TROUBLE: interface {UPLINK} is down, so this node cannot announce {VIP}");
+    assert!(code == 0 && text.contains(&problem), "{code}: {text}");
+    assert_eq!(text.matches("TROUBLE").count(), 1, "{text}");
     let problems = scene.status()["troubles"].take();
     let kinds: Vec<_> = json_rows(&problems)
         .iter()
@@ -281,7 +283,10 @@ fn a_dns_server_that_has_never_replied_is_in_trouble_but_a_syslog_server_is_not(
         status = run_status(&scene, &["--check"]);
         status.1.contains("TROUBLE: clients of default/dns:53 fail")
     });
-    assert!(status.0 == 4 && !status.1.contains("syslog"), "{status:?}");
+    assert!(
+        status.0 == 4 && !status.1.contains("clients of default/syslog"),
+        "{status:?}"
+    );
 }
 
 #[test]

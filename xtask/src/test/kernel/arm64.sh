@@ -45,7 +45,7 @@ END
         sleep 2
     done
     cmp /tmp/got /bin/busybox
-    naru status | grep -E '^lan +[0-9]+ +no '
+    naru status --verbose | grep -E '^lan +[0-9]+ +no '
 )
 
 agent() {
