@@ -227,7 +227,7 @@ impl InterfaceAnnouncer {
                 interface = self.interface_name,
                 by = %sender,
                 conflicts,
-                "another host uses an address that is claimed here",
+                "a second MAC address sends from an address that this node announces",
             );
         }
     }

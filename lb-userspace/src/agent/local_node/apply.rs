@@ -107,7 +107,12 @@ impl AppliedState {
         };
         let applied = datapath.apply(&image)?;
         if applied.total() > 0 {
-            tracing::info!(
+            if let Some(changes) =
+                super::change_log::describe_changes(&self.desired, &effective_desired)
+            {
+                tracing::info!("applied {changes}");
+            }
+            tracing::debug!(
                 "changed in the kernel: services {}, frontends {}, backends {}, slots {}",
                 applied.services,
                 applied.frontends,

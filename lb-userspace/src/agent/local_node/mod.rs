@@ -11,6 +11,7 @@
 mod address;
 pub(super) mod apply;
 mod backends;
+mod change_log;
 mod desired;
 mod drain_progress;
 mod finishing;
