@@ -16,8 +16,8 @@ tests:
       - {series: 'naru_service_flows_total{instance="nuc02", service="default/web:80", frontend="192.168.56.11:80"}', values: '0+60x20'}
       - {series: 'naru_backend_flows_total{instance="nuc01", backend="10.244.1.2:80", pod="web-1", node="nuc01"}', values: '0+30x20'}
       - {series: 'naru_backend_flows_total{instance="nuc02", backend="10.244.1.2:80", pod="web-1", node="nuc01"}', values: '0+60x20'}
-      - {series: 'metallb_allocator_addresses_in_use_total{pool="lan"}', values: '9x20'}
-      - {series: 'metallb_allocator_addresses_total{pool="lan"}', values: '10x20'}
+      - {series: 'metallb_allocator_ipv4_addresses_in_use_total{pool="lan"}', values: '9x20'}
+      - {series: 'metallb_allocator_ipv4_addresses_total{pool="lan"}', values: '10x20'}
     promql_expr_test:
       - expr: naru:service_flows:rate1m
         eval_time: 5m
@@ -62,6 +62,13 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: 'No controller of Naru works, so new Services get no address.'}
       - {alertname: NaruNoController, eval_time: 7m, exp_alerts: []}
+
+  - name: hosts without Kubernetes need no controller
+    interval: 30s
+    input_series:
+      - {series: 'naru_build{instance="a"}', values: '1x10'}
+    alert_rule_test:
+      - {alertname: NaruNoController, eval_time: 4m, exp_alerts: []}
 
   - name: two controllers work
     interval: 30s
@@ -151,7 +158,7 @@ tests:
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: critical, job: naru, instance: nuc01}
-            exp_annotations: {summary: 'The agent at nuc01 is missing or hangs. Its kernel keeps balancing without health checks: see naru status there.'}
+            exp_annotations: {summary: 'The agent at nuc01 is missing or hangs. If its node is up, the kernel balances without health checks.'}
 
   - name: an address moves, and then two announce it
     interval: 15s
@@ -170,17 +177,23 @@ tests:
           - exp_labels: {severity: critical, ip: 192.168.56.11}
             exp_annotations: {summary: '192.168.56.11 is announced by more than one node.'}
 
-  - name: a pool is nearly empty
+  - name: one family of a pool is nearly used up, and a pool of one address is in use
     interval: 30s
     input_series:
-      - {series: 'metallb_allocator_addresses_in_use_total{instance="a", pool="lan"}', values: '19x20'}
-      - {series: 'metallb_allocator_addresses_total{instance="a", pool="lan"}', values: '20x20'}
+      - {series: 'metallb_allocator_ipv4_addresses_in_use_total{instance="a", pool="lan"}', values: '19x20'}
+      - {series: 'metallb_allocator_ipv4_addresses_total{instance="a", pool="lan"}', values: '20x20'}
+      - {series: 'metallb_allocator_ipv6_addresses_in_use_total{instance="a", pool="lan"}', values: '19x20'}
+      - {series: 'metallb_allocator_ipv6_addresses_total{instance="a", pool="lan"}', values: '65536x20'}
+      - {series: 'metallb_allocator_ipv4_addresses_in_use_total{instance="a", pool="single"}', values: '1x20'}
+      - {series: 'metallb_allocator_ipv4_addresses_total{instance="a", pool="single"}', values: '1x20'}
+      - {series: 'metallb_allocator_ipv6_addresses_in_use_total{instance="a", pool="single"}', values: '0x20'}
+      - {series: 'metallb_allocator_ipv6_addresses_total{instance="a", pool="single"}', values: '0x20'}
     alert_rule_test:
       - alertname: NaruPoolNearlyEmpty
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: info, pool: lan, instance: a}
-            exp_annotations: {summary: 'Pool lan has less than a tenth of its addresses left.'}
+            exp_annotations: {summary: 'Pool lan has less than a tenth of its IPv4 or IPv6 addresses left.'}
 
   - name: one address flaps, and another moves away and back once
     interval: 1m

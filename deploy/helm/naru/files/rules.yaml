@@ -20,7 +20,8 @@ groups:
         annotations:
           summary: "Naru warns about {{ $labels.subject }} ({{ $labels.id }}): naru status gives the cause and the remedy."
       - alert: NaruNoController
-        expr: absent(naru_controller_leads == 1)
+        # Hosts without Kubernetes have never had a controller. NaruTrouble reports one that never started.
+        expr: absent(naru_controller_leads == 1) and on () last_over_time(naru_controller_leads[1w])
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -68,7 +69,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The agent at {{ $labels.instance }} is missing or hangs. Its kernel keeps balancing without health checks: see naru status there."
+          summary: "The agent at {{ $labels.instance }} is missing or hangs. If its node is up, the kernel balances without health checks."
       - alert: NaruAddressTwice
         expr: count by (ip) (count by (ip, node) (metallb_speaker_announced{protocol!="bgp"} == 1)) > 1
         for: 30s
@@ -82,11 +83,14 @@ groups:
         annotations:
           summary: "{{ $labels.ip }} keeps moving between nodes: naru events on them says why."
       - alert: NaruPoolNearlyEmpty
-        expr: metallb_allocator_addresses_in_use_total / metallb_allocator_addresses_total > 0.9
+        # A pool of one address is meant to be used up.
+        expr: >-
+          metallb_allocator_ipv4_addresses_in_use_total / (metallb_allocator_ipv4_addresses_total > 1) > 0.9
+          or metallb_allocator_ipv6_addresses_in_use_total / (metallb_allocator_ipv6_addresses_total > 1) > 0.9
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: "Pool {{ $labels.pool }} has less than a tenth of its addresses left."
+          summary: "Pool {{ $labels.pool }} has less than a tenth of its IPv4 or IPv6 addresses left."
       - alert: NaruFlowTableNearlyFull
         expr: naru_flow_table_established / naru_flow_table_max_flows >= 0.8
         for: 1m

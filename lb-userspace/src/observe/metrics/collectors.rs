@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::Verdict;
-use lb_group::ipam::PoolUsage;
+use lb_group::ipam::{AddressCount, PoolUsage};
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
@@ -157,25 +157,26 @@ fn encode_traffic_metrics(
 
 /// Encodes the pool usage metrics under MetalLB's metric names.
 fn encode_pool_metrics(encoder: &mut DescriptorEncoder<'_>, pools: &[PoolUsage]) -> fmt::Result {
-    let rows = |value: fn(&PoolUsage) -> u64| {
-        let rows = pools.iter();
-        rows.map(move |pool| (vec![("pool", pool.name.clone())], value(pool)))
-    };
-    let in_use = rows(|pool| pool.in_use.v4.saturating_add(pool.in_use.v6));
-    encode_metric_family(
-        encoder,
-        MetricKind::Gauge,
-        "metallb_allocator_addresses_in_use_total",
-        "Assigned addresses of a pool",
-        in_use,
-    )?;
-    encode_metric_family(
-        encoder,
-        MetricKind::Gauge,
-        "metallb_allocator_addresses_total",
-        "Addresses of a pool",
-        rows(|pool| pool.size.v4.saturating_add(pool.size.v6)),
-    )
+    for (infix, family) in [("", ""), ("ipv4_", "IPv4 "), ("ipv6_", "IPv6 ")] {
+        let count = |counts: AddressCount| match infix {
+            "ipv4_" => counts.v4,
+            "ipv6_" => counts.v6,
+            _ => counts.v4.saturating_add(counts.v6),
+        };
+        let mut encode = |name: &str, help: &str, select: fn(&PoolUsage) -> AddressCount| {
+            let rows = pools
+                .iter()
+                .map(|pool| (vec![("pool", pool.name.clone())], count(select(pool))));
+            let (name, help) = (
+                format!("metallb_allocator_{infix}{name}"),
+                format!("{help} {family}addresses of a pool"),
+            );
+            encode_metric_family(encoder, MetricKind::Gauge, &name, &help, rows)
+        };
+        encode("addresses_in_use_total", "Assigned", |pool| pool.in_use)?;
+        encode("addresses_total", "All", |pool| pool.size)?;
+    }
+    Ok(())
 }
 
 /// Encodes this node's own findings. Prometheus scrapes the other nodes for theirs.

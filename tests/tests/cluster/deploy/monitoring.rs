@@ -29,9 +29,13 @@ const PANELS_ALLOWED_EMPTY: [&str; 4] = [
 ];
 /// The expected `promtool` warnings: Naru keeps MetalLB's metric names, and some of its gauges end
 /// in `_total`.
-const EXPECTED_LINT_WARNINGS: [&str; 3] = [
+const EXPECTED_LINT_WARNINGS: [&str; 7] = [
     r#"metallb_allocator_addresses_in_use_total non-counter metrics should not have "_total" suffix"#,
     r#"metallb_allocator_addresses_total non-counter metrics should not have "_total" suffix"#,
+    r#"metallb_allocator_ipv4_addresses_in_use_total non-counter metrics should not have "_total" suffix"#,
+    r#"metallb_allocator_ipv4_addresses_total non-counter metrics should not have "_total" suffix"#,
+    r#"metallb_allocator_ipv6_addresses_in_use_total non-counter metrics should not have "_total" suffix"#,
+    r#"metallb_allocator_ipv6_addresses_total non-counter metrics should not have "_total" suffix"#,
     r#"metallb_bgp_announced_prefixes_total non-counter metrics should not have "_total" suffix"#,
 ];
 
