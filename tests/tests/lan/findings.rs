@@ -2,6 +2,7 @@
 
 mod advice;
 mod capacity;
+mod causes;
 mod configuration;
 mod host;
 mod kubernetes;

@@ -131,3 +131,20 @@ fn a_service_without_pods_is_told_of_its_selector_and_rules_of_kube_proxy_are_na
     node.run_shell(extract_quoted_remedy(&finding)).unwrap();
     wait_until_cleared(&agent, "kube-proxy-rules-left");
 }
+
+#[test]
+fn an_invalid_service_and_a_lost_api_server_are_findings() {
+    let lab = GroupBuilder::nodes(1).build_hosts();
+    let service = json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": "default", "name": "web", "resourceVersion": "1"},
+        "spec": {"type": "LoadBalancer", "loadBalancerIP": "0.0.0.0", "ports": [{"port": 80}]},
+    });
+    let api_server = start_api_server(lab.netns(NODE), service);
+    let agent = lab.start_agent(NODE, build_options(&lab, "false")).unwrap();
+    let finding = wait_for_own_finding(&agent, "no-address", "trouble", "default/web");
+    assert_contains_all(string_field(&finding, "remedy"), &["use a unicast address"]);
+    drop(api_server);
+    wait_for_own_finding(&agent, "source-unreachable", "warning", "the cluster");
+}
