@@ -264,6 +264,8 @@ impl Ownership {
                 record.phase = AnnouncementPhase::Announcing(local.interfaces.clone());
                 self.announced_addresses
                     .insert(ip, local.interfaces.clone());
+                // Meanwhile nobody has watched for other hosts, or remembered those that were known.
+                self.addresses_needing_conflict_probe.insert(ip);
             }
         }
     }

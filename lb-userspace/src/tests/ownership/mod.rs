@@ -377,3 +377,21 @@ fn an_ipv4_address_moves_only_if_its_owner_alone_lacks_ipv6_for_five_seconds() {
     });
     assert_eq!(move_counts, [0, 0, 0, 0, 1]);
 }
+
+#[test]
+fn a_restarted_owner_finds_the_foreign_host_that_has_its_floating_address_too() {
+    let config = Config {
+        addresses: [FLOATING_IP].into(),
+        preferred_node: Some(0),
+        ..Config::default()
+    };
+    let mut lan = Lan::new(Rng::with_seed(0), 2, &config);
+    (0..2).for_each(|node| lan.start_agent(node));
+    lan.run_for(Duration::from_secs(3));
+    lan.add_foreign_address(FLOATING_IP);
+    lan.run_for(Duration::from_secs(1));
+    lan.start_agent(0);
+    lan.run_for(REPORT_DEADLINE);
+    assert_eq!(lan.list_responders(false, FLOATING_IP).len(), 2);
+    assert_wrong_owners_are_reported(&lan, &config.addresses);
+}
