@@ -213,6 +213,19 @@ impl AddressRecord {
             return;
         }
         let member = situation.find_member_by_mac(mac);
+        // Among three owners, each would restart its delay at every announcement, and none would yield.
+        // So one rival stays, unless this node yields only to the new one.
+        let yields_to = |identity: &HostIdentity| {
+            delay_before_yielding_address(ip, OtherAnnouncer::ConflictingHost(identity), situation)
+                .is_some()
+        };
+        if let (Some(known), Some(name)) = (&self.conflicting_host, member)
+            && known.is_announced_by_both
+            && known.node_name().is_some()
+            && (yields_to(&known.identity) || !yields_to(&HostIdentity::Member(name.clone())))
+        {
+            return;
+        }
         // A member that is cut off from gossip learns of the conflict only from an announcement.
         self.needs_gratuitous_arp_ndp |=
             member.is_some_and(|name| situation.has_member_failed(name));

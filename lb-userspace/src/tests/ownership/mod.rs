@@ -395,3 +395,8 @@ fn a_restarted_owner_finds_the_foreign_host_that_has_its_floating_address_too() 
     assert_eq!(lan.list_responders(false, FLOATING_IP).len(), 2);
     assert_wrong_owners_are_reported(&lan, &config.addresses);
 }
+
+#[test]
+fn three_owners_that_cannot_gossip_do_not_keep_each_other_from_yielding() {
+    assert_eq!(find_failure(536, simulate_seed), None);
+}
