@@ -337,8 +337,8 @@ fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
 /// A packet for a cluster IP is still untranslated here if it comes from an SCTP socket, from a UDP
 /// socket that is older than its Service or from an interface without Naru's programs, or if its
 /// connection has lost its NAT state. A packet for an alias gets here if its socket names the egress
-/// interface, which overrides the route for aliases. A VIP that this node announces counts as a cluster IP,
-/// because no other machine would take the packet.
+/// interface, which overrides the route for aliases. A connection to a VIP that this node announces is diverted
+/// too if it has lost its NAT state, because no other machine would reset it.
 #[inline(always)]
 pub fn divert_cluster_ip_packet_to_node_veth(ctx: Context<'_>) -> Option<i32> {
     let action = naru_tc_divert_cluster_ip(ctx.raw.cast());
@@ -353,7 +353,7 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
     let is_diverted = simple::read_destination(ctx.view).is_some_and(|dst| {
         internal::is_frontend_alias_addr(&dst)
             || frontend::is_cluster_ip(&dst)
-            || super::own_ping::is_for_own_vip(ctx, dst)
+            || super::own_ping::is_segment_for_own_vip(ctx, dst)
     }) && !ctx.has_tc_index_flag(TcIndexFlag::SkipHostTracking)
         && !offload::is_from_attached_interface(ctx);
     match is_diverted {

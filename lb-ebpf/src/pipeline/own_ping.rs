@@ -8,13 +8,16 @@ use aya_ebpf::{
     helpers::generated::{bpf_clone_redirect, bpf_redirect},
     programs::TcContext,
 };
-use lb_common::{Addr, ArpNdpResponderKey};
+use lb_common::{Addr, ArpNdpResponderKey, Protocol, flow::tcp_flag};
 
 use crate::{
     maps::CLAIMS,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
-        protocol::{ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, ICMP, ICMPV6},
+        protocol::{
+            ETH_HEADER_LEN, ETHERTYPE_IPV4, ETHERTYPE_IPV6, ICMP, ICMPV6, IPV4_HEADER_LEN,
+            IPV6_HEADER_LEN,
+        },
         simple,
         tc::TcFrame,
     },
@@ -69,10 +72,26 @@ extern "C" fn naru_tc_turn_frame_around(raw: *mut __sk_buff) -> i32 {
     EgressFrame::PASS
 }
 
-/// Returns whether the host sends an outgoing frame to itself, because it has resolved `dst`, its own VIP.
+/// Returns whether the host sends a segment of an open TCP connection to itself, because it has resolved `dst`,
+/// its own VIP. A new connection must not find a way to the VIP that its client otherwise lacks.
 #[inline(always)]
-pub fn is_for_own_vip(ctx: Context<'_>, dst: Addr) -> bool {
-    is_for_own_mac(ctx) && is_claimed(ctx, Some(dst))
+pub fn is_segment_for_own_vip(ctx: Context<'_>, dst: Addr) -> bool {
+    is_for_own_mac(ctx)
+        && read_tcp_flags(ctx).is_some_and(|flags| flags & tcp_flag::SYN == 0)
+        && is_claimed(ctx, Some(dst))
+}
+
+/// Returns the flags of a TCP segment without IP options or extension headers.
+#[inline(always)]
+fn read_tcp_flags(ctx: Context<'_>) -> Option<u8> {
+    const TCP: u8 = Protocol::Tcp as u8;
+    const FLAGS_OFFSET: usize = 13;
+    let read_byte = |offset: usize| ctx.view.load::<u8>(ETH_HEADER_LEN + offset);
+    match read_byte(0)? {
+        0x45 if read_byte(9)? == TCP => read_byte(IPV4_HEADER_LEN + FLAGS_OFFSET),
+        0x60..=0x6f if read_byte(6)? == TCP => read_byte(IPV6_HEADER_LEN + FLAGS_OFFSET),
+        _ => None,
+    }
 }
 
 #[inline(always)]
