@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What is wrong, and what ends it.
+/// The cause of an error, and its remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diagnosis {
     /// The fault.

@@ -1,7 +1,7 @@
 //! Groups findings by their cause, so that people read one line for each repair.
 //!
-//! Of the findings that share a symptom, the first in the table causes the others. Findings of one kind are
-//! independent, unless they ask for the same repair of one backend.
+//! If findings share a [`Symptom`], the one whose [`FindingId`] comes first counts as the cause of the others.
+//! Findings with the same id are independent, unless they ask for the same repair of one backend.
 
 use std::{
     collections::BTreeMap,

@@ -17,7 +17,8 @@ use super::{Intent, Sequence, Step, files::PORTS};
 /// The number of clients that Naru may lose beyond the peers: those of one second, which is the interval of the
 /// health checks. The checks of the two LANs are not in phase.
 const TOLERANCE: usize = site::CLIENTS_PER_SECOND;
-/// The same while the only server is away. HAProxy holds a client for three more attempts, a second apart.
+/// The number of clients that Naru may lose beyond the peers while a service's only server is away.
+/// HAProxy holds a client for three more attempts, a second apart.
 const TOLERANCE_WITHOUT_SERVER: usize = TOLERANCE + 3 * site::CLIENTS_PER_SECOND;
 const STEPS_PER_SERVER_EVENT: usize = 4;
 
