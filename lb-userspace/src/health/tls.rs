@@ -47,10 +47,18 @@ struct ServerVerifier {
     schemes: Vec<SignatureScheme>,
 }
 
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but is the provider of the Kubernetes client too"
+)]
+fn build_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
 /// Builds the client configuration for one check. The files are read each time, so that a renewed
 /// certificate applies at once.
 pub(super) async fn load_client_config(settings: &ProbeTls) -> Result<ClientConfig, String> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = build_provider();
     let verifier = match &settings.trust_anchors {
         ProbeTrustAnchors::Unverified => ServerVerifier::accepting_any_server(&provider),
         ProbeTrustAnchors::CaPem(pem) => ServerVerifier::from_trusted_certificates(pem, &provider)
@@ -318,7 +326,7 @@ ksdefix1XbxXuU3Zq/me3sQ5CyJZ
 
     #[test]
     fn a_trusted_self_signed_certificate_must_be_valid_and_name_the_server() {
-        let provider = Arc::new(ring::default_provider());
+        let provider = build_provider();
         let mut verifier =
             ServerVerifier::from_trusted_certificates(SELF_SIGNED.as_bytes(), &provider).unwrap();
         let certificate = verifier.trusted_certificates[0].clone();
