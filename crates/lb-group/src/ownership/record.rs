@@ -495,17 +495,18 @@ impl AddressRecord {
         is_owner_restarting: bool,
         situation: &OwnershipContext<'_>,
     ) {
-        let responding_node = self
+        let is_responder_cut_off = self
             .conflicting_host
             .as_ref()
-            .and_then(ConflictingHost::node_name);
+            .and_then(ConflictingHost::node_name)
+            .is_some_and(|name| !situation.is_live_member(name));
         let last_owner = self.history.last_remote_owner.as_ref();
         let needs_fresh_probe = self.announcing_interfaces().is_none()
             && wanted.is_some_and(|interfaces| {
                 is_owner_restarting
                     || last_owner
                         .is_some_and(|name| situation.may_node_have_returned_address(name, ip))
-                    || responding_node.is_some_and(|name| !situation.is_live_member(name))
+                    || is_responder_cut_off
                     || situation.may_unreachable_node_answer_for_ip(ip, interfaces)
             });
         let local = situation.inputs.announceable_addresses.get(&ip);
@@ -525,7 +526,9 @@ impl AddressRecord {
         // answers for a member's address is that member: older releases gossip no MAC address.
         let is_blocked =
             wanted.is_some_and(|wanted| !wanted.is_subset(&self.conflict_free_interfaces));
-        if !is_blocked && self.find_foreign_host_mac().is_none() {
+        // Two members that each elect themselves would otherwise take turns beside a node that is cut off.
+        let awaits_two_nodes = self.other_announcing_member.is_some() && is_responder_cut_off;
+        if !is_blocked && !awaits_two_nodes && self.find_foreign_host_mac().is_none() {
             self.conflicting_host
                 .take_if(|responder| !responder.is_announced_by_both);
         }

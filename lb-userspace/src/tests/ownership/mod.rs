@@ -400,3 +400,8 @@ fn a_restarted_owner_finds_the_foreign_host_that_has_its_floating_address_too() 
 fn three_owners_that_cannot_gossip_do_not_keep_each_other_from_yielding() {
     assert_eq!(find_failure(536, simulate_seed), None);
 }
+
+#[test]
+fn two_members_with_different_files_do_not_take_turns_beside_a_node_that_cannot_gossip() {
+    assert_eq!(find_failure(1349, simulate_seed), None);
+}
