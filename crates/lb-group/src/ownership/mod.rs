@@ -80,8 +80,8 @@ pub struct Ownership {
     /// address in that probe. The next probe continues after it.
     last_reprobe_time_and_address: Option<(Instant, IpAddr)>,
     /// The addresses that this node announces and that still need an ARP or NDP conflict probe. This
-    /// node has either taken them over without a probe, or kept them while another host announced them
-    /// too.
+    /// node has taken them over without a probe, or kept them while another host announced them too or
+    /// the LAN may have been split.
     addresses_needing_conflict_probe: BTreeSet<IpAddr>,
     /// The names of the live members at the last step.
     live_members: BTreeSet<String>,
@@ -288,6 +288,11 @@ impl Ownership {
             for record in self.address_records.values_mut() {
                 record.needs_gratuitous_arp_ndp |= record.announcing_interfaces().is_some();
             }
+        }
+        if !self.down_nodes.is_subset(&down_nodes) {
+            // A foreign host on the other side of a split may have found an address free.
+            self.addresses_needing_conflict_probe
+                .extend(self.announced_addresses.keys());
         }
         let was_alone = self.live_members.len() <= 1 || live_members.len() <= 1;
         self.recovery_time_by_node

@@ -27,7 +27,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 const LONGEST_TIMELY_DELAY: Duration = Duration::from_millis(25);
 /// The time for which a probe or a poll waits for a host whose agent restarts.
 const RESTART_TIMEOUT: Duration = Duration::from_millis(3150);
-const FLOATING_LIFETIME: Duration = Duration::from_secs(15);
+pub(super) const FLOATING_LIFETIME: Duration = Duration::from_secs(15);
 const TICK: Duration = Duration::from_secs(1);
 /// The number of the last eight ticks in which a node must have been unreachable before its connections
 /// are reset. The rules wait 7 s, and a tick can miss a part of an outage at either end.
@@ -51,6 +51,8 @@ pub(super) struct Machine {
     /// The claims that outlast the lease, until another host probes for them or announces them.
     sole_claims: BTreeSet<IpAddr>,
     floating_address_expires_at: Option<Instant>,
+    /// The claims that the foreign host has taken beyond a split, until a returning node shows the end of a split.
+    pub(super) conflicts_without_evidence: BTreeSet<IpAddr>,
     pub(super) holds_resets_until: Option<Instant>,
     awaits_restarting_host: bool,
     silence_of_restarting_host: Duration,
@@ -161,6 +163,12 @@ impl Lan {
     /// Lets the foreign host take an address, and announce it.
     pub(super) fn add_foreign_address(&mut self, ip: IpAddr) {
         self.foreign_addresses.insert(ip);
+        for machine in &mut self.machines {
+            match machine.side && machine.claims.contains_key(&ip) {
+                true => machine.conflicts_without_evidence.insert(ip),
+                false => machine.conflicts_without_evidence.remove(&ip),
+            };
+        }
         self.broadcast_arp(false, ip, FOREIGN_MAC);
     }
 
@@ -412,7 +420,12 @@ impl Lan {
             return;
         };
         agent.has_floating_address = machine.claims.contains_key(&FLOATING_IP);
+        let down_nodes = agent.ownership.down_nodes().clone();
         let actions = agent.step(&machine.config, self.now);
+        let has_node_returned = !down_nodes.is_subset(agent.ownership.down_nodes());
+        machine
+            .conflicts_without_evidence
+            .retain(|ip| machine.claims.contains_key(ip) && (machine.side || !has_node_returned));
         let mut claims = BTreeSet::from_iter(agent.ownership.announced_addresses().keys().copied());
         if !agent.ownership.has_begun_announcing() {
             claims.extend(

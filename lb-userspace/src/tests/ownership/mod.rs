@@ -13,7 +13,7 @@ use lb_model::AddressOwnerChange;
 
 use self::{
     agent::{Config, FLOATING_IP, node_mac, node_name},
-    lan::{FOREIGN_MAC, Lan},
+    lan::{FLOATING_LIFETIME, FOREIGN_MAC, Lan},
 };
 
 const DEFAULT_SEEDS: &str = "0-199";
@@ -120,8 +120,14 @@ fn assert_wrong_owners_are_reported(lan: &Lan, addresses: &BTreeSet<IpAddr>) {
             .filter_map(|machine| machine.agent.as_ref())
             .peekable();
         let responders = lan.list_responders(side, ip);
+        // Only periodic probes would find such a conflict, and RFC 5227 forbids them.
+        let lacks_evidence = lan.machines.iter().enumerate().any(|(node, machine)| {
+            machine.conflicts_without_evidence.contains(&ip)
+                && responders == [node_mac(node), FOREIGN_MAC]
+        });
         assert!(
             responders.len() == 1
+                || lacks_evidence
                 || agents.peek().is_none()
                 || agents.any(|agent| agent.reports_address(ip, lan.now)),
             "{responders:?} answer for {ip}, and no status says so"
@@ -171,6 +177,15 @@ fn simulate_seed(seed: u64, log: &mut Vec<String>) {
         (lan.loss_percent, lan.max_delay, lan.disturbed_at) = (0, quiet_delay, lan.now);
     }
     lan.run_for(REPORT_DEADLINE);
+    // Only the owner's agent watches for foreign hosts. Without one, the next owner reports them.
+    let is_unwatched = lan
+        .machines
+        .iter()
+        .any(|machine| machine.agent.is_none() && machine.claims.contains_key(&FLOATING_IP));
+    if is_unwatched && lan.foreign_addresses.contains(&FLOATING_IP) {
+        assert_wrong_owners_are_reported(&lan, &(addresses - &[FLOATING_IP].into()));
+        lan.run_for(FLOATING_LIFETIME);
+    }
     assert_wrong_owners_are_reported(&lan, addresses);
     end_all_faults(&mut lan, &config);
     lan.run_for(RECOVERY_DEADLINE);
@@ -404,4 +419,25 @@ fn three_owners_that_cannot_gossip_do_not_keep_each_other_from_yielding() {
 #[test]
 fn two_members_with_different_files_do_not_take_turns_beside_a_node_that_cannot_gossip() {
     assert_eq!(find_failure(1349, simulate_seed), None);
+}
+
+#[test]
+fn an_owner_finds_the_foreign_host_that_has_taken_its_address_beyond_a_split() {
+    let config = Config {
+        addresses: list_addresses(1),
+        ..Config::default()
+    };
+    let ip = *config.addresses.first().unwrap();
+    let mut lan = Lan::new(Rng::with_seed(0), 3, &config);
+    // This node stays with the foreign host, and does not compete for the address.
+    lan.machines[2].config.addresses.clear();
+    (0..3).for_each(|node| lan.start_agent(node));
+    lan.run_for(REPORT_DEADLINE);
+    (lan.machines[0].side, lan.machines[1].side, lan.disturbed_at) = (true, true, lan.now);
+    lan.add_foreign_address(ip);
+    lan.run_for(REPORT_DEADLINE);
+    (lan.machines[0].side, lan.machines[1].side, lan.disturbed_at) = (false, false, lan.now);
+    lan.run_for(REPORT_DEADLINE);
+    let mut agents = lan.machines.iter().flat_map(|machine| &machine.agent);
+    assert!(agents.any(|agent| agent.reports_address(ip, lan.now)));
 }
