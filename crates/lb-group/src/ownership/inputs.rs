@@ -47,6 +47,8 @@ pub struct Inputs<'a> {
     pub is_restarting: bool,
     /// Whether some node that should take part in gossip has never sent a message to this node.
     pub is_expected_node_missing: bool,
+    /// Whether this is the node's first agent in a cluster, and the agents of other nodes may still be starting.
+    pub is_being_installed: bool,
     /// This node's election state, without the addresses that it announces.
     pub local_election_state: MemberElectionState,
     /// The desired state after Services have been assigned their addresses.

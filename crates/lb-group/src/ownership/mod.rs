@@ -121,9 +121,9 @@ pub struct Actions {
     pub probe: Option<ConflictProbe>,
     /// The hosts to poll until they stop answering for an address.
     pub host_to_poll_by_address: BTreeMap<IpAddr, Mac>,
-    /// The floating addresses whose host keeps them while its agent restarts. The probe and the polls
-    /// must wait longer for that host.
-    pub addresses_kept_during_restart: BTreeSet<IpAddr>,
+    /// The addresses whose host may be busy starting an agent: the owner of a floating address in a restart, or
+    /// MetalLB's speaker during Naru's installation. The probe and the polls must wait longer for that host.
+    pub addresses_of_busy_hosts: BTreeSet<IpAddr>,
     /// The elected owners from which this node would take over, and which it must therefore ping.
     pub vip_owners_to_ping: BTreeSet<String>,
     /// This node's gains and losses of addresses, for the operator.
@@ -689,7 +689,10 @@ fn record_owners(
     actions
         .host_to_poll_by_address
         .extend(polled.map(|responder| (ip, responder.mac)));
+    let may_be_held_by_speaker = situation.inputs.is_being_installed
+        && record.existed_at_startup
+        && record.history.latest_owners.is_empty();
     actions
-        .addresses_kept_during_restart
-        .extend(record.is_held_by_restarting_node.then_some(ip));
+        .addresses_of_busy_hosts
+        .extend((record.is_held_by_restarting_node || may_be_held_by_speaker).then_some(ip));
 }

@@ -280,6 +280,7 @@ impl Targets {
             target.has_other_host_replied = *host != Some(sender);
             if !target.has_other_host_replied {
                 target.silence = Duration::ZERO;
+                target.timeout = *self.extended_timeouts.get(&ip).unwrap_or(&POLL_TIMEOUT);
             }
         }
     }
@@ -375,6 +376,17 @@ mod tests {
             };
             assert_eq!(targets.take_finished_query(), Some(expected));
         }
+    }
+
+    #[test]
+    fn a_poll_has_its_usual_timeout_again_once_the_host_is_no_longer_busy_and_has_answered() {
+        let (mut targets, ip) = (Targets::default(), build_ip(1));
+        targets.set_polled_hosts(&[(ip, HOST)].into(), &[7].into(), Instant::now());
+        targets.extend_timeouts([(ip, 2 * POLL_TIMEOUT)].into());
+        targets.extend_timeouts(BTreeMap::new());
+        assert_eq!(leave_unanswered(&mut targets, 4), []);
+        targets.record_reply(7, HOST, ip);
+        assert_eq!(leave_unanswered(&mut targets, 4).len(), 1);
     }
 
     #[test]

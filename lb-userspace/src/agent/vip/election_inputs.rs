@@ -129,6 +129,8 @@ impl Vips {
             view: &gossip.membership_view,
             is_view_outdated: gossip.is_view_outdated(),
             is_restarting: gossip.is_restarting,
+            is_being_installed: gossip.has_started_without_peers
+                && gossip.may_have_agents_still_starting(&node.source),
             is_expected_node_missing: gossip
                 .list_nodes_never_heard_from(&node.source)
                 .next()

@@ -16,9 +16,9 @@ use lb_node::{
 
 use crate::{agent::local_node::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
 
-/// The time by which a host may exceed the heartbeat timeout while its agent restarts. The kernel of a
+/// The time by which a host may exceed the heartbeat timeout while its agent starts. The kernel of a
 /// slow host is silent for seconds while the agent creates the BPF maps and loads the programs.
-const RESTART_ALLOWANCE: Duration = Duration::from_secs(3);
+const START_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
 /// results for the ownership state machine.
@@ -26,8 +26,8 @@ pub(crate) struct LanProber {
     watcher: AddressWatcher,
     /// The nodes that the running probe asks for their own addresses.
     probed_nodes: ProbedNodes,
-    /// The time without a reply after which a host whose agent restarts loses its floating address.
-    restart_timeout: Duration,
+    /// The time without a reply after which a host whose agent starts loses its address.
+    busy_host_timeout: Duration,
     pub(crate) pending_lan_events: Vec<NetworkEvent>,
 }
 
@@ -43,7 +43,7 @@ impl LanProber {
         Self {
             watcher: AddressWatcher::default(),
             probed_nodes: ProbedNodes::default(),
-            restart_timeout: MISSED_HEARTBEATS * heartbeat_interval + RESTART_ALLOWANCE,
+            busy_host_timeout: MISSED_HEARTBEATS * heartbeat_interval + START_ALLOWANCE,
             pending_lan_events: Vec::new(),
         }
     }
@@ -68,18 +68,18 @@ impl LanProber {
     }
 
     /// Sets the hosts that are polled by ARP or NDP to detect when they release an address. `polls`
-    /// maps each address to its host's MAC address. The addresses in `restarting` get a longer timeout,
-    /// also in the next probe, because their host's agent is restarting.
+    /// maps each address to its host's MAC address. The addresses in `busy` get a longer timeout,
+    /// also in the next probe, because their host may be starting an agent.
     pub(crate) fn set_hosts_to_poll(
         &mut self,
         polls: &BTreeMap<IpAddr, Mac>,
-        restarting: &BTreeSet<IpAddr>,
+        busy: &BTreeSet<IpAddr>,
         links: &HostInterfaces,
     ) {
         let interfaces = links.client_facing_interfaces();
         self.watcher
             .set_polled_hosts(polls, &interfaces, &links.by_index);
-        let timeouts = restarting.iter().map(|ip| (*ip, self.restart_timeout));
+        let timeouts = busy.iter().map(|ip| (*ip, self.busy_host_timeout));
         self.watcher.extend_timeouts(timeouts.collect());
     }
 

@@ -358,7 +358,7 @@ impl Vips {
         gossip.set_vip_owners_to_ping(actions.vip_owners_to_ping.clone());
         self.lan_prober.set_hosts_to_poll(
             &actions.host_to_poll_by_address,
-            &actions.addresses_kept_during_restart,
+            &actions.addresses_of_busy_hosts,
             node.host.links(),
         );
         if let Some(probe) = &actions.probe {

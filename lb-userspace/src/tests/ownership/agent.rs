@@ -53,6 +53,7 @@ pub(super) struct Config {
     /// Whether this node cannot serve [`IPV6_VIP`].
     pub(super) lacks_ipv6: bool,
     pub(super) no_preempt: bool,
+    pub(super) is_being_installed: bool,
 }
 
 pub(super) struct Agent {
@@ -172,6 +173,7 @@ impl Agent {
             view: &self.view,
             is_view_outdated: self.is_view_outdated,
             is_restarting: self.is_restarting,
+            is_being_installed: config.is_being_installed,
             is_expected_node_missing: known_nodes < self.node_count,
             local_election_state,
             desired: Some(&desired),

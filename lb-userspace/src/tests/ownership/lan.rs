@@ -25,7 +25,7 @@ const ARP_NOTICE_DELAY: Duration = Duration::from_secs(1);
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// The delay of frames above which a kernel's answer can miss the verdict, as a lost one does.
 const LONGEST_TIMELY_DELAY: Duration = Duration::from_millis(25);
-/// The time for which a probe or a poll waits for a host whose agent restarts.
+/// The time for which a probe or a poll waits for a host whose agent starts.
 const RESTART_TIMEOUT: Duration = Duration::from_millis(3150);
 pub(super) const FLOATING_LIFETIME: Duration = Duration::from_secs(15);
 const TICK: Duration = Duration::from_secs(1);
@@ -54,8 +54,8 @@ pub(super) struct Machine {
     /// The claims that the foreign host has taken beyond a split, until a returning node shows the end of a split.
     pub(super) conflicts_without_evidence: BTreeSet<IpAddr>,
     pub(super) holds_resets_until: Option<Instant>,
-    awaits_restarting_host: bool,
-    silence_of_restarting_host: Duration,
+    address_of_busy_host: Option<IpAddr>,
+    silence_of_busy_host: Duration,
     polls: BTreeMap<IpAddr, Mac>,
     generation: u64,
     next_round_at: Option<Instant>,
@@ -312,12 +312,12 @@ impl Lan {
             let responders = self.list_responders(side, ip).into_iter();
             responders.filter(move |mac| *mac != node_mac(node))
         };
-        let (event, may_wait) = match event {
-            Event::Overdue(event) => (*event, false),
-            event => (event, machine.awaits_restarting_host),
+        let (event, awaited) = match event {
+            Event::Overdue(event) => (*event, None),
+            event => (event, machine.address_of_busy_host),
         };
-        let is_host_awaited = may_wait && find_others(FLOATING_IP).next().is_none();
-        if is_host_awaited && matches!(event, Event::PollEnds(FLOATING_IP, _)) {
+        let awaited = awaited.filter(|ip| find_others(*ip).next().is_none());
+        if matches!(event, Event::PollEnds(ip, _) if awaited == Some(ip)) {
             return self.schedule_event(
                 RESTART_TIMEOUT - PROBE_DURATION,
                 node,
@@ -343,15 +343,14 @@ impl Lan {
             Event::Arp(ip, mac) => NetworkEvent::AddressUsed(ip, mac),
             Event::ProbeEnds(probe) => {
                 let silence =
-                    Some(machine.silence_of_restarting_host + PROBE_DURATION).filter(|silence| {
-                        is_host_awaited
-                            && probe.addresses.contains_key(&FLOATING_IP)
+                    Some(machine.silence_of_busy_host + PROBE_DURATION).filter(|silence| {
+                        awaited.is_some_and(|ip| probe.addresses.contains_key(&ip))
                             && *silence < RESTART_TIMEOUT
                     });
                 let addresses = probe.addresses.into_keys();
                 let nodes = (0..self.machines.len()).filter(|_| probe.also_probes_node_addresses);
                 let replies = ProbeReplies {
-                    undecided_addresses: silence.map(|_| FLOATING_IP).into_iter().collect(),
+                    undecided_addresses: silence.and(awaited).into_iter().collect(),
                     responder_mac_by_address: addresses
                         .filter_map(|ip| Some((ip, find_others(ip).next()?)))
                         .collect(),
@@ -360,7 +359,7 @@ impl Lan {
                         .collect(),
                     may_have_agents_still_starting: false,
                 };
-                self.machines[node].silence_of_restarting_host = silence.unwrap_or_default();
+                self.machines[node].silence_of_busy_host = silence.unwrap_or_default();
                 NetworkEvent::ProbeFinished(replies)
             }
             Event::PollEnds(ip, mac) if machine.polls.get(&ip) != Some(&mac) => return,
@@ -439,7 +438,7 @@ impl Lan {
         machine.sole_claims = agent.ownership.select_sole_claims(claims.iter().copied());
         claims.extend(agent.has_floating_address.then_some(FLOATING_IP));
         machine.floating_address_expires_at = Some(self.now + FLOATING_LIFETIME);
-        machine.awaits_restarting_host = !actions.addresses_kept_during_restart.is_empty();
+        machine.address_of_busy_host = actions.addresses_of_busy_hosts.first().copied();
         if !actions.addresses_to_hold_host_resets_for.is_empty() {
             machine.holds_resets_until = Some(self.now + HOST_RESET_HOLD);
         }

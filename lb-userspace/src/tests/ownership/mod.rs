@@ -441,3 +441,25 @@ fn an_owner_finds_the_foreign_host_that_has_taken_its_address_beyond_a_split() {
     let mut agents = lan.machines.iter().flat_map(|machine| &machine.agent);
     assert!(agents.any(|agent| agent.reports_address(ip, lan.now)));
 }
+
+#[test]
+fn a_first_agent_leaves_its_address_to_a_speaker_that_is_silent_for_two_seconds() {
+    for (is_being_installed, has_speaker, expected) in [
+        (true, true, vec![FOREIGN_MAC]),
+        (true, false, vec![node_mac(0)]),
+        (false, true, vec![node_mac(0), FOREIGN_MAC]),
+    ] {
+        let config = Config {
+            addresses: list_addresses(1),
+            is_being_installed,
+            ..Config::default()
+        };
+        let ip = *config.addresses.first().unwrap();
+        let mut lan = Lan::new(Rng::with_seed(0), 2, &config);
+        lan.start_agent(0);
+        lan.run_for(Duration::from_secs(3));
+        lan.foreign_addresses.extend(has_speaker.then_some(ip));
+        lan.run_for(Duration::from_secs(3));
+        assert_eq!(lan.list_responders(false, ip), expected);
+    }
+}

@@ -127,6 +127,7 @@ mod tests {
             node_name: "nuc01".to_owned(),
             options: None,
             kubernetes_assigns_addresses: false,
+            has_started_without_peers: false,
             agent_started_at: Instant::now(),
             membership: None,
             membership_view,

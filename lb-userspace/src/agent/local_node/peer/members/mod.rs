@@ -41,6 +41,8 @@ pub(crate) struct GossipState {
     /// allocated by the agents.
     kubernetes_assigns_addresses: bool,
     pub(crate) agent_started_at: Instant,
+    /// Whether no earlier agent of this node has met a peer.
+    pub(crate) has_started_without_peers: bool,
     /// Handle to the gossip thread. `None` before this node has joined, and on a standalone node.
     pub(crate) membership: Option<Membership>,
     /// The membership view as of the last change that the agent has processed.
@@ -81,6 +83,7 @@ impl GossipState {
             options: options.gossip.clone(),
             kubernetes_assigns_addresses: matches!(options.config_source, ConfigSource::Cluster(_)),
             agent_started_at: Instant::now(),
+            has_started_without_peers: persisted.known_peers.is_empty(),
             membership: None,
             membership_view: MembershipView::default(),
             view_fetched_at: Instant::now(),
