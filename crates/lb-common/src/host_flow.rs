@@ -53,6 +53,13 @@ impl HostStackConnection {
         has_expired(Self::EXPIRES.get(self.0) as u32, now)
     }
 
+    /// Returns whether a TCP connection is closed, and has had a whole tick for its last segments.
+    #[inline(always)]
+    pub const fn has_finished_closing(self, now: u32) -> bool {
+        let state = self.state();
+        state.is_closed() && self.is_expired(now.wrapping_add(state.idle_timeout_ticks(true) - 1))
+    }
+
     /// Returns the updated entry after the host has sent a packet with `tcp_flags`.
     #[inline(always)]
     #[must_use]
@@ -118,6 +125,8 @@ mod tests {
         let half_closed = established.after_outbound_packet(FIN | ACK, true, 200);
         let closed = half_closed.after_inbound_packet(FIN | ACK, true, 200);
         assert!(!closed.is_expired(260) && closed.is_expired(261));
+        assert!(!closed.has_finished_closing(201) && closed.has_finished_closing(202));
+        assert!(!half_closed.has_finished_closing(300));
         let reopened = closed.after_outbound_packet(SYN | ACK, true, 210);
         assert!(
             !reopened

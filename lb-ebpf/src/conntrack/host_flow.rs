@@ -21,7 +21,8 @@ use crate::{
         host_cache::{self, PassThroughDirection},
     },
     maps::{
-        ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, SERVES_API_SERVER, is_dry_run,
+        ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, PREVIOUS_OWNERS,
+        SERVES_API_SERVER, is_dry_run,
     },
     packet::{
         frame::{Context, TcIndexFlag},
@@ -265,6 +266,14 @@ pub fn track_inbound_host_packet(
     if to_frontend && headers.is_initial_syn() {
         // The client is reusing its port for a new connection, which Naru handles.
         remove_host_flow(tuple, now);
+        return None;
+    }
+    // The client may also have reused its port on another node, from which a router has now moved the
+    // connection here. The host's conntrack would take it for the closed one.
+    if to_frontend
+        && found.flow.has_finished_closing(now)
+        && PREVIOUS_OWNERS.get_ptr(&tuple.dst).is_some()
+    {
         return None;
     }
     if ctx.hook == Hook::Xdp {

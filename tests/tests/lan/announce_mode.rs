@@ -117,6 +117,20 @@ fn connections_survive_when_clients_turn_to_a_node_that_is_not_the_owner() {
         }
     }
 
+    // A node also passes on a connection whose port a closed connection of its own proxy has had.
+    let other = &group::other_nodes(&cluster, &owner)[0];
+    // Without this rule of kube-proxy, the stack would route a segment that conntrack rejects to the owner.
+    lab.netns(other)
+        .run_shell("iptables -I FORWARD -m conntrack --ctstate INVALID -j DROP")
+        .unwrap();
+    turn_client_to(other);
+    probe::tcp_responders(client, 20_000..20_001, probe::socket_addr(VIP, 80));
+    turn_client_to(&owner);
+    let mut reusing_port = probe::connect(client, 20_000, probe::socket_addr(VIP, 80)).unwrap();
+    sleep(Duration::from_millis(2200));
+    turn_client_to(other);
+    assert_eq!(probe::query_pod_name(&mut reusing_port).unwrap(), pod.name);
+
     // The agent beside the speaker may also have started first, and have handed the address over.
     turn_client_to(&owner);
     cluster
