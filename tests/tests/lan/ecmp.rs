@@ -275,6 +275,14 @@ fn mode_dsr_falls_back_to_nat_while_the_tunnel_to_a_node_is_blocked() {
     wait_for_mode("nat");
     let status = agent.run_cli(&["status"]).unwrap();
     assert_contains_all(&status, &["nuc02 does not answer the probes"]);
+    // A joining node draws no clients before it knows whether its tunnels work.
+    site.cluster.add_node("nuc03").unwrap();
+    site.wait_for_next_hops(3);
+    let backends = cli_json(site.cluster.agent("nuc03").unwrap(), "backends");
+    assert!(
+        json_rows(&backends).iter().all(|row| row["mode"] != "dsr"),
+        "{backends}"
+    );
     router.run_shell("nft delete table inet deaf").unwrap();
     wait_for_mode("dsr");
 }

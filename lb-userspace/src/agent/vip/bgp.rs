@@ -112,6 +112,11 @@ impl BgpAdvertiser {
         own.unwrap_or(Ipv4Addr::new(1 + first % 126, second, third, fourth))
     }
 
+    /// Returns whether this agent has advertised a VIP, or has found one in the maps.
+    pub(crate) fn has_ever_advertised(&self) -> bool {
+        !self.previously_advertised_vips.is_empty()
+    }
+
     /// Records that `vips` are about to be advertised. Returns those advertised for the first time,
     /// whose existing connections have only passed through other nodes.
     pub(crate) fn record_newly_advertised_vips(

@@ -75,6 +75,8 @@ pub(super) struct Vips {
     lan_prober: LanProber,
     path_tests: PathTests,
     bgp: BgpAdvertiser,
+    /// Whether this node's first BGP routes wait for its tunnels, which the connections that they draw will need.
+    are_first_routes_delayed: bool,
     announcer: Announcer,
     /// The deadline until which the BPF program answers ARP and NDP for this node's VIPs.
     arp_responder_deadline: ArpResponderDeadline,
@@ -136,6 +138,7 @@ impl Vips {
             lan_prober: LanProber::new(heartbeat_interval),
             path_tests: PathTests::new(options.probe_backends),
             bgp: BgpAdvertiser::new(list_announceable_vips(datapath)),
+            are_first_routes_delayed: false,
             announcer,
             arp_responder_deadline: datapath.open_arp_deadline_handle(),
             inherited_previous_owners,
@@ -267,6 +270,7 @@ impl Vips {
             self.watch_clients(node, datapath),
             self.floating.record_tick(has_received_packets),
             self.announcer.has_address_conflicts(),
+            self.are_first_routes_delayed,
             // BGP sessions change without an event, and a hold of resets must be renewed.
             routes::has_routed_service_of_proxy(node),
         ];
@@ -280,7 +284,13 @@ impl Vips {
         routable.extend(node.list_anycast_vips());
         self.run_address_self_tests(node, datapath, &routable);
         let mut actions = self.run_ownership_state_machine(node, datapath, &announceable);
-        let routed_vips = self.vips_to_advertise_by_bgp(node, &routable);
+        let mut routed_vips = self.vips_to_advertise_by_bgp(node, &routable);
+        self.are_first_routes_delayed = !routed_vips.is_empty()
+            && !self.bgp.has_ever_advertised()
+            && node.peers.has_unproven_tunnel(node.host.links());
+        if self.are_first_routes_delayed {
+            routed_vips.clear();
+        }
         self.set_previous_owners_of_new_bgp_vips(node, &routed_vips, &mut actions.gained_addresses);
         if node.addresses.desired().is_some() {
             self.resolve_inherited_previous_owners(node);

@@ -103,6 +103,21 @@ impl Peers {
         self.return_paths.obstacles()
     }
 
+    /// Returns whether a member behind a router may still drop this node's DSR packets. It accepts GUE only
+    /// once its agent has learnt of this node.
+    pub(crate) fn has_unproven_tunnel(&self, links: &HostInterfaces) -> bool {
+        self.uses_dsr
+            && self
+                .forwarding
+                .list_paths_to_probe(&self.gossip, links)
+                .iter()
+                .any(|(name, path)| {
+                    path.link.is_none()
+                        && path.has_agent
+                        && !self.dsr_paths.has_result_for_peer(name)
+                })
+    }
+
     /// Returns the frontends whose packets the peers may forward to this node by DSR.
     pub(crate) fn list_own_dsr_frontends(&self) -> Arc<BTreeSet<Frontend>> {
         let (mut frontends, filtered) = (

@@ -167,6 +167,14 @@ impl DsrPathMonitor {
         self.needs_own_source_mac
     }
 
+    /// Returns whether `peer` has answered a probe, or has had the time after which NAT replaces DSR.
+    pub(super) fn has_result_for_peer(&self, peer: &str) -> bool {
+        self.peers.get(peer).is_some_and(|peer| {
+            peer.has_answered
+                || self.tick > peer.path_changed_at_tick + u64::from(MISSES_BEFORE_NAT_FALLBACK)
+        })
+    }
+
     /// Forgets the failures of the peers for which `answers_probes` is false, such as one that was
     /// downgraded to a release without probes. No reply could ever clear them.
     pub(crate) fn forget_failures_of_unprobeable_peers(
