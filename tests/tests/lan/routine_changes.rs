@@ -2,7 +2,7 @@
 
 use std::{
     io::ErrorKind,
-    net::TcpStream,
+    net::{TcpListener, TcpStream, UdpSocket},
     process::Stdio,
     thread::sleep,
     time::{Duration, Instant},
@@ -270,12 +270,25 @@ fn flows_leave_a_server_that_only_another_service_still_has() {
     let ask_by_udp = || probe::query_udp(client, 40_000, to);
     let mut connection = open_connection(&lab);
     assert_eq!(ask_by_udp().unwrap(), lab.topology().pods[0].name);
+    // The old server's next reply is on its way while the server leaves the service.
+    lab.netns(&lab.topology().pods[0].name)
+        .run_shell("tc qdisc add dev eth0 root netem delay 2s")
+        .unwrap();
+    let socket = client
+        .run_inside(|| UdpSocket::bind("0.0.0.0:40000"))
+        .unwrap()
+        .unwrap();
+    socket.connect(to).unwrap();
+    socket
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .unwrap();
+    socket.send(b"who?").unwrap();
     write_own_file(&lab, NODE, &services(1));
-    // The old server's last reply is lost if the flow's entry goes while that reply is on its way.
-    wait_until("the UDP flow leaves the old server", || {
-        !ask_by_udp().is_ok_and(|name| name == lab.topology().pods[0].name)
+    socket.recv(&mut [0; 64]).unwrap();
+    drop(socket);
+    wait_until("the UDP flow moves", || {
+        ask_by_udp().unwrap() == lab.topology().pods[1].name
     });
-    assert_eq!(ask_by_udp().unwrap(), lab.topology().pods[1].name);
     // The client only waits for data, and learns of the end all the same.
     let ended = std::io::Read::read(&mut connection, &mut [0]).unwrap_err();
     assert_eq!(ended.kind(), ErrorKind::ConnectionReset);

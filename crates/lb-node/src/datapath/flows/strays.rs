@@ -133,6 +133,11 @@ impl FlowAuditor {
                     _ = tables.replace_backend(&stored, backend);
                     continue;
                 }
+                // The entry still translates the replies that are on their way, and the next datagram replaces it.
+                FlowFate::Ends if tuple.protocol == Protocol::Udp as u8 => {
+                    _ = tables.replace_backend(&stored, BackendId::NONE);
+                    continue;
+                }
                 FlowFate::Ends => "whose backend has left their service".to_owned(),
                 FlowFate::Fails(Some(node)) => format!("that depended on node {node}"),
                 FlowFate::Fails(None) => "of clients to unhealthy backends".to_owned(),
