@@ -1,14 +1,14 @@
 //! Tests drains, edits, typos and restarts on hosts that read a configuration file.
 
 use std::{
-    io::ErrorKind,
+    io::{ErrorKind, Read, Write},
     net::{TcpListener, TcpStream, UdpSocket},
     process::Stdio,
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use naru_lab::{Agent, Lab, RequestStats};
+use naru_lab::{Agent, Lab, RequestStats, UPLINK};
 use serde_json::json;
 
 use crate::{
@@ -290,7 +290,7 @@ fn flows_leave_a_server_that_only_another_service_still_has() {
         ask_by_udp().unwrap() == lab.topology().pods[1].name
     });
     // The client only waits for data, and learns of the end all the same.
-    let ended = std::io::Read::read(&mut connection, &mut [0]).unwrap_err();
+    let ended = connection.read(&mut [0]).unwrap_err();
     assert_eq!(ended.kind(), ErrorKind::ConnectionReset);
 }
 
@@ -429,4 +429,28 @@ fn a_session_affinity_stays_with_its_server_when_the_mode_changes() {
         servers.iter().all(|server| *server == servers[0]),
         "{servers:?}"
     );
+}
+
+#[test]
+fn a_connection_to_the_hosts_own_server_survives_a_restart_of_its_network() {
+    let lab = build_hosts(1, 0);
+    let (host, address) = (lab.netns(NODE), PAIR_ADDRESSES[0]);
+    let listener = host
+        .run_inside(|| TcpListener::bind("0.0.0.0:8080"))
+        .unwrap()
+        .unwrap();
+    let _agent = start_single_host(
+        &lab,
+        &format_service(80, "", &[format!("'{address}:8080'")]),
+    );
+    let mut client = probe::connect(lab.netns("client"), 0, probe::socket_addr(VIP, 80)).unwrap();
+    let (mut server, _) = listener.accept().unwrap();
+    host.run_shell(&format!("ip -4 address flush dev {UPLINK}; sleep 1.5; ip address add {address}/24 dev {UPLINK}; sleep 1")).unwrap();
+    client.write_all(b"?").unwrap();
+    server
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .unwrap();
+    server.read_exact(&mut [0]).unwrap();
+    server.write_all(b"!").unwrap();
+    client.read_exact(&mut [0]).unwrap();
 }

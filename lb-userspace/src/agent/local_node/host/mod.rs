@@ -27,7 +27,7 @@ use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, Node, NodeFacts};
 use lb_node::{
     datapath::Datapath,
-    net::{Link, NetError, NetlinkClient, NetworkSnapshot, Route, is_local_endpoint},
+    net::{Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind, is_local_endpoint},
 };
 
 pub(crate) use self::selection::SelectionInputs;
@@ -57,6 +57,8 @@ pub(crate) struct HostNetwork {
     hook_monitor: HookMonitor,
     silent_interfaces: SilentInterfaceMonitor,
     route_lookups: RouteLookups,
+    /// The endpoints without a node name that were on this host when they last had a route.
+    local_endpoints: BTreeSet<IpAddr>,
     conntrack_findings: Vec<Finding>,
 }
 
@@ -106,6 +108,7 @@ impl HostNetwork {
             bridge_ports: BridgePorts::default(),
             hook_monitor: HookMonitor::default(),
             silent_interfaces: SilentInterfaceMonitor::default(),
+            local_endpoints: BTreeSet::new(),
             route_lookups: RouteLookups::default(),
             conntrack_findings: Vec::new(),
         }
@@ -186,10 +189,13 @@ impl HostNetwork {
         routes
             .cache_routes_and_evict_others(&self.netlink, endpoints)
             .await?;
-        let local = routes
-            .iter()
-            .filter(|(_, route)| is_local_endpoint(route, attached));
-        Ok(local.map(|(ip, _)| ip).collect())
+        // A restart of the network removes addresses and routes for a moment, and connections survive that.
+        let local = routes.iter().filter(|(ip, route)| match route.kind {
+            RouteKind::Unreachable => self.local_endpoints.contains(ip),
+            _ => is_local_endpoint(route, attached),
+        });
+        self.local_endpoints = local.map(|(ip, _)| ip).collect();
+        Ok(self.local_endpoints.clone())
     }
 
     /// Writes the maps that describe this host. They are empty in a new agent, whose programs get packets as soon
