@@ -270,22 +270,7 @@ fn flows_leave_a_server_that_only_another_service_still_has() {
     let ask_by_udp = || probe::query_udp(client, 40_000, to);
     let mut connection = open_connection(&lab);
     assert_eq!(ask_by_udp().unwrap(), lab.topology().pods[0].name);
-    // The old server's next reply is on its way while the server leaves the service.
-    lab.netns(&lab.topology().pods[0].name)
-        .run_shell("tc qdisc add dev eth0 root netem delay 2s")
-        .unwrap();
-    let socket = client
-        .run_inside(|| UdpSocket::bind("0.0.0.0:40000"))
-        .unwrap()
-        .unwrap();
-    socket.connect(to).unwrap();
-    socket
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .unwrap();
-    socket.send(b"who?").unwrap();
     write_own_file(&lab, NODE, &services(1));
-    socket.recv(&mut [0; 64]).unwrap();
-    drop(socket);
     wait_until("the UDP flow moves", || {
         ask_by_udp().unwrap() == lab.topology().pods[1].name
     });
@@ -453,4 +438,41 @@ fn a_connection_to_the_hosts_own_server_survives_a_restart_of_its_network() {
     server.read_exact(&mut [0]).unwrap();
     server.write_all(b"!").unwrap();
     client.read_exact(&mut [0]).unwrap();
+}
+
+#[test]
+fn a_udp_reply_arrives_although_its_server_has_left_the_service() {
+    let lab = build_hosts(1, 2);
+    let services = |index| {
+        let [own, shared] =
+            [index, 0].map(|index| [format_backend(&lab, index, "").replace("3000", "4000")]);
+        (format_service(80, "", &own) + &format_service(81, "", &shared))
+            .replace("', backends", "/udp', backends")
+    };
+    let pods = &lab.topology().pods;
+    let [client, old, new] = ["client", &pods[0].name, &pods[1].name].map(|name| {
+        let socket = lab
+            .netns(name)
+            .run_inside(|| UdpSocket::bind("0.0.0.0:4000"))
+            .unwrap()
+            .unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(10)))
+            .unwrap();
+        socket
+    });
+    let agent = start_single_host(&lab, &services(0));
+    client.connect((VIP, 80)).unwrap();
+    client.send(b"?").unwrap();
+    let (_, source) = old.recv_from(&mut [0]).unwrap();
+    write_own_file(&lab, NODE, &services(1));
+    wait_until("the flow has lost its backend", || {
+        !cli_json(&agent, "flows")
+            .to_string()
+            .contains(&format!("{}:4000", pods[0].address))
+    });
+    old.send_to(b"!", source).unwrap();
+    client.recv(&mut [0]).unwrap();
+    client.send(b"?").unwrap();
+    new.recv(&mut [0]).unwrap();
 }
