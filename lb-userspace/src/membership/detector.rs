@@ -103,6 +103,8 @@ pub(super) struct FailureDetector {
     peers: BTreeMap<SocketAddr, Peer>,
     last_datagram_at: Instant,
     has_status_changed: bool,
+    /// Whether no peer has answered a ping since a live one went down.
+    pub(super) has_no_answer_since_failure: bool,
 }
 
 struct Peer {
@@ -135,6 +137,7 @@ impl FailureDetector {
             peers: BTreeMap::new(),
             last_datagram_at: now,
             has_status_changed: false,
+            has_no_answer_since_failure: false,
         }
     }
 
@@ -236,7 +239,8 @@ impl FailureDetector {
         let Some(peer) = self.peers.get_mut(&address) else {
             return;
         };
-        self.has_status_changed |= peer.status != PeerStatus::Live;
+        self.has_status_changed |= std::mem::take(&mut self.has_no_answer_since_failure)
+            || peer.status != PeerStatus::Live;
         (peer.status, peer.failure_reports_left_to_send) = (PeerStatus::Live, 0);
         let pinged_at = peer
             .agent_probes
@@ -372,6 +376,7 @@ impl FailureDetector {
                 probes.push(ProbeOrFailureReport::Kernel(address));
             }
         }
+        self.has_no_answer_since_failure |= has_live_peer_gone_down;
         // The nodes of a rack fail together, and then the nodes that watch them are among them.
         if has_live_peer_gone_down || self.is_isolated_from_all_peers(now) {
             for peer in self.peers.values_mut() {

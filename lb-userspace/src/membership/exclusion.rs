@@ -89,7 +89,7 @@ impl ExcludedNodes {
             }
         }
         let is_resolved = |suspected_isolation: &mut SuspectedIsolation| {
-            !view.is_isolated()
+            !view.is_isolated() && !view.has_no_answer_since_failure
                 || suspected_isolation.ticks_with_received_packets
                     >= TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION
                 || now - suspected_isolation.since >= MAX_SUSPECTED_ISOLATION_TIME

@@ -328,6 +328,7 @@ impl Roster {
             converged: namesake.is_none_or(|namesake| !namesake.has_precedence),
             host_with_same_node_name: namesake,
             members: self.list_live_members(),
+            has_no_answer_since_failure: detector.has_no_answer_since_failure,
             ..MembershipView::default()
         };
         let known = known_peers.iter();

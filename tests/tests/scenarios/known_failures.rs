@@ -26,21 +26,7 @@ pub struct KnownFailure {
     pub example: Option<&'static str>,
 }
 
-pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
-    description: "When the switch of three nodes fails, a UDP flow from a node or its guests can move to that \
-                  node's own backend: the node misses one peer before it knows that it hears none",
-    values: &[
-        &[ThirdNode],
-        &[SwitchOutage],
-        &[UdpFlow],
-        &[VpnClient, BridgedGuest, NatGuest, PodClient, NodeClient],
-    ],
-    kinds: &[UdpMoved],
-    victims: &[UdpFlow],
-    example: Some(
-        "join third-node fast-heartbeat udp host-network node-client udp-flow switch-outage",
-    ),
-}];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
@@ -68,6 +54,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join clients-on-owner firewall source-ranges node-client agent-killed",
     "join nat-from-vip chat agent-killed",
     "join nat-from-vip plain-server chat agent-killed",
+    "join third-node fast-heartbeat udp host-network node-client udp-flow switch-outage",
 ];
 
 impl KnownFailure {

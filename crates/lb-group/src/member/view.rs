@@ -26,6 +26,9 @@ pub struct MembershipView {
     /// The nodes on which neither the agent nor the kernel answers, each with the time at which it was
     /// declared down. This includes nodes whose agent had shut down gracefully.
     pub down_since_by_node: BTreeMap<String, Instant>,
+    /// Whether no member has answered since a node went down. This node may then be cut off itself, because
+    /// it misses its peers one after the other.
+    pub has_no_answer_since_failure: bool,
     /// The last known state of the nodes that have failed or left, by name.
     pub absent_member_states: BTreeMap<String, Arc<MemberState>>,
     /// Another live host that has this node's name.
