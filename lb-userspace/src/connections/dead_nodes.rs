@@ -55,7 +55,7 @@ impl DeadNodeRules {
         }
     }
 
-    /// Returns the previous owners that are stranded, or have been down for [`RESET_DELAY`]. If this node hears
+    /// Returns the former owners that are stranded, or have been down for [`RESET_DELAY`]. If this node hears
     /// no peer, its own switch may have failed, so no node is down until packets show that its link works.
     pub(super) fn list_dead_nodes(&mut self, inputs: &Inputs<'_>, now: Instant) -> Vec<DeadNode> {
         let (excluded, ownership) = (inputs.excluded_nodes, inputs.ownership);
@@ -85,7 +85,7 @@ impl DeadNodeRules {
                 .find(|(vip, _)| *vip == ip)?;
             Some(DeadNode {
                 vips: [ip.into()].into(),
-                are_backends_reachable: true,
+                vips_with_lost_backends: BTreeSet::new(),
                 ..describe_dead_node(inputs, name)?
             })
         }));
@@ -104,16 +104,19 @@ pub(super) fn probe_clients_if_isolated(inputs: &Inputs<'_>) -> Vec<Ending> {
         .collect()
 }
 
-/// Returns the VIPs that this node has taken over from the node `name`, and the addresses of that node
-/// and of its backends. Returns `None` if it has taken over none.
+/// Returns the VIPs that have moved to this node, and the addresses of the node `name` and of its backends.
+/// Returns `None` if none has moved here.
 fn describe_dead_node(inputs: &Inputs<'_>, name: &String) -> Option<DeadNode> {
     let ownership = inputs.ownership;
-    let taken_over = ownership.list_owner_histories().filter(|(ip, history)| {
-        history.previous_owner.as_ref() == Some(name)
-            && ownership.announced_addresses().contains_key(ip)
-    });
-    let mut vips = taken_over.map(|(ip, _)| Addr::from(ip)).peekable();
-    vips.peek()?;
+    let moved = Vec::from_iter(ownership.list_owner_histories().filter(|(ip, history)| {
+        history.previous_owner.is_some() && ownership.announced_addresses().contains_key(ip)
+    }));
+    if moved.is_empty() {
+        return None;
+    }
+    let taken_over = moved
+        .iter()
+        .filter(|(_, history)| history.previous_owner.as_ref() == Some(name));
     let endpoints = inputs
         .desired
         .services
@@ -125,7 +128,8 @@ fn describe_dead_node(inputs: &Inputs<'_>, name: &String) -> Option<DeadNode> {
         .chain((inputs.list_host_addresses)(name));
     Some(DeadNode {
         name: name.clone(),
-        vips: vips.collect(),
+        vips: moved.iter().map(|(ip, _)| Addr::from(*ip)).collect(),
+        vips_with_lost_backends: taken_over.map(|(ip, _)| Addr::from(*ip)).collect(),
         addresses: addresses.map(Addr::from).collect(),
         ..DeadNode::default()
     })

@@ -166,6 +166,41 @@ fn connections_reach_a_node_that_owned_the_vip_several_moves_ago() {
 }
 
 #[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn a_connection_is_reset_when_the_node_dies_that_owned_the_vip_two_moves_ago() {
+    let cluster = GroupBuilder::tutorial()
+        .with_client("far")
+        .with_services([service_on_port(80, &[])])
+        .start();
+    let first = wait_for_stable_owner(&cluster);
+    let mut stream = cluster
+        .lab()
+        .netns("client")
+        .run_inside(|| TcpStream::connect((VIP, 80)))
+        .unwrap()
+        .unwrap();
+    let mut owner = first.clone();
+    for _ in 0..2 {
+        sleep(REPLICATION_DELAY);
+        cluster
+            .agent(&owner)
+            .unwrap()
+            .run_cli(&["maintenance", "on"])
+            .unwrap();
+        owner = wait_for_other_owner(&cluster, &owner);
+    }
+    sleep(REPLICATION_DELAY);
+    cluster.power_off(&first).unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .unwrap();
+    assert_eq!(
+        stream.read(&mut [0]).unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
+}
+
+#[test]
 fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_seconds() {
     let cluster = GroupBuilder::tutorial()
         .with_client("far")

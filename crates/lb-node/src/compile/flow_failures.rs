@@ -42,13 +42,13 @@ pub type FailedBackendsByService = BTreeMap<u32, FailedBackends>;
 pub struct DeadNode {
     /// The node's name, for the log.
     pub name: String,
-    /// The VIPs that the node has owned.
+    /// The VIPs whose connections are lost if they are forwarded to the node. It may have owned them
+    /// several moves ago.
     pub vips: BTreeSet<Addr>,
+    /// The VIPs that have moved here from the node, whose connections to its backends are lost too.
+    pub vips_with_lost_backends: BTreeSet<Addr>,
     /// The node's own addresses, and those of its backends.
     pub addresses: BTreeSet<Addr>,
-    /// Whether this node can still reach the failed node's backends directly. If so, only the
-    /// connections that it forwards to the failed node itself are lost.
-    pub are_backends_reachable: bool,
     /// Whether the connections of a backend stay if it still gets new ones, as a service's last does.
     pub spares_backends_in_use: bool,
 }
@@ -96,7 +96,7 @@ impl DeadNode {
         backend: Option<&Backend>,
     ) -> bool {
         let is_spared = |backend: &Backend| {
-            self.are_backends_reachable
+            !self.vips_with_lost_backends.contains(&vip)
                 || self.spares_backends_in_use && backend.accepts_new_flows != 0
         };
         let server = backend
