@@ -15,7 +15,11 @@ fn connections_survive_while_the_service_and_its_slice_disagree_about_the_name()
         let slice = service
             .endpoints_yaml(&endpoints)
             .replace("labels:", CONTROLLER_LABELS);
-        let slice = slice.replace("name: \"\"", &format!("name: '{name}'"));
+        // The Service lacks the other port's name too, as if one edit had renamed both.
+        let slice = slice.replace(
+            "name: \"\"",
+            &format!("{{name: admin, port: 9}}\n  - name: '{name}'"),
+        );
         scene
             .manifests
             .write_file("nest-server-endpoints.yaml", &slice)

@@ -7,7 +7,10 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::core::v1::{Endpoints, Service, ServicePort};
+use k8s_openapi::{
+    api::core::v1::{Endpoints, Service, ServicePort},
+    apimachinery::pkg::util::intstr::IntOrString,
+};
 use lb_common::Family;
 use lb_model::{Endpoint, EndpointCondition};
 
@@ -129,8 +132,12 @@ impl ServiceTranslationInputs {
         let slices = self.all_slices();
         slices
             .map(|slice| {
-                let renamed_count = slice.renamable_ports().len().min(1);
-                slice.ports_named(name).len().max(renamed_count) * slice.endpoints.len()
+                let port_count = match (slice.ports_named(name), &port.target_port) {
+                    ([], Some(IntOrString::String(_))) => self.list_renamed_ports(slice).count(),
+                    ([], _) => slice.renamable_ports().len().min(1),
+                    (named, _) => named.len(),
+                };
+                port_count * slice.endpoints.len()
             })
             .sum()
     }
@@ -154,29 +161,50 @@ impl ServiceTranslationInputs {
         }
     }
 
-    /// Finds `port` in a slice that has another name for it. A rename reaches the Service and its slices at
-    /// different times, and an endpoint that was missing in between would lose its connections.
-    fn find_renamed_port<'a>(
-        &self,
+    /// Returns the ports of a slice whose names the Service does not have. A rename reaches the Service and its
+    /// slices at different times, and an endpoint that was missing in between would lose its connections.
+    fn list_renamed_ports<'a>(
+        &'a self,
         slice: &'a CompactEndpointSlice,
-        port: &ParsedPort,
-    ) -> Option<&'a SlicePort> {
-        let service_ports = self.service.object.spec.as_ref()?.ports.as_ref()?;
-        if service_ports.len() > MAX_RENAMABLE_PORTS {
-            return None;
-        }
-        let names = service_ports
+    ) -> impl Iterator<Item = &'a SlicePort> {
+        let spec = self.service.object.spec.as_ref();
+        let ports = spec
+            .and_then(|spec| spec.ports.as_deref())
+            .unwrap_or_default();
+        let names = LazyCell::new(|| {
+            BTreeSet::from_iter(
+                ports
+                    .iter()
+                    .map(|port| port.name.as_deref().unwrap_or_default()),
+            )
+        });
+        let candidates = match ports.len() <= MAX_RENAMABLE_PORTS {
+            true => slice.renamable_ports(),
+            false => &[],
+        };
+        candidates
             .iter()
-            .map(|port| port.name.as_deref().unwrap_or_default());
-        let names = LazyCell::new(|| names.collect::<BTreeSet<_>>());
-        slice.renamable_ports().iter().find(|listed| {
-            !names.contains(listed.name())
-                && rules::parse_protocol(listed.protocol.as_deref())
-                    .is_ok_and(|protocol| protocol == port.protocol)
+            .filter(move |listed| !names.contains(listed.name()))
+    }
+
+    /// Returns the renamed ports of a slice that may be `port`. With a named target port, all those of its
+    /// protocol may.
+    fn find_renamed_ports(
+        &self,
+        slice: &CompactEndpointSlice,
+        port: &ParsedPort,
+    ) -> Vec<SlicePort> {
+        let matching = self.list_renamed_ports(slice).filter(|listed| {
+            rules::parse_protocol(listed.protocol.as_deref())
+                .is_ok_and(|protocol| protocol == port.protocol)
                 && port
                     .target_port
                     .is_none_or(|target| listed.number == Some(target.into()))
-        })
+        });
+        matching
+            .take(port.target_port.map_or(usize::MAX, |_| 1))
+            .cloned()
+            .collect()
     }
 
     /// Collects the endpoints of one Service port, and warns if no endpoint has that port.
@@ -196,12 +224,15 @@ impl ServiceTranslationInputs {
         };
         for slice in &self.slices {
             let (ports, is_guess) = match slice.object.ports_named(&port.name) {
-                [] => match self.find_renamed_port(&slice.object, port) {
-                    Some(renamed) => (std::slice::from_ref(renamed), port.target_port.is_none()),
-                    None => continue,
-                },
+                [] => (
+                    &self.find_renamed_ports(&slice.object, port)[..],
+                    port.target_port.is_none(),
+                ),
                 named => (named, false),
             };
+            if ports.is_empty() {
+                continue;
+            }
             let object = format!("EndpointSlice {}", slice.object.key);
             let mut reporter = reporter.diagnostics.reporter_for(&slice.origin, &object);
             collector.add_slice(&slice.object, ports, is_guess, &mut reporter);
