@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, str::FromStr};
 
 use lb_common::Algorithm;
-use lb_model::{Frontend, Service};
+use lb_model::{Frontend, HealthCheck, Service};
 
 pub use super::rules::BackendAddress;
-use super::{Diagnostics, LoadResult, SourceLocation, rules, standalone};
+use super::{Diagnostics, LoadResult, SourceLocation, health, rules, standalone};
 
 /// The services defined by flags. Every `--vip` forwards to all of the backends.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct ServiceFlags {
     pub backends: Vec<Backend>,
     /// The load-balancing algorithm selected by `--algorithm`.
     pub algorithm: Algorithm,
+    /// The value of `--health-check`.
+    pub health_check: Option<String>,
 }
 
 /// The value of `--vip`: `IP:PORT` or `IP:FIRST-LAST`, optionally followed by a protocol.
@@ -81,18 +83,40 @@ impl ServiceFlags {
                 standalone::new_endpoint(backend.weight, backend.backup.then_some(1), None);
             (SourceLocation::CommandLine, backend.addr.clone(), endpoint)
         });
+        let mut diagnostics = Diagnostics::default();
+        let health_check = self.health_check.as_ref().and_then(|text| {
+            let mut reporter =
+                diagnostics.reporter_for(&SourceLocation::CommandLine, "--health-check");
+            reporter.ok_or_report(self.parse_health_check(text))
+        });
         let entry = |vip: &Vip| standalone::ServiceDefinition {
             origin: SourceLocation::CommandLine,
             name: None,
             frontends: vec![vip.0],
             settings: Service {
                 algorithm: self.algorithm,
+                health_check: health_check.clone(),
                 ..Service::default()
             },
             backends: backends.clone().collect(),
         };
         let entries = self.vips.iter().map(entry).collect();
-        standalone::build_desired_state(entries, BTreeMap::new(), Diagnostics::default())
+        standalone::build_desired_state(entries, BTreeMap::new(), diagnostics)
+    }
+
+    /// Parses a health check, which must suit every `--vip`.
+    fn parse_health_check(&self, text: &str) -> Result<HealthCheck, rules::ValidationError> {
+        let check = health::parse_health_check(text)?;
+        for Vip(frontend) in &self.vips {
+            health::require_tcp_port_for_health_check(&check, frontend.protocol)?;
+            if frontend.is_range() {
+                rules::require_health_check_port_for_port_range(&Service {
+                    health_check: Some(check.clone()),
+                    ..Service::default()
+                })?;
+            }
+        }
+        Ok(check)
     }
 }
 
@@ -110,6 +134,7 @@ mod tests {
                 .map(|b| b.parse().expect("backend"))
                 .collect(),
             algorithm: Algorithm::RoundRobin,
+            health_check: None,
         }
     }
 
@@ -125,6 +150,28 @@ mod tests {
         for service in desired.services.values() {
             let weights: Vec<_> = service.endpoints.values().map(|e| e.weight).collect();
             assert_eq!(weights, [1, 3]);
+        }
+    }
+
+    #[test]
+    fn a_health_check_must_be_valid_and_suit_the_vip() {
+        for (ports, check, is_valid) in [
+            ("80", "http:/ fall=1", true),
+            ("80", "ping", false),
+            ("53/udp", "tcp", false),
+            ("80-90", "tcp", false),
+            ("80-90", "tcp port=80", true),
+        ] {
+            let mut flags = parse_flags(&[&format!("192.168.56.11:{ports}")], &["10.0.0.11:*"]);
+            flags.health_check = Some(check.to_owned());
+            let is_checked = flags.load().ok().map(|loaded| {
+                loaded
+                    .desired
+                    .services
+                    .values()
+                    .all(|service| service.health_check.is_some())
+            });
+            assert_eq!(is_checked, is_valid.then_some(true), "{ports} {check}");
         }
     }
 

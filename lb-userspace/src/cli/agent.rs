@@ -108,6 +108,10 @@ pub(super) struct Args {
     #[arg(long, value_name = "HOST:PORT[=WEIGHT|=backup]", requires = "vip")]
     #[arg(help_heading = heading::SOURCE)]
     backend: Vec<Backend>,
+    /// Check each --backend, as in 'tcp' or 'http:/healthz interval=2s'
+    #[arg(long, value_name = "CHECK", requires = "vip")]
+    #[arg(help_heading = heading::SOURCE, hide_short_help = true)]
+    health_check: Option<String>,
     /// The load-balancing algorithm that selects the backend for a new flow to a --vip
     #[arg(long, value_name = "NAME", default_value = "round-robin", requires = "vip",
           value_parser = parse_algorithm)]
@@ -402,6 +406,7 @@ impl Args {
             (None, None) if !self.vip.is_empty() => ConfigSource::Flags(ServiceFlags {
                 vips: self.vip,
                 backends: self.backend,
+                health_check: self.health_check,
                 algorithm: self.algorithm,
             }),
             (None, None) => default_files

@@ -65,6 +65,7 @@ fn flags_take_a_range_of_one_protocol() {
         vips: vec!["10.1.0.1:*/udp".parse().unwrap()],
         backends: vec!["10.0.0.1:*=2".parse().unwrap()],
         algorithm: Algorithm::default(),
+        health_check: None,
     };
     let services = flags.load().unwrap().desired.services;
     let (name, service) = services.iter().next().unwrap();
