@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::ListParams};
 use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
+use lb_node::{datapath::has_legacy_rules, net::nftables};
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
     state_file,
@@ -50,13 +51,31 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The labels that may name kube-proxy's Pod. kubeadm sets the first, and distributions with static
 /// Pods set the second.
 const POD_NAME_LABELS: [&str; 4] = ["k8s-app", "component", "app", "app.kubernetes.io/name"];
-/// The netfilter chains in which kube-proxy matches the Services' IPv4 and IPv6 addresses, one for its
-/// nftables mode and one for its iptables mode. Each entry has the table, the chain, and the shell
-/// command that flushes the IPv4 rules.
-const KUBE_PROXY_CHAINS: [(&str, &str, &str); 2] = [
-    ("kube-proxy", "services", "nft flush table ip kube-proxy"),
-    ("nat", "KUBE-SERVICES", "iptables -t nat -F KUBE-SERVICES"),
+/// The netfilter chains in which kube-proxy matches the Services' IPv4 and IPv6 addresses. Each entry has the
+/// query, the table, the chain, and the shell command that flushes the IPv4 rules.
+const KUBE_PROXY_CHAINS: [(ChainQuery, &str, &str, &str); 3] = [
+    (
+        nftables::has_rules,
+        "kube-proxy",
+        "services",
+        "nft flush table ip kube-proxy",
+    ),
+    (
+        nftables::has_rules,
+        "nat",
+        "KUBE-SERVICES",
+        "iptables -t nat -F KUBE-SERVICES",
+    ),
+    (
+        has_legacy_rules,
+        "nat",
+        "KUBE-SERVICES",
+        "iptables-legacy -t nat -F KUBE-SERVICES",
+    ),
 ];
+
+/// A function that tells whether the chain of a table has rules.
+type ChainQuery = fn(&str, &str) -> io::Result<bool>;
 
 /// The values of `--replace-kube-proxy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
@@ -129,8 +148,8 @@ impl ServiceProxyHandle {
         }
         let remedy = KUBE_PROXY_CHAINS
             .iter()
-            .find_map(|(table, chain, remedy)| {
-                let found = lb_node::net::nftables::has_rules(table, chain);
+            .find_map(|(has_rules, table, chain, remedy)| {
+                let found = has_rules(table, chain);
                 let found = found.inspect_err(|error| tracing::debug!("listing {chain}: {error}"));
                 found.ok()?.then_some(remedy)
             })?;

@@ -59,7 +59,7 @@ pub use self::{
         },
         syscall::repeat_interrupted_call,
         tc_mechanism::{RequestedTcMechanism, TcMechanism},
-        xtables::read_legacy_tables,
+        xtables::{has_legacy_rules, read_legacy_tables},
     },
     load::adapt_object_to_kernel,
     maps::{

@@ -125,11 +125,15 @@ fn a_service_without_pods_is_told_of_its_selector_and_rules_of_kube_proxy_are_na
     assert!(!finding.to_string().contains("EndpointSlice"), "{finding}");
 
     assert_eq!(find_finding(&agent, "kube-proxy-rules-left"), None);
-    let rules = "table ip kube-proxy { chain services { ip daddr 10.96.0.80 counter; }; }";
-    node.run_with_stdin("nft", &["-f", "-"], rules).unwrap();
-    let finding = wait_for_own_finding(&agent, "kube-proxy-rules-left", "warning", NODE);
-    node.run_shell(extract_quoted_remedy(&finding)).unwrap();
-    wait_until_cleared(&agent, "kube-proxy-rules-left");
+    for add_rules in [
+        "nft 'table ip kube-proxy { chain services { ip daddr 10.96.0.80 counter; }; }'",
+        "iptables-legacy -t nat -N KUBE-SERVICES && iptables-legacy -t nat -A KUBE-SERVICES -d 10.96.0.80",
+    ] {
+        node.run_shell(add_rules).unwrap();
+        let finding = wait_for_own_finding(&agent, "kube-proxy-rules-left", "warning", NODE);
+        node.run_shell(extract_quoted_remedy(&finding)).unwrap();
+        wait_until_cleared(&agent, "kube-proxy-rules-left");
+    }
 }
 
 #[test]

@@ -29,14 +29,26 @@ const ENTRIES_OFFSET: usize = 40;
 ///
 /// Fails if a table changes while it is read.
 pub fn read_legacy_tables() -> io::Result<Vec<LegacyTable>> {
+    read_existing_tables(&["raw", "mangle", "filter"])
+}
+
+/// Returns whether a user-defined chain of iptables-legacy has rules, for IPv4 or IPv6.
+///
+/// # Errors
+///
+/// Fails if the table changes while it is read.
+pub fn has_legacy_rules(table: &str, chain: &str) -> io::Result<bool> {
+    Ok(read_existing_tables(&[table])?
+        .iter()
+        .any(|table| table.has_rules(chain)))
+}
+
+fn read_existing_tables(wanted: &[&str]) -> io::Result<Vec<LegacyTable>> {
     let mut tables = Vec::new();
     for (list, is_ipv6) in [("ip_tables_names", false), ("ip6_tables_names", true)] {
         // A kernel without the module has no list, and a request for any other table would create it.
         let names = fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-        for name in names
-            .lines()
-            .filter(|name| ["raw", "mangle", "filter"].contains(name))
-        {
+        for name in names.lines().filter(|name| wanted.contains(name)) {
             tables.push(read_table(name, is_ipv6)?);
         }
     }

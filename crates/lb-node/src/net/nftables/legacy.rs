@@ -42,6 +42,14 @@ struct Extension<'a> {
 }
 
 impl LegacyTable {
+    /// Returns whether a user-defined chain has an entry besides the RETURN at its end.
+    pub(crate) fn has_rules(&self, chain: &str) -> bool {
+        let is_name = |entry: &Entry<'_>| entry.target.name == "ERROR";
+        let mut entries = self.split_entries();
+        entries.any(|entry| is_name(&entry) && parse_name(entry.target.data) == chain)
+            && entries.nth(1).is_some_and(|entry| !is_name(&entry))
+    }
+
     /// Returns the built-in chains, and the rules of all chains. A rule's handle is its number in the chain.
     pub(super) fn convert(&self) -> (Vec<BaseChain>, BTreeMap<ChainName, Vec<Rule>>) {
         let family = if self.is_ipv6 {
