@@ -3,9 +3,14 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr, time::Duration};
 
-use lb_node::net::{NetlinkClient, NetworkChanges, RouteCache, RouteKind, is_local_endpoint};
+use lb_node::net::{
+    FloatingAddress, NetlinkClient, NetworkChanges, RouteCache, RouteKind, is_local_endpoint,
+};
+use naru_lab::UPLINK;
 use naru_tests::{Netns, connect_with_veth};
 use tokio::time::timeout;
+
+use crate::{group::GroupBuilder, scene::NODE};
 
 fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -368,4 +373,31 @@ fn each_of_many_destinations_gets_its_own_route() {
             assert_eq!(is_unreachable, unreachable.contains(&ip), "{ip}");
         }
     });
+}
+
+#[test]
+fn removing_the_first_floating_address_of_a_subnet_leaves_the_others() {
+    let lab = GroupBuilder::nodes(1).build_hosts();
+    let host = lab.netns(NODE);
+    let sysctl = format!("ipv4/conf/{UPLINK}/promote_secondaries");
+    host.set_sysctls(&[("ipv4/conf/all/promote_secondaries", "0"), (&sysctl, "0")])
+        .unwrap();
+    host.run_inside(|| {
+        let ifindex = nix::net::if_::if_nametoindex(UPLINK).unwrap();
+        let [first, second] = ["203.0.113.1/24", "203.0.113.2/24"].map(|address| {
+            let floating = FloatingAddress {
+                address: address.parse().unwrap(),
+                ifindex,
+            };
+            floating.install(Duration::from_secs(60)).unwrap();
+            floating
+        });
+        first.remove().unwrap();
+        assert_eq!(FloatingAddress::list_installed().unwrap(), [second]);
+        assert_eq!(
+            std::fs::read_to_string(format!("/proc/sys/net/{sysctl}")).unwrap(),
+            "0\n"
+        );
+    })
+    .unwrap();
 }

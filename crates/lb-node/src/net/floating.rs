@@ -6,10 +6,10 @@
 //! without `IFA_PROTO`, such as that of RHEL 9, drops that mark in silence. There the short lifetime and
 //! the metric identify the address.
 
-use std::{io, net::IpAddr, time::Duration};
+use std::{fs, io, net::IpAddr, time::Duration};
 
 use ipnet::IpNet;
-use nix::errno::Errno;
+use nix::{errno::Errno, net::if_::if_indextoname};
 use rtnetlink::{
     packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, Parseable},
     packet_route::{
@@ -61,6 +61,32 @@ impl FloatingAddress {
     ///
     /// Fails if the kernel rejects the request.
     pub fn remove(self) -> io::Result<()> {
+        let sysctl = self.promote_secondaries();
+        let removed = self.send_removal();
+        removed.and(sysctl.map_or(Ok(()), |path| fs::write(path, "0")))
+    }
+
+    /// Keeps the kernel from removing the other IPv4 addresses of the subnet together with this one. Returns
+    /// the sysctl to turn off again, if it has been changed.
+    fn promote_secondaries(self) -> Option<String> {
+        let name = if_indextoname(self.ifindex)
+            .ok()
+            .filter(|_| self.address.addr().is_ipv4())?;
+        let path = format!(
+            "/proc/sys/net/ipv4/conf/{}/promote_secondaries",
+            name.to_string_lossy()
+        );
+        fs::read_to_string(&path)
+            .ok()
+            .filter(|value| value.trim() == "0")?;
+        // A container's sysctls are read-only. The agent then adds the other addresses again.
+        fs::write(&path, "1")
+            .inspect_err(|error| tracing::debug!("writing {path}: {error}"))
+            .ok()?;
+        Some(path)
+    }
+
+    fn send_removal(self) -> io::Result<()> {
         let request = RouteNetlinkMessage::DelAddress(self.build_message());
         let outcome = send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request);
         outcome
