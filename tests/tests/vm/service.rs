@@ -127,10 +127,6 @@ pub(crate) fn drain_survives_reboot() -> Result<(), Failed> {
     node.reboot();
     testbed.configure_hostname_and_addresses(node);
     node.wait_for("the agent answers", REBOOT_TIMEOUT, "naru status");
-    // The agent's first self-test waits for this thread, which in an emulator outlasts `naru status`.
-    let threads = format!("/proc/{}/task/*/comm", main_pid(node));
-    let is_verified = format!("! grep -qx verifier {threads} && naru status");
-    node.wait_for("all programs are verified", REBOOT_TIMEOUT, &is_verified);
     let backend = backend_address(testbed, drained);
     let status = node.naru_json("status");
     assert_eq!(status["drained"], serde_json::json!([backend]));
