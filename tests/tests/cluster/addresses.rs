@@ -6,9 +6,9 @@ use std::{thread::sleep, time::Duration};
 use naru_lab::{KubeCluster, KubeOptions};
 
 use crate::harness::{
-    NODES, default_options, deploy_nest_server, external_ip, get_field, kill_leader, kubectl,
-    scale_deployment, start_default_cluster, wait_for_external_ip, wait_for_responding_pods,
-    wait_until,
+    NODES, assert_no_request_failed, default_options, deploy_nest_server, external_ip, get_field,
+    kill_leader, kubectl, scale_deployment, start_default_cluster, start_load,
+    wait_for_external_ip, wait_for_responding_pods, wait_until,
 };
 
 /// Creates or updates an IPAddressPool, then waits so that the next change gets a later timestamp.
@@ -155,4 +155,35 @@ fn both_nodes_of_a_move_publish_an_event_with_the_reason() {
     });
     let gain = format!("node {:?} has gained", find_owner());
     wait_for_event(&kube, "nest-server", "addressGained", &gain);
+}
+
+#[test]
+fn a_cordon_moves_an_address_without_a_failed_request_and_the_last_node_keeps_it() {
+    let kube = start_default_cluster();
+    let url = deploy_nest_server(&kube, 3);
+    let find_owner = || {
+        get_field(
+            &kube,
+            "servicel2statuses -n naru-system",
+            ".items[*].status.node",
+        )
+    };
+    let load = start_load(&kube, &url);
+    let mut uncordoned = NODES.to_vec();
+    while !uncordoned.is_empty() {
+        let mut owner = String::new();
+        wait_until("a node without a cordon announces", || {
+            owner = find_owner();
+            uncordoned.contains(&&*owner)
+        });
+        kubectl(&kube, &format!("cordon {owner}"));
+        uncordoned.retain(|node| *node != owner);
+    }
+    sleep(Duration::from_secs(3));
+    assert_no_request_failed(&kube, "cordon", load);
+    kube.lab()
+        .netns("client")
+        .run_ip_batch("neigh flush all")
+        .unwrap();
+    kube.lab().client().get(&url).unwrap();
 }
