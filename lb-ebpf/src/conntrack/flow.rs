@@ -16,8 +16,8 @@ use crate::{
         table::{self, TableEntrySnapshot},
     },
     maps::{
-        ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, RESET_HOLDS, SERVICES, SNAT_ADDRS,
-        is_dry_run,
+        ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, PREVIOUS_OWNERS, RESET_HOLDS,
+        SERVICES, SNAT_ADDRS, is_dry_run,
     },
     packet::{
         headers::{FragmentKind, Headers},
@@ -152,6 +152,24 @@ fn has_backend_failed(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: 
     is_refused | !flow.state.contains(FlowState::REPLIED) & (flow.idle_ticks(now, true) != 0)
 }
 
+/// Returns whether a client acknowledges a SYN-ACK that has not passed this node, just after the VIP has moved.
+/// Its first SYN has then reached a slow backend through the previous owner, and only the repeat has come here.
+#[inline(always)]
+fn completes_handshake_of_previous_owner(
+    headers: &Headers,
+    flow: &Flow,
+    tuples: &FlowTuples,
+    now: u32,
+) -> bool {
+    let is_ack =
+        headers.tcp_flags & (tcp_flag::SYN | tcp_flag::RST | tcp_flag::ACK) == tcp_flag::ACK;
+    let awaits_reply =
+        (flow.state.0 & !FlowState::NAT.0 == FlowState::NEW.0) & (tuples.translated.protocol != 0);
+    is_ack & awaits_reply
+        && PREVIOUS_OWNERS.get_ptr(&headers.tuple.dst).is_some()
+        && are_tcp_resets_suppressed(&headers.tuple.dst, now)
+}
+
 /// Looks up the flow of a client's packet and refreshes its timeout.
 #[inline(always)]
 pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) -> FlowLookup {
@@ -169,6 +187,10 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::BackendFailed;
     }
     if headers.is_initial_syn() && flow.state.is_closing() {
+        return FlowLookup::NotFound;
+    }
+    if !is_dry_run() && completes_handshake_of_previous_owner(headers, &flow, tuples, now) {
+        entry::try_remove_unchanged_flow(found, tuples);
         return FlowLookup::NotFound;
     }
     if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {

@@ -132,6 +132,7 @@ pub(crate) fn register_tests() {
         .register(check_precedence);
     case("replicas: a replica replaces the entry of an ended connection from the same port")
         .register(check_reused_port);
+    case("replicas: a handshake that the previous owner completes replaces the flow of its repeated SYN").register(check_repeated_syn_after_move);
     case("replicas: session affinity continues on another node").register(check_affinity);
     case("replicas: a held VIP resets no unknown connection until the hold ends")
         .register(check_reset_holds);
@@ -357,6 +358,24 @@ fn check_affinity() {
     assert_eq!(import_all(&successor, &replicas), 2);
     for (syn, backend) in clients.iter().zip(backends).rev() {
         assert_eq!(successor.send_and_get_backend(syn), backend);
+    }
+}
+
+fn check_repeated_syn_after_move() {
+    for family in FAMILIES {
+        let pod = family.local_pods[0];
+        let mut node = TestNode::new(&[rr_service(&[family.vip], &[pod])]);
+        node.take_over_from(Some("192.168.56.102"));
+        hold_resets(&node, &family, Duration::from_secs(30));
+        let syn_ack = |client| tcp(pod, &family.client_addr(client), SYN | ACK);
+        node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
+        node.assert_verdict(first_hook(), &family.tcp_to_vip(0, ACK), Returned);
+        node.assert_verdict(TcEgress, &syn_ack(0), NotOurs);
+        node.assert_verdict(first_hook(), &family.tcp_to_vip(0, ACK), Returned);
+
+        node.assert_dnat_to_pod(&family.tcp_to_vip(1, SYN), pod);
+        node.assert_reverse_nat(&syn_ack(1), family.vip);
+        node.assert_dnat_to_pod(&family.tcp_to_vip(1, ACK), pod);
     }
 }
 
