@@ -10,7 +10,7 @@ use naru_lab::{
 
 use crate::{
     group::{GroupBuilder, other_nodes, wait_for_stable_owner},
-    scene::{cli_json, json_rows, wait_until, wait_with_timeout},
+    scene::{URL, cli_json, json_rows, wait_until, wait_with_timeout},
 };
 
 /// Asserts that a trial ended in a second without losses, and returns the start of that second.
@@ -233,8 +233,10 @@ fn a_node_powered_off_after_its_agent_stopped_gets_no_new_flows() {
     });
     assert_nothing_lost(&idle(), 0);
     cluster.power_on(other).unwrap();
-    wait_until("the node's pods get new flows again", || {
-        gets_requests(&idle())
+    // UDP flows without an entry keep their slots' previous backends for the drain window.
+    wait_until("the node's pods get new connections again", || {
+        let response = cluster.lab().client().get(URL).unwrap();
+        cluster.lab().pod(&response.pod).spec().node == *other
     });
 }
 
