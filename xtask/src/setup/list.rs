@@ -304,7 +304,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 17] = [
     },
     Prerequisite {
         name: "cross gcc",
-        purpose: "build the agent's TLS for the other architecture",
+        purpose: "build TLS and zstd for the other architecture",
         needed_by: &[Task::Cross],
         install_method: InstallMethod::Packages(
             Arch::CROSS.c_cross_compiler().0,

@@ -384,6 +384,7 @@ fn build_arm64_job(all: bool, test_args: &[String]) -> Result<GuestJob> {
     // Serialises the callers, because all arm64 guests share the downloads and installations below.
     static BUILD_LOCK: Mutex<()> = Mutex::new(());
     let _guard = BUILD_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    setup::ensure_prerequisites(&[setup::Task::Cross])?;
     let packet = build_test_binaries(&mut arm64_packet_test_command())?
         .pop()
         .context("cargo did not build the packet tests")?;
@@ -395,7 +396,6 @@ fn build_arm64_job(all: bool, test_args: &[String]) -> Result<GuestJob> {
         ],
     };
     if all {
-        setup::ensure_prerequisites(&[setup::Task::Cross])?;
         job.host_files.push((
             Arch::Arm64.build_static_naru(crate::image::UNPUBLISHED_REPOSITORY)?,
             "bin/naru",
