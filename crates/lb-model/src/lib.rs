@@ -259,7 +259,7 @@ pub struct NodeFacts {
     pub dsr_frontends_by_peer: BTreeMap<String, Arc<BTreeSet<Frontend>>>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
-    /// Whether socket-level load balancing is enabled for the node's own sockets.
+    /// Whether the programs on sockets or on the pods' veths translate, and so need the frontends.
     pub socket_lb_enabled: bool,
     /// Whether VIPs can fail over between this node and other nodes.
     pub vips_can_move_between_nodes: bool,

@@ -55,6 +55,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join nat-from-vip chat agent-killed",
     "join nat-from-vip plain-server chat agent-killed",
     "join third-node fast-heartbeat udp host-network node-client udp-flow switch-outage",
+    "file localhost host-network nat-guest",
 ];
 
 impl KnownFailure {

@@ -84,7 +84,8 @@ impl LocalNode {
             )
             .await?;
         node_facts.maglev_seed = options.datapath.flow_hash_seed;
-        node_facts.socket_lb_enabled = options.socket_lb_cgroup.is_some();
+        node_facts.socket_lb_enabled =
+            options.socket_lb_cgroup.is_some() || options.datapath.serves_internal_clients;
         node_facts.vips_can_move_between_nodes = options.gossip.is_some();
         let networks = &options.node_port_networks;
         node_facts.node_port_addresses = &snapshot.global_addresses(networks) - &direct_vips;
