@@ -348,7 +348,7 @@ impl AgentState {
         vips.publish_gossip_state(node, self.monitor.list_findings_to_gossip());
         vips.renew_arp_responder_deadline(node);
         self.connections
-            .record_gained_addresses(&actions.gained_addresses, node, vips);
+            .record_moved_addresses(&actions.gained_addresses, node, vips);
         self.connections.end_dead_connections(node, vips, datapath);
         self.events
             .record_address_moves(&actions.address_moves, |ip| {

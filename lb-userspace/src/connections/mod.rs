@@ -55,6 +55,8 @@ pub(crate) enum Event {
     /// This node has put these floating addresses on its interfaces. Each comes with whether the previous
     /// owner can still reach the clients without it.
     FloatingAddressesGained(BTreeMap<IpAddr, bool>),
+    /// These floating addresses are no longer on this node's interfaces.
+    FloatingAddressesLost(BTreeSet<IpAddr>),
     /// Health checks have passed or failed, and the maps reflect that.
     ChecksEnded(Vec<(EndpointKey, bool)>),
     /// The present set of nodes that would drop forwarded datagrams.
@@ -72,8 +74,11 @@ pub(crate) enum Ending {
     AbortSocketsToBackends(FailedBackendsByService),
     /// Aborts the sockets that have connected to these frontends before Naru could translate them.
     AbortSocketsToFrontends(Vec<SocketAddr>),
-    /// Removes the UDP flows that the host has masqueraded to these addresses while another host had them.
-    RemoveMasqueradedUdpFlows(BTreeSet<IpAddr>),
+    /// Removes the UDP flows for which the host has decided on masquerading before these addresses moved.
+    RemoveUdpFlowsOfHost {
+        addresses: BTreeSet<IpAddr>,
+        are_local: bool,
+    },
 }
 
 /// The rules that say which failures are certain enough to end connections.
@@ -95,8 +100,17 @@ impl ConnectionRules {
                 self.dead_nodes.record_stranded_owners(&gained, now);
                 let addresses = BTreeSet::from_iter(gained.into_keys());
                 endings.extend(
-                    (!addresses.is_empty()).then_some(Ending::RemoveMasqueradedUdpFlows(addresses)),
+                    (!addresses.is_empty()).then_some(Ending::RemoveUdpFlowsOfHost {
+                        addresses,
+                        are_local: true,
+                    }),
                 );
+            }
+            Event::FloatingAddressesLost(addresses) => {
+                endings.push(Ending::RemoveUdpFlowsOfHost {
+                    addresses,
+                    are_local: false,
+                });
             }
             Event::ChecksEnded(results) => {
                 endings = self.failed_backends.record_results(inputs, &results);

@@ -100,18 +100,22 @@ pub fn relax_conntrack_for_bridged_connections(vips: &BTreeSet<IpAddr>) -> io::R
         .try_for_each(relax_conntrack_window_checks_and_timeout)
 }
 
-/// Removes the conntrack entries of the UDP flows that this host has masqueraded on their way to
-/// `addresses`, and returns the clients' tuples.
+/// Removes the conntrack entries of the UDP flows to `addresses` whose NAT no longer fits, and returns the
+/// clients' tuples. If the addresses `are_local` now, those are the masqueraded flows, and otherwise the others.
 ///
 /// # Errors
 ///
 /// Fails if the kernel refuses the dump or a removal.
-pub fn remove_masqueraded_udp_entries(addresses: &BTreeSet<IpAddr>) -> io::Result<Vec<Tuple>> {
+pub fn remove_udp_entries_of_moved_addresses(
+    addresses: &BTreeSet<IpAddr>,
+    are_local: bool,
+) -> io::Result<Vec<Tuple>> {
     let mut requests = Vec::new();
     for_each_conntrack_entry(|connection| {
         let (original, reply) = (connection.original, connection.reply);
-        let is_masqueraded = reply.src == original.dst && reply.dst != original.src;
-        if is_masqueraded
+        let is_masqueraded = reply.dst != original.src;
+        if reply.src == original.dst
+            && is_masqueraded == are_local
             && original.protocol == Protocol::Udp as u8
             && addresses.contains(&original.dst.to_ip())
         {

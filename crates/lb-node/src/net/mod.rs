@@ -60,7 +60,7 @@ pub use self::{
     abort::abort_sockets,
     connections::{
         Connection, for_each_conntrack_entry, for_each_socket_connection, list_listeners,
-        relax_conntrack_for_bridged_connections, remove_masqueraded_udp_entries,
+        relax_conntrack_for_bridged_connections, remove_udp_entries_of_moved_addresses,
     },
     conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},

@@ -38,12 +38,17 @@ pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
                 log_aborted_sockets(aborted, "the API server's address");
             });
         }
-        Ending::RemoveMasqueradedUdpFlows(addresses) => {
+        Ending::RemoveUdpFlowsOfHost {
+            addresses,
+            are_local,
+        } => {
             let host_flows = datapath.open_host_flow_handle();
             spawn_blocking(move || {
-                if let Err(error) = host_flows.end_masqueraded_udp_flows(&addresses) {
+                if let Err(error) =
+                    host_flows.end_udp_flows_to_moved_addresses(&addresses, are_local)
+                {
                     tracing::warn!(
-                        "{error}; UDP flows that this host has masqueraded may get no replies (the kernel \
+                        "{error}; UDP flows that this host masquerades may get no replies (the kernel \
                          needs the module nf_conntrack_netlink)"
                     );
                 }

@@ -44,6 +44,8 @@ pub(super) struct Connections {
     snat_vip_neighbours: SnatVipNeighbours,
     affinity_renewal: AffinityRenewal,
     audits: FlowAudits,
+    /// The floating addresses that were on this host's interfaces after the last announcement.
+    floating_addresses: BTreeSet<IpAddr>,
 }
 
 impl Connections {
@@ -95,13 +97,23 @@ impl Connections {
         self.pending_events.push(event);
     }
 
-    /// Queues the events for the addresses that this node has just begun to announce.
-    pub(super) fn record_gained_addresses(
+    /// Queues the events for the addresses that this node has just `gained`, and for the floating ones that it has lost.
+    pub(super) fn record_moved_addresses(
         &mut self,
         gained: &BTreeSet<IpAddr>,
         node: &LocalNode,
         vips: &Vips,
     ) {
+        let installed = vips.floating().installer.list_addresses();
+        let installed = installed
+            .iter()
+            .map(|floating| floating.address.addr())
+            .collect();
+        let lost = &self.floating_addresses - &installed;
+        self.floating_addresses = installed;
+        if !lost.is_empty() {
+            self.record_event(Event::FloatingAddressesLost(lost));
+        }
         if gained.is_empty() {
             return;
         }

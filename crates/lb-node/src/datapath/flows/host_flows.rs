@@ -30,16 +30,20 @@ use crate::{
     net::{self, Connection},
 };
 
-/// A handle for ending the host's masqueraded UDP flows. It can be moved to another thread, because
+/// A handle for ending the host's UDP flows. It can be moved to another thread, because
 /// finding them needs a slow dump of the conntrack table.
 pub struct HostFlowHandle(CurrentMaps);
 
 impl HostFlowHandle {
-    /// Ends the masqueraded UDP flows to `addresses`, which this host has just taken over from another
-    /// host. Otherwise their datagrams would bypass the services on those addresses, and netfilter
-    /// would change the source port of any reply.
-    pub fn end_masqueraded_udp_flows(&self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
-        let removed = net::remove_masqueraded_udp_entries(addresses);
+    /// Ends the UDP flows to `addresses`, which have just moved to this host if they `are_local`, or else away.
+    /// A masqueraded flow would bypass the services on a local address, and netfilter would change the source
+    /// port of any reply. A flow that began while the address was local would leave without masquerading.
+    pub fn end_udp_flows_to_moved_addresses(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        are_local: bool,
+    ) -> Result<()> {
+        let removed = net::remove_udp_entries_of_moved_addresses(addresses, are_local);
         let requests = removed.map_err(|error| DatapathError::Map {
             map: table::HOST_FLOWS.name,
             reason: format!("removing conntrack entries: {error}"),
