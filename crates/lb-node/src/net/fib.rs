@@ -86,6 +86,18 @@ impl NetlinkClient {
         Ok(routes)
     }
 
+    /// Returns the gateways of the default routes.
+    ///
+    /// # Errors
+    /// Fails if the kernel does not answer.
+    pub async fn list_default_gateways(&self) -> Result<BTreeSet<IpAddr>> {
+        let mut gateways = BTreeSet::new();
+        for &probe in DEFAULT_ROUTE_LOOKUP_ADDRESSES.into_iter().flatten() {
+            gateways.extend(self.route_to(probe).await?.gateway);
+        }
+        Ok(gateways)
+    }
+
     /// Counts the next hops of all IPv6 default routes, by interface.
     pub(super) async fn count_ipv6_default_routers(&self) -> Result<BTreeMap<u32, usize>> {
         let build_request = || rtnetlink::RouteMessageBuilder::<Ipv6Addr>::new().build();

@@ -135,6 +135,14 @@ impl SilentInterfaceMonitor {
                         .splice(..0, on_link.take(PROBES_PER_TICK / 2));
                 }
             }
+            // The known neighbours may all be guests of a node that has failed.
+            if reception.ticks_with_probes_sent == 1 {
+                let mut gateways = netlink.list_default_gateways().await?;
+                gateways.retain(|ip| {
+                    snapshot.is_on_link(link.index, *ip) && !reception.neighbours.contains(ip)
+                });
+                reception.neighbours.splice(..0, gateways);
+            }
             reception.probe_neighbours(&mut self.prober, is_cut_off);
             self.activity_by_interface.insert(link.index, reception);
         }
