@@ -189,8 +189,10 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     if headers.is_initial_syn() && flow.state.is_closing() {
         return FlowLookup::NotFound;
     }
-    if !is_dry_run() && completes_handshake_of_previous_owner(headers, &flow, tuples, now) {
-        entry::try_remove_unchanged_flow(found, tuples);
+    if completes_handshake_of_previous_owner(headers, &flow, tuples, now) {
+        if !is_dry_run() {
+            entry::try_remove_unchanged_flow(found, tuples);
+        }
         return FlowLookup::NotFound;
     }
     if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
