@@ -4,3 +4,4 @@ pub(crate) mod dashboard;
 pub(crate) mod http;
 pub mod metrics;
 pub(crate) mod status_page;
+mod summary;
