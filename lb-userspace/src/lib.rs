@@ -25,6 +25,7 @@ mod thread_priority;
 
 #[cfg(test)]
 mod tests {
+    pub(crate) mod fixtures;
     mod ownership;
     mod service_digests;
 }

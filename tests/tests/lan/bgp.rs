@@ -507,24 +507,6 @@ fn a_vip_is_reported_while_the_router_does_not_accept_its_family() {
 }
 
 #[test]
-fn the_ipv6_next_hop_is_the_nodes_own_address_although_the_uplink_has_a_newer_one() {
-    let lab = GroupBuilder::nodes(3)
-        .with_dual_stack()
-        .with_pods("web", 1)
-        .build_hosts();
-    lab.netns(NODE)
-        .run_ip_batch("address add fd00::c0a8:3832/64 dev eth0 nodad\n")
-        .unwrap();
-    let (scene, _) = start_with_bgp_service(lab, "ferry");
-    scene.manifests.write_nodes(scene.lab.topology()).unwrap();
-    let router = Bird::start(&scene.lab, BIRD_CONFIG);
-    add_ipv6_service(&scene);
-    wait_until("the route has the address of the Node object", || {
-        learned_routes(&router).contains("BGP.next_hop: fd00::c0a8:3865")
-    });
-}
-
-#[test]
 fn an_aggregate_is_reported_while_it_draws_clients_of_a_service_without_a_local_pod() {
     let (scene, _) = start_with_bgp_service(
         GroupBuilder::nodes(3)

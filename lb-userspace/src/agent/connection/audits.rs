@@ -33,17 +33,47 @@ const LATE_ENTRY_PERIOD: Duration = Duration::from_secs(30);
 pub(super) struct FlowAudits {
     /// The search, which also returns its CPU time.
     running: JoinSet<anyhow::Result<(FlowAudit, Duration)>>,
+    schedule: AuditSchedule,
+    failure: Option<Finding>,
+    /// The failures by which flows are judged.
+    flow_failures: FlowFailures,
+}
+
+/// The facts about the last search that decide when the next one is due.
+#[derive(Default)]
+struct AuditSchedule {
     /// The time at which the maps were written that the last search has seen.
     audited_version: Option<Instant>,
     started_at: Option<Instant>,
     last_cpu_time: Duration,
     /// Whether the last search has found stray flows. Their correction may have missed some.
     needs_confirmation: bool,
-    failure: Option<Finding>,
-    /// The failures by which flows are judged.
-    flow_failures: FlowFailures,
-    /// The time at which those have last changed, or have come to concern further flows.
+    /// The time at which the failures have last changed, or have come to concern further flows.
     alerted_at: Option<Instant>,
+}
+
+impl AuditSchedule {
+    /// Returns whether to search now. `may_have_strays` tells whether flows can go astray without a change of
+    /// the maps.
+    fn is_search_due(
+        &self,
+        maps_written_at: Option<Instant>,
+        may_have_strays: impl Fn() -> bool,
+        now: Instant,
+    ) -> bool {
+        let has_passed = |time| self.started_at.is_none_or(|start| now >= start + time);
+        let is_due = self.audited_version != maps_written_at
+            || has_passed(REPEAT_INTERVAL) && (self.needs_confirmation || may_have_strays());
+        // Clients wait for the end of a failed flow, so its first search takes no pause.
+        let is_urgent = self.alerted_at > self.started_at;
+        let awaits_entries = self
+            .alerted_at
+            .is_some_and(|time| now < time + LATE_ENTRY_PERIOD)
+            && has_passed(REPEAT_INTERVAL / 4);
+        is_urgent
+            || (is_due || awaits_entries)
+                && has_passed(self.last_cpu_time * PAUSE_TO_CPU_TIME_RATIO)
+    }
 }
 
 /// The endpoints that a search has found to be still finishing connections.
@@ -57,31 +87,25 @@ impl FlowAudits {
     pub(super) fn record_failures(&mut self, failures: &FlowFailures, has_gained_addresses: bool) {
         if self.flow_failures != *failures || has_gained_addresses {
             self.flow_failures.clone_from(failures);
-            self.alerted_at = (*failures != FlowFailures::default()).then(Instant::now);
+            self.schedule.alerted_at = (*failures != FlowFailures::default()).then(Instant::now);
         }
     }
 
     /// Starts a search if the maps have changed, or if flows may have gone astray without that.
     pub(super) fn start_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
-        let pause = self.last_cpu_time * PAUSE_TO_CPU_TIME_RATIO;
-        let has_passed = |time| self.started_at.is_none_or(|start| start.elapsed() >= time);
-        let is_due = self.audited_version != node.applied.applied_at
-            || has_passed(REPEAT_INTERVAL)
-                && (self.needs_confirmation
-                    || node.finishing_endpoints.may_any_have_finished()
-                    || list_dsr_frontends_missing_on_peers(node).next().is_some());
-        // Clients wait for the end of a failed flow, so its first search takes no pause.
-        let is_urgent = self.alerted_at > self.started_at;
-        let awaits_entries = self
-            .alerted_at
-            .is_some_and(|time| time.elapsed() < LATE_ENTRY_PERIOD)
-            && has_passed(REPEAT_INTERVAL / 4);
-        if (is_urgent || (is_due || awaits_entries) && has_passed(pause))
+        let (maps_written_at, now) = (node.applied.applied_at, Instant::now());
+        let may_have_strays = || {
+            node.finishing_endpoints.may_any_have_finished()
+                || list_dsr_frontends_missing_on_peers(node).next().is_some()
+        };
+        if self
+            .schedule
+            .is_search_due(maps_written_at, may_have_strays, now)
             && self.running.is_empty()
             && let Some(auditor) = open_auditor(node, &self.flow_failures, datapath)
         {
-            (self.audited_version, self.started_at) =
-                (node.applied.applied_at, Some(Instant::now()));
+            self.schedule.audited_version = maps_written_at;
+            self.schedule.started_at = Some(Instant::now());
             self.running.spawn_blocking(move || {
                 let read_cpu_time = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
                 let before = read_cpu_time()?;
@@ -96,7 +120,7 @@ impl FlowAudits {
         match self.running.join_next().await {
             Some(joined) => {
                 let (audit, cpu_time) = joined??;
-                self.last_cpu_time = cpu_time;
+                self.schedule.last_cpu_time = cpu_time;
                 Ok(audit)
             }
             None => std::future::pending().await,
@@ -110,8 +134,8 @@ impl FlowAudits {
         node: &LocalNode,
         datapath: &Datapath,
     ) -> Option<EndpointsInUse> {
-        let searched_at = self.started_at?;
-        self.needs_confirmation = !searched.as_ref().is_ok_and(FlowAudit::is_clean);
+        let searched_at = self.schedule.started_at?;
+        self.schedule.needs_confirmation = !searched.as_ref().is_ok_and(FlowAudit::is_clean);
         self.failure = searched.as_ref().err().map(|error| {
             let cause = format!("flows may stay on backends that have left their service: {error}");
             Finding::new(FindingId::TaskFailed, "flows", cause)
@@ -164,4 +188,59 @@ fn list_dsr_frontends_missing_on_peers(
                 && frontends.any(|other| other == frontend)
         })
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CPU_TIME: Duration = Duration::from_millis(30);
+
+    /// Returns the milliseconds from a search to the next one. `edit` gets the time of the former.
+    fn measure_pause(edit: impl Fn(&mut AuditSchedule, Instant)) -> Option<u64> {
+        let start = Instant::now();
+        let mut schedule = AuditSchedule {
+            audited_version: Some(start),
+            started_at: Some(start),
+            last_cpu_time: CPU_TIME,
+            ..AuditSchedule::default()
+        };
+        edit(&mut schedule, start);
+        (0..5000).find(|millis| {
+            schedule.is_search_due(
+                Some(start),
+                || false,
+                start + Duration::from_millis(*millis),
+            )
+        })
+    }
+
+    #[test]
+    fn a_clean_table_is_searched_again_only_for_a_reason_and_a_new_failure_skips_the_pause() {
+        assert_eq!(measure_pause(|_, _| {}), None);
+        assert_eq!(
+            measure_pause(|schedule, _| schedule.audited_version = None),
+            Some(300)
+        );
+        assert_eq!(
+            measure_pause(|schedule, _| schedule.needs_confirmation = true),
+            Some(2000)
+        );
+        assert_eq!(
+            measure_pause(|schedule, start| schedule.alerted_at = Some(start + CPU_TIME)),
+            Some(0)
+        );
+    }
+
+    #[test]
+    fn the_search_repeats_after_a_failure_while_entries_of_other_nodes_may_arrive() {
+        assert_eq!(
+            measure_pause(|schedule, start| schedule.alerted_at = Some(start)),
+            Some(500)
+        );
+        let alert_long_before = |schedule: &mut AuditSchedule, start: Instant| {
+            schedule.alerted_at = start.checked_sub(LATE_ENTRY_PERIOD);
+        };
+        assert_eq!(measure_pause(alert_long_before), None);
+    }
 }

@@ -3,6 +3,7 @@
 mod affinity;
 mod audits;
 mod endings;
+mod peer_addresses;
 pub(super) mod replication;
 mod snat_neighbours;
 
@@ -14,10 +15,7 @@ use std::{
 
 use anyhow::Context;
 use lb_common::{Addr, AddressRoles};
-use lb_group::{
-    findings::Finding,
-    ownership::{Actions, LocalOwnership},
-};
+use lb_group::{findings::Finding, ownership::Actions};
 use lb_node::datapath::{Datapath, FlowAudit};
 use tokio::sync::mpsc;
 
@@ -297,31 +295,14 @@ fn plan_replication(
     vips: &Vips,
     is_served: impl Fn(IpAddr) -> bool,
 ) -> ReplicationPlan {
-    let (now, mut plan) = (Instant::now(), ReplicationPlan::default());
     let members = node.peers.gossip().other_members();
     let peers: BTreeSet<&String> = members
         .filter(|(_, member)| member.state.answers_pings)
         .map(|(name, _)| name)
         .collect();
     let histories = vips.ownership().list_owner_histories();
-    for (vip, history) in histories.filter(|(vip, _)| is_served(*vip)) {
-        for name in history
-            .list_flow_replication_targets(now)
-            .filter(|name| peers.contains(name))
-        {
-            let replicated = plan.vips_by_recipient.entry(name.clone()).or_default();
-            replicated.insert(vip.into());
-        }
-        match history.local_ownership {
-            LocalOwnership::Never => {}
-            LocalOwnership::Current => _ = plan.owned_vips.insert(vip.into()),
-            LocalOwnership::EndedAt(time) => {
-                let owner = history.remote_owner.clone();
-                let heir = owner.filter(|_| now >= time + RESET_HOLD_PERIOD);
-                plan.new_owner_by_released_vip.insert(vip.into(), heir);
-            }
-        }
-    }
+    let histories = histories.filter(|(vip, _)| is_served(*vip));
+    let mut plan = ReplicationPlan::from_histories(histories, &peers, Instant::now());
     let addresses = node.peers.forwarding().on_link_addresses();
     plan.peer_addresses = addresses
         .map(|(name, ip)| (name.clone(), ip.into()))
@@ -343,24 +324,13 @@ fn plan_replication(
     plan
 }
 
-/// Returns the addresses of a peer that no other member has, also if the source no longer lists that peer.
 fn list_own_addresses_of_peer(node: &LocalNode, peer: &str) -> Vec<IpAddr> {
-    let view = &node.peers.gossip().membership_view;
-    let listed = node
-        .list_node_addresses()
-        .filter_map(|(ip, name)| (name == peer).then_some(ip));
-    let last_state = view.absent_member_states.get(peer).into_iter();
-    let gossiped = last_state.flat_map(|state| state.host_addresses.iter().copied());
-    let is_shared = |ip: &IpAddr| {
-        view.members
-            .iter()
-            .any(|(name, member)| name != peer && member.state.host_addresses.contains(ip))
-    };
-    listed.chain(gossiped).filter(|ip| !is_shared(ip)).collect()
+    let addresses = node.list_node_addresses();
+    let listed = addresses.filter_map(|(ip, name)| (name == peer).then_some(ip));
+    peer_addresses::select_own_addresses_of_peer(peer, listed, &node.peers.gossip().membership_view)
 }
 
-/// Returns whether the previous owner of the floating address `ip` can still reach its clients. It cannot
-/// if neither it nor this host has an address of its own on their link.
+/// Returns whether `name`, the previous owner of the floating address `ip`, can still reach its clients.
 fn can_previous_owner_reach_clients(node: &LocalNode, vips: &Vips, name: &str, ip: IpAddr) -> bool {
     let member = node.peers.gossip().membership_view.members.get(name);
     let candidacies = &vips.eligibility().candidacy_by_floating_address;
@@ -370,13 +340,13 @@ fn can_previous_owner_reach_clients(node: &LocalNode, vips: &Vips, name: &str, i
     let (Some(Ok(placements)), Some(member)) = (placements, member) else {
         return true;
     };
-    let is_own =
-        |address: &IpAddr| address.is_ipv4() == ip.is_ipv4() && !candidacies.contains_key(address);
     placements.iter().any(|placement| {
-        let mut subnets = node.host.links().list_subnets_of(placement.ifindex);
-        let addresses = member.state.host_addresses.iter();
-        let mut addresses = addresses.filter(|address| is_own(address));
-        subnets.any(|subnet| is_own(&subnet.addr()))
-            || addresses.any(|address| placement.address.contains(address))
+        let subnets = node.host.links().list_subnets_of(placement.ifindex);
+        peer_addresses::has_fixed_address_on_link(
+            placement.address,
+            subnets.map(|subnet| subnet.addr()),
+            member.state.host_addresses.iter().copied(),
+            |address| candidacies.contains_key(address),
+        )
     })
 }

@@ -168,11 +168,11 @@ impl BgpAdvertiser {
             }
             if allowed_routes.keys().any(is_aggregate) {
                 let (configured_routes, configured_vips) = &*configured;
-                let unserved = configured_vips.difference(&vips).filter_map(|&ip| {
-                    let route = find_longest_match(configured_routes, ip)?;
-                    allowed_routes.contains_key(&route).then_some((ip, route))
-                });
-                aggregate_by_unserved_vip.extend(unserved);
+                aggregate_by_unserved_vip.extend(find_aggregates_that_draw_clients(
+                    configured_vips.difference(&vips),
+                    configured_routes,
+                    &allowed_routes,
+                ));
             }
             let (routes, vips) = match kept_at_exit.filter(|_| peer.graceful_restart != Some(true))
             {
@@ -410,6 +410,19 @@ fn advertisement_matches(
         && (advertisement.peers.is_empty() || advertisement.peers.contains(peer_name))
 }
 
+/// Returns those `unserved_vips` whose most specific route among the `configured` ones is one that this node
+/// has `advertised`, each with that route.
+fn find_aggregates_that_draw_clients<'a>(
+    unserved_vips: impl Iterator<Item = &'a IpAddr>,
+    configured: &BTreeMap<IpNet, RouteAttributes>,
+    advertised: &BTreeMap<IpNet, RouteAttributes>,
+) -> impl Iterator<Item = (IpAddr, IpNet)> {
+    unserved_vips.filter_map(|&ip| {
+        let route = find_longest_match(configured, ip)?;
+        advertised.contains_key(&route).then_some((ip, route))
+    })
+}
+
 fn is_aggregate(route: &IpNet) -> bool {
     route.prefix_len() < route.max_prefix_len()
 }
@@ -429,4 +442,51 @@ fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
 /// Returns whether any selector matches `labels`. An empty list of selectors matches everything.
 fn selectors_match(selectors: &[Selector], labels: &Labels) -> bool {
     selectors.is_empty() || selectors.iter().any(|selector| selector.matches(labels))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::{VIP, build_routed_state, build_snapshot};
+
+    #[test]
+    fn an_aggregate_draws_the_clients_of_an_unserved_vip_until_that_has_a_host_route() {
+        let (mut desired, peer) = (build_routed_state(&["a"]), "192.168.56.1".to_owned());
+        let host_routes = desired.bgp_advertisements.remove("bgp").unwrap();
+        let aggregated = BgpAdvertisementConfig {
+            aggregation_lengths: [24, 64],
+            ..host_routes.clone()
+        };
+        let advertised = [("10.99.7.0/24".parse().unwrap(), RouteAttributes::default())].into();
+        let mut report_after_adding = |name: &str, advertisement| {
+            (desired.bgp_advertisements).insert(name.to_owned(), advertisement);
+            let (configured, vips) = routes_for_peer(&desired, &Labels::new(), &peer, |_| true);
+            let unserved = find_aggregates_that_draw_clients(vips.iter(), &configured, &advertised);
+            let advertiser = BgpAdvertiser {
+                aggregate_by_unserved_vip: unserved.collect(),
+                ..BgpAdvertiser::default()
+            };
+            advertiser.list_unserved_vips_in_aggregates().next()
+        };
+        let (vip, finding) = report_after_adding("aggregated", aggregated).unwrap();
+        assert_eq!((vip, finding.id()), (VIP, FindingId::AggregateDrawsClients));
+        assert!(finding.is_trouble() && finding.to_string().contains("10.99.7.0/24"));
+        assert_eq!(report_after_adding("host-routes", host_routes), None);
+    }
+
+    #[test]
+    fn the_ipv6_next_hop_is_the_nodes_own_address_although_the_uplink_has_a_newer_one() {
+        let snapshot = build_snapshot(&["fd00::50/64", "fd00::101/64"]);
+        let find_next_hop = |node: Option<&Node>| {
+            let mut advertiser = BgpAdvertiser::default();
+            advertiser.update_host_addresses(&snapshot, vec![2], "a", node);
+            advertiser.next_hop_candidates[0].1.to_string()
+        };
+        let node = Node {
+            addresses: ["fd00::101".parse().unwrap()].into(),
+            ..Node::default()
+        };
+        assert_eq!(find_next_hop(None), "fd00::50");
+        assert_eq!(find_next_hop(Some(&node)), "fd00::101");
+    }
 }

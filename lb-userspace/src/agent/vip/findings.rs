@@ -1,12 +1,17 @@
 //! Derives the findings about addresses that clients cannot reach.
 
-use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr, time::Instant};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Instant,
+};
 
 use lb_group::{
-    election::IneligibleReason,
+    election::{IneligibleReason, VipGroup},
     findings::{Finding, FindingId, Symptom},
 };
-use lb_model::TrafficPolicy;
+use lb_model::{Node, TrafficPolicy};
 use lb_node::datapath::Datapath;
 
 use super::{Vips, routes};
@@ -21,7 +26,11 @@ impl Vips {
             .chain(self.bgp.list_vips_without_route())
             .chain(self.bgp.list_unserved_vips_in_aggregates())
             .chain(routes::list_vips_that_no_node_advertises(node))
-            .chain(list_unserved_node_addresses(node));
+            .chain(list_unserved_node_addresses(
+                node.source.nodes(),
+                &node.addresses.assigner().build_vip_groups(),
+                |name| node.peers.gossip().is_node_down(name),
+            ));
         // Without a backend, the trouble is the service's and not its address's.
         let with_backend =
             LazyCell::new(|| BTreeSet::from_iter(node.applied.list_vips_with_usable_backend()));
@@ -108,17 +117,20 @@ impl Vips {
 
 /// Returns each VIP that is the address of a node that cannot serve it, with its finding. No other node
 /// can take such an address.
-fn list_unserved_node_addresses(node: &LocalNode) -> Vec<(IpAddr, Finding)> {
-    let groups = node.addresses.assigner().build_vip_groups();
+fn list_unserved_node_addresses<'a>(
+    nodes: impl Iterator<Item = (&'a String, &'a Node)>,
+    groups: &BTreeMap<IpAddr, VipGroup<'_>>,
+    is_node_down: impl Fn(&str) -> bool,
+) -> Vec<(IpAddr, Finding)> {
     let mut unserved = Vec::new();
-    for (name, object) in node.source.nodes() {
+    for (name, object) in nodes {
         for (&ip, group) in object
             .addresses
             .iter()
             .filter_map(|ip| groups.get_key_value(ip))
         {
             let is_local = group.external_traffic_policy == TrafficPolicy::Local;
-            let (fault, remedy) = if node.peers.gossip().is_node_down(name) {
+            let (fault, remedy) = if is_node_down(name) {
                 ("is down", "bring it back")
             } else if is_local && !group.has_serving_endpoint_on(name) {
                 (
@@ -137,4 +149,35 @@ fn list_unserved_node_addresses(node: &LocalNode) -> Vec<(IpAddr, Finding)> {
         }
     }
     unserved
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_group::election::vip_groups;
+    use lb_model::DesiredState;
+
+    use super::*;
+    use crate::tests::fixtures::{VIP, build_routed_state, edit_services};
+
+    #[test]
+    fn a_nodes_own_address_is_unserved_while_it_is_down_or_lacks_the_local_pod() {
+        let node = Node {
+            addresses: [VIP].into(),
+            ..Node::default()
+        };
+        let report = |desired: &DesiredState, name: &str, is_down| {
+            let name = name.to_owned();
+            let nodes = [(&name, &node)].into_iter();
+            let findings = list_unserved_node_addresses(nodes, &vip_groups(desired), |_| is_down);
+            String::from_iter(findings.iter().map(|(_, finding)| finding.to_string()))
+        };
+        let mut desired = build_routed_state(&["a"]);
+        assert_eq!(report(&desired, "b", false), "");
+        assert!(report(&desired, "a", true).contains("node a, which is down"));
+        edit_services(&mut desired, |service| {
+            service.external_policy = TrafficPolicy::Local
+        });
+        assert_eq!(report(&desired, "a", false), "");
+        assert!(report(&desired, "b", false).contains("node b, which has no pod"));
+    }
 }

@@ -41,6 +41,15 @@ impl LingeringVips {
         without_backend: &[(IpAddr, LocalOwnership)],
         datapath: &Datapath,
     ) {
+        self.record_vips_without_backend(without_backend, Instant::now());
+        self.start_scan_if_due(datapath);
+    }
+
+    fn record_vips_without_backend(
+        &mut self,
+        without_backend: &[(IpAddr, LocalOwnership)],
+        now: Instant,
+    ) {
         let all: BTreeSet<IpAddr> = without_backend.iter().map(|(ip, _)| *ip).collect();
         self.vips.retain(|ip| all.contains(ip));
         self.idle_vips.retain(|ip| all.contains(ip));
@@ -48,13 +57,17 @@ impl LingeringVips {
             let was_just_owned = match tenure {
                 LocalOwnership::Never => false,
                 LocalOwnership::Current => true,
-                LocalOwnership::EndedAt(time) => time.elapsed() < HANDOVER_PERIOD,
+                LocalOwnership::EndedAt(time) => now < time + HANDOVER_PERIOD,
             };
             if was_just_owned && !self.idle_vips.contains(&ip) && self.vips.insert(ip) {
                 self.next_scan_at = None;
             }
         }
-        self.start_scan_if_due(datapath);
+    }
+
+    fn record_idle_vips(&mut self, idle: BTreeSet<IpAddr>) {
+        let ended = idle.into_iter().filter(|ip| self.vips.remove(ip));
+        self.idle_vips.extend(ended);
     }
 
     /// Collects the result of the last scan, and starts the next one if it is due. Returns whether a VIP
@@ -71,10 +84,7 @@ impl LingeringVips {
                 .map_err(anyhow::Error::from)
                 .and_then(|idle| Ok(idle?))
             {
-                Ok(idle) => {
-                    let ended = idle.into_iter().filter(|ip| self.vips.remove(ip));
-                    self.idle_vips.extend(ended);
-                }
+                Ok(idle) => self.record_idle_vips(idle),
                 Err(error) => tracing::warn!(
                     "looking for connections to addresses without a backend failed, and will be tried \
                      again: {error}"
@@ -98,5 +108,38 @@ impl LingeringVips {
         self.running_flow_table_scan = Some(spawn_blocking(move || {
             flows.select_vips_without_connections(vips)
         }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::VIP;
+
+    #[test]
+    fn a_vip_lingers_on_its_present_or_recent_owner() {
+        let start = Instant::now();
+        let lingers = |ownership, elapsed| {
+            let mut lingering = LingeringVips::default();
+            lingering.record_vips_without_backend(&[(VIP, ownership)], start + elapsed);
+            lingering.vips.contains(&VIP)
+        };
+        assert!(lingers(LocalOwnership::Current, HANDOVER_PERIOD));
+        assert!(lingers(LocalOwnership::EndedAt(start), HANDOVER_PERIOD / 2));
+        assert!(!lingers(LocalOwnership::EndedAt(start), HANDOVER_PERIOD));
+        assert!(!lingers(LocalOwnership::Never, Duration::ZERO));
+    }
+
+    #[test]
+    fn an_idle_vip_lingers_again_only_after_it_has_had_a_backend() {
+        let (owned, now) = ([(VIP, LocalOwnership::Current)], Instant::now());
+        let mut lingering = LingeringVips::default();
+        lingering.record_vips_without_backend(&owned, now);
+        lingering.record_idle_vips([VIP].into());
+        lingering.record_vips_without_backend(&owned, now);
+        assert!(lingering.vips.is_empty());
+        lingering.record_vips_without_backend(&[], now);
+        lingering.record_vips_without_backend(&owned, now);
+        assert!(lingering.vips.contains(&VIP));
     }
 }

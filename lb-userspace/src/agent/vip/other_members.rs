@@ -17,20 +17,28 @@ use crate::agent::local_node::peer::members::GossipState;
 /// The states of the live members other than this node, by name.
 pub(super) struct OtherMembers<'a>(BTreeMap<&'a String, &'a MemberState>);
 
+impl<'a> FromIterator<(&'a String, &'a MemberState)> for OtherMembers<'a> {
+    fn from_iter<I: IntoIterator<Item = (&'a String, &'a MemberState)>>(members: I) -> Self {
+        Self(members.into_iter().collect())
+    }
+}
+
 impl<'a> OtherMembers<'a> {
     pub(super) fn from_gossip(gossip: &'a GossipState) -> Self {
-        Self(
-            gossip
-                .other_members()
-                .map(|(name, member)| (name, &*member.state))
-                .collect(),
-        )
+        let members = gossip.other_members();
+        members
+            .map(|(name, member)| (name, &*member.state))
+            .collect()
+    }
+
+    pub(super) fn list_states(&self) -> impl Iterator<Item = &'a MemberState> + Clone {
+        self.0.values().copied()
     }
 
     pub(super) fn list_election_states(
         &self,
     ) -> impl Iterator<Item = &'a MemberElectionState> + Clone {
-        self.0.values().map(|state| &state.vip_election_state)
+        self.list_states().map(|state| &state.vip_election_state)
     }
 
     pub(super) fn may_serve_vip(&self, ip: IpAddr) -> bool {

@@ -1,26 +1,20 @@
-//! Decides which VIPs this node advertises by BGP, and prepares for the connections that routers then
+//! Advertises VIPs by BGP, and prepares for the connections that routers then
 //! spread over the nodes.
 //!
 //! A node that joins an ECMP group does not know how the slots have changed before. For one drain
 //! window it therefore forwards unknown connections to an established node (`PREVIOUS_OWNERS`).
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
-use lb_common::{Addr, PacketTooBigRelayTargets};
 use lb_group::{
-    election::{EXCLUDE_LB_LABEL, VipGroup},
     findings::{Finding, FindingId},
     member::ForwardingFeature,
     ownership::Actions,
 };
-use lb_model::{DesiredState, Node, TrafficPolicy};
 use lb_node::datapath::{Datapath, DatapathError};
 
-use super::{Vips, bgp, other_members::OtherMembers};
-use crate::agent::{Options, local_node::LocalNode, stop_signals::StopReason};
+use super::{Vips, advertisers::Advertisers, other_members::OtherMembers};
+use crate::agent::{local_node::LocalNode, stop_signals::StopReason};
 
 impl Vips {
     /// Adds the VIPs that this node begins to advertise by BGP to `gained`, and selects for each a peer
@@ -56,14 +50,13 @@ impl Vips {
         node: &LocalNode,
         actions: &mut Actions,
     ) {
-        let Some(desired) = node
-            .addresses
-            .desired()
-            .filter(|_| has_routed_service_of_proxy(node))
-        else {
+        if !has_routed_service_of_proxy(node) {
+            return;
+        }
+        let Some(advertisers) = collect_advertisers(node) else {
             return;
         };
-        let (gossip, this_node) = (node.peers.gossip(), &node.options.node_name);
+        let (gossip, forwarding) = (node.peers.gossip(), node.peers.forwarding());
         let is_session_down = self
             .bgp
             .session_statuses()
@@ -72,40 +65,21 @@ impl Vips {
             || gossip
                 .list_findings_of_peers()
                 .any(|finding| finding.id == FindingId::BgpSessionDown.name());
-        let (earlier, later): (Vec<&String>, Vec<&String>) = gossip
-            .known_peers
-            .keys()
-            .partition(|name| *name < this_node);
-        let is_announced_only = |name| {
-            desired
-                .services
-                .get(name)
-                .is_some_and(|service| service.is_announced_only)
-        };
-        for (vip, group) in &node.addresses.assigner().build_vip_groups() {
-            if !group.announce_scope.is_empty()
-                || !group
-                    .service_names
-                    .iter()
-                    .any(|name| is_announced_only(*name))
-            {
-                continue;
-            }
-            let successor = later.iter().chain(&earlier).find(|name| {
+        let next_nodes = advertisers.list_next_nodes_for_proxy(
+            &node.options.node_name,
+            gossip.known_peers.keys(),
+            |name, vip| {
                 !gossip.is_node_down(name)
-                    && group.may_node_advertise_over_bgp(name)
-                    && node
-                        .peers
-                        .forwarding()
-                        .peer_address_for_forwarding(name, *vip)
-                        .is_some()
-            });
-            if let Some(&successor) = successor {
-                self.ownership.set_previous_owner(*vip, successor.clone());
+                    && forwarding.peer_address_for_forwarding(name, vip).is_some()
+            },
+        );
+        for (vip, next_node) in next_nodes {
+            if let Some(next_node) = next_node {
+                self.ownership.set_previous_owner(vip, next_node.clone());
             }
             actions
                 .addresses_to_suppress_tcp_resets_for
-                .extend(is_session_down.then_some(*vip));
+                .extend(is_session_down.then_some(vip));
         }
     }
 
@@ -119,8 +93,14 @@ impl Vips {
         let labels = node_object
             .map(|node| node.labels.clone())
             .unwrap_or_default();
-        let is_stopping = self.stop_reason.is_some();
-        let shared = select_shared_routes(node, desired_with_addresses, vips, is_stopping);
+        let advertisers = (!vips.is_empty()).then(|| collect_advertisers(node));
+        let shared = advertisers
+            .flatten()
+            .map_or_else(BTreeSet::new, |advertisers| {
+                let members = OtherMembers::from_gossip(node.peers.gossip());
+                let others = members.list_advertisers(self.stop_reason.is_some());
+                advertisers.select_shared_routes(vips, others)
+            });
         // A standalone node cannot know of other advertisers, and keeps its routes only if it restarts.
         let kept_at_exit = self.stop_reason.map(|reason| {
             match node.peers.gossip().is_standalone() && reason != StopReason::Restart {
@@ -148,38 +128,19 @@ impl Vips {
         node: &LocalNode,
         announceable: &BTreeSet<IpAddr>,
     ) -> BTreeSet<IpAddr> {
-        let desired_with_addresses = node.addresses.desired();
-        let Some(desired_with_addresses) =
-            desired_with_addresses.filter(|desired| !desired.bgp_peers.is_empty())
-        else {
+        let may_announce = node.options.announce_vips && !node.store.state().in_maintenance;
+        let advertisers = (may_announce && has_bgp_peers(node)).then(|| collect_advertisers(node));
+        let Some(advertisers) = advertisers.flatten() else {
             return BTreeSet::new();
         };
-        let options = &node.options;
-        let default_node = Node::default();
-        let node_object = desired_with_addresses
-            .nodes
-            .get(&options.node_name)
-            .unwrap_or(&default_node);
-        let may_announce = options.announce_vips
-            && may_node_advertise(node_object, options)
-            && !node.store.state().in_maintenance;
-        let vip_groups = node.addresses.assigner().build_vip_groups();
         let should_advertise = |&ip: &IpAddr| {
-            let group = vip_groups
-                .get(&ip)
-                .filter(|group| group.has_serving_endpoint());
             // A new route waits for gossip to converge, so that this node knows the VIP's previous
             // owners.
             let may_advertise_now =
                 node.peers.gossip().is_converged() || self.bgp.advertised_vips.contains_key(&ip);
-            may_announce
-                && may_advertise_now
+            may_advertise_now
                 && self.eligibility.can_serve_vip(ip)
-                && group.is_some_and(|group| group.may_node_advertise_over_bgp(&options.node_name))
-                && desired_with_addresses
-                    .bgp_advertisements_for(ip)
-                    .next()
-                    .is_some()
+                && advertisers.may_advertise_vip(&node.options.node_name, ip)
         };
         announceable
             .iter()
@@ -189,77 +150,37 @@ impl Vips {
     }
 }
 
+/// Gathers the inputs of the decisions about routes. Returns `None` without a valid configuration.
+fn collect_advertisers(node: &LocalNode) -> Option<Advertisers<'_>> {
+    Some(Advertisers {
+        desired: node.addresses.desired()?,
+        groups: node.addresses.assigner().build_vip_groups(),
+        ignores_exclude_label: node.options.ignore_exclude_from_lb_label,
+    })
+}
+
+fn has_bgp_peers(node: &LocalNode) -> bool {
+    let desired = node.addresses.desired();
+    desired.is_some_and(|desired| !desired.bgp_peers.is_empty())
+}
+
 /// Returns whether BGP is in use, and a service asks for mode `announce`.
 pub(super) fn has_routed_service_of_proxy(node: &LocalNode) -> bool {
-    node.addresses
-        .assigner()
-        .find_service_asking_for_proxy()
-        .is_some()
-        && node
-            .addresses
-            .desired()
-            .is_some_and(|desired| !desired.bgp_peers.is_empty())
-}
-
-/// Returns those of the advertised `vips` that another member can advertise too.
-fn select_shared_routes(
-    node: &LocalNode,
-    desired: &DesiredState,
-    vips: &BTreeSet<IpAddr>,
-    is_stopping: bool,
-) -> BTreeSet<IpAddr> {
-    let (gossip, default_node) = (node.peers.gossip(), Node::default());
-    if vips.is_empty() {
-        return BTreeSet::new();
-    }
-    let members = OtherMembers::from_gossip(gossip);
-    let others = members.list_advertisers(is_stopping).filter_map(|name| {
-        let object = desired.nodes.get(name).unwrap_or(&default_node);
-        may_node_advertise(object, &node.options).then_some((name, object))
-    });
-    let groups = node.addresses.assigner().build_vip_groups();
-    let sole = bgp::find_vips_without_advertiser(desired, &groups, &others.collect());
-    vips - &BTreeSet::from_iter(sole)
-}
-
-fn may_node_advertise(node: &Node, options: &Options) -> bool {
-    let is_excluded =
-        node.labels.contains_key(EXCLUDE_LB_LABEL) && !options.ignore_exclude_from_lb_label;
-    !is_excluded && !node.network_unavailable
+    let assigner = node.addresses.assigner();
+    assigner.find_service_asking_for_proxy().is_some() && has_bgp_peers(node)
 }
 
 /// Returns each VIP that depends on BGP but that the configuration lets no running node advertise, with
 /// its finding.
 pub(super) fn list_vips_that_no_node_advertises(node: &LocalNode) -> Vec<(IpAddr, Finding)> {
-    let Some(desired) = node.addresses.desired() else {
+    let Some(advertisers) = collect_advertisers(node) else {
         return Vec::new();
     };
-    let (default_node, members) = (
-        Node::default(),
-        &node.peers.gossip().membership_view.members,
-    );
-    let names = desired
-        .nodes
-        .keys()
-        .chain(members.keys())
+    let gossip = node.peers.gossip();
+    let names = (advertisers.desired.nodes.keys())
+        .chain(gossip.membership_view.members.keys())
         .chain([&node.options.node_name]);
-    let nodes = names.map(|name| (name, desired.nodes.get(name).unwrap_or(&default_node)));
-    let nodes: BTreeMap<&String, &Node> = nodes
-        .filter(|(name, object)| {
-            may_node_advertise(object, &node.options) && !node.peers.gossip().is_node_down(name)
-        })
-        .collect();
-    let groups = node.addresses.assigner().build_vip_groups();
-    let vips = bgp::find_vips_without_advertiser(desired, &groups, &nodes).into_iter();
-    let report = |ip| {
-        Finding::new(
-            FindingId::NoAdvertiser,
-            ip,
-            format!("no node advertises {ip} by BGP"),
-        )
-    };
-    let routed_only = vips.filter(|ip| groups[ip].announce_scope.is_empty());
-    routed_only.map(|ip| (ip, report(ip))).collect()
+    advertisers.report_vips_without_advertiser(names.filter(|name| !gossip.is_node_down(name)))
 }
 
 /// Writes into the BPF maps the nodes to which ICMP "packet too big" errors are relayed, for each
@@ -268,39 +189,16 @@ pub(super) fn update_path_mtu_relays(
     node: &LocalNode,
     datapath: &mut Datapath,
 ) -> Result<(), DatapathError> {
-    let desired = node.addresses.desired();
-    let mut relays = BTreeMap::new();
-    if let Some(desired) = desired.filter(|desired| !desired.bgp_peers.is_empty()) {
-        for (vip, group) in node.addresses.assigner().build_vip_groups() {
-            if group.external_traffic_policy == TrafficPolicy::Local
-                && desired.bgp_advertisements_for(vip).next().is_some()
-            {
-                relays.insert(vip, select_packet_too_big_relay_targets(node, vip, &group));
-            }
-        }
-    }
-    datapath.set_packet_too_big_relay_targets(&relays)
-}
-
-fn select_packet_too_big_relay_targets(
-    node: &LocalNode,
-    vip: IpAddr,
-    group: &VipGroup<'_>,
-) -> PacketTooBigRelayTargets {
-    let find_address = |peer: &str| {
-        let is_reachable = !node.peers.gossip().is_node_down(peer)
-            && !node.peers.dsr_paths().failing_peers().contains(peer);
-        let address = node
-            .peers
-            .forwarding()
-            .peer_address_for_forwarding(peer, vip);
-        address.filter(|_| is_reachable).map(Addr::from)
+    let peers = &node.peers;
+    let find_address = |peer: &str, vip| {
+        let is_reachable =
+            !peers.gossip().is_node_down(peer) && !peers.dsr_paths().failing_peers().contains(peer);
+        let address = peers.forwarding().peer_address_for_forwarding(peer, vip);
+        address.filter(|_| is_reachable)
     };
-    let nodes = group.list_nodes_with_serving_endpoint();
-    let this_node = node.options.node_name.as_str();
-    let mut later_nodes = nodes.clone().filter(|peer| *peer > this_node);
-    PacketTooBigRelayTargets {
-        target_for_errors_from_routers: nodes.clone().find_map(find_address).unwrap_or_default(),
-        target_for_errors_from_nodes: later_nodes.find_map(find_address).unwrap_or_default(),
-    }
+    let advertisers = has_bgp_peers(node).then(|| collect_advertisers(node));
+    let relays = advertisers.flatten().map(|advertisers| {
+        advertisers.select_packet_too_big_relays(&node.options.node_name, find_address)
+    });
+    datapath.set_packet_too_big_relay_targets(&relays.unwrap_or_default())
 }

@@ -8,11 +8,12 @@ use std::{
 
 use lb_common::{ForwardingMode, Protocol};
 use lb_group::findings::{Finding, FindingId};
-use lb_model::{Endpoint, Service, TrafficPolicy};
+use lb_model::{DesiredState, Endpoint, Service, TrafficPolicy};
 use lb_node::{compile::is_on_this_node, datapath::Datapath};
 
 use super::{
     Vips,
+    other_members::OtherMembers,
     selftest::{
         attempts::{ConnectionAttemptMonitor, Surroundings},
         dry_run,
@@ -73,19 +74,23 @@ impl PathTests {
         )
     }
 
-    fn update_vips_at_start(&mut self, node: &LocalNode, now: Instant) {
-        let gossip = node.peers.gossip();
+    fn update_vips_at_start(
+        &mut self,
+        members: &OtherMembers<'_>,
+        is_converged: bool,
+        now: Instant,
+    ) {
         let list_announced = || {
-            gossip
-                .other_members()
-                .map(|(_, member)| &member.state.vip_election_state.announced_vips)
+            members
+                .list_election_states()
+                .map(|state| &state.announced_vips)
         };
         match self.gossip_converged_at {
             None => {
                 for &ip in list_announced().flatten() {
                     self.vips_at_start.entry(ip).or_default();
                 }
-                self.gossip_converged_at = gossip.is_converged().then_some(now);
+                self.gossip_converged_at = is_converged.then_some(now);
             }
             Some(time) if now >= time + MAX_PREEMPTION_DELAY => self.vips_at_start.clear(),
             Some(_) => {}
@@ -180,19 +185,19 @@ impl Vips {
     /// Judges this node's fitness for those `vips` about which it or a peer has a doubt, and sends the probes
     /// that are due. Returns whether a verdict has changed.
     pub(super) fn update_fitness(&mut self, node: &LocalNode, vips: &BTreeSet<IpAddr>) -> bool {
-        let now = Instant::now();
-        self.path_tests.update_vips_at_start(node, now);
-        let mut evidence_by_vip = self.collect_evidence(node);
+        let (now, gossip) = (Instant::now(), node.peers.gossip());
+        let members = OtherMembers::from_gossip(gossip);
+        self.path_tests
+            .update_vips_at_start(&members, gossip.is_converged(), now);
+        let mut evidence_by_vip = self.collect_evidence(&members);
         evidence_by_vip.retain(|ip, _| vips.contains(ip));
         // The services on a floating address do not affect its election.
         for ip in self.floating.configured_ips() {
             evidence_by_vip.remove(&ip);
         }
-        let services_by_vip = list_services_that_depend_on_owner(node, &evidence_by_vip);
-        let (tests, has_peers) = (
-            &mut self.path_tests,
-            node.peers.gossip().other_members().next().is_some(),
-        );
+        let services_by_vip =
+            list_services_that_depend_on_owner(&node.applied.desired, &evidence_by_vip);
+        let (tests, has_peers) = (&mut self.path_tests, members.list_states().next().is_some());
         let previous = std::mem::take(&mut self.eligibility.fitness_by_vip);
         for (ip, mut evidence) in evidence_by_vip {
             let fitness = previous.get(&ip).copied().unwrap_or_default();
@@ -230,7 +235,7 @@ impl Vips {
         previous != self.eligibility.fitness_by_vip
     }
 
-    fn collect_evidence(&self, node: &LocalNode) -> BTreeMap<IpAddr, Evidence> {
+    fn collect_evidence(&self, members: &OtherMembers<'_>) -> BTreeMap<IpAddr, Evidence> {
         let tests = &self.path_tests;
         let unproven = tests
             .vips_at_start
@@ -244,8 +249,8 @@ impl Vips {
         for (&ip, &failures) in tests.attempts.failures_by_vip() {
             by_vip.entry(ip).or_default().client_failures = failures;
         }
-        for (_, member) in node.peers.gossip().other_members() {
-            for (&ip, &has_passed) in &member.state.forwarding_self_test_passed_by_vip {
+        for member in members.list_states() {
+            for (&ip, &has_passed) in &member.forwarding_self_test_passed_by_vip {
                 let evidence = by_vip.entry(ip).or_default();
                 evidence.does_peer_pass |= has_passed;
                 evidence.does_peer_fail |= !has_passed;
@@ -304,16 +309,11 @@ impl Vips {
 /// Returns the VIPs whose clients may fare better with another owner, which those of mode `dsr` do not. Each
 /// has the services whose backends a SYN can probe, with their ports.
 fn list_services_that_depend_on_owner<'a>(
-    node: &'a LocalNode,
+    desired: &'a DesiredState,
     vips: &BTreeMap<IpAddr, Evidence>,
 ) -> BTreeMap<IpAddr, Vec<(&'a Service, u16)>> {
     let mut by_vip = BTreeMap::<_, Vec<_>>::new();
-    let services = node
-        .applied
-        .desired
-        .services
-        .values()
-        .take_while(|_| !vips.is_empty());
+    let services = desired.services.values().take_while(|_| !vips.is_empty());
     for service in services.filter(|service| {
         service.remote_forwarding_mode != ForwardingMode::Dsr
             || service.external_policy == TrafficPolicy::Local
@@ -331,4 +331,53 @@ fn list_services_that_depend_on_owner<'a>(
         }
     }
     by_vip
+}
+
+#[cfg(test)]
+mod tests {
+    use lb_group::member::MemberState;
+
+    use super::*;
+    use crate::tests::fixtures::{NODES, VIP, parse_state};
+
+    #[test]
+    fn a_starting_node_doubts_itself_only_for_the_vips_that_peers_had_and_for_a_limited_time() {
+        let (start, later_vip) = (Instant::now(), IpAddr::from([10, 99, 7, 2]));
+        let mut tests = PathTests::new(false);
+        let mut list_doubted = |announced: &[IpAddr], elapsed| {
+            let mut member = MemberState::default();
+            member.vip_election_state.announced_vips.extend(announced);
+            let members = OtherMembers::from_iter([(&NODES[1], &member)]);
+            tests.update_vips_at_start(&members, true, start + elapsed);
+            Vec::from_iter(tests.vips_at_start.keys().copied())
+        };
+        assert_eq!(list_doubted(&[VIP], Duration::ZERO), [VIP]);
+        assert_eq!(
+            list_doubted(&[VIP, later_vip], MAX_PREEMPTION_DELAY / 2),
+            [VIP]
+        );
+        assert!(list_doubted(&[VIP, later_vip], MAX_PREEMPTION_DELAY).is_empty());
+    }
+
+    #[test]
+    fn the_owner_matters_except_in_mode_dsr_and_only_tcp_backends_are_witnesses() {
+        let count_probed_services = |fields: &str| {
+            let config = format!("services: [{{backends: ['10.0.0.1:80'], {fields}}}]");
+            let (desired, doubted) = (parse_state(&config), [(VIP, Evidence::default())].into());
+            let services = list_services_that_depend_on_owner(&desired, &doubted);
+            services.get(&VIP).map(Vec::len)
+        };
+        assert_eq!(
+            count_probed_services(&format!("frontend: '{VIP}:80'")),
+            Some(1)
+        );
+        assert_eq!(
+            count_probed_services(&format!("frontend: '{VIP}:80/udp'")),
+            Some(0)
+        );
+        assert_eq!(
+            count_probed_services(&format!("frontend: '{VIP}:80', mode: dsr")),
+            None
+        );
+    }
 }
