@@ -132,6 +132,8 @@ pub(crate) fn register_tests() {
         .register(check_precedence);
     case("replicas: a replica replaces the entry of an ended connection from the same port")
         .register(check_reused_port);
+    case("replicas: a replica replaces the entry of a handshake that the client has completed elsewhere")
+        .register(check_abandoned_handshake);
     case("replicas: a handshake that the previous owner completes replaces the flow of its repeated SYN").register(check_repeated_syn_after_move);
     case("replicas: session affinity continues on another node").register(check_affinity);
     case("replicas: a held VIP resets no unknown connection until the hold ends")
@@ -340,6 +342,19 @@ fn check_reused_port() {
         0,
         "a late replica of the same connection"
     );
+}
+
+fn check_abandoned_handshake() {
+    let services = [with_dsr(rr_service(&[WEB_VIP], &V4.remote_pods))];
+    let segment = |flags| V4.tcp_to_vip(0, flags);
+    let mut interim_owner = TestNode::new(&services);
+    interim_owner.send_and_get_backend(&V4.tcp_to_vip(1, SYN));
+    let [_, backend] = [SYN, ACK].map(|flags| interim_owner.send_and_get_backend(&segment(flags)));
+    let replicas = export_all(interim_owner);
+    let mut owner = TestNode::new(&services);
+    assert_ne!(owner.send_and_get_backend(&segment(SYN)), backend);
+    assert_eq!(import_all(&owner, &replicas), 1);
+    assert_eq!(owner.send_and_get_backend(&segment(ACK)), backend);
 }
 
 fn check_affinity() {

@@ -431,11 +431,12 @@ fn should_replica_replace_entry(
     }
     // The clocks of two nodes do not tick at the same moment.
     let is_later = replica.idle_ticks + 1 < stored.flow.idle_ticks(now, replica.is_tcp());
-    // If the client has used the port again on another node, the new connection's packets can arrive
-    // before its replica, and refresh the entry of the connection that has ended.
-    let reuses_port = stored.flow.state.is_closing()
+    // Recent packets prove nothing for an entry without an open connection. The client may have used the port
+    // again on another node, or completed its handshake there by a repeated SYN.
+    let is_open_elsewhere = (stored.flow.state.is_closing()
+        || replica.is_tcp() && stored.flow.state.awaits_client())
         && replica.state.is_established()
         && replica.idle_ticks <= MAX_IDLE_TICKS_WHILE_OPEN
         && (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
-    !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || reuses_port)
+    !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || is_open_elsewhere)
 }
