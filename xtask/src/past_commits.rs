@@ -32,9 +32,7 @@ const WORKSPACE_PACKAGE_PREFIXES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", 
 /// Returns a directory that contains `COMMIT/naru` for each release. Builds the releases that are
 /// not cached.
 pub(crate) fn ensure_past_release_binaries() -> Result<PathBuf> {
-    for commit in RELEASE_COMMITS {
-        ensure_program_of_commit(commit, "naru")?;
-    }
+    ensure_program_of_commits(&RELEASE_COMMITS, "naru")?;
     find_cache_dir()
 }
 
@@ -49,50 +47,56 @@ pub(crate) fn ensure_program_of_revision(revision: &str, program: &str) -> Resul
         output.status.success(),
         "{revision} is no commit of this repository; a shallow clone needs `git fetch --unshallow`"
     );
-    ensure_program_of_commit(String::from_utf8_lossy(&output.stdout).trim(), program)
+    let commit = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    ensure_program_of_commits(&[&commit], program)?;
+    Ok(find_cache_dir()?.join(commit).join(program))
 }
 
 fn find_cache_dir() -> Result<PathBuf> {
     Ok(host::cache_dir()?.join("releases"))
 }
 
-fn ensure_program_of_commit(commit: &str, program: &str) -> Result<PathBuf> {
-    let binary = find_cache_dir()?.join(commit).join(program);
-    if !binary.is_file() {
-        build_program(commit, &binary)
-            .with_context(|| format!("cannot build {program} of commit {commit}"))?;
-    }
-    Ok(binary)
-}
-
-fn build_program(commit: &str, binary: &Path) -> Result<()> {
-    let program = files::file_name(binary);
-    println!("building {program} of commit {commit}, once");
+/// Builds `COMMIT/program` in the cache for each of `commits` that lacks it. The oldest commit comes first.
+fn ensure_program_of_commits(commits: &[&str], program: &str) -> Result<()> {
+    let cache = find_cache_dir()?;
     // Builds outside the workspace, so that its Cargo.toml and .cargo do not apply to the commit.
-    let scratch = binary.with_file_name(format!("build-{}", std::process::id()));
-    let built = build_in_scratch_dir(commit, &program, &scratch)
-        .and_then(|built| files::rename(&built, binary));
+    let scratch = cache.join(format!("build-{}", std::process::id()));
+    // Each build takes the dependencies of the next newer one, whose versions differ least from its own.
+    let mut newer_target = host::target_dir();
+    let built = commits.iter().rev().try_for_each(|commit| {
+        let binary = cache.join(commit).join(program);
+        if binary.is_file() {
+            return Ok(());
+        }
+        println!("building {program} of commit {commit}, once");
+        let checkout = scratch.join(commit);
+        let target = checkout.join("target");
+        copy_dependencies(&newer_target, &target)?;
+        build_commit(commit, program, &checkout, &target)
+            .with_context(|| format!("cannot build {program} of commit {commit}"))?;
+        files::create_dir_all(&cache.join(commit))?;
+        files::rename(&target.join("debug").join(program), &binary)?;
+        newer_target = target;
+        Ok(())
+    });
     built.and(files::remove_dir_all(&scratch))
 }
 
-fn build_in_scratch_dir(commit: &str, program: &str, scratch: &Path) -> Result<PathBuf> {
-    files::create_dir_all(scratch)?;
-    let archive = scratch.join("source.tar");
+fn build_commit(commit: &str, program: &str, checkout: &Path, target: &Path) -> Result<()> {
+    let archive = checkout.join("source.tar");
     let mut git = Command::new("git");
     git.current_dir(host::workspace_root());
     git.args(["archive", commit, "--output"]).arg(&archive);
     host::run_command(&mut git).context("a shallow clone needs `git fetch --unshallow`")?;
     host::run_command(
         Command::new("tar")
-            .current_dir(scratch)
+            .current_dir(checkout)
             .arg("-xf")
             .arg(&archive),
     )?;
 
-    let target = scratch.join("target");
-    copy_dependencies(&host::target_dir(), &target)?;
     let mut cargo = host::cargo_command("build");
-    cargo.current_dir(scratch).env("CARGO_TARGET_DIR", &target);
+    cargo.current_dir(checkout).env("CARGO_TARGET_DIR", target);
     cargo.env("CARGO_INCREMENTAL", "0");
     cargo.args(["--locked", "--workspace", "--bin", program]);
     cargo.args(
@@ -101,9 +105,11 @@ fn build_in_scratch_dir(commit: &str, program: &str, scratch: &Path) -> Result<P
             .flat_map(|setting| ["--config", setting]),
     );
     cargo.env("NARU_EBPF_TOOLCHAIN", "nightly");
-    cargo.env("PATH", imitate_nightly_toolchain(&scratch.join("nightly"))?);
-    host::run_command(&mut cargo)?;
-    Ok(target.join("debug").join(program))
+    cargo.env(
+        "PATH",
+        imitate_nightly_toolchain(&checkout.join("nightly"))?,
+    );
+    host::run_command(&mut cargo)
 }
 
 /// Presents the pinned toolchain in `dir` as the nightly that the releases up to 925797c ask rustup
