@@ -84,19 +84,20 @@ fn vip_allocations_survive_an_invalid_pool_edit_and_skip_addresses_used_by_other
     kubectl(&kube, &format!("label node --all {label}-"));
     wait_until("the Service is reachable again", is_served);
 
-    // The VIP's owner reports the failure, and only probes to its own pods pass its firewall. Path
-    // probes use source ports below 10.
+    // The VIP's owner can blame its firewall only for its own pods, so every node gets some.
     scale_deployment(&kube, "web", 6);
     wait_for_responding_pods(&kube, "http://192.168.56.16/", 6);
     let firewall = "add table ip broken
         add chain ip broken forward { type filter hook forward priority -10; }
-        add rule ip broken forward tcp dport 80 tcp sport 1-9 drop";
+        add rule ip broken forward tcp dport 80 drop";
     for node in NODES {
         let netns = kube.lab().netns(node);
         netns.run_with_stdin("nft", &["-f", "-"], firewall).unwrap();
     }
-    // The Services share their pods, so only the probes of the lowest VIP keep their source ports.
-    wait_for_event(&kube, "other", "selfTestFailed", "drops their packets");
+    for _ in 0..6 {
+        assert!(!is_served());
+    }
+    wait_for_event(&kube, "web", "selfTestFailed", "broken");
 }
 
 #[test]
