@@ -74,12 +74,6 @@ fn start_metallb(kube: &KubeCluster, excluded_node: &str) {
         kube,
         &format!("-n metallb-system patch daemonset speaker -p {patch}"),
     );
-    // Without a request, a speaker misses ARP probes while the agents of all nodes load programs on the lab's
-    // few cores, and Naru takes its address.
-    kubectl(
-        kube,
-        "-n metallb-system set resources daemonset speaker --requests=cpu=200m",
-    );
     kubectl(
         kube,
         "-n metallb-system rollout status deployment/controller --timeout=300s",
