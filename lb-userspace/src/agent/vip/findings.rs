@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(report(&desired, "b", false), "");
         assert!(report(&desired, "a", true).contains("node a, which is down"));
         edit_services(&mut desired, |service| {
-            service.external_policy = TrafficPolicy::Local
+            service.external_policy = TrafficPolicy::Local;
         });
         assert_eq!(report(&desired, "a", false), "");
         assert!(report(&desired, "b", false).contains("node b, which has no pod"));
