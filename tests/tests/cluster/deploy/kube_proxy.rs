@@ -180,7 +180,7 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     wait_reachable(kube, "later", &health_ports);
     check_removal_of_old_rules(
         kube,
-        "iptables -t nat -F KUBE-SERVICES; iptables -F KUBE-SERVICES",
+        "iptables -t nat -F KUBE-SERVICES; ip6tables -t nat -F KUBE-SERVICES; iptables -F KUBE-SERVICES",
     );
 
     // flanneld needs the agent, which needs the API server without its cluster IP.
@@ -203,7 +203,10 @@ fn naru_replaces_a_removed_kube_proxy_and_yields_when_it_is_reinstalled() {
     wait_until("kube-proxy has rules for DNS", || is_dns_answered(kube));
     kube.stop_kube_proxy().unwrap();
     wait_served_by(kube, "naru");
-    check_removal_of_old_rules(kube, "nft flush table ip kube-proxy");
+    check_removal_of_old_rules(
+        kube,
+        "nft flush table ip kube-proxy; nft flush table ip6 kube-proxy",
+    );
     kube.set_kube_proxy(KubeProxyMode::Nftables).unwrap();
     wait_served_by(kube, "kube-proxy");
 

@@ -127,6 +127,7 @@ fn a_service_without_pods_is_told_of_its_selector_and_rules_of_kube_proxy_are_na
     assert_eq!(find_finding(&agent, "kube-proxy-rules-left"), None);
     for add_rules in [
         "nft 'table ip kube-proxy { chain services { ip daddr 10.96.0.80 counter; }; }'",
+        "nft add table ip6 nat && iptables-nft -t nat -N KUBE-SERVICES && iptables-nft -t nat -A KUBE-SERVICES -d 10.96.0.80",
         "iptables-legacy -t nat -N KUBE-SERVICES && iptables-legacy -t nat -A KUBE-SERVICES -d 10.96.0.80",
     ] {
         node.run_shell(add_rules).unwrap();

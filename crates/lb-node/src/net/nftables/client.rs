@@ -33,20 +33,23 @@ pub fn read_generation() -> io::Result<u32> {
         .ok_or(io::ErrorKind::InvalidData.into())
 }
 
-/// Returns whether `chain` of `table` has a rule, in any family.
+/// Returns whether `chain` of `table` has a rule, for IPv4 or IPv6.
 ///
 /// # Errors
 ///
 /// Fails on a kernel without nftables.
 pub fn has_rules(table: &str, chain: &str) -> io::Result<bool> {
-    let attributes = build_chain_selector(table, chain);
-    let request = NfTablesMessage::GetRule(RuleMessage { attributes });
     let mut has_rule = false;
-    // The chain may have many thousands of rules, so only the first is read.
-    send_netfilter_request(request, NLM_F_DUMP, NetfilterProtoFamily::Unspec, |_, _| {
-        has_rule = true;
-        ControlFlow::Break(())
-    })?;
+    // A dump of all families ends after the first table of that name.
+    for family in [NetfilterProtoFamily::IPv4, NetfilterProtoFamily::IPv6] {
+        let attributes = build_chain_selector(table, chain);
+        let request = NfTablesMessage::GetRule(RuleMessage { attributes });
+        // The chain may have many thousands of rules, so only the first is read.
+        send_netfilter_request(request, NLM_F_DUMP, family, |_, _| {
+            has_rule = true;
+            ControlFlow::Break(())
+        })?;
+    }
     Ok(has_rule)
 }
 
