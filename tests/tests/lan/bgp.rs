@@ -572,6 +572,8 @@ fn a_route_outlasts_edits_of_its_peer_and_terminating_pods_and_is_missed_without
     let read_session = || scene.status()["routers"][0].take();
 
     let count_sessions = || scene.agent.read_log().matches("is established").count();
+    // The router can have the route before the agent's log is written.
+    wait_until("the log has the session", || count_sessions() > 0);
     let before = count_sessions();
     edit_peer("connectTime: 1s");
     wait_until("the peer is renamed", || {
