@@ -623,3 +623,25 @@ fn read_sysctl(path: &str) -> Option<String> {
         .ok()
         .map(|value| value.trim().to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::{VIP, parse_state};
+
+    #[test]
+    fn only_a_chosen_mode_or_algorithm_of_a_routed_service_is_blamed_for_ecmp() {
+        const BGP: &str = "bgp: {asn: 64512, routers: [{address: 192.168.56.1, asn: 64513}]}";
+        let report = |fields: &str, bgp: &str| {
+            let service = format!("{{frontend: '{VIP}:80', backends: ['10.0.0.1:80'], {fields}}}");
+            let desired = parse_state(&format!("services: [{service}]\n{bgp}"));
+            String::from_iter(
+                report_services_broken_by_ecmp(&desired).map(|finding| finding.to_string()),
+            )
+        };
+        assert_eq!(report("name: web", BGP), "");
+        assert_eq!(report("mode: nat", ""), "");
+        assert!(report("mode: nat", BGP).contains("has mode nat"));
+        assert!(report("algorithm: round-robin", BGP).contains("has algorithm round-robin"));
+    }
+}

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use ipnet::IpNet;
 use lb_common::AddressRoles;
 use lb_group::findings::{Finding, FindingId};
 
@@ -34,20 +35,25 @@ pub(super) fn report_addresses_outside_subnets(
             && !node.options.snat.dedicated_addresses.contains(&ip)
     });
     let findings = unreached.map(|(ip, interfaces)| {
-        let cause = format!("{ip} is in no subnet of this node, and no client has reached it");
-        let finding = Finding::new(FindingId::AddressOutsideSubnets, ip, cause);
-        let mut subnets = interfaces
+        let subnets = interfaces
             .iter()
             .flat_map(|index| links.list_subnets_of(*index));
-        match subnets.find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4()) {
-            Some(subnet) => finding.with_remedy(format!(
-                "use a free address of {}, or give the clients' router an on-link route to {ip}",
-                subnet.trunc()
-            )),
-            None => finding,
-        }
+        report_address_outside(*ip, subnets)
     });
     findings.collect()
+}
+
+/// Returns the finding for `ip`, which suggests the first of the `subnets` that has its family.
+fn report_address_outside(ip: IpAddr, mut subnets: impl Iterator<Item = IpNet>) -> Finding {
+    let cause = format!("{ip} is in no subnet of this node, and no client has reached it");
+    let finding = Finding::new(FindingId::AddressOutsideSubnets, ip, cause);
+    match subnets.find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4()) {
+        Some(subnet) => finding.with_remedy(format!(
+            "use a free address of {}, or give the clients' router an on-link route to {ip}",
+            subnet.trunc()
+        )),
+        None => finding,
+    }
 }
 
 /// Returns a finding for each external IP for which the hosts of a LAN would ask in vain. Kubernetes leaves it to
@@ -114,4 +120,17 @@ pub(super) fn report_unused_routes(
             .then(|| Finding::new(FindingId::RoutesUnused, &session.name, cause))
     });
     hints.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::VIP;
+
+    #[test]
+    fn an_address_outside_the_subnets_gets_the_advice_of_a_subnet_of_its_family() {
+        let subnets = ["fd00::101/64", "192.168.56.101/24"].map(|subnet| subnet.parse().unwrap());
+        let text = report_address_outside(VIP, subnets.into_iter()).to_string();
+        assert!(text.contains("a free address of 192.168.56.0/24"), "{text}");
+    }
 }
