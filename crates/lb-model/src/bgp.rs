@@ -60,11 +60,11 @@ impl BgpPeerConfig {
     /// once, so it is offered beside BFD only if the user has asked for that.
     ///
     /// A router cannot tell a killed agent from a node that was reset and forwards nothing. The default
-    /// for a node that `shares_routes` with another one is therefore only the time to open a new session.
-    pub const fn graceful_restart_secs(&self, shares_routes: bool) -> Option<u16> {
+    /// for a node that `is_replaceable` by others is therefore only the time to open a new session.
+    pub const fn graceful_restart_secs(&self, is_replaceable: bool) -> Option<u16> {
         match (self.graceful_restart, &self.bfd) {
             (Some(true), _) => Some(120),
-            (None, None) if shares_routes => Some(3),
+            (None, None) if is_replaceable => Some(3),
             (None, None) => Some(30),
             (Some(false), _) | (None, Some(_)) => None,
         }

@@ -31,6 +31,7 @@ use crate::agent::{
         },
     },
     options::{Options, interfaces},
+    vip::advertisers::describe_choice_that_ecmp_breaks,
 };
 
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.
@@ -452,13 +453,7 @@ fn report_services_broken_by_ecmp(applied_desired: &DesiredState) -> impl Iterat
         .iter()
         .filter(|(_, service)| applied_desired.is_advertised_by_bgp(service));
     advertised.filter_map(|(name, service)| {
-        let choice = match (service.remote_forwarding_mode, service.algorithm.is_hash_based()) {
-            (ForwardingMode::Nat, _) if service.set_by_user.forwarding_mode_is_set => "mode nat".to_owned(),
-            (_, false) if service.set_by_user.algorithm_is_set => {
-                format!("algorithm {}", service.algorithm.name())
-            }
-            _ => return None,
-        };
+        let choice = describe_choice_that_ecmp_breaks(service)?;
         let cause = format!(
             "{name} has {choice}, and its address is advertised by BGP: its connections break when a \
              router sends them to another node"

@@ -7,12 +7,12 @@ use std::{
     sync::LazyLock,
 };
 
-use lb_common::{Addr, PacketTooBigRelayTargets};
+use lb_common::{Addr, ForwardingMode, PacketTooBigRelayTargets};
 use lb_group::{
     election::{EXCLUDE_LB_LABEL, VipGroup},
     findings::{Finding, FindingId},
 };
-use lb_model::{DesiredState, Node, TrafficPolicy};
+use lb_model::{DesiredState, Node, Service, TrafficPolicy};
 
 use super::bgp;
 
@@ -61,6 +61,26 @@ impl Advertisers<'_> {
         other_nodes: impl Iterator<Item = &'b String>,
     ) -> BTreeSet<IpAddr> {
         vips - &BTreeSet::from_iter(self.find_vips_without_advertiser(other_nodes))
+    }
+
+    /// Returns the `shared` routes if a router can drop them without breaking a connection, and otherwise none.
+    ///
+    /// A running agent does not extend its restart time. So every advertised service counts, also one whose
+    /// pods are not yet on this node.
+    pub(super) fn select_replaceable_routes(&self, shared: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+        let binds_connections_to_node = |service: &Service| {
+            service.external_policy == TrafficPolicy::Local
+                || service.is_announced_only
+                || describe_choice_that_ecmp_breaks(service).is_some()
+        };
+        let mut services = self.desired.services.iter();
+        let needs_routes = services.any(|(_, service)| {
+            binds_connections_to_node(service) && self.desired.is_advertised_by_bgp(service)
+        });
+        match needs_routes {
+            true => BTreeSet::new(),
+            false => shared.clone(),
+        }
     }
 
     /// Returns each VIP that depends on BGP but that none of the `running_nodes` may advertise, with its finding.
@@ -125,10 +145,19 @@ impl Advertisers<'_> {
     }
 }
 
+/// Returns the user's setting with which a connection breaks when a router sends it to another node.
+pub(crate) fn describe_choice_that_ecmp_breaks(service: &Service) -> Option<String> {
+    let set_by_user = &service.set_by_user;
+    if set_by_user.forwarding_mode_is_set && service.remote_forwarding_mode == ForwardingMode::Nat {
+        return Some("mode nat".to_owned());
+    }
+    (set_by_user.algorithm_is_set && !service.algorithm.is_hash_based())
+        .then(|| format!("algorithm {}", service.algorithm.name()))
+}
+
 #[cfg(test)]
 mod tests {
     use lb_group::election::vip_groups;
-    use lb_model::Service;
 
     use super::*;
     use crate::tests::fixtures::{
@@ -190,6 +219,26 @@ mod tests {
         };
         assert_eq!(judge(&NODES[1..]), (1, vec![]));
         assert_eq!(judge(&NODES[2..]), (0, vec![FindingId::NoAdvertiser]));
+    }
+
+    #[test]
+    fn no_route_is_replaceable_beside_a_service_whose_connections_need_their_node() {
+        let count_replaceable = |edit: fn(&mut Service)| {
+            let mut desired = build_routed_state(&["a", "b"]);
+            edit_services(&mut desired, edit);
+            let shared = BTreeSet::from([find_node_address("c")]);
+            with_state(&desired)
+                .select_replaceable_routes(&shared)
+                .len()
+        };
+        assert_eq!(count_replaceable(|_| {}), 1);
+        let edits: [fn(&mut Service); 4] = [
+            make_local,
+            |service| service.is_announced_only = true,
+            |service| service.set_by_user.forwarding_mode_is_set = true,
+            |service| service.set_by_user.algorithm_is_set = true,
+        ];
+        assert_eq!(edits.map(count_replaceable), [0; 4]);
     }
 
     #[test]

@@ -131,8 +131,8 @@ impl BgpAdvertiser {
         gained
     }
 
-    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives. Another
-    /// node can advertise the `shared` ones too.
+    /// Updates the BGP sessions, and the routes for the `allowed` VIPs that each peer receives. A peer
+    /// is asked for a short restart time if it receives only `replaceable` ones.
     ///
     /// An agent that stops passes `kept_at_exit`. It withdraws the routes of all other VIPs, unless the user
     /// has asked for graceful restart.
@@ -142,7 +142,7 @@ impl BgpAdvertiser {
         node_labels: &Labels,
         kept_at_exit: Option<&BTreeSet<IpAddr>>,
         allowed: &BTreeSet<IpAddr>,
-        shared: &BTreeSet<IpAddr>,
+        replaceable: &BTreeSet<IpAddr>,
     ) {
         let mut next_hops = self.next_hop_candidates.iter();
         let uplink_ipv4_address = next_hops.find_map(|(_, address)| as_ipv4(*address));
@@ -181,7 +181,8 @@ impl BgpAdvertiser {
                     peer.offers_graceful_restart() && kept.contains(&ip)
                 }),
             };
-            let restart_secs = peer.graceful_restart_secs(!vips.is_disjoint(shared));
+            let is_replaceable = !vips.is_empty() && vips.is_subset(replaceable);
+            let restart_secs = peer.graceful_restart_secs(is_replaceable);
             for ip in vips {
                 advertised.entry(ip).or_default().insert(name.clone());
             }

@@ -4,7 +4,7 @@
 //! The BPF program answers ARP and NDP for claimed VIPs until a deadline that the agent keeps
 //! renewing. The announcer sends the gratuitous ARP and unsolicited neighbour advertisements.
 
-mod advertisers;
+pub(super) mod advertisers;
 mod bgp;
 mod election_inputs;
 mod eligibility;

@@ -94,13 +94,16 @@ impl Vips {
             .map(|node| node.labels.clone())
             .unwrap_or_default();
         let advertisers = (!vips.is_empty()).then(|| collect_advertisers(node));
-        let shared = advertisers
+        let (shared, replaceable) = advertisers
             .flatten()
-            .map_or_else(BTreeSet::new, |advertisers| {
+            .map(|advertisers| {
                 let members = OtherMembers::from_gossip(node.peers.gossip());
                 let others = members.list_advertisers(self.stop_reason.is_some());
-                advertisers.select_shared_routes(vips, others)
-            });
+                let shared = advertisers.select_shared_routes(vips, others);
+                let replaceable = advertisers.select_replaceable_routes(&shared);
+                (shared, replaceable)
+            })
+            .unwrap_or_default();
         // A standalone node cannot know of other advertisers, and keeps its routes only if it restarts.
         let kept_at_exit = self.stop_reason.map(|reason| {
             match node.peers.gossip().is_standalone() && reason != StopReason::Restart {
@@ -113,7 +116,7 @@ impl Vips {
             &labels,
             kept_at_exit.as_ref(),
             vips,
-            &shared,
+            &replaceable,
         );
     }
 
