@@ -18,7 +18,7 @@ pub enum Setting {
     /// The largest TCP MSS that fits the GUE tunnel, for IPv4 and IPv6 packed into one word. Zero
     /// disables MSS clamping.
     TunnelMss,
-    /// The tick before which no flow entry may be created, because the agent switches the programs to flow
+    /// The tick before which only UDP flows get an entry, because the agent switches the programs to flow
     /// tables of another size. It is a deadline, so that a killed agent leaves no pause behind.
     InsertsPausedUntil,
     /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only

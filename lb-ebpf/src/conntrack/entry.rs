@@ -351,10 +351,13 @@ pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
     table::free_entry_if_owned_by_flow(&REPLIES, reply_index, flow_index);
 }
 
-/// Returns whether the agent is switching to flow tables of another size at tick `now`.
+/// Returns whether a new flow must wait at tick `now`, because the agent is switching to flow tables of
+/// another size. A connection that only one table has could be reset, and its client repeats a dropped
+/// handshake. UDP never waits, because its sender may repeat nothing.
 #[inline(always)]
-pub fn are_inserts_paused(now: u32) -> bool {
+pub fn is_insert_paused(headers: &Headers, now: u32) -> bool {
     u64::from(now) < read_setting(Setting::InsertsPausedUntil)
+        && headers.tuple.protocol != Protocol::Udp as u8
 }
 
 /// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
@@ -364,7 +367,7 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
     if is_dry_run() {
         return Ok(());
     }
-    if are_inserts_paused(scratch.classification.arrival_time_ticks) {
+    if is_insert_paused(headers, scratch.classification.arrival_time_ticks) {
         return Err(Verdict::TupleClash);
     }
     evict_conflicting_flow(scratch);

@@ -151,7 +151,7 @@ fn select_next_backend(
 ) -> Option<BackendId> {
     // The flow of a backend that is known to have failed starts anew, and keeps its retry.
     flow::lookup_healthy_backend(flow.backend)?;
-    if entry::are_inserts_paused(flow::flow_clock_now()) {
+    if entry::is_insert_paused(headers, flow::flow_clock_now()) {
         return None;
     }
     let other = select_other_backend(table_index, flow.backend);

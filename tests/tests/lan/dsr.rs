@@ -232,7 +232,7 @@ fn a_dedicated_snat_address_supports_thirty_thousand_flows_to_one_backend() {
     topology.pods.retain(|pod| pod.node == "nuc02");
     topology.pods.truncate(1);
     let (lab, manifests) = build_lab(topology);
-    // The table is preallocated, because a resize drops new flows and this client never retransmits.
+    // The table is preallocated, because a resize can lose a reply and this client never retransmits.
     let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
     let options = options.args(["--snat-address", SNAT_ADDRESS, "--max-flows", "262144"]);
     let agent = lab.start_agent(NODE, options).unwrap();

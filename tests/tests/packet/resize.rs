@@ -189,8 +189,8 @@ pub(crate) fn register_tests() {
         .register_expensive(check_eviction_before_growth);
     case("resize: a session affinity that is removed during the copy stays removed")
         .register_expensive(check_removed_affinity);
-    case("resize: during the switch, new flows are dropped and others continue").register(|| {
-        let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
+    case("resize: during the switch, only new connections are dropped").register(|| {
+        let mut node = V4.round_robin_node(&[REMOTE]);
         let translated = send_segment(&mut node, 0, SYN);
         let mut settings: Array<_, u64> = node.datapath.open_agent_map("SETTINGS");
         settings
@@ -205,11 +205,14 @@ pub(crate) fn register_tests() {
             1
         );
         assert_eq!(node.flow_and_reply_counts(), (1, 1));
+        let client = &client_address(2);
+        let source = node.assert_nat_forward(first_hook(), &udp(client, WEB_VIP, b"query"), REMOTE);
+        node.assert_nat_reply(udp(REMOTE, &source, b"answer"), WEB_VIP, client);
         settings
             .set(Setting::InsertsPausedUntil as u32, 1, 0)
             .unwrap();
         send_segment(&mut node, 1, SYN);
-        assert_eq!(node.flow_and_reply_counts(), (2, 2));
+        assert_eq!(node.flow_and_reply_counts(), (3, 3));
     });
     case("resize: the next agent takes over the flows that began after an unfinished switch")
         .register_expensive(check_death_after_commit);

@@ -5,9 +5,9 @@
 //! 1. A thread creates the new maps in the staging directory, copies the entries and verifies the
 //!    programs. The maps that keep their size are shared.
 //! 2. The agent locks out its other threads, and copies what has changed.
-//! 3. If the flow tables are among the maps, the programs stop creating flows, and the agent copies
-//!    the last ones. Both tables then have all flows, so a request and its reply may pass programs
-//!    of either kind.
+//! 3. If the flow tables are among the maps, the programs drop new connections, and the agent copies
+//!    the last ones. Both tables then have all connections, so a request and its reply may pass programs
+//!    of either kind. New UDP flows go on, and get their replies again with step 5.
 //! 4. One rename commits the staged maps. The agent switches every link, and ends the pause.
 //! 5. The agent merges what the old programs have written in the meantime.
 //!
@@ -49,7 +49,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STAGING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after a failed resize until the next attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The number of ticks after which the programs create flows again by themselves. The first may be nearly over.
+/// The number of ticks after which the programs accept connections again by themselves. The first may be nearly over.
 const MAX_PAUSE_TICKS: u64 = 2;
 /// Time to wait for running BPF programs to finish. It is longer than any single run.
 const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
@@ -228,7 +228,7 @@ impl Datapath {
             .iter()
             .map(|group| group.description())
             .collect();
-        let pause = pause.map(|pause| format!("; new flows were dropped for {pause:.1?}"));
+        let pause = pause.map(|pause| format!("; new connections were paused for {pause:.1?}"));
         tracing::info!("resized {}{}", names.join(", "), pause.unwrap_or_default());
         heap::trim_heap();
         Ok(())
@@ -236,7 +236,7 @@ impl Datapath {
 
     /// Copies the last changes to the resized maps, commits them, and switches every link to the
     /// programs that use them (steps 2 to 5 in the module's documentation). Returns for how long the
-    /// creation of flows was paused, or `None` if it was not.
+    /// creation of connections was paused, or `None` if it was not.
     fn switch_to_staged_maps(&mut self, mut staged: StagedDatapath) -> Result<Option<Duration>> {
         let pin_dir = &self.options.pin_dir.clone();
         let links = links::list_links_and_load_programs(pin_dir, &mut staged.ebpf)?;

@@ -1,7 +1,7 @@
 //! Creates maps of other sizes, fills them, and loads programs for them. The attached programs are
 //! not affected, so this can run on another thread.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use aya::Ebpf;
 
@@ -118,21 +118,24 @@ impl MapCopiesInProgress {
     }
 
     /// Copies the changed flows to the resized flow tables, except those whose timeout has only been
-    /// restarted. Returns the number of flows that could not be copied.
-    pub(super) fn copy_flow_changes_except_timeout_refreshes(&mut self) -> Result<usize> {
+    /// restarted. Returns the indices of the flows that could not be copied.
+    pub(super) fn copy_flow_changes_except_timeout_refreshes(&mut self) -> Result<BTreeSet<u32>> {
         let now = current_tick()?;
         let flows = self.flows.as_mut();
-        Ok(flows.map_or(0, |flows| flows.copy_changes_except_timeout_refreshes(now)))
+        let failures = flows.map(|flows| flows.copy_changes_except_timeout_refreshes(now));
+        Ok(failures.unwrap_or_default())
     }
 
-    /// Copies the remaining flows to the resized flow tables. Call it while the BPF programs create no
-    /// flows. Fails if any flow cannot be copied.
+    /// Copies the remaining flows to the resized flow tables. Call it while new connections are
+    /// paused. Fails if any flow cannot be copied.
     pub(super) fn complete_flow_copy(&mut self) -> Result<()> {
-        // A program that was about to insert a flow when the pause began can disturb one pass.
-        if self.copy_flow_changes_except_timeout_refreshes()? == 0 {
+        let failures = self.copy_flow_changes_except_timeout_refreshes()?;
+        if failures.is_empty() {
             return Ok(());
         }
-        match self.copy_flow_changes_except_timeout_refreshes()? {
+        // A flow that begins during a pass can fail once, if it takes the tuple of one that has just ended.
+        let later_failures = self.copy_flow_changes_except_timeout_refreshes()?;
+        match failures.intersection(&later_failures).count() {
             0 => Ok(()),
             missing => Err(DatapathError::Map {
                 map: table::FLOWS.name,

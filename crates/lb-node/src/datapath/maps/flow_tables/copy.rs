@@ -4,7 +4,7 @@
 //! what has changed in the source since the previous pass. It also works after the programs have
 //! switched to the target, because it overwrites only entries that are as it left them.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use lb_common::{Flow, FlowState, PackedTableEntry, Protocol, flow::ticks_left};
 
@@ -41,14 +41,14 @@ impl FlowTableCopy {
     }
 
     /// Copies every flow that has changed since the last pass to the target tables, at tick `now`.
-    /// Returns the number of flows that could not be copied.
-    pub(crate) fn copy_all_changes(&mut self, now: u32) -> usize {
+    /// Returns the source indices of the flows that could not be copied.
+    pub(crate) fn copy_all_changes(&mut self, now: u32) -> BTreeSet<u32> {
         self.copy_changed_flows(now, |_, _| false)
     }
 
     /// Copies the changed flows like [`Self::copy_all_changes`], but skips those whose only change is a
     /// restarted idle timeout. Every active flow has such a change about once a second.
-    pub(crate) fn copy_changes_except_timeout_refreshes(&mut self, now: u32) -> usize {
+    pub(crate) fn copy_changes_except_timeout_refreshes(&mut self, now: u32) -> BTreeSet<u32> {
         self.copy_changed_flows(now, |copied, current| {
             let (copied_flow, flow) = (Flow::from_entry(copied), Flow::from_entry(current));
             let expires_at_tick = copied_flow.expires_at_tick;
@@ -66,8 +66,8 @@ impl FlowTableCopy {
         &mut self,
         now: u32,
         can_wait: impl Fn(PackedTableEntry, PackedTableEntry) -> bool,
-    ) -> usize {
-        let (mut missing, mut failures) = (Vec::new(), 0);
+    ) -> BTreeSet<u32> {
+        let (mut missing, mut failures) = (Vec::new(), BTreeSet::new());
         for chunk in 0..self.copied_entry_bitmap.len() {
             let first = chunk as u32 * u64::BITS;
             let copied_entry_bitmap = self.copied_entry_bitmap[chunk];
@@ -83,7 +83,7 @@ impl FlowTableCopy {
                         continue;
                     }
                     if let Some(is_updated) = self.update_or_remove_copy(index, now) {
-                        failures += usize::from(!is_updated);
+                        failures.extend((!is_updated).then_some(index));
                         continue;
                     }
                     self.copied_entry_bitmap[chunk] &= !(1 << bit);
@@ -95,10 +95,8 @@ impl FlowTableCopy {
         }
         // Insertions come last, because a new flow may use a tuple of one that has ended.
         let missing = missing.into_iter();
+        failures.extend(missing.filter(|index| !self.insert_copy(*index, now)));
         failures
-            + missing
-                .filter(|index| !self.insert_copy(*index, now))
-                .count()
     }
 
     /// Brings the copy of a changed entry up to date, and returns whether that succeeded. Returns
