@@ -67,20 +67,12 @@ const fn list_setup_tasks(bench: &Bench) -> &'static [Task] {
 /// Builds `naru-bench` and `naru-lab`, and returns their directory. They are optimised only if their own
 /// work is measured. The kernel programs are the same in every profile.
 fn build_benchmarks(bench: &Bench) -> Result<PathBuf> {
-    let settings: &[&str] = match bench {
-        Bench::Forward(_)
-        | Bench::Compare(_)
-        | Bench::Cluster(_)
-        | Bench::Metallb(_)
-        | Bench::Failover(_) => &[],
-        // The measured client and server are in `naru-bench` itself.
-        Bench::Connect(_) => &["opt-level=2", "debug-assertions=false"],
-        _ => return host::build_release_binaries(&["naru-lab", PROGRAM]),
-    };
-    let mut build = host::cargo_command("build");
-    for setting in settings {
-        build.arg(format!("--config=profile.dev.package.{PROGRAM}.{setting}"));
+    match bench {
+        Bench::Forward(_) | Bench::Compare(_) | Bench::Cluster(_) | Bench::Metallb(_) => {
+            let mut build = host::cargo_command("build");
+            host::run_command(build.args(["--workspace", "--bin", PROGRAM, "--bin", "naru-lab"]))?;
+            Ok(host::target_dir().join("debug"))
+        }
+        _ => host::build_release_binaries(&["naru-lab", PROGRAM]),
     }
-    host::run_command(build.args(["--workspace", "--bin", PROGRAM, "--bin", "naru-lab"]))?;
-    Ok(host::target_dir().join("debug"))
 }
