@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lb_group::member::MembershipView;
+use lb_group::member::{ForwardingFeatures, MemberState, MembershipView};
 use naru::membership::{
     DEFAULT_PORT, GossipKey, GossipKeys, MAX_MEMBERS, Membership, MembershipError, Options,
 };
@@ -130,6 +130,11 @@ fn start_members(
             state_dir: state_dir.join(name),
         };
         let (membership, gossip) = Membership::new_handle_and_gossip_task(options, || {})?;
+        membership.publish_state(MemberState {
+            forwarding_features: ForwardingFeatures::supported_by_this_release(),
+            answers_pings: true,
+            ..MemberState::default()
+        });
         membership.update_setting(|settings| &mut settings.seeds, seeds.clone());
         let watched = index
             .checked_sub(owner_count)

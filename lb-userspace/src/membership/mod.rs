@@ -37,7 +37,10 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use lb_group::member::{ForwardingFeatures, MemberState, MembershipView};
+use lb_group::{
+    election::MemberElectionState,
+    member::{ForwardingFeatures, MemberState, MembershipView},
+};
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -115,6 +118,12 @@ impl Membership {
         let membership = Self {
             view,
             local_state: watch::Sender::new(MemberState {
+                // Only the agent knows which addresses this host has kept. Peers would take them from
+                // a ready member that claims none.
+                vip_election_state: MemberElectionState {
+                    starting: true,
+                    ..MemberElectionState::default()
+                },
                 // Advertise the features in the very first datagram, so that no peer mistakes this
                 // node for an older release.
                 forwarding_features: ForwardingFeatures::supported_by_this_release(),

@@ -231,6 +231,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
 
     let old_view = a.membership.current_view().sequence;
     let b = TestNode::new("b", SECRET, &[a.address]);
+    b.membership.publish_state(state_of_this_release());
     a.wait_until("b is ready", |view| {
         let b = view.members.get("b");
         b.is_some_and(|member| !member.state.vip_election_state.starting)
@@ -251,6 +252,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
 #[test]
 fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
     let a = TestNode::new("a", SECRET, &[]);
+    a.membership.publish_state(state_of_this_release());
     a.wait_until("converged", |view| view.is_isolated());
     a.membership.request_peer_rediscovery();
     assert!(!a.membership.current_view().converged);
@@ -273,6 +275,7 @@ fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
 fn formerly_isolated_member_is_seen_as_starting_until_its_agent_acknowledges_the_new_peers() {
     let a = TestNode::new("a", SECRET, &[]);
     let b = TestNode::new("b", SECRET, &[]);
+    a.membership.publish_state(state_of_this_release());
     a.wait_until("converged", |view| view.is_isolated());
     b.wait_until("converged", |view| view.is_isolated());
     let starting =
@@ -289,6 +292,24 @@ fn formerly_isolated_member_is_seen_as_starting_until_its_agent_acknowledges_the
     a.membership
         .acknowledge_view(a.membership.current_view().sequence);
     b.wait_until("a is ready", |view| starting(view) == Some(false));
+}
+
+#[test]
+fn new_member_is_seen_as_starting_until_its_agent_publishes_its_claims() {
+    let a = TestNode::new("a", SECRET, &[]);
+    let b = TestNode::new("b", SECRET, &[a.address]);
+    a.wait_for_members(&["a", "b"]);
+    b.wait_for_members(&["a", "b"]);
+    // A busy agent is late with its first state. Its floating addresses must not look free meanwhile.
+    thread::sleep(Duration::from_secs(1));
+    let read_state = |view: &MembershipView| view.members["b"].state.vip_election_state.clone();
+    assert!(read_state(&a.membership.current_view()).starting);
+    b.publish_election_state(|state| {
+        state.announced_vips = ["192.168.56.14".parse().unwrap()].into();
+    });
+    a.wait_until("b is ready", |view| !read_state(view).starting);
+    let claims = read_state(&a.membership.current_view()).announced_vips;
+    assert_eq!(claims.len(), 1);
 }
 
 #[test]
