@@ -82,7 +82,9 @@ pub(crate) fn systemd_reloads_agent_and_reports_failed_start() -> Result<(), Fai
     assert_eq!(node.sh("systemctl is-failed naru"), "failed", "no restart");
     node.sh(&format!("rm -r {dir} && systemctl daemon-reload"));
     // `systemctl start` returns only once the agent is ready.
-    node.sh("systemctl start naru && naru status");
+    node.sh("systemctl start naru && grep -q /run/naru/control.sock /proc/net/unix");
+    node.wait_for_verifier();
+    node.sh("naru status");
     Ok(())
 }
 
@@ -127,7 +129,6 @@ pub(crate) fn drain_survives_reboot() -> Result<(), Failed> {
     node.reboot();
     testbed.configure_hostname_and_addresses(node);
     node.wait_for("the agent answers", REBOOT_TIMEOUT, "naru status");
-    wait_for_verifier(node);
     let backend = backend_address(testbed, drained);
     let status = node.naru_json("status");
     assert_eq!(status["drained"], serde_json::json!([backend]));
@@ -192,17 +193,6 @@ pub(crate) fn wait_for_agent_restart(node: &Guest, old_pid: &str) {
         "the agent is back",
         RESTART_TIMEOUT,
         &format!("p=$({pid}); test $p != 0 && test $p != {old_pid} && naru status"),
-    );
-}
-
-/// Waits until the agent has loaded its program for dry runs. Meanwhile the verifier keeps an emulated CPU
-/// for longer than a command waits for the agent.
-fn wait_for_verifier(node: &Guest) {
-    let pid = main_pid(node);
-    node.wait_for(
-        "the verifier has finished",
-        RESTART_TIMEOUT,
-        &format!("grep -qx naru /proc/{pid}/comm && ! grep -qx verifier /proc/{pid}/task/*/comm"),
     );
 }
 
