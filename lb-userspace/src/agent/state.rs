@@ -30,6 +30,9 @@ use crate::{connections::Event, health::CheckResult, membership};
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum time that a stopping agent waits for other nodes to take over its VIPs.
 const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum time that a stopping agent with floating addresses waits for the end of peer discovery. That takes up
+/// to 2 s, and begins again if the host stalls.
+const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// All state of the agent. Each component reads only those before it.
 pub(super) struct AgentState {
@@ -386,21 +389,25 @@ impl AgentState {
         self.node.peers.begin_leaving(is_restarting);
         self.vips.record_stop_reason(reason);
         self.reconcile_announcements();
-        let deadline = Instant::now() + GRACEFUL_FAILOVER_TIMEOUT;
-        while !owned.iter().all(|ip| {
-            self.vips
-                .ownership()
-                .is_address_handed_over(*ip, &self.node.peers.gossip().membership_view)
-        }) {
-            if timeout_at(deadline, self.node.peers.wait_for_change())
-                .await
-                .is_err()
-            {
-                tracing::warn!("other nodes did not take over all addresses in time");
-                break;
-            }
-            self.node.peers.fetch_view_while_leaving();
-            self.reconcile_announcements();
+        // A floating address stays on its interface during peer discovery, and only an election moves it.
+        let can_hand_over = |state: &Self| {
+            let installer = &state.vips.floating().installer;
+            state.node.peers.gossip().is_converged()
+                || !owned.iter().any(|ip| installer.is_address_installed(*ip))
+        };
+        let has_handed_over = |state: &Self| {
+            let view = &state.node.peers.gossip().membership_view;
+            let ownership = state.vips.ownership();
+            (owned.iter()).all(|ip| ownership.is_address_handed_over(*ip, view))
+        };
+        let is_in_time = self
+            .follow_membership_until(can_hand_over, PEER_DISCOVERY_TIMEOUT)
+            .await
+            && self
+                .follow_membership_until(has_handed_over, GRACEFUL_FAILOVER_TIMEOUT)
+                .await;
+        if !is_in_time {
+            tracing::warn!("other nodes did not take over all addresses in time");
         }
         self.connections.flush_replicas().await;
         self.node.peers.stop_gossip();
@@ -409,6 +416,25 @@ impl AgentState {
         if let Some(warning) = self.node.store.writer().wait_until_saved() {
             tracing::warn!("{warning}");
         }
+    }
+
+    /// Reconciles the announcements of a stopping agent with each new membership view, until `is_done`.
+    /// Returns false if `timeout` passes first.
+    async fn follow_membership_until(
+        &mut self,
+        is_done: impl Fn(&Self) -> bool,
+        timeout: Duration,
+    ) -> bool {
+        let deadline = Instant::now() + timeout;
+        while !is_done(self) {
+            let change = self.node.peers.wait_for_change();
+            if timeout_at(deadline, change).await.is_err() {
+                return false;
+            }
+            self.node.peers.fetch_view_while_leaving();
+            self.reconcile_announcements();
+        }
+        true
     }
 }
 

@@ -827,6 +827,65 @@ fn a_restarting_owner_may_be_silent_for_three_seconds_longer_than_its_heartbeats
 }
 
 #[test]
+fn an_owner_that_is_stopped_while_it_discovers_its_peers_hands_its_address_over() {
+    let lab = GroupBuilder::nodes(2).build_hosts();
+    let service_vip = "192.168.56.12";
+    let config = format!(
+        "floating_addresses: [{{addresses: [{VIP}], priority: {{nuc01: 150}}}}]
+services: [{{frontend: '{service_vip}:80', backends: ['{CLIENT_ADDRESS}:8080']}}]"
+    );
+    let [owner, standby] = start_members(&lab, configure_agent(&lab, &config, ""), PAIR_ADDRESSES);
+    let address = VIP.to_string();
+    let list_holders = || HOSTS.map(|host| has_address(&lab, host, &address));
+    let restart_owner = || owner.restart_like_systemd().unwrap();
+    let suspend_owner = || {
+        let log_len = owner.read_log().len();
+        owner.pause().unwrap();
+        sleep(Duration::from_millis(700));
+        owner.resume().unwrap();
+        wait_until("the owner listens for its peers", || {
+            owner.read_log()[log_len..].contains("was suspended")
+        });
+    };
+    let wait_until_settled = || {
+        wait_until("the standby knows the owner, and is eligible", || {
+            let status = cli_json(&standby, "status");
+            let row = find_row(&status["floating_addresses"], "address", &address);
+            row["owner"] == "nuc01" && row["why"].is_null()
+        });
+    };
+
+    for start_discovery in [&restart_owner as &dyn Fn(), &suspend_owner] {
+        wait_until_settled();
+        start_discovery();
+        owner.stop().unwrap();
+        assert_eq!(list_holders(), [false, true], "{}", owner.read_log());
+        let last_event = read_events(&lab, "nuc01", &address).pop();
+        assert_eq!(last_event.as_deref(), Some("address-lost"));
+        owner.restart().unwrap();
+    }
+
+    // Two quick restarts hand nothing over.
+    wait_until_settled();
+    restart_owner();
+    restart_owner();
+    assert_eq!(list_holders(), [true, false]);
+
+    // Both kinds of address outlive the agent if no other host can take them.
+    let is_service_reachable = || {
+        let script = format!("ip neighbour flush all && ping -c1 -W1 {service_vip}");
+        lab.netns("client").run("sh", &["-c", &script]).is_ok()
+    };
+    wait_until_settled();
+    standby.detach().unwrap();
+    wait_until("the last host has the service", is_service_reachable);
+    restart_owner();
+    owner.stop().unwrap();
+    assert_eq!(list_holders(), [true, false]);
+    assert!(is_service_reachable());
+}
+
+#[test]
 fn a_move_resets_the_nat_connections_of_a_host_that_has_no_other_address_on_the_link() {
     let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
     let _backends = [("client", "listen 8080;"), ("nuc01", "listen 8081;")]

@@ -251,7 +251,10 @@ impl Ownership {
         {
             self.address_records.entry(ip).or_default();
         }
-        let is_first = situation.may_announce() && !self.has_begun_announcing;
+        // A leaving agent wins no election, so it passes on the claims that it has inherited.
+        let is_first = situation.may_announce()
+            && !inputs.local_election_state.leaving
+            && !self.has_begun_announcing;
         self.has_begun_announcing |= is_first;
         for (&ip, local) in inputs.announceable_addresses {
             let record = self.address_records.entry(ip).or_default();
@@ -623,7 +626,7 @@ impl Ownership {
         )
     }
 
-    /// Returns whether this agent has discovered its peers once, and has run elections since.
+    /// Returns whether this agent has discovered its peers once, and has stood in elections since.
     pub const fn has_begun_announcing(&self) -> bool {
         self.has_begun_announcing
     }

@@ -54,9 +54,11 @@ impl Vips {
             return BTreeSet::new();
         }
         if !self.ownership.has_begun_announcing() && node.options.announce_vips {
+            let still_sole =
+                (self.ownership).select_sole_claims(datapath.sole_claims().iter().copied());
             let mut inherited = datapath.arp_ndp_addresses();
             inherited.retain(|ip, _| {
-                datapath.sole_claims().contains(ip) && node.applied.has_role(*ip, AddressRoles::VIP)
+                still_sole.contains(ip) && node.applied.has_role(*ip, AddressRoles::VIP)
             });
             claims.extend(inherited);
         }
@@ -112,10 +114,11 @@ impl Vips {
 
     /// Returns the addresses that a stopping agent hands over. One that restarts keeps the floating ones.
     pub(crate) fn list_addresses_to_hand_over(&self, is_restarting: bool) -> BTreeSet<IpAddr> {
-        let owned = self.ownership.announced_addresses().keys().copied();
-        owned
-            .filter(|ip| !(is_restarting && self.floating.installer.is_address_installed(*ip)))
-            .collect()
+        let announced = BTreeSet::from_iter(self.ownership.announced_addresses().keys().copied());
+        match is_restarting {
+            true => &announced - &self.floating.list_held_ips(),
+            false => &announced | &self.floating.list_held_ips(),
+        }
     }
 
     /// Closes the BGP sessions, and leaves the remaining addresses to the next agent.

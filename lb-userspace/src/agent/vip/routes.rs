@@ -136,11 +136,12 @@ impl Vips {
         let Some(advertisers) = advertisers.flatten() else {
             return BTreeSet::new();
         };
+        // A new route waits for gossip to converge, so that this node knows the VIP's previous owners. An
+        // agent that is stopped before that opens no session, which would end the router's graceful restart.
+        let may_add_routes =
+            node.peers.gossip().is_converged() && self.ownership.has_begun_announcing();
         let should_advertise = |&ip: &IpAddr| {
-            // A new route waits for gossip to converge, so that this node knows the VIP's previous
-            // owners.
-            let may_advertise_now =
-                node.peers.gossip().is_converged() || self.bgp.advertised_vips.contains_key(&ip);
+            let may_advertise_now = may_add_routes || self.bgp.advertised_vips.contains_key(&ip);
             may_advertise_now
                 && self.eligibility.can_serve_vip(ip)
                 && advertisers.may_advertise_vip(&node.options.node_name, ip)

@@ -136,7 +136,8 @@ impl FloatingAddresses {
         self.groups.iter().flat_map(FloatingAddressGroup::ips)
     }
 
-    fn list_held_ips(&self) -> BTreeSet<IpAddr> {
+    /// Returns the floating addresses that are on this host's interfaces.
+    pub(super) fn list_held_ips(&self) -> BTreeSet<IpAddr> {
         self.installer
             .count_installs_by_address()
             .into_keys()
