@@ -885,6 +885,25 @@ services: [{{frontend: '{service_vip}:80', backends: ['{CLIENT_ADDRESS}:8080']}}
     assert!(is_service_reachable());
 }
 
+/// The verifier can keep the only CPU from the heartbeats, and from the replies to `naru status`.
+#[test]
+fn on_one_cpu_the_verifier_has_finished_when_the_agent_is_ready() {
+    let lab = GroupBuilder::nodes(1).build_hosts();
+    let cpu = nix::sched::sched_getcpu().unwrap().to_string();
+    let launcher = ["taskset", "--cpu-list", &cpu].map(String::from);
+    // Without a service, no dry run makes the start wait for its program.
+    let config = format!("floating_addresses: [{{addresses: [{VIP}]}}]");
+    let options = write_config(&lab, &config).with_launcher(launcher.into());
+    let agent = lab.start_agent("nuc01", options).unwrap();
+
+    let threads = fs::read_dir(format!("/proc/{}/task", agent.pid().unwrap())).unwrap();
+    let names: String = threads
+        .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("comm")).ok())
+        .collect();
+    assert!(names.contains("floating"), "{names}");
+    assert!(!names.contains("verifier"), "{names}");
+}
+
 #[test]
 fn a_move_resets_the_nat_connections_of_a_host_that_has_no_other_address_on_the_link() {
     let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();

@@ -263,7 +263,8 @@ impl DryRunObject {
 }
 
 /// Verifies the programs `names` in that order, on several threads. Verification takes most of the time of a
-/// start. No packet needs the program for dry runs, so it comes last, and may be unfinished on return.
+/// start. No packet needs the program for dry runs, so it comes last. With more than one thread, it may be
+/// unfinished on return.
 pub(super) fn load_programs(
     ebpf: &mut Ebpf,
     dry_run_ebpf: &DryRunObject,
@@ -278,20 +279,21 @@ pub(super) fn load_programs(
     programs.sort_by_key(|(name, _)| position(name));
     let queue = Mutex::new(programs.into_iter());
     let take_next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let threads = max_threads.min(thread::available_parallelism().map_or(1, usize::from));
     let first_idle_thread = Once::new();
     let load_queued = || {
         std::iter::from_fn(take_next)
             .try_for_each(|(name, program)| load_program(name, program))?;
-        // A limit of one thread saves memory, which the caller needs next.
-        if max_threads == 1 {
+        // A single thread means little memory or one CPU, and the caller needs both next. The verifier of
+        // Linux 6.1 does not yield while it rewrites a program, so it would also delay the heartbeats.
+        if threads == 1 {
             return dry_run_ebpf.load_program();
         }
         first_idle_thread.call_once(|| dry_run_ebpf.load_program_in_background());
         Ok(())
     };
-    let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
-        let others = (1..threads.min(max_threads)).map(|_| scope.spawn(load_queued));
+        let others = (1..threads).map(|_| scope.spawn(load_queued));
         let others: Vec<_> = others.collect();
         others.into_iter().fold(load_queued(), |result, other| {
             result.and(other.join().unwrap_or_else(|panic| resume_unwind(panic)))
