@@ -89,7 +89,9 @@ impl Guest {
         qemu.arg(qemu_with_igb.unwrap_or_else(|| "qemu-system-x86_64".into()));
         let mut add_args = |words: &str| _ = qemu.args(words.split(' '));
         add_args("-nodefaults -no-user-config -display none");
-        add_args("-machine q35 -cpu max -smp 1 -m 768");
+        // With ERMS or FSRM the kernel copies and clears memory by `rep movsb` and `rep stosb`, which QEMU
+        // emulates byte by byte. The verifier then takes three times as long.
+        add_args("-machine q35 -cpu max,erms=off,fsrm=off -smp 1 -m 768");
         // Limit the translation cache to 256 MiB, instead of the default 1 GiB for each VM.
         add_args("-accel tcg,tb-size=256");
         add_args("-netdev user,id=out,restrict=on -device virtio-net-pci,netdev=out,romfile=");
