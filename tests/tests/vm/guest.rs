@@ -228,19 +228,8 @@ impl Guest {
         })
     }
 
-    /// Waits until an agent that has just started has loaded its last programs in the background. Meanwhile
-    /// the verifier keeps the emulated CPU for longer than `naru status` waits for the agent.
-    pub(crate) fn wait_for_verifier(&self) {
-        self.wait_for(
-            "the verifier has finished",
-            COMMAND_TIMEOUT,
-            "! grep -qsx verifier /proc/[0-9]*/task/*/comm",
-        );
-    }
-
     /// Runs `naru COMMAND -o json` in the VM and returns the parsed output.
     pub(crate) fn naru_json(&self, command: &str) -> serde_json::Value {
-        self.wait_for_verifier();
         let text = self.sh(&format!("naru {command} -o json"));
         serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"))
     }

@@ -82,9 +82,7 @@ pub(crate) fn systemd_reloads_agent_and_reports_failed_start() -> Result<(), Fai
     assert_eq!(node.sh("systemctl is-failed naru"), "failed", "no restart");
     node.sh(&format!("rm -r {dir} && systemctl daemon-reload"));
     // `systemctl start` returns only once the agent is ready.
-    node.sh("systemctl start naru && grep -q /run/naru/control.sock /proc/net/unix");
-    node.wait_for_verifier();
-    node.sh("naru status");
+    node.sh("systemctl start naru && naru status");
     Ok(())
 }
 

@@ -78,7 +78,6 @@ pub(crate) fn line_for_docker_works_as_written() -> Result<(), Failed> {
         .client
         .wait_for("a client is served", START_TIMEOUT, request);
     host.wait_for("the host is served", START_TIMEOUT, request);
-    host.wait_for_verifier();
     host.sh("docker exec naru /naru status --check");
     // The programs outlive the container.
     host.sh("docker stop naru && test -d /sys/fs/bpf/naru/links");

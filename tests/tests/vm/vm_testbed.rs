@@ -23,9 +23,8 @@ const PROBE_SCRIPT: &str = include_str!("probe.py");
 /// The timeout of one request, in seconds. It allows for a VM that is not scheduled for a while.
 const REQUEST_TIMEOUT_SECS: u32 = 5;
 /// The agents' heartbeat, scaled to the emulation. An emulated CPU is about 20 times slower than a real one, so
-/// a busy guest misses three default heartbeats, and its peers would rightly take its VIP. The verifier alone
-/// keeps a guest's only CPU for about 3 s without a break.
-pub(crate) const HEARTBEAT_INTERVAL: &str = "2s";
+/// a busy guest misses three default heartbeats, and its peers would rightly take its VIP.
+pub(crate) const HEARTBEAT_INTERVAL: &str = "1s";
 /// The number of VIP moves that a restart of the owner's agent may cause: to another node and back.
 const MAX_VIP_MOVES: usize = 2;
 /// The file in the client VM that logs the results of background requests.
