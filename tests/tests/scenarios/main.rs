@@ -62,6 +62,10 @@ fn main() -> ExitCode {
     let mut trials = vec![
         timed_trial("the_docs_have_the_table_of_promises", check_documentation),
         timed_trial("a_failure_is_shrunk_to_its_cause", check_shrinking),
+        timed_trial(
+            "a_widened_port_explains_one_early_health_check",
+            own_packets::check_allowance_for_an_edit,
+        ),
     ];
     for item in selection.split(',').map(str::trim) {
         match select_trials(item) {

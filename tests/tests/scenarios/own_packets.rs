@@ -2,9 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     time::Duration,
 };
 
+use libtest_mimic::Failed;
 use naru_lab::scenario::{Fault, ForeignPacket, NodeFault, Value::*};
 
 use crate::{
@@ -78,8 +80,15 @@ impl Observations {
             true => BUDGET,
             false => usize::from(scenario.node_count() > 1),
         };
+        // A start adds one check to the period: it begins a new schedule, or its first SYN waits a second
+        // for a neighbour. A widened port is a new service port, whose checks have a schedule of their own.
+        let is_widened = scenario.has(PortWidened)
+            && self.faults.iter().any(|(fault, period)| {
+                period.start < time && *fault == Fault::Node(node, NodeFault::Edited)
+            });
+        let schedules = starts + usize::from(is_widened);
         starts * probes_per_start
-            + self.count_health_checks() * (period.as_secs() as usize + 1 + starts)
+            + self.count_health_checks() * (period.as_secs() as usize + 1 + schedules)
     }
 
     /// Returns the number of health checks of one backend, each of which runs once a second. Each protocol
@@ -93,4 +102,31 @@ impl Observations {
             * count_copies(&[PortRange, PortWidened])
             * count_copies(&[ServiceAdded])
     }
+}
+
+/// Judges the SYNs of a check that runs once a second. The first waits a second for a neighbour.
+pub fn check_allowance_for_an_edit() -> Result<(), Failed> {
+    let is_accepted = |edited_node: u8, arrivals_ms: &[u64]| {
+        let edit = Duration::from_millis(3100)..Duration::from_secs(5);
+        let observations = Observations {
+            scenario: "file health-check port-widened".parse().unwrap(),
+            clients: Vec::new(),
+            outsider: None,
+            statuses: Vec::new(),
+            ready_at: Duration::ZERO,
+            faults: vec![(Fault::Node(edited_node, NodeFault::Edited), edit)],
+        };
+        let packets = (40000..).zip(arrivals_ms).map(|(port, ms)| ForeignPacket {
+            arrived_at: Duration::from_millis(*ms),
+            source: Some(SocketAddr::from(([192, 168, 56, 101], port))),
+            text: "Flags [S]".to_owned(),
+        });
+        let packets = Vec::from_iter(packets);
+        observations.judge_foreign_packets(&packets).is_none()
+    };
+    assert!(is_accepted(0, &[1000, 1000, 2000, 3000, 3300, 4300]));
+    assert!(!is_accepted(1, &[1000, 1000, 2000, 3000, 3300, 4300]));
+    // The check of the former port must end.
+    assert!(!is_accepted(0, &[1000, 1000, 2000, 3000, 3300, 4000, 4300]));
+    Ok(())
 }
