@@ -41,7 +41,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of console lines that are shown when a VM fails to boot or a command times out.
 const CONSOLE_TAIL_LINES: usize = 30;
 
-/// A QEMU virtual machine, which runs until it is killed.
+/// A QEMU virtual machine, which runs until it is killed or dropped.
 pub(crate) struct Guest {
     pub(crate) machine: Machine,
     /// The MAC address of the VM's LAN interface.
@@ -67,6 +67,12 @@ fn path_from_env(variable: &str) -> PathBuf {
 }
 
 // === impl Guest ===
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
 
 impl Guest {
     /// Starts a VM. The CPU is emulated, so that the test behaves the same on every host. The first

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    sync::OnceLock,
+    sync::LazyLock,
     thread,
     time::{Duration, Instant},
 };
@@ -52,23 +52,20 @@ pub(crate) struct RequestRecord {
 
 /// Returns the testbed that all cases share. The first call boots and provisions the VMs.
 pub(crate) fn shared_testbed() -> &'static VmTestbed {
-    TESTBED.get_or_init(VmTestbed::boot_and_provision)
+    &TESTBED
 }
 
 /// Returns the testbed of machines that were not provisioned. The first call boots them, in place of those
 /// of [`shared_testbed`], which would compete for the CPUs.
 pub(crate) fn plain_testbed() -> &'static VmTestbed {
-    PLAIN_TESTBED.get_or_init(|| {
-        shut_down_testbeds();
-        VmTestbed::boot()
-    })
+    &PLAIN_TESTBED
 }
 
 /// Kills all VMs and removes their sockets.
 pub(crate) fn shut_down_testbeds() {
     for testbed in [&TESTBED, &PLAIN_TESTBED]
         .into_iter()
-        .filter_map(OnceLock::get)
+        .filter_map(LazyLock::get)
     {
         for guest in testbed.guests() {
             guest.kill();
@@ -78,8 +75,12 @@ pub(crate) fn shut_down_testbeds() {
     }
 }
 
-static TESTBED: OnceLock<VmTestbed> = OnceLock::new();
-static PLAIN_TESTBED: OnceLock<VmTestbed> = OnceLock::new();
+// A failed boot poisons its lock, so the later cases fail at once instead of booting again.
+static TESTBED: LazyLock<VmTestbed> = LazyLock::new(VmTestbed::boot_and_provision);
+static PLAIN_TESTBED: LazyLock<VmTestbed> = LazyLock::new(|| {
+    shut_down_testbeds();
+    VmTestbed::boot()
+});
 
 // === impl VmTestbed ===
 
