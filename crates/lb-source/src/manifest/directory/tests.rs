@@ -181,22 +181,38 @@ fn poll(directory: &ManifestDirectory) -> Option<ChangedFiles> {
     directory.find_changes(&directory.build_directory_listing_task()())
 }
 
-/// Loads a directory, and reloads it once its timestamps are old enough to be trusted.
+/// The time after a write at which a file's timestamps are trusted.
+const SETTLING_TIME: Duration = Duration::from_millis(150);
+
+/// Loads a directory once its timestamps are old enough to be trusted.
 fn load_with_trusted_timestamps(dir: &Path) -> ManifestDirectory {
+    sleep(SETTLING_TIME);
     let mut directory = ManifestDirectory::new(dir.to_owned());
-    directory.load().expect("valid");
-    assert!(
-        poll(&directory).is_none(),
-        "no reload is due while the timestamps are recent"
-    );
-    sleep(Duration::from_millis(150));
-    assert!(
-        poll(&directory).is_some(),
-        "recently written files must be read again"
-    );
     directory.load().expect("valid");
     assert!(poll(&directory).is_none());
     directory
+}
+
+#[test]
+fn a_file_that_was_read_just_after_a_write_is_read_again_once_its_timestamps_are_trusted() {
+    let dir = tempfile::tempdir().expect("directory");
+    let file = dir.path().join("web.yaml");
+    // On a busy machine, an attempt can outlast the time for which the write is recent.
+    let poll_while_recent = |_| {
+        fs::write(&file, manifest_text(0, 0)).expect("write");
+        let mut directory = ManifestDirectory::new(dir.path().to_owned());
+        directory.load().expect("valid");
+        let changes = poll(&directory);
+        let stat = FileStat::from_metadata(&fs::metadata(&file).expect("file"));
+        stat.changed_within_timestamp_resolution(SystemTime::now())
+            .then_some((directory, changes))
+    };
+    let (mut directory, changes) = (0..100).find_map(poll_while_recent).expect("in time");
+    assert_eq!(changes, None, "the timestamps are still recent");
+    sleep(SETTLING_TIME);
+    assert!(poll(&directory).is_some(), "the file must be read again");
+    directory.load().expect("valid");
+    assert!(poll(&directory).is_none());
 }
 
 /// Returns the pointers to the cached Services. A pointer changes when its file is parsed again.
