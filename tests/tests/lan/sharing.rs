@@ -41,7 +41,10 @@ fn install_dnat(node: &NetNs, matching: &str, pod: &PodSpec, masquerade: &str) {
 
 /// Opens a connection from each of `ports`, and asserts that each gets a response.
 fn open_connections(machine: &NetNs, ports: Range<u16>, to: SocketAddr) -> Vec<TcpStream> {
-    let connect = |port| probe::connect(machine, port, to).unwrap();
+    let connect = |port| {
+        probe::connect(machine, port, to)
+            .unwrap_or_else(|error| panic!("from port {port} to {to}: {error}"))
+    };
     let mut streams: Vec<_> = ports.map(connect).collect();
     assert_answered(&mut streams);
     streams
