@@ -191,6 +191,8 @@ pub struct SnatPortSearch {
     pub offset_in_port_range: u32,
     /// The distance between two consecutive ports that the search tries.
     pub stride: u32,
+    /// The offset at which the search has gone full circle with its stride.
+    pub offset_at_end_of_cycle: u32,
     /// Number of ports tried so far that a closed TCP connection holds.
     pub closed_flow_collision_count: u32,
     /// 1 if the search may continue in the range of the same size directly above, when it finds no free
@@ -281,20 +283,33 @@ impl SnatPortSearch {
             self.may_overflow_to_next_port_range,
         ) = (0, 0);
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
+        self.offset_at_end_of_cycle = self.offset_in_port_range;
         self.port_to_try_first = self.first_port + self.offset_in_port_range;
         // The stride is up to half the range, so that the searches of two flows diverge after a
         // collision.
         self.stride = hash::reduce_to_range(hash << 32, self.port_count >> 1) | 1;
     }
 
-    /// Advances the search, and returns the port to try.
+    /// Advances the search, and returns the port to try. No port repeats until all have been tried.
     #[inline(always)]
     pub fn next_port(&mut self) -> Port {
-        self.offset_in_port_range += self.stride;
+        self.advance_offset(self.stride);
+        let port = Port::new((self.first_port + self.offset_in_port_range) as u16);
+        // A stride that shares a factor with the range's size reaches only one residue class, so the
+        // search continues in the next one.
+        if self.offset_in_port_range == self.offset_at_end_of_cycle {
+            self.advance_offset(1);
+            self.offset_at_end_of_cycle = self.offset_in_port_range;
+        }
+        port
+    }
+
+    #[inline(always)]
+    const fn advance_offset(&mut self, distance: u32) {
+        self.offset_in_port_range += distance;
         if self.offset_in_port_range >= self.port_count {
             self.offset_in_port_range -= self.port_count;
         }
-        Port::new((self.first_port + self.offset_in_port_range) as u16)
     }
 }
 

@@ -102,6 +102,21 @@ pub(crate) fn register_tests() {
         assert_eq!(establish_nat_flow(&mut node, 5), sources[1]);
         node.assert_unchanged(first_hook(), &V4.tcp_to_vip(6, SYN), PortsExhausted);
     });
+    case("SNAT: the last free port of a small range is found, whatever the range's size").register(
+        || {
+            for size in [6, 20, 21, 32, 63, 90] {
+                let ports = 61_001..=61_000 + size;
+                let source = Snat::on_host_address([192, 168, 56, 101].into(), ports);
+                let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
+                let sources = Vec::from_iter((0..size).map(|n| establish_nat_flow(&mut node, n)));
+                // Each new client searches in an order of its own.
+                for (n, source) in (0..size).zip(&sources).rev() {
+                    node.assert_nat_reply(tcp(REMOTE, source, RST), WEB_VIP, &V4.client_addr(n));
+                    assert_eq!(&establish_nat_flow(&mut node, size + n), source, "{size}");
+                }
+            }
+        },
+    );
     case("SNAT: if closed connections hold all ports, they are reused oldest first").register(
         || {
             const PORTS: u16 = 32;
