@@ -73,6 +73,7 @@ mod lost_hooks;
 mod manifest_changes;
 mod map_growth;
 mod memory_limit;
+mod mode_changes;
 mod moving_connections;
 mod netlink;
 mod offload;

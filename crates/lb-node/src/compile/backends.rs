@@ -49,12 +49,18 @@ impl<'a> NodeAddresses<'a> {
         configured.chain(self.on_link.values())
     }
 
-    /// Returns the addresses of the node that hosts `endpoint`.
+    /// Returns the addresses of the node that hosts `endpoint`: the one that it names, or else the one that has
+    /// its address.
     fn list_for(
         self,
         endpoint: &ResolvedEndpoint<'_>,
     ) -> impl Iterator<Item = &'a IpAddr> + use<'a> {
-        let name = endpoint.endpoint.node.as_ref();
+        let name = endpoint.endpoint.node.as_ref().or_else(|| {
+            let mut nodes = self.configured.iter();
+            nodes.find_map(|(name, node)| {
+                node.addresses.contains(&endpoint.addr.ip()).then_some(name)
+            })
+        });
         let node = name.and_then(|name| self.configured.get(name));
         let configured = node.into_iter().flat_map(|node| &node.addresses);
         configured.chain(name.and_then(|name| self.on_link.get(name)))

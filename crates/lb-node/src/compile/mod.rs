@@ -393,10 +393,13 @@ fn build_backend_lookup_tables(
             backend: endpoint.backend_id,
         }));
     }
+    let live_tables = &builder.live_state.lookup_table_by_service;
     let tables = variants.iter().flat_map(|(variant_key, variant)| {
         let index = service_indices[variant_key];
         let active = slots::endpoints_for_new_flows(variant);
-        let dsr_endpoints = variant.local_endpoints_for_dsr_from_peers(&active);
+        // The table outlives the mode, because a peer learns of the change later and repeats a SYN on its old path.
+        let has_accepted_dsr = live_tables.contains_key(&dsr_lookup_table_index(index));
+        let dsr_endpoints = variant.local_endpoints_for_dsr_from_peers(&active, has_accepted_dsr);
         let main_table = (variant, index, active);
         let dsr_table = (variant, dsr_lookup_table_index(index), dsr_endpoints);
         [

@@ -17,7 +17,7 @@ const SLOTS_RESERVED_FOR_NEW_TABLES: u32 = 1 << 15;
 
 /// Builds lookup tables, and finds a range of slots for each.
 pub(super) struct LookupTableBuilder<'a> {
-    live_state: &'a LiveMapState,
+    pub(super) live_state: &'a LiveMapState,
     maglev_seed: u64,
     maglev_tables: &'a mut MaglevCache,
     allocator: SlotAllocator,

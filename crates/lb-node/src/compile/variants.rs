@@ -423,15 +423,16 @@ impl ServiceVariant<'_> {
     }
 
     /// Returns the endpoints that serve the packets that peers forward by DSR, or none if the variant
-    /// does not use DSR. `active` are the endpoints that this node would choose itself.
+    /// neither uses DSR nor `has_accepted_dsr`. `active` are the endpoints that this node would choose itself.
     ///
-    /// The peer has decided that the flow goes to this node, perhaps with other drains, weights or
-    /// health checks. Any local endpoint is therefore better than a drop.
+    /// The peer has decided that the flow goes to this node, perhaps with another mode, or other drains, weights
+    /// or health checks. Any local endpoint is therefore better than a drop.
     pub(super) fn local_endpoints_for_dsr_from_peers<'b>(
         &'b self,
         active: &[&'b ResolvedEndpoint<'b>],
+        has_accepted_dsr: bool,
     ) -> Vec<&'b ResolvedEndpoint<'b>> {
-        if self.service.remote_forwarding_mode != ForwardingMode::Dsr
+        if self.service.remote_forwarding_mode != ForwardingMode::Dsr && !has_accepted_dsr
             || self.frontends_with_external_policy().next().is_none()
         {
             return Vec::new();
