@@ -30,9 +30,9 @@ use crate::{connections::Event, health::CheckResult, membership};
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum time that a stopping agent waits for other nodes to take over its VIPs.
 const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum time that a stopping agent with floating addresses waits for the end of peer discovery. That takes up
-/// to 2 s, and begins again if the host stalls.
-const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum time that a stopping agent waits for a host to be elected for its floating addresses. Peer discovery
+/// takes up to 2 s, and begins again if the host stalls.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// All state of the agent. Each component reads only those before it.
 pub(super) struct AgentState {
@@ -389,10 +389,11 @@ impl AgentState {
         self.node.peers.begin_leaving(is_restarting);
         self.vips.record_stop_reason(reason);
         self.reconcile_announcements();
-        // A floating address stays on its interface during peer discovery, and only an election moves it.
-        let can_hand_over = |state: &Self| {
+        // Only an election moves a floating address, and the other host may not be eligible yet: it is listening,
+        // has just yielded to this one, or is back from an outage and still unheard.
+        let is_succession_decided = |state: &Self| {
             let installer = &state.vips.floating().installer;
-            state.node.peers.gossip().is_converged()
+            state.node.peers.gossip().is_last_node()
                 || !owned.iter().any(|ip| installer.is_address_installed(*ip))
         };
         let has_handed_over = |state: &Self| {
@@ -401,7 +402,7 @@ impl AgentState {
             (owned.iter()).all(|ip| ownership.is_address_handed_over(*ip, view))
         };
         let is_in_time = self
-            .follow_membership_until(can_hand_over, PEER_DISCOVERY_TIMEOUT)
+            .follow_membership_until(is_succession_decided, SUCCESSOR_TIMEOUT)
             .await
             && self
                 .follow_membership_until(has_handed_over, GRACEFUL_FAILOVER_TIMEOUT)

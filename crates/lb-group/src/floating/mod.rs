@@ -114,11 +114,13 @@ impl Standings {
     }
 
     /// Returns a rank for each floating address that this host has. If two hosts have the same address
-    /// after a network partition, the one with the higher rank keeps it.
-    pub fn list_conflict_ranks(&self) -> BTreeMap<IpAddr, u8> {
+    /// after a network partition, the one with the higher rank keeps it. A host that `is_handing_over` has the
+    /// lowest rank, so that no other host gives an address back to it.
+    pub fn list_conflict_ranks(&self, is_handing_over: bool) -> BTreeMap<IpAddr, u8> {
         let histories = self.history_by_address.iter();
         histories
             .filter_map(|(ip, history)| Some((*ip, history.rank_in_ownership_conflict()?)))
+            .map(|(ip, rank)| (ip, if is_handing_over { 0 } else { rank }))
             .collect()
     }
 

@@ -467,6 +467,7 @@ impl Vips {
             .ownership
             .list_addresses_unannounced_by_elected_node(Instant::now());
         let fitness = self.eligibility.fitness_by_vip.iter();
+        let is_handing_over = gossip.is_shutting_down && !gossip.is_restarting;
         membership.publish_state(MemberState {
             vip_election_state: election_state,
             answers_pings: true,
@@ -485,7 +486,10 @@ impl Vips {
             interface_macs: macs.collect(),
             host_addresses: node.peers.addresses().addresses_to_gossip.clone(),
             vips_unannounced_by_elected_node: vacant.collect(),
-            conflict_rank_by_floating_address: self.floating.standings.list_conflict_ranks(),
+            conflict_rank_by_floating_address: self
+                .floating
+                .standings
+                .list_conflict_ranks(is_handing_over),
             gain_count_by_address: self.ownership.collect_gain_counts(|gains| gains.own),
             findings,
             dsr_frontends: node.peers.list_own_dsr_frontends(),

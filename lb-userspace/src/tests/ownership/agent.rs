@@ -210,7 +210,9 @@ impl Agent {
             .list_election_states(&MembershipView::default());
         let state = self.member.edit_local_state();
         state.vip_election_state = election_states.remove(&node_name(self.node)).unwrap();
-        state.conflict_rank_by_floating_address = self.standings.list_conflict_ranks();
+        state.conflict_rank_by_floating_address = self
+            .standings
+            .list_conflict_ranks(self.is_leaving && !self.is_restarting);
         state.gain_count_by_address = self.ownership.collect_gain_counts(|gains| gains.own);
         self.member
             .acknowledge_view(actions.vip_owners_to_ping.clone());

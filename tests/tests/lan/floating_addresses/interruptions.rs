@@ -187,6 +187,71 @@ services: [{{frontend: '{service_vip}:80', backends: ['{CLIENT_ADDRESS}:8080']}}
     assert!(is_service_reachable());
 }
 
+#[test]
+fn an_owner_that_is_stopped_as_the_switch_returns_hands_its_address_over() {
+    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
+    let _servers = HOSTS.map(|host| start_nginx(&lab, host, "listen 80; listen [::]:80;"));
+    let config =
+        format!("floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]");
+    let [owner, standby] = start_members(&lab, configure_agent(&lab, &config, ""), PAIR_ADDRESSES);
+    let address = VIP.to_string();
+
+    // The signal meets the hosts before, while and after they find each other again.
+    for delay_in_ms in [-200_i64, 0, 100, 200, 300, 500] {
+        wait_until("the standby knows the owner, and is eligible", || {
+            let status = cli_json(&standby, "status");
+            let row = find_row(&status["floating_addresses"], "address", &address);
+            row["owner"] == "nuc01" && row["why"].is_null()
+        });
+        wait_until_served_by(&lab, "nuc01");
+        lab.replace_switch_table("outage", "drop\n").unwrap();
+        wait_until("each host has the address", || {
+            has_address(&lab, "nuc02", &address)
+        });
+        sleep(Duration::from_secs(1));
+        let end_outage: &dyn Fn() = &|| lab.replace_switch_table("outage", "").unwrap();
+        let terminate_owner: &dyn Fn() = &|| owner.terminate().unwrap();
+        let (first, second) = match delay_in_ms < 0 {
+            true => (terminate_owner, end_outage),
+            false => (end_outage, terminate_owner),
+        };
+        first();
+        sleep(Duration::from_millis(delay_in_ms.unsigned_abs()));
+        second();
+        owner.stop().unwrap();
+
+        let holders = HOSTS.map(|host| has_address(&lab, host, &address));
+        let logs = owner.read_log() + &standby.read_log();
+        assert_eq!(holders, [false, true], "{delay_in_ms} ms: {logs}");
+        wait_until_served_by(&lab, "nuc02");
+        owner.restart().unwrap();
+    }
+}
+
+#[test]
+fn a_stopping_owner_waits_for_a_member_that_is_not_eligible_yet() {
+    let lab = GroupBuilder::nodes(2).build_hosts();
+    let config = format!("floating_addresses: [{{addresses: [{VIP}], priority: {{nuc01: 150}}}}]");
+    let [owner, standby] = start_members(&lab, configure_agent(&lab, &config, ""), PAIR_ADDRESSES);
+    let list_holders = || HOSTS.map(|host| has_address(&lab, host, &VIP.to_string()));
+    wait_until("the preferred host has the address", || {
+        list_holders() == [true, false]
+    });
+    standby.run_cli(&["maintenance", "on"]).unwrap();
+    wait_until("the owner has no successor", || {
+        let ranking = owner.run_cli(&["owner", &VIP.to_string()]).unwrap();
+        ranking.contains("maintenance")
+    });
+
+    owner.terminate().unwrap();
+    sleep(Duration::from_millis(500));
+    standby.run_cli(&["maintenance", "off"]).unwrap();
+    owner.stop().unwrap();
+    assert_eq!(list_holders(), [false, true], "{}", owner.read_log());
+    let last_event = read_events(&lab, "nuc01", &VIP.to_string()).pop();
+    assert_eq!(last_event.as_deref(), Some("address-lost"));
+}
+
 /// The verifier can keep the only CPU from the heartbeats, and from the replies to `naru status`.
 #[test]
 fn on_one_cpu_the_verifier_has_finished_when_the_agent_is_ready() {

@@ -262,6 +262,16 @@ impl GossipState {
         self.is_standalone() || self.membership_view.converged
     }
 
+    /// Returns whether this node is known to be the last one: all others have said that they leave, and none is
+    /// missed, which could also mean that it is cut off.
+    pub(crate) fn is_last_node(&self) -> bool {
+        let view = &self.membership_view;
+        self.is_converged()
+            && view.failed_members.is_empty()
+            && view.down_since_by_node.is_empty()
+            && (self.other_members()).all(|(_, member)| member.state.vip_election_state.leaving)
+    }
+
     /// Makes gossip discover the live members again. This node announces nothing until that has
     /// finished. Called after isolation, because other nodes may have taken over its VIPs in the
     /// meantime.
