@@ -23,6 +23,9 @@ const TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION: u8 = 3;
 /// Time after which a node that hears no peer concludes that they are down, even if no packet from the
 /// LAN has shown that its own link works.
 const MAX_SUSPECTED_ISOLATION_TIME: Duration = Duration::from_secs(30);
+/// Time that the other peers get to return, after a node that has heard none hears the first again. It covers
+/// a repeat of ARP or NDP.
+const PEER_RETURN_PERIOD: Duration = Duration::from_secs(2);
 
 /// The nodes whose endpoints get no new flows, because they are down or may still be booting.
 #[derive(Debug, Default)]
@@ -37,6 +40,8 @@ pub(crate) struct ExcludedNodes {
 struct SuspectedIsolation {
     since: Instant,
     ticks_with_received_packets: u8,
+    /// The time before which an answer of one peer says nothing about the others.
+    peers_awaited_until: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +64,7 @@ impl ExcludedNodes {
         now: Instant,
     ) -> bool {
         let count_before = self.by_name.len();
+        let has_returned = (self.by_name.keys()).any(|name| view.members.contains_key(name));
         self.by_name.retain(|name, exclusion| {
             match (view.down_since_by_node.contains_key(name), *exclusion) {
                 _ if view.members.contains_key(name) => return false,
@@ -72,6 +78,11 @@ impl ExcludedNodes {
             true
         });
         let mut has_changed = self.by_name.len() < count_before;
+        if let Some(suspected_isolation) =
+            self.suspected_isolation.as_mut().filter(|_| has_returned)
+        {
+            suspected_isolation.peers_awaited_until = now + PEER_RETURN_PERIOD;
+        }
         if !view.converged {
             return has_changed;
         }
@@ -85,11 +96,13 @@ impl ExcludedNodes {
                 self.suspected_isolation = Some(SuspectedIsolation {
                     since: now,
                     ticks_with_received_packets: 0,
+                    peers_awaited_until: now,
                 });
             }
         }
         let is_resolved = |suspected_isolation: &mut SuspectedIsolation| {
-            !view.is_isolated() && !view.has_no_answer_since_failure
+            let hears_peer = !view.is_isolated() && !view.has_no_answer_since_failure;
+            hears_peer && now >= suspected_isolation.peers_awaited_until
                 || suspected_isolation.ticks_with_received_packets
                     >= TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION
                 || now - suspected_isolation.since >= MAX_SUSPECTED_ISOLATION_TIME
@@ -249,6 +262,39 @@ mod tests {
         .remove_unready_endpoints(&mut desired);
         let remaining = desired.services[&name].endpoints.keys();
         assert!(remaining.map(|addr| addr.port()).eq([1, 3]));
+    }
+
+    #[test]
+    fn the_first_peer_that_returns_after_an_isolation_does_not_prove_the_others_dead() {
+        let (start, mut excluded) = (Instant::now(), ExcludedNodes::default());
+        let mut is_in_doubt_at = |seconds, live: &[&str]| {
+            let mut view = MembershipView {
+                converged: true,
+                ..MembershipView::default()
+            };
+            for name in ["nuc01", "nuc02", "nuc03"] {
+                if live.contains(&name) {
+                    let member = lb_group::member::Member {
+                        address: ([192, 0, 2, 1], 7947).into(),
+                        generation: 1,
+                        state: std::sync::Arc::default(),
+                    };
+                    view.members.insert(name.to_owned(), member);
+                } else {
+                    view.down_since_by_node.insert(name.to_owned(), start);
+                }
+            }
+            excluded.update_from_membership_view(&view, true, start + Duration::from_secs(seconds));
+            excluded.may_this_node_be_isolated()
+        };
+        assert!(is_in_doubt_at(0, &["nuc01"]));
+        assert!(is_in_doubt_at(9, &["nuc01", "nuc02"]));
+        assert!(is_in_doubt_at(10, &["nuc01", "nuc02"]));
+        assert!(!is_in_doubt_at(11, &["nuc01", "nuc02"]));
+
+        // A single failure needs no such time.
+        assert!(!is_in_doubt_at(20, &["nuc01", "nuc02", "nuc03"]));
+        assert!(!is_in_doubt_at(21, &["nuc01", "nuc02"]));
     }
 
     #[test]
