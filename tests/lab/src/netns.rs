@@ -5,14 +5,17 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 
 use crate::error::{Error, Result};
 use crate::host_command::{run_command, run_with_stdin, system_command};
+use crate::wait::retry_until_ok;
 
 /// The directory in which `ip netns` bind-mounts named namespaces.
 pub(crate) const NETNS_DIR: &str = "/run/netns";
+const DAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A handle to a named network namespace, as managed by `ip netns`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +121,21 @@ impl NetNs {
             lines,
         )
         .map(drop)
+    }
+
+    /// Waits for duplicate address detection. A router solicits neighbours from its link-local
+    /// address, and holds the packets that it forwards while that address is tentative.
+    pub fn wait_for_link_local_addresses(&self) -> Result<()> {
+        retry_until_ok(DAD_TIMEOUT, || {
+            let tentative = self.run_shell("ip -6 address show scope link tentative")?;
+            match tentative.is_empty() {
+                true => Ok(()),
+                false => Err(Error::new(
+                    &self.name,
+                    format!("has tentative addresses:\n{tentative}"),
+                )),
+            }
+        })
     }
 
     /// Moves the calling thread into this namespace permanently.

@@ -1,9 +1,9 @@
 //! Builds the network of a cluster: two nodes with two pods each, a client outside, and a router
 //! that drops what no node translates.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::net::Ipv4Addr;
 
-use naru_lab::{IpFamilies, Lab, PodKind, Topology, retry_until_ok};
+use naru_lab::{IpFamilies, Lab, PodKind, Topology};
 
 use crate::{
     machine::{FAMILIES, Machine, SERVICE_CIDR, format_subnet, map_address},
@@ -33,7 +33,10 @@ pub(crate) fn build_network() -> Lab {
     set_sysctls(&lab);
     connect_pods(&lab);
     add_routes(&lab);
-    Machine::list_all().for_each(|machine| wait_for_link_local_addresses(&lab, machine));
+    for machine in Machine::list_all() {
+        let namespace = lab.netns(&machine.name());
+        namespace.wait_for_link_local_addresses().unwrap();
+    }
     lab
 }
 
@@ -108,17 +111,6 @@ fn add_routes(lab: &Lab) {
     router
         .run_shell("ip -6 route add blackhole default")
         .unwrap();
-}
-
-/// Waits for duplicate address detection, because a router solicits neighbours from its link-local
-/// address.
-fn wait_for_link_local_addresses(lab: &Lab, machine: Machine) {
-    let namespace = lab.netns(&machine.name());
-    let result = retry_until_ok(Duration::from_secs(30), || {
-        let tentative = namespace.run_shell("ip -6 address show tentative").unwrap();
-        tentative.is_empty().then_some(()).ok_or(tentative)
-    });
-    result.unwrap();
 }
 
 fn run_ip_commands(lab: &Lab, machine: Machine, commands: &str) {

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     error::{Error, Result},
     lab::{Lab, lan::emulate_physical_nic},
+    netns::NetNs,
     process::Process,
     topology::{UPLINK, UPLINK_BRIDGE},
 };
@@ -51,6 +52,10 @@ impl Network {
             .clients()
             .try_for_each(|client| network.add_client(client))?;
         network.limit_retransmission_backoff()?;
+        if scenario.has(Value::Ipv6) {
+            let mut namespaces = network.lab.namespaces();
+            namespaces.try_for_each(NetNs::wait_for_link_local_addresses)?;
+        }
         Ok(network)
     }
 
