@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use super::{BACKEND_PORT, Backend, Scenario, Value, traffic::CLIENT_DSCP};
+use super::{BACKEND_PORT, Backend, Scenario, Value, plan::LAST_PORT, traffic::CLIENT_DSCP};
 use crate::{error::Result, lab::Lab, process::Process};
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,7 +25,8 @@ pub(super) fn start_capture(lab: &Lab, scenario: Scenario, backend: &Backend) ->
         false => ("ip[1] >> 2", "icmp[0] = 8"),
     };
     let kinds = match scenario.has(Value::HostNetwork) {
-        true => format!("dst port {BACKEND_PORT}"),
+        // SNAT may pick the backend's port as a source port, to which another backend then replies.
+        true => format!("dst port {BACKEND_PORT} and not src portrange {BACKEND_PORT}-{LAST_PORT}"),
         false => format!("tcp or udp or ({ping})"),
     };
     let (own, frontend) = (scenario.backend_address(backend).ip(), scenario.frontend());

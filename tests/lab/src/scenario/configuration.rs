@@ -13,16 +13,14 @@ use super::{
     Value::{self, *},
     network::BRIDGED_GUEST_HOST,
     plan::{
-        BACKEND_PORT, Backend, GUEST_NETWORK, HEARTBEAT_NETWORK, LAN, NODE_ADDRESSES, POD_NETWORK,
-        REMOTE_NETWORK, SERVER_NETWORK, VPN_NETWORK, host_in, node_name,
+        BACKEND_PORT, Backend, GUEST_NETWORK, HEARTBEAT_NETWORK, LAN, LAST_PORT, NODE_ADDRESSES,
+        POD_NETWORK, REMOTE_NETWORK, SERVER_NETWORK, VPN_NETWORK, host_in, node_name,
     },
     value::GROUPS,
 };
 
 /// The name of the service in files, commands and the status.
 const SERVICE_NAME: &str = "web";
-/// The last port of a frontend that is a range.
-const LAST_PORT: u16 = BACKEND_PORT + 20;
 const AFFINITY_SECONDS: u32 = 600;
 
 /// The configuration of one node.

@@ -26,6 +26,8 @@ use crate::{
 pub const ROUTER: &str = "router";
 /// The port on which the backends listen.
 pub const BACKEND_PORT: u16 = 8080;
+/// The last port of a frontend that is a range.
+pub(super) const LAST_PORT: u16 = BACKEND_PORT + 20;
 pub(super) const GOSSIP_PORT: u16 = 7947;
 
 pub(super) const LAN: Ipv4Net = subnet(192, 168, 56);
