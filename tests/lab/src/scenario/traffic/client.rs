@@ -56,7 +56,7 @@ pub fn run_client(dir: &Path, scenario: Scenario) {
             scope.spawn(move || {
                 for number in 0.. {
                     scope.spawn(move || client.send_request(protocol, number));
-                    sleep(REQUEST_INTERVAL);
+                    sleep(add_jitter(REQUEST_INTERVAL));
                 }
             });
         }
@@ -69,9 +69,15 @@ pub fn run_client(dir: &Path, scenario: Scenario) {
                 let opened = client.open_stream(Value::Chat);
                 opened.map(|(connection, stream)| client.run_stream(&connection, stream))
             });
-            sleep(CHAT_OPEN_INTERVAL);
+            sleep(add_jitter(CHAT_OPEN_INTERVAL));
         }
     });
+}
+
+/// Returns a random time whose mean is `interval`. Two clients with one fixed interval would take
+/// turns at a node's round robin, and each would reach only one of two backends.
+fn add_jitter(interval: Duration) -> Duration {
+    interval.mul_f64(0.5 + fastrand::f64())
 }
 
 impl Client<'_> {
