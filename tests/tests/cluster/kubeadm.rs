@@ -114,7 +114,9 @@ fn without_kube_proxy_a_cluster_survives_a_reset_a_dead_owner_and_a_cold_start()
     let cluster = &start_cluster(KubeProxyMode::None);
 
     let node = NODES[2];
-    cluster.run_on_node(node, "kubeadm reset --force").unwrap();
+    // kubeadm empties etcd's directory before it stops the kubelet, so etcd may write there again.
+    let reset = "kubeadm reset --force; rm -rf /var/lib/etcd/member";
+    cluster.run_on_node(node, reset).unwrap();
     kubectl(cluster, &format!("delete node {node}"));
     assert_addresses_are_left_alone(cluster, node);
     cluster.join(node).unwrap();
