@@ -19,7 +19,10 @@ use rtnetlink::{
     sys::protocols::NETLINK_ROUTE,
 };
 
-use super::blocking_request::send_blocking_request;
+use super::{
+    blocking_request::send_blocking_request,
+    ipv4_settings::{Ipv4Setting, write_ipv4_setting},
+};
 
 /// Naru's value of `IFA_PROTO` (Linux 5.18), which names the creator of an address. The kernel's own values
 /// end at 3.
@@ -35,6 +38,14 @@ pub struct FloatingAddress {
     pub address: IpNet,
     /// The index of the interface.
     pub ifindex: u32,
+}
+
+/// Turns the error for an address or an interface that is gone into a success.
+fn ignore_absence(outcome: io::Result<()>) -> io::Result<()> {
+    outcome.or_else(|error| match error.raw_os_error().map(Errno::from_raw) {
+        Some(Errno::EADDRNOTAVAIL | Errno::ENODEV | Errno::ENXIO) => Ok(()),
+        _ => Err(error),
+    })
 }
 
 impl FloatingAddress {
@@ -61,40 +72,32 @@ impl FloatingAddress {
     ///
     /// Fails if the kernel rejects the request.
     pub fn remove(self) -> io::Result<()> {
-        let sysctl = self.promote_secondaries();
-        let removed = self.send_removal();
-        removed.and(sysctl.map_or(Ok(()), |path| fs::write(path, "0")))
+        if !self.would_remove_secondaries() {
+            return self.send_removal();
+        }
+        let promote = |value| {
+            let written = write_ipv4_setting(self.ifindex, Ipv4Setting::PromoteSecondaries, value);
+            ignore_absence(written)
+        };
+        // The address must go even if the others go with it. The agent then adds those again.
+        let (promoted, removed) = (promote(1), self.send_removal());
+        removed.and(promoted).and(promote(0))
     }
 
-    /// Keeps the kernel from removing the other IPv4 addresses of the subnet together with this one. Returns
-    /// the sysctl to turn off again, if it has been changed.
-    fn promote_secondaries(self) -> Option<String> {
-        let name = if_indextoname(self.ifindex)
-            .ok()
-            .filter(|_| self.address.addr().is_ipv4())?;
-        let path = format!(
-            "/proc/sys/net/ipv4/conf/{}/promote_secondaries",
-            name.to_string_lossy()
-        );
-        fs::read_to_string(&path)
-            .ok()
-            .filter(|value| value.trim() == "0")?;
-        // A container's sysctls are read-only. The agent then adds the other addresses again.
-        fs::write(&path, "1")
-            .inspect_err(|error| tracing::debug!("writing {path}: {error}"))
-            .ok()?;
-        Some(path)
+    /// Returns whether the kernel would remove the other IPv4 addresses of the subnet together with this one.
+    fn would_remove_secondaries(self) -> bool {
+        self.address.addr().is_ipv4()
+            && if_indextoname(self.ifindex).is_ok_and(|name| {
+                let name = name.to_string_lossy();
+                let path = format!("/proc/sys/net/ipv4/conf/{name}/promote_secondaries");
+                fs::read_to_string(path).is_ok_and(|value| value.trim() == "0")
+            })
     }
 
     fn send_removal(self) -> io::Result<()> {
         let request = RouteNetlinkMessage::DelAddress(self.build_message());
         let outcome = send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request);
-        outcome
-            .map(drop)
-            .or_else(|error| match error.raw_os_error().map(Errno::from_raw) {
-                Some(Errno::EADDRNOTAVAIL | Errno::ENODEV | Errno::ENXIO) => Ok(()),
-                _ => Err(error),
-            })
+        ignore_absence(outcome.map(drop))
     }
 
     /// Adds the address for `lifetime`, in whole seconds and at most a minute, or restarts its lifetime.

@@ -10,17 +10,8 @@ use std::{
 };
 
 use lb_common::{Family, internal::LOOPBACK_IFINDEX};
-use rtnetlink::{
-    LinkUnspec,
-    packet_core::{NLM_F_ACK, NLM_F_REQUEST},
-    packet_route::{
-        RouteNetlinkMessage,
-        link::{AfSpecInet, AfSpecUnspec, InetDevConf, LinkAttribute},
-    },
-    sys::protocols::NETLINK_ROUTE,
-};
 
-use super::blocking_request::send_blocking_request;
+use super::ipv4_settings::{Ipv4Setting, write_ipv4_setting};
 
 const IPV6_SYSCTL_DIR: &str = "/proc/sys/net/ipv6/conf";
 
@@ -41,17 +32,10 @@ pub fn is_forwarding_off(family: Family, interface: &str) -> bool {
 ///
 /// Fails if the kernel rejects the request, or for IPv6 if the sysctls are read-only.
 pub fn enable_forwarding_on_loopback(family: Family) -> io::Result<()> {
-    if family == Family::V6 {
-        return enable_ipv6_forwarding_on_loopback();
+    match family {
+        Family::V4 => write_ipv4_setting(LOOPBACK_IFINDEX, Ipv4Setting::Forwarding, 1),
+        Family::V6 => enable_ipv6_forwarding_on_loopback(),
     }
-    // Netlink works in a container too, whose sysctls are read-only.
-    let mut settings = InetDevConf::default();
-    settings.forwarding = 1;
-    let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
-    let link = LinkUnspec::new_with_index(LOOPBACK_IFINDEX)
-        .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings]));
-    let request = RouteNetlinkMessage::SetLink(link.build());
-    send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request).map(drop)
 }
 
 /// Writes the sysctl. The kernel then deletes the routes that router advertisements have given to any

@@ -19,6 +19,7 @@ mod floating;
 mod forged_segments;
 mod forwarding;
 pub mod half_open;
+mod ipv4_settings;
 mod neighbour;
 mod netfilter;
 pub mod nftables;

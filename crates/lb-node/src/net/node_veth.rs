@@ -27,13 +27,16 @@ use rtnetlink::{
     packet_route::{
         RouteNetlinkMessage,
         address::AddressScope,
-        link::{AfSpecInet, AfSpecUnspec, InetDevConf, InfoData, InfoVeth, LinkAttribute},
+        link::{InfoData, InfoVeth},
         route::{RouteAttribute, RouteMetric, RouteScope, RouteType},
     },
     sys::protocols::NETLINK_ROUTE,
 };
 
-use super::blocking_request::send_blocking_request;
+use super::{
+    blocking_request::send_blocking_request,
+    ipv4_settings::{Ipv4Setting, write_ipv4_setting},
+};
 
 /// The name of the veth end into which the packets of the node's own processes are diverted.
 const STACK_END: &str = "naru-node";
@@ -52,7 +55,7 @@ const STACK_END_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 78, 0, 1);
 /// store an index in 16 bits.
 const STACK_END_INDICES: [u32; 3] = [0xfeff, 0xfdff, 0xfcff];
 /// The value of `rp_filter` that accepts any source for which there is a route.
-const LOOSE_REVERSE_PATH_FILTER: i32 = 2;
+const LOOSE_REVERSE_PATH_FILTER: u32 = 2;
 
 /// The settings of the route to one family's aliases: the addresses that the node's own sockets use in
 /// place of frontend addresses.
@@ -89,15 +92,15 @@ pub fn configure_node_veth() -> io::Result<HostTrafficVethPair> {
         create_veth_pair()?;
     }
     let veth = find_node_veth().ok_or(io::ErrorKind::NotFound)?;
-    // The FIB lookups of the kernel program need forwarding on the interface of a packet.
-    let mut settings = InetDevConf::default();
-    settings.forwarding = 1;
-    settings.rp_filter = LOOSE_REVERSE_PATH_FILTER;
-    let settings = AfSpecUnspec::Inet(vec![AfSpecInet::DevConfRequest(settings)]);
     for index in [veth.host_stack_end_ifindex, veth.nat_end_ifindex] {
-        let link = LinkUnspec::new_with_index(index)
-            .up()
-            .append_extra_attribute(LinkAttribute::AfSpecUnspec(vec![settings.clone()]));
+        // The FIB lookups of the kernel program need forwarding on the interface of a packet.
+        write_ipv4_setting(index, Ipv4Setting::Forwarding, 1)?;
+        write_ipv4_setting(
+            index,
+            Ipv4Setting::ReversePathFilter,
+            LOOSE_REVERSE_PATH_FILTER,
+        )?;
+        let link = LinkUnspec::new_with_index(index).up();
         send_route_request(0, RouteNetlinkMessage::SetLink(link.build()))?;
     }
     Ok(veth)
