@@ -2,7 +2,7 @@
 //!
 //! An id has 30 bits, so that a slot holds two backends and is read and written as one word.
 
-use crate::{Addr, Port, bits::BitField};
+use crate::{Addr, Port, bits::BitField, internal};
 
 /// Identifies a backend by its index in the `BACKENDS` map and a generation number.
 ///
@@ -133,7 +133,8 @@ pub struct Backend {
     /// [`crate::LocalBackend`].
     pub had_stateless_flows: u32,
     /// In `dsr` mode, the IP address to which packets are forwarded: that of the node that hosts the
-    /// backend, or the backend's own if it is a server that runs no Naru. Unspecified in other modes.
+    /// backend, or the backend's own if it is a server that runs no Naru. In the other modes, it is
+    /// unspecified or holds [`Self::own_snat_addr`], which earlier releases ignore.
     pub dsr_node_addr: Addr,
     /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
     /// `dsr`, that machine has the VIP configured on an interface. In mode `local`, it uses this node
@@ -231,6 +232,32 @@ impl Backend {
         Self {
             dsr_node_addr: peer_addr,
             ..self
+        }
+    }
+
+    /// Returns a copy with this [`Self::own_snat_addr`].
+    #[must_use]
+    pub const fn with_own_snat_addr(self, addr: Addr) -> Self {
+        self.with_dsr_node_addr(addr)
+    }
+
+    /// Returns the SNAT address of a backend whose flows leave through no attached interface. For a guest
+    /// on a side bridge, it is the host's address there, and applies to the clients on that bridge. For a
+    /// server on localhost, it is the loopback address if the service asks for that.
+    #[inline(always)]
+    pub const fn own_snat_addr(&self) -> Option<&Addr> {
+        match matches!(self.mode(), ForwardingMode::Dsr) || self.dsr_node_addr.is_unspecified() {
+            true => None,
+            false => Some(&self.dsr_node_addr),
+        }
+    }
+
+    /// Returns the source that a backend on a loopback address sees.
+    #[inline(always)]
+    pub const fn select_snat_addr_on_loopback(&self) -> Addr {
+        match self.own_snat_addr() {
+            Some(addr) => addr.copy_by_words(),
+            None => internal::snat_addr_for_loopback_backends(self.addr.family()),
         }
     }
 

@@ -41,6 +41,9 @@ impl DeviceFlags {
     pub const SIDE: Self = Self(1 << 1);
     /// The side network is a VPN that has the default route.
     pub const DEFAULT_ROUTE: Self = Self(1 << 2);
+    /// The backend of the packet's flow is behind the same interface. The program sets this flag in its copy
+    /// for one packet, and no entry of `DEVICES` has it.
+    pub const HAIRPIN: Self = Self(1 << 3);
 
     /// Returns these flags, with `flag` added if `is_set`.
     #[must_use]

@@ -106,6 +106,9 @@ impl NodePortState {
     pub const DRAINING: Self = Self(2);
     /// The frontend stands for a wildcard. Naru serves it unless a socket of the host listens there.
     pub const WILDCARD: Self = Self(3);
+    /// The user has written the frontend with a loopback address. The program on `lo` takes its packets
+    /// from the processes that no socket program serves.
+    pub const LOOPBACK: Self = Self(4);
 }
 
 #[cfg(test)]

@@ -36,6 +36,9 @@ pub enum Setting {
     HostResetHoldEnd,
     /// Nonzero if the agent will enlarge a full flow table. A new flow then waits, and evicts no idle connection.
     FlowTableMayGrow,
+    /// Nonzero if a flow may have a loopback address at both ends. Otherwise the host's own traffic on `lo`
+    /// passes without a lookup.
+    TranslatesLocalhost,
     /// The destination of a new flow that was dropped at a VIP, from [`crate::Frontend::pack_for_sample`]. The
     /// program writes it only while it is zero, so that a port scan does not keep invalidating the cache line.
     DroppedDestination,

@@ -32,6 +32,7 @@ use std::{
     sync::Arc,
 };
 
+use ipnet::IpNet;
 use lb_common::config;
 
 pub use self::{
@@ -237,6 +238,8 @@ pub struct NodeFacts {
     /// The endpoint addresses that are on this node according to the routing table. Used only for
     /// endpoints without [`Endpoint::node`].
     pub local_endpoint_ips: BTreeSet<IpAddr>,
+    /// The host's addresses, with their prefix lengths, on the side bridges that have backends behind them.
+    pub guest_subnets: BTreeSet<IpNet>,
     /// The nodes that DSR can reach at layer 2, by name, each with its address on the link of an
     /// attached interface.
     pub on_link_peer_addresses: BTreeMap<String, IpAddr>,
@@ -303,6 +306,7 @@ impl NodeFacts {
             node_port_addresses,
             node_port_loopback_addresses,
             local_endpoint_ips: _,
+            guest_subnets,
             on_link_peer_addresses,
             tunnel_addresses_by_peer,
             peers_without_dsr_for_bgp_vips,
@@ -319,6 +323,7 @@ impl NodeFacts {
             && *client_facing_addresses == other.client_facing_addresses
             && *node_port_addresses == other.node_port_addresses
             && *node_port_loopback_addresses == other.node_port_loopback_addresses
+            && *guest_subnets == other.guest_subnets
             && *on_link_peer_addresses == other.on_link_peer_addresses
             && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
             && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
@@ -342,6 +347,7 @@ impl Default for NodeFacts {
             node_port_addresses: BTreeSet::new(),
             node_port_loopback_addresses: BTreeSet::new(),
             local_endpoint_ips: BTreeSet::new(),
+            guest_subnets: BTreeSet::new(),
             on_link_peer_addresses: BTreeMap::new(),
             tunnel_addresses_by_peer: BTreeMap::new(),
             peers_without_dsr_for_bgp_vips: BTreeSet::new(),

@@ -36,6 +36,9 @@ pub struct Service {
     pub cluster_ip_frontends: BTreeSet<Frontend>,
     /// Whether [`Self::cluster_ip_frontends`] also serve packets that a router sends to the node.
     pub serves_cluster_ips_externally: bool,
+    /// Frontends on loopback addresses, which only the node's own processes can reach. Only the
+    /// configuration file and flags can name one.
+    pub loopback_frontends: BTreeSet<Frontend>,
     /// The node port, which adds a frontend on each of the node's addresses.
     pub node_port: Option<NodePort>,
     /// The algorithm that selects a backend for a new flow.
@@ -70,6 +73,9 @@ pub struct Service {
     /// The source address of `nat` flows to [`Self::frontends`]. `None` if the user has not chosen
     /// one, which means the node's address unless [`ServiceDefaults`] says otherwise.
     pub snat_source: Option<SnatSourceKind>,
+    /// Whether the endpoints on loopback addresses see their clients as 127.0.0.1 or ::1. Servers trust
+    /// that source, so it is no [`SnatSourceKind`], which a default or an annotation could select.
+    pub uses_localhost_as_source: bool,
     /// Records whether the user set the load-balancing algorithm and the forwarding mode
     /// explicitly, so that defaults do not override them.
     pub set_by_user: ExplicitlySetOptions,
@@ -129,15 +135,19 @@ pub enum SnatSourceKind {
 }
 
 impl SnatSourceKind {
-    /// The hint shown to a user who has given an unknown name.
-    pub const UNKNOWN_NAME_HINT: &str = "write node or vip";
-
-    /// Returns the kind with the name that flags and annotations use, or `None` if it is unknown.
-    pub fn from_name(name: &str) -> Option<Self> {
+    /// Returns the kind with the name that flags and annotations use.
+    ///
+    /// # Errors
+    ///
+    /// Returns the remedy for any other name.
+    pub fn from_name(name: &str) -> Result<Self, &'static str> {
         match name {
-            "node" => Some(Self::Node),
-            "vip" => Some(Self::Vip),
-            _ => None,
+            "node" => Ok(Self::Node),
+            "vip" => Ok(Self::Vip),
+            "localhost" => Err(
+                "write node or vip: servers trust localhost, so only a service of a configuration file can ask for it",
+            ),
+            _ => Err("write node or vip"),
         }
     }
 }
@@ -220,6 +230,7 @@ impl Service {
         !(self.cluster_ip_frontends.is_empty()
             && self.frontends.is_empty()
             && self.external_ip_frontends.is_empty()
+            && self.loopback_frontends.is_empty()
             && self.node_port.is_none())
     }
 
@@ -247,6 +258,7 @@ impl Service {
             ips_left_to_kube_proxy,
             cluster_ip_frontends,
             serves_cluster_ips_externally,
+            loopback_frontends,
             node_port,
             algorithm,
             slow_start,
@@ -259,6 +271,7 @@ impl Service {
             route_fault,
             has_external_servers_without_snat,
             snat_source,
+            uses_localhost_as_source,
             set_by_user,
             external_policy,
             internal_policy,
@@ -280,6 +293,7 @@ impl Service {
             && *ips_left_to_kube_proxy == other.ips_left_to_kube_proxy
             && *cluster_ip_frontends == other.cluster_ip_frontends
             && *serves_cluster_ips_externally == other.serves_cluster_ips_externally
+            && *loopback_frontends == other.loopback_frontends
             && *node_port == other.node_port
             && *algorithm == other.algorithm
             && *slow_start == other.slow_start
@@ -292,6 +306,7 @@ impl Service {
             && *route_fault == other.route_fault
             && *has_external_servers_without_snat == other.has_external_servers_without_snat
             && *snat_source == other.snat_source
+            && *uses_localhost_as_source == other.uses_localhost_as_source
             && *set_by_user == other.set_by_user
             && *external_policy == other.external_policy
             && *internal_policy == other.internal_policy
@@ -310,6 +325,7 @@ impl Service {
     pub fn frontends_except_node_port(&self) -> impl Iterator<Item = &Frontend> {
         self.load_balancer_and_external_ip_frontends()
             .chain(&self.cluster_ip_frontends)
+            .chain(&self.loopback_frontends)
     }
 
     /// Returns the frontends that clients outside the cluster use, and that are the same on every node.
@@ -392,6 +408,11 @@ impl Service {
         self.endpoints.keys().any(|addr| addr.ip().is_loopback())
     }
 
+    /// Whether a frontend or an endpoint has a loopback address, whose packets pass the node veth.
+    pub fn uses_localhost(&self) -> bool {
+        !self.loopback_frontends.is_empty() || self.has_loopback_endpoint()
+    }
+
     /// Whether any endpoint can receive new flows.
     pub fn has_usable_endpoint(&self) -> bool {
         self.endpoints.values().any(Endpoint::is_usable)
@@ -436,6 +457,7 @@ impl Default for Service {
             ips_left_to_kube_proxy: BTreeSet::new(),
             cluster_ip_frontends: BTreeSet::new(),
             serves_cluster_ips_externally: false,
+            loopback_frontends: BTreeSet::new(),
             node_port: None,
             algorithm: Algorithm::default(),
             slow_start: None,
@@ -448,6 +470,7 @@ impl Default for Service {
             route_fault: None,
             has_external_servers_without_snat: false,
             snat_source: None,
+            uses_localhost_as_source: false,
             set_by_user: ExplicitlySetOptions::default(),
             external_policy: TrafficPolicy::default(),
             internal_policy: TrafficPolicy::default(),

@@ -41,7 +41,7 @@ use tokio::{
     time::Instant,
 };
 
-use self::rules::ValidationError;
+use self::{names::OwnHost, rules::ValidationError};
 
 /// Longest time for which a burst of change events may delay reloading the source.
 const MAX_DEBOUNCE: Duration = Duration::from_millis(20);
@@ -82,10 +82,16 @@ impl ConfigSource {
 
     /// Loads the source once. Blocks on file I/O and on the resolver, or until the API server has responded.
     pub fn load(&self) -> LoadResult {
+        self.load_on_host(&OwnHost::default())
+    }
+
+    /// Loads the source once like [`Self::load`], and gives the name of `host` its addresses.
+    pub fn load_on_host(&self, host: &OwnHost) -> LoadResult {
+        let resolve = |loaded| names::resolve_once(loaded, host);
         match self {
             Self::Manifests(dir) => manifest::load(dir),
-            Self::Config(file) => config::load(file).map(names::resolve_once),
-            Self::Flags(flags) => flags.load().map(names::resolve_once),
+            Self::Config(file) => config::load(file).map(resolve),
+            Self::Flags(flags) => flags.load().map(resolve),
             Self::Cluster(cluster) => cluster.load(),
         }
     }
@@ -95,7 +101,7 @@ impl ConfigSource {
     /// The first update holds the current state. A result that equals the previous one is not sent
     /// again. Requires a running tokio runtime.
     pub fn watch(self) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
-        self.watch_and_reload(Arc::default(), None)
+        self.watch_and_reload(Arc::default(), None, OwnHost::default())
     }
 
     /// Loads the source now, after every change, and whenever `reload` is notified, and sends the
@@ -106,11 +112,12 @@ impl ConfigSource {
         self,
         reload: Arc<Notify>,
         state_dir: Option<PathBuf>,
+        host: OwnHost,
     ) -> mpsc::Receiver<SourceUpdate<LoadResult>> {
         let may_have_names = matches!(self, Self::Config(_) | Self::Flags(_));
         let updates = watch::spawn_config_source_watcher(self, reload, state_dir.clone());
         match may_have_names {
-            true => names::follow_names(updates, state_dir),
+            true => names::follow_names(updates, state_dir, host),
             false => updates,
         }
     }

@@ -287,7 +287,8 @@ pub(crate) fn parse_ports(text: &str) -> Result<Vec<FrontendPorts>, ValidationEr
 }
 
 /// Parses `IP:PORT`, `IP:FIRST-LAST` or `IP:*`, optionally followed by a protocol, into one frontend
-/// for each protocol. A wildcard gets the unspecified address.
+/// for each protocol. A wildcard gets the unspecified address. The address may be a loopback address, so
+/// Kubernetes objects must not come here.
 pub(crate) fn parse_frontends(text: &str) -> Result<Vec<Frontend>, ValidationError> {
     let (addr, protocols) = split_off_protocol_suffix(text)?;
     // As in HAProxy and nginx, these two forms mean IPv4.
@@ -296,15 +297,20 @@ pub(crate) fn parse_frontends(text: &str) -> Result<Vec<Frontend>, ValidationErr
         _ => addr,
     };
     let (ip, (first, last)) = split_ip_and_port(addr, "192.168.56.11:80", parse_port_or_range)?;
+    let has_one_port = last.is_none() && !protocols.contains(&Protocol::Sctp);
     let ip = match parse_ip(&ip)? {
+        own if (own.is_unspecified() || own.is_loopback()) && has_one_port => own,
         wildcard if wildcard.is_unspecified() => {
-            if last.is_some() || protocols.contains(&Protocol::Sctp) {
-                return Err(ValidationError::new(
-                    format!("`{text}`: a wildcard has one TCP or UDP port"),
-                    "write an address before the colon, or list single ports in `frontends`",
-                ));
-            }
-            wildcard
+            return Err(ValidationError::new(
+                format!("`{text}`: a wildcard has one TCP or UDP port"),
+                "write an address before the colon, or list single ports in `frontends`",
+            ));
+        }
+        loopback if loopback.is_loopback() => {
+            return Err(ValidationError::new(
+                format!("`{text}`: a frontend on localhost has one TCP or UDP port"),
+                "list single ports in `frontends`",
+            ));
         }
         _ => parse_vip(&ip)?,
     };
@@ -511,12 +517,22 @@ pub(crate) fn parse_slow_start(text: &str) -> Result<Duration, ValidationError> 
 
 /// Parses the setting that selects the SNAT source address in forwarding mode `nat`: `node` or `vip`.
 pub(crate) fn parse_snat_source(text: &str) -> Result<SnatSourceKind, ValidationError> {
-    SnatSourceKind::from_name(text.trim()).ok_or_else(|| {
-        ValidationError::new(
-            format!("`{text}` is not a SNAT source"),
-            SnatSourceKind::UNKNOWN_NAME_HINT,
-        )
-    })
+    SnatSourceKind::from_name(text.trim())
+        .map_err(|remedy| ValidationError::new(format!("`{text}` is not a SNAT source"), remedy))
+}
+
+/// Sets the SNAT source of a service of the configuration file, which may also be `localhost`.
+pub(crate) fn set_snat_source(service: &mut Service, text: &str) -> Result<(), ValidationError> {
+    match text.trim() {
+        "localhost" => service.uses_localhost_as_source = true,
+        _ => {
+            let source = parse_snat_source(text).map_err(|error| {
+                ValidationError::new(error.message, "write node, vip or localhost")
+            });
+            service.snat_source = Some(source?);
+        }
+    }
+    Ok(())
 }
 
 /// Parses the fate of the TCP connections of a removed backend. Returns whether they may finish.

@@ -5,9 +5,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use lb_common::{Addr, Family, Protocol, port_range::PortRanges};
+use lb_common::{Addr, Family, ForwardingMode, Protocol, port_range::PortRanges};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, FrontendPorts, Node, Service, ServiceName,
+    SnatSourceKind,
 };
 
 use super::{
@@ -67,6 +68,25 @@ impl ServiceDefinition {
         ServiceName(format!("-/{name}:{}", ports.trim_end_matches("/tcp")))
     }
 
+    /// Returns a warning if the definition has a setting about localhost that `service` cannot use, or the reverse.
+    fn describe_unused_setting(&self, service: &Service) -> Option<&'static str> {
+        let settings = &self.settings;
+        let is_for_other_machines = !settings.source_ranges.is_empty()
+            || settings.snat_source == Some(SnatSourceKind::Vip)
+            || settings.remote_forwarding_mode != ForwardingMode::Nat
+            || settings.has_external_servers_without_snat;
+        let is_on_localhost = |frontend: &Frontend| frontend.addr.ip().is_loopback();
+        if settings.uses_localhost_as_source && !service.has_loopback_endpoint() {
+            Some("`snat_source: localhost` has no effect, because no backend is on localhost")
+        } else if is_for_other_machines && self.frontends.iter().all(is_on_localhost) {
+            Some(
+                "`mode`, `source_ranges` and `snat_source: vip` have no effect on a frontend on localhost",
+            )
+        } else {
+            None
+        }
+    }
+
     /// Builds the service for one frontend. A backend without a port gets that of the frontend. Those with
     /// a host name are added to `named` instead.
     fn build_service(
@@ -81,6 +101,11 @@ impl ServiceDefinition {
             diagnostics
                 .reporter_for(&self.origin, &object)
                 .ok_or_report(wildcard::add_wildcard(&mut service, frontend));
+        } else if frontend.addr.ip().is_loopback() {
+            service.loopback_frontends = BTreeSet::from([frontend]);
+            // These modes need a client on another machine.
+            service.remote_forwarding_mode = ForwardingMode::Nat;
+            service.has_external_servers_without_snat = false;
         } else {
             service.frontends = BTreeSet::from([frontend]);
         }
@@ -144,6 +169,9 @@ impl ServiceDefinition {
             }
         }
         let mut reporter = diagnostics.reporter_for(&self.origin, &object);
+        if let Some(warning) = self.describe_unused_setting(&service) {
+            reporter.warn(warning);
+        }
         if !names.is_empty() {
             service.has_named_backends = true;
             if frontend.protocol == Protocol::Tcp {
@@ -272,7 +300,11 @@ pub(super) fn build_desired_state(
             if !is_added {
                 let message = format!("two services are called {name}");
                 let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
-                reporter.add_problem(message, "give each a name of its own");
+                let remedy = match is_own_name {
+                    true => "remove `name`, or write one service for each address of this port",
+                    false => "give each a name of its own",
+                };
+                reporter.add_problem(message, remedy);
             }
         }
     }

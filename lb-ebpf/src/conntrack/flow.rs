@@ -220,8 +220,12 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::BackendGone;
     };
     let is_nat = flow.state.contains(FlowState::NAT);
-    let mode = match is_nat && scratch.classification.is_from_side_network() {
-        true => scratch.classification.select_forwarding_mode(backend),
+    // A flow from a side network may have got SNAT whatever the backend's mode is.
+    let mode = match is_nat
+        && scratch.classification.is_from_side_network()
+        && (tuples.translated.src).nonzero_if_different(&headers.tuple.src) != 0
+    {
+        true => ForwardingMode::Nat,
         false => forwarding_mode_of_flow(backend, flow.state),
     };
     if is_nat {

@@ -20,6 +20,7 @@ use crate::{
         block,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
+        trace,
     },
 };
 
@@ -58,6 +59,7 @@ pub fn resolve_next_hop(
     if plan.next_step == SlowPathStep::RewriteAndForward
         && is_translated_for_loopback_backend(&scratch.translated.src, &scratch.translated.dst)
     {
+        trace::trace_tuple_after_nat(&scratch.translated);
         return match ctx.hook {
             Hook::Xdp => Err(Verdict::LeftToTc),
             _ => Ok(SlowPathStep::RewriteAndDeliverToNode.into_plan_with_verdict(plan.verdict)),

@@ -13,6 +13,7 @@ use crate::{
     conntrack::host_socket,
     maps::{ADDRESSES, ALIASES, CLUSTER_IPS, FRONTENDS, NODE_PORTS, SOCKET_FRONTENDS},
     service::port_range,
+    support::addresses::is_loopback,
 };
 
 /// The kind of address that a frontend has.
@@ -20,7 +21,7 @@ use crate::{
 pub enum FrontendKind {
     /// A cluster IP.
     ClusterIp,
-    /// A node port on the loopback address, which only the node's own processes may use.
+    /// A frontend on a loopback address, which only the node's own processes may use.
     Loopback,
     /// A frontend that external clients use too, with its value in `FRONTENDS`.
     External(FrontendMapValue),
@@ -65,13 +66,12 @@ pub fn lookup_service_index_and_frontend_kind(
 ) -> Option<(u32, FrontendKind)> {
     let service = lookup_service_index(frontend)?;
     let frontend = &*frontend;
-    let loopback = Addr::loopback(frontend.addr.family());
     // SAFETY: the value is one word, so it cannot be torn.
     let kind = match unsafe { FRONTENDS.get(frontend) } {
         Some(&value) if value.has_source_ranges() => FrontendKind::External(value),
         _ if is_cluster_ip(&frontend.addr) => FrontendKind::ClusterIp,
         Some(&value) => FrontendKind::External(value),
-        None if frontend.addr.nonzero_if_different(&loopback) == 0 => FrontendKind::Loopback,
+        None if is_loopback(&frontend.addr) => FrontendKind::Loopback,
         // The frontend is being removed, and its source ranges are no longer known.
         None => return None,
     };

@@ -5,13 +5,19 @@
 //! reverse path filter see that connection as loopback traffic in both directions. If the backend
 //! listens on an address of the node, they also see the packets after NAT as loopback traffic, as with
 //! kube-proxy.
+//!
+//! Two kinds of flow have a loopback address at both ends, like the host's own traffic: those with
+//! `snat_source: localhost` after NAT, and those to a frontend on localhost before it. Only the flow
+//! tables and the sockets tell them apart.
 
-use lb_common::{Addr, Family, FlowOrigin, Protocol, Verdict, internal};
+use lb_common::{
+    Addr, Family, FlowOrigin, Frontend, NodePortState, Protocol, Setting, Verdict, internal,
+};
 
 use crate::{
-    conntrack::{entry, host_socket},
+    conntrack::{entry, flow, fragment, host_socket},
     internal::frontend,
-    maps::NODE_ADDRESSES,
+    maps::{NODE_ADDRESSES, NODE_PORTS, read_setting},
     packet::{
         frame::Context,
         headers::{Headers, PayloadKind},
@@ -48,14 +54,15 @@ pub fn replace_loopback_source(addr: &Addr) -> Option<&Addr> {
 
 /// Checks whether a packet of the node's own connections must be delivered on the loopback interface
 /// after NAT. Returns `Ok` for a request to a server on the node. Also returns `Ok` for a reply to a
-/// process of the node, if the reply's source address is an alias (a frontend's substitute address).
+/// process of the node, if the reply's source is a loopback address or an alias (a frontend's substitute
+/// address).
 #[inline(always)]
 pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let src = simple::read_source(ctx.view).ok_or(Verdict::NotOurs)?;
     let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
     let is_for_loopback = src.nonzero_if_different(&dst) == 0
         || is_translated_for_loopback_backend(&src, &dst)
-        || frontend::resolve_alias_to_frontend_address(&src).is_some()
+        || (is_loopback(&src) || frontend::resolve_alias_to_frontend_address(&src).is_some())
             && (is_loopback(&dst) || is_node_address(&dst));
     match is_for_loopback {
         true => Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan()),
@@ -65,17 +72,64 @@ pub fn match_packet_for_loopback(ctx: Context<'_>) -> Result<PacketPlan, Verdict
 
 /// Classifies a packet on the loopback interface. The next step is `MatchFrontend` if its destination
 /// is an alias (a frontend's substitute address), and `LookupReply` if it may be the reply of a backend
-/// that listens on one of the node's addresses. Returns `Err` for any other packet.
+/// that listens on one of the node's addresses. It is `LookupFlow` if the packet is for localhost and may
+/// belong to a flow. Returns `Err` for any other packet.
 #[inline(always)]
 pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
     let dst = simple::read_destination(ctx.view).ok_or(Verdict::NotOurs)?;
     if internal::is_frontend_alias_addr(&dst) {
         return Ok(SlowPathStep::MatchFrontend.into_intermediate_plan());
     }
+    if is_loopback(&dst) {
+        // A packet with an ingress interface comes from the node veth, and is translated already.
+        return match read_setting(Setting::TranslatesLocalhost) != 0 && ctx.ingress_ifindex() == 0 {
+            true => Ok(SlowPathStep::LookupFlow.into_intermediate_plan()),
+            false => Err(Verdict::NotOurs),
+        };
+    }
     simple::read_source(ctx.view)
-        .filter(|src| src.nonzero_if_different(&dst) == 0 && !is_loopback(&dst))
+        .filter(|src| src.nonzero_if_different(&dst) == 0)
         .map(|_| SlowPathStep::LookupReply.into_intermediate_plan())
         .ok_or(Verdict::NotOurs)
+}
+
+/// Checks whether a packet that the host sends to localhost is a server's reply to a flow, or a request
+/// to a frontend there. An ICMP error counts like a reply to the packet that it quotes. Returns `Err` for
+/// the host's own traffic.
+#[inline(always)]
+pub fn match_packet_to_localhost(
+    ctx: Context<'_>,
+    headers: &mut Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    let has_ports = headers.payload_kind == PayloadKind::Ports
+        && fragment::restore_ports_of_later_fragment(headers, flow::flow_clock_now());
+    scratch.reply_tuple = match headers.payload_kind {
+        PayloadKind::IcmpError => headers.icmp_quoted_tuple.reversed(),
+        _ if has_ports => headers.tuple.copy_by_words(),
+        _ => return Err(Verdict::NotOurs),
+    };
+    let tuple = &scratch.with_compiler_barrier().reply_tuple;
+    let is_translated = if entry::find_reply_entry(tuple).is_some() {
+        // A process may have got the flow's port since, and its data must not go to that flow's client.
+        host_socket::find_receiving_socket(ctx.raw, tuple).is_none_or(|socket| socket.is_listening)
+    } else if headers.is_initial_syn() || has_ports && !headers.is_tcp() {
+        let key = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
+        // SAFETY: the value is one word, so it cannot be torn.
+        let is_frontend = unsafe { NODE_PORTS.get(&key) } == Some(&NodePortState::LOOPBACK);
+        if !is_frontend {
+            // The entry of an earlier connection from this port would divert the next packets.
+            entry::remove_flow(&headers.tuple, scratch);
+        }
+        is_frontend
+    } else {
+        // A connection that is older than the frontend stays with its server.
+        entry::find_flow_entry(tuple).is_some()
+    };
+    match is_translated {
+        true => Ok(SlowPathStep::LookupFlow.into_intermediate_plan()),
+        false => Err(Verdict::NotOurs),
+    }
 }
 
 /// Checks whether a packet on the loopback interface is a reply or an ICMP error for a flow that one of

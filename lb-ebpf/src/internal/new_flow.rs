@@ -161,6 +161,10 @@ pub fn handle_non_service_packet(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
+    // A flow would carry this forged packet to a server on the node's localhost.
+    if is_loopback(&headers.tuple.dst) {
+        return Err(Verdict::NotOurs);
+    }
     let now = scratch.classification.arrival_time_ticks;
     scratch.translated = headers.tuple.copy_by_words();
     if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
@@ -198,10 +202,7 @@ pub fn prepare_dnat_flow(
         .set_service_and_backend(StatsDirection::Request, service, backend.id);
     let tagged_service = FlowOrigin::Pod.pack_with_service_index(service);
     if is_loopback(&backend.addr) {
-        set_snat_address_and_non_ephemeral_ports(
-            &internal::snat_addr_for_loopback_backends(tuple.family()),
-            scratch,
-        );
+        set_snat_address_and_non_ephemeral_ports(&backend.select_snat_addr_on_loopback(), scratch);
     } else if scratch.internal_client.origin == FlowOrigin::Node as u32 {
         select_snat_source_for_node_flow(ctx, headers, backend, scratch)?;
     } else if backend.addr.nonzero_if_different(&tuple.src) == 0 {

@@ -344,10 +344,12 @@ fn choose_backend_by_flow_entry(
     }
     let is_nat = flow.state.contains(FlowState::NAT);
     // A flow that was taken over from another node may need a new source address even though its
-    // backend is local, and so may one from a side interface to a plain server.
+    // backend is local, and so may one from a side interface to a plain server or a guest.
     if is_nat
         && mode == ForwardingMode::Local
-        && (flow.snat_addr_cache_index != 0 || backend.is_external_server_without_snat())
+        && (flow.snat_addr_cache_index != 0
+            || backend.is_external_server_without_snat()
+            || backend.own_snat_addr().is_some())
     {
         return None;
     }

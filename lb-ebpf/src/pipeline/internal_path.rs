@@ -7,7 +7,7 @@
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
 use lb_common::{
-    FlowOrigin, Hook, Verdict,
+    Addr, FlowOrigin, Hook, Verdict,
     internal::{self, LOOPBACK_IFINDEX},
     verdict::PacketAction,
 };
@@ -113,6 +113,14 @@ veth_stage!(
 veth_stage!(
     match_reply_to_node_flow = naru_veth_match_reply_of_node,
     |_frame, headers, scratch| loopback::match_reply_to_node_flow(headers, scratch)
+);
+veth_stage!(
+    match_packet_to_localhost = naru_veth_match_packet_to_localhost,
+    |frame, headers, scratch| loopback::match_packet_to_localhost(
+        frame.context(),
+        headers,
+        scratch
+    )
 );
 veth_stage!(
     match_packet_for_loopback = naru_veth_match_packet_for_loopback,
@@ -304,11 +312,15 @@ fn apply_reverse_nat(
 }
 
 /// Redirects a packet from the loopback interface to the veth pair that translates the node's own
-/// traffic. This applies to a packet for an alias (a frontend's substitute address), and to a local
-/// server's reply to such a packet. Returns the TC action, or `Err` for any other packet.
+/// traffic. This applies to a packet for an alias (a frontend's substitute address) or a frontend on
+/// localhost, and to a local server's reply to a flow. Returns the TC action, or `Err` for any other packet.
 #[inline(always)]
 fn divert_from_loopback_to_node_veth(frame: &mut VethFrame) -> Result<i32, Verdict> {
-    if classify_loopback_packet(frame.context())?.next_step == SlowPathStep::LookupReply {
+    let next_step = classify_loopback_packet(frame.context())?.next_step;
+    if next_step == SlowPathStep::LookupFlow {
+        pull_and_parse_headers(frame)?;
+        match_packet_to_localhost(frame.context())?;
+    } else if next_step == SlowPathStep::LookupReply {
         let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
         parse_if_unparsed(frame, remaining_work)?;
         match_reply_to_node_flow(frame.context())?;
@@ -375,8 +387,13 @@ pub fn drop_if_addressed_to_frontend_alias(ctx: Context<'_>) -> i32 {
 #[inline(never)]
 extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
     let frame = &VethFrame::from_ethernet(TcContext::new(raw));
+    // A guest on a side bridge replies to the node's processes at this address, which is not local.
+    let is_reply_of_guest = |dst: &Addr| {
+        dst.nonzero_if_different(&internal::snat_addr_for_host_process_flows(dst.family())) == 0
+            && frame.context().is_on_client_only_interface()
+    };
     match simple::read_destination(frame.context().view) {
-        Some(dst) if internal::is_frontend_alias_addr(&dst) => {
+        Some(dst) if internal::is_frontend_alias_addr(&dst) && !is_reply_of_guest(&dst) => {
             count_and_drop(frame, Verdict::SourceDenied)
         }
         _ => VethFrame::PASS,

@@ -20,7 +20,7 @@ use crate::{
     conntrack::{
         attempts, flow,
         host_flow::{self, HostPortTranslation},
-        snat,
+        host_socket, snat,
     },
     forward::{fib, gue, ipv4_fragments, next_hop_cache, offload},
     maps::FAST,
@@ -35,6 +35,7 @@ use crate::{
     respond::{arp_ndp, icmp, refuse},
     service::{new_flow, retry},
     support::{
+        addresses::is_loopback,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
     },
@@ -355,15 +356,38 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
 #[inline(always)]
 pub fn alloc_snat_port(ctx: Context<'_>) -> Result<(), Verdict> {
     for attempt in 0..snat::MAX_PORT_ATTEMPTS {
-        if naru_try_snat_port(ctx.hook as u32, attempt) != 0 {
+        let is_free = match naru_try_snat_port(ctx.hook as u32, attempt) {
+            PORT_TAKEN => false,
+            PORT_FREE_OF_FLOWS if ctx.hook != Hook::TcEgress => {
+                check_port_has_no_socket(ctx).is_ok()
+            }
+            _ => true,
+        };
+        if is_free {
             return Ok(());
         }
     }
     Err(Verdict::PortsExhausted)
 }
 
-/// Tries one candidate SNAT port, and returns 1 if it is free. `hook` is the discriminant of a
-/// [`Hook`].
+const PORT_TAKEN: u32 = 0;
+const PORT_FREE: u32 = 1;
+/// No flow has the port. It is on the loopback address, whose connections are not tracked as host flows.
+const PORT_FREE_OF_FLOWS: u32 = 2;
+
+stage! {
+    /// Fails if a socket of the host would receive the replies to the candidate SNAT port.
+    check_port_has_no_socket -> () = naru_xdp_check_port, naru_tc_check_port,
+    |frame, _headers, scratch| {
+        match host_socket::find_receiving_socket(frame.context().raw, &scratch.reply_tuple) {
+            Some(_) => Err(Verdict::TupleClash),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Tries one candidate SNAT port, and returns one of the `PORT_*` values. `hook` is the discriminant of
+/// a [`Hook`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_try_snat_port(hook: u32, attempt: u32) -> u32 {
@@ -373,9 +397,13 @@ extern "C" fn naru_try_snat_port(hook: u32, attempt: u32) -> u32 {
         _ => Hook::TcEgress,
     };
     let (Ok(headers), Ok(scratch)) = (Headers::for_hook(hook), Scratch::for_hook(hook)) else {
-        return 0;
+        return PORT_TAKEN;
     };
-    snat::try_snat_port(headers, attempt, scratch).into()
+    match snat::try_snat_port(headers, attempt, scratch) {
+        false => PORT_TAKEN,
+        true if is_loopback(&scratch.translated.src) => PORT_FREE_OF_FLOWS,
+        true => PORT_FREE,
+    }
 }
 
 /// Routes a reply again after reverse NAT if policy routing rules match its VIP, because the stack
@@ -518,7 +546,7 @@ stage! {
     /// Resolves the selected backend, and creates the flow if the backend is local and needs no
     /// SNAT.
     new_local_flow = naru_xdp_new_local_flow, naru_tc_new_local_flow,
-    |_frame, headers, scratch| new_flow::new_local_flow(headers, scratch)
+    |frame, headers, scratch| new_flow::new_local_flow(frame.context(), headers, scratch)
 }
 
 stage! {

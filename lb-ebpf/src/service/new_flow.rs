@@ -1,8 +1,8 @@
 //! Slow path stages that find the backend for a client's packet and create new flows.
 
 use lb_common::{
-    Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, NodePortState, Slot,
-    SlotTable, SnatSource, Tuple, Verdict, config::MAX_SERVICES, internal,
+    Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, Hook, NodePortState,
+    Slot, SlotTable, SnatSource, Tuple, Verdict, config::MAX_SERVICES, device::DeviceFlags,
     service::dsr_lookup_table_index,
 };
 
@@ -378,7 +378,11 @@ pub fn select_slot(
 /// stage of creating a flow. A remote backend, or a local one that needs a translated source port,
 /// is passed on to the third stage.
 #[inline(always)]
-pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<PacketPlan, Verdict> {
+pub fn new_local_flow(
+    ctx: Context<'_>,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
     let IngressClassification {
         frontend,
         arrival_time_ticks,
@@ -390,6 +394,11 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
     let backend = resolve_selected_backend(table, &scratch.with_compiler_barrier().selection)
         .ok_or(Verdict::TupleClash)?;
     trace::trace_selected_backend(backend.id);
+    if is_guest_on_ingress_bridge(ctx, headers, backend, scratch) {
+        let flags = &mut scratch.classification.ingress_flags;
+        *flags = flags.with(DeviceFlags::HAIRPIN, true);
+    }
+    let scratch = scratch.with_compiler_barrier();
     if scratch.classification.select_forwarding_mode(backend) == ForwardingMode::Local
         && flow::try_prepare_flow_to_local_backend(
             headers,
@@ -414,6 +423,26 @@ pub fn new_local_flow(headers: &Headers, scratch: &mut Scratch) -> Result<Packet
     }
     scratch.selection.sticky_backend_override = backend.id;
     Ok(SlowPathStep::NewNatOrDsrFlow.into_intermediate_plan())
+}
+
+/// Returns whether `backend` is a guest on the side bridge on which the packet has arrived. Without SNAT, its
+/// replies would cross the bridge untranslated.
+#[inline(always)]
+fn is_guest_on_ingress_bridge(
+    ctx: Context<'_>,
+    headers: &Headers,
+    backend: &Backend,
+    scratch: &mut Scratch,
+) -> bool {
+    if ctx.hook == Hook::Xdp
+        || !scratch.classification.is_from_side_network()
+        || backend.own_snat_addr().is_none()
+    {
+        return false;
+    }
+    scratch.translated = headers.tuple.copy_by_words();
+    scratch.route_dst = backend.addr.copy_by_words();
+    fib::lookup_route(ctx, headers, scratch, 0).is_ok() && scratch.fib.ifindex == ctx.ifindex
 }
 
 /// Returns the backend for a new flow: the override from session affinity or a recent table change
@@ -607,7 +636,7 @@ fn is_from_backend_node(
 }
 
 /// Returns the SNAT address and port range for a new flow: those of the interface that routes to
-/// the backend, or the VIP itself if its services ask for that.
+/// the backend, the VIP itself if its services ask for that, or the backend's own on this host.
 #[inline(always)]
 pub fn select_snat_source(
     ctx: Context<'_>,
@@ -618,9 +647,11 @@ pub fn select_snat_source(
     if let Some(hop) = next_hop_cache::lookup_nat_backend_next_hop(ctx, headers, backend.id) {
         scratch.fib.ifindex = hop.egress_ifindex;
     } else if is_loopback(&backend.addr) {
-        return Ok(SnatSource::remapping_port_only(
-            internal::snat_addr_for_loopback_backends(backend.addr.family()),
-        ));
+        let addr = backend.select_snat_addr_on_loopback();
+        return Ok(SnatSource::remapping_port_only(addr));
+    } else if (scratch.classification.ingress_flags).contains(DeviceFlags::HAIRPIN) {
+        let addr = backend.own_snat_addr().ok_or(Verdict::NoDevice)?;
+        return Ok(SnatSource::remapping_port_only(addr.copy_by_words()));
     } else {
         scratch.translated = headers.tuple;
         scratch.translated.src = Addr::UNSPECIFIED;

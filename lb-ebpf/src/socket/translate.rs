@@ -293,7 +293,7 @@ impl SockAddrSyscall {
         }
         let has_source_ranges = match kind {
             FrontendKind::External(value) => value.has_source_ranges(),
-            // In a pod, the loopback address is the pod's own and does not reach node ports.
+            // In a pod, the loopback address is the pod's own and reaches no frontend.
             FrontendKind::Loopback if self.netns_cookie() != NODE.load() => return ALLOW,
             FrontendKind::ClusterIp
                 if frontend::has_bound_socket(self.ctx.as_ptr(), &addr, port, protocol) =>

@@ -37,5 +37,7 @@ pub fn is_loopback(addr: &Addr) -> bool {
 #[inline(always)]
 pub fn is_translated_for_loopback_backend(src: &Addr, dst: &Addr) -> bool {
     is_loopback(dst)
-        && src.nonzero_if_different(&internal::snat_addr_for_loopback_backends(dst.family())) == 0
+        && (is_loopback(src)
+            || src.nonzero_if_different(&internal::snat_addr_for_loopback_backends(dst.family()))
+                == 0)
 }

@@ -135,7 +135,7 @@ impl IngressClassification {
 
     /// Returns the forwarding mode for a new flow from this packet's client to `backend`. It is the
     /// backend's own mode, or `nat` if the replies would otherwise not return to a client behind a side
-    /// interface such as a VPN.
+    /// interface such as a VPN, or would reach it without passing this host.
     #[inline(always)]
     pub fn select_forwarding_mode(&self, backend: &Backend) -> ForwardingMode {
         let mode = backend.mode();
@@ -143,6 +143,7 @@ impl IngressClassification {
         let has_default_route = self.ingress_flags.contains(DeviceFlags::DEFAULT_ROUTE);
         match self.is_from_side_network()
             && (mode == ForwardingMode::Dsr
+                || self.ingress_flags.contains(DeviceFlags::HAIRPIN)
                 || backend.is_external_server_without_snat() && !has_default_route)
         {
             true => ForwardingMode::Nat,

@@ -37,7 +37,6 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
-pub(crate) use self::vip::selftest::host_rules::preview::preview_bypassed_rules;
 pub use self::{
     connection::replication::protocol as replication_protocol,
     local_node::persist::DEFAULT_STATE_DIR,
@@ -47,6 +46,10 @@ pub use self::{
         gossip::GossipOptions,
         interfaces::InterfaceSelector,
     },
+};
+pub(crate) use self::{
+    local_node::host::own_name::describe_own_host,
+    vip::selftest::host_rules::preview::preview_bypassed_rules,
 };
 use self::{
     local_node::{LocalNode, health::BackendHealth, state_writer::StateStore},
@@ -95,7 +98,12 @@ pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<
     let reload = Arc::new(Notify::new());
     let source = options.config_source.clone();
     let has_saved_manifests = matches!(&source, ConfigSource::Manifests(path) if manifest::has_saved_versions(path, &options.state_dir));
-    let mut source = source.watch_and_reload(Arc::clone(&reload), Some(options.state_dir.clone()));
+    let own_host = describe_own_host(Some(&options.node_name), &options.interfaces);
+    let mut source = source.watch_and_reload(
+        Arc::clone(&reload),
+        Some(options.state_dir.clone()),
+        own_host,
+    );
     // The first response of a Kubernetes API server may take long, so signals are handled while
     // waiting.
     let first_outcome = tokio::select! {
@@ -103,14 +111,14 @@ pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<
         _ = stop_signals.wait() => return Ok(()),
     };
     let loaded = first_outcome.as_ref().ok();
-    // The node veth leads to the backends on localhost, also without --cgroup.
+    // The node veth leads to the frontends and backends on localhost, also without --cgroup.
     options.datapath.serves_internal_clients |= !options.datapath.serves_api_server
         && loaded.is_some_and(|loaded| {
             loaded
                 .desired
                 .services
                 .values()
-                .any(Service::has_loopback_endpoint)
+                .any(Service::uses_localhost)
         });
     let floating_address_groups =
         loaded.map_or(&[][..], |loaded| &loaded.desired.floating_address_groups);

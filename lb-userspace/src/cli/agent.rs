@@ -294,7 +294,7 @@ pub(super) struct Args {
     default_mode: DefaultMode,
     /// Source address of flows in mode nat, for services that do not choose one: node, or vip, with
     /// which connections survive the loss of the node that owns the virtual IP
-    #[arg(long, value_name = "SOURCE", default_value = "node", value_parser = parse_snat_source)]
+    #[arg(long, value_name = "SOURCE", default_value = "node", value_parser = SnatSourceKind::from_name)]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     default_snat_source: SnatSourceKind,
     /// Source address of flows to backends on other nodes (SNAT); repeatable. It has to be an unused
@@ -525,10 +525,6 @@ impl Args {
 
 fn parse_algorithm(text: &str) -> Result<Algorithm, String> {
     Algorithm::from_name(text).ok_or_else(|| Algorithm::UNKNOWN_NAME_HINT.to_owned())
-}
-
-fn parse_snat_source(text: &str) -> Result<SnatSourceKind, &'static str> {
-    SnatSourceKind::from_name(text).ok_or(SnatSourceKind::UNKNOWN_NAME_HINT)
 }
 
 fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {

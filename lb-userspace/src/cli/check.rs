@@ -12,7 +12,7 @@ use super::check_details::{
     describe_bgp_peer, describe_floating_group, describe_service, format_community,
     join_with_commas,
 };
-use crate::agent::preview_bypassed_rules;
+use crate::agent::{describe_own_host, preview_bypassed_rules};
 
 /// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct CheckReport {
 /// Loads `source`, assigns pool addresses, and determines which Services fit into the BPF maps. Does
 /// not touch the kernel.
 pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
-    let load_result = source.load();
+    let load_result = source.load_on_host(&describe_own_host(None, &[]));
     let loaded = load_result.as_ref().ok();
     let assignment = loaded.map(|loaded| {
         let mut assignment = ipam::assign_pool_addresses(

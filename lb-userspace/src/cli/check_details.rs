@@ -1,8 +1,12 @@
 //! Formats the settings of services, floating addresses and BGP peers for the output of `naru check`.
 
-use std::{fmt::Display, net::SocketAddr};
+use std::{
+    collections::BTreeSet,
+    fmt::Display,
+    net::{IpAddr, SocketAddr},
+};
 
-use lb_common::ForwardingMode;
+use lb_common::{Addr, Family, ForwardingMode, internal::snat_addr_for_loopback_backends};
 use lb_model::{
     BgpCommunity, BgpPeerConfig, Endpoint, EndpointCondition, FloatingAddressConfig,
     FloatingAddressGroup, FloatingPriority, HealthCheck, HealthProbe, PeerAsn, Service,
@@ -17,6 +21,9 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
         SnatSourceKind::Node => "SNAT source: node".to_owned(),
         SnatSourceKind::Vip => "SNAT source: vip".to_owned(),
     }));
+    if service.has_loopback_endpoint() {
+        lines.extend(list_sources_on_localhost(service).map(describe_source_on_localhost));
+    }
     lines.push(match (service.affinity_timeout, &service.affinity_group) {
         (None, _) => "session affinity: none".to_owned(),
         (Some(timeout), None) => format!("session affinity: {timeout:?}"),
@@ -67,6 +74,31 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
     lines.extend(service.health_check.iter().map(describe_health_check));
     lines.extend(service.endpoints.iter().map(describe_backend));
     lines
+}
+
+/// Returns the source that the service's backends on localhost see, in each of their families.
+fn list_sources_on_localhost(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let ips = service.endpoints.keys().map(SocketAddr::ip);
+    let families: BTreeSet<Family> = ips.filter(IpAddr::is_loopback).map(Family::of).collect();
+    let sources = families
+        .into_iter()
+        .map(|family| match service.uses_localhost_as_source {
+            true => Addr::loopback(family),
+            false => snat_addr_for_loopback_backends(family),
+        });
+    sources.map(|source| source.to_ip())
+}
+
+/// Says that a server on localhost sees its clients as `source`, and names the setting that decides it.
+pub(super) fn describe_source_on_localhost(source: IpAddr) -> String {
+    let fact = format!("a server on localhost sees the clients as {source}");
+    match source.is_loopback() {
+        true => format!("{fact}, because of `snat_source: localhost`"),
+        false => format!(
+            "{fact}; if it admits only {}, give the service `snat_source: localhost` in the file",
+            Addr::loopback(Family::of(source))
+        ),
+    }
 }
 
 fn describe_mode(service: &Service) -> &'static str {

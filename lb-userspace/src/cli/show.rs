@@ -3,7 +3,9 @@
 use lb_group::ipam::{AddressCount, PoolUsage};
 
 use super::{
-    OutputFormat, election_report,
+    OutputFormat,
+    check_details::describe_source_on_localhost,
+    election_report,
     output::{escape_controls_in_strings, print_json},
     table::{new_table, print_table},
 };
@@ -455,6 +457,9 @@ fn print_packet_trace(explanation: &PacketTrace) {
             .as_deref()
             .unwrap_or("delivered by the stack");
         println!("goes out:  {egress}");
+        if destination.ip().is_loopback() {
+            println!("note:      {}", describe_source_on_localhost(source.ip()));
+        }
     }
     if let Some(failure) = &explanation.host_fault {
         println!("WARNING: {failure}");

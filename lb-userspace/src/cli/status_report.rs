@@ -1,6 +1,9 @@
 //! The text of `naru status`: the verdict, the Services, the nodes and, on request, the internals.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
@@ -58,7 +61,8 @@ fn format_id_and_age(finding: &ReportedFinding) -> String {
     )
 }
 
-/// Prints a row for each address at which outside clients reach a Service, and for each Service that lacks one.
+/// Prints a row for each address at which outside clients reach a Service, for each frontend on localhost, and for
+/// each Service that lacks an address.
 pub(super) fn print_services(
     status: &Status,
     services: &[Service],
@@ -106,6 +110,12 @@ pub(super) fn print_services(
                 .then_some("by BGP");
             let owner = owners.get(&ip).map(|owner| owner.as_str()).or(routed);
             add_row(text, owner.unwrap_or("-"), Some(ip.is_ipv4()));
+        }
+        for text in &service.in_cluster_frontends {
+            let ip = text.parse::<Vip>().map(|vip| vip.0.addr.ip());
+            if let Some(ip) = ip.ok().filter(IpAddr::is_loopback) {
+                add_row(text, "each node", Some(ip.is_ipv4()));
+            }
         }
         if service.no_address_reason.is_some() {
             add_row("none", "-", None);

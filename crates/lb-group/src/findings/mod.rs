@@ -12,7 +12,7 @@ mod causes;
 mod registry;
 mod table;
 
-use std::{fmt, time::Duration};
+use std::{fmt, net::SocketAddr, time::Duration};
 
 use lb_model::{Diagnosis, escape_control_characters, quote_shell_word};
 use serde::{Deserialize, Serialize};
@@ -58,6 +58,8 @@ pub struct Finding {
     command: Option<String>,
     /// The links to the findings that cause this one, or that it causes.
     symptoms: Vec<Symptom>,
+    /// The backends whose failure the finding reports.
+    failed_backends: Vec<SocketAddr>,
     /// Counts that support the cause. They are apart from it, because a changed cause is logged and
     /// gossiped again.
     evidence: Option<String>,
@@ -85,6 +87,7 @@ impl Finding {
             remedy: declaration.remedy.to_owned(),
             command: None,
             symptoms: Vec::new(),
+            failed_backends: Vec::new(),
             evidence: None,
             grace_period: Duration::ZERO,
         }
@@ -116,6 +119,17 @@ impl Finding {
     pub fn with_symptoms(mut self, symptoms: impl IntoIterator<Item = Symptom>) -> Self {
         self.symptoms.extend(symptoms);
         self
+    }
+
+    /// Names the backends whose failure the finding reports, so that another component can add the cause.
+    pub fn with_failed_backends(mut self, backends: impl IntoIterator<Item = SocketAddr>) -> Self {
+        self.failed_backends.extend(backends);
+        self
+    }
+
+    /// Returns the backends whose failure the finding reports.
+    pub fn failed_backends(&self) -> &[SocketAddr] {
+        &self.failed_backends
     }
 
     /// Replaces the table's remedy with one that names the objects at hand.

@@ -114,7 +114,7 @@ impl MapEntryDemand {
             add(MapEntryKind::ExternalFrontends, external);
             add(
                 MapEntryKind::InternalFrontends,
-                port.cluster_ip_frontends.len() + node_ports,
+                port.cluster_ip_frontends.len() + port.loopback_frontends.len() + node_ports,
             );
             for family in [Family::V4, Family::V6] {
                 add(

@@ -138,6 +138,7 @@ pub(super) fn count_service_indices_and_tables(
         is_external.then_some(port.external_policy),
         is_external.then_some(TrafficPolicy::Cluster),
         has_family(&port.cluster_ip_frontends).then_some(port.internal_policy),
+        has_family(&port.loopback_frontends).then_some(TrafficPolicy::Cluster),
     ];
     let variants = [TrafficPolicy::Cluster, TrafficPolicy::Local].into_iter();
     let variants = variants

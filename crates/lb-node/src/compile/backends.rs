@@ -5,7 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{Backend, BackendId, Family, ForwardingMode, Frontend, Port};
+use ipnet::IpNet;
+use lb_common::{Addr, Backend, BackendId, Family, ForwardingMode, Frontend, Port};
 use lb_model::{EndpointCondition, Node};
 
 use super::{
@@ -244,6 +245,7 @@ fn list_free_backend_indices(live_state: &LiveMapState) -> impl Iterator<Item = 
 pub(super) fn build_backend_map_entries(
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     superseded: &BackendsKeptForOldFlows,
+    guest_subnets: &BTreeSet<IpNet>,
 ) -> BTreeMap<u32, Backend> {
     let endpoints = || {
         let variants = variants.values();
@@ -283,6 +285,14 @@ pub(super) fn build_backend_map_entries(
         if failed.contains(&(endpoint, identity.protocol)) {
             backend.liveness = Backend::FAILED;
         }
+        // The address is no part of the identity, so that connections from outside outlast its change.
+        if identity.forwarding_path == ForwardingPath::Local
+            && let Some(subnet) = guest_subnets
+                .iter()
+                .find(|subnet| subnet.contains(&identity.addr.ip()))
+        {
+            backend = backend.with_own_snat_addr(subnet.addr().into());
+        }
         entries.insert(id.index(), backend);
     }
     entries
@@ -317,7 +327,10 @@ impl BackendIdentity {
             ForwardingPath::Local => endpoint.is_local(),
             _ if endpoint.is_local() => false,
             ForwardingPath::Dsr(via) => nodes.list_for(endpoint).any(|address| *address == via),
-            ForwardingPath::Nat | ForwardingPath::Direct | ForwardingPath::Dnat => true,
+            ForwardingPath::Nat
+            | ForwardingPath::NatFromLocalhost
+            | ForwardingPath::Direct
+            | ForwardingPath::Dnat => true,
         }
     }
 
@@ -333,6 +346,9 @@ impl BackendIdentity {
                     ForwardingPath::Direct
                 }
                 ForwardingMode::Local => ForwardingPath::Local,
+                ForwardingMode::Nat if backend.own_snat_addr().is_some() => {
+                    ForwardingPath::NatFromLocalhost
+                }
                 ForwardingMode::Nat => ForwardingPath::Nat,
                 ForwardingMode::Dsr => ForwardingPath::Dsr(backend.dsr_node_addr.to_ip()),
             },
@@ -345,6 +361,9 @@ impl BackendIdentity {
         let mut backend = match self.forwarding_path {
             ForwardingPath::Local => with_mode(ForwardingMode::Local),
             ForwardingPath::Nat => with_mode(ForwardingMode::Nat),
+            ForwardingPath::NatFromLocalhost => {
+                with_mode(ForwardingMode::Nat).with_own_snat_addr(Addr::loopback(addr.family()))
+            }
             ForwardingPath::Dsr(via) => {
                 with_mode(ForwardingMode::Dsr).with_dsr_node_addr(via.into())
             }

@@ -181,11 +181,12 @@ fn compile_full<'a>(
         node_facts,
         LookupTableBuilder::new(live_state, node_facts, maglev_tables),
     );
-    let backends = backends::build_backend_map_entries(&variants, &superseded).into_iter();
+    let backends =
+        backends::build_backend_map_entries(&variants, &superseded, &node_facts.guest_subnets);
     let least_connections_weights = slots::find_least_connections_weights(variants.values());
     let drained = image.backends_kept_for_affinities.iter();
     let drained: BTreeSet<_> = drained.map(|member| member.backend).collect();
-    let backends = backends.map(|(index, mut backend)| {
+    let backends = backends.into_iter().map(|(index, mut backend)| {
         backend.is_draining_with_affinity = drained.contains(&backend.id).into();
         backend.least_connections_weight = least_connections_weights
             .get(&backend.id)
@@ -231,14 +232,15 @@ fn compile_full<'a>(
         );
     }
     for (frontend, variant_key) in variant_by_socket_frontend {
-        if variants[&variant_key].service.has_wildcard() {
-            image
-                .node_ports
-                .insert(frontend_key(&frontend), NodePortState::WILDCARD);
+        let (key, service) = (frontend_key(&frontend), variants[&variant_key].service);
+        if service.has_wildcard() {
+            image.node_ports.insert(key, NodePortState::WILDCARD);
+        } else if service.loopback_frontends.contains(&frontend) {
+            image.node_ports.insert(key, NodePortState::LOOPBACK);
         }
         image
             .socket_lb_frontends
-            .insert(frontend_key(&frontend), service_indices[&variant_key]);
+            .insert(key, service_indices[&variant_key]);
     }
     for (variant_key, variant) in &variants {
         image
@@ -505,6 +507,9 @@ fn compute_address_flags(
                 add_flags(source.addr.into(), DEDICATED_SNAT_FLAGS);
             }
         }
+    }
+    for subnet in &node_facts.guest_subnets {
+        add_flags(subnet.addr().into(), AddressRoles::SNAT);
     }
     // Existing flows keep their SNAT address when the interface gets a better one, for example from
     // a new IPv6 prefix.

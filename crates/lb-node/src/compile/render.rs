@@ -84,7 +84,9 @@ impl fmt::Display for MapImageDisplay<'_> {
                 backend.id,
                 backend.mode_name()
             )?;
-            if !backend.dsr_node_addr.is_unspecified() {
+            if let Some(source) = backend.own_snat_addr() {
+                write!(f, " from {source}")?;
+            } else if !backend.dsr_node_addr.is_unspecified() {
                 write!(f, " by {}", backend.dsr_node_addr)?;
             }
             f.write_char('\n')?;

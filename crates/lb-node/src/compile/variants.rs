@@ -71,6 +71,8 @@ pub(super) struct ResolvedEndpoint<'a> {
 pub(super) enum ForwardingPath {
     Local,
     Nat,
+    /// NAT to a server on a loopback address, from 127.0.0.1 or ::1.
+    NatFromLocalhost,
     /// Direct server return through the peer node with this address.
     Dsr(IpAddr),
     /// Direct routing to a server that does not run Naru, and has the VIP configured itself.
@@ -255,11 +257,17 @@ fn map_socket_lb_frontends_to_services(
         })
         .map(|(&frontend, &variant_key)| (frontend, with_cluster_policy(variant_key)))
         .collect();
+    let written_on_loopback: BTreeSet<&Frontend> = services
+        .iter()
+        .flat_map(|(_, service)| &service.loopback_frontends)
+        .collect();
     for (position, (_, service)) in services.iter().enumerate() {
-        let on_loopback = node_port_frontends(service, &node_facts.node_port_loopback_addresses);
-        for frontend in
-            on_loopback.filter(|_| service.node_port_unless_left_to_kube_proxy().is_some())
-        {
+        let node_ports = node_port_frontends(service, &node_facts.node_port_loopback_addresses);
+        let node_ports = node_ports.filter(|frontend| {
+            service.node_port_unless_left_to_kube_proxy().is_some()
+                && !written_on_loopback.contains(frontend)
+        });
+        for frontend in node_ports.chain(service.loopback_frontends.iter().copied()) {
             let policy = TrafficPolicy::Cluster;
             assign_frontend_to_service(&mut socket_owners, frontend, (services, position), policy)?;
         }
@@ -470,7 +478,7 @@ impl ResolvedEndpoint<'_> {
     pub(super) fn forwarding_mode(&self) -> ForwardingMode {
         match self.forwarding_path {
             ForwardingPath::Local | ForwardingPath::Dnat => ForwardingMode::Local,
-            ForwardingPath::Nat => ForwardingMode::Nat,
+            ForwardingPath::Nat | ForwardingPath::NatFromLocalhost => ForwardingMode::Nat,
             ForwardingPath::Dsr(_) | ForwardingPath::Direct => ForwardingMode::Dsr,
         }
     }
@@ -483,7 +491,10 @@ fn select_forwarding_path(
     node_facts: &NodeFacts,
 ) -> ForwardingPath {
     if addr.ip().is_loopback() {
-        return ForwardingPath::Nat;
+        return match service.uses_localhost_as_source {
+            true => ForwardingPath::NatFromLocalhost,
+            false => ForwardingPath::Nat,
+        };
     }
     if is_on_this_node(addr, endpoint, node_facts) {
         return ForwardingPath::Local;

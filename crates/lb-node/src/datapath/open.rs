@@ -166,6 +166,10 @@ impl Datapath {
         datapath.sync_all_cluster_ips()?;
         datapath.rebuild_device_cache();
         datapath.rebuild_frontend_cache(None);
+        datapath.enable_translation_on_localhost_for(
+            datapath.cached_map_state.backends.by_index().values(),
+            datapath.mirrored_maps.node_ports.entries.values(),
+        );
         Ok(datapath)
     }
 

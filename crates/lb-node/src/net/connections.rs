@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::ControlFlow,
 };
 
@@ -11,7 +11,7 @@ use lb_common::{Port, Protocol, Tuple};
 use netlink_packet_netfilter::{NetfilterProtoFamily, conntrack::ConntrackMessage};
 use netlink_packet_sock_diag::{
     AF_INET, AF_INET6, SockDiagMessage,
-    inet::{ExtensionFlags, InetRequest, SocketId, StateFlags},
+    inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags, nlas::Nla},
 };
 use rtnetlink::{
     packet_core::{NLM_F_DUMP, NLM_F_REQUEST},
@@ -140,7 +140,7 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 sockets => sockets?,
             };
-            for id in sockets {
+            for id in sockets.map(|socket| socket.header.socket_id) {
                 let original = Tuple::new(
                     id.source_address.to_canonical().into(),
                     Port::new(id.source_port),
@@ -160,6 +160,7 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
 }
 
 /// Returns the addresses on which sockets of this network namespace listen, or for UDP are bound without a peer.
+/// A dual-stack socket appears once for each family.
 ///
 /// # Errors
 ///
@@ -170,17 +171,22 @@ pub fn list_listeners(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
         _ => StateFlags::LISTEN,
     };
     let dump = |family| dump_sockets(family, protocol, state.clone());
-    let sockets = dump(AF_INET)?.chain(dump(AF_INET6)?);
-    Ok(sockets
-        .map(|id| SocketAddr::new(id.source_address.to_canonical(), id.source_port))
-        .collect())
+    let mut listeners = Vec::new();
+    for socket in dump(AF_INET)?.chain(dump(AF_INET6)?) {
+        let id = &socket.header.socket_id;
+        listeners.push((id.source_address.to_canonical(), id.source_port).into());
+        if id.source_address.is_unspecified() && socket.nlas.contains(&Nla::SkV6Only(false)) {
+            listeners.push((Ipv4Addr::UNSPECIFIED, id.source_port).into());
+        }
+    }
+    Ok(listeners)
 }
 
 fn dump_sockets(
     family: u8,
     protocol: Protocol,
     states: StateFlags,
-) -> io::Result<impl Iterator<Item = SocketId>> {
+) -> io::Result<impl Iterator<Item = Box<InetResponse>>> {
     let request = SockDiagMessage::InetRequest(InetRequest {
         family,
         protocol: protocol as u8,
@@ -193,7 +199,7 @@ fn dump_sockets(
     });
     let responses = send_blocking_request(NETLINK_SOCK_DIAG, NLM_F_REQUEST | NLM_F_DUMP, request)?;
     Ok(responses.into_iter().filter_map(|response| match response {
-        SockDiagMessage::InetResponse(response) => Some(response.header.socket_id),
+        SockDiagMessage::InetResponse(response) => Some(response),
         _ => None,
     }))
 }

@@ -158,7 +158,7 @@ pub(super) fn parse_service(
         reporter.ok_or_report(field, rules::set_forwarding_mode(&mut parsed, &field.value));
     }
     if let Some(field) = &service.snat_source {
-        parsed.snat_source = reporter.ok_or_report(field, rules::parse_snat_source(&field.value));
+        reporter.ok_or_report(field, rules::set_snat_source(&mut parsed, &field.value));
     }
     if let Some(field) = &service.gone_flows {
         parsed.lets_removed_endpoints_finish =

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{LoadedSource, SourceLocation, rules};
 
 /// The addresses of a name, or the resolver's error.
-pub(super) type Lookup = Result<BTreeSet<IpAddr>, String>;
+pub type Lookup = Result<BTreeSet<IpAddr>, String>;
 
 /// A backend with a host name. Each of its addresses in the frontend's family becomes an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,8 +43,7 @@ pub(super) fn list_names(source: &LoadedSource) -> BTreeSet<String> {
 }
 
 impl NamedBackend {
-    /// Returns the addresses that the file's `nodes` give to the name. They come first, because Debian resolves
-    /// a host's own name to 127.0.1.1.
+    /// Returns the addresses that the file's `nodes` give to the name. They come before the resolver's.
     fn list_node_addresses(&self, source: &LoadedSource) -> Vec<SocketAddr> {
         self.select_usable(
             source

@@ -1,13 +1,14 @@
 //! Gives the backends that have a host name their addresses, and follows their changes.
 //!
-//! The lookups use `getaddrinfo` at a fixed interval, so `/etc/hosts` and the search domains apply, and TTLs do
+//! The lookups repeat at a fixed interval. `/etc/hosts` and the search domains apply, and TTLs do
 //! not. They run beside the reloads of the source, because the DNS server may itself be behind Naru.
 
 mod answers;
+mod own_host;
+mod resolver;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::ToSocketAddrs,
     path::PathBuf,
     thread,
     time::Duration,
@@ -19,8 +20,11 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-pub use self::answers::NamedBackend;
-use self::answers::{Answers, Lookup, list_names};
+use self::answers::{Answers, list_names};
+pub use self::{
+    answers::{Lookup, NamedBackend},
+    own_host::OwnHost,
+};
 use crate::{Diagnostics, LoadResult, LoadedSource, RejectedSource, SourceUpdate, state_file};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,12 +39,12 @@ const SAVED_ANSWERS_FILE: &str = "names.json";
 type Updates = mpsc::Receiver<SourceUpdate<LoadResult>>;
 
 /// Resolves the names of `source` now, and adds a warning for each that fails.
-pub(crate) fn resolve_once(source: LoadedSource) -> LoadedSource {
+pub(crate) fn resolve_once(source: LoadedSource, host: &OwnHost) -> LoadedSource {
     let (sender, results) = std::sync::mpsc::channel();
     let (mut answers, mut names) = (Answers::default(), list_names(&source).into_iter());
     let mut start_next = || {
         let (name, sender) = (names.next()?, sender.clone());
-        start_lookup(name, move |result| drop(sender.send(result)));
+        start_lookup(name, host, &source, move |result| drop(sender.send(result)));
         Some(())
     };
     let mut running = std::iter::from_fn(&mut start_next)
@@ -65,12 +69,20 @@ pub(crate) fn resolve_once(source: LoadedSource) -> LoadedSource {
 }
 
 /// Looks `name` up on a thread of its own, which holds up neither other lookups nor the end of the process.
-fn start_lookup(name: String, report: impl Fn((String, Lookup)) + Clone + Send + 'static) {
+fn start_lookup(
+    name: String,
+    host: &OwnHost,
+    source: &LoadedSource,
+    report: impl Fn((String, Lookup)) + Clone + Send + 'static,
+) {
+    let (host, in_nodes) = (
+        host.clone(),
+        host.find_addresses_in_nodes(&source.desired.nodes),
+    );
     let (own_name, own_report) = (name.clone(), report.clone());
     let look_up = move || {
-        let found = (own_name.as_str(), 0).to_socket_addrs();
-        let found = found.map(|addresses| addresses.map(|address| address.ip()).collect());
-        own_report((own_name, found.map_err(|error| error.to_string())));
+        let found = host.correct_lookup(&own_name, resolver::resolve_name(&own_name), &in_nodes);
+        own_report((own_name, found));
     };
     if let Err(error) = thread::Builder::new()
         .name("resolver".to_owned())
@@ -81,7 +93,7 @@ fn start_lookup(name: String, report: impl Fn((String, Lookup)) + Clone + Send +
 }
 
 /// Passes `updates` on with the addresses of their names, and repeats the latest one when those change.
-pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>) -> Updates {
+pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>, host: OwnHost) -> Updates {
     let (sender, receiver) = mpsc::channel(updates.max_capacity());
     let file = state_dir.map(|dir| dir.join(SAVED_ANSWERS_FILE));
     let (lookup_sender, lookups) = mpsc::unbounded_channel();
@@ -91,6 +103,7 @@ pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>) -> Upda
             .and_then(state_file::load)
             .unwrap_or_default(),
         file,
+        host,
         last_valid: LoadedSource::default(),
         last_sent: None,
         rejection: None,
@@ -107,6 +120,7 @@ pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>) -> Upda
 struct NameFollower {
     answers: Answers,
     file: Option<PathBuf>,
+    host: OwnHost,
     /// The last valid source, without the addresses of its names.
     last_valid: LoadedSource,
     last_sent: Option<LoadedSource>,
@@ -168,7 +182,9 @@ impl NameFollower {
             }
             self.running.insert(name.clone());
             let sender = self.lookup_sender.clone();
-            start_lookup(name.clone(), move |result| drop(sender.send(result)));
+            start_lookup(name.clone(), &self.host, &self.last_valid, move |result| {
+                drop(sender.send(result));
+            });
         }
         None
     }
@@ -186,7 +202,8 @@ impl NameFollower {
     async fn pass_on_update(&mut self, mut update: SourceUpdate<LoadResult>) -> Option<()> {
         self.rejection = update.new_config.as_ref().err().cloned();
         if let Ok(source) = &mut update.new_config {
-            let (names, now) = (list_names(source), Instant::now());
+            self.last_valid = std::mem::take(source);
+            let (names, now) = (list_names(&self.last_valid), Instant::now());
             self.answers.retain_names(&names);
             let schedule =
                 |name: &String| (name.clone(), *self.next_lookup_at.get(name).unwrap_or(&now));
@@ -199,8 +216,9 @@ impl NameFollower {
                 self.record_lookup(result);
                 self.start_due_lookups();
             }
-            let resolved = self.answers.add_endpoints(source, self.last_sent.as_ref());
-            self.last_valid = std::mem::replace(source, resolved);
+            *source = self
+                .answers
+                .add_endpoints(&self.last_valid, self.last_sent.as_ref());
             self.last_sent = Some(source.clone());
         }
         self.sender.send(update).await.ok()

@@ -101,8 +101,8 @@ impl LocalNode {
             advise_to_undo_drain(Finding::new(FindingId::DrainedBackendMissing, target, cause), target)
         });
         let mut services = desired.services.values();
-        let localhost = (self.lacks_path_to_localhost() && services.any(Service::has_loopback_endpoint)).then(|| {
-            let cause = "the backends on localhost get no clients, because the agent has started without the programs for them";
+        let localhost = (self.lacks_path_to_localhost() && services.any(Service::uses_localhost)).then(|| {
+            let cause = "the frontends and backends on localhost get no clients, because the agent has started without the programs for them";
             Finding::new(FindingId::BackendUnreachable, "localhost", cause).with_remedy(match self.options.datapath.serves_api_server {
                 true => "write the host's address instead",
                 false => "restart the agent",
@@ -140,7 +140,7 @@ impl LocalNode {
             let error = self.backend_health.tracker().get(&(name.clone(), address))?.last_error.as_ref()?;
             let label = endpoint.name.as_ref().map(|label| format!(" ({label})")).unwrap_or_default();
             let cause = format!("backend {address}{label} of {name} fails its health check, so the others take its clients");
-            let finding = Finding::new(FindingId::BackendUnhealthy, name, cause);
+            let finding = Finding::new(FindingId::BackendUnhealthy, name, cause).with_failed_backends([address]);
             Some(finding.with_evidence(error.to_string()).with_symptoms([Symptom::BackendFails(address)]))
         });
         findings.take(MAX_LISTED_BACKENDS).collect()
@@ -200,7 +200,7 @@ impl LocalNode {
                 return advise_to_undo_drain(finding, target);
             }
         }
-        finding
+        finding.with_failed_backends(service.endpoints.keys().copied().take(MAX_LISTED_BACKENDS))
     }
 
     fn explain_unusable_backend(

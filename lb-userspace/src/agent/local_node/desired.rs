@@ -120,7 +120,7 @@ impl LocalNode {
         }
     }
 
-    /// Returns whether the file can gain a backend on localhost that the loaded programs do not reach.
+    /// Returns whether the file can gain a frontend or a backend on localhost that the loaded programs do not reach.
     pub(super) const fn lacks_path_to_localhost(&self) -> bool {
         !self.options.datapath.serves_internal_clients && self.options.config_source.is_plain()
     }

@@ -11,6 +11,9 @@ use lb_node::net::NetworkSnapshot;
 
 use super::LocalNode;
 
+/// The address that Debian's `/etc/hosts` gives to the host's own name.
+const OWN_NAME_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
+
 impl LocalNode {
     /// Gathers the information about this node from which the BPF map contents are computed: its
     /// interfaces, addresses, local endpoints and peers.
@@ -91,7 +94,11 @@ impl LocalNode {
         node_facts.node_port_addresses = &snapshot.global_addresses(networks) - &direct_vips;
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let is_in_networks = |ip: &IpAddr| networks.iter().any(|network| network.contains(ip));
-        let loopback = loopback.into_iter();
+        let own_name = options
+            .config_source
+            .is_plain()
+            .then_some(OWN_NAME_ADDRESS.into());
+        let loopback = loopback.into_iter().chain(own_name);
         let loopback = loopback.filter(|ip| networks.is_empty() || is_in_networks(ip));
         node_facts.node_port_loopback_addresses = loopback.collect();
         Ok(node_facts)

@@ -1,15 +1,16 @@
-//! Compares the ports on which this host's programs listen with the frontends of a plain configuration.
+//! Compares the ports on which this host's programs listen with the frontends and backends of a plain
+//! configuration.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     io,
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     time::{Duration, Instant},
 };
 
-use lb_common::Protocol;
+use lb_common::{Family, Protocol};
 use lb_group::findings::{Finding, FindingId};
-use lb_model::{DesiredState, Frontend};
+use lb_model::{DesiredState, Frontend, ServiceName};
 use lb_node::net::list_listeners;
 
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
@@ -26,18 +27,60 @@ pub(super) struct HostPorts {
 struct Listeners(BTreeMap<Protocol, Vec<SocketAddr>>);
 
 impl Listeners {
-    /// Returns the listeners on the port of `frontend` that may get clients of its family.
+    /// Returns the listeners on the port of `frontend` that get clients of its family.
     fn list_at(&mut self, frontend: Frontend) -> io::Result<impl Iterator<Item = SocketAddr>> {
         let all = match self.0.entry(frontend.protocol) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(list_listeners(frontend.protocol)?),
         };
         Ok(all.iter().copied().filter(move |listener| {
-            let may_be_dual_stack = listener.is_ipv6() && listener.ip().is_unspecified();
-            listener.port() == frontend.addr.port()
-                && (listener.is_ipv4() == frontend.addr.is_ipv4() || may_be_dual_stack)
+            listener.port() == frontend.addr.port() && listener.is_ipv4() == frontend.addr.is_ipv4()
         }))
     }
+
+    /// Returns the listener that gets the clients of `frontend`, if there is one.
+    fn find_for(&mut self, frontend: Frontend) -> io::Result<Option<SocketAddr>> {
+        let mut listeners = self.list_at(frontend)?;
+        Ok(listeners.find(|listener| listener.ip().is_unspecified() || *listener == frontend.addr))
+    }
+
+    /// Returns the listener on the other family's localhost, if there is none at `server` itself.
+    fn find_only_in_other_family(&mut self, server: Frontend) -> io::Result<Option<SocketAddr>> {
+        let other: IpAddr = match server.addr {
+            SocketAddr::V4(_) => Ipv6Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv4Addr::LOCALHOST.into(),
+        };
+        match self.find_for(server)? {
+            Some(_) => Ok(None),
+            None => self.find_for(server.ports().to_frontend_at(other)),
+        }
+    }
+}
+
+/// Replaces the remedy of each finding whose backend on localhost fails because its server listens only in the
+/// other family.
+pub(super) fn advise_on_servers_in_other_family(
+    findings: Vec<Finding>,
+    applied: &DesiredState,
+) -> Vec<Finding> {
+    let mut listeners = Listeners::default();
+    let mut find_remedy = |finding: &Finding| {
+        let backends = finding.failed_backends().iter();
+        backends.filter(|server| server.ip().is_loopback()).find_map(|&server| {
+            let service = applied.services.get(&ServiceName(finding.subject()?.to_owned()))?;
+            let found = listeners.find_only_in_other_family(Frontend::new(server, service.protocol()?));
+            let listener = found.inspect_err(|error| tracing::debug!("listing the host's listeners: {error}")).ok()??;
+            let family = Family::of(server.ip());
+            Some(format!("the server listens only on {listener}, so bind it to {server} too: an {family} frontend reaches only {family} backends"))
+        })
+    };
+    let findings = findings
+        .into_iter()
+        .map(|finding| match find_remedy(&finding) {
+            Some(remedy) => finding.with_remedy(remedy),
+            None => finding,
+        });
+    findings.collect()
 }
 
 impl HostPorts {
@@ -84,9 +127,7 @@ impl HostPorts {
             }
         }
         if let Some(frontend) = dropped
-            && listeners
-                .list_at(frontend)?
-                .any(|listener| listener.ip().is_unspecified() || listener == frontend.addr)
+            && listeners.find_for(frontend)?.is_some()
         {
             self.dropped_at.insert(frontend, Instant::now());
         }

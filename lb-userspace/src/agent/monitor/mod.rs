@@ -243,7 +243,9 @@ impl Monitor {
             )
             .chain(self.memory_limit_finding.clone())
             .chain(log_writer::report_lost_lines())
-            .collect();
+            .collect::<Vec<_>>();
+        let findings =
+            host_ports::advise_on_servers_in_other_family(findings, &node.applied.desired);
         self.findings_updated_at = Instant::now();
         let has_changed = self
             .findings

@@ -11,6 +11,12 @@ use crate::{
 
 impl AgentState {
     pub(super) fn handle_explain_packet_request(&mut self, request: &ExplainQuery) -> Reply {
+        if request.frontend.ip().is_loopback() {
+            return Reply::Failed(format!(
+                "{} is on localhost, and this command follows only packets from the network; `naru backends` shows where its clients go",
+                request.frontend
+            ));
+        }
         let requested_interface = request.interface.as_deref();
         let Some(attachment) = self
             .node

@@ -132,7 +132,7 @@ impl AgentState {
                     .flatten()
                     // Omit the node port's loopback frontends, which the `node_port` field already
                     // implies.
-                    .filter(|key| !key.addr.to_ip().is_loopback())
+                    .filter(|key| service.node_port.is_none() || !key.addr.to_ip().is_loopback())
                     .map(|key| maps.format_frontend(key))
                     .collect(),
                 node_port: service

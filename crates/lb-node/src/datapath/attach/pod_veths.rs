@@ -204,7 +204,7 @@ impl Datapath {
     pub(crate) fn sync_cluster_ips(&mut self, addresses: BTreeSet<Addr>) -> Result<()> {
         let is_cluster_ip = |(frontend, _): (&Frontend, _)| {
             let roles = self.mirrored_maps.addresses.entries.get(&frontend.addr);
-            frontend.addr != Addr::loopback(frontend.addr.family())
+            !frontend.addr.to_ip().is_loopback()
                 && (!self.mirrored_maps.frontends.entries.contains_key(frontend)
                     || roles.is_some_and(|roles| roles.contains(AddressRoles::CLUSTER_IP)))
         };

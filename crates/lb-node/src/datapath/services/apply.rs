@@ -329,6 +329,11 @@ impl Datapath {
 
     fn add_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let backends = changed_entries(&change.before.backends, &change.desired.backends);
+        let frontends = changed_entries(&change.before.node_ports, &change.desired.node_ports);
+        self.enable_translation_on_localhost_for(
+            backends.iter().map(|(_, backend)| backend),
+            frontends.iter().map(|(_, state)| state),
+        );
         let mut count = 0;
         // The order does not matter to the BPF programs, because no slot points to these backends
         // yet.

@@ -3,8 +3,9 @@
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, CachedDevice, CachedFrontend, Device, Frontend, Hook, Setting,
-    device::DeviceFlags, filter, flow, frontend_cache::FrontendCacheKey, peer_probe,
+    Addr, AddressRoles, Backend, CachedDevice, CachedFrontend, Device, Frontend, Hook,
+    NodePortState, Setting, device::DeviceFlags, filter, flow, frontend_cache::FrontendCacheKey,
+    peer_probe,
 };
 
 use crate::{
@@ -16,6 +17,21 @@ use crate::{
 };
 
 impl Datapath {
+    /// Makes the program on `lo` look for flows among the packets to localhost, if one of these backends or
+    /// frontends can have such a flow. That lasts while this agent runs, because flows outlive their services.
+    pub(crate) fn enable_translation_on_localhost_for<'a>(
+        &self,
+        backends: impl IntoIterator<Item = &'a Backend>,
+        frontends: impl IntoIterator<Item = &'a NodePortState>,
+    ) {
+        let mut sources = backends.into_iter().filter_map(Backend::own_snat_addr);
+        if sources.any(|source| source.to_ip().is_loopback())
+            || (frontends.into_iter()).any(|state| *state == NodePortState::LOOPBACK)
+        {
+            self.maps.write_setting(Setting::TranslatesLocalhost, 1);
+        }
+    }
+
     /// Adds new and changed addresses to the Bloom filter by which the fast path recognises Naru's
     /// addresses. It clears no bits. Call it before the addresses are written to the other maps.
     pub(super) fn add_to_address_filter(

@@ -77,3 +77,54 @@ fn flags_take_a_range_of_one_protocol() {
         "{error}"
     );
 }
+
+#[test]
+fn a_name_for_one_port_on_two_addresses_gets_a_remedy_for_that_one_entry() {
+    let service = "- {name: db, frontends: [10.1.0.1:80, 10.1.0.2:80], backends: [10.0.0.1]}";
+    let error = load_services(service).unwrap_err().to_string();
+    assert!(error.contains("remove `name`"), "{error}");
+}
+
+#[test]
+fn a_frontend_on_localhost_is_no_virtual_ip_and_has_one_port() {
+    let loaded =
+        load_services("- {frontends: [127.0.0.1:6443, 127.0.0.9:53/udp], backends: [10.0.0.1:80]}");
+    let services = loaded.unwrap().desired.services;
+    assert_eq!(services.len(), 2);
+    assert!(
+        services
+            .values()
+            .all(|service| service.frontends.is_empty() && service.loopback_frontends.len() == 1)
+    );
+    for frontend in ["127.0.0.1:1-9", "127.0.0.1:*", "127.0.0.1:80/sctp"] {
+        let error = load_services(&format!(
+            "- {{frontend: '{frontend}', backends: [10.0.0.1]}}"
+        ))
+        .unwrap_err();
+        assert!(
+            error.to_string().contains("has one TCP or UDP port"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn a_setting_that_localhost_makes_useless_gets_a_warning() {
+    let list_warnings = |fields: &str| {
+        load_services(&format!("- {{{fields}}}"))
+            .unwrap()
+            .warnings
+            .iter()
+            .join("\n")
+    };
+    assert_eq!(
+        list_warnings("frontend: 10.1.0.1:80, backends: [localhost:80], snat_source: localhost"),
+        ""
+    );
+    for fields in [
+        "frontend: 10.1.0.1:80, backends: [10.0.0.1:80], snat_source: localhost",
+        "frontend: 127.0.0.1:80, backends: [10.0.0.1:80], source_ranges: [10.0.0.0/8]",
+    ] {
+        assert!(list_warnings(fields).contains("no effect"), "{fields}");
+    }
+}

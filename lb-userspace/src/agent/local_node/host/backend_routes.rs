@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use ipnet::IpNet;
 use lb_common::{Family, ForwardingMode, Protocol};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, PersistentMap, Service, ServiceName, TrafficPolicy,
@@ -49,6 +50,32 @@ impl BackendRoutes {
         self.services_at_last_update.is_some()
     }
 
+    /// Returns whether a backend is behind the interface `index`, which has these `subnets`.
+    pub(super) fn has_backend_behind(
+        &self,
+        index: u32,
+        mut subnets: impl Iterator<Item = IpNet>,
+    ) -> bool {
+        let mut groups = self.backends_grouped_by_route.iter();
+        groups.any(|group| group.egress_interfaces.contains(&index))
+            || subnets.any(|subnet| {
+                let range = subnet.network()..=subnet.broadcast();
+                self.endpoints_on_this_node.range(range).next().is_some()
+            })
+    }
+
+    /// Returns the families of the frontends and the backends. Those of the backends also stand for the
+    /// wildcards and node ports, which have no address of their own.
+    pub(super) fn list_families(&self) -> BTreeSet<Family> {
+        let groups = self.backends_grouped_by_route.iter();
+        let sets = groups
+            .map(|group| &group.backend_addresses)
+            .chain([&self.frontend_ips]);
+        // IPv4 addresses sort first.
+        let ends = sets.flat_map(|addresses| [addresses.first(), addresses.last()]);
+        ends.flatten().map(|ip| Family::of(*ip)).collect()
+    }
+
     /// Returns the backends whose routes use no other interfaces than these.
     pub(crate) fn list_backends_behind(&self, interfaces: &BTreeSet<u32>) -> BTreeSet<IpAddr> {
         let groups = self.backends_grouped_by_route.iter().filter(|group| {
@@ -72,6 +99,7 @@ impl BackendRoutes {
         // The node's own TCP sockets connect straight to a backend, but its other flows use SNAT.
         let uses_snat = |service: &&Service| {
             service.is_externally_reachable()
+                || !service.loopback_frontends.is_empty()
                 || serves_internal_clients && service.protocol() != Some(Protocol::Tcp)
         };
         if self.endpoint_changes_since_rebuild > MAX_CHANGES_BEFORE_REBUILD {

@@ -49,6 +49,9 @@ pub(crate) struct InterfaceDiscoveryInputs<'a> {
     /// Whether the veths on a bridge belong to Kubernetes pods, or to containers that Naru serves like
     /// pods. Such a bridge then needs no TC programs for the clients behind it.
     pub(crate) has_pods: bool,
+    /// Whether the backends come from Kubernetes objects. A bridge of veths with a backend is then that of a
+    /// pod network, even if Naru does not serve the pods.
+    pub(crate) are_backends_pods: bool,
     /// Whether this agent serves only the VIP of a Kubernetes API server. A separate agent on the same
     /// node then serves the Services.
     pub(crate) serves_only_api_server_vip: bool,

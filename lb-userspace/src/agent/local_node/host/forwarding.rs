@@ -27,7 +27,7 @@ pub(crate) struct RouteLookups {
 }
 
 impl RouteLookups {
-    /// Enables the lookups in the families of the frontends and of the on-link `peers`, which get the
+    /// Enables the lookups in the families of the services and of the on-link `peers`, which get the
     /// packets of both families by DSR. The interfaces with their `own_routing` are left out, because
     /// their packets would escape the rules or the VRF.
     pub(super) fn enable(
@@ -38,10 +38,8 @@ impl RouteLookups {
         own_routing: &BTreeSet<(u32, Family)>,
     ) {
         self.obstacles.clear();
-        // IPv4 addresses sort first.
-        let frontends = [routes.frontend_ips.first(), routes.frontend_ips.last()];
-        let addresses = frontends.into_iter().flatten().chain(peers.values());
-        let families = BTreeSet::from_iter(addresses.map(|ip| Family::of(*ip)));
+        let mut families = routes.list_families();
+        families.extend(peers.values().map(|ip| Family::of(*ip)));
         let mut groups = routes.backends_grouped_by_route.iter();
         let has_remote_backends = groups.any(|group| group.route.kind == RouteKind::Unicast);
         let plan = links.plan();

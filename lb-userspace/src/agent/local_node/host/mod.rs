@@ -10,6 +10,7 @@ pub(crate) mod forwarding;
 mod hooks;
 pub(crate) mod links;
 mod netlink_cache;
+pub(crate) mod own_name;
 mod plan;
 mod pods;
 mod selection;

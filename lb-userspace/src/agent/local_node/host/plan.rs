@@ -52,6 +52,9 @@ pub(crate) struct HostPlan {
     /// The indices of the interfaces that get the TC programs only because clients may be behind them,
     /// such as a VPN. See [`side_interfaces`].
     pub(crate) side_interfaces: BTreeSet<u32>,
+    /// The host's addresses on the side interfaces that have backends behind them. They are the SNAT addresses
+    /// for the backends' neighbours.
+    pub(crate) guest_subnets: BTreeSet<IpNet>,
     /// The subnets of `interfaces`, and the prefixes that pools lease there, each with its interface index.
     /// Pod overlays are excluded.
     pub(crate) subnets: Vec<(u32, IpNet)>,
@@ -159,12 +162,18 @@ pub(crate) fn plan_host(
             &roles.keys().copied().collect(),
             inputs.backend_routes,
             !inputs.has_pods,
+            inputs.are_backends_pods,
         ),
     };
+    let with_backends = side_interfaces.iter().copied().filter(|&index| {
+        (inputs.backend_routes).has_backend_behind(index, snapshot.subnets(index))
+    });
+    let guest_subnets = with_backends.flat_map(|index| snapshot.subnets(index));
     let named = selectors.iter().filter_map(InterfaceSelector::exact_name);
     let missing = named.filter(|name| snapshot.link_named(name).is_err());
     HostPlan {
         interfaces: interfaces.collect(),
+        guest_subnets: guest_subnets.collect(),
         side_interfaces,
         subnets: list_subnets(snapshot, &roles, &inputs.dhcp_leased_prefixes),
         missing_interfaces: missing.map(str::to_owned).collect(),

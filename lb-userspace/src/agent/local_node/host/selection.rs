@@ -159,6 +159,7 @@ impl HostNetwork {
             serves_internal_clients: inputs.datapath.serves_internal_clients(),
             has_pods: inputs.datapath.serves_internal_clients()
                 || matches!(inputs.options.config_source, ConfigSource::Cluster(_)),
+            are_backends_pods: !inputs.options.config_source.is_plain(),
             serves_only_api_server_vip: inputs.datapath.serves_api_server(),
         };
         let options = PlanOptions {

@@ -1,5 +1,5 @@
-//! Selects the side interfaces: those that Naru needs neither for announcing nor for backends, such as
-//! a VPN or a NAT bridge. They get the TC programs, so that their clients reach every frontend.
+//! Selects the side interfaces: those that Naru needs neither for announcing nor for remote backends,
+//! such as a VPN or a NAT bridge. They get the TC programs, so that their clients reach every frontend.
 //! Performs no I/O.
 //!
 //! A side interface has no entry in `DEVICES`, which is how the kernel program recognizes it.
@@ -38,6 +38,7 @@ pub(super) fn select_non_announcing_client_interfaces(
     selected: &BTreeSet<u32>,
     backends: &BackendRoutes,
     may_have_containers: bool,
+    are_backends_pods: bool,
 ) -> BTreeSet<u32> {
     let candidates = list_interfaces_to_possible_clients(snapshot, may_have_containers);
     // The programs of the parent serve the clients of a VLAN already.
@@ -45,24 +46,18 @@ pub(super) fn select_non_announcing_client_interfaces(
         let parent = link.parent.filter(|_| link.vlan_id.is_some());
         selected.contains(&link.index) || parent.is_some_and(|index| selected.contains(&index))
     };
-    // A backend's replies to its neighbours would not pass the interface, and so get no reverse NAT.
-    let has_backends = |link: &Link| {
-        let mut groups = backends.backends_grouped_by_route.iter();
-        groups.any(|group| group.egress_interfaces.contains(&link.index))
-            || snapshot.subnets(link.index).any(|subnet| {
-                let range = subnet.network()..=subnet.broadcast();
-                backends
-                    .endpoints_on_this_node
-                    .range(range)
-                    .next()
-                    .is_some()
-            })
+    // The backends on a bridge of guests stay local. Any other interface with a backend leads to other machines
+    // or to pods, and is not Naru's to attach unless it is selected.
+    let podless: BTreeSet<u32> = snapshot.list_non_pod_interfaces_with_address().collect();
+    let may_attach = |link: &Link| {
+        link.kind == LinkKind::Bridge && (!are_backends_pods || podless.contains(&link.index))
+            || !backends.has_backend_behind(link.index, snapshot.subnets(link.index))
     };
     let links = candidates
         .iter()
         .filter_map(|index| snapshot.links.get(index));
     links
-        .filter(|link| !is_served(link) && !has_backends(link))
+        .filter(|link| !is_served(link) && may_attach(link))
         .map(|link| link.index)
         .take(MAX_DEVICES)
         .collect()
@@ -123,13 +118,18 @@ mod tests {
         }
     }
 
-    fn select(backends: &BackendRoutes, may_have_containers: bool) -> Vec<u32> {
+    fn select(
+        backends: &BackendRoutes,
+        may_have_containers: bool,
+        are_backends_pods: bool,
+    ) -> Vec<u32> {
         let selected = &BTreeSet::from([UPLINK]);
         Vec::from_iter(select_non_announcing_client_interfaces(
             &build_snapshot(),
             selected,
             backends,
             may_have_containers,
+            are_backends_pods,
         ))
     }
 
@@ -139,21 +139,25 @@ mod tests {
             &BackendRoutes::default(),
             [SECOND_CARD, VPN, BRIDGE_OF_GUESTS],
         );
-        assert_eq!(select(backends, false), podless);
+        assert_eq!(select(backends, false, false), podless);
         assert_eq!(
-            select(backends, true),
+            select(backends, true, false),
             [&podless[..], &[BRIDGE_OF_CONTAINERS]].concat()
         );
     }
 
     #[test]
-    fn a_bridge_with_a_backend_is_no_side_interface() {
+    fn a_bridge_with_a_backend_stays_a_side_interface_unless_it_is_that_of_pods() {
         let mut backends = BackendRoutes::default();
-        let backend = Ipv4Addr::new(10, 0, BRIDGE_OF_CONTAINERS as u8, 9);
-        backends.endpoints_on_this_node.insert(backend.into());
+        for interface in [SECOND_CARD, BRIDGE_OF_GUESTS, BRIDGE_OF_CONTAINERS] {
+            let backend = Ipv4Addr::new(10, 0, interface as u8, 9);
+            backends.endpoints_on_this_node.insert(backend.into());
+        }
         assert_eq!(
-            select(&backends, true),
-            [SECOND_CARD, VPN, BRIDGE_OF_GUESTS]
+            select(&backends, true, false),
+            [VPN, BRIDGE_OF_GUESTS, BRIDGE_OF_CONTAINERS]
         );
+        assert_eq!(select(&backends, true, true), [VPN, BRIDGE_OF_GUESTS]);
+        assert_eq!(select(&backends, false, false), [VPN, BRIDGE_OF_GUESTS]);
     }
 }

@@ -345,6 +345,7 @@ impl HostInterfaces {
     /// Adds the facts about the interfaces that a snapshot lacks. An interface without an address of its own
     /// gets the source address that the kernel would choose as its SNAT address.
     pub(crate) fn complete_device_facts(&self, node_facts: &mut NodeFacts, options: &Options) {
+        (node_facts.guest_subnets).clone_from(&self.plan.guest_subnets);
         for (index, device) in &mut node_facts.devices {
             let planned = self.plan.interfaces.get(index);
             device.is_side_network = planned.is_some_and(|planned| planned.is_side_network);

@@ -168,6 +168,7 @@ impl Agent {
             dhcp_leased_prefixes: Vec::new(),
             serves_internal_clients: false,
             has_pods: false,
+            are_backends_pods: false,
             serves_only_api_server_vip: false,
         };
         let gossip = GossipOptions {

@@ -129,9 +129,11 @@ impl BackendFailure {
         // An answer of any kind shows that the clients' packets are not dropped.
         let is_silent = matches!(self.kind, FailureKind::NoReply | FailureKind::Stalled);
         let finding = finding.with_symptoms(is_silent.then_some(Symptom::BackendFails(server)));
-        finding.with_evidence(format!(
-            "{failed} of {judged} recent attempts, the last from {client}{sequel}"
-        ))
+        finding
+            .with_failed_backends([server])
+            .with_evidence(format!(
+                "{failed} of {judged} recent attempts, the last from {client}{sequel}"
+            ))
     }
 }
 

@@ -1,0 +1,143 @@
+//! Looks a name up as the host's other programs do.
+//!
+//! A build with glibc calls `getaddrinfo`. The static program has musl, whose answers differ: it takes the
+//! fastest name server instead of the first, drops an address if the query for the other family fails, and
+//! tries no search domain for a name with a dot. That program therefore follows glibc's rules itself, for the
+//! sources `files` and `dns` of `nsswitch.conf`.
+
+mod config;
+mod query;
+
+use std::{
+    collections::BTreeSet,
+    env, fs, io,
+    net::{IpAddr, ToSocketAddrs},
+};
+
+use self::{
+    config::ResolverConfig,
+    query::{QueryError, query_name_servers},
+};
+use super::answers::Lookup;
+
+/// Returns the addresses of `name` in both families.
+pub(super) fn resolve_name(name: &str) -> Lookup {
+    if cfg!(target_env = "musl") {
+        return resolve_by_glibc_rules(name);
+    }
+    let found = (name, 0).to_socket_addrs();
+    let found = found.map(|addresses| addresses.map(|address| address.ip()).collect());
+    found.map_err(|error| error.to_string())
+}
+
+fn resolve_by_glibc_rules(name: &str) -> Lookup {
+    let mut cause = "/etc/nsswitch.conf names neither files nor dns".to_owned();
+    for source in list_sources(&read_if_present("/etc/nsswitch.conf")?) {
+        let lookup = match source {
+            Source::Files => find_in_hosts_file(&read_if_present("/etc/hosts")?, name),
+            Source::Dns => search_dns(name, &read_resolver_config()?),
+        };
+        match lookup {
+            Ok(addresses) => return Ok(addresses),
+            Err(error) => cause = error,
+        }
+    }
+    Err(cause)
+}
+
+fn read_resolver_config() -> Result<ResolverConfig, String> {
+    let host_name = nix::unistd::gethostname().map_err(|error| error.to_string())?;
+    let mut text = read_if_present("/etc/resolv.conf")?;
+    for (variable, keyword) in [("LOCALDOMAIN", "search"), ("RES_OPTIONS", "options")] {
+        text.extend(env::var(variable).map(|value| format!("\n{keyword} {value}")));
+    }
+    Ok(ResolverConfig::parse(&text, &host_name.to_string_lossy()))
+}
+
+fn read_if_present(path: &str) -> Result<String, String> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into_owned()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        Err(error) => Err(format!("reading {path}: {error}")),
+    }
+}
+
+/// Returns the words of each line, without its comment.
+fn split_into_words(text: &str) -> impl Iterator<Item = impl Iterator<Item = &str>> {
+    let lines = text.lines().filter_map(|line| line.split('#').next());
+    lines.map(str::split_ascii_whitespace)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Files,
+    Dns,
+}
+
+/// Returns the sources of host names in the order of `nsswitch.conf`. systemd-resolved reads both itself, and is
+/// also the name server of `resolv.conf`.
+fn list_sources(nsswitch: &str) -> Vec<Source> {
+    let mut lines = nsswitch.lines().rev();
+    let services = lines.find_map(|line| line.trim_start().strip_prefix("hosts:"));
+    let services = split_into_words(services.unwrap_or("files dns")).flatten();
+    let sources = services.flat_map(|service| match service {
+        "files" => &[Source::Files][..],
+        "dns" => &[Source::Dns],
+        "resolve" => &[Source::Files, Source::Dns],
+        _ => &[],
+    });
+    let mut distinct = Vec::new();
+    for source in sources {
+        if !distinct.contains(source) {
+            distinct.push(*source);
+        }
+    }
+    distinct
+}
+
+fn find_in_hosts_file(hosts: &str, name: &str) -> Lookup {
+    let found = split_into_words(hosts).filter_map(|mut words| {
+        let ip: IpAddr = words.next()?.parse().ok()?;
+        words
+            .any(|word| word.eq_ignore_ascii_case(name))
+            .then_some(ip)
+    });
+    Some(BTreeSet::from_iter(found))
+        .filter(|addresses| !addresses.is_empty())
+        .ok_or_else(|| "it is not in /etc/hosts".to_owned())
+}
+
+/// Tries `name` as it is and in the search domains, in the order of glibc's `res_search`.
+fn search_dns(name: &str, config: &ResolverConfig) -> Lookup {
+    // A name server that fails says more than one that lacks the name.
+    let mut worst_error = QueryError::NoSuchName;
+    let mut query = |full_name: &str| {
+        query_name_servers(full_name, config).inspect_err(|error| {
+            worst_error = error.clone().max(worst_error.clone());
+        })
+    };
+    let dot_count = name.matches('.').count();
+    let is_absolute = name.ends_with('.');
+    let is_tried_first = is_absolute || dot_count >= config.ndots;
+    if is_tried_first && let Ok(addresses) = query(name) {
+        return Ok(addresses);
+    }
+    for domain in config.search_domains.iter().filter(|_| !is_absolute) {
+        match query(&format!("{name}.{domain}")) {
+            Ok(addresses) => return Ok(addresses),
+            Err(QueryError::NoSuchName | QueryError::ServerFailure(_)) => {}
+            // A later domain may have another host of this name.
+            Err(QueryError::NoAnswer(_)) => break,
+        }
+    }
+    if !is_tried_first
+        && (dot_count > 0 || config.queries_single_labels || config.search_domains.is_empty())
+        && let Ok(addresses) = query(name)
+    {
+        return Ok(addresses);
+    }
+    Err(worst_error.to_string())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,226 @@
+//! Asks the name servers for the addresses of one full name, one server after the other.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Read, Write},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
+    panic::resume_unwind,
+    thread,
+    time::{Duration, Instant},
+};
+
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer, rdata::RData,
+};
+
+use super::config::ResolverConfig;
+
+/// The reason why a name has got no address, from the mildest to the worst.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(super) enum QueryError {
+    #[error("DNS has no address for it")]
+    NoSuchName,
+    #[error("the name server {0} answers SERVFAIL")]
+    ServerFailure(IpAddr),
+    #[error("{0}")]
+    NoAnswer(String),
+}
+
+/// The addresses in a response, which are none if the name or the record does not exist.
+type Response = Result<Vec<IpAddr>, QueryError>;
+
+/// Returns the addresses of `name` from the first server that answers one of the queries for A and AAAA.
+pub(super) fn query_name_servers(
+    name: &str,
+    config: &ResolverConfig,
+) -> Result<BTreeSet<IpAddr>, QueryError> {
+    let types = [Some(TYPE::A), config.queries_ipv6.then_some(TYPE::AAAA)];
+    let queries = types
+        .into_iter()
+        .flatten()
+        .map(|kind| Query::new(name, kind));
+    // A search domain may make the name too long.
+    let queries: Vec<Query<'_>> = queries
+        .collect::<Option<_>>()
+        .ok_or(QueryError::NoSuchName)?;
+    let mut last_error = QueryError::NoSuchName;
+    for &server in (0..config.attempts).flat_map(|_| &config.name_servers) {
+        let mut addresses: Option<BTreeSet<IpAddr>> = None;
+        for response in ask_in_parallel(&queries, server, config) {
+            match response {
+                Ok(found) => addresses.get_or_insert_default().extend(found),
+                Err(error) => last_error = error,
+            }
+        }
+        if let Some(addresses) = addresses {
+            return Some(addresses)
+                .filter(|found| !found.is_empty())
+                .ok_or(QueryError::NoSuchName);
+        }
+    }
+    Err(last_error)
+}
+
+/// Sends all `queries` at the same time, so that a dead server costs one timeout.
+fn ask_in_parallel(
+    queries: &[Query<'_>],
+    server: SocketAddr,
+    config: &ResolverConfig,
+) -> Vec<Response> {
+    thread::scope(|scope| {
+        let start = |query| {
+            thread::Builder::new()
+                .spawn_scoped(scope, move || Query::ask_server(query, server, config))
+        };
+        let threads = Vec::from_iter(queries.iter().map(start));
+        let responses = threads.into_iter().map(|thread| match thread {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+            Err(error) => Err(QueryError::NoAnswer(format!("starting a thread: {error}"))),
+        });
+        responses.collect()
+    })
+}
+
+/// One question, with its message.
+struct Query<'a> {
+    id: u16,
+    name: Name<'a>,
+    kind: TYPE,
+    message: Vec<u8>,
+}
+
+impl<'a> Query<'a> {
+    /// Returns `None` if `name` does not fit into a message.
+    fn new(name: &'a str, kind: TYPE) -> Option<Self> {
+        let (id, name) = (rand::random(), Name::new(name.trim_end_matches('.')).ok()?);
+        let mut packet = Packet::new_query(id);
+        packet.set_flags(PacketFlag::RECURSION_DESIRED);
+        let question = Question::new(name.clone(), kind.into(), CLASS::IN.into(), false);
+        packet.questions.push(question);
+        let message = packet.build_bytes_vec().ok()?;
+        Some(Self {
+            id,
+            name,
+            kind,
+            message,
+        })
+    }
+
+    fn ask_server(&self, server: SocketAddr, config: &ResolverConfig) -> Response {
+        let exchange = || {
+            let complete = match config.uses_only_tcp {
+                true => None,
+                false => self.exchange_over_udp(server, config.timeout)?,
+            };
+            complete.map_or_else(|| self.exchange_over_tcp(server, config.timeout), Ok)
+        };
+        exchange().unwrap_or_else(|error| {
+            let ip = server.ip();
+            Err(QueryError::NoAnswer(match error.kind() {
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                    format!("the name server {ip} does not answer")
+                }
+                _ => format!("asking the name server {ip}: {error}"),
+            }))
+        })
+    }
+
+    /// Returns `None` if the response is truncated. Ignores the datagrams that answer another query.
+    fn exchange_over_udp(
+        &self,
+        server: SocketAddr,
+        timeout: Duration,
+    ) -> io::Result<Option<Response>> {
+        let any_address: IpAddr = match server {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let socket = UdpSocket::bind((any_address, 0))?;
+        socket.connect(server)?;
+        socket.send(&self.message)?;
+        let (deadline, mut buffer) = (Instant::now() + timeout, vec![0; u16::MAX.into()]);
+        loop {
+            socket.set_read_timeout(Some(compute_time_left(deadline)?))?;
+            let message = match socket.recv(&mut buffer) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                length => &buffer[..length?],
+            };
+            // A truncated message may end in the middle of a record.
+            if header_buffer::id(message) == Ok(self.id)
+                && header_buffer::has_flags(message, PacketFlag::TRUNCATION) == Ok(true)
+            {
+                return Ok(None);
+            }
+            if let Some(response) = self.parse_response(message, server) {
+                return Ok(Some(response));
+            }
+        }
+    }
+
+    fn exchange_over_tcp(&self, server: SocketAddr, timeout: Duration) -> io::Result<Response> {
+        let mut stream = TcpStream::connect_timeout(&server, timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        let mut length = (self.message.len() as u16).to_be_bytes();
+        stream.write_all(&[&length[..], &self.message].concat())?;
+        stream.read_exact(&mut length)?;
+        let mut message = vec![0; u16::from_be_bytes(length).into()];
+        stream.read_exact(&mut message)?;
+        let response = self.parse_response(&message, server);
+        response.ok_or_else(|| io::Error::other("its reply is no response to the query"))
+    }
+
+    /// Returns `None` unless `message` is the response to this query.
+    fn parse_response(&self, message: &[u8], server: SocketAddr) -> Option<Response> {
+        let packet = Packet::parse(message).ok()?;
+        let is_own = |question: &Question<'_>| {
+            are_names_equal(&question.qname, &self.name) && question.qtype == self.kind.into()
+        };
+        // A server may leave the question out of an error.
+        if packet.id() != self.id
+            || !packet.has_flags(PacketFlag::RESPONSE)
+            || !packet.questions.iter().all(is_own)
+        {
+            return None;
+        }
+        let is_referral = packet.answers.is_empty()
+            && packet.additional_records.is_empty()
+            && !packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
+            && !packet.has_flags(PacketFlag::RECURSION_AVAILABLE);
+        let ip = server.ip();
+        Some(match packet.rcode() {
+            RCODE::NoError if !is_referral => Ok(self.list_addresses(&packet)),
+            RCODE::NameError => Ok(Vec::new()),
+            RCODE::ServerFailure => Err(QueryError::ServerFailure(ip)),
+            _ => Err(QueryError::NoAnswer(format!(
+                "the name server {ip} refuses the query"
+            ))),
+        })
+    }
+
+    /// Returns the addresses at the end of the name's chain of CNAME records.
+    fn list_addresses(&self, packet: &Packet<'_>) -> Vec<IpAddr> {
+        let (mut name, mut addresses) = (&self.name, Vec::new());
+        for record in &packet.answers {
+            match &record.rdata {
+                _ if !are_names_equal(&record.name, name) => {}
+                RData::CNAME(target) => name = &target.0,
+                RData::A(record) => addresses.push(Ipv4Addr::from(record.address).into()),
+                RData::AAAA(record) => addresses.push(Ipv6Addr::from(record.address).into()),
+                _ => {}
+            }
+        }
+        addresses
+    }
+}
+
+fn are_names_equal(left: &Name<'_>, right: &Name<'_>) -> bool {
+    let lower = |label: &[u8]| label.to_ascii_lowercase();
+    left.as_bytes().map(lower).eq(right.as_bytes().map(lower))
+}
+
+fn compute_time_left(deadline: Instant) -> io::Result<Duration> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    Some(left)
+        .filter(|left| !left.is_zero())
+        .ok_or(io::ErrorKind::TimedOut.into())
+}
