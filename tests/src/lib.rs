@@ -8,6 +8,8 @@ mod bird;
 mod dnsmasq;
 #[cfg(feature = "lab")]
 pub mod operator;
+#[cfg(feature = "lab")]
+mod packaged_host;
 pub mod start_page;
 pub mod trials;
 pub mod wire;
@@ -25,7 +27,7 @@ use std::{
 use nix::sched::{CloneFlags, setns};
 
 #[cfg(feature = "lab")]
-pub use self::{bird::Bird, dnsmasq::Dnsmasq};
+pub use self::{bird::Bird, dnsmasq::Dnsmasq, packaged_host::PackagedHost};
 
 /// Returns the path of the `naru` binary: `NARU_BIN` if it is set, otherwise the binary in the same
 /// build directory as the test executable.

@@ -104,7 +104,7 @@ pub(super) fn run_benchmark(args: &ScaleArgs) -> Result<Report> {
 }
 
 fn measure_cold_node(table_flag: &str, rate: u32) -> Result<BurstResult> {
-    let lab = Lab::build(Topology::with_node_count(2))?;
+    let lab = Lab::build(Topology::with_node_count(2).with_pod_network())?;
     let server = SocketAddr::from((lab.topology().machine_address("nuc02")?, SERVER_PORT));
     let options = AgentOptions::new(crate::naru_binary_path()?).args([
         table_flag,

@@ -81,6 +81,8 @@ impl AgentOptions {
 pub struct Agent {
     node_name: String,
     cli: NaruCli,
+    /// The command prefix that gives the agent the names of its node.
+    host_launcher: Vec<String>,
     options: AgentOptions,
     process: Process,
 }
@@ -99,6 +101,7 @@ impl Agent {
     pub(crate) fn start(
         node: &str,
         namespace: NetNs,
+        host_launcher: Vec<String>,
         pin_dir: PathBuf,
         state_dir: PathBuf,
         options: AgentOptions,
@@ -114,6 +117,7 @@ impl Agent {
                 run_dir: state_dir.clone(),
                 state_dir,
             },
+            host_launcher,
             options,
             process: Process::new(format!("agent on {node}"), log),
         };
@@ -195,9 +199,8 @@ impl Agent {
             args, environment, ..
         } = &self.options;
         let has_option = |option: &str| args.iter().any(|arg| arg == option);
-        let mut command = self
-            .cli
-            .build_command_with_launcher(&self.options.launcher, &["agent"]);
+        let launcher = [&*self.host_launcher, &self.options.launcher].concat();
+        let mut command = self.cli.build_command_with_launcher(&launcher, &["agent"]);
         if !has_option("--node-name") && !has_option("--api-server") {
             command.args(["--node-name", &self.node_name]);
         }

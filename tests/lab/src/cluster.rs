@@ -186,7 +186,7 @@ impl Cluster {
             let subject = format!("{LIBFAKETIME_PATH} (`apt-get install libfaketime`)");
             return Err(Error::new(subject, "is not installed"));
         }
-        let lab = Lab::build(topology)?;
+        let lab = Lab::build(topology.with_pod_network())?;
         let manifests = Manifests::create(lab.dir().join("manifests"))?;
         let key = lab.dir().join("gossip.key");
         write_gossip_key(&key)?;

@@ -58,6 +58,9 @@ impl Lab {
             id,
         };
         lan::create_network(&lab)?;
+        for (machine, _) in lab.topology.machines() {
+            lab.write_hosts_file(machine, "")?;
+        }
         for spec in &lab.topology.pods {
             let namespace = lab.netns(&spec.name).clone();
             lab.pods.push(Pod::new(
@@ -176,18 +179,53 @@ impl Lab {
         &self.pods
     }
 
+    /// Writes the `/etc/hosts` of a node: the lines of Debian's installer, and then `lines`.
+    pub fn write_hosts_file(&self, node: &str, lines: &str) -> Result<()> {
+        let path = self.hosts_path(node);
+        let text = format!(
+            "127.0.0.1 localhost\n127.0.1.1 {node}.test {node}\n\
+             ::1 localhost ip6-localhost ip6-loopback\n{lines}"
+        );
+        fs::write(&path, text).map_err(Error::io(path.display()))
+    }
+
+    /// Returns a command prefix that gives a program the host name and the `/etc/hosts` of a node.
+    fn build_host_launcher(&self, node: &str) -> Vec<String> {
+        let script = r#"echo "$0" >/proc/sys/kernel/hostname; mount --bind "$1" /etc/hosts; shift; exec "$@""#;
+        let unshare = ["unshare", "--uts", "--mount", "--propagation=slave"];
+        let hosts = self.hosts_path(node).display().to_string();
+        let words = unshare
+            .into_iter()
+            .chain(["sh", "-ec", script, node, &hosts]);
+        words.map(str::to_owned).collect()
+    }
+
+    /// Returns the file that is the `/etc/hosts` of a node.
+    pub fn hosts_path(&self, node: &str) -> PathBuf {
+        self.dir().join(format!("{node}.hosts"))
+    }
+
     /// Starts an agent on a node and waits until it is ready.
     pub fn start_agent(&self, node: &str, options: AgentOptions) -> Result<Agent> {
-        let (pin_dir, state_dir) = (self.id.pin_dir(node), self.dir().join(node));
-        Agent::start(node, self.netns(node).clone(), pin_dir, state_dir, options)
+        self.start_agent_instance(node, node, options)
     }
 
     /// Starts an agent with `--api-server` beside the node's other agent, and waits until it is ready.
     pub fn start_api_server_agent(&self, node: &str, options: AgentOptions) -> Result<Agent> {
         let name = format!("{node}-api-server");
-        let (pin_dir, state_dir) = (self.id.pin_dir(&name), self.dir().join(&name));
-        let options = options.arg("--api-server");
-        Agent::start(node, self.netns(node).clone(), pin_dir, state_dir, options)
+        self.start_agent_instance(node, &name, options.arg("--api-server"))
+    }
+
+    /// Starts an agent on `node`, whose directories are named after `instance`.
+    fn start_agent_instance(
+        &self,
+        node: &str,
+        instance: &str,
+        options: AgentOptions,
+    ) -> Result<Agent> {
+        let (namespace, launcher) = (self.netns(node).clone(), self.build_host_launcher(node));
+        let (pin_dir, state_dir) = (self.id.pin_dir(instance), self.dir().join(instance));
+        Agent::start(node, namespace, launcher, pin_dir, state_dir, options)
     }
 
     /// Creates a cgroup v2 for the processes of a node.

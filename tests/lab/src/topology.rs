@@ -17,6 +17,9 @@ pub const UPLINK_BRIDGE: &str = "br0";
 pub const TUNNEL: &str = "flannel.1";
 
 /// A description of a lab: the nodes and clients on one LAN, and the pods on the nodes.
+///
+/// A node is a host as Debian installs it, unless a test asks for more: it does not forward, and its own
+/// name is at 127.0.1.1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
     /// The name of the topology, such as `nuc`.
@@ -32,6 +35,10 @@ pub struct Topology {
     pub clients: Vec<ClientSpec>,
     /// The pods, in the order in which they were added.
     pub pods: Vec<PodSpec>,
+    /// Whether each node has a pod bridge and routes to the pods of the others, as in Kubernetes.
+    pub has_pod_network: bool,
+    /// Whether the nodes forward IP packets.
+    pub has_ip_forwarding: bool,
     /// The way in which a node routes packets to pods on other nodes.
     pub pod_routes: PodRoutes,
     /// The IP families that nodes, pods and Services use.
@@ -160,6 +167,8 @@ impl Topology {
                 address: Ipv4Addr::new(192, 168, 56, 1),
             }],
             pods: Vec::new(),
+            has_pod_network: false,
+            has_ip_forwarding: false,
             pod_routes: PodRoutes::Lan,
             ip_families: IpFamilies::default(),
         }
@@ -180,13 +189,33 @@ impl Topology {
         topology
     }
 
+    /// Makes every node a router.
+    #[must_use]
+    pub fn with_ip_forwarding(mut self) -> Self {
+        self.has_ip_forwarding = true;
+        self
+    }
+
+    /// Gives the nodes a pod network, and the forwarding that it needs. Pods and the settings of a CNI
+    /// plugin imply it.
+    #[must_use]
+    pub fn with_pod_network(mut self) -> Self {
+        self.add_pod_network();
+        self
+    }
+
+    fn add_pod_network(&mut self) {
+        self.has_pod_network = true;
+        self.has_ip_forwarding = true;
+    }
+
     /// Gives every node the netfilter rules of a typical CNI plugin ([`Node::cni_masquerade`]).
     #[must_use]
     pub fn with_cni_masquerade(mut self) -> Self {
         for node in &mut self.nodes {
             node.cni_masquerade = true;
         }
-        self
+        self.with_pod_network()
     }
 
     /// Puts the uplink of every node into a bridge ([`Node::has_bridged_uplink`]).
@@ -202,7 +231,7 @@ impl Topology {
     #[must_use]
     pub fn with_vxlan(mut self) -> Self {
         self.pod_routes = PodRoutes::Vxlan;
-        self
+        self.with_pod_network()
     }
 
     /// Sets the IP families in which machines and pods get addresses.
@@ -242,6 +271,7 @@ impl Topology {
 
     /// Adds `count` pods of an application, assigned to the nodes round-robin.
     pub fn add_pods(&mut self, app: &str, kind: PodKind, port: u16, count: usize) {
+        self.add_pod_network();
         for index in 0..count {
             let node = &self.nodes[index % self.nodes.len()];
             // Pod addresses start at .2, because .1 is the node's bridge.

@@ -94,6 +94,7 @@ fn format_config(backend: &str, options: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs ufw, which Debian cannot install beside iptables-persistent"]
 fn ufw_gets_its_own_commands_and_its_allow_list_is_named_where_naru_passes_it_by() {
     let host = Host::start_serving(HOST_SERVER);
     host.run_ufw(&format!(

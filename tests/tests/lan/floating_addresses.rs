@@ -166,7 +166,10 @@ fn assert_gateway_forwards(lab: &Lab) {
 
 #[test]
 fn floating_addresses_serve_nginx_and_a_gateway_and_move_together_by_checks_and_priority() {
-    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
+    let lab = GroupBuilder::nodes(2)
+        .with_ip_forwarding()
+        .with_dual_stack()
+        .build_hosts();
     route_client_through_floating_addresses(&lab);
     let listen = format!("listen {VIP}:80; listen [{VIP6}]:80; listen 8080;");
     let [first_nginx, _second_nginx] = HOSTS.map(|host| {

@@ -53,6 +53,11 @@ impl GroupBuilder {
         self.with_ip_families(IpFamilies::DualStack)
     }
 
+    pub fn with_ip_forwarding(mut self) -> Self {
+        self.topology = self.topology.with_ip_forwarding();
+        self
+    }
+
     /// Adds pods of `app`, which listen in the IP families that are set so far.
     pub fn with_pods(mut self, app: &str, count: usize) -> Self {
         let kind = match self.topology.ip_families.has_ipv6() {

@@ -171,7 +171,8 @@ fn servers_with_the_address_on_their_loopback_see_the_client_and_reply_directly(
     }
     assert_eq!(cli_json(&agent, "status")["warnings"].to_string(), "[]");
 
-    // The lab routes this address through nuc02.
+    let route = format!("route add 10.244.2.1 via {}\n", servers[0]);
+    lab.netns(NODE).run_ip_batch(&route).unwrap();
     let behind_router = config.replace(&servers[0].to_string(), "10.244.2.1");
     fs::write(lab.dir().join("naru.yaml"), behind_router).unwrap();
     let finding = wait_for_finding(&agent, "direct-backend-routed", "warning");
@@ -182,7 +183,10 @@ fn servers_with_the_address_on_their_loopback_see_the_client_and_reply_directly(
 
 #[test]
 fn servers_that_have_the_node_as_their_gateway_see_the_client() {
-    let lab = GroupBuilder::nodes(3).with_dual_stack().build_hosts();
+    let lab = GroupBuilder::nodes(3)
+        .with_ip_forwarding()
+        .with_dual_stack()
+        .build_hosts();
     let (node, server) = (lab.netns(NODE), lab.netns("nuc02"));
     let (gateway, address) = (Ipv4Addr::new(10, 50, 0, 1), Ipv4Addr::new(10, 50, 0, 2));
     let link = format!(

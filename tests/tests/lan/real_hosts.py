@@ -2,9 +2,13 @@
 
 serve NAME      answers TCP and UDP on port 8080 with NAME, the client's address and the request
 ask PROTOCOL ADDRESS PORT SIZE      prints the server's name and the address that it has seen
+link-taps NAME NAME      creates two tap devices and passes frames between them, as a hypervisor does
 clear-protocols      removes Naru's IFA_PROTO from all addresses, and prints their number
 """
+import contextlib
+import fcntl
 import os
+import select
 import socket
 import struct
 import sys
@@ -51,6 +55,18 @@ def ask(protocol, address, port, size):
     print(head.decode())
 
 
+def link_taps(*names):
+    set_interface, tap_without_header = 0x400454CA, 0x1002
+    taps = [os.open("/dev/net/tun", os.O_RDWR) for _ in names]
+    for tap, name in zip(taps, names):
+        fcntl.ioctl(tap, set_interface, struct.pack("16sH", name.encode(), tap_without_header))
+    while True:
+        for tap in select.select(taps, [], [])[0]:
+            # A tap that is down refuses frames.
+            with contextlib.suppress(OSError):
+                os.write(taps[1 - taps.index(tap)], os.read(tap, 65535))
+
+
 def clear_protocols():
     new_address, get_address, dump, replace = 20, 22, 0x301, 0x101
     mark = struct.pack("HHB", 5, 11, 78)
@@ -70,4 +86,5 @@ def clear_protocols():
     print(len(marked))
 
 
-{"serve": lambda _: serve(), "ask": ask, "clear-protocols": clear_protocols}[sys.argv[1]](*sys.argv[2:])
+COMMANDS = {"serve": lambda _: serve(), "ask": ask, "link-taps": link_taps, "clear-protocols": clear_protocols}
+COMMANDS[sys.argv[1]](*sys.argv[2:])

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Agent, IpFamilies, Lab, Process, Topology};
+use naru_lab::{Agent, Cgroup, IpFamilies, Lab, Process, Topology};
 use serde_json::Value;
 
 use crate::{
@@ -17,6 +17,7 @@ use crate::{
     scene::{NATIVE_XDP_ARGS, NODE, VIP, cli_json, json_rows, string_field, wait_until},
 };
 
+mod guests;
 mod localhost;
 mod names;
 mod retries;
@@ -38,7 +39,11 @@ struct Hosts {
 
 impl Hosts {
     fn build() -> Self {
-        let lab = GroupBuilder::from_topology(Topology::with_node_count(3));
+        Self::build_from(Topology::with_node_count(3))
+    }
+
+    fn build_from(topology: Topology) -> Self {
+        let lab = GroupBuilder::from_topology(topology);
         let lab = lab.with_dual_stack().build_hosts();
         write_file(&lab, "host.py", include_str!("real_hosts.py"));
         let _server = start_server(&lab, SERVER);
@@ -55,6 +60,14 @@ impl Hosts {
         let command = format!("python3 -S {} ask {request}", script.display());
         let answer = self.lab.netns(machine).run_shell(&command).ok()?;
         Some(answer.trim().to_owned())
+    }
+
+    /// Like [`Self::ask`], for a process of the node that is in `cgroup`.
+    fn ask_in_cgroup(&self, cgroup: &Cgroup, request: &str) -> Option<String> {
+        let script = self.lab.dir().join("host.py");
+        let command = format!("python3 -S {} ask {request}", script.display());
+        let answer = cgroup.run_script(self.lab.netns(NODE).command("sh"), &command);
+        Some(answer.ok()?.trim().to_owned())
     }
 
     #[track_caller]
@@ -135,8 +148,6 @@ fn list_attached(agent: &Agent) -> Vec<String> {
 fn servers_on_other_machines_need_no_ip_forwarding_and_the_host_stays_no_router() {
     let hosts = Hosts::build();
     hosts.connect_vpn(1500);
-    let no_forwarding = "sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0";
-    hosts.run(NODE, no_forwarding);
     // A router advertisement with a lifetime of 600 s. Turning forwarding on would delete its route.
     let advertise = "python3 -Sc \"import socket; s = socket.socket(socket.AF_INET6, socket.SOCK_RAW, 58)
 s.setsockopt(41, socket.IPV6_MULTICAST_HOPS, 255)
@@ -279,7 +290,7 @@ fn a_backend_behind_a_vpn_does_not_break_its_clients_of_a_dsr_service() {
 #[test]
 fn a_vpn_that_takes_the_default_route_keeps_its_clients_and_changes_nothing_for_the_lan() {
     const OUTSIDE_SUBNET: &str = "10.77.0.1";
-    let hosts = Hosts::build();
+    let hosts = Hosts::build_from(Topology::with_node_count(3).with_ip_forwarding());
     hosts.connect_vpn(1500);
     hosts.run(NODE, "ip route replace default via 192.168.56.1");
     hosts.run(CLIENT, &format!("ip route add {OUTSIDE_SUBNET} dev eth0"));

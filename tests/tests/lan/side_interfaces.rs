@@ -115,7 +115,7 @@ services: [{{frontend: '{VIP}:80', backends: ['192.168.56.102:8080']}}]"
 
 #[test]
 fn a_container_with_a_published_port_replies_to_a_vip_that_another_node_owns() {
-    let lab = Lab::build(Topology::with_node_count(3)).unwrap();
+    let lab = Lab::build(Topology::with_node_count(3).with_ip_forwarding()).unwrap();
     let (host, container) = (lab.netns("nuc02"), lab.netns("nuc03"));
     let _server = start_nginx(&lab, "nuc03", &["80"]);
     let docker = format!(

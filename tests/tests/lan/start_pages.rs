@@ -4,58 +4,13 @@ mod how_to;
 mod mistakes;
 mod traffic;
 
-use std::fs;
+use naru_lab::{Lab, Topology};
+use naru_tests::{
+    PackagedHost as Host,
+    start_page::{CLIENT, Step, WORKSTATION, parse_steps},
+};
 
-use naru_lab::{Lab, Process, Topology};
-use naru_tests::start_page::{CLIENT, Step, WORKSTATION, parse_steps};
-
-use crate::scene::{naru_binary, wait_until};
-
-const BOOT_SCRIPT: &str = include_str!("start_pages.sh");
-const DEFAULT_ARGUMENTS: &str = include_str!("../../../crates/naru/debian/naru.env");
-/// The search path on a host. Its `/usr/local/bin` holds the stand-ins of [`BOOT_SCRIPT`].
-const PATH: &str = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
-/// A node of the lab with its own files and processes, which all end when this value is dropped.
-struct Host<'a> {
-    lab: &'a Lab,
-    name: &'static str,
-    unshare: Process,
-}
-
-impl<'a> Host<'a> {
-    fn boot(lab: &'a Lab, name: &'static str) -> Self {
-        let netns = lab.netns(name);
-        // The lab's nodes forward packets, but a newly installed host does not.
-        netns.set_sysctls(&[("ipv4/ip_forward", "0")]).unwrap();
-        let (dir, naru) = (lab.dir().join(format!("{name}-files")), naru_binary());
-        fs::create_dir(&dir).unwrap();
-        let namespaces = ["--mount-proc", "--uts", "--pid", "--fork", "--kill-child"];
-        let shell = ["env", PATH, "sh", "-ec", BOOT_SCRIPT, "sh"];
-        let cgroup = lab.create_cgroup(name).unwrap();
-        let [dir_text, naru, cgroup] =
-            [&dir, &naru, cgroup.path()].map(|path| path.to_str().unwrap());
-        let arguments = [name, dir_text, naru, cgroup, DEFAULT_ARGUMENTS];
-        let arguments = [&namespaces[..], &shell, &arguments].concat();
-        let log = dir.with_extension("log");
-        let unshare = netns.spawn_process("unshare", &arguments, &log).unwrap();
-        wait_until("the host has booted", || {
-            assert!(unshare.is_running(), "{}", unshare.read_log());
-            unshare.read_log().contains("booted")
-        });
-        Self { lab, name, unshare }
-    }
-
-    fn run_script(&self, script: &str) -> naru_lab::Result<String> {
-        let pid = self.unshare.pid().unwrap();
-        let target = format!("--target={pid}");
-        let pid_namespace = format!("--pid=/proc/{pid}/ns/pid_for_children");
-        let script = format!("echo $$ >/sys/fs/cgroup/system/cgroup.procs\ncd /mnt/root\n{script}");
-        let namespaces = [&target, "--mount", "--uts", &pid_namespace];
-        let arguments = [&namespaces[..], &["env", PATH, "sh", "-ec", &script]].concat();
-        self.lab.netns(self.name).run("nsenter", &arguments)
-    }
-}
+use crate::scene::wait_until;
 
 fn run_on_machine(hosts: &[Host<'_>], machine: &str, script: &str) -> naru_lab::Result<String> {
     if machine == CLIENT {
@@ -146,5 +101,39 @@ fn a_file_that_is_written_after_the_start_is_reported_until_the_agent_restarts()
     assert!(
         status.contains("/etc/naru/naru.yaml") && !is_reported(),
         "{status}"
+    );
+}
+
+#[test]
+fn under_the_unit_a_floating_address_stays_when_the_first_of_its_subnet_goes() {
+    let lab = Lab::build(Topology::with_node_count(1)).unwrap();
+    let host = Host::boot(&lab, "nuc01");
+    let configure = |addresses: &str| {
+        host.write_file(
+            "/etc/naru/naru.yaml",
+            &format!("floating_addresses: [{{addresses: [{addresses}], interface: eth0}}]"),
+        );
+    };
+    let wait_for_count = |count| {
+        wait_until("the host has its addresses", || {
+            host.run_script("ip address")
+                .unwrap()
+                .matches("inet 203.0.113.")
+                .count()
+                == count
+        });
+    };
+    host.run_script("apt-get install; sysctl -w net.ipv4.conf.all.promote_secondaries=0 net.ipv4.conf.eth0.promote_secondaries=0").unwrap();
+    configure("203.0.113.5/29, 203.0.113.6/29");
+    host.run_script("systemctl enable --now naru; systemd-run --unit=monitor ip monitor address")
+        .unwrap();
+    wait_for_count(2);
+    configure("203.0.113.6/29");
+    wait_for_count(1);
+    let events = host.run_script("cat /run/monitor.log").unwrap();
+    let removals = Vec::from_iter(events.lines().filter(|line| line.starts_with("Deleted")));
+    assert!(
+        matches!(removals[..], [only] if only.contains("203.0.113.5")),
+        "{events}"
     );
 }

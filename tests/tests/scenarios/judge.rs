@@ -474,10 +474,11 @@ fn has_broken_after_handshake(request: &Request) -> bool {
 /// Returns the address that a backend sees of an external client while the first node is the owner.
 fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     if scenario.has(Localhost) {
-        let documented = if scenario.has(Ipv6) {
-            "100::6e61:4"
-        } else {
-            "247.78.0.4"
+        let documented = match (scenario.has(LocalhostSource), scenario.has(Ipv6)) {
+            (false, false) => "247.78.0.4",
+            (false, true) => "100::6e61:4",
+            (true, false) => "127.0.0.1",
+            (true, true) => "::1",
         };
         return documented.parse().unwrap();
     }

@@ -7,6 +7,7 @@
 //! | item | scenarios |
 //! |---|---|
 //! | `sample` (the default) | a fixed sample that has every value |
+//! | `alone` | each value with only those that it needs |
 //! | `pairs` | every pair of values |
 //! | `known` | the example of each known failure, which must fail |
 //! | `17` or `0-59` | those of these seeds |
@@ -84,6 +85,7 @@ fn select_trials(item: &str) -> naru_lab::Result<Vec<Trial>> {
     let (first, last) = seeds.split_once('-').unwrap_or((seeds, seeds));
     let scenarios = match (item, first.parse(), last.parse()) {
         ("sample", ..) => selection::select_sample(),
+        ("alone", ..) => selection::isolate_each_value(),
         ("pairs", ..) => {
             let fixed = FIXED_FAILURES.iter().map(|scenario| scenario.parse());
             let pairs = selection::cover_all_pairs().into_iter().map(Ok);

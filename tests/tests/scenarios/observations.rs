@@ -173,8 +173,9 @@ impl Status {
             has_no_agent: output.status.code() == Some(EXIT_NO_AGENT),
             problems,
             warnings: warnings.filter(|warning| !is_expected(warning)).collect(),
-            is_owner: list("announced")
-                .any(|address| address["vip"] == *vip && address["state"] == "answering"),
+            is_owner: scenario.serves_node_address() && status.is_object()
+                || list("announced")
+                    .any(|address| address["vip"] == *vip && address["state"] == "answering"),
             findings,
         }
     }

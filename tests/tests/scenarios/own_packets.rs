@@ -76,10 +76,15 @@ impl Observations {
                 && (request.result.is_err()
                     || request.ended_at - request.started_at >= RETRANSMISSION_TIME)
         });
-        let probes_per_start = match has_client_failed || scenario.has(OverlappingFaults) {
-            true => BUDGET,
-            false => usize::from(scenario.node_count() > 1),
-        };
+        // A retry on another backend hides a refusal from the client, but not from the node.
+        let mut faults = self.faults.iter();
+        let was_refused =
+            faults.any(|(fault, period)| *fault == Fault::ServerDies && period.start < time);
+        let probes_per_start =
+            match has_client_failed || was_refused || scenario.has(OverlappingFaults) {
+                true => BUDGET,
+                false => usize::from(scenario.node_count() > 1),
+            };
         // A start adds one check to the period: it begins a new schedule, or its first SYN waits a second
         // for a neighbour. A widened port is a new service port, whose checks have a schedule of their own.
         let is_widened = scenario.has(PortWidened)

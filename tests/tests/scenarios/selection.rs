@@ -1,4 +1,4 @@
-//! Selects the scenarios to run: every pair of values, a sample of those, or one for a seed.
+//! Selects the scenarios to run: each value alone, every pair of values, a sample of those, or one for a seed.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +20,12 @@ struct Goal {
     pair: Pair,
     /// The obstacles that could hide a fault of the pair, and that a scenario with it can avoid.
     avoided: u64,
+}
+
+/// Returns, for each value, the scenario that has only the values which it cannot do without.
+pub fn isolate_each_value() -> Vec<Scenario> {
+    let scenarios = Value::all().map(|value| Values::of(&[value]).complete().unwrap());
+    BTreeSet::from_iter(scenarios).into_iter().collect()
 }
 
 /// Returns scenarios that together have every pair of values that can be combined.

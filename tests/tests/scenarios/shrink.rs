@@ -20,10 +20,12 @@ pub fn shrink(
     let is_traffic =
         |value: &Value| ["protocol", "client", "traffic"].contains(&value.dimension().name);
     let mut groups: Vec<Vec<Value>> = vec![Value::all().filter(is_traffic).collect()];
-    // The event goes first, because the attempts without it are the quickest.
+    // The event goes first, because the attempts without it are the quickest. The second round leaves out
+    // the values that only those of the first have needed.
     groups.extend(
-        DIMENSIONS
+        [DIMENSIONS; 2]
             .iter()
+            .flatten()
             .rev()
             .map(|dimension| dimension.values().collect()),
     );

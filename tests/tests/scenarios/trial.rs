@@ -271,11 +271,11 @@ impl Trial<'_> {
             .running
             .lab()
             .probe_arp_responders("client", vip, duration);
-        // The host's stack answers for a floating address on both cards.
+        // The host's stack answers for its own addresses on both cards.
         let has_two_cards = self.scenario.has(Value::SecondCard)
             && self
                 .scenario
-                .has_any(&[Value::Floating, Value::FloatingService]);
+                .has_any(&[Value::Floating, Value::FloatingService, Value::Wildcard]);
         responders.unwrap().len() == 1 + usize::from(has_two_cards)
     }
 

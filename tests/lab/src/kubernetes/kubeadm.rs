@@ -49,7 +49,7 @@ impl KubeadmCluster {
     /// Boots the nodes of `options`, which are in no cluster yet. `vip` will be the address of the
     /// API server. If `options` ask for kube-proxy, it runs in its default mode.
     pub fn boot(options: KubeOptions, vip: Ipv4Addr) -> Result<Self> {
-        let lab = Lab::build(options.topology.clone())?;
+        let lab = Lab::build(options.topology.clone().with_pod_network())?;
         let images = Arc::new(options.create_image_store(&lab)?);
         let mut cluster = Self {
             nodes: BTreeMap::new(),

@@ -124,7 +124,7 @@ impl KubeCluster {
     /// ready.
     pub fn start(options: KubeOptions) -> Result<Self> {
         networking::validate_options(&options)?;
-        let lab = Lab::build(options.topology.clone())?;
+        let lab = Lab::build(options.topology.clone().with_pod_network())?;
         let nodes = lab.topology().nodes.clone();
         let (first, dir) = (lab.netns(&nodes[0].name), lab.dir().join("controlplane"));
         let (binary_dir, families) = (&options.binary_dir, lab.topology().ip_families);

@@ -26,6 +26,9 @@ use crate::xdp_pass;
 pub(crate) fn create_network(lab: &Lab) -> Result<()> {
     lab.create_namespaces()?;
     lab.create_switch_and_uplinks()?;
+    if !lab.topology().has_pod_network {
+        return Ok(());
+    }
     let nodes = &lab.topology().nodes;
     nodes
         .iter()
@@ -48,26 +51,25 @@ impl Lab {
         for namespace in self.namespaces() {
             namespace.run_ip_batch("link set lo up\n")?;
         }
-        for node in &self.topology().nodes {
+        let topology = self.topology();
+        let switch = |is_on| if is_on { "1" } else { "0" };
+        let forwards_ipv6 = topology.has_ip_forwarding && topology.ip_families.has_ipv6();
+        for node in &topology.nodes {
             // A new namespace may inherit the host's sysctls, so set all relevant ones. Loose
             // reverse path filtering is systemd's default.
             self.netns(&node.name).set_sysctls(&[
-                ("ipv4/ip_forward", "1"),
+                ("ipv4/ip_forward", switch(topology.has_ip_forwarding)),
+                ("ipv6/conf/all/forwarding", switch(forwards_ipv6)),
                 ("ipv4/conf/all/rp_filter", "0"),
                 ("ipv4/conf/default/rp_filter", "2"),
             ])?;
-        }
-        if self.topology().ip_families.has_ipv6() {
-            for node in &self.topology().nodes {
-                let forwarding = [("ipv6/conf/all/forwarding", "1")];
-                self.netns(&node.name).set_sysctls(&forwarding)?;
-            }
         }
         for client in &self.topology().clients {
             // Widen the ephemeral port range, because each short connection holds its port in
             // TIME_WAIT for a minute. Reserve some ports for tests that bind a specific source
             // port.
             self.netns(&client.name).set_sysctls(&[
+                ("ipv4/ip_forward", "0"),
                 ("ipv4/ip_local_port_range", "10000 65000"),
                 ("ipv4/ip_local_reserved_ports", "20000-31999"),
             ])?;
@@ -161,7 +163,7 @@ impl Lab {
             ))?;
         }
         let mut nodes = self.topology().nodes.iter();
-        match nodes.find(|node| node.name == machine) {
+        match nodes.find(|node| node.name == machine && self.topology().has_pod_network) {
             Some(node) => lan.run_ip_batch(&self.pod_route_commands(node)),
             None => Ok(()),
         }

@@ -129,7 +129,11 @@ impl Configuration<'_> {
             ("backends", Some(backends.collect())),
             ("algorithm", self.algorithm().map(Json::from)),
             ("mode", self.mode().map(Json::from)),
-            ("snat_source", self.if_has(NatFromVip, json!("vip"))),
+            (
+                "snat_source",
+                self.if_has(NatFromVip, json!("vip"))
+                    .or(self.if_has(LocalhostSource, json!("localhost"))),
+            ),
             (
                 "session_affinity",
                 self.if_has(Affinity, json!(AFFINITY_SECONDS)),

@@ -256,8 +256,9 @@ mod tests {
                 .parse::<Scenario>()
                 .map(|scenario| scenario.to_string())
         };
-        assert_eq!(text("dnat ipv4 tcp").unwrap(), "file dnat plain-server");
+        assert_eq!(text("dnat ipv4 tcp").unwrap(), "file dnat");
         assert_eq!(text("udp tcp").unwrap(), "file tcp udp");
+        assert_eq!(text("wildcard").unwrap(), "file wildcard");
         assert!(text("dsr flags").is_err());
         assert!(text("ipv4 ipv6").is_err());
         assert!(text("ipv5").unwrap_err().to_string().contains("ipv6"));

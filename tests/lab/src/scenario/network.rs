@@ -395,6 +395,9 @@ impl Network {
     /// Makes `machine` reach the pods of a node through `via`. The router does, so that plain servers
     /// can answer pods that are not masqueraded.
     pub(super) fn route_pods(&self, machine: &str, node: u8, via: Ipv4Addr) -> Result<()> {
+        if !self.lab.topology().has_pod_network {
+            return Ok(());
+        }
         let families = self.scenario.families();
         let subnets = families.map_subnet(pod_subnet(node)).into_iter();
         let routes = subnets.zip(families.map_address(via));

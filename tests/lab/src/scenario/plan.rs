@@ -16,7 +16,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use ipnet::{IpNet, Ipv4Net};
 use sha2::{Digest, Sha256};
 
-use super::{Scenario, Value};
+use super::{
+    Scenario, Value,
+    value::{PODS, ROUTED_BY_NODES},
+};
 use crate::{
     ip_families::{IpFamilies, to_lab_ipv6, to_lab_ipv6_subnet},
     topology::{ClientSpec, Topology},
@@ -81,8 +84,17 @@ impl Scenario {
         (self.vip(), if keeps_port { BACKEND_PORT } else { 80 }).into()
     }
 
-    /// Returns the first address for which the election's hash prefers the first node.
+    /// Returns whether the clients use the address of the only node, which needs no election.
+    pub fn serves_node_address(self) -> bool {
+        self.has(Value::Wildcard) && !self.has(Value::FloatingService)
+    }
+
+    /// Returns the service's address. Unless it is the node's, it is the first one for which the election's
+    /// hash prefers the first node.
     pub fn vip(self) -> IpAddr {
+        if self.serves_node_address() {
+            return self.node_address(0);
+        }
         let is_first_node_elected = |vip: &IpAddr| {
             let hash = |node: &u8| Sha256::digest(format!("{}#{vip}", node_name(*node)));
             (0..3).min_by_key(hash) == Some(0)
@@ -222,6 +234,11 @@ impl Scenario {
             servers.filter(|server| server.node.is_none() && LAN.contains(&server.address));
         let servers = servers.map(|server| on_lan(&server.machine, server.address));
         topology.clients.extend(servers);
+        if self.has_any(PODS) {
+            topology = topology.with_pod_network();
+        } else if self.has_any(ROUTED_BY_NODES) {
+            topology = topology.with_ip_forwarding();
+        }
         match self.has(Value::BridgedUplink) {
             true => topology.with_bridged_uplinks(),
             false => topology,

@@ -69,7 +69,9 @@ impl RunningScenario {
             network,
         };
         write_gossip_key(&running.key_path())?;
-        running.write_hosts_file()?;
+        if scenario.has(Value::NamedBackends) {
+            running.write_hosts_files()?;
+        }
         for backend in scenario.backends() {
             let log = running.lab().dir().join(format!("{}.log", backend.name));
             let server = Process::new(&backend.name, log);
@@ -326,22 +328,7 @@ impl RunningScenario {
         let marker = self.lab().dir().join(DISK_FULL_MARKER);
         let script = r#"trap '' XFSZ; [ ! -e "$0" ] || ulimit -S -f 0; exec "$@""#;
         let launcher = ["sh", "-c", script, &marker.to_string_lossy()].map(str::to_owned);
-        let mut launcher = Vec::from(launcher);
-        if self.scenario().has(Value::NamedBackends) {
-            let script = r#"mount --bind "$0" /etc/hosts; exec "$@""#;
-            launcher.extend(
-                [
-                    "unshare",
-                    "--mount",
-                    "sh",
-                    "-ec",
-                    script,
-                    &self.hosts_path().to_string_lossy(),
-                ]
-                .map(str::to_owned),
-            );
-        }
-        let options = AgentOptions::new(naru).with_launcher(launcher);
+        let options = AgentOptions::new(naru).with_launcher(launcher.into());
         let options = options.args(configuration.render_arguments(node, &file, &key));
         match self.cgroup(node) {
             Some(cgroup) => options.arg("--cgroup").arg(cgroup.path()),
@@ -386,21 +373,18 @@ impl RunningScenario {
         })
     }
 
-    fn write_hosts_file(&self) -> Result<()> {
-        let (scenario, path) = (self.scenario(), self.hosts_path());
-        let backends = scenario.backends().into_iter();
-        let lines = backends.map(|backend| {
+    fn write_hosts_files(&self) -> Result<()> {
+        let scenario = self.scenario();
+        let render_line = |backend: &Backend| {
             format!(
                 "{} {}\n",
-                scenario.backend_address(&backend).ip(),
+                scenario.backend_address(backend).ip(),
                 backend.name
             )
-        });
-        fs::write(&path, String::from_iter(lines)).map_err(Error::io(path.display()))
-    }
-
-    fn hosts_path(&self) -> PathBuf {
-        self.lab().dir().join("hosts")
+        };
+        let lines: String = scenario.backends().iter().map(render_line).collect();
+        (0..scenario.node_count())
+            .try_for_each(|node| self.lab().write_hosts_file(&node_name(node), &lines))
     }
 
     fn key_path(&self) -> PathBuf {

@@ -92,6 +92,8 @@ pub enum Value {
     NamedBackends,
     /// The backend listens only on localhost
     Localhost,
+    /// That backend sees its clients as localhost
+    LocalhostSource,
 
     /// An IPv4 service
     Ipv4,
@@ -103,16 +105,16 @@ pub enum Value {
     /// UDP queries, each from a new port
     Udp,
 
+    /// The backends are machines without Naru
+    PlainServer,
+    /// The backends are in the nodes' own network
+    HostNetwork,
     /// The backends are pods on a bridge
     BridgedPod,
     /// The backends are pods with a route each
     RoutedPod,
     /// The backends are virtual machines in pods, which only pass frames on
     VmPod,
-    /// The backends are in the nodes' own network
-    HostNetwork,
-    /// The backends are machines without Naru
-    PlainServer,
 
     /// A client on the LAN
     LanClient,
@@ -218,7 +220,7 @@ pub const DIMENSIONS: [Dimension; 12] = [
     Dimension::new("settings", Choice::Any, Affinity),
     Dimension::new("family", Choice::One, Ipv4),
     Dimension::new("protocol", Choice::AtLeastOne, Tcp),
-    Dimension::new("backend", Choice::One, BridgedPod),
+    Dimension::new("backend", Choice::One, PlainServer),
     Dimension::new("client", Choice::AtLeastOne, LanClient),
     Dimension::new("traffic", Choice::Any, Chat),
     Dimension::new("event", Choice::One, NoEvent),
@@ -227,23 +229,34 @@ pub const DIMENSIONS: [Dimension; 12] = [
 /// The set-ups with several nodes.
 pub const GROUPS: &[Value] = &[Join, Manifests, Floating, FloatingService];
 
-/// Each value on the left needs one of the values on the right.
+/// The values that need a pod network on the nodes.
+pub(super) const PODS: &[Value] = &[BridgedPod, RoutedPod, VmPod, PodClient];
+
+/// The other values for which the docs or the nodes' other jobs turn on IP forwarding.
+pub(super) const ROUTED_BY_NODES: &[Value] = &[Dnat, NatGuest, VpnClient];
+
+/// Each value on the left needs one of the values on the right, of which the first is the simplest. A rule
+/// for the judges' convenience would keep a value from ever running alone, so there is none.
 pub(super) const NEEDS: &[(&[Value], &[Value])] = &[
     (&[ThirdNode, FastHeartbeat, ClientsOnOwner], GROUPS),
     (&[GossipBlocked], GROUPS),
     (&[HeartbeatCable], &[Join, Floating, FloatingService]),
     // A node that is heard keeps its backends, even if the LAN does not reach them.
     (&[HeartbeatCable], &[Floating, PlainServer]),
-    (&[OverlappingFaults], &[Manifests, Join]),
+    (&[OverlappingFaults], &[Join, Manifests]),
     (&[Floating], &[HostNetwork]),
     (&[Floating], &[Nat]),
     (&[Floating], &[RoundRobin]),
-    (&[Dsr], &[Manifests, Join, FloatingService]),
+    (&[Dsr], &[Join, Manifests, FloatingService]),
     (&[Direct, Dnat], &[PlainServer]),
     // In a group, the servers' gateway has to move with the virtual IP.
     (&[Dnat], &[File, FloatingService]),
-    // The judges need an address that has an owner.
-    (&[Wildcard], &[FloatingService]),
+    // Only a floating address makes the wildcards of a group one service.
+    (&[Wildcard], &[File, Flags, FloatingService]),
+    (&[LocalhostSource], &[Localhost]),
+    (&[LocalhostSource], &[File]),
+    // A service has one `snat_source`.
+    (&[LocalhostSource], &[Nat, NatFromAddress]),
     // In a group, no client would reach the other hosts' backends.
     (&[Localhost], &[File, Flags]),
     (&[Localhost], &[HostNetwork]),
@@ -265,6 +278,8 @@ pub(super) const EXCLUDES: &[(&[Value], &[Value])] = &[
         &[Wildcard],
         &[PortRange, PortWidened, Dsr, Direct, NatFromVip],
     ),
+    // The clients of one host's wildcard know no other address.
+    (&[Wildcard], &[AddressChanged]),
     (&[NamedBackends], &[Manifests, Floating, Localhost]),
     // These rules do not see the loopback interface, or see one source for all clients there.
     (&[Localhost], &[RateLimit, FirewallClosed, DataBlocked]),

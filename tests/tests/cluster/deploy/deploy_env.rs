@@ -24,7 +24,7 @@ pub(super) struct DeployEnv {
 
 impl DeployEnv {
     pub(super) fn new() -> Self {
-        let lab = Lab::build(Topology::three_nodes_no_pods()).unwrap();
+        let lab = Lab::build(Topology::three_nodes_no_pods().with_pod_network()).unwrap();
         let first_node = lab.topology().nodes[0].clone();
         let dir = lab.dir().join("controlplane");
         let node = lab.netns(&first_node.name).clone();

@@ -73,3 +73,27 @@ fn a_named_backend_follows_its_address_and_keeps_it_through_a_reboot_without_a_r
     agent.restart().unwrap();
     wait_for_server(FAR);
 }
+
+#[test]
+fn the_hosts_own_name_is_a_backend_at_its_uplink_and_no_other_name_leads_to_localhost() {
+    let hosts = Hosts::build();
+    let _server = start_server(&hosts.lab, NODE);
+    hosts
+        .lab
+        .write_hosts_file(NODE, "127.0.1.1 intruder\n")
+        .unwrap();
+    let config = format!(
+        "services: [{{frontend: '{VIP}:80', backends: [{NODE}:8080]}}, {{frontend: '{VIP}:81', backends: [{NODE}.test:8080]}},
+                    {{frontend: '{VIP}:82', backends: [intruder:8080]}}]"
+    );
+    let agent = hosts.start_agent(&config, &[]);
+    for port in [80, 81] {
+        hosts.wait_until_served(CLIENT, &format!("tcp {VIP} {port} 9"));
+    }
+    assert_eq!(hosts.ask(CLIENT, &format!("tcp {VIP} 82 9")), None);
+    let backends = agent.run_cli(&["backends"]).unwrap();
+    assert!(
+        backends.contains("192.168.56.101:8080") && !backends.contains("127.0."),
+        "{backends}"
+    );
+}

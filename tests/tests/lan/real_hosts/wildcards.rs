@@ -1,5 +1,7 @@
 //! Frontends that share an address or a port with the programs of the host.
 
+use std::net::IpAddr;
+
 use naru_lab::IpFamilies;
 
 use super::{CLIENT, FAR, Hosts, SERVER, start_server};
@@ -15,17 +17,24 @@ fn a_wildcard_serves_present_later_and_floating_addresses_in_both_families() {
     let [own, server] =
         [101, 102].map(|host| IpFamilies::DualStack.map_address([192, 168, 56, host].into()));
     let config = format!(
-        "floating_addresses: [{{addresses: {VIP}}}]
-services: [{{name: web, frontends: [':80', '[::]:80', '*:80/udp', '[::]:80/udp'], backends: ['{}:8080', '[{}]:8080']}}]",
+        "services: [{{name: web, frontends: [':80', '[::]:80', '*:80/udp', '[::]:80/udp'], backends: ['{}:8080', '[{}]:8080']}}]",
         server[0], server[1]
     );
     let _agent = hosts.start_agent(&config, &[]);
-    hosts.run(NODE, "ip address add 192.168.56.111/24 dev eth0");
-    for ip in [own[0], own[1], VIP.into(), [192, 168, 56, 111].into()] {
-        for protocol in ["tcp", "udp"] {
-            hosts.wait_until_served(CLIENT, &format!("{protocol} {ip} 80 9"));
+    let wait_until_served_at = |ips: &[IpAddr]| {
+        for ip in ips {
+            for protocol in ["tcp", "udp"] {
+                hosts.wait_until_served(CLIENT, &format!("{protocol} {ip} 80 9"));
+            }
         }
-    }
+    };
+    wait_until_served_at(&own);
+    hosts.run(NODE, "ip address add 192.168.56.111/24 dev eth0");
+    write_config(
+        &hosts.lab,
+        &format!("{config}\nfloating_addresses: [{{addresses: {VIP}}}]"),
+    );
+    wait_until_served_at(&[VIP.into(), [192, 168, 56, 111].into()]);
 }
 
 #[test]
@@ -37,17 +46,19 @@ fn a_listener_keeps_its_port_from_a_wildcard_even_without_the_agent_and_outside_
     let agent = hosts.start_agent(config, &["--cgroup", cgroup.path().to_str().unwrap()]);
     let assert_server = |expected: &str| {
         for protocol in ["tcp", "udp"] {
-            let ask = format!(
-                "python3 -S {}/host.py ask {protocol} 127.0.0.1 8080 9",
-                hosts.lab.dir().display()
-            );
+            let ask_at = |ip| hosts.ask_in_cgroup(&cgroup, &format!("{protocol} {ip} 8080 9"));
             let answers = [
                 hosts
                     .ask(FAR, &format!("{protocol} 192.168.56.101 8080 9"))
                     .unwrap(),
-                cgroup
-                    .run_script(hosts.lab.netns(NODE).command("sh"), &ask)
-                    .unwrap(),
+                ask_at("127.0.0.1").unwrap(),
+                // The host's own name leads here. The listener's UDP replies would come from 127.0.0.1.
+                ask_at(if protocol == "udp" && expected == NODE {
+                    "127.0.0.1"
+                } else {
+                    "127.0.1.1"
+                })
+                .unwrap(),
             ];
             assert!(
                 answers.iter().all(|answer| answer.starts_with(expected)),
