@@ -1,7 +1,11 @@
-//! The tier `control`: Naru beside the real keepalived and HAProxy. `NARU_OPERATOR_SEEDS=3,17` runs other seeds.
+//! The tier `control`: the package's program with the manual's examples, with real servers, and beside the real
+//! keepalived and HAProxy. `NARU_OPERATOR_SEEDS=3,17` runs other seeds.
 #![allow(clippy::panic, clippy::unwrap_used)]
 
 mod change_over;
+mod examples;
+mod names;
+mod servers;
 
 use std::{env, process::ExitCode};
 
@@ -31,6 +35,12 @@ fn main() -> ExitCode {
             change_over::keep_haproxy,
         ),
     ];
+    trials.extend(examples::list_trials());
+    trials.extend(servers::list_trials());
+    trials.push(timed_trial(
+        "a_name_means_what_it_means_to_glibc",
+        names::compare_with_glibc,
+    ));
     trials.extend(seeds.into_iter().map(|seed| {
         timed_trial(
             format!("naru_does_no_worse_than_the_peers::seed_{seed:02}"),

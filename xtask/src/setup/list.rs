@@ -53,7 +53,6 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
         &[Task::Lab],
         "nft                 nftables           install CNI-like rules on the lab's nodes
          iptables            iptables           install CNI-like rules on the lab's nodes
-         ufw                 ufw                try the remedies for a firewall on the lab's nodes
          conntrack           conntrack          inspect conntrack entries in the lab
          socat               socat              carry the packets of the lab's VPN
          tcpdump             tcpdump            check that a client sees only the virtual IP
@@ -68,6 +67,17 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
          vtysh               frr                learn routes from the lab's nodes
          gobgp               gobgpd             learn routes from the lab's nodes
          /usr/bin/python3    python3            run the servers of the start pages",
+    ),
+    (
+        &[Task::Ufw],
+        "ufw                 ufw                try the remedies for a firewall on the lab's nodes",
+    ),
+    (
+        &[Task::Servers],
+        "redis-server        redis-server       serve from localhost with default settings
+         unbound             unbound            serve from localhost with default settings
+         /usr/share/dns/root.key dns-root-data   give Unbound the trust anchor of its default settings
+         sshd                openssh-server     share a host with a server that has default settings",
     ),
     (
         &[Task::Lint],

@@ -51,8 +51,10 @@ pub(crate) struct Args {
 /// Runs `cargo xtask setup`, and prints a line for each prerequisite.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut tasks = Task::value_variants().to_vec();
-    // Chromium is large, so it is installed only when the `browser` tier runs.
-    tasks.retain(|task| *task == args.only || args.all && *task != Task::Browser);
+    // Chromium is large, so it is installed only when the `browser` tier runs. ufw conflicts with
+    // other firewall packages.
+    let on_demand = [Task::Browser, Task::Ufw];
+    tasks.retain(|task| *task == args.only || args.all && !on_demand.contains(task));
     check_and_install(&tasks, true)?;
     println!("all set");
     Ok(ExitCode::SUCCESS)

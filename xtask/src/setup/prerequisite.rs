@@ -19,6 +19,10 @@ pub(crate) enum Task {
     Demo,
     /// Running the lab with all its servers, clients and routers.
     Lab,
+    /// Testing Naru's remedies for ufw, which Debian cannot install beside iptables-persistent.
+    Ufw,
+    /// Running Redis, Unbound and sshd behind the package's program.
+    Servers,
     /// Running rustfmt and clippy.
     Style,
     /// Running the lint checks other than rustfmt and clippy on the workspace.
@@ -100,17 +104,20 @@ pub(crate) struct InstallPlan {
 }
 
 /// Packages that start a daemon, which is disabled after installation so that it does not run on
-/// the host. The systemd unit has the package's name without trailing digits.
-const DAEMON_PACKAGES: [&str; 9] = [
-    "bird2",
-    "containerd",
-    "docker-registry",
-    "frr",
-    "gobgpd",
-    "haproxy",
-    "nginx",
-    "postgresql",
-    "prometheus",
+/// the host, each with its systemd unit.
+const DAEMON_PACKAGES: [(&str, &str); 12] = [
+    ("bird2", "bird"),
+    ("containerd", "containerd"),
+    ("docker-registry", "docker-registry"),
+    ("frr", "frr"),
+    ("gobgpd", "gobgpd"),
+    ("haproxy", "haproxy"),
+    ("nginx", "nginx"),
+    ("openssh-server", "ssh"),
+    ("postgresql", "postgresql"),
+    ("prometheus", "prometheus"),
+    ("redis-server", "redis-server"),
+    ("unbound", "unbound"),
 ];
 
 // === impl Prerequisite ===
@@ -157,19 +164,18 @@ impl InstallPlan {
         }
         let packages: Vec<_> = packages.split(',').collect();
         let has_systemd = Path::new("/run/systemd/system").is_dir();
-        let daemons = packages
+        let daemons = DAEMON_PACKAGES
             .iter()
-            .filter(|package| DAEMON_PACKAGES.contains(package));
-        let stop = |package: &str| {
-            let name = package.trim_end_matches(|character: char| character.is_ascii_digit());
+            .filter(|(package, _)| packages.contains(package));
+        let stop = |unit: &str| {
             let mut stop = host::root_command("systemctl");
-            stop.args(["disable", "--now", name]);
+            stop.args(["disable", "--now", unit]);
             stop
         };
         Self {
             commands: daemons
                 .filter(|_| has_systemd)
-                .map(|package| stop(package))
+                .map(|(_, unit)| stop(unit))
                 .collect(),
             packages,
             ..Self::default()

@@ -12,8 +12,10 @@ use super::{
     vagrant, vm,
 };
 use crate::{
+    arch::Arch,
     host::{self, count_cores},
-    past_commits,
+    image, past_commits,
+    setup::{self, Task},
 };
 
 const SCENARIOS_VARIABLE: &str = "NARU_SCENARIOS";
@@ -50,6 +52,10 @@ impl TestTier {
                     .with_root_privileges()
                     .with_test_durations();
                 run.set_binary_dir(&bin_dir);
+                if self == Self::Control {
+                    let naru = Arch::HOST.build_static_naru(image::UNPUBLISHED_REPOSITORY)?;
+                    run.set_env("NARU_BIN", naru);
+                }
                 run.run_tests(test_args)
             }
             Self::Cluster => cluster::run_cluster_tier(test_args),
@@ -100,6 +106,9 @@ fn run_model_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
 }
 
 fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+    if all {
+        setup::ensure_prerequisites(&[Task::Ufw])?;
+    }
     let bin_dir = host::build_debug_binaries()?;
     let mut test_args = test_args.to_vec();
     test_args.extend(all.then(|| "--include-ignored".to_owned()));
@@ -116,8 +125,8 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
 /// Returns the scenarios that `NARU_SCENARIOS` selects, or else those of `scope`.
 fn select_scenarios(scope: TestScope) -> OsString {
     env::var_os(SCENARIOS_VARIABLE).unwrap_or_else(|| match scope {
-        TestScope::Usual => "pairs,known,0-19".into(),
-        TestScope::All => "pairs,known,0-199,overlapping-faults 0-99".into(),
+        TestScope::Usual => "alone,pairs,known,0-19".into(),
+        TestScope::All => "alone,pairs,known,0-199,overlapping-faults 0-99".into(),
     })
 }
 

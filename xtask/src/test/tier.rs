@@ -30,7 +30,7 @@ pub(crate) enum TestTier {
     Conformance,
     /// Random Services and traffic, compared between Naru and the real kube-proxy
     Differential,
-    /// An operator's sequences and failing servers, compared between Naru and keepalived with HAProxy
+    /// The package's program with the manual's examples, with real servers, and beside keepalived with HAProxy
     Control,
     /// Gateway API tests in a cluster, including the upstream conformance suite
     Gateway,
@@ -99,7 +99,13 @@ impl TestTier {
                 &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
             }
             Self::Differential => &[Task::Build, Task::Lab, Task::ControlPlane],
-            Self::Control => &[Task::Build, Task::Lab, Task::Bench],
+            Self::Control => &[
+                Task::Build,
+                Task::Lab,
+                Task::Bench,
+                Task::Package,
+                Task::Servers,
+            ],
             Self::Fuzz => &[Task::Build, Task::Fuzz],
             Self::Kernel => &[Task::Build, Task::Kernel],
             Self::Vm => &[Task::Build, Task::Package, Task::Image, Task::Vm],
