@@ -56,6 +56,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join nat-from-vip plain-server chat agent-killed",
     "join third-node fast-heartbeat udp host-network node-client udp-flow switch-outage",
     "file localhost host-network nat-guest",
+    "floating-service vpn host-network vpn-client half-closed cable-pulled",
     "floating heartbeat-cable bridged-uplink ipv6 host-network bridged-guest nat-guest udp-flow cable-pulled",
 ];
 

@@ -29,6 +29,9 @@ impl FlowReader {
                 .filter(|backend| backend.has_id(id));
             stored.tuple.protocol == Protocol::Tcp as u8
                 && stored.is_established_client_flow(now)
+                // TC egress takes a SYN-ACK on a closing flow for a new connection of the host, whose stack
+                // would then reset the client.
+                && !stored.flow.state.is_closing()
                 && stored.origin == FlowOrigin::External
                 && node.has_connection(stored.tuple.dst, stored.serving_node(), backend)
         });
