@@ -16,8 +16,8 @@ use crate::{
     promises::{
         Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
         find_cause, find_promise, find_takeover_time, find_unsupported, is_blind_spot,
-        is_confirmable, is_cut_off_but_heard, is_cut_off_with_client, outlives_owner,
-        refuses_vip_as_source,
+        is_confirmable, is_cut_off_but_heard, is_cut_off_with_client, knows_neighbour,
+        outlives_owner, refuses_vip_as_source,
     },
 };
 
@@ -257,6 +257,12 @@ impl Observations {
         {
             promised = OpenConnections::PauseUdpMoves;
         }
+        // The guest's own node takes the address, and serves the guest from its own backends.
+        let has_isolated_guest =
+            scenario.has(BridgedGuest) && scenario.has(SwitchOutage) && scenario.node_count() > 1;
+        if stream.traffic == UdpFlow && has_isolated_guest {
+            promised = OpenConnections::PauseUdpMoves;
+        }
         // Without a flow entry, it cannot be told from a new flow.
         let is_stateless = scenario.has(Maglev) && scenario.has_any(&[Dsr, Direct]);
         if stream.traffic == UdpFlow && is_stateless && scenario.has(BackendsDrained) {
@@ -387,10 +393,7 @@ impl Observations {
     /// its heartbeat cable reaches must yield any address.
     fn judge_takeover(&self) -> Option<Finding> {
         // An owner that knows no neighbour cannot tell whether it or the other node is cut off.
-        let has_neighbour = self
-            .scenario
-            .has_any(&[LanClient, RoutedClient, PlainServer]);
-        let must_yield = is_cut_off_but_heard(self.scenario) && has_neighbour;
+        let must_yield = is_cut_off_but_heard(self.scenario) && knows_neighbour(self.scenario);
         let is_due = self.scenario.node_count() > 1
             && (must_yield
                 || self

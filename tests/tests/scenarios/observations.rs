@@ -12,7 +12,7 @@ use naru_lab::{
 };
 use serde_json::Value as Json;
 
-use crate::promises::{Cause, SERVED_WITHIN, falls_back_to_nat};
+use crate::promises::{Cause, SERVED_WITHIN, expects_warning};
 
 /// The number of consecutive served requests that show a client to be served by all backends.
 const REQUESTS_TO_BE_SURE: usize = 8;
@@ -157,11 +157,10 @@ impl Status {
         }
         let vip = scenario.vip().to_string();
         let is_expected = |warning: &String| {
-            falls_back_to_nat(scenario)
-                && findings.iter().any(|finding| {
-                    finding.id == FindingId::DsrUnavailable.name()
-                        && finding.to_string() == *warning
-                })
+            let mut expected = findings
+                .iter()
+                .filter(|finding| expects_warning(scenario, &finding.id));
+            expected.any(|finding| finding.to_string() == *warning)
         };
         let warnings = list("warnings").map(text);
         Self {

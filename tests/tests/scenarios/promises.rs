@@ -131,6 +131,26 @@ const BLIND_SPOTS: &[(&[&[Value]], &str)] = &[
     ),
 ];
 
+/// The blind spot of [`misses_silent_link`].
+const SILENT_LINK: &str = "A link that receives nothing, if it is a side interface or the host knows only other nodes there";
+
+/// Returns whether a node knows a machine on the LAN that is no node, whose silence would prove a dead link.
+pub fn knows_neighbour(scenario: Scenario) -> bool {
+    scenario.has_any(&[LanClient, RoutedClient, PlainServer])
+}
+
+/// Returns whether the LAN is only a side interface, because it has no virtual IP, backend or default route.
+fn has_lan_on_side_interface(scenario: Scenario) -> bool {
+    scenario.has(TwoNetworks) && scenario.serves_node_address() && !scenario.has(PlainServer)
+}
+
+/// Returns whether the event silences the LAN, and no node can tell.
+fn misses_silent_link(scenario: Scenario) -> bool {
+    scenario.has_any(&[OwnerCutOff, SwitchOutage])
+        && (has_lan_on_side_interface(scenario)
+            || scenario.has(HeartbeatCable) && !knows_neighbour(scenario))
+}
+
 /// Returns whether `naru status` cannot see that `client` fails with `protocol`.
 pub fn is_blind_spot(scenario: Scenario, client: Value, protocol: Value) -> bool {
     let others = scenario.values().iter();
@@ -140,9 +160,10 @@ pub fn is_blind_spot(scenario: Scenario, client: Value, protocol: Value) -> bool
             .contains(&value.dimension())
     });
     let values: Values = others.chain([client, protocol]).collect();
-    BLIND_SPOTS
-        .iter()
-        .any(|(lists, _)| lists.iter().all(|list| values.has_any(list)))
+    misses_silent_link(scenario)
+        || BLIND_SPOTS
+            .iter()
+            .any(|(lists, _)| lists.iter().all(|list| values.has_any(list)))
 }
 
 /// Returns whether the host's rules or a probe can confirm that `client` fails with `protocol`. Otherwise the
@@ -222,6 +243,13 @@ pub fn refuses_vip_as_source(scenario: Scenario) -> bool {
 /// Returns whether the probes of mode `dsr` fail, so that the nodes use `nat` and warn of it.
 pub fn falls_back_to_nat(scenario: Scenario) -> bool {
     scenario.has(Dsr) && scenario.has(MacFilter)
+}
+
+/// Returns whether the scenario has a setting that the nodes cannot use, of which the finding `id` warns.
+pub fn expects_warning(scenario: Scenario, id: &str) -> bool {
+    let has_idle_snat_address = scenario.has(NatFromAddress) && has_lan_on_side_interface(scenario);
+    id == FindingId::DsrUnavailable.name() && falls_back_to_nat(scenario)
+        || id == FindingId::SnatAddressUnusable.name() && has_idle_snat_address
 }
 
 /// Returns how `naru status` names the cause of an outage in a scenario.
@@ -309,7 +337,9 @@ pub fn render_tables() -> String {
     text.extend(
         BLIND_SPOTS
             .iter()
-            .map(|(_, description)| format!("| {description} |\n")),
+            .map(|(_, description)| *description)
+            .chain([SILENT_LINK])
+            .map(|description| format!("| {description} |\n")),
     );
     text
 }
