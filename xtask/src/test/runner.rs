@@ -46,16 +46,19 @@ impl TestTier {
             Self::Model => run_model_tier(all, test_args),
             Self::Lan => run_lan_tier(all, test_args),
             Self::Scenarios => run_scenarios_tier(scope, test_args),
-            Self::Browser | Self::Control => {
+            Self::Browser => {
                 let bin_dir = host::build_debug_binaries()?;
                 let mut run = CargoTest::for_tier(self)?
                     .with_root_privileges()
                     .with_test_durations();
                 run.set_binary_dir(&bin_dir);
-                if self == Self::Control {
-                    let naru = Arch::HOST.build_static_naru(image::UNPUBLISHED_REPOSITORY)?;
-                    run.set_env("NARU_BIN", naru);
-                }
+                run.run_tests(test_args)
+            }
+            Self::Control => {
+                let bin_dir = host::build_debug_binaries()?;
+                let naru = Arch::HOST.build_static_naru(image::UNPUBLISHED_REPOSITORY)?;
+                let mut run = CargoTest::for_tier(self)?.with_root_privileges();
+                run.set_binary_dir(&bin_dir).set_env("NARU_BIN", naru);
                 run.run_tests(test_args)
             }
             Self::Cluster => cluster::run_cluster_tier(test_args),
