@@ -33,7 +33,7 @@ use lb_common::{
     neighbour::{self, NeighbourReport},
     next_hop, offload,
     port_range::PortRanges,
-    retry::{RETRY_RECORDS, RetryRecord},
+    retry::RecentFailures,
     stats::{CounterId, PerCpuCounterEntryOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
 };
@@ -318,9 +318,9 @@ pub static HALF_OPEN: SingleValueArray<HalfOpenFlowGrowth, HALF_OPEN_COUNTERS> =
 /// The fingerprints of the SYNs that the flood defence has dropped most recently.
 #[btf_map]
 pub static DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS> = Array::new();
-/// The TCP connections that have recently got another backend.
+/// The backends that have recently refused a flow, and the TCP connections that have got another backend.
 #[btf_map]
-pub static RETRIES: SingleValueArray<RetryRecord, RETRY_RECORDS> = SingleValueArray::new();
+pub static RETRIES: Array<RecentFailures, 1, MMAPABLE> = Array::new();
 /// The result of the last dry run, which `naru explain` reads.
 #[btf_map]
 pub static TRACE: Array<DryRunTrace, 1> = Array::new();

@@ -217,12 +217,18 @@ impl Backend {
         }
     }
 
+    /// Returns whether the backend gets the port that the client has asked for, as in a port range.
+    #[inline(always)]
+    pub const fn keeps_requested_port(&self) -> bool {
+        self.port.network_order() == 0
+    }
+
     /// Returns the port on which the backend receives a packet that the client sent to `requested`.
     #[inline(always)]
     pub const fn target_port_for(&self, requested: Port) -> Port {
-        match self.port.network_order() {
-            0 => requested,
-            _ => self.port,
+        match self.keeps_requested_port() {
+            true => requested,
+            false => self.port,
         }
     }
 

@@ -51,6 +51,13 @@ pub const fn has_expired(expires: u32, now: u32) -> bool {
     now.wrapping_sub(expires).cast_signed() > 0
 }
 
+/// Returns the number of ticks from `earlier` until `now`, using the low `bits` of both. The result is 0 on a CPU
+/// whose clock is still a tick before `earlier`.
+#[inline(always)]
+pub const fn count_ticks_since(earlier: u32, now: u32, bits: u32) -> u32 {
+    (now.wrapping_sub(earlier).wrapping_add(1) & ((1 << bits) - 1)).saturating_sub(1)
+}
+
 /// Returns the number of ticks from `now` until `expires`, using the low 24 bits of both. A result
 /// above [`MAX_TIMEOUT_TICKS`] means that the entry has expired.
 #[inline(always)]

@@ -12,6 +12,7 @@
 pub mod addr;
 pub mod affinity_link;
 pub mod attempt;
+pub mod avoidance;
 pub mod backend;
 mod bits;
 pub mod checksum;

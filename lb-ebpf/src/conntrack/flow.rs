@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        open_flows, pod_ip, snat, syn_flood,
+        failures, open_flows, pod_ip, snat, syn_flood,
         table::{self, TableEntrySnapshot},
     },
     maps::{
@@ -133,23 +133,27 @@ pub fn is_retry_due(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u3
     }
 }
 
-/// Returns whether a client's packet could start its flow anew, and finds it refused or unanswered.
+/// Returns whether a client's packet shows that its flow was refused or not answered. The SYN that follows
+/// a TCP reset is not among them: it starts a new flow, perhaps from another port.
 #[inline(always)]
 fn has_backend_failed(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
-    let is_refused = flow.state.contains(FlowState::BACKEND_RST);
-    if !headers.is_initial_syn() {
-        return is_refused & !headers.is_tcp() & (headers.fragment_kind != FragmentKind::Later);
+    if !headers.is_tcp() {
+        let is_refused = flow.state.contains(FlowState::BACKEND_RST);
+        return is_refused & (headers.fragment_kind != FragmentKind::Later);
     }
-    if !flow.state.precedes_data() {
+    if !flow.state.precedes_data() || flow.state.is_closing() {
         return false;
     }
     // With DSR, only the client's reset shows that the backend's node has intercepted a refusal. Silence shows
     // nothing, because a SYN-ACK may be on its way.
     if tuples.translated.protocol == 0 {
-        return flow.state.is_reset();
+        return headers.tcp_flags & tcp_flag::RST != 0;
     }
     // A SYN in the same tick may be the same packet, which XDP has left to TC.
-    is_refused | !flow.state.contains(FlowState::REPLIED) & (flow.idle_ticks(now, true) != 0)
+    headers.is_initial_syn()
+        & (headers.tcp_flags & tcp_flag::RST == 0)
+        & !flow.state.contains(FlowState::REPLIED)
+        & (flow.idle_ticks(now, true) != 0)
 }
 
 /// Returns whether a client acknowledges a SYN-ACK that has not passed this node, just after the VIP has moved.
@@ -525,6 +529,7 @@ pub fn refresh_flow_of_reply(
             return None;
         }
         let state = flow.state.after_backend_packet(flags);
+        failures::forget_refusal_on_first_reply(&flow, state);
         if update_flow_state_and_timeout(found, state, headers.is_tcp(), now) {
             reply_entry.record_timeout_refresh(now, state, headers.is_tcp());
         } else if !table::is_fingerprint_unchanged(&FLOWS, found) {

@@ -2,6 +2,7 @@
 
 pub mod attempts;
 pub mod entry;
+pub mod failures;
 pub mod flow;
 pub mod fragment;
 pub mod host_cache;

@@ -23,7 +23,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{
-        attempts, entry, flow,
+        attempts, entry, failures, flow,
         host_cache::{self, PassThroughCacheSlot},
         host_flow, syn_flood,
         table::{self, Prefetch},
@@ -402,6 +402,7 @@ fn reverse_nat_remote_backend_reply(
             return None;
         }
         reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
+        failures::forget_refusal_on_first_reply(&flow, state);
     }
     let scratch = Scratch::for_hook(ctx.hook).ok()?;
     let reply = reply_entry.rev_nat_data;

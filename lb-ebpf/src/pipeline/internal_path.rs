@@ -236,7 +236,7 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
     if plan.next_step == SlowPathStep::HandlePodIp {
         plan = handle_non_service_packet(ctx)?;
     } else if plan.next_step == SlowPathStep::SelectSlot {
-        plan = stage::select_slot(ctx)?;
+        plan = slow_path::select_backend(ctx)?;
     }
     let is_new_flow = matches!(
         plan.next_step,

@@ -37,7 +37,7 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         plan = stage::forward_to_previous_owner(ctx)?;
     }
     if plan.next_step == SlowPathStep::SelectSlot {
-        plan = stage::select_slot(ctx)?;
+        plan = select_backend(ctx)?;
     }
     if plan.next_step == SlowPathStep::NewLocalFlow {
         plan = stage::new_local_flow(ctx)?;
@@ -71,6 +71,16 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         stage::sample_attempt(ctx, scratch.new_flow.tracked_directions)?;
     }
     Ok(plan)
+}
+
+/// Runs the stages that choose the backend of a new flow.
+#[inline(always)]
+pub fn select_backend(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+    let plan = stage::select_slot(ctx)?;
+    match plan.next_step {
+        SlowPathStep::SelectAfterRefusal => stage::select_after_refusal(ctx),
+        _ => Ok(plan),
+    }
 }
 
 /// Gives a flow whose backend has failed another one, or else repeats the stage `look_up_flow`.

@@ -543,6 +543,15 @@ stage! {
 }
 
 stage! {
+    /// Chooses the backend for a new flow shortly after a refusal, which may rule some out.
+    select_after_refusal = naru_xdp_select_after_refusal, naru_tc_select_after_refusal,
+    |frame, headers, scratch| {
+        retry::select_after_refusal(frame.context(), headers, scratch);
+        Ok(SlowPathStep::NewLocalFlow.into_intermediate_plan())
+    }
+}
+
+stage! {
     /// Resolves the selected backend, and creates the flow if the backend is local and needs no
     /// SNAT.
     new_local_flow = naru_xdp_new_local_flow, naru_tc_new_local_flow,

@@ -1,9 +1,13 @@
 //! The load-balancing algorithm `least-connections`, which picks the backend with the fewest open flows
 //! for its weight.
 
-use lb_common::SlotTable;
+use lb_common::{SlotTable, avoidance::Arrival};
 
-use crate::{conntrack::open_flows, packet::view::hide_from_optimiser, service::slots};
+use crate::{
+    conntrack::open_flows,
+    packet::view::hide_from_optimiser,
+    service::{avoidance, slots},
+};
 
 /// The number of consecutive round-robin slots among whose backends the least loaded one is chosen. The
 /// limit bounds the time spent on a new flow.
@@ -11,10 +15,10 @@ const MAX_COMPARED_SLOTS: u32 = 32;
 
 /// Returns the index of the slot whose backend has the fewest open flows for its weight, among up to 32
 /// slots starting at `first`. The earliest slot wins a tie, so idle backends take turns as in weighted
-/// round robin.
+/// round robin. The backends that `arrival` avoids are left out.
 #[inline(always)]
-pub fn select_least_loaded_slot(table: SlotTable, first: u32) -> u32 {
-    naru_select_least_loaded_slot(table.0, first)
+pub fn select_least_loaded_slot(table: SlotTable, first: u32, arrival: Arrival) -> u32 {
+    naru_select_least_loaded_slot(table.0, first, arrival.0)
 }
 
 /// Returns the index of the slot whose backend has the fewest open flows for its weight, for
@@ -22,7 +26,7 @@ pub fn select_least_loaded_slot(table: SlotTable, first: u32) -> u32 {
 /// for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
+extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32, arrival: u64) -> u32 {
     let table = SlotTable(table);
     let (mut best, mut best_load) = (first, u64::MAX);
     for distance in 0..u64::from(MAX_COMPARED_SLOTS) {
@@ -33,7 +37,7 @@ extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
         let Some(index) = first.wrapping_add(distance as u32).checked_rem(table.len()) else {
             break;
         };
-        let load = naru_read_load_of_slot(table.0, index);
+        let load = naru_read_load_of_slot(table.0, index, arrival);
         if load < best_load {
             (best, best_load) = (index, load);
         }
@@ -45,8 +49,10 @@ extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32) -> u32 {
 /// function, so that its branches do not multiply in the loop.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_read_load_of_slot(table: u64, index: u32) -> u64 {
+extern "C" fn naru_read_load_of_slot(table: u64, index: u32, arrival: u64) -> u64 {
     let slot = slots::read_backend_slot(SlotTable(table), index);
-    slot.and_then(|slot| open_flows::read_weighted_open_flows(slot.current_backend()))
+    slot.map(|slot| slot.current_backend())
+        .filter(|backend| !avoidance::is_avoided(*backend, Arrival(arrival)))
+        .and_then(open_flows::read_weighted_open_flows)
         .unwrap_or(u64::MAX)
 }

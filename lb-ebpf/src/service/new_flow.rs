@@ -2,8 +2,8 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, Hook, NodePortState,
-    Slot, SlotTable, SnatSource, Tuple, Verdict, config::MAX_SERVICES, device::DeviceFlags,
-    service::dsr_lookup_table_index,
+    Slot, SlotTable, SnatSource, Tuple, Verdict, avoidance::Arrival, config::MAX_SERVICES,
+    device::DeviceFlags, service::dsr_lookup_table_index,
 };
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         headers::{FragmentKind, Headers, PayloadKind},
     },
     service::{
-        affinity, least_connections, retry,
+        affinity, avoidance, least_connections, retry,
         slots::{self, BackendSlotWithIndex},
     },
     support::{
@@ -300,6 +300,7 @@ pub fn select_slot(
         return Err(Verdict::HostPort);
     }
     let is_round_robin = !table.is_hash_based();
+    let may_skip_backends = avoidance::may_skip_backends(table, arrival_time_ticks);
     let is_eligible =
         |backend: &&Backend| is_dsr_from_peer_node == 0 || backend.mode() == ForwardingMode::Local;
     let previous_backend =
@@ -356,21 +357,24 @@ pub fn select_slot(
         }
         return Ok(plan_reset_or_port_unreachable(headers));
     }
+    selection.sticky_backend_override = preferred.map_or(BackendId::NONE, |backend| backend.id);
+    selection.slot_table_index = table_index;
+    selection.needs_flow_entry = needs_flow_entry.into();
     selection.slot_index = match preferred {
         // A preferred backend does not advance the round-robin counter.
         Some(_) => 0,
+        None if may_skip_backends => {
+            return Ok(SlowPathStep::SelectAfterRefusal.into_intermediate_plan());
+        }
         None if is_round_robin => {
             let next = slots::next_round_robin_slot(table_index, table);
             match table.uses_least_connections() {
-                true => least_connections::select_least_loaded_slot(table, next),
+                true => least_connections::select_least_loaded_slot(table, next, Arrival::NONE),
                 false => next,
             }
         }
         None => slots::maglev_slot_for_tuple(&headers.tuple, table).index,
     };
-    selection.sticky_backend_override = preferred.map_or(BackendId::NONE, |backend| backend.id);
-    selection.slot_table_index = table_index;
-    selection.needs_flow_entry = needs_flow_entry.into();
     Ok(SlowPathStep::NewLocalFlow.into_intermediate_plan())
 }
 

@@ -1,28 +1,25 @@
 //! Gives a flow another backend if its own refuses it or does not answer. [`lb_common::retry`] describes
 //! the method.
 
-use aya_ebpf::helpers::generated::bpf_get_prandom_u32;
 use lb_common::{
-    BackendId, Flow, FlowOrigin, FlowState, FlowTuples, Protocol, SlotTable,
+    BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode, Protocol, SlotTable,
+    avoidance::{Arrival, Evidence},
     flow::tcp_flag,
-    retry::{RetryKey, RetryRecord, RetryStage},
+    retry::{RetryKey, RetryStage},
     service::dsr_lookup_table_index,
 };
 
 use crate::{
-    conntrack::{attempts, entry, flow, table},
-    maps::{RETRIES, is_dry_run},
+    conntrack::{attempts, entry, failures, flow, table},
+    maps::is_dry_run,
     packet::{
         frame::{Context, Frame},
         headers::{Headers, PayloadKind},
         protocol::{TCP_ACKNOWLEDGEMENT_OFFSET, icmp_port_unreachable_type_and_code},
     },
-    service::slots,
-    support::{block, counters, plan::SlowPathStep, scratch::Scratch},
+    service::{avoidance, least_connections, slots},
+    support::{counters, plan::SlowPathStep, scratch::Scratch},
 };
-
-/// The number of slots that are searched for another backend.
-const MAX_SEARCHED_SLOTS: u32 = 256;
 
 /// Returns whether a packet may be the one with which a backend refuses a flow.
 #[inline(always)]
@@ -52,16 +49,27 @@ pub fn intercept_refusal<F: Frame>(
         scratch.reply_tuple = headers.tuple.copy_by_words();
     }
     let (found, tuples) = entry::find_flow_by_reply(&scratch.with_compiler_barrier().reply_tuple)?;
-    let flow = Flow::from_entry(found.entry);
-    if is_dry_run() || !is_icmp && !flow.state.precedes_data() {
+    let (flow, now) = (Flow::from_entry(found.entry), flow::flow_clock_now());
+    let table = slots::lookup_slot_table(read_service_index(tuples));
+    let is_refusable = is_icmp || flow.state.precedes_data();
+    if is_dry_run() || !is_refusable || flow.is_expired(now) || !table.allows_retries() {
         return None;
     }
-    flow::lookup_backend(flow.backend)?;
-    select_other_backend(read_service_index(tuples), flow.backend)?;
+    let backend = flow::lookup_backend(flow.backend)?;
     if is_icmp {
         let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
-        flow::update_flow_state_and_timeout(found, state, false, flow::flow_clock_now());
+        flow::update_flow_state_and_timeout(found, state, false, now);
+    }
+    let arrival = Arrival::new(&tuples.original.src, now);
+    failures::record_refusal(backend, arrival, Evidence::BackendPacket);
+    if is_icmp {
         return Some(());
+    }
+    let other = avoidance::find_other_slot(table, flow.backend, &tuples.original, now)?;
+    // A firewall that changes sequence numbers makes each repeat a new connection, which only this ends.
+    // During a quick restart, the retry is worth it: the avoided backend may be back already.
+    if other.is_avoided && failures::read_refusal(flow.backend).is_persistent() {
+        return None;
     }
     let offset = headers.l4_offset() + TCP_ACKNOWLEDGEMENT_OFFSET;
     let [acknowledgement, flags_and_window] = frame.context().view.load::<[u32; 2]>(offset)?;
@@ -71,16 +79,32 @@ pub fn intercept_refusal<F: Frame>(
         initial_sequence_number,
         table::hash_secret(),
     );
-    let stage = block::read_element(&RETRIES, key.record_index())?.find_stage(key);
-    if matches!(
-        stage,
-        Some(RetryStage::AfterRefusal | RetryStage::Exhausted)
-    ) {
+    if !try_retry_after_refusal(key, flow.backend, now) {
         return None;
     }
+    attempts::record_retry_in_sample(&tuples.original, &flow);
     let flags_and_window = clear_rst_flag(u32::from_be(flags_and_window));
     let words = [initial_sequence_number.to_be(), flags_and_window.to_be()];
     frame.write_bytes_at(offset, words).ok()
+}
+
+/// Records that `backend` has refused the connection `key`. Returns whether the client is to repeat its SYN.
+#[inline(always)]
+fn try_retry_after_refusal(key: RetryKey, backend: BackendId, now: u32) -> bool {
+    failures::announce_refusal(now);
+    let Some(retry) = failures::find_retry(key, now) else {
+        failures::record_retry(key, RetryStage::AfterRefusal, backend, now);
+        return true;
+    };
+    if retry.stage == RetryStage::Exhausted {
+        return false;
+    }
+    // The SYN was duplicated, or several connections have the same sequence number.
+    if retry.first_backend == backend {
+        return retry.is_recent;
+    }
+    failures::record_retry(key, RetryStage::Exhausted, retry.first_backend, now);
+    retry.stage == RetryStage::AfterSilence
 }
 
 /// Clears RST in the word of a TCP header that has the flags and the window. The window gains what that flag
@@ -92,6 +116,56 @@ fn clear_rst_flag(flags_and_window: u32) -> u32 {
     ((flags_and_window >> 16) - rst) << 16 | ((window & 0xffff) + (window >> 16))
 }
 
+/// Selects the backend of a new flow while [`avoidance::may_skip_backends`] holds, from the table in
+/// [`Scratch::selection`].
+#[inline(always)]
+pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) {
+    let (now, selection) = (
+        scratch.classification.arrival_time_ticks,
+        &mut scratch.selection,
+    );
+    let table = slots::lookup_slot_table(selection.slot_table_index);
+    if headers.is_initial_syn()
+        && let Some(backend) = select_backend_for_repeated_syn(ctx, headers, table, now)
+    {
+        counters::count_retry();
+        selection.sticky_backend_override = backend;
+        return;
+    }
+    let arrival = Arrival::new(&headers.tuple.src, now);
+    let turn = avoidance::take_next_usable_turn(selection.slot_table_index, table, arrival);
+    // If all backends are avoided they take turns, because one that still refuses has the fewest connections.
+    selection.slot_index = match table.uses_least_connections() && !turn.is_avoided {
+        true => least_connections::select_least_loaded_slot(table, turn.index, arrival),
+        false => turn.index,
+    };
+}
+
+/// Returns the backend for a SYN that starts a new flow, if the client repeats it after a refusal.
+#[inline(always)]
+fn select_backend_for_repeated_syn(
+    ctx: Context<'_>,
+    headers: &Headers,
+    table: SlotTable,
+    now: u32,
+) -> Option<BackendId> {
+    let key = compute_retry_key(ctx, headers);
+    let retry = failures::find_retry(key, now).filter(|retry| retry.is_recent)?;
+    let first = flow::lookup_healthy_backend(retry.first_backend)?;
+    if retry.stage == RetryStage::Exhausted {
+        return Some(first.id);
+    }
+    if retry.stage == RetryStage::AfterRefusal && first.mode() == ForwardingMode::Dsr {
+        let arrival = Arrival::new(&headers.tuple.src, now);
+        failures::record_refusal(first, arrival, Evidence::ClientReset);
+    }
+    let other = select_other_backend(table, first.id, headers, now);
+    if other.is_none() {
+        failures::record_retry(key, RetryStage::Exhausted, first.id, now);
+    }
+    other
+}
+
 /// Decides what becomes of a flow for which [`flow::is_retry_due`] holds, and returns the next step:
 /// `NewLocalFlow` with the backend in [`Scratch::selection`], `SelectSlot` to start anew, or `LookupFlow` to
 /// stay with the present backend.
@@ -100,14 +174,20 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
     let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
         return SlowPathStep::SelectSlot;
     };
-    let flow = Flow::from_entry(found.entry);
-    // The backend may have answered on another CPU since the lookup.
-    if !flow::is_retry_due(
-        headers,
-        &flow,
-        tuples,
+    let (flow, now) = (
+        Flow::from_entry(found.entry),
         scratch.classification.arrival_time_ticks,
-    ) {
+    );
+    // The backend may have answered on another CPU since the lookup.
+    if !flow::is_retry_due(headers, &flow, tuples, now) {
+        return SlowPathStep::LookupFlow;
+    }
+    if headers.tcp_flags & tcp_flag::RST != 0 {
+        // A reset has the sequence number that it was asked for (RFC 9293 section 3.10.7.3). So only one that
+        // answers an intercepted refusal has that of the SYN, and the record of any other finds no SYN.
+        try_retry_after_refusal(compute_retry_key(ctx, headers), flow.backend, now);
+        let state = FlowState(flow.state.0 | FlowState::CLIENT_RST.0);
+        flow::update_flow_state_and_timeout(found, state, true, now);
         return SlowPathStep::LookupFlow;
     }
     scratch.selection.needs_flow_entry = 1;
@@ -115,16 +195,14 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
         true => dsr_lookup_table_index(read_service_index(tuples)),
         false => read_service_index(tuples),
     };
-    let next = select_next_backend(ctx, headers, &flow, scratch.selection.slot_table_index);
+    let table = slots::lookup_slot_table(scratch.selection.slot_table_index);
+    let next = select_next_backend(ctx, headers, flow.backend, table, now);
     scratch.selection.sticky_backend_override = next.unwrap_or(BackendId::NONE);
     let scratch = scratch.with_compiler_barrier();
     if !scratch.selection.sticky_backend_override.is_none()
         && entry::try_remove_unchanged_flow(found, tuples)
     {
-        // With DSR, the node that has seen the backend's answer reports it.
-        if flow.state.contains(FlowState::BACKEND_RST) || !flow.state.is_reset() {
-            attempts::record_retry_in_sample(&headers.tuple, &flow);
-        }
+        attempts::record_retry_in_sample(&headers.tuple, &flow);
         counters::count_retry();
         return SlowPathStep::NewLocalFlow;
     }
@@ -132,46 +210,45 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
         return SlowPathStep::SelectSlot;
     }
     // With its timeout restarted, the flow is no longer overdue at the next lookup.
-    flow::update_flow_state_and_timeout(
-        found,
-        flow.state,
-        true,
-        scratch.classification.arrival_time_ticks,
-    );
+    flow::update_flow_state_and_timeout(found, flow.state, true, now);
     SlowPathStep::LookupFlow
 }
 
-/// Returns the backend that a failed flow tries next, and records the progress of a TCP connection.
+/// Returns the backend that a refused UDP flow or an unanswered SYN tries after `failed`, and records the
+/// progress of a TCP connection.
 #[inline(always)]
 fn select_next_backend(
     ctx: Context<'_>,
     headers: &Headers,
-    flow: &Flow,
-    table_index: u32,
+    failed: BackendId,
+    table: SlotTable,
+    now: u32,
 ) -> Option<BackendId> {
     // The flow of a backend that is known to have failed starts anew, and keeps its retry.
-    flow::lookup_healthy_backend(flow.backend)?;
-    if entry::is_insert_paused(headers, flow::flow_clock_now()) {
+    flow::lookup_healthy_backend(failed)?;
+    if entry::is_insert_paused(headers, now) {
         return None;
     }
-    let other = select_other_backend(table_index, flow.backend);
-    if !headers.is_tcp() {
-        return other;
+    if headers.is_tcp() {
+        let key = compute_retry_key(ctx, headers);
+        match failures::find_retry(key, now) {
+            None => failures::record_retry(key, RetryStage::AfterSilence, failed, now),
+            Some(retry) if retry.stage == RetryStage::Exhausted => return None,
+            // Several connections have the same sequence number.
+            Some(retry) if retry.first_backend == failed => {}
+            Some(retry) => {
+                failures::record_retry(key, RetryStage::Exhausted, retry.first_backend, now);
+                return flow::lookup_healthy_backend(retry.first_backend).map(|first| first.id);
+            }
+        }
     }
+    select_other_backend(table, failed, headers, now)
+}
+
+#[inline(always)]
+fn compute_retry_key(ctx: Context<'_>, headers: &Headers) -> RetryKey {
     let sequence_number = attempts::read_sequence_number(ctx, headers.l4_offset());
-    let key = RetryKey::new(&headers.tuple, sequence_number, table::hash_secret());
-    // SAFETY: the pointer is to one word of a map value.
-    let record = unsafe { &mut *block::element_ptr(&RETRIES, key.record_index())? };
-    let previous = *record;
-    let (stage, next) = match (previous.find_stage(key), other, flow.state.is_reset()) {
-        (None, Some(_), true) => (RetryStage::AfterRefusal, other),
-        (None, Some(_), false) => (RetryStage::AfterSilence, other),
-        (None, None, true) => (RetryStage::Exhausted, None),
-        (None, None, false) | (Some(RetryStage::Exhausted), ..) => return None,
-        (Some(_), ..) => (RetryStage::Exhausted, Some(previous.first_backend())),
-    };
-    *record = RetryRecord::new(key, stage, flow.backend);
-    next.filter(|id| flow::lookup_healthy_backend(*id).is_some())
+    RetryKey::new(&headers.tuple, sequence_number, table::hash_secret())
 }
 
 #[inline(always)]
@@ -179,46 +256,17 @@ fn read_service_index(tuples: &FlowTuples) -> u32 {
     FlowOrigin::unpack_origin_and_service_index(tuples.service_index).1
 }
 
-/// Returns a backend of a slot table other than `failed`, if the table allows retries. The table has only
-/// the backends that a new flow could get.
+/// Returns a backend of `table` other than `failed`, and if possible one that the client does not avoid.
 #[inline(always)]
-fn select_other_backend(table_index: u32, failed: BackendId) -> Option<BackendId> {
-    Some(BackendId(naru_select_other_backend(table_index, failed.0))).filter(|id| *id != failed)
-}
-
-/// Returns `failed` if it finds no other backend. The choice is random: if it advanced the round robin of two
-/// backends, every client would try the failing one first.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_select_other_backend(table_index: u32, failed: u32) -> u32 {
-    let table = slots::lookup_slot_table(table_index);
-    if !table.allows_retries() {
-        return failed;
-    }
-    // SAFETY: the helper takes no arguments.
-    let mut position = unsafe { bpf_get_prandom_u32() } >> 1;
-    // The search runs in either direction, so that both neighbours of the failed backend share its slots.
-    let stride = 1 + (position >> 30) * (table.len() - 2);
-    for _ in 0..MAX_SEARCHED_SLOTS {
-        let backend = naru_read_backend_of_slot(table.0, position);
-        if backend != failed {
-            return backend;
-        }
-        position = position.wrapping_add(stride);
-    }
-    failed
-}
-
-/// Returns the backend at `position` modulo the table's length. It is a global function, so that its branches
-/// do not multiply in the loop.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_read_backend_of_slot(table: u64, position: u32) -> u32 {
-    let table = SlotTable(table);
-    let slot = position
-        .checked_rem(table.len())
-        .and_then(|index| slots::read_backend_slot(table, index));
-    slot.unwrap_or_default().current_backend().0
+fn select_other_backend(
+    table: SlotTable,
+    failed: BackendId,
+    headers: &Headers,
+    now: u32,
+) -> Option<BackendId> {
+    let other = avoidance::find_other_slot(table, failed, &headers.tuple, now)?;
+    let backend = slots::read_backend_slot(table, other.index)?.current_backend();
+    flow::lookup_healthy_backend(backend).map(|backend| backend.id)
 }
 
 /// Excludes a new flow from retries if its SYN has data, as with TCP Fast Open. A backend may act on that

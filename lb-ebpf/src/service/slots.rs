@@ -75,6 +75,17 @@ pub fn next_round_robin_slot(table_index: u32, table: SlotTable) -> u32 {
     sequence.checked_rem(table.len().into()).unwrap_or(0) as u32
 }
 
+/// Advances the round-robin counter of the table at `table_index` in `SERVICES` by `count` turns.
+#[inline(always)]
+pub fn skip_round_robin_turns(table_index: u32, count: u32) {
+    if let Some(counter) = RR_COUNTERS.get_ptr_mut(table_index)
+        && count != 0
+        && !is_dry_run()
+    {
+        atomic::fetch_add(counter, count.into());
+    }
+}
+
 /// Returns the slot at `index` in a service's slot table, or `None` if the index is out of range.
 #[inline(always)]
 pub fn read_backend_slot(table: SlotTable, index: u32) -> Option<Slot> {

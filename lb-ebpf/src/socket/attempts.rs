@@ -1,22 +1,29 @@
-//! Samples the connection attempts of TCP sockets whose `connect()` was rewritten to a backend's
-//! address. Their packets carry no frontend address, so `sock_ops` callbacks report the handshake and
-//! the retransmissions. [`lb_common::attempt`] describes the method.
+//! Follows the connection attempts of TCP sockets whose `connect()` was rewritten to a backend's
+//! address, for [`lb_common::attempt`] and [`lb_common::avoidance`]. Their packets carry no frontend address,
+//! so `sock_ops` callbacks report the handshake and the retransmissions.
 
 use aya_ebpf::{
     bindings::{
         BPF_SOCK_OPS_RTO_CB, BPF_SOCK_OPS_RTO_CB_FLAG, BPF_SOCK_OPS_STATE_CB,
-        BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_ESTABLISHED,
-        BPF_TCP_SYN_SENT,
+        BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE,
+        BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT,
     },
+    helpers::generated::bpf_get_netns_cookie,
     macros::sock_ops,
     programs::SockOpsContext,
 };
 use lb_common::{
     Addr, Family, FlowState, Frontend, Port, Protocol, SocketTranslation, Tuple,
     attempt::ConnectionAttemptSample,
+    avoidance::{Arrival, Evidence},
 };
 
-use crate::{conntrack::attempts, internal::frontend, socket::translate};
+use crate::{
+    conntrack::{attempts, failures, flow},
+    internal::frontend,
+    service::slots,
+    socket::translate,
+};
 
 const TCP: u8 = Protocol::Tcp as u8;
 /// The return value of a `sock_ops` program that changes neither TCP's behaviour nor the results of
@@ -35,7 +42,7 @@ macro_rules! read_field {
 #[sock_ops]
 fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
     match ctx.op() {
-        BPF_SOCK_OPS_TCP_CONNECT_CB => start_connection_attempt_sample(&ctx),
+        BPF_SOCK_OPS_TCP_CONNECT_CB => watch_handshake(&ctx),
         BPF_SOCK_OPS_RTO_CB => count_retransmission(&ctx),
         BPF_SOCK_OPS_STATE_CB => record_end_of_handshake(&ctx),
         _ => None,
@@ -43,17 +50,29 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
     CONTINUE
 }
 
-/// Records a connecting socket as a sampled connection attempt, if its backend is due for a sample.
-/// Only then does it enable the socket's callbacks for retransmission timeouts and state changes.
+/// Enables the callback for the state changes of a connecting socket that has got a backend.
 #[inline(always)]
-fn start_connection_attempt_sample(ctx: &SockOpsContext) -> Option<()> {
-    let (peer, client_port) = (lookup_connect_translation(ctx)?, read_client_port(ctx));
+fn watch_handshake(ctx: &SockOpsContext) -> Option<()> {
+    let peer = lookup_connect_translation(ctx)?;
+    enable_callback(ctx, BPF_SOCK_OPS_STATE_CB_FLAG)?;
+    start_connection_attempt_sample(ctx, peer)
+}
+
+#[inline(always)]
+fn enable_callback(ctx: &SockOpsContext, flag: u32) -> Option<()> {
+    ctx.set_cb_flags((ctx.cb_flags() | flag) as i32).ok()
+}
+
+/// Records a connecting socket as a sampled connection attempt, if its backend is due for a sample.
+/// Only then does it enable the socket's callback for retransmission timeouts.
+#[inline(always)]
+fn start_connection_attempt_sample(ctx: &SockOpsContext, peer: &SocketTranslation) -> Option<()> {
+    let client_port = read_client_port(ctx);
     let now = attempts::read_clock_for_attempt_samples();
     // No packet looks for the sample of a socket, so any tag will do.
     let sample = attempts::reserve_sample(peer.backend, client_port, 0, now)?;
-    let service = frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))?;
-    let callbacks = ctx.cb_flags() | BPF_SOCK_OPS_RTO_CB_FLAG | BPF_SOCK_OPS_STATE_CB_FLAG;
-    ctx.set_cb_flags(callbacks as i32).ok()?;
+    let service = lookup_service_index(peer)?;
+    enable_callback(ctx, BPF_SOCK_OPS_RTO_CB_FLAG)?;
     let ipv4_client = Addr::from_v4_word(read_field!(ctx.local_ip4));
     let client = match peer.addr.family() {
         Family::V4 => ipv4_client,
@@ -93,10 +112,31 @@ fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
 fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
     let outcome = match (ctx.arg(0), ctx.arg(1)) {
         (BPF_TCP_SYN_SENT, BPF_TCP_ESTABLISHED) => FlowState::CONFIRMED,
-        (BPF_TCP_SYN_SENT, _) if read_field!(ctx.segs_in) != 0 => FlowState::BACKEND_RST,
+        (BPF_TCP_SYN_SENT, BPF_TCP_CLOSE) if read_field!(ctx.segs_in) != 0 => {
+            FlowState::BACKEND_RST
+        }
         _ => return None,
     };
-    find_sample_of_socket(ctx).map(|sample| sample.state = outcome)
+    if let Some(sample) = find_sample_of_socket(ctx) {
+        sample.state = outcome;
+    }
+    let peer = lookup_connect_translation(ctx)?;
+    if outcome == FlowState::CONFIRMED {
+        failures::forget_refusal(peer.backend);
+    } else if slots::lookup_slot_table(lookup_service_index(peer)?).allows_retries() {
+        // SAFETY: the helper gets this program's context.
+        let cookie = unsafe { bpf_get_netns_cookie(ctx.ops.cast()) };
+        let client = translate::identify_client_by_netns(cookie);
+        let arrival = Arrival::new(&client, flow::flow_clock_now());
+        let backend = flow::lookup_backend(peer.backend)?;
+        failures::record_refusal(backend, arrival, Evidence::Socket);
+    }
+    Some(())
+}
+
+#[inline(always)]
+fn lookup_service_index(peer: &SocketTranslation) -> Option<u32> {
+    frontend::lookup_service_index(&mut Frontend::new(peer.addr, peer.port, TCP))
 }
 
 /// Returns the sampled connection attempt of this socket, or `None` if it was not sampled or another

@@ -23,7 +23,7 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, Backend, Family, Frontend, Port, Protocol, Setting, SocketKey, SocketTranslation, Tuple,
-    hash, internal::PodsWithTcPrograms, socket::DatagramPeer,
+    avoidance::Arrival, hash, internal::PodsWithTcPrograms, socket::DatagramPeer,
 };
 
 use crate::{
@@ -34,7 +34,7 @@ use crate::{
         frontend::{self, FrontendKind},
     },
     maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
-    service::{affinity, slots},
+    service::{affinity, avoidance, slots},
     support::{addresses::is_loopback, counters},
 };
 
@@ -113,6 +113,13 @@ pub fn find_connect_translation(socket: *mut bpf_sock) -> Option<&'static Socket
             .cast::<SocketTranslation>()
             .as_ref()
     }
+}
+
+/// Returns the address that stands for all sockets of the network namespace with this `cookie`, which may not
+/// have a source address yet. No real source address has its prefix.
+#[inline(always)]
+pub const fn identify_client_by_netns(cookie: u64) -> Addr {
+    Addr::from_words([u32::MAX, u32::MAX, cookie as u32, (cookie >> 32) as u32])
 }
 
 /// Makes the system call fail with `errno`.
@@ -218,16 +225,14 @@ impl SockAddrSyscall {
         coverage.pod_has_tc_programs(now, now)
     }
 
-    /// Selects a backend for a new flow. Session affinity identifies the client by its network
-    /// namespace, because the socket may not have a source address yet.
+    /// Selects a backend for a new flow.
     #[inline(always)]
     fn select_backend(&self, service: u32) -> Option<&'static Backend> {
         let table = slots::lookup_slot_table(service);
         let cookie = self.netns_cookie();
         // SAFETY: the helper takes no arguments.
         let random = unsafe { bpf_get_prandom_u32() };
-        // Build a pseudo-address from the cookie, with a prefix that no real source address has.
-        let client = Addr::from_words([u32::MAX, u32::MAX, cookie as u32, (cookie >> 32) as u32]);
+        let client = identify_client_by_netns(cookie);
         let now = flow::flow_clock_now();
         let mut affinity_backend = affinity::lookup_affinity(client, service, table, now);
         let mut index = if affinity_backend.is_some() {
@@ -236,6 +241,8 @@ impl SockAddrSyscall {
             return None;
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())
+        } else if avoidance::may_skip_backends(table, now) {
+            avoidance::take_next_usable_turn(service, table, Arrival::new(&client, now)).index
         } else {
             slots::next_round_robin_slot(service, table)
         };

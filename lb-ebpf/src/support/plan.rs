@@ -34,6 +34,8 @@ pub enum SlowPathStep {
     /// Choose the backend for a flow without a flow entry, from the service's Maglev or round-robin
     /// table or by session affinity.
     SelectSlot,
+    /// Choose the backend for a new flow shortly after a refusal, which may rule some out.
+    SelectAfterRefusal,
     /// Resolve the selected backend, and create the flow if the backend is local and needs no SNAT.
     NewLocalFlow,
     /// Create a flow that needs SNAT or whose backend is on another node.

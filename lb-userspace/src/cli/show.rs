@@ -208,7 +208,11 @@ fn print_backends(backends: &[Backend]) {
             backend.name.clone().unwrap_or_else(|| "-".to_owned()),
             backend.node.clone().unwrap_or_else(|| "-".to_owned()),
             backend.forwarding_mode.clone(),
-            backend.condition.clone(),
+            match backend.avoided_by.as_deref() {
+                None => backend.condition.clone(),
+                Some("one-client") => format!("{}, avoided by one client", backend.condition),
+                Some(_) => format!("{}, avoided", backend.condition),
+            },
             backend
                 .health
                 .as_ref()

@@ -533,6 +533,10 @@ pub struct Backend {
     /// `draining` (according to the source), `unhealthy` (failed its health checks), `lost` (its
     /// node is down) or `drained` (by `naru drain`).
     pub condition: String,
+    /// The clients whose new flows avoid the backend on this node, because it has just refused a flow:
+    /// `one-client` or `all-clients`.
+    #[serde(default)]
+    pub avoided_by: Option<String>,
     /// The result of the backend's health checks. `None` if the service has no health check.
     pub health: Option<HealthCheckStatus>,
     /// The backend's ID in the BPF maps: its index, and a generation number that distinguishes it

@@ -2,10 +2,14 @@
 
 serve NAME      answers TCP and UDP on port 8080 with NAME, the client's address and the request
 ask PROTOCOL ADDRESS PORT SIZE      prints the server's name and the address that it has seen
+lwip ADDRESS PORT...      connects eight times to each port with lwIP on tap0, first four at once, and prints the results
 link-taps NAME NAME      creates two tap devices and passes frames between them, as a hypervisor does
 clear-protocols      removes Naru's IFA_PROTO from all addresses, and prints their number
 """
+import concurrent.futures
 import contextlib
+import ctypes
+import errno
 import fcntl
 import os
 import select
@@ -55,6 +59,36 @@ def ask(protocol, address, port, size):
     print(head.decode())
 
 
+def connect_with_lwip(address, *ports):
+    os.environ["PRECONFIGURED_TAPIF"] = "tap0"
+    lwip = ctypes.CDLL("liblwip.so.0", use_errno=True)
+    interface, is_up = ctypes.create_string_buffer(4096), threading.Event()
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_void_p)
+    def add_interface(_):
+        own, mask, gateway = map(socket.inet_aton, ("10.9.0.2", "255.255.255.0", "10.9.0.1"))
+        lwip.netif_add(interface, own, mask, gateway, None, lwip.tapif_init, lwip.tcpip_input)
+        for step in (lwip.netif_set_default, lwip.netif_set_link_up, lwip.netif_set_up):
+            step(interface)
+        is_up.set()
+
+    def connect(port):
+        peer = struct.pack("H", socket.AF_INET) + struct.pack("!H4s8x", int(port), socket.inet_aton(address))
+        client = lwip.lwip_socket(socket.AF_INET, socket.SOCK_STREAM, 0)
+        result = errno.errorcode[ctypes.get_errno()] if lwip.lwip_connect(client, peer, len(peer)) else "served"
+        lwip.lwip_close(client)
+        return result
+
+    lwip.tcpip_init(add_interface, None)
+    is_up.wait()
+    for port in ports:
+        with concurrent.futures.ThreadPoolExecutor(4) as pool:
+            results = list(pool.map(connect, [port] * 4))
+        print(*sorted({*results, *map(connect, [port] * 4)}), flush=True)
+    # The threads of lwIP never end.
+    os._exit(0)
+
+
 def link_taps(*names):
     set_interface, tap_without_header = 0x400454CA, 0x1002
     taps = [os.open("/dev/net/tun", os.O_RDWR) for _ in names]
@@ -86,5 +120,11 @@ def clear_protocols():
     print(len(marked))
 
 
-COMMANDS = {"serve": lambda _: serve(), "ask": ask, "link-taps": link_taps, "clear-protocols": clear_protocols}
+COMMANDS = {
+    "serve": lambda _: serve(),
+    "ask": ask,
+    "lwip": connect_with_lwip,
+    "link-taps": link_taps,
+    "clear-protocols": clear_protocols,
+}
 COMMANDS[sys.argv[1]](*sys.argv[2:])

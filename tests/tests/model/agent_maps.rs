@@ -23,6 +23,7 @@ use crate::{
 pub(crate) struct AgentMaps {
     services: MmapArray,
     slots: MmapArray,
+    hash_secret: MmapArray,
     local_backends: HashMap<MapData, Frontend, LocalBackend>,
     /// The indices in `SERVICES` of the slot tables that may be in use.
     table_indices: BTreeSet<u32>,
@@ -33,6 +34,7 @@ impl AgentMaps {
         Self {
             services: MmapArray::open(pin_dir, "SERVICES", MAX_TABLES),
             slots: MmapArray::open(pin_dir, "SLOTS", MAX_SLOTS),
+            hash_secret: MmapArray::open(pin_dir, "SECRET", 1),
             local_backends: pin_dir.open_map("PRIMARIES"),
             table_indices: BTreeSet::new(),
         }
@@ -66,6 +68,7 @@ impl AgentMaps {
         AgentMapSnapshot {
             slot_tables: tables.collect(),
             local_backends: local_backends.collect(),
+            hash_secret: self.hash_secret.get(0),
         }
     }
 

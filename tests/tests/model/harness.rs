@@ -15,7 +15,7 @@ use crate::{
     common::{node::create_interfaces, variant::Variant, veths::create_veths},
     generate::ScenarioGenerator,
     loaded_program::LoadedProgram,
-    reference::state::{COVERAGE_POINTS, INTERNAL_COVERAGE_POINTS},
+    reference::state::{COVERAGE_POINTS, INTERNAL_COVERAGE_POINTS, RETRY_COVERAGE_POINTS},
     rng::Rng,
     run::{self, Difference, RefusalThrottle, ScenarioError, ScenarioRun},
     scenario::{self, Step},
@@ -148,11 +148,13 @@ impl Harness {
         println!("{}", format_coverage(&coverage));
         let missing = match has_internal_clients {
             true if sent >= INTERNAL_COVERAGE_PACKETS => {
-                missing_points(&coverage, &INTERNAL_COVERAGE_POINTS)
+                let points = [&INTERNAL_COVERAGE_POINTS[..], &RETRY_COVERAGE_POINTS];
+                missing_points(&coverage, &points.concat())
             }
             false if sent >= FULL_COVERAGE_PACKETS => [
                 missing_verdicts(&coverage, self.program.variant),
                 missing_points(&coverage, &COVERAGE_POINTS),
+                missing_points(&coverage, &RETRY_COVERAGE_POINTS),
             ]
             .concat(),
             _ => Vec::new(),

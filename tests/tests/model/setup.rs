@@ -44,8 +44,6 @@ pub(crate) fn to_desired_service(service: &Service) -> lb_model::Service {
         frontends: frontends.collect(),
         cluster_ip_frontends: cluster_ip.into_iter().collect(),
         algorithm: service.algorithm,
-        // A retry selects its backend at random. The packet tests cover it.
-        retries_failed_flows: Some(false),
         // Use the smallest table size. The table's contents come from the agent and are not under
         // test.
         maglev_slots: maglev::TABLE_SIZES[0],

@@ -25,6 +25,7 @@
 
 mod arp_ndp;
 mod attempts;
+mod avoidance;
 mod clear_maps;
 mod clients;
 mod collisions;
@@ -215,6 +216,7 @@ fn main() -> ExitCode {
         flow_state::register_tests();
         removed_backends::register_tests();
         retries::register_tests();
+        avoidance::register_tests();
         failed_updates::register_tests();
         stateless_flows::register_tests();
         table_changes::register_tests();

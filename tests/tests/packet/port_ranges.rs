@@ -44,7 +44,7 @@ fn services_with_one_affinity(family: &FamilyAddrs, backends: &[&str]) -> [Servi
 }
 
 /// Returns an address of client machine `n`.
-fn other_client(family: &FamilyAddrs, n: u8) -> String {
+pub(crate) fn other_client(family: &FamilyAddrs, n: u8) -> String {
     match parse_addr(family.vip).is_ipv4() {
         true => format!("192.168.56.{}:40000", 30 + n),
         false => format!("[fd00::{}]:40000", 30 + n),

@@ -4,22 +4,10 @@ use std::time::Duration;
 
 use lb_model::Service;
 
-use crate::prelude::*;
-
-/// Returns the service with the default setting for retries.
-pub(crate) fn with_retries(service: Service) -> Service {
-    Service {
-        retries_failed_flows: None,
-        ..service
-    }
-}
+use crate::{port_ranges::other_client, prelude::*};
 
 pub(crate) fn build_refusal(backend: &str, client: &str) -> Packet {
     tcp(backend, client, 0).with_tcp_header(RST | ACK, 0, SEQ + 1)
-}
-
-fn start_node(family: &FamilyAddrs, backends: &[&str]) -> TestNode {
-    TestNode::new(&family.tcp_and_udp_services(backends).map(with_retries))
 }
 
 impl TestNode {
@@ -63,13 +51,14 @@ pub(crate) fn register_tests() {
 
 fn check_refusal(family: &FamilyAddrs) {
     let [first, second, _] = family.local_pods;
-    let mut node = start_node(family, &[first, second]);
+    let mut node = family.round_robin_node(&[first, second]);
     node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), first);
     node.assert_dnat_to_pod(&family.tcp_to_vip(1, SYN), second);
     node.assert_refusal_is_intercepted(family, first);
     node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), second);
     node.assert_reverse_nat(&build_refusal(second, &family.client_addr(0)), family.vip);
-    node.assert_dnat_to_pod(&family.tcp_to_vip(2, SYN), first);
+    let next_client = other_client(family, 9);
+    node.assert_dnat_to_pod(&tcp(&next_client, family.vip, SYN), first);
     assert_eq!(node.flow_and_reply_counts(), (3, 3));
     assert_eq!(node.datapath.count_retries().unwrap(), 1);
     let attempts = node.datapath.read_sampled_connection_attempts().unwrap();
@@ -88,13 +77,9 @@ fn check_remote_refusal(family: &FamilyAddrs) {
         family.local_pods[0],
         &family.client_addr(0),
     );
-    let mut node = start_node(family, &[remote]);
+    let mut node = family.round_robin_node(&[remote]);
     let source = node.assert_nat_forward(first_hook(), &family.tcp_to_vip(0, SYN), remote);
-    node.set_services(
-        &family
-            .tcp_and_udp_services(&[remote, pod])
-            .map(with_retries),
-    );
+    node.set_services(&family.tcp_and_udp_services(&[remote, pod]));
     let refusal = build_refusal(remote, &source).with_macs(REMOTE_MAC, NODE_MAC);
     let ack = build_refusal(family.vip, client).into_unacceptable_ack();
     node.assert_output(
@@ -103,14 +88,13 @@ fn check_remote_refusal(family: &FamilyAddrs) {
         ReplyNat,
         &ack.forwarded_to(CLIENT_MAC),
     );
-    // This client ignores the ACK. The other checks include a dry run, which predicts no retry.
-    let syn = family.tcp_to_vip(0, SYN);
-    assert_same_frame(&node.send_unchecked(&syn), &syn.with_dst(pod));
+    // This client ignores the ACK.
+    node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
 }
 
 fn check_silence(family: &FamilyAddrs) {
     let [first, second, _] = family.local_pods;
-    let mut node = start_node(family, &[first, second]);
+    let mut node = family.round_robin_node(&[first, second]);
     let syn_ack = |pod| tcp(pod, &family.client_addr(0), SYN | ACK);
     node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), first);
     node.assert_repeated_syn_reaches(family, second);
@@ -124,7 +108,7 @@ fn check_silence(family: &FamilyAddrs) {
 
 fn check_slow_backend(family: &FamilyAddrs) {
     let [slow, refusing, _] = family.local_pods;
-    let mut node = start_node(family, &[slow, refusing]);
+    let mut node = family.round_robin_node(&[slow, refusing]);
     node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), slow);
     node.assert_repeated_syn_reaches(family, refusing);
     node.assert_refusal_is_intercepted(family, refusing);
@@ -133,7 +117,7 @@ fn check_slow_backend(family: &FamilyAddrs) {
 
 fn check_answered_flows(family: &FamilyAddrs) {
     let ([pod, other, _], client) = (family.local_pods, &family.client_addr(0));
-    let mut node = start_node(family, &[pod, other]);
+    let mut node = family.round_robin_node(&[pod, other]);
     node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN), pod);
     node.assert_reverse_nat(&tcp(pod, client, SYN | ACK), family.vip);
     node.assert_repeated_syn_reaches(family, pod);
@@ -141,7 +125,7 @@ fn check_answered_flows(family: &FamilyAddrs) {
     node.assert_reverse_nat(&build_refusal(pod, client), family.vip);
     drop(node);
 
-    let mut node = start_node(family, &[pod, other]);
+    let mut node = family.round_robin_node(&[pod, other]);
     node.assert_dnat_to_pod(&family.tcp_to_vip(0, SYN).with_payload(b"buy"), pod);
     node.assert_repeated_syn_reaches(family, pod);
     node.assert_reverse_nat(&build_refusal(pod, client), family.vip);
@@ -149,7 +133,7 @@ fn check_answered_flows(family: &FamilyAddrs) {
 
 fn check_exclusions(family: &FamilyAddrs) {
     let [pod, other, _] = family.local_pods;
-    let build = |second: &str| with_retries(rr_service(&[family.vip], &[pod, second]));
+    let build = |second: &str| rr_service(&[family.vip], &[pod, second]);
     let mut drained = build(other);
     drained
         .endpoints
@@ -169,7 +153,7 @@ fn check_exclusions(family: &FamilyAddrs) {
             external_policy: lb_model::TrafficPolicy::Local,
             ..with_dsr(build(family.remote_pods[0]))
         },
-        with_retries(maglev_service(&[family.vip], &[pod, other])),
+        maglev_service(&[family.vip], &[pod, other]),
         drained,
         build(&format!("{other}!")),
         build(&format!("{other}?")),
@@ -183,10 +167,7 @@ fn check_exclusions(family: &FamilyAddrs) {
 
 fn check_dsr_owner(family: &FamilyAddrs) {
     let [first, second, _] = family.remote_pods;
-    let mut node = TestNode::new(&[with_retries(with_dsr(rr_service(
-        &[family.vip],
-        &[first, second],
-    )))]);
+    let mut node = TestNode::new(&[with_dsr(rr_service(&[family.vip], &[first, second]))]);
     node.assert_backend(&family.tcp_to_vip(0, SYN), first);
     node.assert_backend(&family.tcp_to_vip(1, SYN), second);
     node.assert_repeated_syn_reaches(family, first);
@@ -200,7 +181,7 @@ fn check_dsr_peer(family: &FamilyAddrs) {
         from_dsr_peer(family.tcp_to_vip(0, SYN)),
     );
     let service = rr_service(&[family.vip], &[pod, family.remote_pods[0]]);
-    let mut node = TestNode::new(&[with_retries(with_dsr(service))]);
+    let mut node = TestNode::new(&[with_dsr(service)]);
     node.assert_dnat_to_pod(&syn, pod);
     node.assert_refusal_is_intercepted(family, pod);
     node.assert_dnat_to_pod(&syn, pod);
@@ -209,7 +190,7 @@ fn check_dsr_peer(family: &FamilyAddrs) {
 
 fn check_udp(family: &FamilyAddrs) {
     let ([first, second, _], client) = (family.local_pods, &family.client_addr(0));
-    let mut node = start_node(family, &[first, second]);
+    let mut node = family.round_robin_node(&[first, second]);
     let datagram = udp(client, family.vip, b"log");
     node.assert_dnat_to_pod(&datagram, first);
     for (error, pod) in [

@@ -1,6 +1,7 @@
 //! The node under test: a datapath filled by `compile`, and assertions on single packets.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     net::SocketAddr,
     panic::resume_unwind,
@@ -12,8 +13,9 @@ use std::{
 
 use aya::maps::{Array, HashMap};
 use lb_common::{
-    Algorithm, DirectToPodConnection, Flow, FlowBucket, Hook, PackedTableEntry, Protocol, Tuple,
-    Verdict, config::DEFAULT_SNAT_PORTS, flow::ns_to_ticks, flow_table::BucketLayout, maglev,
+    Algorithm, DirectToPodConnection, Flow, FlowBucket, FlowState, Hook, PackedTableEntry,
+    Protocol, Tuple, Verdict, avoidance::REFUSAL_RECORDS, config::DEFAULT_SNAT_PORTS,
+    flow::ns_to_ticks, flow_table::BucketLayout, maglev, retry::RecentFailures,
 };
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
@@ -90,8 +92,6 @@ pub(crate) fn rr_service(frontends: &[&str], backends: &[&str]) -> Service {
         frontends: frontends.iter().map(|text| parse_frontend(text)).collect(),
         algorithm: Algorithm::RoundRobin,
         maglev_slots: maglev::DEFAULT_SLOTS,
-        // The backend of a repeated SYN would depend on whether the clock has ticked.
-        retries_failed_flows: Some(false),
         endpoints: backends.iter().map(endpoint).collect(),
         ..Service::default()
     }
@@ -155,6 +155,8 @@ pub(crate) struct TestNode {
     /// The position of this node among those that the test has created, or `None` if its outputs are
     /// not compared between variants.
     number: Option<u32>,
+    /// The time at which the last frame was sent.
+    last_sent_at_ns: Cell<u64>,
 }
 
 impl TestNode {
@@ -264,6 +266,7 @@ impl TestNode {
             ingress_ifindex: ifindex_of("uplink"),
             run,
             number: Some(number),
+            last_sent_at_ns: Cell::new(monotonic_now_ns()),
         };
         node.set_services(services);
         node
@@ -507,6 +510,7 @@ impl TestNode {
         let counters = VerdictSnapshot::take(self.datapath.pins());
         let has_dry_run = hook == Hook::Xdp && self.run.variant.has_fast_path;
         let predicted = has_dry_run.then(|| self.predict_verdict(frame, &counters));
+        self.hide_ticks_from_retries();
         let output = self.datapath.test_run(hook, frame, self.ingress_ifindex);
         let output = output.unwrap();
         let counted = counters.find_changes();
@@ -551,6 +555,7 @@ impl TestNode {
 
     /// Runs a frame through the first hook and returns the output. Skips all checks, for speed.
     pub(crate) fn send_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
+        self.hide_ticks_from_retries();
         let output = self
             .datapath
             .test_run(first_hook(), &frame.to_bytes(), self.ingress_ifindex);
@@ -649,6 +654,49 @@ impl TestNode {
         });
     }
 
+    /// Keeps unanswered flows and recent failures from ageing between two frames, unless the test has slept for a
+    /// second. The backend of a SYN would otherwise depend on when the clock ticks.
+    pub(crate) fn hide_ticks_from_retries(&self) {
+        // The program's clock lags by up to a jiffy.
+        const MARGIN_NS: i64 = 20_000_000;
+        let read_tick = |offset| ns_to_ticks(monotonic_now_ns().wrapping_add_signed(offset));
+        loop {
+            while read_tick(-MARGIN_NS) != read_tick(MARGIN_NS) {
+                sleep(Duration::from_millis(5));
+            }
+            let now = monotonic_now_ns();
+            let last = self.last_sent_at_ns.replace(now);
+            if ns_to_ticks(now) == ns_to_ticks(last) || now - last >= 1_000_000_000 {
+                return;
+            }
+            self.age_failures(-1);
+            self.edit_flows(|flow| match flow.state.contains(FlowState::REPLIED) {
+                true => flow,
+                false => Flow {
+                    expires_at_tick: flow.expires_at_tick.wrapping_add(1),
+                    ..flow
+                },
+            });
+        }
+    }
+
+    /// Makes the refusals of backends and the retries of connections older by `ticks`.
+    pub(crate) fn age_failures(&self, ticks: i32) {
+        const WORDS: usize = size_of::<RecentFailures>() / size_of::<u64>();
+        let mut map: Array<_, [u64; WORDS]> = self.datapath.open_agent_map("RETRIES");
+        let mut words = map.get(&0, 0).unwrap();
+        for (index, word) in words.iter_mut().enumerate().filter(|(_, word)| **word != 0) {
+            let tick_mask: u64 = match index {
+                0 => u32::MAX.into(),
+                1..=REFUSAL_RECORDS => (1 << 22) - 1,
+                _ => 0xfff << 32,
+            };
+            let aged = word.wrapping_add_signed(-i64::from(ticks) << tick_mask.trailing_zeros());
+            *word = *word & !tick_mask | aged & tick_mask;
+        }
+        map.set(0, words, 0).unwrap();
+    }
+
     /// Restarts the idle timeout of all flows, as if each had just had a packet.
     pub(crate) fn restart_flow_timeouts(&self, is_tcp: bool) {
         let now = ns_to_ticks(monotonic_now_ns());
@@ -662,13 +710,16 @@ impl TestNode {
     fn edit_flows(&self, edit: impl Fn(Flow) -> Flow) {
         let mut table: Array<_, [u64; FlowBucket::WORDS]> = self.datapath.open_map("FLOWS");
         for index in 0..table.len() {
-            let mut bucket = table.get(&index, 0).unwrap();
+            let original = table.get(&index, 0).unwrap();
+            let mut bucket = original;
             let entries = bucket.as_chunks_mut::<2>().0.iter_mut();
             for words in entries.filter(|words| words[0] != 0) {
                 let flow = Flow::from_entry(PackedTableEntry(*words));
                 *words = edit(flow).to_entry(words[0]).0;
             }
-            table.set(index, bucket, 0).unwrap();
+            if bucket != original {
+                table.set(index, bucket, 0).unwrap();
+            }
         }
     }
 

@@ -15,9 +15,9 @@ use crate::{
     observations::{ClientLog, Observations, Status, format_time, is_served},
     promises::{
         Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
-        find_cause, find_promise, find_takeover_time, find_unsupported, is_blind_spot,
-        is_confirmable, is_cut_off_but_heard, is_cut_off_with_client, knows_neighbour,
-        outlives_owner, refuses_vip_as_source,
+        find_cause, find_promise, find_refusal_limit, find_takeover_time, find_unsupported,
+        is_blind_spot, is_confirmable, is_cut_off_but_heard, is_cut_off_with_client,
+        knows_neighbour, outlives_owner, refuses_vip_as_source,
     },
 };
 
@@ -52,6 +52,12 @@ impl Observations {
             findings.extend(streams.filter_map(|stream| self.judge_stream(log.client, stream)));
             findings.extend(self.judge_source_addresses(log));
             findings.extend(self.judge_affinity(log));
+            findings.extend(
+                [Tcp, Udp]
+                    .map(|protocol| self.judge_refusals(log, protocol))
+                    .into_iter()
+                    .flatten(),
+            );
         }
         findings.extend(self.judge_takeover());
         findings.extend(self.judge_spread());
@@ -107,6 +113,19 @@ impl Observations {
             _ => Kind::RequestsFail,
         };
         (!is_allowed).then(|| outage.to_finding(kind, ""))
+    }
+
+    fn judge_refusals(&self, log: &ClientLog, protocol: Value) -> Option<Finding> {
+        let limit = find_refusal_limit(self.scenario, log.client, protocol)?;
+        let requests = log.requests_of(protocol);
+        let failed =
+            requests.filter(|request| request.started_at >= self.ready_at && !is_served(request));
+        let outage = Outage {
+            client: log.client,
+            requests: failed.collect(),
+        };
+        (outage.requests.len() > limit)
+            .then(|| outage.to_finding(Kind::RequestsFail, ", although another server works"))
     }
 
     fn judge_status_in_outage(&self, outage: &Outage<'_>) -> Option<Finding> {

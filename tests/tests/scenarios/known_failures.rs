@@ -58,6 +58,10 @@ pub const FIXED_FAILURES: &[&str] = &[
     "file localhost host-network nat-guest",
     "floating-service vpn host-network vpn-client half-closed cable-pulled",
     "floating heartbeat-cable bridged-uplink ipv6 host-network bridged-guest nat-guest udp-flow cable-pulled",
+    "random-nat least-connections routed-client chat server-dies",
+    "join random-nat dsr least-connections host-network routed-client chat server-dies",
+    "one-query udp server-dies",
+    "node-client server-dies",
 ];
 
 impl KnownFailure {

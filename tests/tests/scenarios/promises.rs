@@ -20,6 +20,11 @@ pub const STATUS_DELAY: Duration = Duration::from_secs(5);
 /// The time in which a node gives up mode `dsr` if its probes fail.
 pub const FALLBACK_TIME: Duration = Duration::from_secs(7);
 
+/// The most UDP queries of a client that a server refuses in the 9 s for which it is away.
+const REFUSED_QUERIES: usize = 5;
+/// The most connections of a node's process that a server refuses in that time.
+const REFUSED_SOCKETS: usize = 2;
+
 /// The way in which a failing `naru status --check` must name the cause of an outage.
 #[derive(Clone, Copy, Debug)]
 pub enum Cause {
@@ -207,6 +212,20 @@ pub fn find_promise(scenario: Scenario) -> Promise {
     }
 }
 
+/// Returns how many requests of `client` with `protocol` may fail while one server of several refuses, if
+/// retries limit that. One may be under way when the server exits.
+pub fn find_refusal_limit(scenario: Scenario, client: Value, protocol: Value) -> Option<usize> {
+    let has_retries = scenario.backends().len() > 1
+        && !scenario.has_any(&[Floating, Maglev, Affinity, PortRange, Direct]);
+    match protocol {
+        _ if !has_retries || !scenario.has_any(&[ServerDies, ServerRestarts]) => None,
+        Udp if scenario.has(Dsr) => None,
+        Udp => Some(REFUSED_QUERIES),
+        _ if client == NodeClient => Some(REFUSED_SOCKETS + 1),
+        _ => Some(1),
+    }
+}
+
 /// Returns the longest time in which requests fail at a takeover. The backends of a detached node get
 /// requests by `dsr` until the probes of that mode have failed.
 pub fn find_takeover_time(scenario: Scenario) -> Duration {
@@ -319,6 +338,9 @@ pub fn render_tables() -> String {
 | pause | Open connections may pause until the event ends, and then continue. In a group, those of an owner that stays away for 7 s are reset. |
 | UDP moves | A UDP flow may get another backend. |
 | break | Open connections may break. |
+
+In a service with [retries](failures.md#retries) and no port range, a server that exits for 9 s refuses no TCP client, except for {REFUSED_SOCKETS} connections
+of the node's own processes. Outside mode `dsr`, it refuses at most {REFUSED_QUERIES} UDP queries of a client.
 
 | not supported | reason and remedy |
 |---|---|

@@ -179,7 +179,7 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
 ];
 
 /// The prerequisites that are not plain programs, or that need custom detection or installation.
-const OTHER_PREREQUISITES: [Prerequisite; 17] = [
+const OTHER_PREREQUISITES: [Prerequisite; 18] = [
     Prerequisite {
         name: "Rust",
         purpose: "build the eBPF program",
@@ -247,6 +247,18 @@ const OTHER_PREREQUISITES: [Prerequisite; 17] = [
                 Arch::Arm64 => "/usr/lib/aarch64-linux-gnu/faketime/libfaketime.so.1",
             },
             "libfaketime",
+        ),
+    },
+    Prerequisite {
+        name: "lwIP",
+        purpose: "connect to the lab's services with another TCP stack",
+        needed_by: &[Task::Lab],
+        install_method: InstallMethod::Packages(
+            match Arch::HOST {
+                Arch::Amd64 => "/usr/lib/x86_64-linux-gnu/liblwip.so.0",
+                Arch::Arm64 => "/usr/lib/aarch64-linux-gnu/liblwip.so.0",
+            },
+            "liblwip0",
         ),
     },
     Prerequisite {

@@ -1,7 +1,8 @@
 //! Builds the replies of `naru status`, `naru services` and `naru backends`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use lb_common::avoidance::AvoidedBy;
 use lb_node::datapath::DatapathError;
 
 use super::to_socket_addr;
@@ -188,6 +189,10 @@ impl AgentState {
                 .push((index, entry));
         }
         let hosts = self.node.infer_endpoint_nodes();
+        let services_with_retries: BTreeSet<_> = (maps.lookup_table_by_service.iter())
+            .filter(|(_, table)| table.allows_retries())
+            .filter_map(|(index, _)| maps.service_names.get(index))
+            .collect();
         let mut backends = Vec::new();
         for (name, service) in self.node.applied.desired.services.iter() {
             let Some(protocol) = service.protocol() else {
@@ -213,6 +218,9 @@ impl AgentState {
                 }) else {
                     continue;
                 };
+                let avoided_by = (self.datapath.find_avoiding_clients(entry.id)?).filter(|_| {
+                    entry.accepts_new_flows != 0 && services_with_retries.contains(name)
+                });
                 backends.push(Backend {
                     service: name.to_string(),
                     address,
@@ -228,6 +236,10 @@ impl AgentState {
                         .find_backend_state(name, (address, endpoint), &hosts)
                         .name()
                         .to_owned(),
+                    avoided_by: avoided_by.map(|clients| match clients {
+                        AvoidedBy::OneClient => "one-client".to_owned(),
+                        AvoidedBy::AllClients => "all-clients".to_owned(),
+                    }),
                     health: self
                         .node
                         .backend_health

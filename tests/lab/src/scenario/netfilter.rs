@@ -5,7 +5,7 @@ use super::{
     network::{Network, format_mac},
     plan::{
         BACKEND_PORT, Backend, GOSSIP_PORT, GUEST_NETWORK, LAN, POD_NETWORK, REMOTE_NETWORK,
-        SECOND_NETWORK, SERVER_NETWORK, VPN_NETWORK, node_name,
+        ROUTER, SECOND_NETWORK, SERVER_NETWORK, VPN_NETWORK, host_in, node_name,
     },
     traffic::CLIENT_DSCP,
 };
@@ -44,6 +44,9 @@ impl Network {
                     &render_rate_limit(scenario, &backend),
                 )?;
             }
+        }
+        if scenario.has(Value::RandomNat) {
+            self.replace_table(ROUTER, "ports", &render_random_nat_chain(scenario))?;
         }
         if scenario.has(Value::MacFilter) {
             let rules = (0..scenario.node_count()).map(|node| self.render_mac_filter(node));
@@ -117,6 +120,19 @@ fn family_keyword(scenario: Scenario) -> &'static str {
     } else {
         "ip"
     }
+}
+
+/// Gives the connections of the routed client random ports. It keeps its address, by which the judges and the
+/// source ranges know it.
+fn render_random_nat_chain(scenario: Scenario) -> String {
+    let (ip, client) = (
+        family_keyword(scenario),
+        scenario.ip(host_in(REMOTE_NETWORK, 2)),
+    );
+    format!(
+        "chain nat {{ type nat hook postrouting priority srcnat;
+            {ip} saddr {client} snat {ip} to {client} fully-random; }}\n"
+    )
 }
 
 /// Masquerades private networks, as pod networks, VPN servers and libvirt do.

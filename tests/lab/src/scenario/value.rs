@@ -57,6 +57,10 @@ pub enum Value {
     MacFilter,
     /// Each server limits the connections of a source, and its clients leave room for four more
     RateLimit,
+    /// The router gives its client's connections random ports, as `MASQUERADE --random-fully` does
+    RandomNat,
+    /// The clients take a new socket for each UDP query, even to repeat one, as resolvers do
+    OneQuery,
 
     /// Mode `nat` from the node's address
     Nat,
@@ -264,7 +268,8 @@ pub(super) const NEEDS: &[(&[Value], &[Value])] = &[
     (&[BridgedGuest], &[BridgedUplink]),
     (&[Chat, Download, Upload, BusyThenIdle, HalfClosed], &[Tcp]),
     (&[DataBlocked, RateLimit], &[Tcp]),
-    (&[UdpFlow], &[Udp]),
+    (&[UdpFlow, OneQuery], &[Udp]),
+    (&[RandomNat], &[RoutedClient]),
 ];
 
 /// No value on the left can be combined with a value on the right.

@@ -1,4 +1,5 @@
-//! Retries with real TCP stacks: many clients at once, also behind a stateful router, and smoltcp.
+//! Retries with real TCP stacks: many clients at once, also behind a stateful router, smoltcp, lwIP and the
+//! host's own sockets.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -63,7 +64,7 @@ impl Hosts {
         );
     }
 
-    /// Moves [`FAR`] behind [`CLIENT`], which masquerades it and drops what conntrack finds invalid.
+    /// Moves [`FAR`] behind [`CLIENT`], which masquerades it with random ports and drops what conntrack finds invalid.
     fn put_client_behind_stateful_router(&self) {
         let far = self.lab.netns(FAR).name();
         self.run(
@@ -71,7 +72,7 @@ impl Hosts {
             &format!(
                 "ip link add lan up type veth peer name lan netns {far}; ip address add 10.9.0.1/24 dev lan
                  sysctl -w net.ipv4.ip_forward=1
-                 iptables -t nat -A POSTROUTING -s 10.9.0.2 -j MASQUERADE
+                 iptables -t nat -A POSTROUTING -s 10.9.0.2 -j MASQUERADE --random-fully
                  iptables -A FORWARD -m conntrack --ctstate INVALID -j DROP"
             ),
         );
@@ -262,4 +263,102 @@ fn a_second_tcp_stack_is_retried_too() {
         .run_inside(|| connect_with_smoltcp(mac, ports))
         .unwrap();
     assert_eq!(states, [[Established; 4], [Established; 4], [Closed; 4]]);
+}
+
+/// lwIP sets ACK in its resets, repeats its SYN at once, and starts all these connections with one sequence number.
+#[test]
+fn lwip_is_served_while_one_backend_works_and_refused_if_none_does() {
+    let hosts = Hosts::build();
+    let _other_server = start_server(&hosts.lab, NODE);
+    let cases = [(8080, 8081), (8081, 8080), (8082, 8082)];
+    let services = (80..).zip(
+        ["nat", "dsr"]
+            .iter()
+            .flat_map(|mode| cases.map(|ports| (mode, ports))),
+    );
+    let services = services.map(|(port, (mode, (first, second)))| {
+        // Each service has backends of its own, which no earlier refusal has marked.
+        let [first, second] =
+            [first, second].map(|it| if it == 8080 { it } else { it + 10 * port });
+        format!(
+            "{{frontend: '{VIP}:{port}', mode: {mode}, algorithm: least-connections,
+               backends: ['192.168.56.101:{first}', '192.168.56.102:{second}']}}"
+        )
+    });
+    let agents = hosts.start_pair(&Vec::from_iter(services).join(", "));
+    wait_until("each host reaches the other by dsr", || {
+        agents.iter().all(|agent| {
+            let backends = cli_json(agent, "backends");
+            json_rows(&backends).iter().any(|row| row["mode"] == "dsr")
+        })
+    });
+    hosts.wait_until_served(FAR, &format!("tcp {VIP} 80 9"));
+    hosts.run(
+        CLIENT,
+        "ip tuntap add tap0 mode tap; ip link set tap0 up; ip address add 10.9.0.1/24 dev tap0
+         sysctl -w net.ipv4.ip_forward=1",
+    );
+    let gateway = hosts.run(CLIENT, "ip -4 -br address show eth0 | grep -o '192[0-9.]*'");
+    for node in [NODE, SERVER] {
+        hosts.run(node, &format!("ip route add 10.9.0.0/24 via {gateway}"));
+    }
+    let script = hosts.lab.dir().join("host.py");
+    let results = hosts.run(
+        CLIENT,
+        &format!(
+            "timeout 60 python3 -S {} lwip {VIP} 80 81 82 83 84 85",
+            script.display()
+        ),
+    );
+    // lwIP reports a refusal as ECONNRESET, and too many repeats as ECONNABORTED.
+    assert_eq!(results, "served\nserved\nECONNRESET\n".repeat(2));
+}
+
+#[test]
+fn the_hosts_own_sockets_avoid_a_refusing_backend_and_the_list_of_backends_shows_it() {
+    let hosts = Hosts::build();
+    let cgroup = hosts.lab.create_cgroup(NODE).unwrap();
+    let vips = IpFamilies::DualStack.map_address(VIP);
+    let servers = IpFamilies::DualStack.map_address([192, 168, 56, 102].into());
+    let services = vips.iter().zip(servers).flat_map(|(vip, server)| {
+        let backends = [8080, 8081].map(|port| SocketAddr::new(server, port).to_string());
+        [(80, true), (81, false)].map(|(port, retry)| {
+            let frontend = SocketAddr::new(*vip, port);
+            format!("{{frontend: '{frontend}', retry: {retry}, backends: {backends:?}}}")
+        })
+    });
+    let agent = hosts.start_agent(
+        &format!("services: [{}]", Vec::from_iter(services).join(", ")),
+        &["--cgroup", cgroup.path().to_str().unwrap()],
+    );
+    let list_avoided = || {
+        let backends = cli_json(&agent, "backends");
+        let rows = json_rows(&backends).iter();
+        let avoided =
+            rows.filter_map(|row| Some((row["address"].as_str()?, row["avoided_by"].as_str()?)));
+        Vec::from_iter(avoided.map(|(address, clients)| format!("{address} {clients}")))
+    };
+    for vip in vips {
+        let count_failures = |port, count| {
+            let request = format!("tcp {vip} {port} 9");
+            let answers = (0..count).map(|_| hosts.ask_in_cgroup(&cgroup, &request));
+            answers.filter(Option::is_none).count()
+        };
+        assert_eq!(count_failures(81, 2), 1);
+        assert_eq!(count_failures(80, 6), 1);
+        let refusing = |it: &&String| it.contains(":8081") && it.starts_with('[') == vip.is_ipv6();
+        let avoided = list_avoided();
+        let avoided = Vec::from_iter(avoided.iter().filter(refusing));
+        assert!(
+            matches!(avoided[..], [it] if it.ends_with("one-client")),
+            "{avoided:?}"
+        );
+        assert!(
+            agent
+                .run_cli(&["backends"])
+                .unwrap()
+                .contains("ready, avoided by one client")
+        );
+        assert_eq!(count_failures(81, 2), 1);
+    }
 }

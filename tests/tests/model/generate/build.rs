@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::{
     common::frame::write_l4_checksum,
     rng::Rng,
-    wire::{ICMP, ICMPV6, SCTP, TCP, Tuple, UDP, write_be16},
+    wire::{ICMP, ICMPV6, SCTP, TCP, Tuple, UDP, write_be16, write_be32},
 };
 
 /// Builds a transport header followed by `payload`. `flags` applies only to TCP.
@@ -19,6 +19,12 @@ pub(super) fn build_transport_message(
         TCP => {
             let options = rng.choose(&[0, 0, 0, 4, 12, 20, 40]);
             let mut header = rng.random_bytes(20);
+            // A retry needs a refusal that acknowledges the SYN, and a SYN that repeats its number.
+            if rng.percent_chance(70) {
+                let sequence_number = rng.choose(&[0xffff, 0xffff, 0xffff, u32::MAX]);
+                write_be32(&mut header, 4, sequence_number);
+                write_be32(&mut header, 8, sequence_number.wrapping_add(1));
+            }
             header[12] = (5 + options as u8 / 4) << 4;
             header[13] = flags;
             header.resize(20 + options, 1);

@@ -96,9 +96,18 @@ pub(super) fn add_icmp_error(rng: &mut Rng, draft: &mut PacketDraft, quoted: &Tu
         _ => {}
     }
     let (icmp_type, code) = if v6 {
-        rng.choose(&[(1, 4), (2, 0), (3, 0), (4, 1), (5, 0)])
+        rng.choose(&[(1, 4), (1, 4), (2, 0), (3, 0), (4, 1), (5, 0)])
     } else {
-        rng.choose(&[(3, 3), (3, 4), (3, 1), (11, 0), (12, 0), (4, 0), (5, 1)])
+        rng.choose(&[
+            (3, 3),
+            (3, 3),
+            (3, 4),
+            (3, 1),
+            (11, 0),
+            (12, 0),
+            (4, 0),
+            (5, 1),
+        ])
     };
     let mut body = vec![0, 0, 5, 0];
     body.extend(quote);

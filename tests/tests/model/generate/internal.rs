@@ -79,7 +79,7 @@ pub(super) fn random_internal_packet(
 }
 
 /// Chooses a client, and a frontend, an alias or a backend's own address as its destination.
-fn random_new_request(rng: &mut Rng, services: &[Service]) -> Option<(Tuple, Origin)> {
+pub(super) fn random_new_request(rng: &mut Rng, services: &[Service]) -> Option<(Tuple, Origin)> {
     let service = services.get(rng.next_below(services.len().max(1)))?;
     let frontend = match rng.percent_chance(60) {
         true => service.cluster_ip?,
@@ -121,7 +121,7 @@ fn random_flow(rng: &mut Rng, state: &ModelState) -> Option<(Tuple, Origin)> {
 }
 
 /// Starts a packet from the client of a flow, usually on the veth that such a client has.
-fn client_draft(rng: &mut Rng, tuple: &Tuple, origin: Origin) -> PacketDraft {
+pub(super) fn client_draft(rng: &mut Rng, tuple: &Tuple, origin: Origin) -> PacketDraft {
     let is_routed_to_uplink = !node::is_alias(tuple.dst) && !node::is_host_address(tuple.dst);
     if origin == Origin::Node && is_routed_to_uplink && rng.percent_chance(20) {
         return outbound_draft(find_device("uplink"), tuple.src, tuple.dst);
@@ -136,7 +136,7 @@ fn client_draft(rng: &mut Rng, tuple: &Tuple, origin: Origin) -> PacketDraft {
 }
 
 /// Starts a backend's reply at one of the programs that it passes on its way to the client.
-fn backend_draft(rng: &mut Rng, reply: &Tuple, origin: Origin) -> PacketDraft {
+pub(super) fn backend_draft(rng: &mut Rng, reply: &Tuple, origin: Origin) -> PacketDraft {
     let is_from_pod = node::is_local_pod(reply.src);
     match origin {
         Origin::Node if node::is_alias(reply.dst) || reply.src == reply.dst => {

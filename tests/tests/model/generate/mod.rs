@@ -8,6 +8,7 @@ mod errors;
 mod internal;
 mod mutate;
 mod packets;
+mod retries;
 mod services;
 
 use crate::{
@@ -65,6 +66,11 @@ impl ScenarioGenerator {
             8..=11 => return Step::ScanFlowTable,
             12..=13 => return Step::TakeOverVips,
             _ => {}
+        }
+        if self.rng.percent_chance(25)
+            && let Some(step) = retries::random_handshake_packet(self, state)
+        {
+            return step;
         }
         if self.has_internal_clients
             && self.rng.percent_chance(85)

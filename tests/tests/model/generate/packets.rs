@@ -73,6 +73,10 @@ pub(super) fn finish_packet(generator: &mut ScenarioGenerator, mut draft: Packet
         2..=40 => corrupt_frame(rng, &mut frame),
         _ => {}
     }
+    // A frame to its sender's own MAC address is for a VIP of the node, which the model does not turn around.
+    if frame[..6] == frame[6..12] {
+        frame[0] ^= 4;
+    }
     let entry = match draft.entry {
         // The program caches the MAC address of a bridged backend for all sources. If the FIB lookup
         // refuses the source, the frame's destination therefore depends on the age of the cache.
@@ -157,10 +161,11 @@ pub(super) fn random_tcp_flags(rng: &mut Rng) -> u8 {
 }
 
 pub(super) fn random_reply_flags(rng: &mut Rng) -> u8 {
-    match rng.next_below(10) {
+    match rng.next_below(12) {
         0..=2 => SYN | ACK,
         3..=6 => ACK,
         7 => FIN | ACK,
+        8 | 9 => RST | ACK,
         _ => random_tcp_flags(rng),
     }
 }

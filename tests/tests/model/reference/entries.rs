@@ -130,6 +130,14 @@ pub(crate) struct InternalFlow {
     pub(crate) tuple_at_backend: Tuple,
 }
 
+/// The service of a flow, as it was when the flow started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FlowService {
+    pub(crate) index: u32,
+    /// Whether the flow's replies do not pass this node.
+    pub(crate) is_one_way: bool,
+}
+
 /// A flow entry, keyed by the client's tuple.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flow {

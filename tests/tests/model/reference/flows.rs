@@ -10,6 +10,7 @@ use super::{
     fragments::store_fragment_ports,
     parse::{FragmentPosition, Packet},
     plan_refusal,
+    retries::RetryOutcome,
     routing::{peer_lookup_tuple, plan_dsr_forward, plan_nat_forward, route_or_verdict},
     slots::{PREVIOUS_OWNER_ID, Slot},
     state::{Backend, FrontendEntry, ModelState, is_dsr},
@@ -46,6 +47,8 @@ impl ModelState {
             self.replies.remove(&packet.tuple());
             return None;
         }
+        let is_accepted = !flow.state.replied && flags & RST == 0;
+        let ends_avoidance = is_accepted && self.failures.forget_refusal(flow.backend_id);
         flow.state = flow.state.after_backend_packet(flags);
         flow.expiry_tick = now + flow.state.idle_timeout_ticks(packet.protocol == TCP);
         let skip_refresh_until = match (flow.state.is_closing(), packet.protocol == TCP) {
@@ -58,6 +61,9 @@ impl ModelState {
             ..reply
         };
         self.replies.insert(packet.tuple(), refreshed);
+        if ends_avoidance {
+            self.record_coverage("retry: an accepted flow ends the avoidance");
+        }
         Some(reply)
     }
 
@@ -87,7 +93,15 @@ impl ModelState {
                 expiry_tick: 0,
             }
         } else {
-            let lookup = self.lookup_and_refresh_flow(input, packet);
+            let lookup = match self.retry_external_flow_if_due(input, packet, frontend) {
+                RetryOutcome::Stay => self.lookup_and_refresh_flow(input, packet),
+                RetryOutcome::StartAnew => None,
+                RetryOutcome::Move { backend_id, .. } => {
+                    let selected = (backend_id, true);
+                    let flow = self.open_flow(input, packet, frontend, selected, program_flows)?;
+                    return self.forward_to_backend(input, packet, frontend, &flow);
+                }
+            };
             if lookup.is_some() && hashed_slot.is_some_and(Slot::may_have_stale_entries) {
                 self.record_coverage("flow entry found in a slot with stale entries");
             }
@@ -128,6 +142,24 @@ impl ModelState {
         self.forward_to_backend(input, packet, frontend, &flow)
     }
 
+    fn retry_external_flow_if_due(
+        &mut self,
+        input: &Input<'_>,
+        packet: &Packet,
+        frontend: FrontendEntry,
+    ) -> RetryOutcome {
+        let tuple = packet.tuple();
+        let is_of_frontend = self.flows.get(&tuple).is_some_and(|flow| {
+            input.now <= flow.expiry_tick
+                && flow.origin == Origin::External
+                && self.flow_services[&tuple].index == frontend.service_index
+        });
+        match is_of_frontend {
+            true => self.retry_flow_if_due(input, packet),
+            false => RetryOutcome::Stay,
+        }
+    }
+
     /// Creates a flow entry for a connection that was forwarded to the VIP's previous owner. Does
     /// nothing unless `is_first_packet` is set.
     fn track_previous_owner_flow(&mut self, packet: &Packet, is_first_packet: bool, now: u32) {
@@ -143,9 +175,7 @@ impl ModelState {
             expiry_tick: 0,
         };
         flow.expiry_tick = now + flow.state.idle_timeout_ticks(true);
-        self.replies
-            .retain(|_, reply| reply.client_tuple != packet.tuple());
-        self.flows.insert(packet.tuple(), flow);
+        self.insert_flow(packet.tuple(), flow, 0, None);
     }
 
     /// Plans the forwarding of a packet to its flow's backend (locally, by DSR or by NAT) and

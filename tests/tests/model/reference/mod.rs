@@ -16,6 +16,7 @@ pub(crate) mod internal;
 mod new_flow;
 pub(crate) mod parse;
 pub(crate) mod pod_ip;
+mod retries;
 mod rewrite;
 mod routing;
 pub(crate) mod slots;
@@ -198,9 +199,12 @@ pub(crate) fn process_frame(
     };
     let result = decision.and_then(|(verdict, plan)| {
         let next_hop = route_response(input, &packet, &plan)?;
-        let (frame, packet) =
+        let (mut frame, packet) =
             fragments::cut_to_next_fragment(frame, &packet, plan.find_fragment_mtu())?;
         counted_bytes = packet.end_offset;
+        if let Verdict::ReplyNat | Verdict::ReplyLocal | Verdict::ErrorReply = verdict {
+            state.intercept_refusal(&mut frame, &packet, input.now);
+        }
         let input = &Input {
             frame: &frame,
             ..*input

@@ -7,7 +7,7 @@ use lb_common::{Algorithm, Verdict};
 
 use super::{
     EarlyExit, Input, ProgramFlowLookup,
-    entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, Origin, ReplyEntry},
+    entries::{AffinityEntry, ConnectionState, EvictPolicy, Flow, FlowService, Origin, ReplyEntry},
     flows,
     parse::{FragmentPosition, Packet},
     slots::{ModelSlotTable, Slot, dsr_lookup_table_index},
@@ -90,24 +90,40 @@ impl ModelState {
         let id = match preferred {
             // A preferred backend does not advance the round-robin counter.
             Some(id) => id,
-            None if is_round_robin => self.next_round_robin_backend(index, &table),
+            None if is_round_robin => {
+                self.select_round_robin_backend(input, packet, (service, index))
+            }
             None => table.slots[table.hashed_slot_index(&tuple)].current_backend,
         };
+        let flow = self.open_flow(input, packet, frontend, (id, needs_entry), program_flows)?;
+        self.update_affinity(service, &table, packet.src, id, input.now);
+        Ok(Some(flow))
+    }
+
+    /// Starts a flow on the backend `id`, and creates entries if `needs_entry` or the backend asks for them.
+    pub(super) fn open_flow(
+        &mut self,
+        input: &Input<'_>,
+        packet: &Packet,
+        frontend: FrontendEntry,
+        (id, needs_entry): (u32, bool),
+        program_flows: ProgramFlowLookup<'_>,
+    ) -> Result<Flow, EarlyExit> {
         let backend = self.backends[&id];
         if input.is_dsr_from_peer() && !backend.is_local {
             return Err(Verdict::NotHere.into());
         }
-        let flow = self.build_new_flow(input, packet, (id, &backend), program_flows)?;
+        let mut flow = self.build_new_flow(input, packet, (id, &backend), program_flows)?;
+        flow.state.inferred |= self.is_excluded_from_retries(packet, frontend.service_index);
         self.insert_entries_if_needed(
             frontend,
-            &tuple,
+            &packet.tuple(),
             &flow,
             needs_entry,
             packet.is_initial_syn(),
             input.now,
         );
-        self.update_affinity(service, &table, packet.src, id, input.now);
-        Ok(Some(flow))
+        Ok(flow)
     }
 
     /// Records the backend of a client's new flow, if the service's `table` has session affinity.
@@ -144,15 +160,6 @@ impl ModelState {
         let accepts_client = backend.accepts_new_flows || backend.keeps_affinities;
         (table.has_affinity && accepts_client && input.now <= affinity.expiry_tick)
             .then_some(affinity.backend_id)
-    }
-
-    /// Returns the next backend of the round-robin table at `index`. Every new flow
-    /// advances the counter, even if the flow then fails.
-    pub(super) fn next_round_robin_backend(&mut self, index: u32, table: &ModelSlotTable) -> u32 {
-        let counter = self.round_robin_counters.entry(index).or_default();
-        let turn = *counter;
-        *counter += 1;
-        table.slots[(turn % table.slots.len() as u64) as usize].current_backend
     }
 
     /// Returns whether a local backend could confuse the packet with another flow if the client's
@@ -228,7 +235,7 @@ impl ModelState {
             reverse_entry = Some((reply, reply_entry));
         }
         if needs_entry {
-            self.insert_flow(*tuple, *flow, reverse_entry);
+            self.insert_flow(*tuple, *flow, frontend.service_index, reverse_entry);
         } else {
             self.record_coverage("new stateless DSR flow");
         }
@@ -262,8 +269,14 @@ impl ModelState {
         &mut self,
         tuple: Tuple,
         flow: Flow,
+        service_index: u32,
         reverse_entry: Option<(Tuple, ReplyEntry)>,
     ) {
+        let service = FlowService {
+            index: service_index,
+            is_one_way: reverse_entry.is_none(),
+        };
+        self.flow_services.insert(tuple, service);
         self.remove_flow(&tuple);
         self.replies.extend(reverse_entry);
         self.flows.insert(tuple, flow);

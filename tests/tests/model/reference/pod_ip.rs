@@ -90,7 +90,12 @@ impl ModelState {
                 state: ConnectionState::default(),
                 expiry_tick: 0,
             };
-            self.insert_flow(tuple, flow, Some((backend_tuple.reversed(), reply_entry)));
+            self.insert_flow(
+                tuple,
+                flow,
+                NO_SERVICE,
+                Some((backend_tuple.reversed(), reply_entry)),
+            );
             flow
         };
         flow.state = flow.state.after_client_packet(packet.tcp_flags());

@@ -124,7 +124,7 @@ impl ModelSlotTable {
         } else {
             *tuple
         };
-        let high = flow_hash(&hashed) >> 32;
+        let high = hash_tuple(&hashed, FLOW_HASH_SEED) >> 32;
         ((high * self.slots.len() as u64) >> 32) as usize
     }
 
@@ -185,7 +185,7 @@ pub(crate) const fn previous_table_index(service: u32) -> u32 {
 /// Computes the flow hash, mixing in 64 bits at a time. For IPv6, the input starts with the first
 /// halves of both addresses, followed by their third quarters. For both families, it ends with the
 /// last four bytes of both addresses, the ports and the protocol.
-fn flow_hash(tuple: &Tuple) -> u64 {
+pub(super) fn hash_tuple(tuple: &Tuple, seed: u64) -> u64 {
     let (src, dst) = (ipv6_mapped_octets(tuple.src), ipv6_mapped_octets(tuple.dst));
     let mut words = Vec::new();
     if tuple.dst.is_ipv6() {
@@ -194,7 +194,7 @@ fn flow_hash(tuple: &Tuple) -> u64 {
     words.extend([&src[12..], &dst[12..]].concat());
     words.extend([tuple.sport.to_be_bytes(), tuple.dport.to_be_bytes()].concat());
     words.extend([tuple.protocol, 0, 0, 0]);
-    let mut hash = FLOW_HASH_SEED;
+    let mut hash = seed;
     for word in words.chunks(8) {
         let word = u64::from_le_bytes(word.try_into().expect("eight bytes"));
         let mixed = (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);

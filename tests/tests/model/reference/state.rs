@@ -10,9 +10,10 @@ use lb_node::compile::image::MapImage;
 
 use super::{
     entries::{
-        AffinityEntry, EvictPolicy, Flow, FragmentPorts, InternalFlow, Origin, PodIpConnection,
-        ReplyEntry,
+        AffinityEntry, EvictPolicy, Flow, FlowService, FragmentPorts, InternalFlow, Origin,
+        PodIpConnection, ReplyEntry,
     },
+    retries::Failures,
     slots::{ModelSlotTable, dsr_lookup_table_index},
 };
 use crate::{
@@ -40,6 +41,8 @@ pub(crate) struct AgentMapSnapshot {
     pub(crate) slot_tables: BTreeMap<u32, ModelSlotTable>,
     /// The address and protocol of each local backend.
     pub(crate) local_backends: BTreeSet<(SocketAddr, u8)>,
+    /// The key of the hashes that place entries in the program's tables.
+    pub(crate) hash_secret: u64,
 }
 
 /// The result of a frontend lookup.
@@ -94,6 +97,15 @@ pub(crate) const COVERAGE_POINTS: [&str; 13] = [
     "previous owner's flow: entry found",
 ];
 
+/// The labels that every long run must hit, with or without internal clients.
+pub(crate) const RETRY_COVERAGE_POINTS: [&str; 5] = [
+    "retry: a reset becomes an ACK",
+    "retry: a repeated SYN gets its backend",
+    "retry: a flow moves to another backend",
+    "retry: a new flow skips an avoided backend",
+    "retry: an accepted flow ends the avoidance",
+];
+
 /// The further labels that a run with internal clients must hit.
 pub(crate) const INTERNAL_COVERAGE_POINTS: [&str; 16] = [
     "internal: reverse NAT on the client's veth",
@@ -132,6 +144,10 @@ pub(crate) struct ModelState {
     /// The configured backends, keyed by the full backend ID including its generation.
     pub(crate) backends: BTreeMap<u32, Backend>,
     pub(crate) flows: BTreeMap<Tuple, Flow>,
+    /// The service of the latest flow of each client tuple. It is valid while `flows` has that flow.
+    pub(super) flow_services: BTreeMap<Tuple, FlowService>,
+    pub(super) failures: Failures,
+    pub(super) hash_secret: u64,
     /// The latest internal flow of each client tuple. It is valid while `flows` has that flow.
     pub(super) internal_flows: BTreeMap<Tuple, InternalFlow>,
     /// The sequence and acknowledgment number of the latest segment without a flow on the node veth.
@@ -292,6 +308,7 @@ impl ModelState {
     pub(crate) fn load_agent_maps(&mut self, snapshot: AgentMapSnapshot) {
         self.slot_tables = snapshot.slot_tables;
         self.local_backends = snapshot.local_backends;
+        self.hash_secret = snapshot.hash_secret;
     }
 
     /// Returns the roles of an address, or `None` if the program ignores the address.
@@ -357,8 +374,9 @@ impl ModelState {
 
     /// Counts one hit of a coverage point.
     pub(super) fn record_coverage(&mut self, point: &'static str) {
-        let is_known =
-            COVERAGE_POINTS.contains(&point) || INTERNAL_COVERAGE_POINTS.contains(&point);
+        let is_known = COVERAGE_POINTS.contains(&point)
+            || RETRY_COVERAGE_POINTS.contains(&point)
+            || INTERNAL_COVERAGE_POINTS.contains(&point);
         assert!(is_known, "{point}");
         *self.coverage.entry(point).or_default() += 1;
     }

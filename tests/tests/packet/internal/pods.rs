@@ -15,7 +15,7 @@ use crate::{
         veths::{BRIDGED_VETH, ROUTED_VETH, create_veths},
     },
     prelude::*,
-    retries::{build_refusal, with_retries},
+    retries::build_refusal,
 };
 
 pub(super) fn register_tests() {
@@ -72,8 +72,7 @@ fn check_request_and_reply() {
 fn check_retries() {
     for (addrs, transport) in families_and_transports() {
         let ([first, second, _], client) = (addrs.family.remote_pods, addrs.client_pod);
-        let mut node =
-            addrs.node_with_services(&addrs.services(&[first, second]).map(with_retries));
+        let mut node = addrs.node_with_services(&addrs.services(&[first, second]));
         let request = transport
             .packet(client, addrs.cluster_ip, SYN)
             .with_payload(b"");

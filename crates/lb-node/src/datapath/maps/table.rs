@@ -91,7 +91,7 @@ declare_maps! {
     PORT_CURSORS: Host.growing_with_group(Services, config::MAX_BACKENDS);
     FRAGMENTS: Host;
     HALF_OPEN: Agent;
-    RETRIES: Agent;
+    RETRIES: AgentAndDryRun => recent_failures: MmapArray;
     DROPPED_SYNS: AgentAndDryRun.growing_with_group(Flows, DROPPED_SYN_BUCKETS).refilled_by_programs();
     LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;

@@ -35,6 +35,8 @@ struct Client<'a> {
     dir: &'a Path,
     frontend: SocketAddr,
     backend_count: usize,
+    /// Whether a UDP query is repeated from a new socket.
+    sends_one_query_per_socket: bool,
     next_id: AtomicUsize,
 }
 
@@ -49,6 +51,7 @@ pub fn run_client(dir: &Path, scenario: Scenario) {
         dir,
         frontend: scenario.frontend(),
         backend_count: scenario.backends().len(),
+        sends_one_query_per_socket: scenario.has(Value::OneQuery),
         next_id: AtomicUsize::new(0),
     };
     thread::scope(|scope| {
@@ -83,7 +86,7 @@ fn add_jitter(interval: Duration) -> Duration {
 impl Client<'_> {
     fn send_request(&self, protocol: Value, number: usize) {
         let started_at = now();
-        let result = Connection::open(self.frontend, protocol);
+        let result = Connection::open(self, protocol);
         print_record(&Record::Request(Request {
             protocol,
             number,
@@ -112,7 +115,7 @@ impl Client<'_> {
 
     fn open_stream(&self, traffic: Value) -> io::Result<(Connection, Stream)> {
         let opened_at = now();
-        let (connection, local, greeting) = Connection::open(self.frontend, traffic)?;
+        let (connection, local, greeting) = Connection::open(self, traffic)?;
         let stream = Stream {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             traffic,
@@ -232,6 +235,13 @@ fn send_query(socket: &UdpSocket) -> io::Result<Greeting> {
     String::from_utf8_lossy(&reply[..length]).parse()
 }
 
+fn open_query_socket(frontend: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::from(open_marked_socket(frontend, Type::DGRAM)?);
+    socket.connect(frontend)?;
+    socket.set_read_timeout(Some(QUERY_RETRY_INTERVAL))?;
+    Ok(socket)
+}
+
 fn open_marked_socket(frontend: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(frontend), kind, None)?;
     let traffic_class = u32::from(CLIENT_DSCP) << 2;
@@ -253,12 +263,10 @@ fn print_record(record: &Record) {
 
 impl Connection {
     /// Connects for a kind of traffic, and returns the local address and the server's greeting.
-    fn open(frontend: SocketAddr, traffic: Value) -> io::Result<(Self, SocketAddr, Greeting)> {
-        let start = Instant::now();
+    fn open(client: &Client<'_>, traffic: Value) -> io::Result<(Self, SocketAddr, Greeting)> {
+        let (start, frontend) = (Instant::now(), client.frontend);
         if matches!(traffic, Value::Udp | Value::UdpFlow) {
-            let socket = UdpSocket::from(open_marked_socket(frontend, Type::DGRAM)?);
-            socket.connect(frontend)?;
-            socket.set_read_timeout(Some(QUERY_RETRY_INTERVAL))?;
+            let mut socket = open_query_socket(frontend)?;
             let greeting = loop {
                 match send_query(&socket) {
                     Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -266,6 +274,9 @@ impl Connection {
                 }
                 if start.elapsed() + QUERY_RETRY_INTERVAL > REQUEST_TIMEOUT {
                     return Err(ErrorKind::TimedOut.into());
+                }
+                if client.sends_one_query_per_socket {
+                    socket = open_query_socket(frontend)?;
                 }
             };
             let local = socket.local_addr()?;

@@ -119,7 +119,8 @@ pub(super) fn deliver(
         }
         fragment_mtu = forwarded.1.find_fragment_mtu();
     }
-    let (frame, packet) = &cut_to_next_fragment(input.frame, packet, fragment_mtu)?;
+    let (frame, packet) = &mut cut_to_next_fragment(input.frame, packet, fragment_mtu)?;
+    state.intercept_refusal(frame, packet, input.now);
     let input = &Input { frame, ..*input };
     let ttl = packet.ttl - u8::from(delivery == Delivery::Forward);
     let mut output = match (rewrite, packet.payload) {

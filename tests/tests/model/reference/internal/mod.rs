@@ -14,6 +14,7 @@ use super::{
     entries::Origin,
     fragments::restore_fragment_ports,
     parse::{self, Packet, Payload},
+    retries::RetryOutcome,
     rewrite::ExpectedFrame,
 };
 use crate::common::veths::{BRIDGED_VETH, NODE_VETH};
@@ -92,8 +93,14 @@ fn decide_sent(
             delivery,
         ));
     }
-    if state.flows.contains_key(&tuple) {
-        if let Some(decision) = state.continue_internal_flow(packet, sender, input.now)? {
+    let mut retry = RetryOutcome::Stay;
+    if let Some(flow) = state.flows.get(&tuple) {
+        if flow.origin == sender && input.now <= flow.expiry_tick {
+            retry = state.retry_flow_if_due(input, packet);
+        }
+        if matches!(retry, RetryOutcome::Stay)
+            && let Some(decision) = state.continue_internal_flow(packet, sender, input.now)?
+        {
             return Ok(decision);
         }
     } else if state.replies.contains_key(&tuple) {
@@ -102,5 +109,5 @@ fn decide_sent(
         state.record_coverage("internal: reverse NAT on the backend's veth");
         return state.apply_internal_reverse_nat(packet, delivery, input.now);
     }
-    state.start_internal_flow(input, packet, sender, program_flows)
+    state.start_internal_flow(input, packet, sender, &retry, program_flows)
 }

@@ -13,6 +13,7 @@ use crate::{
         entries::{ConnectionState, EvictPolicy, Flow, InternalFlow, Origin, ReplyEntry},
         parse::{FragmentPosition, Packet},
         pod_ip::NO_SERVICE,
+        retries::RetryOutcome,
         slots::POD_IP_BACKEND_ID,
         snat::unspecified_address,
     },
@@ -29,12 +30,13 @@ enum Source {
 }
 
 impl ModelState {
-    /// Decides what happens to a client's packet that has no usable flow entry.
+    /// Decides what happens to a client's packet that has no usable flow entry, or whose flow `retry` moves.
     pub(super) fn start_internal_flow(
         &mut self,
         input: &Input<'_>,
         packet: &Packet,
         sender: Origin,
+        retry: &RetryOutcome,
         program_flows: ProgramFlowLookup<'_>,
     ) -> Result<Decision, EarlyExit> {
         let tuple = packet.tuple();
@@ -74,7 +76,14 @@ impl ModelState {
         if is_load_balancer_frontend && !sources.any(|ip| self.is_source_allowed(service, ip)) {
             return Err(Verdict::SourceDenied.into());
         }
-        let Some(backend_id) = self.select_internal_backend(input, packet, service) else {
+        let selected = match *retry {
+            RetryOutcome::Move {
+                table_index,
+                backend_id,
+            } if table_index == service => Some(backend_id),
+            _ => self.select_internal_backend(input, packet, service),
+        };
+        let Some(backend_id) = selected else {
             return Ok(Decision::Refuse);
         };
         let backend = self.backends[&backend_id];
@@ -148,7 +157,9 @@ impl ModelState {
             return preferred;
         }
         Some(match table.algorithm {
-            Algorithm::RoundRobin => self.next_round_robin_backend(service, &table),
+            Algorithm::RoundRobin => {
+                self.select_round_robin_backend(input, packet, (service, service))
+            }
             _ => hashed_slot?.current_backend,
         })
     }
@@ -220,7 +231,8 @@ impl ModelState {
             sport,
             ..after_dnat
         };
-        let state = ConnectionState::default().after_client_packet(packet.tcp_flags());
+        let mut state = ConnectionState::default().after_client_packet(packet.tcp_flags());
+        state.inferred = self.is_excluded_from_retries(packet, service_index);
         let flow = Flow {
             origin,
             backend_id,
@@ -238,6 +250,7 @@ impl ModelState {
         self.insert_flow(
             tuple,
             flow,
+            service_index,
             Some((tuple_at_backend.reversed(), reply_entry)),
         );
         self.internal_flows.insert(
