@@ -173,18 +173,27 @@ pub fn is_ethernet_header_resolved(scratch: &Scratch) -> bool {
 #[inline(always)]
 pub fn send_to_next_hop<F: Frame>(frame: &mut F, scratch: &mut Scratch) -> Result<i32, Verdict> {
     if F::HOOK != Hook::Xdp && !is_ethernet_header_resolved(scratch) {
-        // For IPv6, `bpf_fib_lookup` ignores a rule's `suppress_prefixlength`. A second lookup by the
-        // kernel could then find a gateway that is not behind this interface.
-        if scratch.route_dst.family() == Family::V6
-            && has_policy_routing_rules()
-            && read_interface_mac(scratch.fib.ifindex).is_some()
-        {
-            return Ok(send_to_unresolved_next_hop(frame.context(), scratch));
-        }
-        return frame.send_through_neighbour_subsystem(scratch.fib.ifindex);
+        return send_without_link_header(frame, scratch);
     }
     scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
     frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
+}
+
+/// Sends the packet out of the interface of the last FIB lookup, and lets the kernel add the link header.
+#[inline(always)]
+pub fn send_without_link_header<F: Frame>(
+    frame: &mut F,
+    scratch: &mut Scratch,
+) -> Result<i32, Verdict> {
+    // For IPv6, `bpf_fib_lookup` ignores a rule's `suppress_prefixlength`. A second lookup by the
+    // kernel could then find a gateway that is not behind this interface.
+    if scratch.route_dst.family() == Family::V6
+        && has_policy_routing_rules()
+        && read_interface_mac(scratch.fib.ifindex).is_some()
+    {
+        return Ok(send_to_unresolved_next_hop(frame.context(), scratch));
+    }
+    frame.send_through_neighbour_subsystem(scratch.fib.ifindex)
 }
 
 /// Returns the MTU that the last FIB lookup has found.
@@ -462,12 +471,10 @@ pub fn reroute_reply_by_source_address<F: Frame>(frame: &mut F) -> Option<i32> {
     }
     scratch.route_dst = scratch.translated.dst;
     let fib_result = lookup_route(frame.context(), headers, scratch, 0).ok()?;
-    let ctx = frame.context();
-    let fib = &scratch.fib;
     if fib_result != FibResult::Resolved {
-        // The kernel resolves the neighbour, and looks up the route again to do so.
-        return frame.send_through_neighbour_subsystem(fib.ifindex).ok();
+        return send_without_link_header(frame, scratch).ok();
     }
+    let (ctx, fib) = (frame.context(), &scratch.fib);
     if fib.ifindex == ctx.ifindex && ctx.view.load::<[u8; 6]>(0) == Some(fib.dmac) {
         return None;
     }

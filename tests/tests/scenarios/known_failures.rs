@@ -62,6 +62,7 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join random-nat dsr least-connections host-network routed-client chat server-dies",
     "one-query udp server-dies",
     "node-client server-dies",
+    "join two-networks policy-routing dsr ipv6 host-network routed-client",
 ];
 
 impl KnownFailure {

@@ -50,11 +50,6 @@ pub mod generated {
         JIFFIES.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Returns a constant, so that an input always takes the same path.
-    pub unsafe fn bpf_get_prandom_u32() -> u32 {
-        0
-    }
-
     pub unsafe fn bpf_ktime_get_boot_ns() -> u64 {
         1
     }
