@@ -16,6 +16,7 @@ spec:
   template:
     metadata:
       labels: {app: naru-agent}
+      annotations: {kubectl.kubernetes.io/default-container: agent}
     spec:
       serviceAccountName: naru-agent
       hostNetwork: true

@@ -16,11 +16,13 @@ pub mod controller;
 mod descriptors;
 pub mod health;
 mod install;
+mod installer;
 pub mod k8s;
 pub mod kube_proxy;
 mod log_writer;
 pub mod membership;
 pub mod observe;
+mod remote;
 mod thread_priority;
 
 #[cfg(test)]

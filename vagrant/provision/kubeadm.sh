@@ -11,6 +11,8 @@ VERSION=v1.37.2
 KUBERNETES=https://dl.k8s.io/release/$VERSION/bin/linux/amd64
 FLANNEL=https://github.com/flannel-io/flannel/releases/download/v0.28.4/kube-flannel.yml
 CONFIG=/etc/kubeadm.yaml
+# The API server's pod mounts this directory.
+TOKEN_FILE=/etc/kubernetes/pki/tokens.csv
 # On a slow host, the API server needs longer to start than kubeadm's one minute for a call.
 TIMEOUTS='{kubernetesAPICall: 10m, controlPlaneComponentHealthCheck: 10m, discovery: 15m, tlsBootstrap: 10m}'
 
@@ -92,6 +94,7 @@ token() {
 }
 
 start_control_plane() {
+    write_token_file "$TOKEN_FILE"
     # A sole controller manager or scheduler needs no lease, and would exit whenever it renews one late.
     install -m 0600 /dev/stdin "$CONFIG" <<END
 apiVersion: kubeadm.k8s.io/v1beta4
@@ -104,6 +107,7 @@ apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: $VERSION
 networking: {podSubnet: $PODS}
+apiServer: {extraArgs: [{name: token-auth-file, value: $TOKEN_FILE}]}
 controllerManager: {extraArgs: [{name: leader-elect, value: "false"}]}
 scheduler: {extraArgs: [{name: leader-elect, value: "false"}]}
 END
@@ -136,7 +140,6 @@ configure_cluster() {
 prepare_kernel
 install_kubernetes
 install_containerd
-ctr -n k8s.io images import "$SHARED/naru.tar"
 if [[ -e /etc/kubernetes/kubelet.conf ]]; then
     say "the node is in a cluster already"
 elif [[ $ADDRESS == "$CONTROL_PLANE" ]]; then

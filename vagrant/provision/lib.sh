@@ -44,3 +44,13 @@ need() {
     apt-get update --quiet
     apt-get install --yes --quiet --no-install-recommends "${missing[@]}"
 }
+
+# Prints the token with which the nodes of a cluster run `naru install`.
+admin_token() {
+    sha256sum "$SHARED/cluster.token" | cut -c 1-32
+}
+
+# Writes a static token file for the API server, which makes that token an administrator's.
+write_token_file() {
+    echo "$(admin_token),provisioning,provisioning,system:masters" | install -D -m 0600 /dev/stdin "$1"
+}

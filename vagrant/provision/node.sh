@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Provisions a node, depending on CLUSTER: with the package and an HTTP server, or with a cluster that runs
-# Naru from its manifests. Idempotent.
+# Provisions a node, depending on CLUSTER: with the package and an HTTP server, or with a cluster and
+# `naru install`. Idempotent.
 #
 #   ADDRESS         this node's address on the host-only network
 #   AGENT_ARGS      further arguments of the package's agent, if any
@@ -14,6 +14,7 @@ set -euo pipefail
 export ADDRESS CLUSTER=${CLUSTER:-none} CONTROL_PLANE PODS VIP
 SHARED=${SHARED:-/vagrant}
 PROVISION=$SHARED/provision
+PACKAGE=$SHARED/naru.deb
 # shellcheck source-path=SCRIPTDIR source=lib.sh
 source "$PROVISION/lib.sh"
 
@@ -21,12 +22,10 @@ LAN=$(interface_of "$ADDRESS")
 export LAN SHARED PROVISION
 
 install_package() {
-    local deb=$SHARED/naru.deb
-    [[ -f $deb ]] || die "there is no package to install; on the host: cargo xtask testbed"
-    say "installing $(dpkg-deb --field "$deb" Package Version | tr '\n' ' ')"
+    say "installing $(dpkg-deb --field "$PACKAGE" Package Version | tr '\n' ' ')"
     # dpkg is fast and needs no mirror if all dependencies are installed. The configuration is
     # rewritten below, regardless of manual changes.
-    dpkg --force-confold --install "$deb" || apt-get install --yes --quiet "$deb"
+    dpkg --force-confold --install "$PACKAGE" || apt-get install --yes --quiet "$PACKAGE"
 }
 
 configure() {
@@ -48,14 +47,31 @@ start() {
     say "serving by $LAN"
 }
 
-# Follows docs/k3s.md.
-apply_manifests() {
-    kubectl apply -f "$SHARED/naru.yaml"
-    kubectl -n naru-system set env deployment/naru-controller "NARU_ADDRESSES=$VIP-${VIP%.*}.20"
-    kubectl -n naru-system rollout status --timeout 10m deployment/naru-controller
-    kubectl -n naru-system rollout status --timeout 10m daemonset/naru-agent
+# Every node runs `naru install`, because a worker may join after the control plane has been provisioned.
+install_in_cluster() {
+    dpkg-deb --fsys-tarfile "$PACKAGE" | tar --extract --to-stdout ./usr/bin/naru |
+        install /dev/stdin /usr/local/bin/naru
+    ln -sf naru /usr/local/bin/kubectl-naru
+    install -m 0600 /dev/stdin /run/naru-install.conf <<END
+apiVersion: v1
+kind: Config
+clusters: [{name: testbed, cluster: {server: "https://$CONTROL_PLANE:6443", insecure-skip-tls-verify: true}}]
+users: [{name: provisioning, user: {token: "$(admin_token)"}}]
+contexts: [{name: testbed, context: {cluster: testbed, user: provisioning}}]
+current-context: testbed
+END
+    # A node that is only just joining counts as down, which fails a run.
+    local attempt
+    for attempt in 1 2 3; do
+        if KUBECONFIG=/run/naru-install.conf naru install --addresses "$VIP-${VIP%.*}.20" --timeout 10m; then
+            return
+        fi
+        sleep $((10 * attempt))
+    done
+    die "naru install has failed three times"
 }
 
+[[ -f $PACKAGE ]] || die "there is no package to install; on the host: cargo xtask testbed"
 case $CLUSTER in
 none)
     install_package
@@ -64,11 +80,8 @@ none)
     start
     ;;
 k3s | kubeadm)
-    [[ -f $SHARED/naru.tar ]] || die "there is no image to import; on the host: cargo xtask image"
     bash "$PROVISION/$CLUSTER.sh"
-    if [[ $ADDRESS == "$CONTROL_PLANE" ]]; then
-        apply_manifests
-    fi
+    install_in_cluster
     ;;
 *) die "CLUSTER=$CLUSTER: choose of none, k3s, kubeadm" ;;
 esac

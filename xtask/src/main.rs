@@ -11,6 +11,7 @@ mod docs;
 mod files;
 mod host;
 mod image;
+mod install;
 mod lab;
 mod package;
 mod past_commits;
@@ -67,6 +68,9 @@ enum Command {
     /// Record how many instructions the BPF verifier processes on each kernel
     #[command(after_help = test::kernel::HELP)]
     Verifier,
+    /// Install or upgrade Naru in the cluster of kubectl
+    #[command(after_help = install::HELP)]
+    Install(install::Args),
     /// Build the Debian package
     #[command(after_help = package::HELP)]
     Package(package::Args),
@@ -97,6 +101,7 @@ fn main() -> ExitCode {
         Command::Check => check::run(),
         Command::Fuzz(args) => test::fuzz::run(&args),
         Command::Verifier => test::kernel::update_verifier_baseline(),
+        Command::Install(args) => install::run(&args),
         Command::Package(args) => package::run(&args),
         Command::Image(args) => image::run(&args),
         Command::Testbed => testbed::run(),

@@ -3,6 +3,7 @@
 use std::{
     env,
     ffi::OsString,
+    fs::File,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -36,6 +37,20 @@ const WORKSPACE_PACKAGE_PREFIXES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", 
 pub(crate) fn ensure_past_release_binaries() -> Result<PathBuf> {
     ensure_program_of_commits(&RELEASE_COMMITS, "naru")?;
     find_cache_dir()
+}
+
+/// Returns a directory with the latest release's `naru`, and its manifests as `naru.yaml`.
+pub(crate) fn ensure_latest_release() -> Result<PathBuf> {
+    let [.., commit] = RELEASE_COMMITS;
+    ensure_program_of_commits(&[commit], "naru")?;
+    let dir = find_cache_dir()?.join(commit);
+    let manifests = dir.join("naru.yaml");
+    let file = File::create(&manifests)
+        .with_context(|| format!("cannot create {}", manifests.display()))?;
+    let mut git = Command::new("git");
+    git.current_dir(host::workspace_root()).stdout(file);
+    host::run_command(git.args(["show", &format!("{commit}:deploy/single/naru.yaml")]))?;
+    Ok(dir)
 }
 
 /// Returns the path of a debug build of `program` at `revision`. Builds it unless it is cached.

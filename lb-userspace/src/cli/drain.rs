@@ -41,7 +41,7 @@ pub(super) struct Args {
     undo: bool,
     /// Change only this node, and not the others of its group
     #[arg(long)]
-    local: bool,
+    pub(super) local: bool,
     /// Return when the backend has no open connection, and no client with a session affinity. Refuses
     /// to start if all other backends of one of its services are drained or unhealthy
     #[arg(long, conflicts_with = "undo")]

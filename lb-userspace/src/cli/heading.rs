@@ -8,3 +8,4 @@ pub(super) const ANNOUNCING: &str = "Announcing and sharing addresses";
 pub(super) const FLOW_TABLE: &str = "Flow table";
 pub(super) const FORWARDING: &str = "Forwarding";
 pub(super) const DIRECTORIES: &str = "Directories";
+pub(super) const CLUSTER: &str = "From a workstation";

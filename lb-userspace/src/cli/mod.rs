@@ -14,12 +14,14 @@ mod election_report;
 mod events;
 mod heading;
 mod in_cluster;
+mod install;
 mod maintenance;
 mod man;
 mod output;
 mod owner;
 mod pools;
 mod prepare_node;
+mod remote;
 mod service_names;
 mod show;
 mod status;
@@ -36,13 +38,14 @@ use std::{
 };
 
 use anyhow::Context;
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{CommandFactory, Parser, Subcommand, ValueEnum, error::ErrorKind};
 use clap_complete::Shell;
 use lb_common::Protocol;
 use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
 pub use self::complete::print_shell_completions_if_requested;
+use self::remote::Scope;
 use crate::{
     build_info,
     control::{self, ExplainQuery, Reply, Request, client::ClientError},
@@ -55,6 +58,9 @@ const DEFAULT_LOG_FILTER: &str = "info,kube_client=off,kube_runtime::watcher=err
 
 const EXAMPLES: &str = "\
 Examples:
+  # Install Naru in the cluster of kubectl, and ask it from there.
+  naru install --addresses 192.168.56.11-192.168.56.13
+  naru --cluster status
   # Balance one address over two servers.
   naru agent --vip 192.168.56.11:80 \\
       --backend 10.0.0.11:8080 --backend 10.0.0.12:8080
@@ -89,6 +95,8 @@ pub struct Cli {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
+    cluster: remote::ClusterArgs,
+    #[command(flatten)]
     dirs: dirs::AgentDirs,
 }
 
@@ -115,6 +123,10 @@ enum Command {
     Agent(Box<agent::Args>),
     /// Assign addresses to the cluster's Services of type LoadBalancer
     Controller(controller::Args),
+    /// Install or upgrade Naru in a Kubernetes cluster
+    Install(install::InstallArgs),
+    /// Remove Naru from a Kubernetes cluster
+    Uninstall(install::UninstallArgs),
     /// Validate manifests or a configuration file, without changing anything
     #[command(after_help = "\
 The exit status is 0 if the source is valid, and 1 if it has problems. If an object in a directory
@@ -261,11 +273,56 @@ Without a directory option, the command also removes what the host's other agent
     },
 }
 
+impl Command {
+    fn find_scope(&self) -> Scope {
+        match self {
+            Self::Agent(_) | Self::Controller(_) => Scope::ThisMachine {
+                has_kubeconfig: true,
+            },
+            Self::Detach | Self::PrepareNode { .. } | Self::TestConnection(_) => {
+                Scope::ThisMachine {
+                    has_kubeconfig: false,
+                }
+            }
+            Self::Install(_) | Self::Uninstall(_) => Scope::Installation,
+            Self::Check { .. }
+            | Self::Pools {
+                manifests: Some(_), ..
+            }
+            | Self::Convert { .. }
+            | Self::Crds
+            | Self::ApiServerManifest(_)
+            | Self::Completions { .. }
+            | Self::Man { .. } => Scope::Files,
+            Self::Owner(args) if args.offline || args.manifests.is_some() => Scope::Files,
+            Self::Maintenance(_) => Scope::OneNode,
+            Self::Drain(args) if args.local => Scope::OneNode,
+            Self::Status(args) if args.check && !args.group => Scope::Verdict,
+            Self::Top(args) if !args.once => Scope::AnyAgentOnTerminal,
+            Self::Status(_)
+            | Self::Bgp(_)
+            | Self::Services(_)
+            | Self::Backends { .. }
+            | Self::Top(_)
+            | Self::Flows { .. }
+            | Self::Explain { .. }
+            | Self::Drain(_)
+            | Self::Events(_)
+            | Self::Pools { .. }
+            | Self::Owner(_) => Scope::AnyAgent,
+        }
+    }
+}
+
 /// Runs the selected subcommand and returns its exit status. Errors are printed to standard error.
 /// `bpf_object` is the compiled kernel program.
 pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
     let is_long_running = match &cli.command {
-        Command::Agent(_) | Command::Controller(_) => true,
+        // The installer must not be killed before it has removed its pods.
+        Command::Agent(_)
+        | Command::Controller(_)
+        | Command::Install(_)
+        | Command::Uninstall(_) => true,
         Command::Top(args) => !args.once,
         _ => false,
     };
@@ -274,8 +331,18 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         // Unix tools.
         sigpipe::reset();
     }
-    let run_dir = cli.dirs.run_dir();
+    let (run_dir, scope) = (cli.dirs.run_dir(), cli.command.find_scope());
+    let is_remote = cli.cluster.is_remote(scope, remote::is_kubectl_plugin());
+    let is_remote = is_remote.unwrap_or_else(|why| {
+        Cli::command()
+            .error(ErrorKind::ArgumentConflict, why)
+            .exit()
+    });
+    remote::end_with_workstation();
     let outcome = match cli.command {
+        _ if is_remote => remote::run(&cli.cluster, scope),
+        Command::Install(args) => install::install(args, &cli.cluster),
+        Command::Uninstall(args) => install::uninstall(args, &cli.cluster),
         Command::Agent(args) => agent::run(*args, cli.dirs, bpf_object),
         Command::Controller(args) => controller::run(args),
         Command::Check {

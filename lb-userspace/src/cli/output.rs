@@ -50,7 +50,7 @@ pub(super) fn print_error(error: &anyhow::Error) {
 }
 
 /// Escapes all control characters except line feeds.
-fn escape_controls_except_newlines(text: &str) -> String {
+pub(super) fn escape_controls_except_newlines(text: &str) -> String {
     let lines: Vec<_> = text.split('\n').map(escape_control_characters).collect();
     lines.join("\n")
 }

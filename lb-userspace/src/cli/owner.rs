@@ -48,10 +48,10 @@ pub(super) struct Args {
     /// Read a directory of Kubernetes YAML instead of asking the agent. Without --nodes, all its
     /// Node objects take part
     #[arg(long, value_name = "DIR")]
-    manifests: Option<PathBuf>,
+    pub(super) manifests: Option<PathBuf>,
     /// Rank the nodes by their names alone, without querying an agent
     #[arg(long, requires = "nodes", conflicts_with = "manifests")]
-    offline: bool,
+    pub(super) offline: bool,
     /// With --manifests: assume that the agents run with --ignore-exclude-lb
     #[arg(long, requires = "manifests")]
     ignore_exclude_lb: bool,

@@ -34,10 +34,10 @@ Examples:
 pub(super) struct Args {
     /// Exit with status 4 if this node finds that clients are not served, and with 5 if the agent hangs
     #[arg(long)]
-    check: bool,
+    pub(super) check: bool,
     /// With --check, also exit with status 4 for the troubles of the other nodes
     #[arg(long, requires = "check")]
-    group: bool,
+    pub(super) group: bool,
     /// Print only what keeps this agent from replacing the previous one, and exit with status 4 then: it has
     /// applied no configuration, or its memory limit is too low. For the probe of a pod
     #[arg(long, conflicts_with_all = ["check", "output"])]

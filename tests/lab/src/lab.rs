@@ -251,7 +251,7 @@ impl Lab {
     }
 
     /// Returns the bpffs pin directory for a node's agent.
-    pub(crate) fn pin_dir(&self, node: &str) -> PathBuf {
+    pub fn pin_dir(&self, node: &str) -> PathBuf {
         self.id.pin_dir(node)
     }
 

@@ -66,6 +66,7 @@ pub use controlplane::ControlPlane;
 pub use cpu_load::CpuBurners;
 pub use error::{Error, Result};
 pub use fault::Fault;
+pub use images::PullableNaru;
 pub use ip_families::IpFamilies;
 pub use kubernetes::{
     DeployedAgent, KubeCluster, KubeOptions, KubeProxyMode, KubeadmCluster, OWN_REGISTRY,

@@ -7,7 +7,7 @@ use naru_lab::{KubeCluster, KubeOptions};
 use serde_json::Value;
 
 use self::deploy_env::{DeployEnv, NAMESPACE};
-use crate::harness::{POOL, control_plane_dir, default_options, kubectl, naru_binary, wait_until};
+use crate::harness::{POOL, control_plane_dir, default_options, naru_binary, wait_until};
 
 mod api_server;
 mod deploy_env;
@@ -76,24 +76,9 @@ pub(crate) fn run_helm(kube: &KubeCluster, helm_args: &[&str]) -> naru_lab::Resu
     kube.lab().netns("nuc01").run(&program, &args)
 }
 
-/// Installs the chart. The lab's nodes share one cgroup root, so no agent is scheduled until the
-/// DaemonSet mounts only the node's own subtree.
 pub(crate) fn install_chart(kube: &KubeCluster, helm_args: &[&str]) {
     let chart = deploy_path("helm/naru");
-    let install = [
-        "install",
-        "naru",
-        &chart,
-        "--set=agent.nodeSelector.example=none",
-    ];
-    run_helm(kube, &[&install, helm_args].concat()).unwrap();
-    let cgroup = "/spec/template/spec/volumes/1/hostPath/path";
-    let patch = format!(r#"[{{"op":"replace","path":"{cgroup}","value":"/run/cgroup"}}]"#);
-    kubectl(
-        kube,
-        &format!("patch -n {NAMESPACE} daemonset/naru-agent --type=json -p {patch}"),
-    );
-    kubectl(kube, "label nodes --all --overwrite example=none");
+    run_helm(kube, &[&["install", "naru", &chart], helm_args].concat()).unwrap();
 }
 
 /// The Helm chart and the plain manifests define the same objects, and the API server accepts both.

@@ -1,9 +1,17 @@
 //! Helpers that start a lab cluster with Naru installed, query it, and send traffic to it.
 
-use std::{collections::BTreeSet, fs::File, io::Write, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::Write,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use naru_lab::{
-    KubeCluster, KubeOptions, LoadGenerator, LoadOptions, RequestStats, retry_until_ok,
+    KubeCluster, KubeOptions, Lab, LoadGenerator, LoadOptions, PullableNaru, RequestStats,
+    retry_until_ok,
 };
 pub use naru_tests::naru_binary;
 
@@ -78,15 +86,49 @@ pub fn kubectl(kube: &KubeCluster, args: &str) -> String {
     kube.kubectl(args).unwrap()
 }
 
-/// Runs commands of the manual as on a workstation that has `kubectl`.
-pub fn run_on_workstation(kube: &KubeCluster, script: &str) -> String {
-    let script = format!(
-        "set -e; cd {}; export HOME=$PWD PATH={}:$PATH KUBECONFIG={}\n{script}",
-        kube.lab().dir().display(),
+/// Starts a cluster without Naru, whose nodes can pull no image of it.
+pub fn start_cluster_without_naru(options: KubeOptions) -> KubeCluster {
+    let options = KubeOptions {
+        installs_naru: false,
+        pullable_naru: PullableNaru::Nothing,
+        ..options
+    };
+    KubeCluster::start(options).unwrap()
+}
+
+/// Returns the commands that give a shell the programs of a workstation: `kubectl`, `helm`, and the static
+/// program as `naru` and `kubectl-naru`. The tier has done the builds of `cargo xtask`.
+pub fn set_up_workstation(lab: &Lab, kubeconfig: &Path) -> String {
+    let dir = lab.dir().join("workstation");
+    if fs::create_dir(&dir).is_ok() {
+        let program = std::env::var_os("NARU_STATIC");
+        let program = program.expect("NARU_STATIC names no program: `cargo xtask test cluster`");
+        for name in ["naru", "kubectl-naru"] {
+            symlink(&program, dir.join(name)).unwrap();
+        }
+        symlink(
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy"),
+            dir.join("deploy"),
+        )
+        .unwrap();
+    }
+    format!(
+        "cd {}; export HOME=$PWD PATH=$PWD:{}:$PATH KUBECONFIG={}
+         cargo() {{ shift; [ $1 != install ] || naru \"$@\"; }}\n",
+        dir.display(),
         control_plane_dir().display(),
-        kube.control_plane().kubeconfig_path().display()
-    );
-    kube.lab().netns("client").run_shell(&script).unwrap()
+        kubeconfig.display()
+    )
+}
+
+/// Runs commands of the manual on a workstation, and returns their output. Panics if one fails.
+#[track_caller]
+pub fn run_on_workstation(kube: &KubeCluster, script: &str) -> String {
+    let set_up = set_up_workstation(kube.lab(), &kube.control_plane().kubeconfig_path());
+    let client = kube.lab().netns("client");
+    client
+        .run_shell(&format!("set -e; {set_up}{script}"))
+        .unwrap()
 }
 
 pub fn scale_deployment(kube: &KubeCluster, app: &str, replicas: usize) {

@@ -2,12 +2,14 @@
 //! its own TLS handshakes.
 //!
 //! `NARU_CONTROLPLANE` is the directory with the Kubernetes binaries, `NARU_FLANNEL` that of Flannel's Go module,
-//! and `NARU_IMAGE` the archive of Naru's container image.
+//! and `NARU_PACKAGE` Naru's Debian package.
 #![allow(clippy::panic, clippy::unwrap_used)]
 
 use std::{env, fs, net::Ipv4Addr, path::PathBuf, thread, time::Duration};
 
-use naru_lab::{KubeOptions, KubeProxyMode, KubeadmCluster, PodNetwork, retry_until_ok};
+use naru_lab::{
+    KubeOptions, KubeProxyMode, KubeadmCluster, PodNetwork, PullableNaru, retry_until_ok,
+};
 use naru_tests::{naru_binary, start_page::find_code_block};
 
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -18,16 +20,11 @@ fn create_shared_folder(cluster: &KubeadmCluster) -> PathBuf {
     let script = format!(
         "mkdir {0} && cd {0}
          cp -r {WORKSPACE}/vagrant/provision {WORKSPACE}/tests/tests/testbed/provision.sh .
-         cp $NARU_IMAGE naru.tar
+         cp $NARU_PACKAGE naru.deb
          echo 0123456789abcdef0123456789abcdef > cluster.token",
         shared.display()
     );
     cluster.lab().netns("client").run_shell(&script).unwrap();
-    fs::copy(
-        cluster.write_naru_manifest().unwrap(),
-        shared.join("naru.yaml"),
-    )
-    .unwrap();
     let settings = cluster
         .build_node_configs()
         .map(|document| format!("---\n{document}\n"));
@@ -52,12 +49,12 @@ fn provision_nodes(cluster: &KubeadmCluster) {
 
 #[test]
 fn the_provisioning_for_kubeadm_and_the_commands_of_the_page_lead_to_an_answer() {
-    let [image, programs] =
-        ["NARU_IMAGE", "NARU_CONTROLPLANE"].map(|name| env::var_os(name).unwrap());
+    let programs = env::var_os("NARU_CONTROLPLANE").unwrap();
     let mut options = KubeOptions {
         pod_network: PodNetwork::Flannel,
         kube_proxy: KubeProxyMode::Iptables,
-        ..KubeOptions::new(naru_binary(), image, programs)
+        pullable_naru: PullableNaru::Nothing,
+        ..KubeOptions::new(naru_binary(), PathBuf::new(), programs)
     };
     options.topology.nodes.truncate(2);
     let cluster = KubeadmCluster::boot(options, Ipv4Addr::UNSPECIFIED).unwrap();

@@ -123,7 +123,7 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
         "dpkg-deb            dpkg               build the Debian package",
     ),
     (
-        &[Task::Package, Task::Image],
+        &[Task::Package, Task::Image, Task::Install],
         "musl-gcc            musl-tools         link a static binary",
     ),
     (
@@ -309,7 +309,7 @@ const OTHER_PREREQUISITES: [Prerequisite; 18] = [
     Prerequisite {
         name: "Rust for musl",
         purpose: "build a static binary",
-        needed_by: &[Task::Package, Task::Image],
+        needed_by: &[Task::Package, Task::Image, Task::Install],
         install_method: InstallMethod::Custom(
             || detect_rust_target(Arch::HOST),
             || InstallPlan::from_rustup_args(&["target", "add", Arch::HOST.musl_target()]),

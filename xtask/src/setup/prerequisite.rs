@@ -35,6 +35,8 @@ pub(crate) enum Task {
     Package,
     /// Building the container image.
     Image,
+    /// Installing Naru in a cluster.
+    Install,
     /// Building the files of a release that are neither the Debian package nor the image.
     Release,
     /// Cross-compiling the agent for the other supported architecture.

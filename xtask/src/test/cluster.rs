@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs, io::ErrorKind};
 use anyhow::{Context, Result};
 
 use super::{cargo_test::CargoTest, registry, results::TestResults, tier::TestTier};
-use crate::{controlplane, host, image};
+use crate::{arch::Arch, controlplane, host, image, past_commits};
 
 /// A regular expression that selects the upstream Kubernetes e2e tests for the `cluster` tier: a
 /// sample from each area, which runs in a few minutes.
@@ -69,7 +69,13 @@ pub(super) fn run_cluster_tier(test_args: &[String]) -> Result<TestResults> {
             .with_root_privileges()
             .with_test_durations(),
     )?;
-    test.set_env("NARU_METALLB", controlplane::ensure_metallb()?);
+    let static_program = Arch::HOST.build_static_naru(image::UNPUBLISHED_REPOSITORY)?;
+    test.set_env("NARU_METALLB", controlplane::ensure_metallb()?)
+        .set_env("NARU_STATIC", static_program)
+        .set_env(
+            "NARU_LATEST_RELEASE",
+            past_commits::ensure_latest_release()?,
+        );
     let report_path = host::target_dir().join("walkthroughs");
     match fs::remove_file(&report_path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -30,7 +30,10 @@ use self::{
     password_secret::PasswordSecret,
     types::{IpAddressPool, L2Advertisement},
 };
-pub use self::{pools::APPLIED_ADDRESSES_ANNOTATION, range::validate_range};
+pub use self::{
+    pools::APPLIED_ADDRESSES_ANNOTATION,
+    range::{find_range, validate_range},
+};
 use super::{
     Diagnostics, ObjectDiagnostics, SourceLocation,
     object::{WithOrigin, is_valid_kubernetes_name},

@@ -33,6 +33,11 @@ pub fn validate_range(text: &str) -> Result<String, String> {
     }
 }
 
+/// Returns the addresses of a network or range that [`validate_range`] accepts.
+pub fn find_range(text: &str) -> Option<AddressRange> {
+    parse_range(text).ok().map(|(range, _)| range)
+}
+
 /// Parses a CIDR network or a `first-last` range. If the text is a CIDR with host bits set, also
 /// returns the network that it was truncated to.
 pub(super) fn parse_range(text: &str) -> Result<(AddressRange, Option<IpNet>), ValidationError> {

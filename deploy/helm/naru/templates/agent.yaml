@@ -17,6 +17,7 @@ spec:
   template:
     metadata:
       labels: {app: naru-agent}
+      annotations: {kubectl.kubernetes.io/default-container: agent}
     spec:
       serviceAccountName: naru-agent
       {{- with .Values.imagePullSecrets }}

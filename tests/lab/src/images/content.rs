@@ -26,6 +26,9 @@ const HOST_TOOLS: [&str; 13] = [
     "sh", "wget",
 ];
 
+/// The layer with the program of an earlier release, which the image store builds itself.
+pub(super) const RELEASE_LAYER: &str = "release";
+
 /// The programs that kubeadm runs, each from the image of its name.
 const CONTROL_PLANE_PROGRAMS: [&str; 5] = [
     "etcd",
@@ -95,6 +98,7 @@ impl ImageSpec {
             "echo-basic" => spec(&["tools", "echo-basic"], &["/echo-basic"]),
             "hpa-example" => spec(&["tools", "lab"], &["/web", "--work-ms", "2"]),
             "metrics-server" => spec(&["tools", "cluster"], &["/metrics-server"]),
+            "naru" => spec(&["tools", RELEASE_LAYER], &["/naru"]),
             "nginx" => spec(&["tools", "nginx"], &["/nginx"]),
             // `kubeadm upgrade` runs a Job that asks for the version.
             "pause" => spec(

@@ -25,7 +25,10 @@ use std::{
 use serde_json::{Value, json};
 
 pub(crate) use self::serve::REGISTRY_ADDRESS;
-use self::{content::ImageSpec, layer::Blob};
+use self::{
+    content::{ImageSpec, RELEASE_LAYER},
+    layer::{Blob, Layer},
+};
 use crate::error::{Error, Result};
 
 /// The media type of an OCI image manifest.
@@ -50,6 +53,23 @@ pub(crate) struct ImageSources {
     pub(crate) kubernetes_binary_dir: PathBuf,
     /// The tar archive of Naru's container image.
     pub(crate) naru_image_archive: PathBuf,
+    pub(crate) pullable_naru: PullableNaru,
+}
+
+/// What the registry serves under the names that end in `naru`.
+#[derive(Clone, Debug)]
+pub enum PullableNaru {
+    /// The image of this checkout, under every tag.
+    Current,
+    /// No image.
+    Nothing,
+    /// Only the program of an earlier release, under one tag.
+    Release {
+        /// The tag in the release's manifests.
+        tag: &'static str,
+        /// The path of the program, which may need the host's libraries.
+        program: PathBuf,
+    },
 }
 
 impl ImageStore {
@@ -73,9 +93,24 @@ impl ImageStore {
     fn build_manifest(&self, name: &str, tag: &str) -> Result<Blob> {
         // Hold the lock while building, because concurrent pulls need the same layers.
         let mut blobs = self.blobs.lock().unwrap_or_else(PoisonError::into_inner);
-        let (config, layers) = match name.rsplit('/').next() == Some("naru") {
-            true => self.unpack_naru_image()?,
-            false => self.build_image(&mut blobs, name, tag)?,
+        let is_naru = name.rsplit('/').next() == Some("naru");
+        let (config, layers) = match is_naru.then_some(&self.sources.pullable_naru) {
+            None => self.build_image(&mut blobs, name, tag)?,
+            Some(PullableNaru::Current) => self.unpack_naru_image()?,
+            Some(PullableNaru::Release { tag: own, program }) if *own == tag => {
+                if !blobs.contains_key(RELEASE_LAYER) {
+                    let layer = Layer::default().add_binary(program, "/naru")?;
+                    let blob = layer.write_blob(&self.dir.join("release.tar"))?;
+                    blobs.insert(RELEASE_LAYER.to_owned(), blob);
+                }
+                self.build_image(&mut blobs, name, tag)?
+            }
+            Some(_) => {
+                return Err(Error::new(
+                    format!("{name}:{tag}"),
+                    "is not in the registry",
+                ));
+            }
         };
         let descriptor = |kind: &str, blob: &Blob| {
             let kind = format!("application/vnd.oci.image.{kind}");

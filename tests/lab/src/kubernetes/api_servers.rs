@@ -7,9 +7,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use super::{
-    DeployedAgent, KubeCluster, KubeOptions, WAIT_TIMEOUT, get_for_node, node::replace_root_cgroup,
-};
+use super::{DeployedAgent, KubeCluster, KubeOptions, WAIT_TIMEOUT, get_for_node};
 use crate::{
     error::{Error, Result},
     host_command::{run_command, system_command},
@@ -123,12 +121,11 @@ pub(super) fn print_static_pod(
     cert_dir: &Path,
 ) -> Result<String> {
     let servers = options.topology.nodes.iter();
-    let manifest = run_command(
+    run_command(
         system_command(&options.naru_binary)
             .args(["api-server-manifest", "kubeadm", &format!("--vip={vip}")])
             .args(servers.map(|node| format!("--server={}", node.address)))
             .arg("--cert-dir")
             .arg(cert_dir),
-    )?;
-    replace_root_cgroup(&manifest)
+    )
 }

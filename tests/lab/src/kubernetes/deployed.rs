@@ -13,7 +13,7 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use super::{KubeCluster, KubeOptions, NAMESPACE, WAIT_TIMEOUT, node};
+use super::{KubeCluster, KubeOptions, WAIT_TIMEOUT};
 use crate::{
     cgroup::Cgroup,
     error::{Error, Result},
@@ -133,17 +133,7 @@ impl KubeCluster {
             args.extend([UPLINK, TUNNEL].map(|name| format!("--interface={name}")));
         }
         args.extend(options.agent_args.iter().cloned());
-        let agent = json!({
-            "apiVersion": "apps/v1",
-            "kind": "DaemonSet",
-            "metadata": { "name": "naru-agent", "namespace": NAMESPACE },
-            "spec": { "template": { "spec": {
-                // All nodes share one host, so each agent mounts only its own node's cgroup
-                // subtree.
-                "volumes": [{ "name": "cgroup", "hostPath": { "path": node::NODE_CGROUP_PATH } }],
-            } } },
-        });
-        let mut patches = vec![json!({ "patch": agent.to_string() })];
+        let mut patches = Vec::new();
         for (kind, args) in [
             ("DaemonSet", &args),
             ("Deployment", &options.controller_args),

@@ -12,10 +12,8 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    KubeOptions, KubeProxyMode, WAIT_TIMEOUT,
-    api_servers::print_static_pod,
-    get_for_node, networking,
-    node::{KubeNode, replace_root_cgroup},
+    KubeOptions, KubeProxyMode, WAIT_TIMEOUT, api_servers::print_static_pod, get_for_node,
+    networking, node::KubeNode,
 };
 use crate::{
     background::BackgroundTask,
@@ -120,16 +118,20 @@ impl KubeadmCluster {
         self.run_on_node(node, &join).map(drop)
     }
 
-    /// Writes the single manifest of a release, with each node's own cgroup, and returns its path.
-    pub fn write_naru_manifest(&self) -> Result<PathBuf> {
-        let path = self.lab.dir().join("naru.yaml");
-        write_private_file(&path, &replace_root_cgroup(NARU_MANIFEST)?)?;
-        Ok(path)
+    /// Runs `kubeadm join` on a node, which becomes a worker.
+    pub fn join_as_worker(&self, node: &str) -> Result<()> {
+        let join = format!(
+            "kubeadm join {}:6443 --token {BOOTSTRAP_TOKEN} --discovery-token-unsafe-skip-ca-verification \
+             --ignore-preflight-errors=ContainerRuntimeVersion,SystemVerification",
+            self.vip
+        );
+        self.run_on_node(node, &join).map(drop)
     }
 
-    /// Applies the manifest of [`Self::write_naru_manifest`].
+    /// Applies the single manifest of a release.
     pub fn install_naru(&self) -> Result<()> {
-        let path = self.write_naru_manifest()?;
+        let path = self.lab.dir().join("naru.yaml");
+        write_private_file(&path, NARU_MANIFEST)?;
         self.kubectl(&format!("apply -f {}", path.display()))
             .map(drop)
     }
@@ -170,7 +172,8 @@ impl KubeadmCluster {
         Ok(version.trim().to_owned())
     }
 
-    fn kubeconfig_path(&self) -> PathBuf {
+    /// Returns the path of the administrator's kubeconfig, which exists after [`Self::init`].
+    pub fn kubeconfig_path(&self) -> PathBuf {
         self.lab.dir().join("admin.conf")
     }
 

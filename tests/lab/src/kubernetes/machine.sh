@@ -15,7 +15,7 @@ for it in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops
 done
 mount --rbind "$disk/run" /run
 mount --rbind "$disk/var" /var
-containerd --config /var/lib/containerd.toml >>/var/log/containerd.log 2>&1 &
+PATH=/var/lib/runtime:$PATH containerd --config /var/lib/containerd.toml >>/var/log/containerd.log 2>&1 &
 # Restart the kubelet, which exits if containerd is not ready yet.
 while :; do
     "$@" || true

@@ -26,7 +26,7 @@ use crate::{
     cgroup::Cgroup,
     controlplane::ControlPlane,
     error::{Error, Result},
-    images::{ImageSources, ImageStore},
+    images::{ImageSources, ImageStore, PullableNaru},
     lab::Lab,
     naru_cli::NaruCli,
     topology::Topology,
@@ -44,6 +44,8 @@ pub struct KubeOptions {
     pub naru_binary: PathBuf,
     /// The tar archive of the Naru container image that the cluster runs.
     pub image_archive: PathBuf,
+    /// The images of Naru that the nodes can pull.
+    pub pullable_naru: PullableNaru,
     /// The directory that holds the binaries `etcd`, `kube-apiserver`, `kube-controller-manager`,
     /// `kube-scheduler`, `kubelet`, `kubectl`, `coredns`, `metrics-server`, `agnhost`,
     /// `kube-proxy`, `flanneld` and `network-policies`.
@@ -96,6 +98,7 @@ impl KubeOptions {
         Self {
             naru_binary: naru.into(),
             image_archive: image.into(),
+            pullable_naru: PullableNaru::Current,
             binary_dir: binary_dir.into(),
             topology: Topology::three_nodes_no_pods(),
             pod_network: PodNetwork::Lab,
@@ -114,6 +117,7 @@ impl KubeOptions {
             lab_binary: lab.lab_binary().to_owned(),
             kubernetes_binary_dir: self.binary_dir.clone(),
             naru_image_archive: self.image_archive.clone(),
+            pullable_naru: self.pullable_naru.clone(),
         };
         ImageStore::new(lab.disks_dir().join("images"), sources)
     }
@@ -221,6 +225,11 @@ impl KubeCluster {
         self.node_cgroup(node)?.run_script(shell, script)
     }
 
+    /// Runs a shell script in all namespaces of a node, where it sees the node's files, and returns its stdout.
+    pub fn run_as_node(&self, node: &str, script: &str) -> Result<String> {
+        get_for_node(&self.nodes, node)?.run_script(script)
+    }
+
     /// Runs a shell script in a pod with `kubectl exec`, and returns its stdout.
     pub fn exec_in_pod(&self, pod: &str, script: &str) -> Result<String> {
         self.control_plane
@@ -241,6 +250,16 @@ impl KubeCluster {
 
     /// Powers a node on, and waits until the node, the pod network and any agent of Naru are ready.
     pub fn power_on(&self, node: &str) -> Result<()> {
+        self.boot_node(node)?;
+        let daemon_set = format!("-n {NAMESPACE} get daemonset naru-agent --ignore-not-found");
+        if !self.kubectl(&daemon_set)?.trim().is_empty() {
+            self.agent(node)?.wait_ready(WAIT_TIMEOUT)?;
+        }
+        self.wait_for_pod_network()
+    }
+
+    /// Powers a node on, and waits only for its kubelet. A node whose object was deleted joins anew.
+    pub fn boot_node(&self, node: &str) -> Result<()> {
         let machine = get_for_node(&self.nodes, node)?;
         let first = &self.lab.topology().nodes[0].name;
         let mut control_plane = self.control_plane_nodes.keys().chain([first]);
@@ -251,12 +270,7 @@ impl KubeCluster {
         self.reset_node_networking(node)?;
         self.lab.replug_cable(node)?;
         machine.start()?;
-        self.wait_for_node_ready(machine)?;
-        let daemon_set = format!("-n {NAMESPACE} get daemonset naru-agent --ignore-not-found");
-        if !self.kubectl(&daemon_set)?.trim().is_empty() {
-            self.agent(node)?.wait_ready(WAIT_TIMEOUT)?;
-        }
-        self.wait_for_pod_network()
+        self.wait_for_node_ready(machine)
     }
 
     /// Returns whether a node is powered off.

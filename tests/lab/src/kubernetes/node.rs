@@ -27,13 +27,13 @@ use crate::{
 
 /// The shell script that runs as PID 1 of the node.
 const INIT_SCRIPT: &str = include_str!("machine.sh");
+/// The wrapper of runc that keeps each agent in the cgroup of its node.
+const RUNC_WRAPPER: &str = include_str!("runc.sh");
 /// The CNI plugin of the Calico imitation.
 const CALICO_PLUGIN: &str = include_str!("calico-cni.sh");
 /// The host's CNI plugins that the nodes use, and the directory in which Debian installs them.
 const PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 const PLUGIN_DIR: &str = "/usr/lib/cni";
-/// The path at which the node's cgroup is mounted on the node, for use as a `hostPath` volume.
-pub(super) const NODE_CGROUP_PATH: &str = "/run/cgroup";
 /// The address at which a test may run a registry on a node. The lab serves all other image names.
 pub const OWN_REGISTRY: &str = "127.0.0.1:5001";
 /// The directory from which the kubelet reads static pods.
@@ -109,6 +109,7 @@ impl KubeNode {
             _ => VXLAN_MTU,
         };
         machine.write_file("var/lib/containerd.toml", &containerd_config())?;
+        machine.write_script("var/lib/runtime/runc", RUNC_WRAPPER)?;
         machine.install_cni_plugins()?;
         let conflist = machine.cni_config(network, mtu);
         machine.write_file("var/lib/cni/conf/10-pods.conflist", &conflist)?;
@@ -234,10 +235,8 @@ impl KubeNode {
 
     fn install_cni_plugins(&self) -> Result<()> {
         let script = "var/lib/cni/bin/calico-imitation";
-        self.write_file(script, CALICO_PLUGIN)?;
+        self.write_script(script, CALICO_PLUGIN)?;
         let script = self.host_path(script);
-        let executable = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(&script, executable).map_err(Error::io(script.display()))?;
         PLUGINS.iter().try_for_each(|name| {
             let link = script.with_file_name(name);
             symlink(Path::new(PLUGIN_DIR).join(name), &link).map_err(Error::io(link.display()))
@@ -280,6 +279,12 @@ impl KubeNode {
         config.to_string()
     }
 
+    fn write_script(&self, path: &str, text: &str) -> Result<()> {
+        self.write_file(path, text)?;
+        let (path, executable) = (self.host_path(path), fs::Permissions::from_mode(0o755));
+        fs::set_permissions(&path, executable).map_err(Error::io(path.display()))
+    }
+
     pub(super) fn write_file(&self, path: &str, text: &str) -> Result<()> {
         let path = self.host_path(path);
         let io_error = || Error::io(path.display());
@@ -287,16 +292,6 @@ impl KubeNode {
         fs::create_dir_all(dir).map_err(io_error())?;
         fs::write(&path, text).map_err(io_error())
     }
-}
-
-/// Returns `manifest` with the node's cgroup in place of the root cgroup, through which an agent
-/// would attach its programs to the whole host.
-pub(super) fn replace_root_cgroup(manifest: &str) -> Result<String> {
-    const ROOT_CGROUP_VOLUME: &str = "path: /sys/fs/cgroup,";
-    if !manifest.contains(ROOT_CGROUP_VOLUME) {
-        return Err(Error::new("Naru's pod", "has an unknown cgroup volume"));
-    }
-    Ok(manifest.replace(ROOT_CGROUP_VOLUME, &format!("path: {NODE_CGROUP_PATH},")))
 }
 
 /// Returns the containerd configuration, which pulls every image from the node's local registry,

@@ -14,8 +14,8 @@ use super::{
     PAGE, create_service, is_announced_by, nodes_in_election_order, start_metallb, stop_metallb,
 };
 use crate::harness::{
-    NODES, assert_no_request_failed, default_options, kubectl, run_on_workstation, start_load,
-    wait_for_rollout, wait_until,
+    NODES, assert_no_request_failed, default_options, kubectl, run_on_workstation,
+    start_cluster_without_naru, start_load, wait_for_rollout, wait_until,
 };
 
 /// Two addresses in layer 2, and one that BGP advertises.
@@ -118,13 +118,10 @@ fn set_mode_of_all_services(kube: &KubeCluster, mode: &str) {
 
 #[test]
 fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
-    let kube = &KubeCluster::start(KubeOptions {
+    let kube = &start_cluster_without_naru(KubeOptions {
         kube_proxy: KubeProxyMode::Iptables,
-        installs_naru: false,
-        agent_args: vec!["--default-mode=announce".to_owned()],
         ..default_options()
-    })
-    .unwrap();
+    });
     let router = start_router(kube);
     // Naru elects a node without a speaker for the first address, so that one moves.
     let first_vip: IpAddr = VIPS[0].parse().unwrap();
@@ -175,13 +172,20 @@ fn no_connection_breaks_when_naru_first_announces_and_then_forwards() {
     let loads = urls.each_ref().map(|url| start_load(kube, url));
     // A new next hop moves connections between all nodes, so it has to wait until all agents run.
     router.run_birdc(&format!("disable {without_speaker}"));
-    kube.install_naru().unwrap();
-    // The lab has applied its own copy of the manifests, which keeps each agent in its node's cgroup.
-    let (_, checks) = find_code_block(PAGE, "apply -k deploy")
-        .split_once('\n')
-        .unwrap();
-    let output = run_on_workstation(kube, checks);
-    assert!(output.contains("routed"), "{output}");
+    let list_metallb = "get -n metallb-system daemonsets,deployments,ipaddresspools,bgppeers \
+        -o custom-columns=NAME:.metadata.name,GENERATION:.metadata.generation";
+    let metallb = kubectl(kube, list_metallb);
+    let output = run_on_workstation(kube, find_code_block(PAGE, "cargo xtask install"));
+    assert!(
+        output.contains("MetalLB still runs") && output.contains("routed"),
+        "{output}"
+    );
+    assert!(query_agent(kube, NODES[0], "backends").contains("announce"));
+    assert_eq!(kubectl(kube, list_metallb), metallb);
+    assert_eq!(
+        kubectl(kube, "get -n naru-system ipaddresspools -o name"),
+        ""
+    );
     held.check_and_add("Naru's installation");
     router.run_birdc(&format!("enable {without_speaker}"));
     wait_until("the third node has a session", || count_routes() == 3);

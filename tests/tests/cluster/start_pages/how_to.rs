@@ -3,14 +3,13 @@
 use std::{path::Path, time::Duration};
 
 use naru_lab::{Lab, LoadOptions};
-use naru_tests::start_page::{WORKSTATION, find_code_block, find_inline_code};
+use naru_tests::start_page::{find_code_block, find_inline_code};
 
 use super::run_script;
 use crate::harness::{stop_and_report_load, wait_until};
 
 /// The configuration of MetalLB 0.12, and a Service that has its only address.
 const CREATE_OLD_POOL: &str = "
-kubectl create namespace metallb-system
 kubectl -n metallb-system create configmap config \
     --from-literal=config='address-pools: [{name: old, protocol: layer2, addresses: [192.168.56.20/32]}]'
 kubectl expose deployment web --name=old --type=LoadBalancer --port=80 --load-balancer-ip=192.168.56.20";
@@ -23,6 +22,18 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Installs Naru with the commands of the manual that have `words`, and waits for the Service.
+    pub(super) fn install_naru(&self, words: &str) {
+        self.run(find_code_block(
+            include_str!("../../../../docs/install.md"),
+            words,
+        ));
+        wait_until("the Service answers", || {
+            self.lab.client().get(self.url).is_ok()
+        });
+        self.run("kubectl -n naru-system rollout status daemonset naru-agent --timeout=200s");
+    }
+
     pub(super) fn upgrade_with_helm(&self) {
         let page = include_str!("../../../../docs/upgrading.md");
         let upgrade = find_inline_code(page, "helm upgrade naru");
@@ -78,6 +89,6 @@ impl Reader<'_> {
 
     fn run(&self, script: &str) -> String {
         let script = format!("set -e\n{script}");
-        run_script(self.lab, self.kubeconfig, WORKSTATION, &script).unwrap()
+        run_script(self.lab, self.kubeconfig, &script).unwrap()
     }
 }

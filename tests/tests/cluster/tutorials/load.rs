@@ -10,10 +10,10 @@ use std::{
 use naru_lab::{KubeCluster, KubeOptions, KubeProxyMode, LoadOptions, PodNetwork};
 
 use crate::harness::{
-    NODES, assert_no_request_failed, default_options, deploy_and_expose, get_field, kubectl,
-    list_pods, metric_value, report_measurement, report_request_counts, scrape_metrics,
-    start_cluster, start_cluster_with_metrics, start_default_cluster, start_load,
-    wait_for_external_ip, wait_for_responding_pods, wait_for_rollout, wait_until,
+    NODES, POOL, assert_no_request_failed, default_options, deploy_and_expose, get_field, kubectl,
+    list_pods, metric_value, report_measurement, report_request_counts, run_on_workstation,
+    scrape_metrics, start_cluster_with_metrics, start_cluster_without_naru, start_default_cluster,
+    start_load, wait_for_external_ip, wait_for_responding_pods, wait_for_rollout, wait_until,
 };
 
 /// The Service requests a specific IP address. `ab` sends requests from outside the cluster, and
@@ -21,11 +21,14 @@ use crate::harness::{
 #[test]
 fn tutorial_d_service_gets_its_requested_ip_and_spreads_requests_evenly() {
     // The tutorial uses a kind cluster with Calico.
-    let kube = start_cluster(KubeOptions {
+    let kube = start_cluster_without_naru(KubeOptions {
         pod_network: PodNetwork::CalicoImitation,
         kube_proxy: KubeProxyMode::Iptables,
         ..default_options()
     });
+    run_on_workstation(&kube, "naru install");
+    kube.apply_yaml(&POOL.replace("naru-system", "metallb-system"))
+        .unwrap();
     kubectl(
         &kube,
         "create deployment web --image=nginx --replicas=3 --port=80",
@@ -45,7 +48,7 @@ spec:
     assert_eq!(wait_for_external_ip(&kube, "web"), "192.168.56.12");
     let url = "http://192.168.56.12/";
     wait_for_responding_pods(&kube, url, 3);
-    let pool = "ipaddresspool nginx-ip-range -n naru-system";
+    let pool = "ipaddresspool nginx-ip-range -n metallb-system";
     wait_until("the pool's status shows its usage", || {
         get_field(&kube, pool, ".status.assignedIPv4") == "1"
             && get_field(&kube, pool, ".status.availableIPv4") == "2"

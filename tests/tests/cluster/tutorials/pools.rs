@@ -1,22 +1,17 @@
 //! Walkthrough C: allocating addresses from a pool.
 
-use naru_lab::{KubeCluster, KubeOptions};
 use naru_tests::METALLB_CONFIG_MAP;
 
 use crate::harness::{
     assert_no_request_failed, controller_leader, default_options, deploy_and_expose, external_ip,
-    get_field, kill_leader, kubectl, scale_deployment, start_load, wait_for_responding_pods,
-    wait_until,
+    get_field, kill_leader, kubectl, run_on_workstation, scale_deployment,
+    start_cluster_without_naru, start_load, wait_for_responding_pods, wait_until,
 };
 
 #[test]
 fn tutorial_c_services_get_pool_addresses_until_the_pool_is_exhausted() {
-    let options = KubeOptions {
-        controller_replicas: 2,
-        ..default_options()
-    };
-    let kube = KubeCluster::start(options).unwrap();
-    kubectl(&kube, "create namespace metallb-system");
+    let kube = start_cluster_without_naru(default_options());
+    run_on_workstation(&kube, "naru install");
     kube.apply_yaml(METALLB_CONFIG_MAP).unwrap();
     for (app, ip) in [("nginx-1", "192.168.56.11"), ("nginx-2", "192.168.56.12")] {
         let create = "--image=nginx --replicas=3 --port=80";

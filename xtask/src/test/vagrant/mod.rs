@@ -18,9 +18,10 @@ use super::{
     tier::TestTier,
 };
 use crate::{
+    arch::Arch,
     controlplane,
     debian_root::{isolate_script, remove_as_root},
-    files, host, image,
+    files, host, image, package,
     setup::{self, Task, run_with_progress},
 };
 
@@ -60,7 +61,7 @@ pub(super) fn run_vagrant_tier(selection: &[String]) -> Result<TestResults> {
 }
 
 fn run_kubeadm_test() -> Result<TestResults> {
-    setup::ensure_prerequisites(&[Task::Lab, Task::ControlPlane, Task::Image])?;
+    setup::ensure_prerequisites(&[Task::Lab, Task::ControlPlane, Task::Package])?;
     let sources = host::workspace_root().join("tests/controlplane");
     let mut test = CargoTest::for_tier(TestTier::Vagrant)?
         .with_root_privileges()
@@ -74,7 +75,10 @@ fn run_kubeadm_test() -> Result<TestResults> {
             "NARU_FLANNEL",
             controlplane::download_go_module(&sources, FLANNEL_MODULE)?,
         )
-        .set_env("NARU_IMAGE", image::build_default_image()?.write_archive()?);
+        .set_env(
+            "NARU_PACKAGE",
+            package::build_package(Arch::HOST, image::UNPUBLISHED_REPOSITORY)?,
+        );
     test.run_tests(&[])
 }
 

@@ -1,0 +1,184 @@
+//! Reads the cluster, and writes and deletes the objects of an installation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, ensure};
+use futures_util::future::try_join_all;
+use itertools::Itertools;
+use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
+use kube::{
+    Api, Client,
+    api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams},
+};
+use serde_json::json;
+
+use super::{
+    objects::{self, Object, Settings},
+    survey::Survey,
+};
+use crate::remote::{
+    Cluster, Explain,
+    agents::{self, NAMESPACE},
+    find_status_code,
+};
+
+const FIELD_MANAGER: &str = "naru-install";
+/// The number of tries to write a workload whose controller keeps changing its status.
+const MAX_WRITE_ATTEMPTS: usize = 8;
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
+
+/// The verbs that a command needs for the objects of the manifests.
+pub(super) const READ_VERBS: &[&str] = &["get"];
+pub(super) const INSTALL_VERBS: &[&str] = &["get", "create", "patch", "update"];
+pub(super) const UNINSTALL_VERBS: &[&str] = &["get", "delete"];
+
+/// Checks that the user may apply `verbs` to the objects, and reads the cluster.
+pub(super) async fn survey_cluster(cluster: &Cluster, verbs: &[&str]) -> anyhow::Result<Survey> {
+    let (client, all) = (&cluster.client, &ListParams::default());
+    let version = client.apiserver_version().await;
+    let version = version.explain(format_args!("the cluster {} does not answer", cluster.name))?;
+    let mut objects = objects::parse_manifests()?;
+    check_rights(cluster, &objects, verbs).await?;
+    objects.push(objects::build_metallb_namespace());
+    try_join_all(objects.iter_mut().map(|object| read_object(client, object))).await?;
+    // An existing namespace of MetalLB is not Naru's to write.
+    objects.pop_if(|namespace| namespace.live.is_some());
+    let pods = Api::namespaced(client.clone(), NAMESPACE);
+    let pods = pods
+        .list(&ListParams::default().labels(agents::SELECTOR))
+        .await;
+    let nodes = Api::all(client.clone()).list(all).await;
+    let daemon_sets = Api::all(client.clone()).list(all).await;
+    Ok(Survey {
+        version: version.git_version,
+        nodes: nodes.explain("cannot list the nodes")?.items,
+        daemon_sets: daemon_sets.explain("cannot list the DaemonSets")?.items,
+        agent_pods: pods.explain("cannot list the agents")?.items,
+        objects,
+    })
+}
+
+async fn check_rights(cluster: &Cluster, objects: &[Object], verbs: &[&str]) -> anyhow::Result<()> {
+    let right = |group: &str, resource: &str, namespace: Option<&str>, verb: &str| {
+        [resource, verb, group, namespace.unwrap_or_default()].map(str::to_owned)
+    };
+    let mut rights = BTreeSet::from([
+        right("", "nodes", None, "list"),
+        right("apps", "daemonsets", None, "list"),
+        right("", "pods", Some(NAMESPACE), "list"),
+    ]);
+    for (object, verb) in objects.iter().cartesian_product(verbs) {
+        let resource = object.resource();
+        rights.insert(right(
+            &resource.group,
+            &resource.plural,
+            object.namespace(),
+            verb,
+        ));
+    }
+    if verbs != READ_VERBS {
+        for namespace in [NAMESPACE, "kube-system"] {
+            let verbs = ["create", "get", "list", "delete"];
+            rights.extend(verbs.map(|verb| right("", "pods", Some(namespace), verb)));
+            rights.insert(right("", "pods/exec", Some(namespace), "create"));
+        }
+    }
+    let api = &Api::<SelfSubjectAccessReview>::all(cluster.client.clone());
+    let reviews = rights.iter().map(|[resource, verb, group, namespace]| async move {
+        let (name, subresource) = resource.split_once('/').unwrap_or((resource, ""));
+        let attributes = json!({
+            "group": group, "resource": name, "subresource": subresource, "namespace": namespace, "verb": verb,
+        });
+        let review = serde_json::from_value(json!({ "spec": { "resourceAttributes": attributes } }))?;
+        let review = api.create(&PostParams::default(), &review).await;
+        let review = review.explain(format_args!("the cluster {} refuses the user", cluster.name))?;
+        anyhow::Ok((!review.status.is_some_and(|it| it.allowed)).then_some((resource, verb)))
+    });
+    let mut denied: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for (resource, verb) in try_join_all(reviews).await?.into_iter().flatten() {
+        denied.entry(resource).or_default().insert(verb);
+    }
+    let mut lines = (denied.iter())
+        .map(|(resource, verbs)| format!("  {resource}: {}", verbs.iter().join(", ")));
+    ensure!(
+        denied.is_empty(),
+        "nothing was changed, because the user of {} lacks these rights; use the kubeconfig of a cluster-admin\n{}",
+        cluster.name,
+        lines.join("\n")
+    );
+    Ok(())
+}
+
+fn open_api(client: &Client, object: &Object) -> Api<DynamicObject> {
+    match object.namespace() {
+        Some(namespace) => Api::namespaced_with(client.clone(), namespace, &object.resource()),
+        None => Api::all_with(client.clone(), &object.resource()),
+    }
+}
+
+async fn read_object(client: &Client, object: &mut Object) -> anyhow::Result<()> {
+    let live = open_api(client, object).get(object.name()).await;
+    object.live = match find_status_code(&live) {
+        Some(NOT_FOUND) => None,
+        _ => Some(serde_json::to_value(
+            live.explain(format_args!("cannot read {object}"))?,
+        )?),
+    };
+    Ok(())
+}
+
+/// Writes `object` with `settings`. A dry run only asks whether the API server and its admission would accept it.
+pub(super) async fn write_object(
+    client: &Client,
+    object: &Object,
+    settings: &Settings,
+    is_dry_run: bool,
+) -> anyhow::Result<()> {
+    let (api, name) = (open_api(client, object), object.name());
+    let patch = PatchParams {
+        dry_run: is_dry_run,
+        ..PatchParams::apply(FIELD_MANAGER).force()
+    };
+    let post = PostParams {
+        dry_run: is_dry_run,
+        field_manager: Some(FIELD_MANAGER.to_owned()),
+    };
+    let mut current = Object {
+        manifest: object.manifest.clone(),
+        live: None,
+    };
+    for _ in 0..MAX_WRITE_ATTEMPTS {
+        if object.is_workload() {
+            read_object(client, &mut current).await?;
+        }
+        let rendered = serde_json::from_value(current.render(settings))?;
+        let written = match (object.is_workload(), &current.live) {
+            (false, _) => api.patch(name, &patch, &Patch::Apply(&rendered)).await,
+            (true, None) => api.create(&post, &rendered).await,
+            (true, Some(_)) => api.replace(name, &post, &rendered).await,
+        };
+        match find_status_code(&written) {
+            Some(CONFLICT) => {}
+            // The dry run has not created the namespace or the role.
+            Some(NOT_FOUND) if is_dry_run => return Ok(()),
+            _ => {
+                return written
+                    .map(drop)
+                    .explain(format_args!("the cluster refuses {object}"));
+            }
+        }
+    }
+    None.with_context(|| format!("something else keeps changing {object}; run the command again"))
+}
+
+pub(super) async fn delete_object(client: &Client, object: &Object) -> anyhow::Result<()> {
+    let (api, params) = (open_api(client, object), DeleteParams::background());
+    let deleted = api.delete(object.name(), &params).await;
+    match find_status_code(&deleted) {
+        Some(NOT_FOUND) => Ok(()),
+        _ => deleted
+            .map(drop)
+            .explain(format_args!("cannot delete {object}")),
+    }
+}
