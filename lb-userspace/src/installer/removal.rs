@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{anyhow, ensure};
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use itertools::Itertools;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Client, ResourceExt};
@@ -176,9 +176,7 @@ async fn unpin_images(
         };
         unpinned.unwrap_or_else(|error| warn(error.context(node)));
     });
-    interruptions
-        .run(async { Ok(drop(join_all(unpin).await)) })
-        .await
+    interruptions.run(join_all(unpin).map(Ok)).await.map(drop)
 }
 
 async fn read_stop_states(

@@ -70,7 +70,9 @@ fn the_provisioning_for_kubeadm_and_the_commands_of_the_page_lead_to_an_answer()
         if line == "CLUSTER=kubeadm vagrant up nuc01 nuc02 client" {
             provision_nodes(&cluster);
         } else if let Some(command) = line.strip_prefix("vagrant ssh nuc01 ") {
-            let script = format!("env -i HOME=/var/vagrant timeout 300 sh {command}");
+            let script = format!(
+                "env -i HOME=/var/vagrant PATH=/usr/local/bin:/usr/bin timeout 300 sh {command}"
+            );
             cluster.run_on_node("nuc01", &script).unwrap();
         } else if let Some(command) = line.strip_prefix("vagrant ssh client ") {
             let request = || {

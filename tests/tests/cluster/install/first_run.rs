@@ -63,6 +63,7 @@ fn an_installation_serves_clients_answers_questions_and_can_be_removed() {
 
     expect(kube, "naru uninstall", 0, "Naru is removed");
     assert_eq!(list_helper_pods(kube), "");
+    run_on_workstation(kube, "ip neigh flush all");
     assert!(kube.lab().client().get(URL).is_err());
     for node in NODES {
         assert!(

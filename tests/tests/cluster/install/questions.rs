@@ -8,12 +8,16 @@ use std::{
 use naru_lab::KubeCluster;
 use serde_json::Value;
 
-use super::{build_command, expect};
-use crate::harness::{run_on_workstation, wait_until};
+use super::{URL, build_command, expect};
+use crate::harness::{run_on_workstation, wait_for_responding_pods, wait_until};
 
 /// Checks `--cluster` and the plugin in a healthy cluster that has the Service `nest-server`.
 pub(super) fn ask_agents(kube: &KubeCluster) {
-    expect(kube, "naru --cluster status --check", 0, "");
+    // A node reports for up to a tick that the new Service has no backend.
+    wait_until("the group has no trouble", || {
+        let check = build_command(kube, "naru --cluster status --check").output();
+        check.unwrap().status.success()
+    });
     expect(kube, "kubectl naru services", 0, "default/nest-server");
     expect(kube, "naru --cluster owner 192.168.56.11", 0, "nuc0");
     let status = run_on_workstation(kube, "naru --cluster --node nuc02 status -o json");
@@ -40,6 +44,14 @@ pub(super) fn ask_agents(kube: &KubeCluster) {
         run_on_workstation(kube, "kubectl naru status").contains("maintenance")
     });
     expect(kube, "kubectl naru maintenance off --node nuc03", 0, "");
+
+    run_on_workstation(kube, "kubectl scale deployment nest-server --replicas=0");
+    wait_until("the check fails as on a node", || {
+        let check = build_command(kube, "naru --cluster status --check").output();
+        check.unwrap().status.code() == Some(4)
+    });
+    run_on_workstation(kube, "kubectl scale deployment nest-server --replicas=3");
+    wait_for_responding_pods(kube, URL, 3);
 
     let output = expect(
         kube,
