@@ -1,5 +1,5 @@
 //! The BPF maps and load-time constants of the program. `lb-common` defines their keys and values,
-//! and `datapath/maps/table.rs` in `lb-node` says which maps are pinned and which grow.
+//! and `maps/table.rs` in `lb-datapath` says which maps are pinned and which grow.
 //!
 //! A declaration gives a map's largest capacity. The agent creates the large maps smaller, and
 //! replaces them when they fill up.

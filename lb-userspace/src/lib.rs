@@ -2,18 +2,16 @@
 //!
 //! Data flows in one direction, as drawn in ARCHITECTURE.md. Configuration sources yield the
 //! desired state, which is compiled into the intended contents of the BPF maps (the map image) and
-//! then written to the kernel. Only [`lb_node::datapath`] accesses BPF.
+//! then written to the kernel. Only [`lb_datapath`] accesses BPF.
 #![deny(unsafe_code)]
 
 pub mod agent;
 pub mod bgp;
 pub mod build_info;
-mod child_process;
 pub mod cli;
 mod connections;
 pub mod control;
 pub mod controller;
-mod descriptors;
 pub mod health;
 mod install;
 mod installer;
@@ -23,7 +21,6 @@ mod log_writer;
 pub mod membership;
 pub mod observe;
 mod remote;
-mod thread_priority;
 
 #[cfg(test)]
 mod tests {

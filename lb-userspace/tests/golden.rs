@@ -15,9 +15,9 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
+use lb_compile::{compile, image::LiveMapState, render::MapImageDisplay};
 use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
 use lb_model::{DeviceFacts, NodeFacts, Snat};
-use lb_node::compile::{compile, image::LiveMapState, render::MapImageDisplay};
 use lb_source::ConfigSource;
 
 fn nuc01_facts() -> NodeFacts {

@@ -43,15 +43,13 @@ pub(crate) fn check_workspace(root: &Path) -> Result<Vec<LintRuleViolations>> {
 
 fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
     let is_agent_file = |path: &str| {
-        let crates = [
-            "lb-userspace/",
-            "crates/lb-group/",
-            "crates/lb-model/",
-            "crates/lb-source/",
-            "crates/lb-node/",
+        let exceptions = [
+            "crates/lb-common/",
+            "crates/lb-datapath/",
+            "crates/lb-object/",
         ];
-        crates.iter().any(|prefix| path.starts_with(prefix))
-            && !path.starts_with("crates/lb-node/src/datapath/")
+        (path.starts_with("lb-userspace/") || path.starts_with("crates/lb-"))
+            && !exceptions.iter().any(|prefix| path.starts_with(prefix))
     };
     let forbids_unsafe =
         |path: &str| is_agent_file(path) && path != "crates/lb-source/src/lease.rs";
@@ -67,7 +65,7 @@ fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
     };
     vec![
         (
-            "only crates/lb-node/src/datapath names aya in the agent",
+            "only lb-datapath names aya in the agent",
             find_violations(&is_agent_file, &|code| {
                 ["aya", "aya_log", "aya_obj"]
                     .iter()
@@ -75,7 +73,7 @@ fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
             }),
         ),
         (
-            "only crates/lb-node/src/datapath and crates/lb-source/src/lease.rs are unsafe in the agent",
+            "only lb-datapath and crates/lb-source/src/lease.rs are unsafe in the agent",
             find_violations(&forbids_unsafe, &|code| has_word(code, "unsafe")),
         ),
         (
@@ -218,8 +216,8 @@ mod tests {
         let tests_unwrap = format!("#[cfg(test)]\n{unwraps}");
         let unwraps_after_test_module = format!("#[cfg(test)]\nmod tests;\n{unwraps}");
         let cases: [(&str, &str, &[usize]); 11] = [
-            ("crates/lb-node/src/net/arp.rs", unsafe_aya, &[0, 1]),
-            ("crates/lb-node/src/datapath/load.rs", unsafe_aya, &[]),
+            ("crates/lb-linux/src/net/arp.rs", unsafe_aya, &[0, 1]),
+            ("crates/lb-datapath/src/load.rs", unsafe_aya, &[]),
             ("tests/lab/src/main.rs", unsafe_aya, &[]),
             ("lb-userspace/src/main.rs", harmless, &[]),
             ("lb-ebpf/src/packet/parse.rs", pointer, &[2]),

@@ -9,13 +9,11 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use lb_common::{Algorithm, Family, ForwardingMode, Protocol, Tuple, config, maglev};
+use lb_compile::compile;
+use lb_datapath::{AttachMode, Datapath, FlowTables, Options};
 use lb_model::{
     DesiredState, DeviceFacts, Endpoint, EndpointCondition, Frontend, NodeFacts, Service,
     ServiceName, Snat,
-};
-use lb_node::{
-    compile::compile,
-    datapath::{self, AttachMode, Datapath, FlowTables, Options},
 };
 
 use super::{
@@ -57,7 +55,7 @@ impl NaruNode {
     pub(crate) fn new(namespace: &NodeNamespace, name: &str, spec: NodeSpec) -> Result<Self> {
         let pin_dir =
             Path::new(BPFFS_ROOT).join(format!("{PIN_DIR_PREFIX}{}-{name}", std::process::id()));
-        datapath::check_bpf_prerequisites(&pin_dir)?;
+        lb_datapath::check_bpf_prerequisites(&pin_dir)?;
         let datapath = Datapath::open(
             lb_object::COMPRESSED_OBJECT,
             Options {

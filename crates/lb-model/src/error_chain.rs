@@ -1,4 +1,4 @@
-//! Formats an error together with its sources, for the messages of lb-node and lb-source.
+//! Formats an error together with its sources, for the messages of the other crates.
 
 /// Formats an error and its chain of causes as one line. A cause whose text is already included is
 /// skipped.

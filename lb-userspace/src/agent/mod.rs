@@ -23,12 +23,12 @@ use std::{
 };
 
 use anyhow::Context;
-use lb_model::Service;
-use lb_node::{
+use lb_datapath::{Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup};
+use lb_linux::{
     announce::Announcer,
-    datapath::{self, Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup},
     net::{NetError, NetlinkClient},
 };
+use lb_model::Service;
 use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
 use sd_notify::NotifyState;
 use tokio::{
@@ -92,7 +92,7 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<()> {
     let mut stop_signals = StopSignals::register()?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
-    let pin_lifetime = datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
+    let pin_lifetime = lb_datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
     let network = NetlinkClient::open()?;
     let run_dir = RunDirLock::lock(&options.run_dir)?;
     let reload = Arc::new(Notify::new());
@@ -135,14 +135,14 @@ pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<
     };
     let store = StateStore::open(options.state_dir.clone())?;
     let pin_dir = options.datapath.pin_dir.clone();
-    let is_first_attach = !datapath::has_pinned_links(&pin_dir);
+    let is_first_attach = !lb_datapath::has_pinned_links(&pin_dir);
     let mut datapath_options = options.datapath.clone();
     if let Ok(loaded) = &first_outcome {
         let outgrown = MapGroup::estimate_groups_too_small_for(&loaded.desired);
         datapath_options.preallocated_map_groups.extend(outgrown);
     }
     if prepared.tries_native_xdp {
-        datapath_options.preloaded_programs = datapath::PreloadedPrograms::WithXdp;
+        datapath_options.preloaded_programs = lb_datapath::PreloadedPrograms::WithXdp;
     }
     let memory_finding = flow_table::choose_sizes(
         &mut datapath_options,
@@ -202,7 +202,7 @@ pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<
         if is_first_attach {
             // Do not leave programs attached to only some interfaces with no agent running.
             drop(state);
-            if let Err(error) = datapath::detach_and_unpin_all(&pin_dir) {
+            if let Err(error) = lb_datapath::detach_and_unpin_all(&pin_dir) {
                 tracing::error!("{error}; run `naru detach`");
             }
         }
@@ -333,8 +333,8 @@ pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<
     tracing::info!(
         "stopping; {}",
         match pin_lifetime {
-            datapath::PinLifetime::Host => "the kernel keeps balancing until `naru detach`",
-            datapath::PinLifetime::MountNamespace =>
+            lb_datapath::PinLifetime::Host => "the kernel keeps balancing until `naru detach`",
+            lb_datapath::PinLifetime::MountNamespace =>
                 "balancing ends with this container or mount namespace",
         }
     );

@@ -5,12 +5,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use lb_datapath::{Datapath, PinLifetime, heap};
 use lb_group::findings::{Finding, FindingId};
-use lb_node::{
-    announce::Announcer,
-    datapath::{Datapath, PinLifetime, heap},
-    net::NetworkSnapshot,
-};
+use lb_linux::{announce::Announcer, net::NetworkSnapshot};
 use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
 

@@ -12,14 +12,11 @@ use std::{
 use anyhow::Context;
 use ipnet::IpNet;
 use lb_common::{Algorithm, ForwardingMode, config};
-use lb_model::{ServiceDefaults, SnatSourceKind};
-use lb_node::{
-    datapath::{
-        self, AttachMode, DatapathError, RemovedBackendPolicy, RequestedTcMechanism,
-        StackBypassMode,
-    },
-    net::SnatConfig,
+use lb_datapath::{
+    AttachMode, DatapathError, RemovedBackendPolicy, RequestedTcMechanism, StackBypassMode,
 };
+use lb_linux::net::SnatConfig;
+use lb_model::{ServiceDefaults, SnatSourceKind};
 use lb_source::{
     ConfigSource,
     cluster::KubeSource,
@@ -376,7 +373,7 @@ pub(super) fn run(
     } else {
         super::DEFAULT_LOG_FILTER
     })?;
-    crate::descriptors::raise_open_files_soft_limit();
+    lb_linux::descriptors::raise_open_files_soft_limit();
     let in_cluster = args.in_cluster.clone();
     let options = args.into_options(dirs)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -446,7 +443,7 @@ impl Args {
             interfaces: self.interface,
             attach_mode,
             stagger_attach: self.stagger_attach,
-            socket_lb_cgroup: self.cgroup.as_deref().map(datapath::find_cgroup2),
+            socket_lb_cgroup: self.cgroup.as_deref().map(lb_datapath::find_cgroup2),
             kube_proxy_detector: None,
             node_name: node,
             state_dir: dirs.state_dir().to_owned(),
@@ -492,15 +489,15 @@ impl Args {
                 dedicated_addresses: self.snat_address,
                 ports_on_host_address: self.snat_ports,
             },
-            datapath: datapath::Options {
+            datapath: lb_datapath::Options {
                 pin_dir: dirs.pin_dir().to_owned(),
                 max_flows: self.max_flows.unwrap_or(config::DEFAULT_MAX_FLOWS as u32),
                 preallocated_map_groups: match (
                     self.preallocate_maps,
                     self.grow_flow_table || self.max_flows.is_none(),
                 ) {
-                    (true, _) => datapath::MapGroup::ALL.into(),
-                    (false, false) => [datapath::MapGroup::Flows].into(),
+                    (true, _) => lb_datapath::MapGroup::ALL.into(),
+                    (false, false) => [lb_datapath::MapGroup::Flows].into(),
                     (false, true) => [].into(),
                 },
                 max_half_open_flow_growth_per_tick: self.half_open_limit,
@@ -516,8 +513,8 @@ impl Args {
                 log_packets: self.log_packets,
                 keeps_line_info: self.log_packets,
                 has_fast_path: true,
-                preloaded_programs: datapath::PreloadedPrograms::WithoutXdp,
-                ..datapath::Options::default()
+                preloaded_programs: lb_datapath::PreloadedPrograms::WithoutXdp,
+                ..lb_datapath::Options::default()
             },
         })
     }

@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use lb_compile::admission::Admission;
 use lb_group::ipam::{self, AddressAssignment, AllocationLedger, AllocatorIdentity};
 use lb_model::{DesiredState, LoadBalancerName};
-use lb_node::admission::Admission;
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
 use super::check_details::{

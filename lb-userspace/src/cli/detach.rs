@@ -3,8 +3,8 @@
 use std::{path::Path, process::ExitCode};
 
 use anyhow::Context;
+use lb_datapath::DatapathError;
 use lb_model::escape_control_characters;
-use lb_node::datapath::{self, DatapathError};
 
 use super::dirs::AgentDirs;
 use crate::control::server::RunDirLock;
@@ -15,7 +15,7 @@ pub(super) fn run(dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
     let was_attached = detach_pin_dir(dirs.pin_dir())?;
     let (mut others, mut has_running_agent) = (Vec::new(), false);
     if dirs.are_all_default() {
-        others = datapath::find_pin_dirs(Path::new(datapath::BPFFS))?;
+        others = lb_datapath::find_pin_dirs(Path::new(lb_datapath::BPFFS))?;
     }
     for pin_dir in &others {
         match detach_pin_dir(pin_dir) {
@@ -38,7 +38,7 @@ pub(super) fn run(dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
 /// Detaches the programs and removes the pins in `pin_dir`, and prints their number. Returns whether
 /// there were any.
 fn detach_pin_dir(pin_dir: &Path) -> Result<bool, DatapathError> {
-    let removed = datapath::detach_and_unpin_all(pin_dir)?;
+    let removed = lb_datapath::detach_and_unpin_all(pin_dir)?;
     if !removed.is_empty() {
         println!(
             "removed {} pins from {}",
@@ -56,7 +56,7 @@ fn format_path(path: &Path) -> String {
 /// Removes the floating addresses that a stopped agent has left on the interfaces. The kernel would
 /// otherwise keep each address until its valid lifetime (`valid_lft`) expires.
 fn remove_floating_addresses() -> anyhow::Result<()> {
-    let installed = lb_node::net::FloatingAddress::list_installed();
+    let installed = lb_linux::net::FloatingAddress::list_installed();
     for floating in installed.context("listing floating addresses")? {
         let ip = floating.address.addr();
         floating

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lb_node::datapath::DEFAULT_PIN_DIR;
+use lb_datapath::DEFAULT_PIN_DIR;
 
 use super::heading;
 use crate::{agent::DEFAULT_STATE_DIR, control::DEFAULT_RUN_DIR};

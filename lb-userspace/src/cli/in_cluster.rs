@@ -6,7 +6,6 @@ use std::{
     path::Path,
 };
 
-use lb_node::datapath;
 use lb_source::ConfigSource;
 
 use super::heading;
@@ -77,14 +76,14 @@ pub(super) async fn run_agent(
         .healthz_address
         .iter()
         .chain(&options.metrics_address);
-    let root_cgroup = || datapath::find_cgroup2(Path::new("/sys/fs/cgroup"));
+    let root_cgroup = || lb_datapath::find_cgroup2(Path::new("/sys/fs/cgroup"));
     let node = kube_proxy::ProxyDetectionContext {
         name: options.node_name.clone(),
         state_dir: options.state_dir.clone(),
         cgroup: options.socket_lb_cgroup.clone().unwrap_or_else(root_cgroup),
         pin_dir: pin_dir.clone(),
         agent_listen_ports: bound.map(SocketAddr::port).collect(),
-        naru_bpf_programs_attached: datapath::has_pinned_links(&pin_dir),
+        naru_bpf_programs_attached: lb_datapath::has_pinned_links(&pin_dir),
     };
     let status =
         kube_proxy::start_service_proxy_selection(args.replace_kube_proxy, node, cluster).await;

@@ -3,7 +3,6 @@
 use std::{path::Path, process::ExitCode, time::Duration};
 
 use lb_group::findings::{FindingId, Severity};
-use lb_node::datapath;
 
 use super::{OutputArgs, OutputFormat, dirs::AgentDirs, output, show, status_report};
 use crate::{
@@ -129,7 +128,7 @@ fn report_request_error(
     let hung = matches!(error, ClientError::TimedOut { .. });
     let absent = hung || matches!(error, ClientError::NotRunning { .. });
     let mut error = anyhow::Error::new(error);
-    if absent && datapath::has_pinned_links(dirs.pin_dir()) {
+    if absent && lb_datapath::has_pinned_links(dirs.pin_dir()) {
         error = error.context(
             "the kernel keeps balancing, but nothing checks backends, follows changes or \
              announces addresses",

@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_common::Addr;
-use lb_node::compile::flow_failures::DeadNode;
+use lb_compile::flow_failures::DeadNode;
 
 use super::{Ending, Inputs};
 

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use lb_compile::flow_failures::{FailedBackends, FailedBackendsByService};
 use lb_model::{Service, SnatSourceKind};
-use lb_node::compile::flow_failures::{FailedBackends, FailedBackendsByService};
 
 use super::{Ending, Inputs};
 use crate::health::{EndpointKey, IsolatedBackendFailureTracker};

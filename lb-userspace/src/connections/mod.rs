@@ -20,12 +20,12 @@ use std::{
 };
 
 use lb_common::Addr;
-use lb_group::ownership::Ownership;
-use lb_model::DesiredState;
-use lb_node::compile::{
+use lb_compile::{
     flow_failures::{DeadNode, FailedBackendsByService, FlowFailures, NodesDroppingDatagrams},
     image::MapImage,
 };
+use lb_group::ownership::Ownership;
+use lb_model::DesiredState;
 
 use self::{dead_nodes::DeadNodeRules, failed_backends::FailedBackendRules};
 use crate::{health::EndpointKey, membership::ExcludedNodes};

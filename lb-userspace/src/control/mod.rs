@@ -18,12 +18,12 @@ use std::{
 };
 
 use lb_common::Protocol;
+use lb_datapath::InterfaceAttachment;
 use lb_group::{
     findings::ReportedFinding,
     ipam::{self, AddressAssignment, PoolUsage},
 };
 use lb_model::{LoadBalancerName, ServiceName};
-use lb_node::datapath::InterfaceAttachment;
 use serde::{Deserialize, Serialize};
 
 pub use self::{

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use lb_linux::descriptors;
 use lb_model::{DesiredState, HealthCheck, HealthProbe};
 use tokio::{
     sync::mpsc,
@@ -21,7 +22,6 @@ use super::{
     probe::probe_endpoint,
     scheduler::{CheckedService, Scheduler},
 };
-use crate::descriptors;
 
 /// Maximum number of concurrent health checks. Further checks wait, and their timeout starts only
 /// when they run.

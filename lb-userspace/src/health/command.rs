@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use lb_linux::child_process;
 use lb_model::CommandProbe;
 use rustix::{
     io::Errno,
@@ -20,7 +21,6 @@ use rustix::{
 use tokio::{io::AsyncReadExt, net::unix::pipe, runtime::Handle, time::sleep};
 
 use super::error::{CheckError, MAX_QUOTED_CHARS, truncate_untrusted_text};
-use crate::child_process;
 
 /// Amount of output at which a command fails, so that reading it takes bounded CPU time.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;

@@ -2,8 +2,8 @@
 
 use std::{io, net::SocketAddr, time::Duration};
 
+use lb_linux::net::half_open::connect_half_open;
 use lb_model::{HealthCheck, HealthProbe, HttpProbe};
-use lb_node::net::half_open::connect_half_open;
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout_at},

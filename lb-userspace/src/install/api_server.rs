@@ -11,7 +11,7 @@
 
 use std::net::SocketAddr;
 
-use lb_node::datapath::{API_SERVER_PIN_DIR_SUFFIX, DEFAULT_PIN_DIR};
+use lb_datapath::{API_SERVER_PIN_DIR_SUFFIX, DEFAULT_PIN_DIR};
 use serde_json::Value;
 
 /// The UDP port for gossip. The agents of the DaemonSet use 7947, and MetalLB uses 7946.

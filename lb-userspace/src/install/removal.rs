@@ -15,7 +15,6 @@ use kube::{
     Api, Resource,
     api::{ListParams, WatchEvent, WatchParams},
 };
-use lb_node::datapath;
 use lb_source::cluster::{KubeSource, format_kube_error};
 use serde::de::DeserializeOwned;
 use tokio::{
@@ -80,7 +79,7 @@ impl UninstallWatcher {
             return Ok(());
         }
         let name = self.daemon_set_name;
-        datapath::detach_and_unpin_all(pin_dir).with_context(|| {
+        lb_datapath::detach_and_unpin_all(pin_dir).with_context(|| {
             format!("DaemonSet {name} was deleted, but the programs stay; run `naru detach`")
         })?;
         tracing::info!("DaemonSet {name} was deleted; removed the programs from the kernel");

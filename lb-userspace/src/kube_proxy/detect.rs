@@ -12,7 +12,8 @@ use std::{
 };
 
 use lb_common::Protocol;
-use lb_node::{datapath::has_third_party_connect_programs, net::list_listeners};
+use lb_datapath::has_third_party_connect_programs;
+use lb_linux::net::list_listeners;
 use lb_source::tcp_table;
 use nix::net::if_::if_nametoindex;
 

@@ -17,9 +17,10 @@ use std::{
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::ListParams};
+use lb_datapath::has_legacy_rules;
 use lb_group::findings::{Finding, FindingId};
+use lb_linux::net::nftables;
 use lb_model::ServiceName;
-use lb_node::{datapath::has_legacy_rules, net::nftables};
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
     state_file,

@@ -95,7 +95,7 @@ impl Membership {
             .build()?;
         let thread = thread::Builder::new().name("gossip".to_owned());
         membership.thread = Some(thread.spawn(move || {
-            crate::thread_priority::raise_thread_priority();
+            lb_linux::thread_priority::raise_thread_priority();
             runtime.block_on(gossip_task)
         })?);
         Ok(membership)

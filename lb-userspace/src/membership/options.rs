@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lb_node::announce::LocalSubnet;
+use lb_linux::announce::LocalSubnet;
 
 use super::key::GossipKeys;
 

@@ -11,7 +11,7 @@ use std::{
 
 use chitchat::ChitchatId;
 use lb_group::member::{Member, MemberState, MembershipView};
-use lb_node::announce::HostProber;
+use lb_linux::announce::HostProber;
 use rand::seq::IteratorRandom;
 use tokio::{sync::mpsc, time::Instant};
 

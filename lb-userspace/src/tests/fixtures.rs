@@ -6,8 +6,8 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_linux::net::{Address, NetworkSnapshot};
 use lb_model::{AddressRange, DesiredState, Pool, Service};
-use lb_node::net::{Address, NetworkSnapshot};
 
 pub(crate) const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 99, 7, 1));
 pub(crate) static NODES: LazyLock<[String; 3]> =

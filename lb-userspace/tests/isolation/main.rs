@@ -10,15 +10,13 @@ mod objects;
 use std::{collections::BTreeMap, fs, net::SocketAddr, path::Path, time::Duration};
 
 use lb_common::{AddressRoles, Frontend};
+use lb_compile::{
+    admission::Admission,
+    compile,
+    image::{LiveMapState, MapImage},
+};
 use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
 use lb_model::NodeFacts;
-use lb_node::{
-    admission::Admission,
-    compile::{
-        compile,
-        image::{LiveMapState, MapImage},
-    },
-};
 use lb_source::{ConfigSource, LoadResult, SourceUpdate};
 use proptest::{
     prelude::*,

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
-use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
-use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
-use lb_node::compile::{
+use lb_compile::{
     compile,
     image::{LiveMapState, MapImage},
     render::MapImageDisplay,
 };
+use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
+use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_source::manifest;
 
 /// Parses `bytes` as a manifest, allocates addresses and compiles the result. Ignores input that is

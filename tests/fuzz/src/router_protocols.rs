@@ -1,6 +1,6 @@
 //! Checks the parsers of BGP, BFD and DHCP on arbitrary bytes.
 
-use lb_node::dhcp::Reply;
+use lb_linux::dhcp::Reply;
 use naru::bgp::{PeerMessage, bfd::ControlPacket, parse_message};
 
 /// Parses `stream` as the bytes of a BGP connection, up to the first invalid message.

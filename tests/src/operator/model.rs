@@ -14,13 +14,13 @@ use std::{
 use lb_common::{
     Backend, FlowOrigin, ForwardingMode, Frontend, Port, Protocol, service::dsr_lookup_table_index,
 };
-use lb_group::drain::{self, DrainTarget, GroupDrains};
-use lb_model::{DesiredState, NodeFacts};
-use lb_node::compile::{
-    self, CompileCache,
+use lb_compile::{
+    CompileCache,
     flow_fate::{AppliedServices, FlowFate, TrackedFlow},
     image::{BackendTable, LiveMapState, MapImage},
 };
+use lb_group::drain::{self, DrainTarget, GroupDrains};
+use lb_model::{DesiredState, NodeFacts};
 
 use super::{
     Intent, Sequence, Step, VIP,
@@ -162,7 +162,7 @@ impl Group {
     fn write_maps(&mut self) {
         for _ in 0..2 {
             let published = self.hosts.iter().map(|host| {
-                Arc::new(compile::list_frontends_accepting_dsr(
+                Arc::new(lb_compile::list_frontends_accepting_dsr(
                     &host.inputs.0,
                     &host.inputs.1,
                 ))
@@ -333,9 +333,9 @@ impl Host {
         };
         let previous = ((&self.inputs.0, &self.inputs.1), &self.image);
         let image =
-            compile::compile_incremental(previous, (&effective, &facts), &live, &mut self.cache)
+            lb_compile::compile_incremental(previous, (&effective, &facts), &live, &mut self.cache)
                 .unwrap();
-        let full = compile::compile_with_cache(&effective, &facts, &live, &mut self.cache);
+        let full = lb_compile::compile_with_cache(&effective, &facts, &live, &mut self.cache);
         assert_eq!(image, full.unwrap(), "the incremental compile differs");
         let removed = self.image.backends.values().map(Backend::marked_as_removed);
         for backend in removed.chain(image.backends.values().copied()) {

@@ -8,11 +8,9 @@ use std::{
 };
 
 use lb_common::{Hook, config::DEFAULT_SNAT_PORTS};
+use lb_compile::{compile, image::MapImage};
+use lb_datapath::{Datapath, Options, ProgTestRunOutput};
 use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
-use lb_node::{
-    compile::{compile, image::MapImage},
-    datapath::{self, Datapath, Options, ProgTestRunOutput},
-};
 
 use crate::lan;
 
@@ -37,7 +35,7 @@ impl Node {
             image: MapImage::default(),
             pin_dir: pins.into(),
         };
-        datapath::check_bpf_prerequisites(&node.pin_dir)
+        lb_datapath::check_bpf_prerequisites(&node.pin_dir)
             .expect("this kernel cannot load the program");
         node.restart_agent();
         node
@@ -167,7 +165,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.datapath = None;
-        if let Err(error) = datapath::detach_and_unpin_all(&self.pin_dir) {
+        if let Err(error) = lb_datapath::detach_and_unpin_all(&self.pin_dir) {
             eprintln!("{}: {error}", self.pin_dir.display());
         }
     }

@@ -5,7 +5,6 @@ use std::{fmt::Write, path::PathBuf};
 
 use aya::maps::{Map, MapData, MapError};
 use lb_common::Hook;
-use lb_node::datapath;
 
 /// The action that the program returns for a frame, independent of the numeric XDP or TC code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,13 +39,13 @@ impl PinDir {
     pub(crate) fn new(tier: &str, number: u32) -> Self {
         let name = format!("naru-{tier}-{}-{number}", std::process::id());
         let dir = PathBuf::from("/sys/fs/bpf").join(name);
-        datapath::check_bpf_prerequisites(&dir).expect("this kernel cannot load the program");
+        lb_datapath::check_bpf_prerequisites(&dir).expect("this kernel cannot load the program");
         Self(dir)
     }
 
     /// Returns the directory of the pinned maps, which is named after the ABI version.
     pub(crate) fn maps_dir(&self) -> PathBuf {
-        datapath::maps_dir(&self.0)
+        lb_datapath::maps_dir(&self.0)
     }
 
     /// Returns the directory of the maps that each agent creates anew.
@@ -72,7 +71,7 @@ impl PinDir {
 
 impl Drop for PinDir {
     fn drop(&mut self) {
-        if let Err(error) = datapath::detach_and_unpin_all(&self.0) {
+        if let Err(error) = lb_datapath::detach_and_unpin_all(&self.0) {
             eprintln!("{}: {error}", self.0.display());
         }
     }

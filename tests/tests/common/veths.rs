@@ -5,7 +5,7 @@ use std::{fs, net::IpAddr};
 
 use aya::maps::{Array, HashMap};
 use lb_common::{Addr, PodVeth};
-use lb_node::net::{configure_node_veth, find_node_veth};
+use lb_linux::net::{configure_node_veth, find_node_veth};
 use naru_tests::ip;
 
 use super::{

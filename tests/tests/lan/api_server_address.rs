@@ -16,7 +16,8 @@ use std::{
     time::Duration,
 };
 
-use lb_node::{datapath::has_third_party_connect_programs, net::reset_host_tcp_connections};
+use lb_datapath::has_third_party_connect_programs;
+use lb_linux::net::reset_host_tcp_connections;
 use naru_lab::{Agent, AgentOptions, Cgroup, IpFamilies, Lab, Topology};
 
 use crate::{

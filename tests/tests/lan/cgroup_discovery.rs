@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::symlink};
 
-use lb_node::datapath::has_third_party_connect_programs;
+use lb_datapath::has_third_party_connect_programs;
 use naru_lab::AgentOptions;
 
 use crate::{

@@ -9,7 +9,7 @@ use std::{
 };
 
 use aya::maps::MapInfo;
-use lb_node::datapath::maps_dir;
+use lb_datapath::maps_dir;
 use naru_lab::{AgentOptions, Algorithm, BackgroundTask, Endpoint, ServiceSpec, Topology};
 
 use crate::{

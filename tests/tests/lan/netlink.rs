@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr, time::Duration};
 
-use lb_node::net::{
+use lb_linux::net::{
     FloatingAddress, NetlinkClient, NetworkChanges, RouteCache, RouteKind, is_local_endpoint,
 };
 use naru_lab::UPLINK;

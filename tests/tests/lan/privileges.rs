@@ -13,7 +13,7 @@ use aya::programs::{
     SchedClassifier,
     tc::{TcAttachOptions, TcAttachType},
 };
-use lb_node::datapath::has_third_party_connect_programs;
+use lb_datapath::has_third_party_connect_programs;
 use naru_lab::{ContainerLimits, Lab, ServiceSpec, UPLINK};
 use serde_json::{Value, json};
 

@@ -497,7 +497,7 @@ fn xdp_redirects_to_a_second_card_only_while_that_can_send_such_frames() {
     hosts.wait_until_served(CLIENT, &request);
     assert!((0..3).all(|_| hosts.ask(CLIENT, &request).is_some()) && !is_forwarded_at_xdp());
     // Linux 6.3 is the first to report the feature.
-    if lb_node::net::XdpFeatures::query(1).unwrap().is_some() {
+    if lb_linux::net::XdpFeatures::query(1).unwrap().is_some() {
         hosts.run(FAR, "ethtool -K vpn0 gro on");
         wait_until("XDP redirects", || {
             hosts.ask(CLIENT, &request).is_some() && is_forwarded_at_xdp()

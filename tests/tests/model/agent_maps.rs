@@ -8,7 +8,7 @@ use lb_common::{
     BackendId, Frontend, LocalBackend, Slot, SlotTable,
     config::{MAX_SLOTS, MAX_TABLES},
 };
-use lb_node::compile::image::MapImage;
+use lb_compile::image::MapImage;
 
 use crate::{
     common::program::PinDir,

@@ -13,11 +13,9 @@ use lb_common::{
     Hook, ServiceClient, SessionAffinityEntry, TrafficCounters, Tuple as Key, Verdict,
     retry::RecentFailures,
 };
+use lb_compile::{compile, image::MapImage};
+use lb_datapath::{Datapath, FlowTables, MapGroup, Options};
 use lb_model::{DesiredState, NodeFacts, ServiceName};
-use lb_node::{
-    compile::{compile, image::MapImage},
-    datapath::{Datapath, FlowTables, MapGroup, Options},
-};
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
@@ -89,7 +87,7 @@ impl LoadedProgram {
                 preallocated_map_groups: [MapGroup::Flows, MapGroup::Slots].into(),
                 has_fast_path: variant.has_fast_path,
                 serves_internal_clients: true,
-                preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
+                preloaded_programs: lb_datapath::PreloadedPrograms::None,
                 // The model has no SYN flood defence.
                 max_half_open_flow_growth_per_tick: 0,
                 flow_hash_seed: FLOW_HASH_SEED,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::{Algorithm, Hook};
-use lb_node::datapath::VethProgram;
+use lb_datapath::VethProgram;
 
 use crate::{
     common::{

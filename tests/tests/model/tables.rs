@@ -9,7 +9,7 @@ use std::{
 
 use aya::maps::{HashMap, MapData};
 use lb_common::{FlowOrigin, FlowState, Port, Tuple as Key};
-use lb_node::datapath::StoredFlow;
+use lb_datapath::StoredFlow;
 use memmap2::{MmapOptions, MmapRaw};
 
 use crate::{

@@ -9,7 +9,7 @@ use std::{
     ptr,
 };
 
-use lb_node::datapath::ProgTestRunOutput;
+use lb_datapath::ProgTestRunOutput;
 use nix::{errno::Errno, libc};
 
 /// Command numbers of bpf(2).

@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr, thread::sleep, time::Duration};
 
+use lb_datapath::ArpResponderDeadline;
 use lb_model::InterfacesByVip;
-use lb_node::datapath::ArpResponderDeadline;
 use naru_tests::wire::ArpFrame;
 
 use crate::{

@@ -13,7 +13,7 @@ use lb_common::{
     config::{MAX_BACKENDS, MAX_SERVICES},
     stats::CounterId,
 };
-use lb_node::datapath::MapGroup;
+use lb_datapath::MapGroup;
 
 use crate::prelude::*;
 

@@ -15,7 +15,7 @@ use lb_common::{
     flow::{DATAGRAM_ACTIVE_TICKS, TCP_ACTIVE_TICKS},
     flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
-use lb_node::datapath::{FlowTableUsage, FlowTables};
+use lb_datapath::{FlowTableUsage, FlowTables};
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     unistd::Pid,

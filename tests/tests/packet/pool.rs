@@ -18,7 +18,7 @@ use std::{
 
 use aya::maps::{Map, MapError, MapInfo, PerCpuArray, PerCpuValues};
 use lb_common::{CpuState, config::REFUSALS_PER_SECOND};
-use lb_node::datapath::{Datapath, FlowTables, MapGroup, Options};
+use lb_datapath::{Datapath, FlowTables, MapGroup, Options};
 
 use crate::{clear_maps, common::program::PinDir};
 
@@ -48,7 +48,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
         max_half_open_flow_growth_per_tick: 0,
         // Tests end the drain window explicitly.
         connection_drain_period: Duration::ZERO,
-        preloaded_programs: lb_node::datapath::PreloadedPrograms::None,
+        preloaded_programs: lb_datapath::PreloadedPrograms::None,
         ..Options::default()
     };
     configure(&mut options);

@@ -3,7 +3,7 @@
 
 use aya::{EbpfLoader, programs::Program};
 use lb_common::config;
-use lb_node::datapath::{adapt_object_to_kernel, repeat_interrupted_call};
+use lb_datapath::{adapt_object_to_kernel, repeat_interrupted_call};
 
 use crate::prelude::*;
 

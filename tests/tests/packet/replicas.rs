@@ -4,9 +4,9 @@
 use std::{net::SocketAddr, thread::sleep, time::Duration};
 
 use lb_common::{Addr, Algorithm, FlowState};
+use lb_compile::flow_failures::FlowFailures;
+use lb_datapath::{FlowForwardingPath, Replica, ReplicaExporter};
 use lb_model::{Service, SnatSourceKind};
-use lb_node::compile::flow_failures::FlowFailures;
-use lb_node::datapath::{FlowForwardingPath, Replica, ReplicaExporter};
 
 use crate::prelude::*;
 

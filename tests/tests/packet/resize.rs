@@ -1,6 +1,5 @@
 //! Tests the resizing of the maps, and an agent that dies in the middle of it.
 
-use lb_common::{ServiceClient, SessionAffinityEntry, Setting, config::MAX_AFFINITY_CLIENTS};
 use std::{
     collections::BTreeMap,
     fs,
@@ -12,10 +11,12 @@ use std::{
 
 use aya::maps::{Array, HashMap, Map, MapData};
 use lb_common::{
+    ServiceClient, SessionAffinityEntry, Setting,
+    config::MAX_AFFINITY_CLIENTS,
     flow_table::{WAYS, flow_bucket_count},
     hash::reduce_to_range,
 };
-use lb_node::datapath::MapGroup;
+use lb_datapath::MapGroup;
 
 use crate::prelude::*;
 

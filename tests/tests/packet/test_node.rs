@@ -17,13 +17,10 @@ use lb_common::{
     Protocol, Tuple, Verdict, avoidance::REFUSAL_RECORDS, config::DEFAULT_SNAT_PORTS,
     flow::ns_to_ticks, flow_table::BucketLayout, maglev, retry::RecentFailures,
 };
+use lb_compile::{compile, flow_failures::FlowFailures};
+use lb_datapath::{DatapathError, FlowGcResult, MapWriteCounts, Options, RemovedBackendPolicy};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
-};
-use lb_node::compile::flow_failures::FlowFailures;
-use lb_node::{
-    compile::compile,
-    datapath::{DatapathError, FlowGcResult, MapWriteCounts, Options, RemovedBackendPolicy},
 };
 use naru_tests::ip;
 use nix::{

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use lb_datapath::{Datapath, DatapathError};
 use lb_group::findings::{Finding, FindingId};
-use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 /// The minimum interval between renewals, as a multiple of the duration of the last one. A renewal

@@ -8,12 +8,10 @@ use std::{
 };
 
 use lb_common::ForwardingMode;
+use lb_compile::flow_failures::FlowFailures;
+use lb_datapath::{Datapath, FlowAudit, FlowAuditor};
 use lb_group::findings::{Finding, FindingId};
 use lb_model::ServiceName;
-use lb_node::{
-    compile::flow_failures::FlowFailures,
-    datapath::{Datapath, FlowAudit, FlowAuditor},
-};
 use nix::time::ClockId;
 use tokio::task::JoinSet;
 

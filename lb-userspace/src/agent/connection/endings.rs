@@ -3,11 +3,9 @@
 use std::{io, time::Duration};
 
 use lb_common::Tuple;
-use lb_node::{
-    compile::flow_failures::{DeadNode, FailedBackendsByService},
-    datapath::{Datapath, FlowAudit, FlowAuditor, FlowReader},
-    net,
-};
+use lb_compile::flow_failures::{DeadNode, FailedBackendsByService};
+use lb_datapath::{Datapath, FlowAudit, FlowAuditor, FlowReader};
+use lb_linux::net;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::connections::Ending;

@@ -15,8 +15,8 @@ use std::{
 
 use anyhow::Context;
 use lb_common::{Addr, AddressRoles};
+use lb_datapath::{Datapath, FlowAudit};
 use lb_group::{findings::Finding, ownership::Actions};
-use lb_node::datapath::{Datapath, FlowAudit};
 use tokio::sync::mpsc;
 
 use self::{

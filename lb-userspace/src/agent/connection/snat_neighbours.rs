@@ -11,8 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_linux::net::{NetError, NetlinkClient};
 use lb_model::Mac;
-use lb_node::net::{NetError, NetlinkClient};
 
 /// Interval at which the neighbour entries of this node's VIPs are rewritten as reachable. By default
 /// the kernel trusts an entry for at least 15 s. The entries are not permanent, so that the

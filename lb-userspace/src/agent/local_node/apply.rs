@@ -7,15 +7,10 @@ use std::{
 };
 
 use lb_common::{Addr, AddressRoles};
+use lb_compile::image::{MapEntryShortage, MapImage};
+use lb_datapath::{Datapath, DatapathError, heap};
 use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, NodeFacts};
-use lb_node::{
-    compile::{
-        self,
-        image::{MapEntryShortage, MapImage},
-    },
-    datapath::{Datapath, DatapathError, heap},
-};
 
 /// Bounds of the delay before the agent tries again to write the services for which the BPF maps had no
 /// room. The first retry comes when recently freed map entries may be reused, and the delay then
@@ -36,7 +31,7 @@ pub(crate) struct AppliedState {
     /// computed. `None` if the next compile must not be skipped or done incrementally.
     node_facts: Option<NodeFacts>,
     /// Cached intermediate results that speed up the next computation of the BPF map contents.
-    compile_cache: compile::CompileCache,
+    compile_cache: lb_compile::CompileCache,
     /// The last time at which the BPF maps newly ran out of entries for a service. The retry delay
     /// grows from then on.
     map_entry_shortage_began_at: Instant,
@@ -54,7 +49,7 @@ impl AppliedState {
             desired: DesiredState::default(),
             bpf_map_contents,
             node_facts: None,
-            compile_cache: compile::CompileCache::default(),
+            compile_cache: lb_compile::CompileCache::default(),
             map_entry_shortage_began_at: Instant::now(),
             applied_at: None,
             heap_trim_pending_since: None,
@@ -97,13 +92,15 @@ impl AppliedState {
         // Take the previous facts: if applying fails, the maps match neither the old nor the new
         // inputs.
         let image = match self.node_facts.take() {
-            Some(previous_facts) => compile::compile_incremental(
+            Some(previous_facts) => lb_compile::compile_incremental(
                 ((&self.desired, &previous_facts), &self.bpf_map_contents),
                 (&effective_desired, &node_facts),
                 &in_use,
                 cache,
             )?,
-            None => compile::compile_with_cache(&effective_desired, &node_facts, &in_use, cache)?,
+            None => {
+                lb_compile::compile_with_cache(&effective_desired, &node_facts, &in_use, cache)?
+            }
         };
         let applied = datapath.apply(&image)?;
         if applied.total() > 0 {
@@ -176,7 +173,7 @@ impl AppliedState {
         node_facts: &NodeFacts,
         datapath: &mut Datapath,
     ) -> Result<(), DatapathError> {
-        self.bpf_map_contents.devices = compile::build_device_map(node_facts);
+        self.bpf_map_contents.devices = lb_compile::build_device_map(node_facts);
         datapath.apply(&self.bpf_map_contents).map(drop)
     }
 

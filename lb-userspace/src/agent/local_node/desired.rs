@@ -4,8 +4,8 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use lb_group::{drain, ownership::Ownership};
+use lb_linux::net::NetworkSnapshot;
 use lb_model::{DesiredState, EndpointCondition};
-use lb_node::net::NetworkSnapshot;
 use lb_source::LoadedSource;
 
 use super::LocalNode;

@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_datapath::{Datapath, DatapathError};
 use lb_group::{
     drain::{self, DrainProgress, DrainTarget},
     findings::{Finding, FindingId},
 };
-use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::JoinSet;
 
 use super::LocalNode;

@@ -19,7 +19,6 @@ use lb_model::{
     DesiredState, Endpoint, EndpointCondition, MAX_BACKENDS_PER_SERVICE, NodeFacts, PersistentMap,
     Service, ServiceName,
 };
-use lb_node::compile;
 use lb_source::ConfigSource;
 
 use super::{persist::FinishableEndpoint, state_writer::StateStore};
@@ -196,7 +195,7 @@ fn update_known_endpoints(
     }
     for (&address, endpoint) in service.endpoints.iter() {
         // The routes are looked up only for the configured endpoints.
-        let node = match compile::is_on_this_node(address, endpoint, node_facts) {
+        let node = match lb_compile::is_on_this_node(address, endpoint, node_facts) {
             true => Some(node_facts.node_name.clone()),
             false => endpoint.node.clone(),
         };

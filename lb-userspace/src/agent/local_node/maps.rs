@@ -6,12 +6,9 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_datapath::Datapath;
 use lb_group::findings::{Finding, FindingId};
-use lb_node::{
-    compile,
-    datapath::Datapath,
-    net::{Link, NetError, NetworkSnapshot},
-};
+use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_source::ConfigSource;
 
 use super::{
@@ -169,7 +166,7 @@ impl LocalNode {
                     previous_facts.list_snat_addresses_removed_in(&node_facts);
             }
             let dsr_frontends =
-                compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
+                lb_compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
             applied.compile_and_apply(effective_desired, node_facts, datapath)?;
             self.peers
                 .record_dsr_services(&applied.desired, dsr_frontends);

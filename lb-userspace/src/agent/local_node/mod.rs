@@ -33,11 +33,13 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_compile::image::MapImage;
+use lb_datapath::Datapath;
 use lb_group::{
     findings::{Finding, FindingId},
     ownership::Ownership,
 };
-use lb_node::{compile::image::MapImage, datapath::Datapath, net::NetlinkClient};
+use lb_linux::net::NetlinkClient;
 use lb_source::ConfigSource;
 
 use self::{

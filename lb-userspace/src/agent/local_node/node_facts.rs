@@ -6,8 +6,8 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use lb_linux::net::NetworkSnapshot;
 use lb_model::{DesiredState, NodeFacts};
-use lb_node::net::NetworkSnapshot;
 
 use super::LocalNode;
 

@@ -7,8 +7,8 @@ use std::{
 
 use lb_common::AddressRoles;
 use lb_group::findings::{Finding, FindingId};
+use lb_linux::net::NetworkSnapshot;
 use lb_model::describe_unusable_snat_source;
-use lb_node::net::NetworkSnapshot;
 
 use super::LocalNode;
 

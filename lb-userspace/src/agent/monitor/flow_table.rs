@@ -6,11 +6,9 @@ use std::{
 };
 
 use lb_common::{Protocol, Verdict};
+use lb_compile::image::MapImage;
+use lb_datapath::{Datapath, DatapathError, FlowTableUsage};
 use lb_group::findings::{Finding, FindingId};
-use lb_node::{
-    compile::image::MapImage,
-    datapath::{Datapath, DatapathError, FlowTableUsage},
-};
 use tokio::task::JoinHandle;
 
 use crate::control::{FlowTableStatus, SnatPortUsage};

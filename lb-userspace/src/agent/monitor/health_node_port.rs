@@ -12,13 +12,13 @@ use std::{
 
 use hyper::{Response, StatusCode};
 use lb_group::findings::{Finding, FindingId};
+use lb_linux::descriptors;
 use lb_model::{DesiredState, EndpointCondition, NodeFacts, ServiceName, ServiceSubset};
-use lb_node::compile;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{health_ports::HealthPortBinder, healthz::Heartbeat};
-use crate::{descriptors, observe::http};
+use crate::observe::http;
 
 /// The response header with the number of local endpoints, which load balancers can use as the
 /// node's weight.
@@ -187,7 +187,7 @@ fn health_by_listen_address(
         };
         let local_ready = service.endpoints.iter().filter(|&(&addr, endpoint)| {
             endpoint.condition == EndpointCondition::Ready
-                && compile::is_on_this_node(addr, endpoint, node_facts)
+                && lb_compile::is_on_this_node(addr, endpoint, node_facts)
         });
         let local_ready: BTreeSet<IpAddr> = local_ready.map(|(addr, _)| addr.ip()).collect();
         for &ip in &node_facts.node_port_addresses {

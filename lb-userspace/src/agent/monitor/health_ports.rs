@@ -7,7 +7,7 @@
 
 use std::{io, net::SocketAddr};
 
-use lb_node::datapath::{Datapath, SkLookupListeners};
+use lb_datapath::{Datapath, SkLookupListeners};
 use tokio::net::TcpListener;
 
 use crate::kube_proxy::{ReplaceKubeProxyMode, ServiceProxyHandle};

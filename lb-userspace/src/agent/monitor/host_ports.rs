@@ -10,8 +10,8 @@ use std::{
 
 use lb_common::{Family, Protocol};
 use lb_group::findings::{Finding, FindingId};
+use lb_linux::net::list_listeners;
 use lb_model::{DesiredState, Frontend, ServiceName};
-use lb_node::net::list_listeners;
 
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
 

@@ -10,15 +10,13 @@ use std::{
 };
 
 use lb_common::{Backend, Family, ForwardingMode, device::DeviceFlags};
+use lb_compile::image::MapImage;
 use lb_group::{
     findings::{Finding, FindingId, Symptom},
     member::ForwardingFeature,
 };
+use lb_linux::net::{Link, NetworkSnapshot, is_local_endpoint, locate_forwarding_sysctl};
 use lb_model::DesiredState;
-use lb_node::{
-    compile::image::MapImage,
-    net::{Link, NetworkSnapshot, is_local_endpoint, locate_forwarding_sysctl},
-};
 use lb_source::ConfigSource;
 
 use crate::agent::{

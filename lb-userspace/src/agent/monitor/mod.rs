@@ -14,14 +14,12 @@ mod unreached;
 use std::time::Instant;
 
 use k8s_openapi::jiff::Timestamp;
+use lb_datapath::{Datapath, PinLifetime};
 use lb_group::{
     findings::{Finding, FindingId, FindingRegistry, ReportedFinding},
     ownership::AddressMove,
 };
-use lb_node::{
-    datapath::{Datapath, PinLifetime},
-    net::NetworkSnapshot,
-};
+use lb_linux::net::NetworkSnapshot;
 use lb_source::ConfigSource;
 use tokio::net::TcpListener;
 

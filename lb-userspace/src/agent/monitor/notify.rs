@@ -147,7 +147,7 @@ async fn run_notification_loop(
             }
             notified.mark_notified(&subject, is_up, &current);
             let (event, name) = subject.notify_program_arguments(is_up);
-            let mut command = Command::from(crate::child_process::create_command(&program));
+            let mut command = Command::from(lb_linux::child_process::create_command(&program));
             command.args([event, &name]).env("NARU_NODE", &node);
             let program = program.clone();
             running.spawn(async move {

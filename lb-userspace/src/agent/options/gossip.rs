@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use lb_node::net::{Link, NetworkSnapshot};
+use lb_linux::net::{Link, NetworkSnapshot};
 
 use crate::membership::{GossipKeys, KeyError};
 

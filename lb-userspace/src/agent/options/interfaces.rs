@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 use glob::Pattern;
-use lb_node::net::{Link, NetworkSnapshot};
+use lb_linux::net::{Link, NetworkSnapshot};
 
 /// The value of `--interface` that adds the discovered interfaces to the named ones.
 const AUTO: &str = "auto";

@@ -7,11 +7,9 @@ pub(super) mod interfaces;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use ipnet::IpNet;
+use lb_datapath::AttachMode;
+use lb_linux::net::SnatConfig;
 use lb_model::ServiceDefaults;
-use lb_node::{
-    datapath::{self, AttachMode},
-    net::SnatConfig,
-};
 use lb_source::ConfigSource;
 
 use self::{default_files::DefaultFiles, gossip::GossipOptions, interfaces::InterfaceSelector};
@@ -98,5 +96,5 @@ pub struct Options {
     /// The source addresses and ports for SNAT of flows to backends on other nodes.
     pub snat: SnatConfig,
     /// Options for loading and pinning the BPF programs and maps.
-    pub datapath: datapath::Options,
+    pub datapath: lb_datapath::Options,
 }

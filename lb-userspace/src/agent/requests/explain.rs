@@ -1,7 +1,7 @@
 //! Builds the replies of `naru explain` and `naru flows`.
 
 use lb_common::{BackendId, Protocol, Verdict};
-use lb_node::datapath::{DatapathError, FlowReader, TestPacket};
+use lb_datapath::{DatapathError, FlowReader, TestPacket};
 
 use super::to_socket_addr;
 use crate::{
@@ -70,7 +70,7 @@ impl AgentState {
     fn build_packet_explanation_reply(
         &self,
         interface: &str,
-        explanation: lb_node::datapath::DryRunResult,
+        explanation: lb_datapath::DryRunResult,
     ) -> PacketTrace {
         let name = explanation.service_index.map(|index| {
             self.node

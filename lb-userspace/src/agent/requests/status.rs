@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lb_common::avoidance::AvoidedBy;
-use lb_node::datapath::DatapathError;
+use lb_datapath::DatapathError;
 
 use super::to_socket_addr;
 use crate::{

@@ -4,8 +4,8 @@
 //! with a limit under which it could not start after a reboot, so the plan is always made for a cold start.
 
 use lb_common::config::INITIAL_FLOWS;
+use lb_datapath::MapGroup;
 use lb_group::findings::{Finding, FindingId};
-use lb_node::datapath::{self, MapGroup};
 
 use super::cgroup_limits::CgroupLimits;
 use crate::agent::Options;
@@ -44,12 +44,12 @@ struct MemoryPlan {
 /// Sets the sizes of the flow table in `datapath`. `remembered_size` is the one that earlier agents have needed.
 /// Returns a finding if the memory limit matters.
 pub(crate) fn choose_sizes(
-    datapath: &mut datapath::Options,
+    datapath: &mut lb_datapath::Options,
     options: &Options,
     remembered_size: Option<u32>,
 ) -> Option<Finding> {
     let fit = fit_into_limits(datapath, CgroupLimits::read_own(), options.is_max_flows_set);
-    let is_large_machine = datapath.preloaded_programs == datapath::PreloadedPrograms::WithXdp
+    let is_large_machine = datapath.preloaded_programs == lb_datapath::PreloadedPrograms::WithXdp
         || std::thread::available_parallelism()
             .is_ok_and(|cpus| cpus.get() > MAX_CPUS_FOR_SMALL_TABLE);
     if !options.always_grows_flow_table && (is_large_machine || !fit.has_room_to_grow) {
@@ -65,7 +65,7 @@ pub(crate) fn choose_sizes(
 /// Reduces the flow table and the number of loader threads in `options` to fit the `limits`. The flow table keeps
 /// its size if the user has set it.
 fn fit_into_limits(
-    options: &mut datapath::Options,
+    options: &mut lb_datapath::Options,
     limits: CgroupLimits,
     is_max_flows_set: bool,
 ) -> Fit {
@@ -75,7 +75,7 @@ fn fit_into_limits(
         .is_some_and(|millicores| millicores < MIN_MILLICORES_TO_GROW);
     let groups = &options.preallocated_map_groups;
     let other_bytes = BYTES_AT_START
-        + BYTES_PER_POSSIBLE_CPU * datapath::count_possible_cpus()
+        + BYTES_PER_POSSIBLE_CPU * lb_datapath::count_possible_cpus()
         + groups
             .iter()
             .map(|group| estimate_growth(*group))
@@ -192,9 +192,9 @@ mod tests {
     #[test]
     fn the_table_starts_small_only_where_it_can_grow_in_time() {
         let find_initial_size = |limits| {
-            let mut options = datapath::Options {
+            let mut options = lb_datapath::Options {
                 preallocated_map_groups: [].into(),
-                ..datapath::Options::default()
+                ..lb_datapath::Options::default()
             };
             let fit = fit_into_limits(&mut options, limits, false);
             if fit.has_room_to_grow {
@@ -203,7 +203,7 @@ mod tests {
                 options.max_flows
             }
         };
-        let cpu_bytes = BYTES_PER_POSSIBLE_CPU * datapath::count_possible_cpus();
+        let cpu_bytes = BYTES_PER_POSSIBLE_CPU * lb_datapath::count_possible_cpus();
         let limit_memory = |mib| CgroupLimits {
             memory_bytes: Some(mib * MIB + cpu_bytes),
             ..CgroupLimits::default()

@@ -1,10 +1,8 @@
 //! Startup checks that run before any program is attached or any map is pinned.
 
 use anyhow::Context;
-use lb_node::{
-    datapath::{self, AttachMode, DatapathError},
-    net::{Link, NetlinkClient, NetworkSnapshot},
-};
+use lb_datapath::{AttachMode, DatapathError};
+use lb_linux::net::{Link, NetlinkClient, NetworkSnapshot};
 use lb_source::{LoadResult, RejectedSource};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
@@ -45,7 +43,7 @@ pub(crate) async fn run_preflight_checks(
     first_outcome: &LoadResult,
 ) -> anyhow::Result<StartupResources> {
     let snapshot = &mut network.snapshot().await?;
-    datapath::identify_cards(snapshot);
+    lb_datapath::identify_cards(snapshot);
     let default_route_interfaces = network
         .find_default_routes(snapshot)
         .await?
@@ -73,7 +71,7 @@ pub(crate) async fn run_preflight_checks(
             },
         );
     }
-    if !datapath::has_pinned_links(&options.datapath.pin_dir) {
+    if !lb_datapath::has_pinned_links(&options.datapath.pin_dir) {
         if let Err(rejected) = first_outcome {
             return Err(invalid_configuration_error(rejected));
         }
@@ -90,7 +88,7 @@ pub(crate) async fn run_preflight_checks(
         }
     }
     if let Some(path) = &options.socket_lb_cgroup {
-        datapath::check_socket_lb_prerequisites()?;
+        lb_datapath::check_socket_lb_prerequisites()?;
         let filesystem_type = statfs(path).map(|stats| stats.filesystem_type());
         let cause = match filesystem_type {
             Ok(CGROUP2_SUPER_MAGIC) => None,

@@ -15,8 +15,8 @@ use lb_group::{
     election::VipGroup,
     findings::{Finding, FindingId},
 };
+use lb_linux::net::NetworkSnapshot;
 use lb_model::{BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName};
-use lb_node::net::NetworkSnapshot;
 
 use crate::bgp::{RoutesToAdvertise, SessionStatus, Speaker};
 

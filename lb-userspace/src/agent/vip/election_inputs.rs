@@ -7,11 +7,12 @@ use std::{
 };
 
 use lb_common::{Addr, AddressRoles};
+use lb_datapath::Datapath;
 use lb_group::{
     election::{MemberElectionState, VipGroup},
     ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent},
 };
-use lb_node::{announce::InterfaceAnnounceSupport, datapath::Datapath};
+use lb_linux::announce::InterfaceAnnounceSupport;
 
 use super::{
     Vips, eligibility::AnnouncingInterfaces, other_members::OtherMembers, selftest::dry_run,

@@ -7,12 +7,12 @@ use std::{
     time::Instant,
 };
 
+use lb_datapath::Datapath;
 use lb_group::{
     election::{IneligibleReason, VipGroup},
     findings::{Finding, FindingId, Symptom},
 };
 use lb_model::{Node, TrafficPolicy};
-use lb_node::datapath::Datapath;
 
 use super::{Vips, routes};
 use crate::agent::local_node::LocalNode;

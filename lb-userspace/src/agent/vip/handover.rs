@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use lb_common::{AddressRoles, SOLE_CLAIM_GRACE_NS};
+use lb_datapath::Datapath;
 use lb_group::{member::ForwardingFeature, ownership::LocalOwnership};
 use lb_model::InterfacesByVip;
-use lb_node::datapath::Datapath;
 
 use super::{STANDALONE_ARP_GRACE_PERIOD, Vips, other_members::OtherMembers};
 use crate::agent::local_node::LocalNode;

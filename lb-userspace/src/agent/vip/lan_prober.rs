@@ -8,11 +8,11 @@ use std::{
 };
 
 use lb_group::ownership::{ConflictProbe, NetworkEvent, ProbeReplies};
-use lb_model::Mac;
-use lb_node::{
+use lb_linux::{
     announce::{AddressWatcher, WatchEvent},
     net::Link,
 };
+use lb_model::Mac;
 
 use crate::{agent::local_node::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
 

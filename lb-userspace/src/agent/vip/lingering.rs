@@ -9,8 +9,8 @@ use std::{
 };
 
 use futures_util::FutureExt;
+use lb_datapath::{Datapath, DatapathError};
 use lb_group::ownership::LocalOwnership;
-use lb_node::datapath::{Datapath, DatapathError};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 /// Time after releasing a VIP during which this node may still take it back to keep its open

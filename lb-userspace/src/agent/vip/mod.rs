@@ -29,17 +29,17 @@ use std::{
 
 use anyhow::Context;
 use lb_common::{AddressRoles, ForwardingMode};
+use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_group::{
     findings::ReportedFinding,
     member::{ForwardingFeature, ForwardingFeatures, MemberState},
     ownership::{self, Actions, ConflictProbe, Ownership},
 };
-use lb_model::DesiredState;
-use lb_node::{
+use lb_linux::{
     announce::{self, Announcer},
-    datapath::{ArpResponderDeadline, Datapath},
     net::{Link, NetworkSnapshot},
 };
+use lb_model::DesiredState;
 use tokio::time::sleep_until;
 
 use self::{

@@ -3,11 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use lb_common::AddressRoles;
+use lb_datapath::{Datapath, DatapathError};
 use lb_group::election::{self, MemberElectionState, NoVipOwnerReason};
-use lb_node::{
-    announce::AnnounceState,
-    datapath::{Datapath, DatapathError},
-};
+use lb_linux::announce::AnnounceState;
 
 use super::Vips;
 use crate::{

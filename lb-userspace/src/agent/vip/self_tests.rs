@@ -7,9 +7,10 @@ use std::{
 };
 
 use lb_common::{ForwardingMode, Protocol};
+use lb_compile::is_on_this_node;
+use lb_datapath::Datapath;
 use lb_group::findings::{Finding, FindingId};
 use lb_model::{DesiredState, Endpoint, Service, TrafficPolicy};
-use lb_node::{compile::is_on_this_node, datapath::Datapath};
 
 use super::{
     Vips,

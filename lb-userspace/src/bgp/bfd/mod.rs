@@ -151,7 +151,7 @@ impl BfdMonitor {
 
     /// Runs a session until it has had no handle for [`UNUSED_SESSION_LINGER`].
     fn run_session(&self, peer: &BfdPeer, mut driver: SessionDriver) {
-        crate::thread_priority::raise_thread_priority();
+        lb_linux::thread_priority::raise_thread_priority();
         let (mut last_used_at, mut changed_at) = (Instant::now(), Instant::now());
         let mut logged_error = None;
         loop {

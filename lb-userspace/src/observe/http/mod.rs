@@ -18,6 +18,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use lb_linux::descriptors;
 use serde_json::Value;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -26,7 +27,6 @@ use tokio::{
 };
 
 use self::connections::{Connection, ConnectionTable};
-use crate::descriptors;
 
 /// Maximum number of open connections, on all ports together.
 const MAX_CONNECTIONS: usize = 1024;

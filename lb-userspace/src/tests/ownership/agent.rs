@@ -8,6 +8,7 @@ use std::{
 };
 
 use chitchat::ChitchatId;
+use lb_compile::image::MapImage;
 use lb_group::{
     election::{MemberElectionState, VipGroup},
     floating::{LocalFacts, Peers, Standings},
@@ -15,7 +16,6 @@ use lb_group::{
     ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent, Ownership, Settings},
 };
 use lb_model::{DesiredState, Mac, Node, ServiceName};
-use lb_node::compile::image::MapImage;
 
 use crate::{
     connections::{self, ConnectionRules},

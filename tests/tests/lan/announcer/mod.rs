@@ -12,13 +12,13 @@ use std::{
 };
 
 use lb_common::config::DEFAULT_SEED;
-use lb_model::{DesiredState, InterfacesByVip, Mac};
-use lb_node::{
+use lb_compile::compile;
+use lb_datapath::{ArpResponderDeadline, AttachMode, Datapath, InterfaceAttachment};
+use lb_linux::{
     announce::{self, AnnounceState, AnnounceStatus, Announcer, ArpNdpCountersByVip, SkipReason},
-    compile::compile,
-    datapath::{self, ArpResponderDeadline, AttachMode, Datapath, InterfaceAttachment},
     net::{NetlinkClient, SnatConfig},
 };
+use lb_model::{DesiredState, InterfacesByVip, Mac};
 use naru_tests::{
     Netns, connect_with_veth,
     wire::{ArpFrame, ArpTap},
@@ -164,7 +164,7 @@ struct PinDirGuard(PathBuf);
 
 impl Drop for PinDirGuard {
     fn drop(&mut self) {
-        datapath::detach_and_unpin_all(&self.0).unwrap();
+        lb_datapath::detach_and_unpin_all(&self.0).unwrap();
     }
 }
 
@@ -174,10 +174,10 @@ impl Responder {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let name = format!("naru-announce-{}-{number}", std::process::id());
         let pins = PinDirGuard(PathBuf::from("/sys/fs/bpf").join(name));
-        datapath::check_bpf_prerequisites(&pins.0).unwrap();
-        let options = datapath::Options {
+        lb_datapath::check_bpf_prerequisites(&pins.0).unwrap();
+        let options = lb_datapath::Options {
             pin_dir: pins.0.clone(),
-            ..datapath::Options::default()
+            ..lb_datapath::Options::default()
         };
         let mut datapath = Datapath::open(lb_object::COMPRESSED_OBJECT, options).unwrap();
         let snapshot = node.net.snapshot().await.unwrap();

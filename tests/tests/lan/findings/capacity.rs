@@ -6,7 +6,7 @@ use aya::maps::{HashMap, Map, MapData};
 use lb_common::{
     Frontend, FrontendMapValue, Port, affinity_link::MAX_LINKED_PORTS, config::MAX_AFFINITY_LINKS,
 };
-use lb_node::datapath::maps_dir;
+use lb_datapath::maps_dir;
 use naru_lab::ServiceSpec;
 use serde_json::{Value, json};
 

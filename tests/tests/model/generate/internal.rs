@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use lb_node::datapath::VethProgram;
+use lb_datapath::VethProgram;
 
 use super::{
     ScenarioGenerator,

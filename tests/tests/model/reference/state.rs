@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::{BackendId, ForwardingMode, TrafficCounters};
-use lb_node::compile::image::MapImage;
+use lb_compile::image::MapImage;
 
 use super::{
     entries::{

@@ -1,6 +1,6 @@
 //! Tests the translation of the node's own packets on the node veth, and of their replies.
 
-use lb_node::datapath::VethProgram::ToPod;
+use lb_datapath::VethProgram::ToPod;
 
 use super::{fixtures::*, veth_assertions::*};
 use crate::prelude::*;

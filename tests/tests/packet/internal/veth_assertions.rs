@@ -1,6 +1,6 @@
 //! Assertions on single packets at the programs of a pod's veth and of the node veth.
 
-use lb_node::datapath::VethProgram::{self, FromPod, ToPod};
+use lb_datapath::VethProgram::{self, FromPod, ToPod};
 
 use super::fixtures::{on_node_veth, reflected};
 use crate::{

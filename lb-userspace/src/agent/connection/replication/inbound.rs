@@ -8,10 +8,8 @@ use std::{
 };
 
 use lb_common::Addr;
+use lb_datapath::{DatapathError, Replica, ReplicaImporter, ServiceSnapshot, TcpResetSuppression};
 use lb_group::findings::Finding;
-use lb_node::datapath::{
-    DatapathError, Replica, ReplicaImporter, ServiceSnapshot, TcpResetSuppression,
-};
 
 use super::{
     plan::{RESET_HOLD_PERIOD, ReplicationPlan},

@@ -25,8 +25,8 @@ use std::{
 
 use anyhow::Context;
 use lb_common::Addr;
+use lb_datapath::{Datapath, DatapathError, ServiceSnapshot};
 use lb_group::findings::Finding;
-use lb_node::datapath::{Datapath, DatapathError, ServiceSnapshot};
 use tokio::{
     runtime,
     sync::{mpsc, watch},

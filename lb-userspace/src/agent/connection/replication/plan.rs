@@ -7,8 +7,8 @@ use std::{
 };
 
 use lb_common::Addr;
+use lb_compile::flow_failures::NodesDroppingDatagrams;
 use lb_group::ownership::{LocalOwnership, OwnerHistory};
-use lb_node::compile::flow_failures::NodesDroppingDatagrams;
 
 /// Time after a VIP has moved, or a node has failed or returned, during which unknown connections
 /// are not reset. A cable or a switch that is out for less than this breaks no connection.

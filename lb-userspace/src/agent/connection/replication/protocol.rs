@@ -11,7 +11,7 @@
 use std::net::IpAddr;
 
 use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
-use lb_node::datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
+use lb_datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 
 const UPDATES: u8 = 1;
 const ACK: u8 = 2;

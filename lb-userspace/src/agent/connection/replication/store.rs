@@ -10,8 +10,8 @@ use std::{
 };
 
 use lb_common::Addr;
+use lb_datapath::Replica;
 use lb_group::findings::{Finding, FindingId};
-use lb_node::datapath::Replica;
 
 use super::protocol::ReplicaUpdate;
 

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_datapath::Replica;
 use lb_group::findings::{Finding, FindingId};
-use lb_node::datapath::Replica;
 
 use super::protocol::{self, DatagramId, MAX_UPDATE_LEN};
 use crate::membership::MAX_PEER_PAYLOAD_LEN;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
+use lb_datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 use lb_group::findings::FindingId;
-use lb_node::datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::{

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_group::findings::Finding;
-use lb_node::datapath::{
+use lb_datapath::{
     DatapathError, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter, ServiceSnapshot,
 };
+use lb_group::findings::Finding;
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,

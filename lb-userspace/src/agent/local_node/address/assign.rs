@@ -9,6 +9,7 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::ForwardingMode;
+use lb_compile::admission::Admission;
 use lb_group::{
     election::{self, VipGroup},
     findings::{Finding, FindingId, Symptom},
@@ -19,7 +20,6 @@ use lb_model::{
     AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
     UnmetAnnounceSettings,
 };
-use lb_node::admission::Admission;
 
 use crate::{
     agent::{

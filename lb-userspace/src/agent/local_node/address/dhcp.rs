@@ -16,8 +16,8 @@ use lb_group::{
     findings::{Finding, FindingId},
     ipam::{DhcpClientConfig, DhcpLease},
 };
+use lb_linux::dhcp::{DhcpClient, DhcpError, ExchangeOutcome, LeaseGoal, LeaseGrant, LeaseTimers};
 use lb_model::{DesiredState, GrantedLease, derive_client_mac};
-use lb_node::dhcp::{DhcpClient, DhcpError, ExchangeOutcome, LeaseGoal, LeaseGrant, LeaseTimers};
 use tokio::task::JoinSet;
 
 use crate::agent::local_node::{host::links::HostInterfaces, peer::members::GossipState};

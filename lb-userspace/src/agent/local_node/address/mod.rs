@@ -8,11 +8,12 @@ mod unusable;
 use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::Addr;
+use lb_compile::image::MapImage;
 use lb_group::{
     findings::Finding, ipam::GossipedAllocations, member::MemberState, ownership::Ownership,
 };
+use lb_linux::net::NetworkSnapshot;
 use lb_model::{DesiredState, DynamicAddresses, InterfacePrefixes, LoadBalancerName};
-use lb_node::{compile::image::MapImage, net::NetworkSnapshot};
 
 use self::{
     assign::AddressAssigner, dhcp::DhcpLeases, prefixes::PrefixHoldDown,

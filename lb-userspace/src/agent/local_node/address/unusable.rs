@@ -7,8 +7,8 @@ use std::{
 };
 
 use lb_group::ownership::Ownership;
+use lb_linux::net::NetworkSnapshot;
 use lb_model::DesiredState;
-use lb_node::net::NetworkSnapshot;
 
 use crate::agent::local_node::peer::members::GossipState;
 

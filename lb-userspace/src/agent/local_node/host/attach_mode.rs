@@ -7,10 +7,8 @@
 //! interface indices, and also see frames that the bond drops. A veth gets it only on request,
 //! because its packets may have partial checksums, which XDP cannot detect.
 
-use lb_node::{
-    datapath::AttachMode,
-    net::{Link, LinkKind},
-};
+use lb_datapath::AttachMode;
+use lb_linux::net::{Link, LinkKind};
 
 /// The lowest speed at which `--attach auto` takes native XDP, in Mbit/s.
 const MIN_SPEED_FOR_NATIVE_XDP: u32 = 10_000;
@@ -46,7 +44,9 @@ impl HookPolicy {
         match self.requested {
             AttachMode::Generic | AttachMode::Tc => Mode(self.requested),
             _ if link.is_tunnel() => Mode(AttachMode::Tc),
-            AttachMode::Auto if self.has_calico || !link.card.has_fast_xdp_driver() => {
+            AttachMode::Auto
+                if self.has_calico || !lb_datapath::has_fast_xdp_driver(&link.card) =>
+            {
                 Mode(AttachMode::Tc)
             }
             AttachMode::Auto => match link.card.speed_mbps {
@@ -126,8 +126,8 @@ impl HookChoice {
 mod tests {
     use AttachMode::{Auto, Generic, Native, Tc};
     use WantedHook::{AwaitsSpeed, Harmful, Impossible, Mode};
+    use lb_linux::net::Card;
     use lb_model::Mac;
-    use lb_node::net::Card;
 
     use super::*;
 

@@ -11,8 +11,9 @@
 
 use std::time::{Duration, SystemTime};
 
+use lb_datapath::DriverWithResetOnXdpAttach;
+use lb_linux::net::Link;
 use lb_model::DesiredState;
-use lb_node::{datapath::DriverWithResetOnXdpAttach, net::Link};
 
 use crate::agent::options::{Options, StaggerAttach};
 

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use lb_common::{Family, ForwardingMode, Protocol};
+use lb_linux::net::{NetError, NetlinkClient, Route, RouteCache, is_local_endpoint};
 use lb_model::{
     DesiredState, Endpoint, EndpointCondition, PersistentMap, Service, ServiceName, TrafficPolicy,
 };
-use lb_node::net::{NetError, NetlinkClient, Route, RouteCache, is_local_endpoint};
 
 /// Number of endpoint changes after which the route cache is rebuilt. Addresses of removed
 /// endpoints stay until then, and would otherwise pile up on a node whose network never changes.

@@ -6,10 +6,8 @@ use std::{
     time::Instant,
 };
 
-use lb_node::{
-    datapath::{Datapath, TcMechanism},
-    net::{self, NetlinkClient, NetworkSnapshot},
-};
+use lb_datapath::{Datapath, TcMechanism};
+use lb_linux::net::{self, NetlinkClient, NetworkSnapshot};
 
 use super::pods::CLSACT_MIN_VETH_AGE;
 

@@ -1,7 +1,8 @@
 //! Raises conntrack's limits, as kube-proxy would.
 
+use lb_datapath::Datapath;
 use lb_group::findings::{Finding, FindingId};
-use lb_node::{datapath::Datapath, net};
+use lb_linux::net;
 use nix::sched::{CpuSet, sched_getaffinity};
 
 /// Raises conntrack's table size and close-wait timeout to kube-proxy's values. Call it on every tick,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_node::net::{DefaultRoutes, Link, NetworkSnapshot};
+use lb_linux::net::{DefaultRoutes, Link, NetworkSnapshot};
 
 use super::backend_routes::BackendRoutes;
 use crate::agent::options::interfaces::{self, InterfaceSelector};

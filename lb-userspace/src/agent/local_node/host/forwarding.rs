@@ -7,10 +7,8 @@ use std::{
 };
 
 use lb_common::Family;
-use lb_node::{
-    datapath::disable_lro,
-    net::{self, Link, RouteKind},
-};
+use lb_datapath::disable_lro;
+use lb_linux::net::{self, Link, RouteKind};
 
 use super::{backend_routes::BackendRoutes, links::HostInterfaces};
 

@@ -24,12 +24,12 @@ use std::{
 };
 
 use lb_common::AddressRoles;
+use lb_datapath::Datapath;
 use lb_group::findings::{Finding, FindingId};
-use lb_model::{DesiredState, Node, NodeFacts};
-use lb_node::{
-    datapath::Datapath,
-    net::{Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind, is_local_endpoint},
+use lb_linux::net::{
+    Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind, is_local_endpoint,
 };
+use lb_model::{DesiredState, Node, NodeFacts};
 
 pub(crate) use self::selection::SelectionInputs;
 use self::{

@@ -6,10 +6,8 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use lb_common::Family;
-use lb_node::{
-    datapath::identify_cards,
-    net::{DefaultRoutes, NetError, NetlinkClient, NetworkSnapshot, RouteCache},
-};
+use lb_datapath::identify_cards;
+use lb_linux::net::{DefaultRoutes, NetError, NetlinkClient, NetworkSnapshot, RouteCache};
 
 use super::backend_routes::BackendRoutes;
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use lb_node::net::NetlinkClient;
+use lb_linux::net::NetlinkClient;
 use lb_source::names::OwnHost;
 
 use super::discovery::list_uplinks;

@@ -12,10 +12,8 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_node::{
-    datapath::AttachMode,
-    net::{Link, NetworkSnapshot},
-};
+use lb_datapath::AttachMode;
+use lb_linux::net::{Link, NetworkSnapshot};
 
 use super::{
     attach_mode::{HookPolicy, WantedHook, is_card},

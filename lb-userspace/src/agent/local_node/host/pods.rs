@@ -12,13 +12,11 @@ use lb_common::{
     Family, PodVeth,
     internal::{self, LOOPBACK_IFINDEX},
 };
-use lb_model::Node;
-use lb_node::{
-    datapath::{Datapath, DatapathError, TcMechanism},
-    net::{
-        self, FrontendAliasRoute, Link, LinkKind, NetlinkClient, NetworkSnapshot, TcFilterQdisc,
-    },
+use lb_datapath::{Datapath, DatapathError, TcMechanism};
+use lb_linux::net::{
+    self, FrontendAliasRoute, Link, LinkKind, NetlinkClient, NetworkSnapshot, TcFilterQdisc,
 };
+use lb_model::Node;
 
 use super::links::HostInterfaces;
 

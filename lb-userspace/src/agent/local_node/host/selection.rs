@@ -4,12 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube_core::{Selector, SelectorExt};
+use lb_compile::image::MapImage;
+use lb_datapath::{AttachMode, Datapath};
+use lb_linux::net::{NetError, NetworkSnapshot};
 use lb_model::{DesiredState, Node, Pool};
-use lb_node::{
-    compile::image::MapImage,
-    datapath::{AttachMode, Datapath},
-    net::{NetError, NetworkSnapshot},
-};
 use lb_source::ConfigSource;
 
 use super::{HostNetwork, discovery::InterfaceDiscoveryInputs, plan::PlanOptions};

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use lb_common::config::MAX_DEVICES;
-use lb_node::net::{Link, LinkKind, NetworkSnapshot};
+use lb_linux::net::{Link, LinkKind, NetworkSnapshot};
 
 use super::backend_routes::BackendRoutes;
 
@@ -67,7 +67,7 @@ pub(super) fn select_non_announcing_client_interfaces(
 mod tests {
     use std::net::Ipv4Addr;
 
-    use lb_node::net::Address;
+    use lb_linux::net::Address;
 
     use super::*;
 

@@ -16,11 +16,11 @@ use std::{
 };
 
 use lb_group::findings::{Finding, FindingId};
-use lb_model::Mac;
-use lb_node::{
+use lb_linux::{
     announce::{HostProber, LocalSubnet},
     net::{self, Link, LinkKind, NetlinkClient, NetworkSnapshot},
 };
+use lb_model::Mac;
 
 /// The number of ticks with unanswered probes after which an interface counts as silent.
 const UNANSWERED_TICKS_BEFORE_SILENT: usize = 2;

@@ -7,8 +7,8 @@ use std::{
 };
 
 use lb_common::ForwardingMode;
+use lb_linux::net::NetworkSnapshot;
 use lb_model::{DesiredState, Endpoint, Service};
-use lb_node::net::NetworkSnapshot;
 
 use super::members::GossipState;
 use crate::agent::local_node::source::ConfigSourceState;

@@ -17,12 +17,10 @@ use std::{
 };
 
 use lb_common::ForwardingMode;
+use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_group::{findings::Finding, member::ForwardingFeature};
+use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_model::{DesiredState, Frontend, NodeFacts};
-use lb_node::{
-    datapath::{ArpResponderDeadline, Datapath},
-    net::{Link, NetError, NetworkSnapshot},
-};
 use tokio::sync::mpsc;
 
 use self::{

@@ -11,12 +11,12 @@ use std::{
 };
 
 use lb_common::{hook_probe::HookProbeToken, peer_probe::DUMMY_SOURCES};
-use lb_model::Mac;
-use lb_node::{
-    datapath::{Datapath, PeerProbeReply},
+use lb_datapath::{Datapath, PeerProbeReply};
+use lb_linux::{
     net::{Link, NetlinkClient},
     peer_probe::{PeerProbeSender, send_routed_probe},
 };
+use lb_model::Mac;
 
 use crate::agent::local_node::{persist::PersistedState, state_writer::StateStore};
 

@@ -14,8 +14,8 @@ use std::{
 
 use lb_common::ForwardingMode;
 use lb_group::member::ForwardingFeature;
+use lb_linux::net::{NetError, RouteKind};
 use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
-use lb_node::net::{NetError, RouteKind};
 
 use super::{members::GossipState, paths::DsrPathToPeer};
 use crate::agent::local_node::host::{HostNetwork, links::HostInterfaces};

@@ -9,13 +9,13 @@ use std::{
 };
 
 use lb_common::{FlowState, Protocol, hook_probe::HookProbeToken, tunnel};
+use lb_datapath::Datapath;
 use lb_group::findings::{Finding, FindingId};
-use lb_model::{DesiredState, Frontend};
-use lb_node::{
-    datapath::Datapath,
+use lb_linux::{
     net::{self, RouteKind},
     peer_probe::PeerProbeSender,
 };
+use lb_model::{DesiredState, Frontend};
 
 use super::{members::GossipState, paths::DsrPathMonitor};
 use crate::agent::local_node::host::HostNetwork;

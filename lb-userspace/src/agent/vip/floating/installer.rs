@@ -18,8 +18,9 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_datapath::ArpResponderDeadline;
+use lb_linux::net::FloatingAddress;
 use lb_model::FloatingAddressGroup;
-use lb_node::{datapath::ArpResponderDeadline, net::FloatingAddress};
 
 /// Time between two renewals of the floating addresses' lifetimes. It must exceed 3 s: each renewal
 /// causes a netlink notification, and ntpd looks for new addresses only after 3 s without a

@@ -22,15 +22,13 @@ use std::{
     sync::Arc,
 };
 
+use lb_datapath::ArpResponderDeadline;
 use lb_group::{
     findings::{Finding, FindingId},
     floating::{LocalFacts, Peers, Standings},
 };
+use lb_linux::net::{FloatingAddress, NetworkSnapshot};
 use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup, InterfacesByVip};
-use lb_node::{
-    datapath::ArpResponderDeadline,
-    net::{FloatingAddress, NetworkSnapshot},
-};
 use tokio::sync::mpsc;
 
 pub(crate) use self::installer::AddressInstaller;

@@ -1,7 +1,7 @@
 //! Selects the interface and the prefix length of a floating address. Performs no I/O.
 
+use lb_linux::net::{FloatingAddress, Link, NetworkSnapshot};
 use lb_model::FloatingAddressConfig;
-use lb_node::net::{FloatingAddress, Link, NetworkSnapshot};
 
 use crate::agent::{
     local_node::host::links::{HostInterfaces, LinkFault},

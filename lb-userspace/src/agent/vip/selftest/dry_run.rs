@@ -8,8 +8,8 @@ use std::{
 };
 
 use lb_common::{Family, Verdict, verdict::PacketAction};
+use lb_datapath::{Datapath, TestPacket};
 use lb_model::{DesiredState, Frontend, Service};
-use lb_node::datapath::{Datapath, TestPacket};
 
 use crate::agent::local_node::{apply::AppliedState, host::links::HostInterfaces};
 

@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use lb_common::Protocol;
-use lb_node::net::half_open::connect_half_open;
+use lb_linux::net::half_open::connect_half_open;
 use tokio::{net::UdpSocket, task::JoinHandle, time::timeout};
 
 /// The pauses between the probes of one backend. The last one repeats.

@@ -5,7 +5,7 @@ mod flows;
 mod new_flow;
 
 use lb_common::{Verdict, verdict::PacketAction};
-use lb_node::datapath::VethProgram;
+use lb_datapath::VethProgram;
 
 pub(super) use self::delivery::divert_to_node_veth;
 use self::delivery::{Decision, Delivery, Rewrite, deliver};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lb_node::datapath::Direction;
+use lb_datapath::Direction;
 
 /// The number of consecutive test frames that must miss a TC program before it counts as bypassed. An
 /// overloaded host may drop one.

@@ -2,11 +2,9 @@
 
 use std::collections::{BTreeSet, btree_map::Entry};
 
+use lb_datapath::{AttachMode, Datapath, DatapathError};
+use lb_linux::net::{Link, LinkKind, NetworkSnapshot, XdpFeatures};
 use lb_model::DesiredState;
-use lb_node::{
-    datapath::{AttachMode, Datapath, DatapathError},
-    net::{Link, LinkKind, NetworkSnapshot, XdpFeatures},
-};
 
 use super::HostInterfaces;
 use crate::agent::{
@@ -139,7 +137,7 @@ impl HostInterfaces {
             None => {
                 let keeps_native_xdp = options.attach_mode == AttachMode::Auto
                     && link.kind == LinkKind::Other
-                    && link.card.may_reset_link_for_xdp()
+                    && lb_datapath::may_reset_link_for_xdp(&link.card)
                     && datapath.has_native_xdp(link.index);
                 HookChoice::new(planned.hook, keeps_native_xdp)
             }
@@ -185,7 +183,9 @@ impl HostInterfaces {
         let has_other_interface = targets.len() > 1;
         targets.retain(|index| {
             let can_send = |link: &Link| match XdpFeatures::query(link.index) {
-                Ok(features) => link.card.can_send_redirected_frames(features, link.mtu),
+                Ok(features) => {
+                    lb_datapath::can_send_redirected_frames(&link.card, features, link.mtu)
+                }
                 Err(error) => {
                     tracing::debug!("{}: its XDP features are unknown: {error}", link.name);
                     false

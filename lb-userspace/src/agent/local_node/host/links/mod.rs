@@ -9,16 +9,16 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
+use lb_datapath::InterfaceAttachment;
 use lb_group::{
     election::InterfaceSubnets,
     findings::{Finding, FindingId},
 };
-use lb_model::{NodeFacts, Snat};
-use lb_node::{
+use lb_linux::{
     announce::InterfaceAnnounceSupport,
-    datapath::InterfaceAttachment,
     net::{Link, NetworkSnapshot},
 };
+use lb_model::{NodeFacts, Snat};
 
 pub(crate) use self::attach::AttachFailure;
 use super::{

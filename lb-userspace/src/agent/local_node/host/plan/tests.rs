@@ -2,8 +2,8 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use lb_linux::net::{Address, Card, LinkKind, Route, RouteKind};
 use lb_model::Mac;
-use lb_node::net::{Address, Card, LinkKind, Route, RouteKind};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::*;
@@ -156,7 +156,7 @@ impl Agent {
         }
         let node_address = NODE_ADDRESS.parse::<IpNet>().unwrap().addr();
         let inputs = InterfaceDiscoveryInputs {
-            default_routes: &lb_node::net::DefaultRoutes {
+            default_routes: &lb_linux::net::DefaultRoutes {
                 uplinks: host.default_routes.clone(),
                 vpns: Vec::new(),
             },

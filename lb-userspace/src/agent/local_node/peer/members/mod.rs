@@ -10,11 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_datapath::ArpResponderDeadline;
 use lb_group::{
     ipam::PeerAllocations,
     member::{ForwardingFeatures, Member, MemberState, MembershipView},
 };
-use lb_node::{announce::LocalSubnet, datapath::ArpResponderDeadline, net::NetworkSnapshot};
+use lb_linux::{announce::LocalSubnet, net::NetworkSnapshot};
 use lb_source::ConfigSource;
 
 use crate::{

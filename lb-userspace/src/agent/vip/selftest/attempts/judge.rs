@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lb_common::{FlowState, Protocol};
-use lb_node::datapath::ConnectionAttempt;
+use lb_datapath::ConnectionAttempt;
 
 /// The age at which a sampled connection attempt is judged although neither a retransmission nor a
 /// reply was seen. TCP repeats a SYN after a second (RFC 6298 section 2.1).

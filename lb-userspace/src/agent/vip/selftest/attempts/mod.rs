@@ -14,12 +14,10 @@ use std::{
 };
 
 use lb_common::{Addr, Backend, ForwardingMode, Protocol};
+use lb_datapath::{ConnectionAttempt, Datapath, DatapathError};
 use lb_group::findings::Finding;
+use lb_linux::net::nftables::PacketKind;
 use lb_model::{Frontend, Service, ServiceName};
-use lb_node::{
-    datapath::{ConnectionAttempt, Datapath, DatapathError},
-    net::nftables::PacketKind,
-};
 
 use self::judge::{BackendFailure, FailureKind, Judge, is_tcp};
 use super::{

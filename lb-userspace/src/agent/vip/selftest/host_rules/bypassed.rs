@@ -13,12 +13,12 @@ use lb_common::{
     ForwardingMode, Protocol,
     internal::{ALIAS_HOST_BITS, LOOPBACK_IFINDEX},
 };
+use lb_compile::is_on_this_node;
 use lb_group::findings::{Finding, FindingId};
-use lb_model::{DesiredState, Frontend, NodeFacts, ServiceName, TrafficPolicy};
-use lb_node::compile::is_on_this_node;
-use lb_node::net::nftables::{
+use lb_linux::net::nftables::{
     DroppingRule, EPHEMERAL_PORT, FilterStage, FilterTracer, PacketKind, TracedPacket,
 };
+use lb_model::{DesiredState, Frontend, NodeFacts, ServiceName, TrafficPolicy};
 
 use super::paths::{Host, lacks_forwarding};
 use crate::agent::vip::selftest::probes::resolve_server;

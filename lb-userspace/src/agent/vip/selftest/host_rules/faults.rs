@@ -7,11 +7,11 @@ use std::{
 
 use ipnet::IpNet;
 use lb_group::findings::{Finding, FindingId, Symptom};
-use lb_model::Frontend;
-use lb_node::net::{
+use lb_linux::net::{
     RouteKind, look_up_packet_route,
     nftables::{DroppingRule, FilterTrace, FilterTracer, PacketKind, TracedPacket},
 };
+use lb_model::Frontend;
 
 use super::paths::{Host, lacks_forwarding};
 use crate::agent::{

@@ -5,10 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_node::{
-    datapath::read_legacy_tables,
-    net::nftables::{self, FilterTracer},
-};
+use lb_datapath::read_legacy_tables;
+use lb_linux::net::nftables::{self, FilterTracer};
 use nix::time::ClockId;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 

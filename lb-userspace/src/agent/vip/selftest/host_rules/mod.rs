@@ -16,8 +16,8 @@ use std::{
 
 use lb_common::{BackendId, Protocol, internal::frontend_alias_prefix};
 use lb_group::findings::Finding;
+use lb_linux::net::nftables::{EPHEMERAL_PORT, FilterTracer, PacketKind};
 use lb_model::ServiceName;
-use lb_node::net::nftables::{EPHEMERAL_PORT, FilterTracer, PacketKind};
 use lb_source::ConfigSource;
 
 pub(crate) use self::faults::{ClientPath, FaultKind, HostFault, list_entrances};

@@ -8,11 +8,11 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
-use lb_model::Frontend;
-use lb_node::net::{
+use lb_linux::net::{
     NetworkSnapshot, Route, RouteKind, is_forwarding_off, look_up_packet_route,
     nftables::{EPHEMERAL_PORT, Interface, PacketKind, TracedPacket},
 };
+use lb_model::Frontend;
 
 use crate::agent::{local_node::LocalNode, options::interfaces::InterfaceSelector};
 

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use lb_datapath::read_legacy_tables;
 use lb_group::findings::Finding;
-use lb_model::{DesiredState, NodeFacts};
-use lb_node::{
-    datapath::read_legacy_tables,
-    net::{
-        NetlinkClient,
-        nftables::{self, FilterTracer},
-    },
+use lb_linux::net::{
+    NetlinkClient,
+    nftables::{self, FilterTracer},
 };
+use lb_model::{DesiredState, NodeFacts};
 
 use super::{bypassed, paths::Host};
 

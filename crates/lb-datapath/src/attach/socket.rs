@@ -1,0 +1,177 @@
+//! Attaches the cgroup programs that load-balance the node's own sockets. Their links are pinned
+//! like those on interfaces.
+
+use std::{
+    fs::{self, File},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    thread::sleep,
+    time::Duration,
+};
+
+use aya::programs::{
+    CgroupAttachMode, CgroupSockAddr, ProgramError, SockOps,
+    links::{FdLink, LinkError},
+};
+use lb_model::format_error_chain;
+use nix::fcntl::{Flock, FlockArg};
+
+use super::{cgroup, pins::open_pinned_link, unpin};
+use crate::{
+    Datapath,
+    error::{DatapathError, Result},
+    load::{find_program, load_program},
+    pin_dir::LINKS_DIR,
+};
+
+/// The names of the cgroup programs for socket-level load balancing, in attach order. The programs that
+/// translate a destination come last, because the others have no effect until a destination has been
+/// translated.
+pub(crate) const SOCKET_PROGRAMS: [&str; 9] = [
+    SOCK_OPS,
+    "naru_getpeername4",
+    "naru_getpeername6",
+    "naru_recvmsg4",
+    "naru_recvmsg6",
+    "naru_sendmsg4",
+    "naru_sendmsg6",
+    CONNECT4,
+    "naru_connect6",
+];
+
+/// Name of the IPv4 `connect` program. Another Naru agent on the same cgroup is detected by this
+/// name.
+const CONNECT4: &str = "naru_connect4";
+
+/// Name of the `sock_ops` program, which samples connection attempts of TCP sockets to detect backends
+/// that do not answer.
+const SOCK_OPS: &str = "naru_sock_ops";
+
+impl Datapath {
+    /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
+    /// If `cgroup` is `None`, detaches them instead.
+    ///
+    /// During a replacement, the old and the new programs both run for a moment. No address is
+    /// translated twice, because the first translation yields a backend address, which is not a
+    /// frontend. However, a UDP socket that is translated in that moment sees the backend's address as
+    /// its peer.
+    pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
+        let Some(path) = cgroup else {
+            for name in SOCKET_PROGRAMS {
+                unpin::detach_and_remove(&self.cgroup_link_pin_path(name))?;
+            }
+            return self.detach_obsolete_socket_program();
+        };
+        let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
+        let _lock = lock_cgroup(path);
+        self.check_no_conflicting_agent_on_cgroup(path, &cgroup)?;
+        for name in SOCKET_PROGRAMS {
+            load_program(name, find_program(&mut self.ebpf, name)?)?;
+            // Links always coexist with other programs, and the kernel rejects the flag that asks
+            // for it.
+            let mode = CgroupAttachMode::Single;
+            if name == SOCK_OPS {
+                let program: &mut SockOps = find_program(&mut self.ebpf, name)?;
+                let link = program
+                    .attach(&cgroup, mode)
+                    .and_then(|id| program.take_link(id));
+                self.replace_pinned_cgroup_link(path, name, link)?;
+            } else {
+                let program: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
+                let link = program
+                    .attach(&cgroup, mode)
+                    .and_then(|id| program.take_link(id));
+                self.replace_pinned_cgroup_link(path, name, link)?;
+            }
+        }
+        self.detach_obsolete_socket_program()
+    }
+
+    /// Fails if another agent translates one of this agent's frontends on the cgroup, because the
+    /// program attached first would decide for both. Agents with different frontends can share a
+    /// cgroup, and an agent that is already attached only logs a warning.
+    fn check_no_conflicting_agent_on_cgroup(&self, path: &Path, cgroup: &File) -> Result<()> {
+        let mut ids = unpin::query_connect4_program_ids(cgroup, false)
+            .map_err(DatapathError::from_io_error(path))?;
+        let attached = ids.len();
+        for name in [CONNECT4, &format!("{CONNECT4}-new")] {
+            let link = open_pinned_link(&self.cgroup_link_pin_path(name))
+                .ok()
+                .flatten();
+            let own = link.and_then(|link| FdLink::from(link).info().ok());
+            ids.retain(|id| own.as_ref().is_none_or(|own| own.program_id() != *id));
+        }
+        for other in cgroup::find_programs_by_id(&ids) {
+            if other.name_as_str() != Some(CONNECT4) {
+                continue;
+            }
+            let mut frontends = cgroup::frontends_served_by_socket_program(&other).into_iter();
+            let shared = frontends.find(|frontend| {
+                self.mirrored_maps
+                    .socket_frontends
+                    .entries
+                    .contains_key(frontend)
+            });
+            match shared {
+                Some(frontend) if ids.len() == attached => {
+                    return Err(DatapathError::SharedCgroup {
+                        path: path.to_owned(),
+                        frontend: SocketAddr::new(frontend.addr.to_ip(), frontend.port.get()),
+                    });
+                }
+                _ => tracing::warn!(
+                    "another naru agent also serves the cgroup {}, and only one of them translates \
+                     an address that both serve; give each node a cgroup of its own with --cgroup",
+                    path.display()
+                ),
+            }
+        }
+        Ok(())
+    }
+
+    /// Pins a new cgroup link and detaches the previous agent's link for the same program.
+    fn replace_pinned_cgroup_link<L>(
+        &self,
+        cgroup: &Path,
+        program: &'static str,
+        link: std::result::Result<L, ProgramError>,
+    ) -> Result<()>
+    where
+        FdLink: TryFrom<L, Error = LinkError>,
+    {
+        let failed = |reason| DatapathError::Cgroup {
+            path: cgroup.to_owned(),
+            program,
+            reason,
+        };
+        let link = link.map_err(format_error_chain).map_err(failed)?;
+        let link = FdLink::try_from(link)
+            .map_err(format_error_chain)
+            .map_err(failed)?;
+        let pin = self.cgroup_link_pin_path(program);
+        // A BPF file system does not allow dots in names.
+        let temporary_pin = self.cgroup_link_pin_path(&format!("{program}-new"));
+        unpin::detach_and_remove(&temporary_pin)?;
+        link.pin(&temporary_pin)
+            .map_err(format_error_chain)
+            .map_err(failed)?;
+        unpin::detach_and_remove(&pin)?;
+        fs::rename(&temporary_pin, &pin).map_err(DatapathError::from_io_error(&pin))
+    }
+
+    pub(crate) fn cgroup_link_pin_path(&self, name: &str) -> PathBuf {
+        self.options.pin_dir.join(LINKS_DIR).join(name)
+    }
+}
+
+/// Locks the cgroup directory to serialize agents that attach to it at the same time. Any user can
+/// hold this lock, so the agent proceeds without it after five seconds.
+fn lock_cgroup(path: &Path) -> Option<Flock<File>> {
+    for _ in 0..100 {
+        match Flock::lock(File::open(path).ok()?, FlockArg::LockExclusiveNonblock) {
+            Ok(lock) => return Some(lock),
+            Err(_) => sleep(Duration::from_millis(50)),
+        }
+    }
+    None
+}

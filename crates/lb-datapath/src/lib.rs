@@ -1,0 +1,90 @@
+//! Loads and attaches the BPF programs, and reads and writes their maps. No other crate of the
+//! agent uses BPF. This one takes the maps' contents as given, and must not know where they come from.
+//!
+//! All objects are pinned below [`Options::pin_dir`] and outlive the process. Opening the datapath reuses
+//! the existing pins, so a restart is an ordinary reconcile, and an upgrade replaces the programs
+//! behind live links.
+//!
+//! The modules `kernel` and `maps` do not depend on [`Datapath`]. Each other submodule adds the methods
+//! for its own task to that type.
+#![deny(unsafe_code)]
+
+mod attach;
+mod detach;
+mod error;
+mod flows;
+pub mod heap;
+mod kernel;
+mod load;
+mod maps;
+mod neighbours;
+mod open;
+mod options;
+mod pin_dir;
+mod resize;
+mod services;
+mod stats;
+mod tether;
+mod upgrade;
+
+pub use self::{
+    attach::{
+        cgroup::{API_SERVER_PIN_DIR_SUFFIX, find_cgroup2, has_third_party_connect_programs},
+        hook_probes::PeerProbeReply,
+        interfaces::{AttachMode, InterfaceAttachment},
+        steer::SkLookupListeners,
+        tc::{Direction, HookPosition},
+    },
+    detach::{detach_and_unpin_all, find_pin_dirs, has_pinned_links},
+    error::DatapathError,
+    flows::{
+        affinity::SessionAffinities,
+        host_flows::HostFlowHandle,
+        offload::StackBypassApprover,
+        reader::{FlowEntry, FlowReader},
+        replicas::{
+            AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter,
+            ReplicaImporter, ServiceSnapshot,
+        },
+        strays::{FlowAudit, FlowAuditor},
+        sweep::{FlowGarbageCollector, FlowGcResult},
+        translated_sockets::TranslatedSockets,
+        usage::{FlowTableUsage, SnatPortPool},
+    },
+    kernel::{
+        drivers::{
+            DriverWithResetOnXdpAttach, can_send_redirected_frames, has_fast_xdp_driver,
+            identify_cards, may_reset_link_for_xdp,
+        },
+        ethtool::disable_lro,
+        preflight::{
+            BPFFS, PinLifetime, check_bpf_prerequisites, check_socket_lb_prerequisites,
+            mount_bpffs_if_missing,
+        },
+        syscall::repeat_interrupted_call,
+        tc_mechanism::{RequestedTcMechanism, TcMechanism},
+        xtables::{has_legacy_rules, read_legacy_tables},
+    },
+    load::adapt_object_to_kernel,
+    maps::{
+        capacity::count_possible_cpus,
+        diff::MapWriteCounts,
+        dirs::maps_dir,
+        flow_tables::{FlowTables, StoredFlow},
+        spec::MapGroup,
+    },
+    neighbours::NeighbourUpdater,
+    open::Datapath,
+    options::{
+        DEFAULT_DRAIN_WINDOW, DEFAULT_PIN_DIR, Options, PreloadedPrograms, RemovedBackendPolicy,
+        StackBypassMode,
+    },
+    services::{
+        claims::ArpResponderDeadline, drain_window::DrainedSlots, reset_holds::TcpResetSuppression,
+    },
+    stats::{
+        attempts::ConnectionAttempt,
+        explain::{DryRunResult, ProgTestRunOutput, TestPacket, VethProgram},
+    },
+    tether::{TETHER_MOUNT_DIR, create_netns_for_node_reset_detection},
+};

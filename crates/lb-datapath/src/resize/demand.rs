@@ -1,0 +1,232 @@
+//! Decides which maps need another size.
+
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
+use lb_common::{
+    config::{INITIAL_FLOWS, MAX_SERVICES},
+    flow_table::{WAYS, flow_bucket_count, flow_capacity_for_bucket_count},
+    stats::CounterId,
+};
+use lb_compile::image::MapImage;
+
+use super::raw_map::RawMap;
+use crate::{
+    Datapath,
+    error::{DatapathError, Result},
+    kernel::clock::current_tick,
+    maps::{
+        dirs,
+        spec::{MapGroup, MapSpec},
+        table,
+    },
+};
+
+/// A map of connections grows once its entry count exceeds its capacity divided by this number. The
+/// free entries take the new connections that arrive until the larger maps are ready.
+const GROWTH_THRESHOLD_DIVISOR: usize = 4;
+/// The factor by which the flow table grows in one step.
+const GROWTH_FACTOR: usize = 4;
+/// The number of checks for which the flows are assumed to keep their latest rate of growth. A burst then needs
+/// only one resize.
+const CHECKS_TO_LOOK_AHEAD: usize = 8;
+/// The number of entries that are read first from an LRU map. A quiet node has fewer, and so saves the
+/// mapping and unmapping of large buffers at each check.
+const SMALL_BATCH_LEN: usize = 64;
+/// The LRU maps of [`MapGroup::Connections`].
+const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
+
+impl Datapath {
+    /// Returns the number of flows for which the flow table is sized once it has grown.
+    pub fn max_flows(&self) -> u32 {
+        flow_capacity_for_bucket_count(flow_bucket_count(self.options.max_flows))
+    }
+
+    /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
+    /// maximum, or the present capacity if that is larger.
+    pub fn max_flow_table_capacity(&self) -> u32 {
+        let limit = flow_bucket_count(self.options.max_flows) * WAYS;
+        limit.max(self.maps.flow_tables.capacity())
+    }
+
+    /// Ensures that the BPF maps can hold their current contents and the desired contents `image`
+    /// together. A map that is too small grows before this returns, unless [`Self::stop_waiting_for_verifier`]
+    /// was called.
+    pub(crate) fn ensure_map_capacity_for_image(&mut self, image: &MapImage) -> Result<()> {
+        let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
+        let last_service = services.next_back().map_or(0, |(index, _)| *index);
+        let last_backend = image.backends.get_max().map_or(0, |(index, _)| *index);
+        let last_table = image.lookup_slots_by_table_offset.get_max();
+        let last_counter = CounterId::of_service(last_service).0 as usize;
+        let mirrors = &self.mirrored_maps;
+        let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
+        let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
+        // The other maps of the group have an entry for some of the keys of one of these.
+        self.ensure_map_capacity(&[
+            (
+                table::ADDRESSES,
+                mirrors.addresses.entries.len() + image.addresses.len(),
+            ),
+            (
+                table::FRONTENDS,
+                mirrors.frontends.entries.len() + image.frontends.len(),
+            ),
+            (table::SOCKET_FRONTENDS, internal),
+            (table::LOCAL_BACKENDS, local_backends),
+            (table::BACKENDS, last_backend as usize + 1),
+            (table::TRAFFIC, last_counter + 1),
+            (
+                table::SLOTS,
+                last_table.map_or(0, |(offset, slots)| *offset as usize + slots.len()),
+            ),
+        ])
+    }
+
+    /// Makes each call fail that needs larger maps or another program, instead of blocking until they are ready. The
+    /// caller must from now on call [`Self::resize_maps_if_needed`].
+    pub const fn stop_waiting_for_verifier(&mut self) {
+        self.map_resize_state.must_not_block = true;
+    }
+
+    /// Returns the size of a flow table that would not grow at the latest load.
+    pub fn needed_flow_table_size(&self) -> u32 {
+        select_flow_table_size(
+            self.map_resize_state.latest_flow_count,
+            self.options.max_flows,
+        )
+    }
+
+    /// Ensures that each map in `demands` has room for the given number of entries, or fails while it grows.
+    pub(crate) fn ensure_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
+        let too_small = self.request_map_capacity(demands);
+        if self.map_resize_state.must_not_block && !too_small.is_empty() {
+            return Err(DatapathError::MapsGrowing);
+        }
+        self.grow_maps_now(too_small)
+    }
+
+    /// Lets the maps in `demands` grow, for a caller that meanwhile writes the entries that fit.
+    pub(crate) fn prepare_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
+        match self.ensure_map_capacity(demands) {
+            Err(DatapathError::MapsGrowing) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Asks for the growth of the maps that `demands` nearly fill. Returns the groups that are too small already.
+    fn request_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> BTreeSet<MapGroup> {
+        let mut too_small = BTreeSet::new();
+        for &(map, demand) in demands {
+            let group = map.growth_group_and_max_capacity.map(|(group, _)| group);
+            let group = group.filter(|group| !self.capacities.is_full_size(*group));
+            let capacity = self.capacities.get(&map) as usize;
+            too_small.extend(group.filter(|_| demand > capacity));
+            let is_nearly_full = match map.has_same_name_as(&table::SLOTS) {
+                // A slot table is replaced whole, as when its backends fail and return.
+                true => demand > capacity / 2,
+                false => demand > capacity / 4 * 3,
+            };
+            self.options
+                .preallocated_map_groups
+                .extend(group.filter(|_| is_nearly_full));
+        }
+        too_small
+    }
+
+    /// Returns the groups of maps that need a resize: those that are filling up, and those that should
+    /// have their maximum size but do not. Also returns the size for the flow table, if it is among them.
+    pub(super) fn find_groups_to_resize(&mut self) -> Result<(BTreeSet<MapGroup>, u32)> {
+        let mut groups = self.options.preallocated_map_groups.clone();
+        groups.retain(|group| !self.capacities.is_full_size(*group));
+        let replicas = self
+            .map_resize_state
+            .failover_import_entry_count
+            .load(Ordering::Relaxed);
+        let flow_table_size = self.find_next_flow_table_size(replicas)?;
+        groups.extend(flow_table_size.map(|_| MapGroup::Flows));
+        if !self.capacities.is_full_size(MapGroup::Connections)
+            && self.needs_lru_map_growth(replicas)?
+        {
+            groups.insert(MapGroup::Connections);
+        }
+        Ok((groups, flow_table_size.unwrap_or(self.options.max_flows)))
+    }
+
+    fn find_next_flow_table_size(&mut self, replicas: usize) -> Result<Option<u32>> {
+        let (buckets, max_flows) = (
+            self.capacities.flow_table_bucket_count(),
+            self.options.max_flows,
+        );
+        let flows = self.maps.flow_tables.estimate_flow_count(current_tick()?);
+        let count = flows as usize + replicas;
+        let increase = count.saturating_sub(std::mem::replace(
+            &mut self.map_resize_state.latest_flow_count,
+            count,
+        ));
+        if self
+            .options
+            .preallocated_map_groups
+            .contains(&MapGroup::Flows)
+        {
+            let can_shrink = buckets > flow_bucket_count(max_flows) && flows <= max_flows;
+            return Ok((self.may_flow_table_grow() || can_shrink).then_some(max_flows));
+        }
+        let is_filling =
+            count > flow_capacity_for_bucket_count(buckets) as usize / GROWTH_THRESHOLD_DIVISOR;
+        Ok((is_filling && self.may_flow_table_grow())
+            .then(|| select_flow_table_size(count + CHECKS_TO_LOOK_AHEAD * increase, max_flows)))
+    }
+
+    pub(super) fn may_flow_table_grow(&self) -> bool {
+        self.capacities.flow_table_bucket_count() < flow_bucket_count(self.options.max_flows)
+    }
+
+    fn needs_lru_map_growth(&self, replicas: usize) -> Result<bool> {
+        for map in LRU_MAPS {
+            let map = RawMap::open(map.name, &dirs::pin_path(&self.options.pin_dir, &map))?;
+            let is_fuller_than = |count| {
+                map.read_entries(count)
+                    .map(|read| !read.has_all_map_entries)
+            };
+            if is_fuller_than(SMALL_BATCH_LEN)?
+                && is_fuller_than(map.capacity / GROWTH_THRESHOLD_DIVISOR)?
+            {
+                return Ok(true);
+            }
+        }
+        // Any replica may be a session affinity.
+        let mut tables = self.cached_map_state.lookup_table_by_index.values();
+        Ok(
+            replicas > self.capacities.get(&table::AFFINITY) as usize / 2
+                && tables.any(|table| table.has_affinity()),
+        )
+    }
+}
+
+/// Returns the first step of the flow table's growth that `flow_count` does not outgrow. A step beyond half of
+/// `max_flows` is left out.
+fn select_flow_table_size(flow_count: usize, max_flows: u32) -> u32 {
+    let mut size = INITIAL_FLOWS;
+    while flow_count > size / GROWTH_THRESHOLD_DIVISOR {
+        size *= GROWTH_FACTOR;
+        if size > max_flows as usize / 2 {
+            return max_flows;
+        }
+    }
+    max_flows.min(size as u32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_flow_table_grows_fourfold_up_to_its_limit() {
+        let list_sizes = |max_flows| {
+            [5_000, 5_001, 20_001, usize::MAX].map(|count| select_flow_table_size(count, max_flows))
+        };
+        assert_eq!(list_sizes(262_144), [20_000, 80_000, 262_144, 262_144]);
+        assert_eq!(list_sizes(1_000_000), [20_000, 80_000, 320_000, 1_000_000]);
+        assert_eq!(list_sizes(100_000), [20_000, 100_000, 100_000, 100_000]);
+        assert_eq!(list_sizes(8_192), [8_192; 4]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Replaces the program behind every pinned link with the newly loaded one that uses the resized maps.
+
+use std::{
+    io,
+    os::fd::AsFd,
+    path::{Path, PathBuf},
+};
+
+use aya::{Ebpf, programs::Program};
+use nix::{errno::Errno, net::if_::if_indextoname};
+
+use crate::{
+    attach::{
+        clsact::{self, FILTER_PIN_SUFFIX},
+        dispatcher::DispatcherPins,
+        interfaces::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
+        pins::parse_interface_pin,
+        tc::select_l2_or_l3_program,
+        unpin,
+    },
+    error::{DatapathError, Result},
+    kernel::syscall,
+    load::{XDP, XDP_GENERIC, find_program, load_error, load_program},
+    pin_dir::{LINKS_DIR, list_pins},
+};
+
+/// A pinned link or clsact filter, and the name of the program that it runs.
+pub(super) struct AttachedProgram {
+    pin: PathBuf,
+    program_name: String,
+}
+
+/// Lists the BPF links pinned below `pin_dir`, and loads from `ebpf` the new program for each of them.
+/// A link is left out if `ebpf` has no program for it.
+pub(super) fn list_links_and_load_programs(
+    pin_dir: &Path,
+    ebpf: &mut Ebpf,
+) -> Result<Vec<AttachedProgram>> {
+    let dir = pin_dir.join(LINKS_DIR);
+    let mut links = Vec::new();
+    for name in list_pins(&dir)? {
+        let pin = dir.join(&name);
+        let program = match parse_interface_pin(&pin) {
+            None => &name,
+            Some((kind, ifindex)) => match kind.trim_end_matches(FILTER_PIN_SUFFIX) {
+                NATIVE_XDP_LINK => XDP,
+                GENERIC_XDP_LINK => XDP_GENERIC,
+                kind => select_l2_or_l3_program(kind, ifindex)?,
+            },
+        };
+        if let Some(found) = ebpf.program_mut(program) {
+            load_program(program, found)?;
+            let program = program.to_owned();
+            links.push(AttachedProgram {
+                pin,
+                program_name: program,
+            });
+        }
+    }
+    Ok(links)
+}
+
+/// Switches all `links` to the programs of `ebpf`, and returns the first failure.
+pub(super) fn switch_links_to_new_programs(
+    pin_dir: &Path,
+    links: &[AttachedProgram],
+    ebpf: &mut Ebpf,
+) -> Result<()> {
+    let results = links
+        .iter()
+        .map(|link| link.switch_to_new_program(pin_dir, ebpf));
+    let results: Vec<Result<()>> = results.collect();
+    results.into_iter().collect()
+}
+
+impl AttachedProgram {
+    /// Makes this link or filter run the program of the same name in `ebpf`. It is not an error if the
+    /// interface or cgroup is gone.
+    fn switch_to_new_program(&self, pin_dir: &Path, ebpf: &mut Ebpf) -> Result<()> {
+        let Self {
+            pin,
+            program_name: program,
+        } = self;
+        if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
+            let classifier = find_program(ebpf, program)?;
+            // nix returns an empty name instead of an error for an index that does not exist.
+            let find_name = || if_indextoname(ifindex).unwrap_or_default();
+            let name = find_name();
+            return match clsact::attach_filter(
+                classifier,
+                &name.to_string_lossy(),
+                (ifindex, direction),
+                pin,
+            ) {
+                Err(reason) if !find_name().is_empty() => {
+                    Err(DatapathError::from_io_error(pin)(io::Error::other(reason)))
+                }
+                _ => Ok(()),
+            };
+        }
+        let loaded: &mut Program = find_program(ebpf, program)?;
+        let fd = loaded.fd().map_err(load_error(program))?;
+        if let Some((NATIVE_XDP_LINK, ifindex)) = parse_interface_pin(pin) {
+            let dispatcher = DispatcherPins::for_interface(pin_dir, ifindex);
+            return dispatcher.replace_tail_call_target(fd).map(drop);
+        }
+        let link = unpin::open_pinned_object(pin);
+        match link.and_then(|link| syscall::update_link(link.as_fd(), fd.as_fd())) {
+            Err(error) if error.raw_os_error() == Some(Errno::ENOLINK as i32) => Ok(()),
+            updated => updated.map_err(DatapathError::from_io_error(pin)),
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! The host's network and processes, through netlink, packet sockets and system calls.
+//!
+//! This crate reads and changes links, routes, neighbours, conntrack and filter rules, speaks ARP, NDP and DHCP,
+//! and sends the probes. It knows neither BPF nor the services, and decides nothing about them.
+#![forbid(unsafe_code)]
+
+pub mod announce;
+pub mod child_process;
+pub mod descriptors;
+pub mod dhcp;
+pub mod hook_probe;
+pub mod net;
+pub mod peer_probe;
+pub mod thread_priority;
