@@ -6,21 +6,12 @@
 #![deny(unsafe_code)]
 
 pub mod agent;
-pub mod bgp;
 pub mod build_info;
 pub mod cli;
 mod connections;
-pub mod control;
-pub mod controller;
-pub mod health;
 mod install;
-mod installer;
-pub mod k8s;
 pub mod kube_proxy;
 mod log_writer;
-pub mod membership;
-pub mod observe;
-mod remote;
 
 #[cfg(test)]
 mod tests {

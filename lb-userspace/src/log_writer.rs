@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 
 /// Maximum total size of the log lines that are queued for the writer thread. It is enough for the
 /// lines that a failover of 10,000 addresses logs.

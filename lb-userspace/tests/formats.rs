@@ -4,13 +4,11 @@
 #![forbid(unsafe_code)]
 
 use clap::{Command, CommandFactory};
+use lb_api::{Reply, Request, server::PendingRequest};
 use lb_common::{Hook, Verdict};
 use lb_model::DynamicAddresses;
-use naru::{
-    cli::Cli,
-    control::{Reply, Request, server::PendingRequest},
-    observe::metrics::{self, AgentMetrics, ControllerMetrics},
-};
+use lb_observe::metrics::{self, AgentMetrics, ControllerMetrics};
+use naru::cli::Cli;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use tokio::sync::mpsc;

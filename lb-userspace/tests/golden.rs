@@ -16,7 +16,7 @@ use std::{
 
 use lb_common::config::DEFAULT_SNAT_PORTS;
 use lb_compile::{compile, image::LiveMapState, render::MapImageDisplay};
-use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
+use lb_ipam::{AllocationLedger, AllocatorIdentity};
 use lb_model::{DeviceFacts, NodeFacts, Snat};
 use lb_source::ConfigSource;
 
@@ -62,7 +62,7 @@ fn compile_and_dump(dir: &Path) -> String {
             for note in &loaded.warnings {
                 writeln!(text, "note: {note}").expect("writing to a String cannot fail");
             }
-            let assigned = ipam::assign_pool_addresses(
+            let assigned = lb_ipam::assign_pool_addresses(
                 &loaded.desired,
                 &AllocationLedger::default(),
                 AllocatorIdentity::Standalone,

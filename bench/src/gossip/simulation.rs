@@ -1,21 +1,25 @@
 //! Runs the membership code of many agents in one thread, over loopback sockets and on a simulated
 //! clock that skips the time in which all members wait.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
-use std::rc::Rc;
-use std::time::Duration;
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddr},
+    path::Path,
+    rc::Rc,
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
-use lb_group::member::{ForwardingFeatures, MemberState, MembershipView};
-use naru::membership::{
+use lb_gossip::{
     DEFAULT_PORT, GossipKey, GossipKeys, MAX_MEMBERS, Membership, MembershipError, Options,
 };
+use lb_group::member::{ForwardingFeatures, MemberState, MembershipView};
 use nix::time::{ClockId, clock_gettime};
-use tokio::task::{JoinHandle, LocalSet, spawn_local};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::{JoinHandle, LocalSet, spawn_local},
+    time::{Instant, sleep},
+};
 
 /// The Ethernet, IPv4 and UDP headers of a datagram.
 const DATAGRAM_OVERHEAD: u64 = 42;
@@ -118,6 +122,7 @@ fn start_members(
     let seeds: BTreeSet<_> = (0..count).map(address_of).collect();
     let start_member = |(index, name): (usize, &String)| {
         let options = Options {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             node_name: name.clone(),
             gossip_address: address_of(index),
             keys: GossipKeys {

@@ -31,7 +31,7 @@ pub use self::{
     attach::{
         cgroup::{API_SERVER_PIN_DIR_SUFFIX, find_cgroup2, has_third_party_connect_programs},
         hook_probes::PeerProbeReply,
-        interfaces::{AttachMode, InterfaceAttachment},
+        interfaces::AttachMode,
         steer::SkLookupListeners,
         tc::{Direction, HookPosition},
     },
@@ -62,7 +62,7 @@ pub use self::{
             mount_bpffs_if_missing,
         },
         syscall::repeat_interrupted_call,
-        tc_mechanism::{RequestedTcMechanism, TcMechanism},
+        tc_mechanism::RequestedTcMechanism,
         xtables::{has_legacy_rules, read_legacy_tables},
     },
     load::adapt_object_to_kernel,

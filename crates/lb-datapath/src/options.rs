@@ -3,12 +3,10 @@
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use lb_common::{Backend, Flow, Protocol, Tuple};
+use lb_model::TcMechanism;
 use serde::{Deserialize, Serialize};
 
-use super::{
-    kernel::tc_mechanism::{RequestedTcMechanism, TcMechanism},
-    maps::spec::MapGroup,
-};
+use super::{kernel::tc_mechanism::RequestedTcMechanism, maps::spec::MapGroup};
 
 /// The default directory in which BPF maps and links are pinned.
 pub const DEFAULT_PIN_DIR: &str = "/sys/fs/bpf/naru";

@@ -7,8 +7,6 @@
 
 pub mod drain;
 pub mod election;
-pub mod findings;
 pub mod floating;
-pub mod ipam;
 pub mod member;
 pub mod ownership;

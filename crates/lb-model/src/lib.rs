@@ -6,7 +6,9 @@
 
 mod announce_mode;
 mod announcement;
+mod attachment;
 mod bgp;
+mod bgp_status;
 mod dhcp;
 mod diagnosis;
 mod dynamic_addresses;
@@ -38,10 +40,12 @@ use lb_common::config;
 pub use self::{
     announce_mode::UnmetAnnounceSettings,
     announcement::{AddressOwnerChange, InterfacesByVip},
+    attachment::{InterfaceAttachment, TcMechanism},
     bgp::{
         BfdConfig, BgpAdvertisementConfig, BgpCommunity, BgpPeerConfig, InvalidPassword, Password,
         PeerAsn, RouteAttributes,
     },
+    bgp_status::{BfdStatus, BgpMessageCountsByType, MessageCounts, SessionStatus},
     dhcp::{GrantedLease, derive_client_mac},
     diagnosis::Diagnosis,
     dynamic_addresses::{

@@ -8,9 +8,8 @@ use std::{
 };
 
 use k8s_openapi::jiff::Timestamp;
+use lb_api::{AddressMoves, Event, EventKind};
 use lb_group::ownership::AddressMove;
-
-use crate::control::{AddressMoves, Event, EventKind};
 
 /// Number of events that are kept.
 const MAX_EVENTS: usize = 1000;

@@ -23,12 +23,18 @@ use std::{
 };
 
 use anyhow::Context;
+use lb_api::server::{MAX_CLIENTS, RunDirLock};
 use lb_datapath::{Datapath, DrainedSlots, FlowGarbageCollector, FlowGcResult, MapGroup};
+use lb_health::HealthChecker;
 use lb_linux::{
     announce::Announcer,
     net::{NetError, NetlinkClient},
 };
 use lb_model::Service;
+use lb_observe::{
+    metrics::{self, AgentMetrics},
+    status_page::StatusPage,
+};
 use lb_source::{ConfigSource, LoadResult, SourceUpdate, manifest};
 use sd_notify::NotifyState;
 use tokio::{
@@ -60,14 +66,6 @@ use self::{
     vip::{
         VipEvent,
         floating::{AddressInstaller, FloatingAddresses},
-    },
-};
-use crate::{
-    control::server::{MAX_CLIENTS, RunDirLock},
-    health::HealthChecker,
-    observe::{
-        metrics::{self, AgentMetrics},
-        status_page::StatusPage,
     },
 };
 

@@ -6,7 +6,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use lb_datapath::{Datapath, PinLifetime, heap};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
+use lb_health::CheckResult;
 use lb_linux::{announce::Announcer, net::NetworkSnapshot};
 use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +22,7 @@ use super::{
     stop_signals::StopReason,
     vip::{Vips, floating::FloatingAddresses},
 };
-use crate::{connections::Event, health::CheckResult, membership};
+use crate::connections::Event;
 
 /// Time for which reconciles must keep failing before that is a trouble.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -148,7 +149,7 @@ impl AgentState {
     }
 
     /// Starts gossip and the replication of flows.
-    pub(super) async fn join_group(&mut self, settings: membership::Options) -> anyhow::Result<()> {
+    pub(super) async fn join_group(&mut self, settings: lb_gossip::Options) -> anyhow::Result<()> {
         let (node, deadline) = (&mut self.node, self.datapath.open_arp_deadline_handle());
         let joined = node
             .peers

@@ -25,11 +25,8 @@ use lb_source::{
 };
 
 use super::{api_server, dirs::AgentDirs, heading, in_cluster};
-use crate::{
-    agent::{
-        DEFAULT_CONFIG_DIR, DefaultFiles, GossipOptions, InterfaceSelector, Options, StaggerAttach,
-    },
-    membership,
+use crate::agent::{
+    DEFAULT_CONFIG_DIR, DefaultFiles, GossipOptions, InterfaceSelector, Options, StaggerAttach,
 };
 
 const USAGE: &str = "\
@@ -466,7 +463,7 @@ impl Args {
                     .filter(|ip| !ip.is_unspecified()),
                 port: self
                     .gossip_address
-                    .map_or(membership::DEFAULT_PORT, |address| address.port()),
+                    .map_or(lb_gossip::DEFAULT_PORT, |address| address.port()),
                 seed_addresses: self.join,
                 heartbeat_interval: self.heartbeat_interval,
             }),
@@ -553,7 +550,7 @@ fn parse_gossip_address(text: &str) -> Result<SocketAddr, String> {
         .or_else(|_| {
             Ok(SocketAddr::new(
                 text.parse::<IpAddr>()?,
-                membership::DEFAULT_PORT,
+                lb_gossip::DEFAULT_PORT,
             ))
         })
         .map_err(|_: AddrParseError| {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use lb_compile::admission::Admission;
-use lb_group::ipam::{self, AddressAssignment, AllocationLedger, AllocatorIdentity};
+use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity};
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
@@ -35,7 +35,7 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
     let load_result = source.load_on_host(&describe_own_host(None, &[]));
     let loaded = load_result.as_ref().ok();
     let assignment = loaded.map(|loaded| {
-        let mut assignment = ipam::assign_pool_addresses(
+        let mut assignment = lb_ipam::assign_pool_addresses(
             &loaded.desired,
             &AllocationLedger::default(),
             AllocatorIdentity::Standalone,

@@ -14,12 +14,10 @@ use clap_complete::{
     CompletionCandidate, Shell,
     env::{CompleteEnv, Shells},
 };
+use lb_api::{Reply, Request, client};
+use lb_observe::dashboard::format::format_count;
 
 use super::Cli;
-use crate::{
-    control::{Reply, Request, client},
-    observe::dashboard::format::format_count,
-};
 
 /// The environment variable with which the shell scripts request completions.
 const COMPLETE_ENV_VAR: &str = "NARU_COMPLETE";

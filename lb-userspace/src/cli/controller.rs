@@ -3,13 +3,11 @@
 use std::{net::SocketAddr, path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context;
+use lb_kube::controller::{self, Options};
 use lb_source::{cluster::KubeSource, metallb};
 use tokio::{sync::Notify, time::timeout};
 
-use crate::{
-    controller::{self, Options},
-    install::{crds, pool},
-};
+use crate::install::{crds, pool};
 
 /// The time for which the controller waits for the pool of `--addresses`. After a reinstallation, Services
 /// still have addresses from that pool, and would get others without it.

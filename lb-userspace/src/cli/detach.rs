@@ -3,11 +3,11 @@
 use std::{path::Path, process::ExitCode};
 
 use anyhow::Context;
+use lb_api::server::RunDirLock;
 use lb_datapath::DatapathError;
 use lb_model::escape_control_characters;
 
 use super::dirs::AgentDirs;
-use crate::control::server::RunDirLock;
 
 pub(super) fn run(dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
     // Fail if the agent is running, because it would keep announcing VIPs that are no longer served.

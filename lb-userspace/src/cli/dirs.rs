@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use lb_api::DEFAULT_RUN_DIR;
 use lb_datapath::DEFAULT_PIN_DIR;
 
 use super::heading;
-use crate::{agent::DEFAULT_STATE_DIR, control::DEFAULT_RUN_DIR};
+use crate::agent::DEFAULT_STATE_DIR;
 
 /// The agent's state, run and BPF pin directories.
 #[derive(Debug, clap::Args)]

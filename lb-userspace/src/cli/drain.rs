@@ -8,9 +8,9 @@ use std::{
 };
 
 use clap_complete::ArgValueCompleter;
+use lb_api::{Reply, Request};
 
 use super::{OutputArgs, complete, show};
-use crate::control::{self, Reply, Request};
 
 /// Maximum time to wait until the other nodes have applied a drain, unless `--wait` is given.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,7 +57,7 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
         undo,
         local,
     };
-    let mut reply = control::client::send_request(
+    let mut reply = lb_api::client::send_request(
         run_dir,
         &Request::Drain {
             backend,
@@ -84,7 +84,7 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
         } else {
             break;
         }
-        reply = control::client::send_request(run_dir, &query)?;
+        reply = lb_api::client::send_request(run_dir, &query)?;
     }
     show::print_reply(&reply, args.output.output)?;
     // The connections of older nodes are not counted, so the backend may still be in use.

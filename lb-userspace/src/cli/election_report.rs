@@ -2,8 +2,9 @@
 
 use std::net::IpAddr;
 
+use lb_api::ElectionReport;
+
 use super::table::{self, new_table};
-use crate::control::ElectionReport;
 
 /// Returns one line that names the node that announces the VIP, or the reason why no node does.
 fn format_election_outcome(report: &ElectionReport) -> String {

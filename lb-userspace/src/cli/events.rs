@@ -2,13 +2,11 @@
 
 use std::{path::Path, process::ExitCode, thread, time::Duration};
 
+use lb_api::{Event, Reply, Request, client};
 use lb_model::escape_control_characters;
+use lb_observe::dashboard::UNEXPECTED_REPLY;
 
 use super::{OutputArgs, OutputFormat, output, query_agent_and_print_reply};
-use crate::{
-    control::{Event, Reply, Request, client},
-    observe::dashboard::UNEXPECTED_REPLY,
-};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -6,13 +6,14 @@ use std::{
     path::Path,
 };
 
+use lb_api::ReplaceKubeProxyMode;
 use lb_source::ConfigSource;
 
 use super::heading;
 use crate::{
     agent::{self, Options},
     install::{ObjectName, gossip_key, removal::UninstallWatcher},
-    kube_proxy::{self, HEALTHZ_PORT, ReplaceKubeProxyMode},
+    kube_proxy::{self, HEALTHZ_PORT},
 };
 
 #[derive(Clone, Debug, clap::Args)]

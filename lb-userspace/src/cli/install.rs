@@ -2,10 +2,10 @@
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
+use lb_install::remote;
 use lb_source::metallb;
 
 use super::remote::ClusterArgs;
-use crate::{installer, remote};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -71,7 +71,7 @@ fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
 }
 
 pub(super) fn install(args: InstallArgs, cluster: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let options = installer::Options {
+    let options = lb_install::Options {
         addresses: args.addresses,
         image: args.image,
         programs: args.program,
@@ -82,11 +82,11 @@ pub(super) fn install(args: InstallArgs, cluster: &ClusterArgs) -> anyhow::Resul
     remote::block_on(async {
         let cluster = cluster.connect().await?;
         let text = if args.list_missing_architectures {
-            installer::list_missing_architectures(&cluster, &options).await?
+            lb_install::list_missing_architectures(&cluster, &options).await?
         } else if args.dry_run {
-            installer::render_objects(&cluster, &options).await?
+            lb_install::render_objects(&cluster, &options).await?
         } else {
-            installer::install(&cluster, &options).await?
+            lb_install::install(&cluster, &options).await?
         };
         print!("{}", super::output::escape_controls_except_newlines(&text));
         Ok(ExitCode::SUCCESS)
@@ -99,7 +99,7 @@ pub(super) fn uninstall(args: UninstallArgs, cluster: &ClusterArgs) -> anyhow::R
         timeout,
     } = args.helpers;
     remote::block_on(async {
-        installer::uninstall(&cluster.connect().await?, helper_image, timeout).await?;
+        lb_install::uninstall(&cluster.connect().await?, helper_image, timeout).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -7,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_api::{Reply, Request};
+
 use super::{OutputArgs, show};
-use crate::control::{self, Reply, Request};
 
 /// Maximum time to wait until the newly elected nodes announce the addresses that are moving.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +43,7 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     let request = Request::Maintenance(args.setting == Setting::On);
     let deadline = Instant::now() + MOVE_TIMEOUT;
     loop {
-        let reply = control::client::send_request(run_dir, &request)?;
+        let reply = lb_api::client::send_request(run_dir, &request)?;
         let moving = match &reply {
             Reply::Maintenance(status) => status.moving_addresses.first(),
             _ => None,

@@ -40,6 +40,7 @@ use std::{
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum, error::ErrorKind};
 use clap_complete::Shell;
+use lb_api::{ExplainQuery, Reply, Request, client::ClientError};
 use lb_common::Protocol;
 use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
@@ -48,7 +49,6 @@ pub use self::complete::print_shell_completions_if_requested;
 use self::remote::Scope;
 use crate::{
     build_info,
-    control::{self, ExplainQuery, Reply, Request, client::ClientError},
     log_writer::{self, LogWriter},
 };
 
@@ -433,7 +433,7 @@ fn init_logging(default_filter: &str) -> anyhow::Result<()> {
 }
 
 fn run_bgp_command(run_dir: &Path, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    match control::client::send_request(run_dir, &Request::Status)? {
+    match lb_api::client::send_request(run_dir, &Request::Status)? {
         Reply::Status(status) => show::print_bgp_sessions(&status.bgp_sessions, format)?,
         reply => show::print_reply(&reply, format)?,
     }
@@ -445,7 +445,7 @@ fn query_agent_and_print_reply(
     request: &Request,
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
-    let reply = control::client::send_request(run_dir, request)?;
+    let reply = lb_api::client::send_request(run_dir, request)?;
     show::print_reply(&reply, format)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -455,7 +455,7 @@ fn run_backends_command(
     service: Option<&str>,
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
-    let mut reply = control::client::send_request(run_dir, &Request::Backends)?;
+    let mut reply = lb_api::client::send_request(run_dir, &Request::Backends)?;
     if let (Some(typed), Reply::Backends(backends)) = (service, &mut reply) {
         service_names::fetch_named_services(run_dir, typed)?;
         backends.retain(|backend| service_names::matches_service_port(typed, &backend.service));
@@ -485,7 +485,7 @@ fn run_explain_command(
     let exit = query_agent_and_print_reply(run_dir, &Request::Explain(query), format)?;
     if format == OutputFormat::Table
         && let Reply::Owner(owner) =
-            control::client::send_request(run_dir, &Request::Owner { ip, nodes: None })?
+            lb_api::client::send_request(run_dir, &Request::Owner { ip, nodes: None })?
         && !owner.services.is_empty()
     {
         println!(

@@ -8,18 +8,14 @@ use std::{
     process::ExitCode,
 };
 
-use lb_group::{
-    election::{self, ElectionContext, MemberElectionState, VipGroup},
-    ipam::{self, AllocationLedger, AllocatorIdentity},
-};
+use lb_api::{ElectionReport, Reply, Request};
+use lb_group::election::{self, ElectionContext, MemberElectionState, VipGroup};
+use lb_ipam::{AllocationLedger, AllocatorIdentity};
 use lb_model::DesiredState;
+use lb_observe::dashboard::service_vips;
 use lb_source::ConfigSource;
 
 use super::{OutputArgs, query_agent_and_print_reply, service_names, show};
-use crate::{
-    control::{ElectionReport, Reply, Request},
-    observe::dashboard::service_vips,
-};
 
 const EXAMPLES: &str = "\
 The order is MetalLB's. Nodes that the L2Advertisements prefer come first. Among equals, the lowest
@@ -75,7 +71,7 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
     let desired = match manifests {
         Some(dir) => {
             let unassigned = ConfigSource::Manifests(dir).load()?.desired;
-            ipam::assign_pool_addresses(
+            lb_ipam::assign_pool_addresses(
                 &unassigned,
                 &AllocationLedger::default(),
                 AllocatorIdentity::Standalone,

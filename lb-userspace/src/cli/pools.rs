@@ -7,11 +7,11 @@ use std::{
 };
 
 use anyhow::Context;
-use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
+use lb_api::{AddressPoolReport, Reply};
+use lb_ipam::{AllocationLedger, AllocatorIdentity};
 use lb_source::{ConfigSource, metallb::convert as metallb, text};
 
 use super::{OutputFormat, show};
-use crate::control::{AddressPoolReport, Reply};
 
 /// Converts a legacy MetalLB ConfigMap into custom resources and prints them. Reads standard input
 /// if `file` is `-`.
@@ -52,7 +52,7 @@ pub(super) fn print_pools_from_manifests(
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
     let loaded = ConfigSource::Manifests(dir).load()?;
-    let assignment = ipam::assign_pool_addresses(
+    let assignment = lb_ipam::assign_pool_addresses(
         &loaded.desired,
         &AllocationLedger::default(),
         AllocatorIdentity::Standalone,

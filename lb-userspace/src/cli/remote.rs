@@ -14,6 +14,11 @@ use anyhow::{Context, anyhow};
 use futures_util::future::poll_fn;
 use itertools::Itertools;
 use kube::api::{AttachParams, AttachedProcess, TerminalSize};
+use lb_install::remote::{
+    self, Cluster,
+    agents::{self, CONTAINER},
+    exec,
+};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use ratatui::crossterm::terminal;
 use tokio::{
@@ -23,11 +28,6 @@ use tokio::{
 };
 
 use super::{heading, output};
-use crate::remote::{
-    self, Cluster,
-    agents::{self, CONTAINER},
-    exec,
-};
 
 /// The name under which `kubectl` finds the program as its plugin.
 const PLUGIN_NAME: &str = "kubectl-naru";

@@ -3,11 +3,8 @@
 use std::path::Path;
 
 use anyhow::{bail, ensure};
-
-use crate::{
-    control::{Reply, Request, Service, client},
-    observe::dashboard::UNEXPECTED_REPLY,
-};
+use lb_api::{Reply, Request, Service, client};
+use lb_observe::dashboard::UNEXPECTED_REPLY;
 
 /// Returns whether `typed` is the name of a service port, with or without its namespace and its port.
 pub(super) fn matches_service_port(typed: &str, port_name: &str) -> bool {

@@ -1,6 +1,12 @@
 //! Prints the agent's replies as tables or as JSON.
 
-use lb_group::ipam::{AddressCount, PoolUsage};
+use lb_api::{
+    AddressPoolReport, Backend, DrainResult, Event, FlowTableListing, HealthCheckStatus,
+    MaintenanceStatus, PacketTrace, Reply, Service, TrafficCounters,
+};
+use lb_ipam::{AddressCount, PoolUsage};
+use lb_model::SessionStatus;
+use lb_observe::dashboard::format::{format_count, format_duration};
 
 use super::{
     OutputFormat,
@@ -8,14 +14,6 @@ use super::{
     election_report,
     output::{escape_controls_in_strings, print_json},
     table::{new_table, print_table},
-};
-use crate::{
-    bgp::SessionStatus,
-    control::{
-        AddressPoolReport, Backend, DrainResult, Event, FlowTableListing, HealthCheckStatus,
-        MaintenanceStatus, PacketTrace, Reply, Service, TrafficCounters,
-    },
-    observe::dashboard::format::{format_count, format_duration},
 };
 
 /// Prints a reply from the agent in the given output format.

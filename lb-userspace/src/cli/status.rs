@@ -2,16 +2,14 @@
 
 use std::{path::Path, process::ExitCode, time::Duration};
 
-use lb_group::findings::{FindingId, Severity};
+use lb_api::{
+    Reply, Request, Status,
+    client::{self, ClientError},
+};
+use lb_findings::{FindingId, Severity};
+use lb_observe::dashboard::UNEXPECTED_REPLY;
 
 use super::{OutputArgs, OutputFormat, dirs::AgentDirs, output, show, status_report};
-use crate::{
-    control::{
-        Reply, Request, Status,
-        client::{self, ClientError},
-    },
-    observe::dashboard::UNEXPECTED_REPLY,
-};
 
 /// Time to wait for the agent's reply, chosen so that a hung agent is reported within two seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);

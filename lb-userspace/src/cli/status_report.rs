@@ -7,18 +7,16 @@ use std::{
 
 use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
-use lb_group::findings::ReportedFinding;
+use lb_api::{Backend, FloatingAddressStatus, GossipStatus, Service, Status};
+use lb_findings::ReportedFinding;
+use lb_observe::dashboard::format::{
+    format_config_source_state, format_count, format_duration, format_verdict,
+};
 use lb_source::flags::Vip;
 
 use super::{
     show::print_bgp_table,
     table::{new_table, print_table},
-};
-use crate::{
-    control::{Backend, FloatingAddressStatus, GossipStatus, Service, Status},
-    observe::dashboard::format::{
-        format_config_source_state, format_count, format_duration, format_verdict,
-    },
 };
 
 /// Maximum number of rows about Services without `--verbose`, so that the verdict stays on the screen.

@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use lb_compile::flow_failures::{FailedBackends, FailedBackendsByService};
+use lb_health::{EndpointKey, IsolatedBackendFailureTracker};
 use lb_model::{Service, SnatSourceKind};
 
 use super::{Ending, Inputs};
-use crate::health::{EndpointKey, IsolatedBackendFailureTracker};
 
 #[derive(Default)]
 pub(super) struct FailedBackendRules {

@@ -24,11 +24,12 @@ use lb_compile::{
     flow_failures::{DeadNode, FailedBackendsByService, FlowFailures, NodesDroppingDatagrams},
     image::MapImage,
 };
+use lb_gossip::ExcludedNodes;
 use lb_group::ownership::Ownership;
+use lb_health::EndpointKey;
 use lb_model::DesiredState;
 
 use self::{dead_nodes::DeadNodeRules, failed_backends::FailedBackendRules};
-use crate::{health::EndpointKey, membership::ExcludedNodes};
 
 /// Time for which a lost SNAT address counts as a failure. No flow gets that address any more.
 const LOST_ADDRESS_MEMORY: Duration = Duration::from_secs(30);

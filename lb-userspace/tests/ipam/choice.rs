@@ -3,9 +3,7 @@
 
 use std::net::IpAddr;
 
-use lb_group::ipam::{
-    AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses,
-};
+use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 
 use super::{
     Manifests, addresses_or_error, default_namespace_name, pool_annotation, sharing_key_annotation,

@@ -1,9 +1,7 @@
 //! Tests of pools that use an interface's IPv6 prefix or lease their addresses by DHCP.
 
-use lb_group::{
-    election::{self, AnnounceScope},
-    ipam::{pool_usage, required_dhcp_clients},
-};
+use lb_group::election::{self, AnnounceScope};
+use lb_ipam::{pool_usage, required_dhcp_clients};
 use serde_json::{Value, json};
 
 use super::*;

@@ -6,9 +6,7 @@ mod dynamic_pools;
 mod rules;
 mod stability;
 
-use lb_group::ipam::{
-    AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses,
-};
+use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity, assign_pool_addresses};
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::manifest;
 

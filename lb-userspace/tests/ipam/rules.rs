@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use lb_group::ipam::{AllocationError, AllocationLedger, AllocatorIdentity, pool_usage};
+use lb_ipam::{AllocationError, AllocationLedger, AllocatorIdentity, pool_usage};
 use lb_model::LoadBalancerName;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lb_group::ipam::{
+use lb_ipam::{
     AddressAssignment, AllocationError, AllocationLedger, AllocatorIdentity, GossipedAllocations,
     MAX_RELEASED_ENTRIES, PeerAllocations,
 };

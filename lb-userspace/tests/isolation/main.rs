@@ -15,7 +15,7 @@ use lb_compile::{
     compile,
     image::{LiveMapState, MapImage},
 };
-use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
+use lb_ipam::{AllocationLedger, AllocatorIdentity};
 use lb_model::NodeFacts;
 use lb_source::{ConfigSource, LoadResult, SourceUpdate};
 use proptest::{
@@ -65,7 +65,7 @@ impl Agent {
             .expect("the source runs");
         let desired = update.new_config.expect("the valid objects load").desired;
         let assignment =
-            ipam::assign_pool_addresses(&desired, &self.ledger, AllocatorIdentity::Standalone);
+            lb_ipam::assign_pool_addresses(&desired, &self.ledger, AllocatorIdentity::Standalone);
         let mut desired = assignment.desired_state_with_addresses;
         desired.default_bgp_services_to_dsr_and_maglev();
         self.ledger = assignment.ledger;

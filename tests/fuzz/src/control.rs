@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, future::Future};
 
-use naru::control::{MAX_REQUEST_BYTES, Reply, Request, client, server};
+use lb_api::{MAX_REQUEST_BYTES, Reply, Request, client, server};
 use tokio::{
     runtime::{Builder, Runtime},
     sync::mpsc,

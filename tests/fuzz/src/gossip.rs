@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use lb_group::{ipam::PeerAllocations, member::MemberState};
-use naru::{
-    agent::replication_protocol::{self as replication, Datagram},
-    membership::wire::{Envelope, Message, encode_message},
-};
+use lb_gossip::wire::{Envelope, Message, encode_message};
+use lb_group::member::MemberState;
+use lb_ipam::PeerAllocations;
+use naru::agent::replication_protocol::{self as replication, Datagram};
 
 /// Decodes `bytes` as a gossip datagram, as a member's state and as a datagram of flow replication.
 pub fn check_gossip_input(bytes: &[u8]) {

@@ -8,7 +8,7 @@ use lb_compile::{
     image::{LiveMapState, MapImage},
     render::MapImageDisplay,
 };
-use lb_group::ipam::{self, AllocationLedger, AllocatorIdentity};
+use lb_ipam::{AllocationLedger, AllocatorIdentity};
 use lb_model::{DesiredState, DeviceFacts, NodeFacts, Snat};
 use lb_source::manifest;
 
@@ -27,12 +27,13 @@ pub fn check_manifest(bytes: &[u8]) {
 /// Allocates addresses, and asserts that a second allocation with the resulting ledger changes
 /// nothing.
 fn allocate_and_check_stable(desired: &DesiredState) -> DesiredState {
-    let first = ipam::assign_pool_addresses(
+    let first = lb_ipam::assign_pool_addresses(
         desired,
         &AllocationLedger::default(),
         AllocatorIdentity::Standalone,
     );
-    let second = ipam::assign_pool_addresses(desired, &first.ledger, AllocatorIdentity::Standalone);
+    let second =
+        lb_ipam::assign_pool_addresses(desired, &first.ledger, AllocatorIdentity::Standalone);
     assert_eq!(first.addresses, second.addresses);
     assert_eq!(first.ledger, second.ledger);
     first.desired_state_with_addresses

@@ -1,7 +1,7 @@
 //! Checks the parsers of BGP, BFD and DHCP on arbitrary bytes.
 
+use lb_bgp::{PeerMessage, bfd::ControlPacket, parse_message};
 use lb_linux::dhcp::Reply;
-use naru::bgp::{PeerMessage, bfd::ControlPacket, parse_message};
 
 /// Parses `stream` as the bytes of a BGP connection, up to the first invalid message.
 pub fn check_bgp_stream(mut stream: &[u8]) {

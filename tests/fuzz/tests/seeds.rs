@@ -9,7 +9,8 @@ use std::{
 };
 
 use fastrand::Rng;
-use naru::{agent::replication_protocol, membership::wire::Envelope};
+use lb_gossip::wire::Envelope;
+use naru::agent::replication_protocol;
 
 /// Runs a fuzz target on every seed in `seed_dir`, and then on `mutations` mutated seeds.
 fn fuzz_with_seeds(target: fn(&[u8]), seed_dir: &str, mutations: usize) {

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use naru::control::{
+use lb_api::{
     Reply, Request,
     client::{self, ClientError},
 };

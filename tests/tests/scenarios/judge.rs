@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, ops::Range, time::Duration};
 
-use lb_group::findings::FindingId;
+use lb_findings::FindingId;
 use naru_lab::scenario::{
     Fault, NodeFault, Scenario,
     Value::{self, *},

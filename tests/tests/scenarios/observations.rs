@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use lb_group::findings::{FindingId, ReportedFinding, Severity};
+use lb_findings::{FindingId, ReportedFinding, Severity};
 use naru_lab::{
     Agent, Process,
     scenario::{

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write, time::Duration};
 
-use lb_group::findings::FindingId;
+use lb_findings::FindingId;
 use naru_lab::scenario::{
     Scenario,
     Value::{self, *},

@@ -6,13 +6,11 @@
 use std::{collections::BTreeMap, env, fs};
 
 use clap::{Arg, Command, CommandFactory};
-use lb_group::findings::FindingId;
+use lb_api::{Reply, Request, server::PendingRequest};
+use lb_findings::FindingId;
+use lb_observe::metrics::{self, AgentMetrics, ControllerMetrics};
 use lb_source::kubernetes::ANNOTATIONS;
-use naru::{
-    cli::Cli,
-    control::{Reply, Request, server::PendingRequest},
-    observe::metrics::{self, AgentMetrics, ControllerMetrics},
-};
+use naru::cli::Cli;
 use serde_json::{from_value, json};
 use tokio::sync::mpsc;
 

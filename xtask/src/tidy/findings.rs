@@ -3,12 +3,12 @@
 use super::{SourceFile, has_word};
 
 /// The table is read as text, because `xtask` must build before the agent does.
-const TABLE_PATH: &str = "crates/lb-group/src/findings/table.rs";
+const TABLE_PATH: &str = "crates/lb-findings/src/table.rs";
 
 /// Returns one line for each finding that no test names, as `"the-id"` or as `FindingId::TheId`.
 pub(super) fn find_untested_findings(sources: &[SourceFile]) -> Vec<String> {
     let of_product = sources.iter().filter(|source| {
-        let dirs = ["tests/", "lb-userspace/", "crates/lb-group/"];
+        let dirs = ["tests/", "lb-userspace/", "crates/"];
         dirs.iter().any(|dir| source.path.starts_with(dir))
     });
     let lines = of_product.flat_map(|source| source.test_text().lines());
@@ -40,7 +40,7 @@ fn parse_rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use lb_group::findings::FindingId;
+    use lb_findings::FindingId;
 
     use super::*;
     use crate::{files, host};

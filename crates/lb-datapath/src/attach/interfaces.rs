@@ -9,7 +9,7 @@ use std::{
 };
 
 use aya::programs::{Xdp, XdpMode, links::FdLink, xdp::XdpLink};
-use lb_model::format_error_chain;
+use lb_model::{InterfaceAttachment, format_error_chain};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,6 @@ use crate::{
     kernel::{
         drivers::{DriverWithResetOnXdpAttach, read_driver_name},
         syscall,
-        tc_mechanism::TcMechanism,
     },
     load::{TC_EGRESS_L3, TC_INGRESS_L3, XDP, XDP_GENERIC, load_error, load_xdp_program},
     options::Options,
@@ -56,55 +55,6 @@ pub enum AttachMode {
     Generic,
     /// Attach no XDP program. Works on any interface.
     Tc,
-}
-
-/// Describes how Naru's programs are attached to one interface.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InterfaceAttachment {
-    /// The interface's name.
-    pub interface: String,
-    /// The interface's index.
-    pub ifindex: u32,
-    /// Whether XDP runs in the driver.
-    #[serde(rename = "native")]
-    pub is_native_xdp: bool,
-    /// The mechanism by which the TC programs are attached: TCX or clsact.
-    #[serde(rename = "tc")]
-    pub tc_mechanism: TcMechanism,
-    /// Whether this is a layer 3 interface without link-layer headers (WireGuard, PPP). Such
-    /// interfaces get no XDP program.
-    #[serde(default)]
-    #[serde(rename = "ip")]
-    pub is_l3: bool,
-    /// Whether this is an Ethernet interface without an XDP program of this agent.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "tc_only")]
-    pub is_tc_only: bool,
-}
-
-impl InterfaceAttachment {
-    /// Returns the XDP mode for display: `native`, `generic` or `no`.
-    pub fn xdp_mode_name(&self) -> &'static str {
-        match (self.has_xdp(), self.is_native_xdp) {
-            (false, _) => "no",
-            (true, true) => "native",
-            (true, false) => "generic",
-        }
-    }
-
-    /// Returns the hook that sees incoming packets first, for display: `native XDP`, `generic XDP` or
-    /// `TC`.
-    pub fn first_hook_name(&self) -> String {
-        match self.has_xdp() {
-            true => format!("{} XDP", self.xdp_mode_name()),
-            false => "TC".to_owned(),
-        }
-    }
-
-    /// Returns whether the interface has an XDP program of this agent.
-    pub fn has_xdp(&self) -> bool {
-        !self.is_l3 && !self.is_tc_only
-    }
 }
 
 impl Options {

@@ -9,7 +9,7 @@ use aya::programs::{
     tc::{SchedClassifierLink, TcAttachOptions, TcAttachType},
 };
 use lb_linux::net;
-use lb_model::format_error_chain;
+use lb_model::{TcMechanism, format_error_chain};
 use nix::net::if_::if_indextoname;
 
 use super::{
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     Datapath,
     error::{DatapathError, Result},
-    kernel::{features, syscall::repeat_interrupted_call, tc_mechanism::TcMechanism},
+    kernel::{features, syscall::repeat_interrupted_call},
     load::{
         TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD, find_program,
         load_error,

@@ -6,6 +6,8 @@ use std::{
     sync::Arc,
 };
 
+use lb_findings::ReportedFinding;
+use lb_ipam::{DhcpLease, GossipedAllocations};
 use lb_model::{Frontend, InterfacePrefixes, Mac};
 use serde_json::json;
 
@@ -16,8 +18,6 @@ use super::{
 use crate::{
     drain::{DrainProgress, DrainTarget, GroupDrains},
     election::MemberElectionState,
-    findings::ReportedFinding,
-    ipam::{DhcpLease, GossipedAllocations},
 };
 
 const READY_KEY: &str = "ready";

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_findings::{Finding, FindingId};
 use lb_model::{Diagnosis, Mac};
 
 use super::{
@@ -15,10 +16,7 @@ use super::{
     record::{AddressRecord, AnnouncementPhase},
     rival::RELEASE_TIMEOUT,
 };
-use crate::{
-    election::IneligibleReason,
-    findings::{Finding, FindingId},
-};
+use crate::election::IneligibleReason;
 
 /// This node's gain or loss of an address.
 #[derive(Clone, Debug, PartialEq, Eq)]

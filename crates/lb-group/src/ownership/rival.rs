@@ -16,10 +16,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_findings::{Finding, FindingId};
 use lb_model::Mac;
 
 use super::inputs::OwnershipContext;
-use crate::findings::{Finding, FindingId};
 
 /// Time within which a member is expected to release an address after losing the election for it.
 pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);

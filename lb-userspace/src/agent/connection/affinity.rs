@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use lb_datapath::{Datapath, DatapathError};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 /// The minimum interval between renewals, as a multiple of the duration of the last one. A renewal

@@ -10,7 +10,7 @@ use std::{
 use lb_common::ForwardingMode;
 use lb_compile::flow_failures::FlowFailures;
 use lb_datapath::{Datapath, FlowAudit, FlowAuditor};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_model::ServiceName;
 use nix::time::ClockId;
 use tokio::task::JoinSet;

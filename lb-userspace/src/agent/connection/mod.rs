@@ -16,7 +16,9 @@ use std::{
 use anyhow::Context;
 use lb_common::{Addr, AddressRoles};
 use lb_datapath::{Datapath, FlowAudit};
-use lb_group::{findings::Finding, ownership::Actions};
+use lb_findings::Finding;
+use lb_gossip::{PeerMessage, PeerSender};
+use lb_group::ownership::Actions;
 use tokio::sync::mpsc;
 
 use self::{
@@ -26,10 +28,7 @@ use self::{
     snat_neighbours::SnatVipNeighbours,
 };
 use super::{local_node::LocalNode, outdated::Outdated, vip::Vips};
-use crate::{
-    connections::{ConnectionRules, Event, Inputs},
-    membership::{PeerMessage, PeerSender},
-};
+use crate::connections::{ConnectionRules, Event, Inputs};
 
 /// The agent's care for open connections.
 #[derive(Default)]

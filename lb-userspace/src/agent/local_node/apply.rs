@@ -9,7 +9,7 @@ use std::{
 use lb_common::{Addr, AddressRoles};
 use lb_compile::image::{MapEntryShortage, MapImage};
 use lb_datapath::{Datapath, DatapathError, heap};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_model::{DesiredState, NodeFacts};
 
 /// Bounds of the delay before the agent tries again to write the services for which the BPF maps had no

@@ -3,10 +3,8 @@
 use std::net::SocketAddr;
 
 use lb_common::Family;
-use lb_group::{
-    drain::DrainTarget,
-    findings::{Finding, FindingId, Symptom},
-};
+use lb_findings::{Finding, FindingId, Symptom};
+use lb_group::drain::DrainTarget;
 use lb_model::{Endpoint, EndpointCondition, Service, ServiceName};
 use lb_source::ConfigSource;
 

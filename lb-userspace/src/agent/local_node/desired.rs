@@ -9,7 +9,6 @@ use lb_model::{DesiredState, EndpointCondition};
 use lb_source::LoadedSource;
 
 use super::LocalNode;
-use crate::health;
 
 /// Describes, in log messages, the configuration that stays active until a valid one has been
 /// loaded.
@@ -83,7 +82,7 @@ impl LocalNode {
         self.peers
             .excluded_nodes()
             .remove_unready_endpoints(&mut effective_desired);
-        health::mark_unhealthy_endpoints(&mut effective_desired, self.backend_health.tracker());
+        lb_health::mark_unhealthy_endpoints(&mut effective_desired, self.backend_health.tracker());
         drain::set_drained_endpoint_weights_to_zero(
             &mut effective_desired,
             &self.store.state().drained_backends,
@@ -99,7 +98,10 @@ impl LocalNode {
                     .mark_endpoints_unhealthy(desired);
             },
         );
-        health::hold_back_unproven_endpoints(&mut effective_desired, self.backend_health.tracker());
+        lb_health::hold_back_unproven_endpoints(
+            &mut effective_desired,
+            self.backend_health.tracker(),
+        );
         self.slow_starts.scale_weights(&mut effective_desired);
         for ip in self.find_unusable_snat_sources().into_keys() {
             effective_desired.use_node_address_for_snat(ip);

@@ -8,10 +8,8 @@ use std::{
 };
 
 use lb_datapath::{Datapath, DatapathError};
-use lb_group::{
-    drain::{self, DrainProgress, DrainTarget},
-    findings::{Finding, FindingId},
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::drain::{self, DrainProgress, DrainTarget};
 use tokio::task::JoinSet;
 
 use super::LocalNode;

@@ -8,15 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_group::findings::{Finding, FindingId};
+use lb_api::EventKind;
+use lb_findings::{Finding, FindingId};
+use lb_health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness};
 use lb_model::DesiredState;
 
 use super::{persist::PersistedHealth, state_writer::StateStore};
-use crate::{
-    agent::events::EventLog,
-    control::EventKind,
-    health::{CheckError, CheckResult, HealthChecker, HealthTracker, SavedHealthFreshness},
-};
+use crate::agent::events::EventLog;
 
 /// Time for which `naru status` keeps warning that a health check could not run, counted from when the
 /// check's next result is due. The warning must outlast its cause, because an agent that is out of file

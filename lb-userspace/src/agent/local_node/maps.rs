@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::Context;
 use lb_datapath::Datapath;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_source::ConfigSource;
 

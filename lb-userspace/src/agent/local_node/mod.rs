@@ -35,10 +35,8 @@ use std::{
 
 use lb_compile::image::MapImage;
 use lb_datapath::Datapath;
-use lb_group::{
-    findings::{Finding, FindingId},
-    ownership::Ownership,
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::ownership::Ownership;
 use lb_linux::net::NetlinkClient;
 use lb_source::ConfigSource;
 

@@ -14,9 +14,9 @@ use std::{
 
 use lb_group::{
     drain::{DrainTarget, GroupDrains},
-    ipam::{AllocationLedger, DhcpLease},
     member::ForwardingFeatures,
 };
+use lb_ipam::{AllocationLedger, DhcpLease};
 use lb_model::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
@@ -183,7 +183,7 @@ impl PersistedState {
 
 #[cfg(test)]
 mod tests {
-    use lb_group::ipam::{self, AllocatorIdentity};
+    use lb_ipam::AllocatorIdentity;
     use lb_model::LoadBalancerName;
     use lb_source::manifest;
 
@@ -277,7 +277,7 @@ mod tests {
         // ignored.
         let services = ["aaa", "alpha", "beta", "gamma"].map(service).concat();
         let loaded = manifest::parse("world.yaml", &format!("{pool}{services}")).unwrap();
-        let assignment = ipam::assign_pool_addresses(
+        let assignment = lb_ipam::assign_pool_addresses(
             &loaded.desired,
             &persisted.address_allocations,
             AllocatorIdentity::Standalone,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_common::AddressRoles;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net::NetworkSnapshot;
 use lb_model::describe_unusable_snat_source;
 

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use itertools::Itertools;
-use lb_group::findings::{Finding, FindingId, Symptom};
+use lb_api::ConfigSourceStatus;
+use lb_findings::{Finding, FindingId, Symptom};
 use lb_model::{DesiredState, Diagnosis, EndpointCounts, Node};
+use lb_observe::metrics;
 use lb_source::{ConfigSource, ConfigWarning, LoadedSource, SourceLocation};
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
-
-use crate::{control::ConfigSourceStatus, observe::metrics};
 
 /// The latest valid configuration from the source (files, flags or Kubernetes), with its
 /// diagnostics and reconcile timing.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 
 use super::persist::PersistedState;
 

@@ -5,13 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_api::{FlowTableStatus, SnatPortUsage};
 use lb_common::{Protocol, Verdict};
 use lb_compile::image::MapImage;
 use lb_datapath::{Datapath, DatapathError, FlowTableUsage};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use tokio::task::JoinHandle;
-
-use crate::control::{FlowTableStatus, SnatPortUsage};
 
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.

@@ -11,14 +11,14 @@ use std::{
 };
 
 use hyper::{Response, StatusCode};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::descriptors;
 use lb_model::{DesiredState, EndpointCondition, NodeFacts, ServiceName, ServiceSubset};
+use lb_observe::http;
 use serde_json::json;
 use tokio::{sync::watch, task::AbortHandle};
 
 use super::{health_ports::HealthPortBinder, healthz::Heartbeat};
-use crate::observe::http;
 
 /// The response header with the number of local endpoints, which load balancers can use as the
 /// node's weight.

@@ -7,10 +7,11 @@
 
 use std::{io, net::SocketAddr};
 
+use lb_api::ReplaceKubeProxyMode;
 use lb_datapath::{Datapath, SkLookupListeners};
 use tokio::net::TcpListener;
 
-use crate::kube_proxy::{ReplaceKubeProxyMode, ServiceProxyHandle};
+use crate::kube_proxy::ServiceProxyHandle;
 
 /// Opens listeners for kube-proxy's health ports. If the `sk_lookup` BPF program is attached, it
 /// steers their connections to listeners on other ports, so that kube-proxy can still bind them.

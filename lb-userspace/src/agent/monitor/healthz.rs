@@ -10,11 +10,12 @@ use std::{
 
 use hyper::{Response, StatusCode};
 use k8s_openapi::jiff::Timestamp;
+use lb_observe::http;
 use serde_json::json;
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
 use super::health_ports::HealthPortBinder;
-use crate::{kube_proxy::ServiceProxyHandle, observe::http};
+use crate::kube_proxy::ServiceProxyHandle;
 
 /// Time without a heartbeat from the main loop after which the agent is reported as unhealthy.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,7 +9,7 @@ use std::{
 };
 
 use lb_common::{Family, Protocol};
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net::list_listeners;
 use lb_model::{DesiredState, Frontend, ServiceName};
 

@@ -9,19 +9,15 @@ use std::{
 
 use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
-use lb_group::{
-    findings::{FindingId, FindingRegistry, ReportedFinding, Severity, group_by_cause},
-    ownership::AddressMove,
+use lb_findings::{FindingId, FindingRegistry, ReportedFinding, Severity, group_by_cause};
+use lb_group::ownership::AddressMove;
+use lb_kube::status::{
+    AddressMoveEvent, NodeStatusReport, ServiceProblem, ServiceProblems, StatusWriter,
 };
 use lb_model::{LoadBalancerName, ServiceName};
 use lb_source::cluster::KubeSource;
 
-use crate::{
-    agent::{local_node::LocalNode, vip::Vips},
-    k8s::status::{
-        AddressMoveEvent, NodeStatusReport, ServiceProblem, ServiceProblems, StatusWriter,
-    },
-};
+use crate::agent::{local_node::LocalNode, vip::Vips};
 
 /// The age from which a finding is reported for a Service, unless its Event has a reason of its own. A new
 /// Service waits for its address and its pods.

@@ -11,10 +11,8 @@ use std::{
 
 use lb_common::{Backend, Family, ForwardingMode, device::DeviceFlags};
 use lb_compile::image::MapImage;
-use lb_group::{
-    findings::{Finding, FindingId, Symptom},
-    member::ForwardingFeature,
-};
+use lb_findings::{Finding, FindingId, Symptom};
+use lb_group::member::ForwardingFeature;
 use lb_linux::net::{Link, NetworkSnapshot, is_local_endpoint, locate_forwarding_sysctl};
 use lb_model::DesiredState;
 use lb_source::ConfigSource;

@@ -14,11 +14,10 @@ mod unreached;
 use std::time::Instant;
 
 use k8s_openapi::jiff::Timestamp;
+use lb_api::{FlowTableStatus, StatusFindings};
 use lb_datapath::{Datapath, PinLifetime};
-use lb_group::{
-    findings::{Finding, FindingId, FindingRegistry, ReportedFinding},
-    ownership::AddressMove,
-};
+use lb_findings::{Finding, FindingId, FindingRegistry, ReportedFinding};
+use lb_group::ownership::AddressMove;
 use lb_linux::net::NetworkSnapshot;
 use lb_source::ConfigSource;
 use tokio::net::TcpListener;
@@ -35,11 +34,7 @@ use super::{
     outdated::Outdated,
     vip::{Vips, floating::FloatingAddresses},
 };
-use crate::{
-    control::{FlowTableStatus, StatusFindings},
-    kube_proxy::ServiceProxyHandle,
-    log_writer,
-};
+use crate::{kube_proxy::ServiceProxyHandle, log_writer};
 
 /// Watches the node, and tells others what it sees.
 pub(super) struct Monitor {

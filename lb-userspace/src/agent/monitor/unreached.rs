@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnet::IpNet;
 use lb_common::AddressRoles;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 
 use crate::agent::{
     local_node::LocalNode,

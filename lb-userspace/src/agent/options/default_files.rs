@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_source::{ConfigSource, manifest};
 
 /// The directory in which the package expects the agent's files.

@@ -9,9 +9,8 @@ use std::{
     time::Duration,
 };
 
+use lb_gossip::{GossipKeys, KeyError};
 use lb_linux::net::{Link, NetworkSnapshot};
-
-use crate::membership::{GossipKeys, KeyError};
 
 /// The suffix that is appended to the path of the gossip key file to get the path of the optional
 /// second gossip key.

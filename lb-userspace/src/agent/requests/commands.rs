@@ -2,16 +2,14 @@
 
 use anyhow::{Context, bail};
 use k8s_openapi::jiff::Timestamp;
+use lb_api::{DrainResult, MaintenanceStatus, Reply};
 use lb_group::{
     drain::{self, DrainProgress, DrainTarget},
     member::ForwardingFeature,
 };
 
 use super::ReadyOrDeferredReply;
-use crate::{
-    agent::{outdated::Outdated, state::AgentState},
-    control::{DrainResult, MaintenanceStatus, Reply},
-};
+use crate::agent::{outdated::Outdated, state::AgentState};
 
 /// The other nodes' part in a drain.
 #[derive(Default)]

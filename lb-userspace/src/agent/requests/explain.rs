@@ -1,13 +1,11 @@
 //! Builds the replies of `naru explain` and `naru flows`.
 
+use lb_api::{ExplainQuery, Flow, FlowTableListing, PacketTrace, Reply};
 use lb_common::{BackendId, Protocol, Verdict};
 use lb_datapath::{DatapathError, FlowReader, TestPacket};
 
 use super::to_socket_addr;
-use crate::{
-    agent::state::AgentState,
-    control::{ExplainQuery, Flow, FlowTableListing, PacketTrace, Reply},
-};
+use crate::agent::state::AgentState;
 
 impl AgentState {
     pub(super) fn handle_explain_packet_request(&mut self, request: &ExplainQuery) -> Reply {

@@ -6,11 +6,11 @@ mod status;
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
+use lb_api::{Reply, Request};
 use lb_common::{Addr, Port};
 use tokio::{sync::oneshot, task::spawn_blocking};
 
 use super::{outdated::Outdated, state::AgentState};
-use crate::control::{Reply, Request};
 
 /// The reply to a control request, or a closure that computes it and is too slow for the event loop.
 enum ReadyOrDeferredReply {

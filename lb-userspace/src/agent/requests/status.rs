@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lb_api::{Backend, HealthCheckStatus, Service, Status, VerdictCount};
 use lb_common::avoidance::AvoidedBy;
 use lb_datapath::DatapathError;
 
 use super::to_socket_addr;
-use crate::{
-    agent::state::AgentState,
-    control::{Backend, HealthCheckStatus, Service, Status, VerdictCount},
-};
+use crate::agent::state::AgentState;
 
 impl AgentState {
     pub(super) fn build_status_report(&self) -> Result<Status, DatapathError> {

@@ -5,7 +5,7 @@
 
 use lb_common::config::INITIAL_FLOWS;
 use lb_datapath::MapGroup;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 
 use super::cgroup_limits::CgroupLimits;
 use crate::agent::Options;

@@ -3,17 +3,14 @@
 use anyhow::Context;
 use lb_datapath::{AttachMode, DatapathError};
 use lb_linux::net::{Link, NetlinkClient, NetworkSnapshot};
+use lb_observe::{http, metrics};
 use lb_source::{LoadResult, RejectedSource};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
 
-use crate::{
-    agent::{
-        Options,
-        local_node::host::{attach_mode::HookPolicy, attach_turns::XdpAttachTimeSlot, discovery},
-    },
-    membership,
-    observe::{http, metrics},
+use crate::agent::{
+    Options,
+    local_node::host::{attach_mode::HookPolicy, attach_turns::XdpAttachTimeSlot, discovery},
 };
 
 /// The listeners and gossip settings that the preflight checks have prepared for the agent.
@@ -23,7 +20,7 @@ pub(crate) struct StartupResources {
     /// The listener for the `--healthz` address. `None` if that option is not set.
     pub(crate) healthz_listener: Option<TcpListener>,
     /// The validated settings for joining gossip. `None` on a standalone node.
-    pub(crate) gossip_options: Option<membership::Options>,
+    pub(crate) gossip_options: Option<lb_gossip::Options>,
     /// The name of an uplink whose link is reset when native XDP is first attached, and the time slot
     /// in which this node may attach it.
     pub(crate) uplink_and_xdp_attach_time_slot: Option<(String, XdpAttachTimeSlot)>,
@@ -139,7 +136,7 @@ fn build_gossip_options(
     snapshot: &NetworkSnapshot,
     uplinks: &[&Link],
     first_outcome: &LoadResult,
-) -> anyhow::Result<Option<membership::Options>> {
+) -> anyhow::Result<Option<lb_gossip::Options>> {
     let Some(gossip) = &options.gossip else {
         return Ok(None);
     };
@@ -147,8 +144,9 @@ fn build_gossip_options(
     let loaded = first_outcome.as_ref().ok();
     let this_node = loaded.and_then(|loaded| loaded.desired.nodes.get(&options.node_name));
     let internal_ip = this_node.and_then(|node| node.addresses.first().copied());
-    let gossip = membership::Options {
+    let gossip = lb_gossip::Options {
         node_name: options.node_name.clone(),
+        version: crate::build_info::version_with_commit().to_owned(),
         gossip_address: gossip
             .select_address(
                 internal_ip,
@@ -159,7 +157,7 @@ fn build_gossip_options(
             .context("cannot tell which address to gossip from; give --gossip-address")?,
         keys,
         heartbeat_interval: gossip.heartbeat_interval,
-        max_members: membership::MAX_MEMBERS,
+        max_members: lb_gossip::MAX_MEMBERS,
         rejoin_hold_down: options.preemption_hold_down.unwrap_or_default(),
         state_dir: options.state_dir.clone(),
     };

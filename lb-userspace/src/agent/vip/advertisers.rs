@@ -8,10 +8,8 @@ use std::{
 };
 
 use lb_common::{Addr, ForwardingMode, PacketTooBigRelayTargets};
-use lb_group::{
-    election::{EXCLUDE_LB_LABEL, VipGroup},
-    findings::{Finding, FindingId},
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::election::{EXCLUDE_LB_LABEL, VipGroup};
 use lb_model::{DesiredState, Node, Service, TrafficPolicy};
 
 use super::bgp;

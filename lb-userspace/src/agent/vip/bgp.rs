@@ -10,15 +10,14 @@ use std::{
 
 use ipnet::IpNet;
 use kube_core::{Selector, SelectorExt};
+use lb_bgp::{RoutesToAdvertise, Speaker};
 use lb_common::{Family, hash::bytes_hash};
-use lb_group::{
-    election::VipGroup,
-    findings::{Finding, FindingId},
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::election::VipGroup;
 use lb_linux::net::NetworkSnapshot;
-use lb_model::{BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName};
-
-use crate::bgp::{RoutesToAdvertise, SessionStatus, Speaker};
+use lb_model::{
+    BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName, SessionStatus,
+};
 
 /// Seconds for which a BGP or BFD session may be down, for example while it connects, before an
 /// outage is reported.

@@ -5,10 +5,8 @@ use std::{
     net::IpAddr,
 };
 
-use lb_group::{
-    election::VipGroup,
-    findings::{Finding, FindingId, Symptom},
-};
+use lb_findings::{Finding, FindingId, Symptom};
+use lb_group::election::VipGroup;
 use lb_model::{DesiredState, Labels, TrafficPolicy};
 
 use super::{

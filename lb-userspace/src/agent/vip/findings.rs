@@ -8,10 +8,8 @@ use std::{
 };
 
 use lb_datapath::Datapath;
-use lb_group::{
-    election::{IneligibleReason, VipGroup},
-    findings::{Finding, FindingId, Symptom},
-};
+use lb_findings::{Finding, FindingId, Symptom};
+use lb_group::election::{IneligibleReason, VipGroup};
 use lb_model::{Node, TrafficPolicy};
 
 use super::{Vips, routes};

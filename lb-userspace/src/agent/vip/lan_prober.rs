@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use lb_gossip::MISSED_HEARTBEATS;
 use lb_group::ownership::{ConflictProbe, NetworkEvent, ProbeReplies};
 use lb_linux::{
     announce::{AddressWatcher, WatchEvent},
@@ -14,7 +15,7 @@ use lb_linux::{
 };
 use lb_model::Mac;
 
-use crate::{agent::local_node::host::links::HostInterfaces, membership::MISSED_HEARTBEATS};
+use crate::agent::local_node::host::links::HostInterfaces;
 
 /// The time by which a host may exceed the heartbeat timeout while its agent starts. The kernel of a
 /// slow host is silent for seconds while the agent creates the BPF maps and loads the programs.

@@ -30,11 +30,12 @@ use std::{
 use anyhow::Context;
 use lb_common::{AddressRoles, ForwardingMode};
 use lb_datapath::{ArpResponderDeadline, Datapath};
+use lb_findings::ReportedFinding;
 use lb_group::{
-    findings::ReportedFinding,
     member::{ForwardingFeature, ForwardingFeatures, MemberState},
     ownership::{self, Actions, ConflictProbe, Ownership},
 };
+use lb_health::CheckResult;
 use lb_linux::{
     announce::{self, Announcer},
     net::{Link, NetworkSnapshot},
@@ -59,7 +60,6 @@ use super::{
     outdated::Outdated,
     stop_signals::StopReason,
 };
-use crate::health::CheckResult;
 
 /// Time for which the BPF program of a standalone node keeps answering ARP and NDP without an
 /// agent. No other node would take over, so this is longer than an agent restart.

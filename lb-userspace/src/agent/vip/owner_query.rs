@@ -2,16 +2,14 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use lb_api::{AnnouncedVip, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus};
 use lb_common::AddressRoles;
 use lb_datapath::{Datapath, DatapathError};
 use lb_group::election::{self, MemberElectionState, NoVipOwnerReason};
 use lb_linux::announce::AnnounceState;
 
 use super::Vips;
-use crate::{
-    agent::local_node::LocalNode,
-    control::{AnnouncedVip, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus},
-};
+use crate::agent::local_node::LocalNode;
 
 impl Vips {
     /// Runs the election for one VIP and explains the result, for `naru owner`. The candidates are

@@ -7,11 +7,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_datapath::{Datapath, DatapathError};
-use lb_group::{
-    findings::{Finding, FindingId},
-    member::ForwardingFeature,
-    ownership::Actions,
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::{member::ForwardingFeature, ownership::Actions};
 
 use super::{Vips, advertisers::Advertisers, other_members::OtherMembers};
 use crate::agent::{local_node::LocalNode, stop_signals::StopReason};

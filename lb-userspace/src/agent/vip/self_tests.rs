@@ -9,7 +9,7 @@ use std::{
 use lb_common::{ForwardingMode, Protocol};
 use lb_compile::is_on_this_node;
 use lb_datapath::Datapath;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_model::{DesiredState, Endpoint, Service, TrafficPolicy};
 
 use super::{

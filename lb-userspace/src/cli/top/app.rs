@@ -6,10 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_api::ElectionReport;
+use lb_observe::dashboard::Dashboard;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
 use super::{poll::PollUpdate, view_table::ViewTable, views::View};
-use crate::{control::ElectionReport, observe::dashboard::Dashboard};
 
 /// The sort column and direction of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,6 +12,7 @@ use ratatui::{
 
 use super::{
     app::TopUiState,
+    headline::{format_alert_line, format_header_lines},
     view_table::{Severity, truncate_middle},
     views::View,
 };
@@ -101,10 +102,10 @@ fn header_text(app: &TopUiState, palette: Palette, now: Instant, width: u16) -> 
             .take(usize::from(width) - usize::from(too_long));
         visible.chain(too_long.then_some('…')).collect::<String>()
     };
-    let [agent, source, traffic] = app.displayed_dashboard.header_lines();
+    let [agent, source, traffic] = format_header_lines(&app.displayed_dashboard);
     let (alert, severity) = match (
         app.stale_data_warning(now),
-        app.displayed_dashboard.alert_line(),
+        format_alert_line(&app.displayed_dashboard),
     ) {
         (Some(warning), _) => (warning, Severity::Critical),
         (None, Some((alert, true))) => (alert, Severity::Critical),

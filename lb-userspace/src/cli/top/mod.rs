@@ -21,6 +21,7 @@ use std::{
 
 use anyhow::Context;
 use clap::{CommandFactory, error::ErrorKind};
+use lb_observe::dashboard::Dashboard;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use signal_hook::{
     consts::{SIGHUP, SIGINT, SIGTERM},
@@ -33,7 +34,6 @@ use self::{
     views::View,
 };
 use super::{Cli, table};
-use crate::observe::dashboard::Dashboard;
 
 /// Time to wait for a key press before checking for new data from the agent.
 const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -96,10 +96,10 @@ fn print_view_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
     let previous = Dashboard::new(poll::fetch_sample(run_dir)?, None);
     thread::sleep(args.interval);
     let dashboard = Dashboard::new(poll::fetch_sample(run_dir)?, Some(&previous));
-    for line in dashboard.header_lines() {
+    for line in headline::format_header_lines(&dashboard) {
         println!("{line}");
     }
-    if let Some((alert, _)) = dashboard.alert_line() {
+    if let Some((alert, _)) = headline::format_alert_line(&dashboard) {
         println!("{alert}");
     }
     println!();

@@ -7,14 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    cli::output::escape_controls_in_strings,
-    control::{
-        ElectionReport, Reply, Request,
-        client::{self, ClientError},
-    },
-    observe::dashboard::{AgentSample, Timestamped, UNEXPECTED_REPLY},
+use lb_api::{
+    ElectionReport, Reply, Request,
+    client::{self, ClientError},
 };
+use lb_observe::dashboard::{AgentSample, Timestamped, UNEXPECTED_REPLY};
+
+use crate::cli::output::escape_controls_in_strings;
 
 /// Minimum idle time between samples, as a multiple of the time that the last sample took. It
 /// limits `naru top` to a tenth of the agent's time, even with tens of thousands of services.

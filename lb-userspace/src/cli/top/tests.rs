@@ -5,6 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_api::ElectionReport;
+use lb_observe::dashboard::{AgentSample, Dashboard, Timestamped};
 use ratatui::{
     Terminal,
     backend::TestBackend,
@@ -17,10 +19,6 @@ use super::{
     draw::{Palette, draw_screen},
     poll::PollUpdate,
     views::View,
-};
-use crate::{
-    control::ElectionReport,
-    observe::dashboard::{AgentSample, Dashboard, Timestamped},
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,7 +3,7 @@
 
 use std::{cmp::Ordering, fmt, net::IpAddr};
 
-use crate::observe::dashboard::format::{format_duration, format_with_si_prefix};
+use lb_observe::dashboard::format::{format_duration, format_with_si_prefix};
 
 /// Width to which text columns may be truncated before optional columns are hidden instead.
 const PREFERRED_MIN_TEXT_WIDTH: usize = 19;

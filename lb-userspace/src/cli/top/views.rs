@@ -6,17 +6,15 @@ use std::{
 };
 
 use clap::ValueEnum;
+use lb_api::{Backend, ElectionReport, Service};
 use lb_common::verdict::PacketAction;
+use lb_observe::dashboard::{
+    Dashboard, TrafficRates, VipOwnership, service_key, service_vips, verdict_by_name,
+};
 use lb_source::flags::Vip;
 
 use super::view_table::{Cell, Column, Row, Severity, ViewTable};
-use crate::{
-    cli::{election_report, show},
-    control::{Backend, ElectionReport, Service},
-    observe::dashboard::{
-        Dashboard, TrafficRates, VipOwnership, service_key, service_vips, verdict_by_name,
-    },
-};
+use crate::cli::{election_report, show};
 
 /// A view of `naru top`, shown as one tab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -9,6 +9,7 @@ use std::{
 
 use chitchat::ChitchatId;
 use lb_compile::image::MapImage;
+use lb_gossip::{ExcludedNodes, simulated::SimulatedMember};
 use lb_group::{
     election::{MemberElectionState, VipGroup},
     floating::{LocalFacts, Peers, Standings},
@@ -17,10 +18,7 @@ use lb_group::{
 };
 use lb_model::{DesiredState, Mac, Node, ServiceName};
 
-use crate::{
-    connections::{self, ConnectionRules},
-    membership::{ExcludedNodes, simulated::SimulatedMember},
-};
+use crate::connections::{self, ConnectionRules};
 
 const INTERFACE: u32 = 2;
 /// The one address that is a floating address if the configuration has it.

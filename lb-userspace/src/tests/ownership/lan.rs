@@ -7,6 +7,7 @@ use std::{
 };
 
 use fastrand::Rng;
+use lb_gossip::simulated::Datagram;
 use lb_group::{
     floating::HOST_RESET_HOLD,
     ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies},
@@ -14,7 +15,6 @@ use lb_group::{
 use lb_model::{AddressOwnerChange, Mac};
 
 use super::agent::{Agent, Config, FLOATING_IP, node_address, node_mac, node_name};
-use crate::membership::simulated::Datagram;
 
 const PROBE_DURATION: Duration = Duration::from_millis(300);
 const POLL_DURATION: Duration = Duration::from_millis(400);

@@ -13,12 +13,12 @@ use std::{
 
 use lb_common::config::DEFAULT_SEED;
 use lb_compile::compile;
-use lb_datapath::{ArpResponderDeadline, AttachMode, Datapath, InterfaceAttachment};
+use lb_datapath::{ArpResponderDeadline, AttachMode, Datapath};
 use lb_linux::{
     announce::{self, AnnounceState, AnnounceStatus, Announcer, ArpNdpCountersByVip, SkipReason},
     net::{NetlinkClient, SnatConfig},
 };
-use lb_model::{DesiredState, InterfacesByVip, Mac};
+use lb_model::{DesiredState, InterfaceAttachment, InterfacesByVip, Mac};
 use naru_tests::{
     Netns, connect_with_veth,
     wire::{ArpFrame, ArpTap},

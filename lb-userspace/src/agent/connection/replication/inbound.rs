@@ -9,7 +9,7 @@ use std::{
 
 use lb_common::Addr;
 use lb_datapath::{DatapathError, Replica, ReplicaImporter, ServiceSnapshot, TcpResetSuppression};
-use lb_group::findings::Finding;
+use lb_findings::Finding;
 
 use super::{
     plan::{RESET_HOLD_PERIOD, ReplicationPlan},

@@ -26,7 +26,8 @@ use std::{
 use anyhow::Context;
 use lb_common::Addr;
 use lb_datapath::{Datapath, DatapathError, ServiceSnapshot};
-use lb_group::findings::Finding;
+use lb_findings::Finding;
+use lb_gossip::{PeerMessage, PeerSender};
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -38,7 +39,6 @@ use self::{
     inbound::InboundReplicas,
     worker::{Worker, WorkerInputs, lock_inbound},
 };
-use crate::membership::{PeerMessage, PeerSender};
 
 /// Maximum time that the agent spends writing peers' flow entries into the BPF maps before it announces
 /// a gained VIP. The replication thread writes the rest, and their connections lose packets until then.

@@ -11,7 +11,7 @@ use std::{
 
 use lb_common::Addr;
 use lb_datapath::Replica;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 
 use super::protocol::ReplicaUpdate;
 

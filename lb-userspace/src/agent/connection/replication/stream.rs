@@ -9,10 +9,10 @@ use std::{
 };
 
 use lb_datapath::Replica;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
+use lb_gossip::MAX_PEER_PAYLOAD_LEN;
 
 use super::protocol::{self, DatagramId, MAX_UPDATE_LEN};
-use crate::membership::MAX_PEER_PAYLOAD_LEN;
 
 /// Maximum number of unacknowledged datagrams.
 const WINDOW: usize = 32;

@@ -8,7 +8,8 @@ use std::{
 
 use lb_common::{Addr, FlowState, Frontend, Port, Tuple};
 use lb_datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
-use lb_group::findings::FindingId;
+use lb_findings::FindingId;
+use lb_gossip::MAX_PEER_PAYLOAD_LEN;
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
     store::ReplicaStore,
     stream::OutboundStream,
 };
-use crate::membership::MAX_PEER_PAYLOAD_LEN;
 
 const PEER: &str = "nuc01";
 const VIPS: [&str; 2] = ["192.168.56.11", "fd00::11"];

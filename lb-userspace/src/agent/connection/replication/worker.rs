@@ -9,7 +9,8 @@ use std::{
 use lb_datapath::{
     DatapathError, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter, ServiceSnapshot,
 };
-use lb_group::findings::Finding;
+use lb_findings::Finding;
+use lb_gossip::{PeerMessage, PeerSender};
 use tokio::{
     sync::{mpsc, watch},
     time::sleep,
@@ -21,7 +22,6 @@ use super::{
     protocol::{self, Datagram},
     stream::OutboundStream,
 };
-use crate::membership::{PeerMessage, PeerSender};
 
 /// Interval between scans of the flow table. A connection is replicated only once a scan has found it,
 /// so a failover can break the connections that are younger than this.

@@ -8,27 +8,23 @@ use std::{
 };
 
 use ipnet::IpNet;
+use lb_api::{AddressPoolReport, Service};
 use lb_common::ForwardingMode;
 use lb_compile::admission::Admission;
+use lb_findings::{Finding, FindingId, Symptom};
 use lb_group::{
     election::{self, VipGroup},
-    findings::{Finding, FindingId, Symptom},
-    ipam::{self, AddressAssignment, AllocatorIdentity, DhcpClientConfig},
     member::ForwardingFeature,
 };
+use lb_ipam::{AddressAssignment, AllocatorIdentity, DhcpClientConfig};
 use lb_model::{
     AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
     UnmetAnnounceSettings,
 };
 
-use crate::{
-    agent::{
-        Options,
-        local_node::{
-            peer::members::GossipState, source::ConfigSourceState, state_writer::StateStore,
-        },
-    },
-    control::{AddressPoolReport, Service},
+use crate::agent::{
+    Options,
+    local_node::{peer::members::GossipState, source::ConfigSourceState, state_writer::StateStore},
 };
 
 /// Time for which a Service may wait for an address before that is a trouble. The controller, another
@@ -139,7 +135,7 @@ impl AddressAssigner {
         }
         self.is_waiting_for_allocating_node = matches!(allocator, AllocatorIdentity::OtherNode(_));
         let mut assignment =
-            ipam::assign_pool_addresses(desired_with_network_facts, &merged_ledger, allocator);
+            lb_ipam::assign_pool_addresses(desired_with_network_facts, &merged_ledger, allocator);
         self.last_assignment_input = has_sole_allocator.then(|| {
             (
                 desired_with_network_facts.clone(),
@@ -176,7 +172,7 @@ impl AddressAssigner {
             // A failure is a finding, and does not keep the address from its Service.
             store.writer().wait_until_saved();
         }
-        self.dhcp_clients = ipam::required_dhcp_clients(&assignment);
+        self.dhcp_clients = lb_ipam::required_dhcp_clients(&assignment);
         self.latest_assignment = Some(assignment);
         self.admit_services();
     }
@@ -209,21 +205,22 @@ impl AddressAssigner {
         let Some(assignment) = &self.latest_assignment else {
             return findings;
         };
-        let report = |id, name: &LoadBalancerName, effect: &str, reason: &ipam::AllocationError| {
-            let finding = Finding::from_diagnosis(
-                id,
-                name,
-                reason
-                    .diagnose()
-                    .with_context(format_args!("{name}{effect}")),
-            );
-            match reason {
-                ipam::AllocationError::RejectedPool(_, error) => {
-                    finding.with_symptoms([Symptom::Error(error.cause.clone())])
+        let report =
+            |id, name: &LoadBalancerName, effect: &str, reason: &lb_ipam::AllocationError| {
+                let finding = Finding::from_diagnosis(
+                    id,
+                    name,
+                    reason
+                        .diagnose()
+                        .with_context(format_args!("{name}{effect}")),
+                );
+                match reason {
+                    lb_ipam::AllocationError::RejectedPool(_, error) => {
+                        finding.with_symptoms([Symptom::Error(error.cause.clone())])
+                    }
+                    _ => finding,
                 }
-                _ => finding,
-            }
-        };
+            };
         for (name, reason) in &assignment.errors {
             let finding = report(FindingId::NoAddress, name, " has no address", reason);
             findings.push(finding.with_grace_period(ASSIGNMENT_GRACE_PERIOD));

@@ -12,10 +12,8 @@ use std::{
     time::{Duration, Instant, UNIX_EPOCH},
 };
 
-use lb_group::{
-    findings::{Finding, FindingId},
-    ipam::{DhcpClientConfig, DhcpLease},
-};
+use lb_findings::{Finding, FindingId};
+use lb_ipam::{DhcpClientConfig, DhcpLease};
 use lb_linux::dhcp::{DhcpClient, DhcpError, ExchangeOutcome, LeaseGoal, LeaseGrant, LeaseTimers};
 use lb_model::{DesiredState, GrantedLease, derive_client_mac};
 use tokio::task::JoinSet;

@@ -9,9 +9,9 @@ use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_common::Addr;
 use lb_compile::image::MapImage;
-use lb_group::{
-    findings::Finding, ipam::GossipedAllocations, member::MemberState, ownership::Ownership,
-};
+use lb_findings::Finding;
+use lb_group::{member::MemberState, ownership::Ownership};
+use lb_ipam::GossipedAllocations;
 use lb_linux::net::NetworkSnapshot;
 use lb_model::{DesiredState, DynamicAddresses, InterfacePrefixes, LoadBalancerName};
 

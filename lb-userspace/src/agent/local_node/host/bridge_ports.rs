@@ -6,8 +6,9 @@ use std::{
     time::Instant,
 };
 
-use lb_datapath::{Datapath, TcMechanism};
+use lb_datapath::Datapath;
 use lb_linux::net::{self, NetlinkClient, NetworkSnapshot};
+use lb_model::TcMechanism;
 
 use super::pods::CLSACT_MIN_VETH_AGE;
 

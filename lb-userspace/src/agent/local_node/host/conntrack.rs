@@ -1,7 +1,7 @@
 //! Raises conntrack's limits, as kube-proxy would.
 
 use lb_datapath::Datapath;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net;
 use nix::sched::{CpuSet, sched_getaffinity};
 

@@ -25,7 +25,7 @@ use std::{
 
 use lb_common::AddressRoles;
 use lb_datapath::Datapath;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net::{
     Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind, is_local_endpoint,
 };

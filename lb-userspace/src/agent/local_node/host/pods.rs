@@ -12,11 +12,11 @@ use lb_common::{
     Family, PodVeth,
     internal::{self, LOOPBACK_IFINDEX},
 };
-use lb_datapath::{Datapath, DatapathError, TcMechanism};
+use lb_datapath::{Datapath, DatapathError};
 use lb_linux::net::{
     self, FrontendAliasRoute, Link, LinkKind, NetlinkClient, NetworkSnapshot, TcFilterQdisc,
 };
-use lb_model::Node;
+use lb_model::{Node, TcMechanism};
 
 use super::links::HostInterfaces;
 

@@ -15,7 +15,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::{
     announce::{HostProber, LocalSubnet},
     net::{self, Link, LinkKind, NetlinkClient, NetworkSnapshot},

@@ -16,9 +16,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_api::EventKind;
 use lb_common::ForwardingMode;
 use lb_datapath::{ArpResponderDeadline, Datapath};
-use lb_group::{findings::Finding, member::ForwardingFeature};
+use lb_findings::Finding;
+use lb_gossip::{ExcludedNodes, MembershipError, PeerMessage, PeerSender};
+use lb_group::member::ForwardingFeature;
 use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_model::{DesiredState, Frontend, NodeFacts};
 use tokio::sync::mpsc;
@@ -39,11 +42,7 @@ use super::{
     source::ConfigSourceState,
     state_writer::StateStore,
 };
-use crate::{
-    agent::{Options, events::EventLog, outdated::Outdated},
-    control::EventKind,
-    membership::{self, ExcludedNodes, MembershipError, PeerMessage, PeerSender},
-};
+use crate::agent::{Options, events::EventLog, outdated::Outdated};
 
 /// Everything that this node knows about the other nodes.
 pub(crate) struct Peers {
@@ -166,7 +165,7 @@ impl Peers {
     /// Starts gossip. Returns the channel for messages to and from single peers.
     pub(crate) async fn join_gossip(
         &mut self,
-        mut settings: membership::Options,
+        mut settings: lb_gossip::Options,
         source: &ConfigSourceState,
         host: &mut HostNetwork,
         arp_deadline: ArpResponderDeadline,

@@ -10,7 +10,7 @@ use std::{
 
 use lb_common::{FlowState, Protocol, hook_probe::HookProbeToken, tunnel};
 use lb_datapath::Datapath;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::{
     net::{self, RouteKind},
     peer_probe::PeerProbeSender,

@@ -6,10 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_group::{
-    findings::{Finding, FindingId},
-    member::{ForwardingFeature, ServiceDigest, ServiceDigests, digest_services},
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::member::{ForwardingFeature, ServiceDigest, ServiceDigests, digest_services};
 use lb_model::{DesiredState, Frontend, PersistentMap, Service, ServiceName};
 
 use super::members::GossipState;

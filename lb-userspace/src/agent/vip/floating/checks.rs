@@ -13,10 +13,9 @@ use std::{
     time::Instant,
 };
 
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
+use lb_health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 use lb_model::{DesiredState, Endpoint, FloatingAddressGroup, HealthCheck, Service, ServiceName};
-
-use crate::health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 
 /// The running checks of all floating groups, and their results.
 pub(crate) struct FloatingAddressHealthChecks {

@@ -23,10 +23,9 @@ use std::{
 };
 
 use lb_datapath::ArpResponderDeadline;
-use lb_group::{
-    findings::{Finding, FindingId},
-    floating::{LocalFacts, Peers, Standings},
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::floating::{LocalFacts, Peers, Standings};
+use lb_health::{CheckResult, HealthChecker};
 use lb_linux::net::{FloatingAddress, NetworkSnapshot};
 use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup, InterfacesByVip};
 use tokio::sync::mpsc;
@@ -36,12 +35,9 @@ use self::{
     checks::{FloatingAddressHealthChecks, GroupHealth},
     placement::InterfaceSelectionError,
 };
-use crate::{
-    agent::{
-        Options,
-        local_node::{host::links::HostInterfaces, peer::members::GossipState},
-    },
-    health::{CheckResult, HealthChecker},
+use crate::agent::{
+    Options,
+    local_node::{host::links::HostInterfaces, peer::members::GossipState},
 };
 
 /// This node's priority and eligibility in the election of a floating address's owner.

@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use lb_common::hook_probe::HookProbeToken;
-use lb_datapath::{Datapath, Direction, HookPosition, InterfaceAttachment};
-use lb_group::findings::{Finding, FindingId};
+use lb_datapath::{Datapath, Direction, HookPosition};
+use lb_findings::{Finding, FindingId};
 use lb_linux::{hook_probe::HookProbeSender, net::Link};
+use lb_model::InterfaceAttachment;
 
 use self::history::{HookCheckResult, HookDefect, HookHistory};
 use super::links::HostInterfaces;

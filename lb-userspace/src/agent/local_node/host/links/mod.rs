@@ -9,16 +9,13 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
-use lb_datapath::InterfaceAttachment;
-use lb_group::{
-    election::InterfaceSubnets,
-    findings::{Finding, FindingId},
-};
+use lb_findings::{Finding, FindingId};
+use lb_group::election::InterfaceSubnets;
 use lb_linux::{
     announce::InterfaceAnnounceSupport,
     net::{Link, NetworkSnapshot},
 };
-use lb_model::{NodeFacts, Snat};
+use lb_model::{InterfaceAttachment, NodeFacts, Snat};
 
 pub(crate) use self::attach::AttachFailure;
 use super::{

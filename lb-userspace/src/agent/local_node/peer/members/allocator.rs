@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use lb_group::{
-    ipam::{AllocationLedger, AllocatorIdentity, GossipedAllocations, PeerAllocations},
-    member::{Member, MembershipView},
-};
+use lb_group::member::{Member, MembershipView};
+use lb_ipam::{AllocationLedger, AllocatorIdentity, GossipedAllocations, PeerAllocations};
 
 use super::GossipState;
 use crate::agent::local_node::source::ConfigSourceState;

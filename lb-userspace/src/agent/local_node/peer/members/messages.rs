@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use lb_group::{
-    findings::{Finding, FindingId, ReportedFinding, Symptom},
-    member::MembershipView,
-};
+use lb_findings::{Finding, FindingId, ReportedFinding, Symptom};
+use lb_group::member::MembershipView;
 
 use super::GossipState;
 use crate::agent::local_node::source::ConfigSourceState;

@@ -11,20 +11,16 @@ use std::{
 };
 
 use lb_datapath::ArpResponderDeadline;
-use lb_group::{
-    ipam::PeerAllocations,
-    member::{ForwardingFeatures, Member, MemberState, MembershipView},
-};
+use lb_gossip::{ANNOUNCE_LEASE, Membership, MembershipError};
+use lb_group::member::{ForwardingFeatures, Member, MemberState, MembershipView};
+use lb_ipam::PeerAllocations;
 use lb_linux::{announce::LocalSubnet, net::NetworkSnapshot};
 use lb_source::ConfigSource;
 
-use crate::{
-    agent::{
-        Options,
-        local_node::persist::PersistedState,
-        options::gossip::{GossipOptions, KeyFileMetadata},
-    },
-    membership::{self, ANNOUNCE_LEASE, Membership, MembershipError},
+use crate::agent::{
+    Options,
+    local_node::persist::PersistedState,
+    options::gossip::{GossipOptions, KeyFileMetadata},
 };
 
 /// Time after fetching a membership view during which the agent may act on it, even if the gossip
@@ -104,7 +100,7 @@ impl GossipState {
     /// answers ARP and NDP. The node announces no VIP until it has discovered the live members.
     pub(crate) fn start_gossip(
         &mut self,
-        options: membership::Options,
+        options: lb_gossip::Options,
         arp_deadline: ArpResponderDeadline,
     ) -> anyhow::Result<()> {
         let address = options.gossip_address;

@@ -15,7 +15,7 @@ use std::{
 
 use lb_common::{Addr, Backend, ForwardingMode, Protocol};
 use lb_datapath::{ConnectionAttempt, Datapath, DatapathError};
-use lb_group::findings::Finding;
+use lb_findings::Finding;
 use lb_linux::net::nftables::PacketKind;
 use lb_model::{Frontend, Service, ServiceName};
 

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use lb_common::{Backend, ForwardingMode};
-use lb_group::findings::{Finding, FindingId, Symptom};
+use lb_findings::{Finding, FindingId, Symptom};
 use lb_model::ServiceName;
 
 use super::judge::{BackendFailure, FailureKind};

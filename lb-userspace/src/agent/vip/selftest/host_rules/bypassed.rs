@@ -14,7 +14,7 @@ use lb_common::{
     internal::{ALIAS_HOST_BITS, LOOPBACK_IFINDEX},
 };
 use lb_compile::is_on_this_node;
-use lb_group::findings::{Finding, FindingId};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net::nftables::{
     DroppingRule, EPHEMERAL_PORT, FilterStage, FilterTracer, PacketKind, TracedPacket,
 };

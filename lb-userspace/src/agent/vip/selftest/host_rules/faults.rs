@@ -6,7 +6,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_group::findings::{Finding, FindingId, Symptom};
+use lb_findings::{Finding, FindingId, Symptom};
 use lb_linux::net::{
     RouteKind, look_up_packet_route,
     nftables::{DroppingRule, FilterTrace, FilterTracer, PacketKind, TracedPacket},

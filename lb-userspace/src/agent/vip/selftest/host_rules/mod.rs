@@ -15,7 +15,7 @@ use std::{
 };
 
 use lb_common::{BackendId, Protocol, internal::frontend_alias_prefix};
-use lb_group::findings::Finding;
+use lb_findings::Finding;
 use lb_linux::net::nftables::{EPHEMERAL_PORT, FilterTracer, PacketKind};
 use lb_model::ServiceName;
 use lb_source::ConfigSource;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lb_datapath::read_legacy_tables;
-use lb_group::findings::Finding;
+use lb_findings::Finding;
 use lb_linux::net::{
     NetlinkClient,
     nftables::{self, FilterTracer},

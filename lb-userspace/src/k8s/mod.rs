@@ -1,4 +1,0 @@
-//! Writes to the Kubernetes API: status objects, events, and the classification of errors.
-
-pub(crate) mod errors;
-pub mod status;
