@@ -1,17 +1,40 @@
-//! Naru's userspace: the agent, the controller and the command line.
+//! The agent and the command line. Each folder is a component of the agent, and may use only those that stand
+//! before it here. ARCHITECTURE.md follows a change through them.
 //!
-//! Data flows in one direction, as drawn in ARCHITECTURE.md. Configuration sources yield the
-//! desired state, which is compiled into the intended contents of the BPF maps (the map image) and
-//! then written to the kernel. Only [`lb_datapath`] accesses BPF.
-#![deny(unsafe_code)]
+//! This crate joins the others to the host. A decision that needs no I/O belongs into one of those if it can.
+#![forbid(unsafe_code)]
+
+pub mod build_info;
+
+mod runtime;
+
+mod kube_proxy;
+
+mod options;
+
+mod state;
+
+mod host;
+
+mod peers;
+
+mod addresses;
+
+mod forwarding;
+
+mod diagnosis;
+
+mod vips;
+
+mod connections;
+
+mod report;
 
 pub mod agent;
-pub mod build_info;
+
+mod cluster_setup;
+
 pub mod cli;
-mod connections;
-mod install;
-pub mod kube_proxy;
-mod log_writer;
 
 #[cfg(test)]
 mod tests {

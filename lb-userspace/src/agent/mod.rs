@@ -5,17 +5,9 @@
 //! background, the gossip thread renews the deadline until which the BPF program answers ARP and
 //! NDP, and a sweeper removes expired entries from the flow table.
 
-mod connection;
-mod events;
-mod local_node;
-mod monitor;
-mod options;
-mod outdated;
 mod requests;
 mod startup;
 mod state;
-mod stop_signals;
-mod vip;
 
 use std::{
     sync::Arc,
@@ -43,31 +35,21 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 
-pub use self::{
-    connection::replication::protocol as replication_protocol,
-    local_node::persist::DEFAULT_STATE_DIR,
-    options::{
-        Options, StaggerAttach,
-        default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
-        gossip::GossipOptions,
-        interfaces::InterfaceSelector,
-    },
-};
-pub(crate) use self::{
-    local_node::host::own_name::describe_own_host,
-    vip::selftest::host_rules::preview::preview_bypassed_rules,
-};
 use self::{
-    local_node::{LocalNode, health::BackendHealth, state_writer::StateStore},
-    outdated::Outdated,
     startup::{flow_table, preflight},
     state::AgentState,
-    stop_signals::StopSignals,
-    vip::{
+};
+pub use crate::connections::replication::protocol as replication_protocol;
+use crate::{
+    forwarding::{LocalNode, health::BackendHealth},
+    runtime::{outdated::Outdated, stop_signals::StopSignals},
+    state::state_writer::StateStore,
+    vips::{
         VipEvent,
         floating::{AddressInstaller, FloatingAddresses},
     },
 };
+use crate::{host::own_name::describe_own_host, options::Options};
 
 /// Interval between sweeps that remove expired entries from the flow table.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
@@ -87,7 +69,7 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Fails if the agent cannot start: missing privileges, an unsupported kernel, unusable interfaces,
 /// or an invalid source when no previous agent has left a configuration in the maps. Most later
 /// errors are only logged and shown in `naru status`.
-pub async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<()> {
+pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<()> {
     let mut stop_signals = StopSignals::register()?;
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     let pin_lifetime = lb_datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;

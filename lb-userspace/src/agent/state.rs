@@ -12,17 +12,14 @@ use lb_linux::{announce::Announcer, net::NetworkSnapshot};
 use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
 
-use super::{
-    connection::{self, Connections},
-    events::EventLog,
-    local_node::{INHERITED_CONFIG_DESCRIPTION, LocalNode},
-    monitor::Monitor,
-    outdated::Outdated,
-    startup::preflight::invalid_configuration_error,
-    stop_signals::StopReason,
-    vip::{Vips, floating::FloatingAddresses},
+use super::startup::preflight::invalid_configuration_error;
+use crate::{
+    connections::{self, Connections, rules::Event},
+    forwarding::{INHERITED_CONFIG_DESCRIPTION, LocalNode},
+    report::Monitor,
+    runtime::{event_log::EventLog, outdated::Outdated, stop_signals::StopReason},
+    vips::{Vips, floating::FloatingAddresses},
 };
-use crate::connections::Event;
 
 /// Time for which reconciles must keep failing before that is a trouble.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -118,7 +115,7 @@ impl AgentState {
             }
             written => written?,
         }
-        connection::suppress_resets_at_startup(&self.node, &self.vips, &self.datapath)?;
+        connections::suppress_resets_at_startup(&self.node, &self.vips, &self.datapath)?;
         self.node
             .attach_programs_at_startup(&snapshot, &mut self.datapath)
             .await?;

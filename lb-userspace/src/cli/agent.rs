@@ -25,8 +25,11 @@ use lb_source::{
 };
 
 use super::{api_server, dirs::AgentDirs, heading, in_cluster};
-use crate::agent::{
-    DEFAULT_CONFIG_DIR, DefaultFiles, GossipOptions, InterfaceSelector, Options, StaggerAttach,
+use crate::options::{
+    Options, StaggerAttach,
+    default_files::{DEFAULT_CONFIG_DIR, DefaultFiles},
+    gossip::GossipOptions,
+    interfaces::InterfaceSelector,
 };
 
 const USAGE: &str = "\

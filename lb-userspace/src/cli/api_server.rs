@@ -13,7 +13,7 @@ use nix::ifaddrs::getifaddrs;
 
 use crate::{
     build_info,
-    install::api_server::{ApiServerManifest, Distribution},
+    cluster_setup::api_server::{ApiServerManifest, Distribution},
 };
 
 const DEFAULT_PORT: u16 = 6443;

@@ -12,7 +12,9 @@ use super::check_details::{
     describe_bgp_peer, describe_floating_group, describe_service, format_community,
     join_with_commas,
 };
-use crate::agent::{describe_own_host, preview_bypassed_rules};
+use crate::{
+    diagnosis::host_rules::preview::preview_bypassed_rules, host::own_name::describe_own_host,
+};
 
 /// The result of validating a configuration source with `naru check`.
 #[derive(Clone, Debug)]

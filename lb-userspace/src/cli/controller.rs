@@ -7,7 +7,7 @@ use lb_kube::controller::{self, Options};
 use lb_source::{cluster::KubeSource, metallb};
 use tokio::{sync::Notify, time::timeout};
 
-use crate::install::{crds, pool};
+use crate::cluster_setup::{crds, pool};
 
 /// The time for which the controller waits for the pool of `--addresses`. After a reinstallation, Services
 /// still have addresses from that pool, and would get others without it.

@@ -6,7 +6,7 @@ use lb_api::DEFAULT_RUN_DIR;
 use lb_datapath::DEFAULT_PIN_DIR;
 
 use super::heading;
-use crate::agent::DEFAULT_STATE_DIR;
+use crate::state::persist::DEFAULT_STATE_DIR;
 
 /// The agent's state, run and BPF pin directories.
 #[derive(Debug, clap::Args)]

@@ -11,9 +11,10 @@ use lb_source::ConfigSource;
 
 use super::heading;
 use crate::{
-    agent::{self, Options},
-    install::{ObjectName, gossip_key, removal::UninstallWatcher},
+    agent,
+    cluster_setup::{ObjectName, gossip_key, removal::UninstallWatcher},
     kube_proxy::{self, HEALTHZ_PORT},
+    options::Options,
 };
 
 #[derive(Clone, Debug, clap::Args)]

@@ -49,7 +49,7 @@ pub use self::complete::print_shell_completions_if_requested;
 use self::remote::Scope;
 use crate::{
     build_info,
-    log_writer::{self, LogWriter},
+    runtime::log_writer::{self, LogWriter},
 };
 
 /// Default log filter. It silences the kube crates' messages about each failed attempt, because the

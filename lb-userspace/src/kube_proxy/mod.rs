@@ -81,7 +81,7 @@ type ChainQuery = fn(&str, &str) -> io::Result<bool>;
 
 /// The agent's channels to the task that decides whether Naru replaces kube-proxy on this node.
 #[derive(Clone, Debug)]
-pub struct ServiceProxyHandle {
+pub(crate) struct ServiceProxyHandle {
     /// The currently active service proxy, updated whenever the detection runs.
     pub status: watch::Receiver<ServiceProxyStatus>,
     /// The addresses on which `/healthz` is served while Naru replaces kube-proxy.

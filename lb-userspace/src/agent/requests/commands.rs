@@ -9,7 +9,7 @@ use lb_group::{
 };
 
 use super::ReadyOrDeferredReply;
-use crate::agent::{outdated::Outdated, state::AgentState};
+use crate::{agent::state::AgentState, runtime::outdated::Outdated};
 
 /// The other nodes' part in a drain.
 #[derive(Default)]

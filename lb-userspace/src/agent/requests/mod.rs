@@ -10,7 +10,8 @@ use lb_api::{Reply, Request};
 use lb_common::{Addr, Port};
 use tokio::{sync::oneshot, task::spawn_blocking};
 
-use super::{outdated::Outdated, state::AgentState};
+use super::state::AgentState;
+use crate::runtime::outdated::Outdated;
 
 /// The reply to a control request, or a closure that computes it and is too slow for the event loop.
 enum ReadyOrDeferredReply {

@@ -8,7 +8,7 @@ use lb_datapath::MapGroup;
 use lb_findings::{Finding, FindingId};
 
 use super::cgroup_limits::CgroupLimits;
-use crate::agent::Options;
+use crate::options::Options;
 
 const MIB: u64 = 1 << 20;
 /// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.

@@ -8,9 +8,9 @@ use lb_source::{LoadResult, RejectedSource};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use tokio::net::TcpListener;
 
-use crate::agent::{
-    Options,
-    local_node::host::{attach_mode::HookPolicy, attach_turns::XdpAttachTimeSlot, discovery},
+use crate::{
+    host::{attach_mode::HookPolicy, attach_turns::XdpAttachTimeSlot, discovery},
+    options::Options,
 };
 
 /// The listeners and gossip settings that the preflight checks have prepared for the agent.

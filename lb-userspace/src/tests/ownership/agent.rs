@@ -18,7 +18,7 @@ use lb_group::{
 };
 use lb_model::{DesiredState, Mac, Node, ServiceName};
 
-use crate::connections::{self, ConnectionRules};
+use crate::connections::rules::{self, ConnectionRules};
 
 const INTERFACE: u32 = 2;
 /// The one address that is a floating address if the configuration has it.
@@ -255,7 +255,7 @@ impl Agent {
             .record_whether_tick_received_packets(true);
         self.excluded_nodes
             .update_from_membership_view(&self.view, true, now);
-        let inputs = connections::Inputs {
+        let inputs = rules::Inputs {
             desired: &DesiredState::default(),
             maps: &MapImage::default(),
             ownership: &self.ownership,
@@ -274,8 +274,7 @@ impl Agent {
             )
         };
         let before = list_dead(&self.connection_rules);
-        self.connection_rules
-            .step(&inputs, connections::Event::Tick, now);
+        self.connection_rules.step(&inputs, rules::Event::Tick, now);
         &list_dead(&self.connection_rules) - &before
     }
 

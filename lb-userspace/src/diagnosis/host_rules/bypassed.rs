@@ -1,0 +1,268 @@
+//! Finds the host's filter rules that do not work as they would without Naru.
+//!
+//! Naru translates a client's packet before netfilter, and sends it to another machine past netfilter. No rule
+//! therefore sees the frontend, and none sees the clients of other machines.
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr, UdpSocket},
+};
+
+use ipnet::IpNet;
+use lb_common::{
+    ForwardingMode, Protocol,
+    internal::{ALIAS_HOST_BITS, LOOPBACK_IFINDEX},
+};
+use lb_compile::is_on_this_node;
+use lb_findings::{Finding, FindingId};
+use lb_linux::net::nftables::{
+    DroppingRule, EPHEMERAL_PORT, FilterStage, FilterTracer, PacketKind, TracedPacket,
+};
+use lb_model::{DesiredState, Frontend, NodeFacts, ServiceName, TrafficPolicy};
+
+use super::paths::{Host, lacks_forwarding};
+use crate::diagnosis::probes::resolve_server;
+
+/// The number of networks that are traced to find the accepted ones. Halving them never decides a set or a rate limit.
+const MAX_TRACES_PER_OFFER: usize = 1024;
+
+/// A frontend that Naru forwards, with one backend that it reaches through the host's stack and one that it
+/// reaches past it.
+#[derive(PartialEq)]
+pub(super) struct ForwardedFrontend {
+    pub(super) service: ServiceName,
+    pub(super) frontend: Frontend,
+    pub(super) source_ranges: Vec<IpNet>,
+    pub(super) local_backend: Option<SocketAddr>,
+    pub(super) remote_backend: Option<SocketAddr>,
+}
+
+/// Returns the frontends whose packets Naru forwards. A wildcard stands at each of the host's addresses.
+pub(super) fn list_forwarded_frontends(
+    desired: &DesiredState,
+    facts: &NodeFacts,
+) -> Vec<ForwardedFrontend> {
+    let mut frontends = Vec::new();
+    for (name, service) in desired
+        .services
+        .iter()
+        .filter(|(_, service)| !service.is_announced_only)
+    {
+        let is_dnat = service.has_external_servers_without_snat
+            && service.remote_forwarding_mode != ForwardingMode::Dsr;
+        let of_wildcards = service.list_wildcards().flat_map(|wildcard| {
+            let addresses = facts
+                .client_facing_addresses
+                .iter()
+                .filter(move |ip| ip.is_ipv4() == wildcard.addr.is_ipv4());
+            addresses.map(move |ip| wildcard.ports().to_frontend_at(*ip))
+        });
+        for frontend in service
+            .load_balancer_and_external_ip_frontends()
+            .copied()
+            .chain(of_wildcards)
+        {
+            let find_backend = |is_local: bool| {
+                let (&found, _) = service.endpoints.iter().find(|&(&addr, endpoint)| {
+                    let passes_stack = is_on_this_node(addr, endpoint, facts)
+                        || is_dnat && endpoint.node.is_none();
+                    addr.is_ipv4() == frontend.addr.is_ipv4()
+                        && endpoint.is_usable()
+                        && passes_stack == is_local
+                })?;
+                Some(resolve_server(found, frontend.addr.port()))
+            };
+            frontends.push(ForwardedFrontend {
+                service: name.clone(),
+                frontend,
+                source_ranges: service.source_ranges.clone(),
+                local_backend: find_backend(true),
+                remote_backend: find_backend(false)
+                    .filter(|_| service.external_policy == TrafficPolicy::Cluster),
+            });
+        }
+    }
+    frontends
+}
+
+/// Gives `finding` the source ranges that admit the same clients as the host's rules do for `packet`.
+pub(super) fn offer_source_ranges(
+    finding: Finding,
+    packet: &TracedPacket,
+    tracer: &mut FilterTracer,
+) -> io::Result<Finding> {
+    let (mut undecided, mut accepted) =
+        (vec![cover_family_of(packet.destination.ip())], Vec::new());
+    for _ in 0..MAX_TRACES_PER_OFFER {
+        let Some(sources) = undecided.pop() else {
+            break;
+        };
+        let trace = tracer.trace_packet(&TracedPacket {
+            sources,
+            ..packet.clone()
+        })?;
+        match (trace.possible_drop, trace.certain_drop) {
+            (None, _) => accepted.push(sources),
+            (Some(_), None) => undecided.extend(
+                sources
+                    .subnets(sources.prefix_len() + 1)
+                    .into_iter()
+                    .flatten(),
+            ),
+            (Some(_), Some(_)) => {}
+        }
+    }
+    if !undecided.is_empty() || accepted.is_empty() {
+        return Ok(finding);
+    }
+    let ranges = Vec::from_iter(
+        IpNet::aggregate(&accepted)
+            .iter()
+            .map(|range| format!("\"{range}\"")),
+    );
+    Ok(finding.with_remedy(format!(
+        "to admit the same clients, give the service `source_ranges: [{}]`",
+        ranges.join(", ")
+    )))
+}
+
+impl ForwardedFrontend {
+    /// Returns a finding if a chain would filter the clients on an interface differently without Naru, and
+    /// the packet that it would see then.
+    pub(super) fn report_bypassed_chain(
+        &self,
+        host: &Host,
+        ingress: u32,
+        faces_clients: bool,
+        tracer: &mut FilterTracer,
+    ) -> io::Result<Option<(Finding, TracedPacket)>> {
+        let Self {
+            service, frontend, ..
+        } = self;
+        let anywhere = cover_family_of(frontend.addr.ip());
+        let ranges = self
+            .source_ranges
+            .iter()
+            .copied()
+            .filter(|range| anywhere.contains(range));
+        for sources in ranges.chain(self.source_ranges.is_empty().then_some(anywhere)) {
+            let to_listener = host.build_packet_to_listener(ingress, sources, frontend);
+            // The rules of FORWARD for a VPN or a guest bridge mostly check that the source is one of its own.
+            let backend = self
+                .remote_backend
+                .or(self.local_backend)
+                .filter(|backend| faces_clients && !backend.ip().is_loopback());
+            let translated =
+                backend.map(|backend| host.translate_like_kube_proxy(&to_listener, backend));
+            let translated = translated
+                .transpose()?
+                .filter(|packet| !(host.is_plain && lacks_forwarding(packet)));
+            for without_naru in host
+                .is_plain
+                .then_some(to_listener)
+                .iter()
+                .chain(&translated)
+            {
+                if let Some((rule, effect)) =
+                    self.compare_with_real_path(without_naru, host, tracer)?
+                {
+                    let interface = host.name_interface(ingress).name;
+                    let cause = format!(
+                        "{rule} drops clients of {frontend} ({service}) on {interface}, {effect}"
+                    );
+                    let finding = Finding::new(FindingId::FilterBypassed, rule.chain, cause);
+                    return Ok(Some((finding, without_naru.clone())));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns a rule that has another effect with Naru than on the packet `without_naru`, and the difference.
+    fn compare_with_real_path(
+        &self,
+        without_naru: &TracedPacket,
+        host: &Host,
+        tracer: &mut FilterTracer,
+    ) -> io::Result<Option<(DroppingRule, &'static str)>> {
+        let expected = tracer.trace_packet(without_naru)?;
+        let mut passed_by = expected
+            .possible_drop
+            .as_ref()
+            .filter(|_| self.remote_backend.is_some());
+        if let Some(destination) = self.local_backend {
+            let egress = host.look_up_egress(destination.ip())?;
+            let real = tracer.trace_packet(&TracedPacket {
+                egress,
+                destination,
+                dnat_to: None,
+                ..without_naru.clone()
+            })?;
+            let is_early = |rule: &DroppingRule| rule.stage == FilterStage::BeforeDnat;
+            let early_drop = real.possible_drop.as_ref().filter(|rule| is_early(rule));
+            if let Some(rule) =
+                early_drop.filter(|rule| expected.has_matched_more_than(&real, &rule.chain))
+            {
+                let effect = "and the rules for that address do not apply: in PREROUTING, Naru has already \
+                              translated it to a backend's";
+                return Ok(Some((rule.clone(), effect)));
+            }
+            // A rule for the backend alone may mirror one for the frontend. After DNAT, all see the same packet.
+            passed_by = passed_by.or(match without_naru.dnat_to {
+                None => expected
+                    .find_drop_missing_in(&real)
+                    .filter(|_| real.find_drop_missing_in(&expected).is_none()),
+                Some(_) => expected
+                    .possible_drop
+                    .as_ref()
+                    .filter(|rule| is_early(rule) && early_drop.is_none()),
+            });
+        }
+        Ok(passed_by.map(|rule| {
+            let effect = match rule.stage {
+                FilterStage::BeforeDnat => "but Naru forwards them before netfilter's PREROUTING, so they get in",
+                FilterStage::Input => "but Naru forwards them before netfilter's INPUT, so they get in",
+                _ => "but Naru forwards them to other machines past netfilter's FORWARD, so they get in",
+            };
+            (rule.clone(), effect)
+        }))
+    }
+}
+
+/// Returns a finding if the host's firewall drops the packets to `alias`. The rules only show that it may, so
+/// a datagram decides. The first address of the aliases stands for no service.
+pub(super) fn report_dropped_alias(
+    alias: SocketAddr,
+    host: &Host,
+    tracer: &mut FilterTracer,
+) -> io::Result<Option<Finding>> {
+    let sources = cover_family_of(alias.ip());
+    let packet = TracedPacket {
+        ingress: None,
+        egress: Some(host.name_interface(LOOPBACK_IFINDEX)),
+        sources,
+        source_port: EPHEMERAL_PORT,
+        destination: alias,
+        dnat_to: None,
+        protocol: Protocol::Udp,
+        kind: PacketKind::First,
+    };
+    let Some(rule) = tracer.trace_packet(&packet)?.possible_drop else {
+        return Ok(None);
+    };
+    let prefix_len = u32::from(sources.max_prefix_len()) - u32::from(ALIAS_HOST_BITS);
+    let sent = UdpSocket::bind((sources.addr(), 0))?.send_to(&[], alias);
+    let is_dropped = sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    Ok(is_dropped.then(|| {
+        let network = format!("{}/{prefix_len}", alias.ip());
+        let cause = format!(
+            "this host's processes reach no UDP service on port {}: Naru gives their packets an alias in {network}, which {rule} drops",
+            alias.port()
+        );
+        Finding::new(FindingId::AliasesDropped, &network, cause).with_remedy(format!("let the firewall accept outgoing packets to {network}"))
+    }))
+}
+
+fn cover_family_of(ip: IpAddr) -> IpNet {
+    IpNet::new_assert(ip, 0).trunc()
+}

@@ -1,0 +1,170 @@
+//! Describes the other nodes in the log and in findings.
+
+use std::time::Duration;
+
+use lb_findings::{Finding, FindingId, ReportedFinding, Symptom};
+use lb_group::member::MembershipView;
+
+use super::GossipState;
+use crate::state::source::ConfigSourceState;
+
+/// Time after this agent's start from which a node that was never heard is reported. The hosts of a
+/// group rarely start at the same moment.
+const UNHEARD_NODE_REPORT_DELAY: Duration = Duration::from_secs(20);
+
+impl GossipState {
+    /// Logs how the other nodes' gossip membership has changed since `previous_view`. Returns the node
+    /// name and a short description of each change.
+    pub(crate) fn log_membership_changes(
+        &self,
+        previous_view: &MembershipView,
+    ) -> Vec<(String, &'static str)> {
+        let (view, mut changes) = (&self.membership_view, Vec::new());
+        for (name, member) in self.other_members() {
+            // An agent can restart before this node has missed it.
+            let previous = previous_view.members.get(name);
+            if previous.is_none_or(|previous| previous.generation != member.generation) {
+                tracing::info!("node {name} has joined");
+                changes.push((name.clone(), "has joined"));
+            }
+        }
+        for name in view.down_since_by_node.keys() {
+            if !previous_view.down_since_by_node.contains_key(name) {
+                tracing::warn!(
+                    "node {name} has disappeared: its backends take no new flows, unless they are a service's last"
+                );
+                changes.push((name.clone(), "is down"));
+            }
+        }
+        for name in view.failed_members_with_live_kernel() {
+            if !previous_view
+                .failed_members_with_live_kernel()
+                .any(|silent| silent == name)
+            {
+                changes.push((name.clone(), "is up, but its agent does not answer"));
+            }
+        }
+        for name in previous_view.members.keys() {
+            if !view.members.contains_key(name) && !view.failed_members.contains(name) {
+                tracing::info!("node {name} has left");
+                changes.push((name.clone(), "has left"));
+            }
+        }
+        changes
+    }
+
+    /// Returns the findings that the other members gossip.
+    pub(crate) fn list_findings_of_peers(&self) -> impl Iterator<Item = &ReportedFinding> {
+        self.other_members()
+            .flat_map(|(_, member)| &member.state.findings)
+    }
+
+    /// Returns the findings about gossip and about the other nodes.
+    pub(crate) fn list_findings(&self, source_state: &ConfigSourceState) -> Vec<Finding> {
+        let (view, mut findings) = (&self.membership_view, Vec::new());
+        for name in &view.failed_members {
+            let report = |cause| Finding::new(FindingId::NodeLost, name, cause);
+            findings.push(match self.is_node_down(name) {
+                true => report(format!("node {name} does not answer")),
+                false => report(format!(
+                    "the agent on node {name} does not answer, but the node is up and its backends stay in use"
+                ))
+                .with_remedy("check that agent, and that UDP on the gossip port passes between the nodes"),
+            });
+        }
+        if self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY {
+            for node in self.list_nodes_never_heard_from(source_state) {
+                let cause = format!("node {node} has never been heard");
+                findings.push(
+                    Finding::new(FindingId::NodeNeverHeard, &node, cause)
+                        .with_symptoms([Symptom::NodeUnheard(node.clone())]),
+                );
+            }
+        }
+        if let Some(namesake) = view.host_with_same_node_name {
+            let (ip, name) = (namesake.address.ip(), &self.node_name);
+            let standby = if namesake.has_precedence {
+                "this host"
+            } else {
+                "that host"
+            };
+            let cause = format!("{ip} also uses the name {name}, so {standby} announces nothing");
+            findings.push(Finding::about_this_node(
+                FindingId::DuplicateNodeName,
+                cause,
+            ));
+        }
+        if let Some(error) = &self.key_reload_error {
+            let message = format!("gossip continues with the previous keys: {error}");
+            findings.push(Finding::from_error(
+                FindingId::GossipKeyInvalid,
+                &self.node_name,
+                message,
+            ));
+        }
+        findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use lb_model::{DesiredState, Node};
+    use lb_source::ConfigSource;
+
+    use super::*;
+
+    /// Builds the state of `nuc01`, which has just started and has found no peer.
+    fn build_isolated_state() -> GossipState {
+        let membership_view = MembershipView {
+            converged: true,
+            ..MembershipView::default()
+        };
+        GossipState {
+            node_name: "nuc01".to_owned(),
+            options: None,
+            kubernetes_assigns_addresses: false,
+            has_started_without_peers: false,
+            agent_started_at: Instant::now(),
+            membership: None,
+            membership_view,
+            view_fetched_at: Instant::now(),
+            known_peers: Default::default(),
+            other_heard_addresses: Default::default(),
+            peer_features: Default::default(),
+            gossip_address_at_start: None,
+            key_file_metadata: Default::default(),
+            key_reload_error: None,
+            peer_address_allocations: Default::default(),
+            is_restarting: false,
+            is_shutting_down: false,
+        }
+    }
+
+    #[test]
+    fn a_configured_node_is_named_from_20_s_after_the_start_until_it_is_heard() {
+        let mut source = ConfigSourceState::new(&ConfigSource::Config("naru.yaml".into()));
+        let nodes = ["nuc01", "nuc02"].map(|name| (name.to_owned(), Node::default()));
+        source.desired_with_network_facts = Some(DesiredState {
+            nodes: nodes.into_iter().collect(),
+            ..DesiredState::default()
+        });
+        let mut gossip = build_isolated_state();
+        assert_eq!(gossip.list_findings(&source), []);
+
+        gossip.agent_started_at -= Duration::from_secs(20);
+        let findings = gossip.list_findings(&source);
+        let found = findings
+            .iter()
+            .map(|finding| (finding.id(), finding.subject()));
+        assert_eq!(
+            Vec::from_iter(found),
+            [(FindingId::NodeNeverHeard, Some("nuc02"))]
+        );
+
+        let address = ([192, 168, 56, 102], 7947).into();
+        gossip.known_peers.insert("nuc02".to_owned(), address);
+        assert_eq!(gossip.list_findings(&source), []);
+    }
+}

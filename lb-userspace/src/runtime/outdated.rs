@@ -1,0 +1,66 @@
+//! The stages of a reconcile that an event has made out of date.
+
+pub(crate) use std::ops::{BitOr, BitOrAssign};
+
+/// The result of an event's handler. A stage's results are inputs of the later ones, so new addresses
+/// imply new maps, and new maps imply new announcements.
+#[must_use]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Outdated {
+    pub(crate) addresses: bool,
+    pub(crate) maps: bool,
+    /// Whether the announcements must not wait for the maps, because clients wait for a failover.
+    pub(crate) announcements: bool,
+    /// Whether the announcements must not even wait for the assignment of addresses, which may wait for
+    /// the disk.
+    pub(crate) claims: bool,
+}
+
+impl Outdated {
+    pub(crate) const NOTHING: Self = Self {
+        addresses: false,
+        maps: false,
+        announcements: false,
+        claims: false,
+    };
+    pub(crate) const ADDRESSES: Self = Self {
+        addresses: true,
+        ..Self::NOTHING
+    };
+    pub(crate) const MAPS: Self = Self {
+        maps: true,
+        ..Self::NOTHING
+    };
+    pub(crate) const ANNOUNCEMENTS: Self = Self {
+        announcements: true,
+        ..Self::NOTHING
+    };
+    pub(crate) const CLAIMS: Self = Self {
+        claims: true,
+        ..Self::NOTHING
+    };
+
+    /// Returns these stages if `condition` holds, and else none.
+    pub(crate) const fn when(self, condition: bool) -> Self {
+        if condition { self } else { Self::NOTHING }
+    }
+}
+
+impl BitOr for Outdated {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self {
+            addresses: self.addresses || other.addresses,
+            maps: self.maps || other.maps,
+            announcements: self.announcements || other.announcements,
+            claims: self.claims || other.claims,
+        }
+    }
+}
+
+impl BitOrAssign for Outdated {
+    fn bitor_assign(&mut self, other: Self) {
+        *self = *self | other;
+    }
+}

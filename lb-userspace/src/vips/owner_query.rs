@@ -1,0 +1,200 @@
+//! Answers the CLI's questions about the owners of addresses.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use lb_api::{AnnouncedVip, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus};
+use lb_common::AddressRoles;
+use lb_datapath::{Datapath, DatapathError};
+use lb_group::election::{self, MemberElectionState, NoVipOwnerReason};
+use lb_linux::announce::AnnounceState;
+
+use super::Vips;
+use crate::forwarding::LocalNode;
+
+impl Vips {
+    /// Runs the election for one VIP and explains the result, for `naru owner`. The candidates are
+    /// the given `nodes`, or the live members if `nodes` is `None`.
+    pub(crate) fn explain_vip_owner(
+        &self,
+        node: &LocalNode,
+        datapath: &Datapath,
+        ip: IpAddr,
+        nodes: Option<&[String]>,
+    ) -> ElectionReport {
+        let live_members = self
+            .ownership
+            .list_election_states(&node.peers.gossip().membership_view);
+        let members: BTreeMap<String, MemberElectionState> = match nodes {
+            None => live_members,
+            Some(nodes) => {
+                let status_of = |name: &String| live_members.get(name).cloned().unwrap_or_default();
+                nodes
+                    .iter()
+                    .map(|name| (name.clone(), status_of(name)))
+                    .collect()
+            }
+        };
+        let desired = node.addresses.desired();
+        let mut groups = desired.map(election::vip_groups).unwrap_or_default();
+        let electable = self.list_electable(&node.applied, datapath);
+        self.add_groups_for_vips_left_by_previous_agent(node, &mut groups, electable.iter());
+        let group = groups.remove(&ip);
+        let context = self
+            .ownership
+            .settings
+            .build_election_context(&members, desired);
+        let mut owner = match &group {
+            Some(group) => {
+                let mut outcome = election::elect_vip_owner(group, &context);
+                let mut bgp_advertisements = desired
+                    .iter()
+                    .flat_map(|desired| desired.bgp_advertisements_for(ip));
+                if outcome.winner == Err(NoVipOwnerReason::NotAdvertised)
+                    && bgp_advertisements.next().is_some()
+                {
+                    outcome.winner = Err(NoVipOwnerReason::BgpOnly);
+                }
+                if node
+                    .source
+                    .nodes()
+                    .any(|(_, object)| object.addresses.contains(&ip))
+                {
+                    outcome.winner = Err(NoVipOwnerReason::NodeAddress);
+                    outcome.candidates.clear();
+                }
+                ElectionReport::new(ip, Some(group), &outcome)
+            }
+            None => ElectionReport::new(
+                ip,
+                None,
+                &election::elect_vip_owner(&election::VipGroup::from_address(ip), &context),
+            ),
+        };
+        if nodes.is_none() {
+            owner.clear_owner_unless_announcing();
+            if let Some((_, reason, _)) = self
+                .list_address_conflicts(node, datapath)
+                .find(|(address, ..)| *address == ip)
+            {
+                owner.set_not_announcing_reason(&node.options.node_name, reason.to_string());
+            }
+            let is_elected = owner.no_owner_reason != Some(NoVipOwnerReason::NodeAddress);
+            owner.add_offline_nodes_as_ineligible(
+                context.nodes.keys().filter(|_| is_elected),
+                group
+                    .as_ref()
+                    .map_or(ip, |group| group.ip_hashed_for_election),
+            );
+        }
+        let reason = self
+            .eligibility
+            .explain_fault(ip, &self.path_tests)
+            .or_else(|| explain_if_vip_is_host_address(node, ip))
+            .unwrap_or_else(|| "all its backends are drained, unhealthy or gone".to_owned());
+        owner.set_cannot_serve_vip_reason(&node.options.node_name, &reason);
+        owner
+    }
+
+    /// Returns the owner of each floating address and this node's candidacy, for `naru status`.
+    pub(crate) fn list_floating_addresses(&self, node: &LocalNode) -> Vec<FloatingAddressStatus> {
+        let members = self
+            .ownership
+            .list_election_states(&node.peers.gossip().membership_view);
+        let candidacies = self.eligibility.candidacy_by_floating_address.iter();
+        let statuses = candidacies.map(|(&address, candidacy)| {
+            let mut members = members.iter();
+            let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
+            let placement = candidacy.addresses_or_ineligibility_reason.as_ref();
+            let links = placement.iter().copied().flatten();
+            let links = links.filter_map(|placed| node.host.links().by_index.get(&placed.ifindex));
+            let names: Vec<&str> = links.map(|link| link.name.as_str()).collect();
+            FloatingAddressStatus {
+                address,
+                owner: owner.map(|(name, _)| name.clone()),
+                priority: candidacy.priority,
+                interface: placement.is_ok().then(|| names.join(", ")),
+                failing_check: candidacy.health_check_failure.clone(),
+                ineligible_reason: placement.err().cloned(),
+            }
+        });
+        statuses.collect()
+    }
+
+    /// Returns the gossip members and message counters for `naru status`. `None` if gossip is not
+    /// running, as on a standalone node.
+    pub(crate) fn gossip_status(&self, node: &LocalNode) -> Option<GossipStatus> {
+        let membership = node.peers.gossip().membership.as_ref()?;
+        let view = &node.peers.gossip().membership_view;
+        let counters = membership.gossip_counters();
+        let statuses = self
+            .ownership
+            .list_election_states(&node.peers.gossip().membership_view);
+        Some(GossipStatus {
+            running: membership.is_running(),
+            is_ready_for_elections: view.converged,
+            members: view
+                .members
+                .iter()
+                .map(|(name, member)| {
+                    // For this node, the local status is more accurate than the gossiped one.
+                    let status = statuses
+                        .get(name)
+                        .unwrap_or(&member.state.vip_election_state);
+                    let version = member.state.describe_version();
+                    (
+                        name.clone(),
+                        MemberStatus::new(member.address, version, status),
+                    )
+                })
+                .collect(),
+            lost_members: view.failed_members.iter().cloned().collect(),
+            unreachable_nodes: view.down_since_by_node.keys().cloned().collect(),
+            stopped_members: node.peers.gossip().list_stopped_peers().cloned().collect(),
+            unheard_nodes: node
+                .peers
+                .gossip()
+                .list_nodes_never_heard_from(&node.source)
+                .collect(),
+            messages_received: counters.received_messages(),
+            messages_sent: counters.sent_messages(),
+            bytes_sent: counters.sent_bytes(),
+            authentication_failures: counters.rejected_datagrams(),
+            oversized_messages: counters.oversized_messages(),
+        })
+    }
+
+    /// Returns the state and the counters of each address that this node announces.
+    pub(crate) fn list_announced_vips(
+        &self,
+        datapath: &Datapath,
+    ) -> Result<Vec<AnnouncedVip>, DatapathError> {
+        let counts = datapath.arp_ndp_counters()?;
+        let status = self.announcer.status(&counts);
+        let announced = status.into_iter().map(|status| AnnouncedVip {
+            vip: status.vip,
+            interface: status.interface,
+            state: match status.state {
+                AnnounceState::Pending => "starting".to_owned(),
+                AnnounceState::Answering => "answering".to_owned(),
+                AnnounceState::Skipped(reason) => format!("silent: {reason}"),
+                AnnounceState::Failed(reason) => format!("failed: {reason}"),
+            },
+            arp_ndp_requests_received: status.requests_received,
+            arp_ndp_replies_sent: status.responses_sent,
+            gratuitous_arp_ndp_sent: status.gratuitous_sent,
+            address_conflict_frames: status.conflicts,
+        });
+        Ok(announced.collect())
+    }
+}
+
+/// Returns why a VIP is not announced if the reason is that this host has it on an interface.
+fn explain_if_vip_is_host_address(node: &LocalNode, ip: IpAddr) -> Option<String> {
+    let is_own =
+        node.applied.has_role(ip, AddressRoles::HOST) && node.applied.vip_has_usable_backend(ip);
+    is_own.then(|| {
+        "this host has the address on its loopback or another interface, so Naru does not announce it; \
+         remove it there to let it move between hosts"
+            .to_owned()
+    })
+}

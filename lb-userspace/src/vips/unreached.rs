@@ -1,0 +1,133 @@
+//! Finds addresses that clients probably cannot reach for a reason outside this node. The node cannot
+//! test its routers, so the first client of such an address ends the finding.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use ipnet::IpNet;
+use lb_common::AddressRoles;
+use lb_findings::{Finding, FindingId};
+
+use crate::{diagnosis::attempts::ConnectionAttemptMonitor, forwarding::LocalNode, vips::Vips};
+
+/// Seconds for which a BGP session must be up before the lack of clients is worth a hint.
+const ROUTE_HINT_DELAY_SECS: u64 = 10;
+
+/// Returns a finding for each address that this node announces only by ARP or NDP, although no host of
+/// its subnets would ask for it.
+pub(crate) fn report_addresses_outside_subnets(
+    node: &LocalNode,
+    vips: &Vips,
+    attempts: &ConnectionAttemptMonitor,
+) -> Vec<Finding> {
+    let (links, bgp) = (node.host.links(), vips.bgp());
+    let is_routed = |ip| {
+        let mut advertisements = node.applied.desired.bgp_advertisements_for(ip);
+        advertisements.next().is_some()
+    };
+    let announced = vips.ownership().announced_addresses().iter();
+    let unreached = announced.filter(|&(&ip, _)| {
+        !bgp.is_on_link(ip)
+            && !is_routed(ip)
+            && !attempts.has_seen_client_of(ip)
+            && !node.options.snat.dedicated_addresses.contains(&ip)
+    });
+    let findings = unreached.map(|(ip, interfaces)| {
+        let subnets = interfaces
+            .iter()
+            .flat_map(|index| links.list_subnets_of(*index));
+        report_address_outside(*ip, subnets)
+    });
+    findings.collect()
+}
+
+/// Returns the finding for `ip`, which suggests the first of the `subnets` that has its family.
+fn report_address_outside(ip: IpAddr, mut subnets: impl Iterator<Item = IpNet>) -> Finding {
+    let cause = format!("{ip} is in no subnet of this node, and no client has reached it");
+    let finding = Finding::new(FindingId::AddressOutsideSubnets, ip, cause);
+    match subnets.find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4()) {
+        Some(subnet) => finding.with_remedy(format!(
+            "use a free address of {}, or give the clients' router an on-link route to {ip}",
+            subnet.trunc()
+        )),
+        None => finding,
+    }
+}
+
+/// Returns a finding for each external IP for which the hosts of a LAN would ask in vain. Kubernetes leaves it to
+/// the user to bring such an address to a node, which another program may do.
+pub(crate) fn report_unannounced_external_ips(
+    node: &LocalNode,
+    vips: &Vips,
+    attempts: &ConnectionAttemptMonitor,
+) -> Vec<Finding> {
+    let desired = &node.applied.desired;
+    let external = desired.services.iter().flat_map(|(name, service)| {
+        service
+            .external_ip_frontends
+            .iter()
+            .map(move |frontend| (frontend.addr.ip(), name))
+    });
+    let mut unreached = BTreeMap::from_iter(external.filter(|&(ip, _)| {
+        vips.bgp().is_on_link(ip)
+            && !attempts.has_seen_client_of(ip)
+            && !node.applied.has_role(ip, AddressRoles::HOST)
+    }));
+    if !unreached.is_empty() {
+        let announced = node.addresses.assigner().build_vip_groups();
+        for ip in desired
+            .nodes
+            .values()
+            .flat_map(|node| &node.addresses)
+            .chain(announced.keys())
+        {
+            unreached.remove(ip);
+        }
+    }
+    let findings = unreached.into_iter().map(|(ip, name)| {
+        let cause = format!("{name} has {ip} in externalIPs, which Naru does not announce, and no client has reached it");
+        let finding = Finding::new(FindingId::ExternalIpUnannounced, ip, cause);
+        match desired.pools.values().any(|pool| pool.contains(ip)) {
+            true => finding,
+            false => finding.into_hint(),
+        }
+    });
+    findings.collect()
+}
+
+/// Returns a hint for each router to which this node advertises routes that no client has ever used.
+pub(crate) fn report_unused_routes(
+    vips: &Vips,
+    attempts: &ConnectionAttemptMonitor,
+) -> Vec<Finding> {
+    let bgp = vips.bgp();
+    let sessions = bgp.session_statuses().into_iter();
+    let sessions = sessions
+        .filter(|session| session.established && session.state_age_secs >= ROUTE_HINT_DELAY_SECS);
+    let hints = sessions.filter_map(|session| {
+        let advertised = bgp.advertised_vips.iter();
+        let routed =
+            advertised.filter(|(ip, peers)| peers.contains(&session.name) && !bgp.is_on_link(**ip));
+        let routed: Vec<IpAddr> = routed.map(|(ip, _)| *ip).collect();
+        let cause = format!(
+            "no client has come by the routes that this node advertises to {}, such as {}",
+            session.name,
+            routed.first()?
+        );
+        (!routed.iter().any(|ip| attempts.has_seen_client_of(*ip)))
+            .then(|| Finding::new(FindingId::RoutesUnused, &session.name, cause))
+    });
+    hints.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::fixtures::VIP;
+
+    #[test]
+    fn an_address_outside_the_subnets_gets_the_advice_of_a_subnet_of_its_family() {
+        let subnets = ["fd00::101/64", "192.168.56.101/24"].map(|subnet| subnet.parse().unwrap());
+        let text = report_address_outside(VIP, subnets.into_iter()).to_string();
+        assert!(text.contains("a free address of 192.168.56.0/24"), "{text}");
+    }
+}
