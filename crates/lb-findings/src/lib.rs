@@ -15,7 +15,7 @@ mod table;
 
 use std::{fmt, net::SocketAddr, time::Duration};
 
-use lb_model::{Diagnosis, escape_control_characters, quote_shell_word};
+use lb_model::{CauseAndRemedy, escape_control_characters, quote_shell_word};
 use serde::{Deserialize, Serialize};
 
 pub use self::causes::{Cause, Symptom, group_by_cause};
@@ -95,7 +95,11 @@ impl Finding {
     }
 
     /// Creates a finding with the remedy of `diagnosis`, or else that of the table.
-    pub fn from_diagnosis(id: FindingId, subject: impl ToString, diagnosis: Diagnosis) -> Self {
+    pub fn from_diagnosis(
+        id: FindingId,
+        subject: impl ToString,
+        diagnosis: CauseAndRemedy,
+    ) -> Self {
         let finding = Self::new(id, subject, diagnosis.cause);
         match diagnosis.remedy.is_empty() {
             true => finding,
@@ -105,7 +109,11 @@ impl Finding {
 
     /// Creates a finding from an error that exists only as text.
     pub fn from_error(id: FindingId, subject: impl ToString, error: impl fmt::Display) -> Self {
-        Self::from_diagnosis(id, subject, Diagnosis::from_message(&format!("{error:#}")))
+        Self::from_diagnosis(
+            id,
+            subject,
+            CauseAndRemedy::from_message(&format!("{error:#}")),
+        )
     }
 
     /// Replaces the remedy with `purpose` and a command to paste into a shell. Each word stays one argument.
@@ -221,7 +229,7 @@ pub struct ReportedFinding {
 
 impl fmt::Display for ReportedFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = Diagnosis::new(&self.cause, &self.remedy).to_string();
+        let text = CauseAndRemedy::new(&self.cause, &self.remedy).to_string();
         f.write_str(&escape_control_characters(&text))
     }
 }

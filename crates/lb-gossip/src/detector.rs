@@ -22,29 +22,15 @@ use std::{
     time::Duration,
 };
 
+use lb_model::timers::{
+    AGENT_TIMEOUT, MISSED_HEARTBEATS, NODE_TIMEOUT, PEER_PROBE_RETRY_INTERVAL, SLOW_PING_INTERVAL,
+};
 use tokio::time::Instant;
 
-/// Time without an answer to pings after which a peer's agent counts as stopped. It is longer than the
-/// announce lease, the time for which that peer's kernel keeps answering ARP and NDP without its agent.
-pub(super) const AGENT_TIMEOUT: Duration = Duration::from_millis(600);
-/// Time without an answer from a peer's agent or kernel after which the peer counts as down. It is
-/// extended to [`MISSED_HEARTBEATS`] heartbeat intervals if those take longer. If this node would take
-/// over a VIP from the peer, the timeout is always that number of heartbeat intervals.
-const NODE_TIMEOUT: Duration = Duration::from_millis(400);
-/// Number of consecutive unanswered pings after which this node reports a regularly pinged peer to the
-/// other members. If this node would take over a VIP from that peer, the peer also counts as down at
-/// that point, unless its kernel answers probes.
-pub const MISSED_HEARTBEATS: u32 = 3;
 /// Number of times that the report of an unresponsive peer is sent to all members, because a member may
 /// miss one.
 const SUSPECT_REPORT_COUNT: u8 = 3;
-/// Time to wait for an answer before probing a peer again. The owner of a VIP that this node would take
-/// over is probed at the heartbeat interval instead.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between pings to the next member in name order (the ring neighbour), and between probes of
-/// a peer whose agent does not answer.
-const SLOW_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of unresponsive peers that can each be probed every [`SLOW_INTERVAL`]. If more peers
+/// Maximum number of unresponsive peers that can each be probed every [`SLOW_PING_INTERVAL`]. If more peers
 /// are unresponsive, the interval grows, so that the total probe rate does not.
 const MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE: usize = 4;
 /// The ratio of direct pings to costly probes of an unresponsive peer. Costly probes are the ARP, NDP or
@@ -206,7 +192,7 @@ impl FailureDetector {
             && peer.status != PeerStatus::Live
             && let Some((sent_at, _)) = peer.agent_probes.pending_probe_send_time_and_timeout
         {
-            let earliest = now.max(sent_at + RETRY_INTERVAL);
+            let earliest = now.max(sent_at + PEER_PROBE_RETRY_INTERVAL);
             peer.agent_probes.next_probe_at = peer.agent_probes.next_probe_at.min(Some(earliest));
         }
     }
@@ -253,7 +239,7 @@ impl FailureDetector {
             (None, _) => None,
             (Some(_), None) => peer.agent_probes.next_probe_at,
             (Some(PingReason::Owner), _) => Some(pinged_at + self.heartbeat_interval),
-            (Some(PingReason::RingNeighbour), _) => Some(pinged_at + SLOW_INTERVAL),
+            (Some(PingReason::RingNeighbour), _) => Some(pinged_at + SLOW_PING_INTERVAL),
         };
         peer.agent_probes = UnansweredProbes {
             next_probe_at,
@@ -323,13 +309,15 @@ impl FailureDetector {
         for (&address, peer) in &mut self.peers {
             let heartbeat_timeout = MISSED_HEARTBEATS * self.heartbeat_interval;
             let (retry_interval, node_timeout) = match peer.ping_reason {
-                _ if self.has_peer_without_ping_support => (RETRY_INTERVAL, AGENT_TIMEOUT),
+                _ if self.has_peer_without_ping_support => {
+                    (PEER_PROBE_RETRY_INTERVAL, AGENT_TIMEOUT)
+                }
                 Some(PingReason::Owner) => (self.heartbeat_interval, heartbeat_timeout),
                 _ => {
                     // A longer timeout must not cost more probes.
                     let stretch = heartbeat_timeout.div_duration_f64(NODE_TIMEOUT).max(1.0);
                     (
-                        RETRY_INTERVAL.mul_f64(stretch),
+                        PEER_PROBE_RETRY_INTERVAL.mul_f64(stretch),
                         NODE_TIMEOUT.mul_f64(stretch),
                     )
                 }
@@ -398,7 +386,7 @@ impl FailureDetector {
         let peers = self.peers.values();
         let absent =
             peers.filter(|peer| matches!(peer.status, PeerStatus::Silent | PeerStatus::Down(_)));
-        SLOW_INTERVAL
+        SLOW_PING_INTERVAL
             * absent
                 .count()
                 .div_ceil(MAX_UNRESPONSIVE_PEERS_AT_FULL_PROBE_RATE)

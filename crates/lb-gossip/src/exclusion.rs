@@ -1,31 +1,15 @@
 //! The nodes whose endpoints get no new flows, because the node is down or may still be booting.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Instant};
 
 use lb_group::member::MembershipView;
-use lb_model::{DesiredState, Endpoint, EndpointCondition};
-
-/// The shortest outage that can be a reboot.
-const MIN_REBOOT_TIME: Duration = Duration::from_secs(2);
-/// Time for which a node's endpoints get no new flows after an outage that may have been a reboot,
-/// unless its agent answers. A booting kernel answers ARP long before Naru's programs are attached and
-/// the node's servers run.
-const BOOT_TIME: Duration = Duration::from_secs(60);
-
-/// Number of ticks in which a node that hears no peer must receive other packets from the LAN, before
-/// it concludes that the peers are down and that it is not cut off itself. One or two are not enough:
-/// the first tick may count packets from before the fault, and the last may come just before the peers
-/// are heard again.
-const TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION: u8 = 3;
-/// Time after which a node that hears no peer concludes that they are down, even if no packet from the
-/// LAN has shown that its own link works.
-const MAX_SUSPECTED_ISOLATION_TIME: Duration = Duration::from_secs(30);
-/// Time that the other peers get to return, after a node that has heard none hears the first again. It covers
-/// a repeat of ARP or NDP.
-const PEER_RETURN_PERIOD: Duration = Duration::from_secs(2);
+use lb_model::{
+    DesiredState, Endpoint, EndpointCondition,
+    timers::{
+        BOOT_TIME, MAX_SUSPECTED_ISOLATION_TIME, MIN_REBOOT_TIME, PEER_RETURN_PERIOD,
+        TICKS_WITH_PACKETS_TO_RULE_OUT_ISOLATION,
+    },
+};
 
 /// The nodes whose endpoints get no new flows, because they are down or may still be booting.
 #[derive(Debug, Default)]
@@ -199,6 +183,8 @@ impl ExcludedNodes {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     /// Returns whether the node is excluded after each step. A step is a time in seconds, whether the

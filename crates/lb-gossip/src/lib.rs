@@ -47,16 +47,15 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-pub use self::{detector::MISSED_HEARTBEATS, exclusion::ExcludedNodes};
-use self::{
-    gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
-};
 pub use self::{
+    exclusion::ExcludedNodes,
     key::{GossipKey, GossipKeys, KeyError},
     options::{DEFAULT_PORT, LiveSettings, MAX_MEMBERS, MembershipError, Options},
     protocol::{MAX_PEER_PAYLOAD_LEN, PeerMessage},
-    readiness::ANNOUNCE_LEASE,
     socket::GossipCounters,
+};
+use self::{
+    gossip_loop::GossipLoop, protocol::BoundSocketAndMemberId, readiness::AgentHeartbeatAndRequests,
 };
 
 /// Number of [`PeerMessage`]s that can wait in each direction.
@@ -80,7 +79,7 @@ pub struct Membership {
 
 impl Membership {
     /// Starts the gossip thread. While the agent is responsive, the thread calls `renew_lease`
-    /// several times per [`ANNOUNCE_LEASE`], to extend the time for which the kernel answers ARP
+    /// several times per [`lb_model::timers::ANNOUNCE_LEASE`], to extend the time for which the kernel answers ARP
     /// and NDP for VIPs.
     ///
     /// # Errors

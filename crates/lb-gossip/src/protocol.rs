@@ -6,12 +6,12 @@ use std::{
     io,
     net::{SocketAddr, UdpSocket},
     sync::Arc,
-    time::Duration,
 };
 
 use chitchat::ChitchatId;
 use lb_group::member::{Member, MemberState, MembershipView};
 use lb_linux::announce::HostProber;
+use lb_model::timers::{MAX_ANSWER_AGE, SEED_RETRY_INTERVAL};
 use rand::seq::IteratorRandom;
 use tokio::{sync::mpsc, time::Instant};
 
@@ -27,17 +27,12 @@ use super::{
 
 /// Maximum length of the payload of a [`PeerMessage`], which then fits into the minimum IPv6 MTU.
 pub const MAX_PEER_PAYLOAD_LEN: usize = 1100;
-/// Maximum time between a ping and its acknowledgement. A later acknowledgement is ignored.
-const MAX_ANSWER_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of datagrams handled before timers are checked again.
 const MAX_DATAGRAMS_PER_BATCH: usize = 512;
 /// Number of members that are asked to ping a peer that does not answer.
 const INDIRECT_PINGS: usize = 2;
 /// Number of random peers with which this node gossips immediately after its own state has changed.
 const LOCAL_CHANGE_FANOUT: usize = 8;
-/// Interval between attempts to contact the seed addresses while this node knows no peer, or is still
-/// discovering its peers after a start or a rejoin.
-const SEED_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of seed addresses that the whole group contacts in one attempt. Each member contacts its
 /// share of this number.
 const SEEDS_PER_ATTEMPT: usize = 64;

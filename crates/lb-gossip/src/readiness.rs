@@ -5,37 +5,13 @@
 use std::time::Duration;
 
 use lb_group::election::MemberElectionState;
+use lb_model::timers::{
+    AGENT_HANG_TIMEOUT, ANNOUNCE_LEASE, LEASE_RENEWAL_INTERVAL, MAX_PEER_DISCOVERY_PERIOD,
+    PEER_DISCOVERY_POLL_INTERVAL, REJOIN_ACK_TIMEOUT, REJOIN_PEER_DISCOVERY_PERIOD,
+    STARTUP_PEER_DISCOVERY_PERIOD,
+};
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
-
-/// The time for which the kernel program keeps answering ARP and NDP for VIPs after the gossip thread
-/// last renewed its permission. It is shorter than the timeout after which peers declare an agent
-/// stopped, so a node stops answering before another one starts.
-pub const ANNOUNCE_LEASE: Duration = Duration::from_millis(500);
-/// Maximum time between two renewals of the kernel program's permission to answer ARP and NDP
-/// ([`ANNOUNCE_LEASE`]). It is just longer than the interval of each member's regular ping, so that an idle
-/// member does not wake up for a renewal alone.
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(210);
-/// Polling interval of the gossip loop while this node is discovering its peers. It also applies when
-/// an isolated node has found peers again, until the agent acknowledges that membership view.
-const PEER_DISCOVERY_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Time to listen to gossip before the view counts as converged, after startup or after the process
-/// or machine was suspended.
-const STARTUP_PEER_DISCOVERY_PERIOD: Duration = Duration::from_millis(1000);
-/// Time to listen to gossip after a network partition heals. It is long enough to receive the full
-/// state of the members that are reachable again.
-const REJOIN_PEER_DISCOVERY_PERIOD: Duration = Duration::from_millis(500);
-/// Maximum total time for which this node listens to gossip before it announces VIPs, even if it still
-/// does not know whether some peers are live.
-const MAX_PEER_DISCOVERY_PERIOD: Duration = Duration::from_secs(2);
-/// Maximum time for which a node that was isolated and has found peers again still gossips that it is
-/// starting, and so gets no VIPs. This gives its agent time to request a rediscovery of the peers.
-const REJOIN_ACK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time after which the agent counts as hung if its main loop sends no heartbeat, or does not acknowledge a
-/// membership view. This node then stops answering ARP and NDP. A busy agent needs seconds to import a large
-/// conntrack table or to load programs. The delay gives no VIP two owners while gossip works, because peers
-/// do not take a VIP that this node still claims.
-const AGENT_HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The heartbeat and requests that the agent's main loop sends to the gossip thread.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -254,7 +230,7 @@ impl AnnounceReadiness {
     pub(super) fn next_check_time(&self, now: Instant) -> Instant {
         match self.is_discovering_peers() || self.has_just_rejoined(now) {
             true => now + PEER_DISCOVERY_POLL_INTERVAL,
-            false => now + RENEWAL_INTERVAL,
+            false => now + LEASE_RENEWAL_INTERVAL,
         }
     }
 }

@@ -10,10 +10,10 @@ use std::{
 
 use chitchat::ChitchatId;
 use lb_group::member::{MemberState, MembershipView};
+use lb_model::timers::ANNOUNCE_LEASE;
 use tokio::time::Instant;
 
 use super::{
-    ANNOUNCE_LEASE,
     detector::{FailureDetector, PingReason, ProbeOrFailureReport},
     pace::GossipRoundSchedule,
     readiness::{AgentHeartbeatAndRequests, AnnounceReadiness, ElectionOverrides},

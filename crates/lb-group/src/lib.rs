@@ -5,6 +5,7 @@
 //! replay every decision from a seed.
 #![forbid(unsafe_code)]
 
+pub mod candidacy;
 pub mod drain;
 pub mod election;
 pub mod floating;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use lb_common::Family;
-use lb_model::{DesiredState, Diagnosis, Frontend, LoadBalancerName, ServiceName};
+use lb_model::{CauseAndRemedy, DesiredState, Frontend, LoadBalancerName, ServiceName};
 
 /// The reason why a Service of type LoadBalancer has no address or loses one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,7 +19,7 @@ pub enum AllocationError {
     /// The requested pool does not exist.
     UnknownPool(String),
     /// The pool that the Service needs is defined, but has never been valid.
-    RejectedPool(String, Diagnosis),
+    RejectedPool(String, CauseAndRemedy),
     /// The named pool's `serviceAllocation` excludes the Service.
     ExcludedFromPool(String),
     /// The eligible pools have no allocatable address, although no Service uses them: their
@@ -135,51 +135,51 @@ impl AllocationError {
     }
 
     /// Returns the reason in words, with its remedy.
-    pub fn diagnose(&self) -> Diagnosis {
+    pub fn diagnose(&self) -> CauseAndRemedy {
         match self {
             Self::WaitingForAllocator(node) => {
-                Diagnosis::new(format!("waiting for {node} to assign an address"), "")
+                CauseAndRemedy::new(format!("waiting for {node} to assign an address"), "")
             }
-            Self::NotAssignedByController => Diagnosis::new(
+            Self::NotAssignedByController => CauseAndRemedy::new(
                 "an address is free, but no controller has assigned it",
                 "start `naru controller` (the Deployment naru-controller), with the same load \
                  balancer class",
             ),
-            Self::NoEligiblePool => Diagnosis::new(
+            Self::NoEligiblePool => CauseAndRemedy::new(
                 "no pool assigns addresses to it automatically",
                 "request a pool with the annotation metallb.io/address-pool, or change \
                  autoAssign or serviceAllocation of a pool",
             ),
-            Self::UnknownPool(pool) => Diagnosis::new(
+            Self::UnknownPool(pool) => CauseAndRemedy::new(
                 format!("it requests pool {pool}, which does not exist"),
                 "request another pool (metallb.io/address-pool), or define this one",
             ),
             Self::RejectedPool(pool, error) => error
                 .clone()
                 .with_context(format_args!("pool {pool} is not valid")),
-            Self::ExcludedFromPool(pool) => Diagnosis::new(
+            Self::ExcludedFromPool(pool) => CauseAndRemedy::new(
                 format!("the serviceAllocation of pool {pool} excludes it"),
                 "request another pool, or change the serviceAllocation",
             ),
-            Self::NoAllocatableAddress { pools, families } => Diagnosis::new(
+            Self::NoAllocatableAddress { pools, families } => CauseAndRemedy::new(
                 format!(
                     "no {families} address of pool {pools} can be assigned: nodes or other hosts \
                  use them, or they are the network's own"
                 ),
                 "add addresses",
             ),
-            Self::OnlyNodeAddress { pools, ip } => Diagnosis::new(
+            Self::OnlyNodeAddress { pools, ip } => CauseAndRemedy::new(
                 format!(
                     "pool {pools} has no free address but {ip}, which is a node's own and is \
                  given only on request"
                 ),
                 format!("request it with `loadBalancerIP: {ip}`, or add addresses"),
             ),
-            Self::PoolsExhausted { pools, families } => Diagnosis::new(
+            Self::PoolsExhausted { pools, families } => CauseAndRemedy::new(
                 format!("no {families} address is left in pool {pools}"),
                 "add addresses, or remove Services that use them",
             ),
-            Self::NotInPool(ip) => Diagnosis::new(
+            Self::NotInPool(ip) => CauseAndRemedy::new(
                 format!("it requests {ip}, which is in no pool"),
                 "request an address of a pool, or add this one to a pool",
             ),
@@ -187,57 +187,57 @@ impl AllocationError {
                 ip,
                 requested_pool,
                 actual_pool,
-            } => Diagnosis::new(
+            } => CauseAndRemedy::new(
                 format!(
                     "it requests address {ip} and pool {requested_pool}, but the address is in \
                  pool {actual_pool}"
                 ),
                 "request only one of the two",
             ),
-            Self::AddressesSpanPools(first, second) => Diagnosis::new(
+            Self::AddressesSpanPools(first, second) => CauseAndRemedy::new(
                 format!("its addresses are in two pools, {first} and {second}"),
                 "request addresses of one pool",
             ),
-            Self::BuggyIpExcluded { ip, pool } => Diagnosis::new(
+            Self::BuggyIpExcluded { ip, pool } => CauseAndRemedy::new(
                 format!("pool {pool} excludes {ip} (avoidBuggyIPs)"),
                 "request another address",
             ),
-            Self::FamilyMismatch(mismatch) => Diagnosis::new(
+            Self::FamilyMismatch(mismatch) => CauseAndRemedy::new(
                 format!("{mismatch}: a Service has one address of each of its families"),
                 "correct the request",
             ),
-            Self::FamilyNotRequested(family) => Diagnosis::new(
+            Self::FamilyNotRequested(family) => CauseAndRemedy::new(
                 format!("it also needs an {family} address (RequireDualStack)"),
                 "request one of each family",
             ),
-            Self::UnusableAddress { ip, reason } => Diagnosis::new(
+            Self::UnusableAddress { ip, reason } => CauseAndRemedy::new(
                 format!("{ip} cannot be assigned: {reason}"),
                 "request another address",
             ),
-            Self::PoolNotRequested(pool) => Diagnosis::new(
+            Self::PoolNotRequested(pool) => CauseAndRemedy::new(
                 format!("pool {pool} assigns addresses only to Services that request one"),
                 "",
             ),
-            Self::SecondFamilyExhausted(family) => Diagnosis::new(
+            Self::SecondFamilyExhausted(family) => CauseAndRemedy::new(
                 format!(
                     "it also needs an {family} address (RequireDualStack), but its pool has none \
                  left"
                 ),
                 "add addresses",
             ),
-            Self::AddressInUse { ip, holder, reason } => Diagnosis::new(
+            Self::AddressInUse { ip, holder, reason } => CauseAndRemedy::new(
                 format!("{ip} is in use by {holder} and cannot be shared: {reason}"),
                 "request another address",
             ),
-            Self::ClusterIpConflict { frontend, owner } => Diagnosis::new(
+            Self::ClusterIpConflict { frontend, owner } => CauseAndRemedy::new(
                 format!("{frontend} is the cluster IP of {owner}"),
                 "request another address",
             ),
-            Self::EndpointLoop(endpoint) => Diagnosis::new(
+            Self::EndpointLoop(endpoint) => CauseAndRemedy::new(
                 format!("{endpoint} is its own endpoint, so packets would loop"),
                 "request another address",
             ),
-            Self::NoPrefix(interface) => Diagnosis::new(
+            Self::NoPrefix(interface) => CauseAndRemedy::new(
                 format!(
                     "its pool needs an IPv6 prefix on {interface} that overlaps no fixed range, \
                  and none is known"
@@ -245,23 +245,25 @@ impl AllocationError {
                 format!("check `ip -6 address show dev {interface}` on the nodes"),
             ),
             Self::WaitingForDhcpLease => {
-                Diagnosis::new("waiting for an agent to get a lease by DHCP", "")
+                CauseAndRemedy::new("waiting for an agent to get a lease by DHCP", "")
             }
             Self::NoDhcpLease(reason) => {
-                Diagnosis::from_message(&format!("it has no lease {reason}"))
+                CauseAndRemedy::from_message(&format!("it has no lease {reason}"))
             }
-            Self::DhcpLeaseMismatch { ip, leased } => Diagnosis::new(
+            Self::DhcpLeaseMismatch { ip, leased } => CauseAndRemedy::new(
                 format!("the DHCP server gives it {leased}, not {ip}"),
                 "to have a fixed address, reserve it at the server",
             ),
             Self::ServiceDeleted => {
-                Diagnosis::new("there is no such Service of type LoadBalancer any more", "")
+                CauseAndRemedy::new("there is no such Service of type LoadBalancer any more", "")
             }
-            Self::NoPoolsDefined => Diagnosis::new("no pool is defined", "create an IPAddressPool"),
+            Self::NoPoolsDefined => {
+                CauseAndRemedy::new("no pool is defined", "create an IPAddressPool")
+            }
             Self::FormerAddressRegained(ip) => {
-                Diagnosis::new(format!("it gets its former address {ip} back"), "")
+                CauseAndRemedy::new(format!("it gets its former address {ip} back"), "")
             }
-            Self::RequestChanged => Diagnosis::new("it requests other addresses", ""),
+            Self::RequestChanged => CauseAndRemedy::new("it requests other addresses", ""),
         }
     }
 }

@@ -9,8 +9,8 @@ mod announcement;
 mod attachment;
 mod bgp;
 mod bgp_status;
+mod cause_and_remedy;
 mod dhcp;
-mod diagnosis;
 mod dynamic_addresses;
 mod endpoint;
 mod endpoint_counts;
@@ -26,6 +26,7 @@ mod persistent_map;
 mod service;
 mod service_subset;
 mod snat_source;
+pub mod timers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,8 +47,8 @@ pub use self::{
         PeerAsn, RouteAttributes,
     },
     bgp_status::{BfdStatus, BgpMessageCountsByType, MessageCounts, SessionStatus},
+    cause_and_remedy::CauseAndRemedy,
     dhcp::{GrantedLease, derive_client_mac},
-    diagnosis::Diagnosis,
     dynamic_addresses::{
         DynamicAddresses, InterfacePrefixes, ipv6_slash64_prefix, is_ipv6_with_zero_prefix,
         with_ipv6_prefix,
@@ -94,7 +95,7 @@ pub struct DesiredState {
     /// The address pools, by name. If there are none, services get the addresses that they request.
     pub pools: BTreeMap<String, Pool>,
     /// The pools that are defined, but have no valid version, each with an error of its definition.
-    pub rejected_pools: BTreeMap<String, Diagnosis>,
+    pub rejected_pools: BTreeMap<String, CauseAndRemedy>,
     /// Addresses in the status of Services that are not in [`Self::address_requests`], because they
     /// belong to another load balancer or are currently invalid. These addresses are never
     /// allocated.

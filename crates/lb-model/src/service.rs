@@ -64,7 +64,7 @@ pub struct Service {
     /// index of the port.
     pub route_backends: BTreeSet<(String, usize)>,
     /// The reason why no route gives a Gateway's listener a backend.
-    pub route_fault: Option<Box<crate::Diagnosis>>,
+    pub route_fault: Option<Box<crate::CauseAndRemedy>>,
     /// Whether the endpoints without a node name are plain servers: machines that run no Naru and see
     /// the client's address. If [`Self::remote_forwarding_mode`] is DSR, they have the VIP configured
     /// and reply directly to the client. Otherwise this node is their gateway, and translates only the

@@ -35,7 +35,7 @@ mod yaml;
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
-use lb_model::{DesiredState, Diagnosis, escape_control_characters};
+use lb_model::{CauseAndRemedy, DesiredState, escape_control_characters};
 use tokio::{
     sync::{Notify, mpsc},
     time::Instant,
@@ -290,11 +290,11 @@ pub struct ConfigProblem {
 
 impl ConfigProblem {
     /// Returns the message after its location and its object, and the remedy.
-    pub fn diagnose(&self) -> Diagnosis {
+    pub fn diagnose(&self) -> CauseAndRemedy {
         locate_diagnosis(
             &self.origin,
             &self.object_name,
-            Diagnosis::new(&self.message, &self.remedy),
+            CauseAndRemedy::new(&self.message, &self.remedy),
         )
     }
 }
@@ -332,7 +332,7 @@ impl ConfigWarning {
     pub fn new(
         origin: SourceLocation,
         object_name: impl Into<String>,
-        diagnosis: Diagnosis,
+        diagnosis: CauseAndRemedy,
     ) -> Self {
         Self {
             origin,
@@ -349,7 +349,7 @@ impl ConfigWarning {
     pub fn new_rejection(
         origin: SourceLocation,
         object_name: impl Into<String>,
-        diagnosis: Diagnosis,
+        diagnosis: CauseAndRemedy,
     ) -> Self {
         Self {
             object_rejected: true,
@@ -358,11 +358,11 @@ impl ConfigWarning {
     }
 
     /// Returns the message after its location and its object, and the remedy.
-    pub fn diagnose(&self) -> Diagnosis {
+    pub fn diagnose(&self) -> CauseAndRemedy {
         locate_diagnosis(
             &self.origin,
             &self.object_name,
-            Diagnosis::new(&self.message, &self.remedy),
+            CauseAndRemedy::new(&self.message, &self.remedy),
         )
     }
 
@@ -385,12 +385,16 @@ impl fmt::Display for ConfigWarning {
 }
 
 /// Adds the location and the object to a diagnosis. The result is one line, whatever characters they contain.
-fn locate_diagnosis(origin: &SourceLocation, object: &str, diagnosis: Diagnosis) -> Diagnosis {
-    let Diagnosis { cause, remedy } = match object {
+fn locate_diagnosis(
+    origin: &SourceLocation,
+    object: &str,
+    diagnosis: CauseAndRemedy,
+) -> CauseAndRemedy {
+    let CauseAndRemedy { cause, remedy } = match object {
         "" => diagnosis.with_context(origin),
         _ => diagnosis.with_context(object).with_context(origin),
     };
-    Diagnosis::new(
+    CauseAndRemedy::new(
         escape_control_characters(&cause),
         escape_control_characters(&remedy),
     )
@@ -416,7 +420,7 @@ impl ObjectDiagnostics<'_> {
     }
 
     /// Records a mistake that leaves the object valid.
-    pub(crate) fn warn_of_mistake(&mut self, diagnosis: Diagnosis) {
+    pub(crate) fn warn_of_mistake(&mut self, diagnosis: CauseAndRemedy) {
         let warning = ConfigWarning::new(self.origin.clone(), self.object_name, diagnosis);
         self.diagnostics.warnings.push(warning);
     }
@@ -500,7 +504,7 @@ impl Diagnostics {
         self.warnings.push(ConfigWarning::new(
             origin.clone(),
             object,
-            Diagnosis::new(message, ""),
+            CauseAndRemedy::new(message, ""),
         ));
     }
 
@@ -515,7 +519,7 @@ impl Diagnostics {
     ) {
         self.warnings.push(ConfigWarning {
             fails_config_check: true,
-            ..ConfigWarning::new(origin.clone(), object, Diagnosis::new(message, remedy))
+            ..ConfigWarning::new(origin.clone(), object, CauseAndRemedy::new(message, remedy))
         });
         self.misconfigured_entry_problems.push(ConfigProblem {
             origin: origin.clone(),

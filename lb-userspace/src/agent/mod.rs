@@ -22,7 +22,7 @@ use lb_linux::{
     announce::Announcer,
     net::{NetError, NetlinkClient},
 };
-use lb_model::Service;
+use lb_model::{Service, timers::TICK_INTERVAL};
 use lb_observe::{
     metrics::{self, AgentMetrics},
     status_page::StatusPage,
@@ -53,9 +53,6 @@ use crate::{host::own_name::describe_own_host, options::Options};
 
 /// Interval between sweeps that remove expired entries from the flow table.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval of the agent's periodic work: renewing leases, running checks that are due, and
-/// retrying a failed reconcile.
-const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Period over which netlink change events are batched into one reconcile. A router's table may
 /// churn endlessly, and that must not delay configuration changes.
 const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);

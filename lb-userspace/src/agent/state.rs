@@ -9,6 +9,7 @@ use lb_datapath::{Datapath, PinLifetime, heap};
 use lb_findings::{Finding, FindingId};
 use lb_health::CheckResult;
 use lb_linux::{announce::Announcer, net::NetworkSnapshot};
+use lb_model::timers::{GRACEFUL_FAILOVER_TIMEOUT, SUCCESSOR_TIMEOUT};
 use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
 
@@ -23,11 +24,6 @@ use crate::{
 
 /// Time for which reconciles must keep failing before that is a trouble.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Maximum time that a stopping agent waits for other nodes to take over its VIPs.
-const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum time that a stopping agent waits for a host to be elected for its floating addresses. Peer discovery
-/// takes up to 2 s, and begins again if the host stalls.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// All state of the agent. Each component reads only those before it.
 pub(super) struct AgentState {
@@ -228,10 +224,7 @@ impl AgentState {
                 .await
             | node.on_tick(datapath).await
             | vips.on_tick(node, datapath)
-            | self
-                .monitor
-                .on_tick(node, snapshot.as_deref(), datapath)
-                .await
+            | self.monitor.on_tick(node, snapshot.as_deref(), datapath)
             | Outdated::MAPS.when(!self.failures.is_empty());
         if self.monitor.are_findings_due(&self.node) {
             self.update_findings();

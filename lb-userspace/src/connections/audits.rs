@@ -12,11 +12,10 @@ use lb_compile::flow_failures::FlowFailures;
 use lb_datapath::{Datapath, FlowAudit, FlowAuditor};
 use lb_findings::{Finding, FindingId};
 use lb_model::ServiceName;
-use nix::time::ClockId;
-use tokio::task::JoinSet;
 
 use super::endings;
 use crate::forwarding::LocalNode;
+use crate::runtime::paced_job::{Pace, PacedJob};
 
 /// The pause between two searches, as a multiple of the CPU time of the last one, so that the rollouts of
 /// a large cluster do not occupy a CPU. The elapsed time would multiply each wait for a CPU or for the main loop.
@@ -29,8 +28,7 @@ const LATE_ENTRY_PERIOD: Duration = Duration::from_secs(30);
 /// Runs one search of the flow table at a time, on another thread.
 #[derive(Default)]
 pub(super) struct FlowAudits {
-    /// The search, which also returns its CPU time.
-    running: JoinSet<anyhow::Result<(FlowAudit, Duration)>>,
+    search: PacedJob<FlowAudit>,
     schedule: AuditSchedule,
     failure: Option<Finding>,
     /// The failures by which flows are judged.
@@ -42,8 +40,6 @@ pub(super) struct FlowAudits {
 struct AuditSchedule {
     /// The time at which the maps were written that the last search has seen.
     audited_version: Option<Instant>,
-    started_at: Option<Instant>,
-    last_cpu_time: Duration,
     /// Whether the last search has found stray flows. Their correction may have missed some.
     needs_confirmation: bool,
     /// The time at which the failures have last changed, or have come to concern further flows.
@@ -55,22 +51,23 @@ impl AuditSchedule {
     /// the maps.
     fn is_search_due(
         &self,
+        pace: Pace,
         maps_written_at: Option<Instant>,
         may_have_strays: impl Fn() -> bool,
         now: Instant,
     ) -> bool {
-        let has_passed = |time| self.started_at.is_none_or(|start| now >= start + time);
+        let has_passed = |time| pace.has_passed(time, now);
         let is_due = self.audited_version != maps_written_at
             || has_passed(REPEAT_INTERVAL) && (self.needs_confirmation || may_have_strays());
         // Clients wait for the end of a failed flow, so its first search takes no pause.
-        let is_urgent = self.alerted_at > self.started_at;
+        let is_urgent = self.alerted_at > pace.started_at;
         let awaits_entries = self
             .alerted_at
             .is_some_and(|time| now < time + LATE_ENTRY_PERIOD)
             && has_passed(REPEAT_INTERVAL / 4);
         is_urgent
             || (is_due || awaits_entries)
-                && has_passed(self.last_cpu_time * PAUSE_TO_CPU_TIME_RATIO)
+                && has_passed(pace.cost.cpu_time * PAUSE_TO_CPU_TIME_RATIO)
     }
 }
 
@@ -98,31 +95,18 @@ impl FlowAudits {
         };
         if self
             .schedule
-            .is_search_due(maps_written_at, may_have_strays, now)
-            && self.running.is_empty()
+            .is_search_due(self.search.pace(), maps_written_at, may_have_strays, now)
+            && !self.search.is_running()
             && let Some(auditor) = open_auditor(node, &self.flow_failures, datapath)
         {
             self.schedule.audited_version = maps_written_at;
-            self.schedule.started_at = Some(Instant::now());
-            self.running.spawn_blocking(move || {
-                let read_cpu_time = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
-                let before = read_cpu_time()?;
-                let audit = auditor.find_stray_flows()?;
-                Ok((audit, read_cpu_time()?.saturating_sub(before)))
-            });
+            self.search.start(move || auditor.find_stray_flows());
         }
     }
 
     /// Waits until a search ends. Cancel safe.
     pub(super) async fn wait_for_search(&mut self) -> anyhow::Result<FlowAudit> {
-        match self.running.join_next().await {
-            Some(joined) => {
-                let (audit, cpu_time) = joined??;
-                self.schedule.last_cpu_time = cpu_time;
-                Ok(audit)
-            }
-            None => std::future::pending().await,
-        }
+        self.search.wait_for_result().await
     }
 
     /// Starts to correct the flows that a search has found.
@@ -132,7 +116,7 @@ impl FlowAudits {
         node: &LocalNode,
         datapath: &Datapath,
     ) -> Option<EndpointsInUse> {
-        let searched_at = self.schedule.started_at?;
+        let searched_at = self.search.pace().started_at?;
         self.schedule.needs_confirmation = !searched.as_ref().is_ok_and(FlowAudit::is_clean);
         self.failure = searched.as_ref().err().map(|error| {
             let cause = format!("flows may stay on backends that have left their service: {error}");
@@ -199,13 +183,14 @@ mod tests {
         let start = Instant::now();
         let mut schedule = AuditSchedule {
             audited_version: Some(start),
-            started_at: Some(start),
-            last_cpu_time: CPU_TIME,
             ..AuditSchedule::default()
         };
         edit(&mut schedule, start);
+        let mut pace = Pace::default();
+        (pace.started_at, pace.cost.cpu_time) = (Some(start), CPU_TIME);
         (0..5000).find(|millis| {
             schedule.is_search_due(
+                pace,
                 Some(start),
                 || false,
                 start + Duration::from_millis(*millis),

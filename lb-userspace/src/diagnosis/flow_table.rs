@@ -10,7 +10,8 @@ use lb_common::{Protocol, Verdict};
 use lb_compile::image::MapImage;
 use lb_datapath::{Datapath, DatapathError, FlowTableUsage};
 use lb_findings::{Finding, FindingId};
-use tokio::task::JoinHandle;
+
+use crate::runtime::paced_job::PacedJob;
 
 /// The share of the flow table or of a SNAT port range, in percent, from which the agent warns. The
 /// alerts in `deploy/prometheus/rules.yaml` use the same value.
@@ -31,8 +32,7 @@ pub(crate) struct FlowTableMonitor {
     /// The result of the last scan. `None` until the first scan has finished.
     pub(crate) status: Option<FlowTableStatus>,
     findings: Vec<Finding>,
-    running_scan: Option<JoinHandle<Result<FlowTableUsage, DatapathError>>>,
-    next_scan_at: Option<Instant>,
+    scan: PacedJob<FlowTableUsage>,
     table_full_drops: RecentLosses,
     snat_port_exhaustion_drops: RecentLosses,
     syn_flood_drops: RecentLosses,
@@ -64,10 +64,9 @@ struct RecentLosses {
 impl FlowTableMonitor {
     /// Evaluates a scan that has finished, and starts the next one if it is due. `image` has the
     /// SNAT port ranges.
-    pub(crate) async fn poll(&mut self, datapath: &Datapath, image: &MapImage) {
-        if let Some(scan) = self.running_scan.take_if(|scan| scan.is_finished()) {
-            let read = async { anyhow::Ok((scan.await??, LossCounters::read(datapath)?)) };
-            match read.await {
+    pub(crate) fn poll(&mut self, datapath: &Datapath, image: &MapImage) {
+        if let Some(usage) = self.scan.take_result() {
+            match usage.and_then(|usage| Ok((usage, LossCounters::read(datapath)?))) {
                 Ok((mut usage, counters)) => {
                     usage.max_flows = usage.max_flows.max(datapath.max_flows());
                     self.evaluate_scan(&usage, &counters, image, Instant::now());
@@ -83,14 +82,13 @@ impl FlowTableMonitor {
                 }
             }
         }
-        let now = Instant::now();
-        if self.running_scan.is_none() && self.next_scan_at.is_none_or(|due| due <= now) {
+        let seconds = datapath.max_flow_table_capacity() / ENTRIES_SCANNED_PER_SECOND;
+        if self
+            .scan
+            .is_due(Duration::from_secs(seconds.into()).min(MAX_SCAN_INTERVAL))
+        {
             let tables = datapath.flow_tables();
-            let seconds = datapath.max_flow_table_capacity() / ENTRIES_SCANNED_PER_SECOND;
-            self.next_scan_at =
-                Some(now + Duration::from_secs(seconds.into()).min(MAX_SCAN_INTERVAL));
-            let scan = move || FlowTableUsage::measure(&tables);
-            self.running_scan = Some(tokio::task::spawn_blocking(scan));
+            self.scan.start(move || FlowTableUsage::measure(&tables));
         }
     }
 

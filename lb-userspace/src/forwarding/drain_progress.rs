@@ -4,15 +4,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use lb_datapath::{Datapath, DatapathError};
 use lb_findings::{Finding, FindingId};
 use lb_group::drain::{self, DrainProgress, DrainTarget};
-use tokio::task::JoinSet;
 
 use super::LocalNode;
+use crate::runtime::paced_job::PacedJob;
 
 /// The minimum interval between two counts. It is a little shorter than the agent's tick.
 const MIN_INTERVAL: Duration = Duration::from_millis(800);
@@ -25,10 +25,7 @@ type ProgressByDrain = BTreeMap<DrainTarget, DrainProgress>;
 /// Runs the counts on another thread, and keeps the latest result.
 #[derive(Default)]
 pub(crate) struct DrainProgressCounter {
-    /// Holds at most one count.
-    running: JoinSet<Result<ProgressByDrain, DatapathError>>,
-    started_at: Option<Instant>,
-    last_duration: Duration,
+    count: PacedJob<ProgressByDrain>,
     latest: ProgressByDrain,
     pub(super) failure: Option<Finding>,
 }
@@ -40,14 +37,7 @@ impl DrainProgressCounter {
 
     /// Waits until a count ends. Returns whether its result differs from the last one.
     pub(crate) async fn wait_for_count(&mut self) -> bool {
-        let Some(joined) = self.running.join_next().await else {
-            return std::future::pending().await;
-        };
-        self.last_duration = self
-            .started_at
-            .map_or(Duration::ZERO, |start| start.elapsed());
-        let counted = joined.map_err(anyhow::Error::from);
-        match counted.and_then(|counted| Ok(counted?)) {
+        match self.count.wait_for_result().await {
             Ok(counted) => {
                 self.failure = None;
                 std::mem::replace(&mut self.latest, counted) != self.latest
@@ -76,13 +66,13 @@ impl LocalNode {
         let has_changed = !drains
             .list_drained()
             .eq(counted.map(|(target, progress)| (target, progress.stamp)));
-        let interval = MIN_INTERVAL.max(counter.last_duration * MIN_INTERVAL_TO_DURATION_RATIO);
-        let is_old = (counter.started_at).is_none_or(|start| start.elapsed() >= interval);
+        let pause = counter.count.pace().cost.elapsed * MIN_INTERVAL_TO_DURATION_RATIO;
+        let is_old = counter.count.is_due(MIN_INTERVAL.max(pause));
         let is_due = match counter.failure {
             Some(_) => is_old,
             None => has_changed || is_old && !counter.latest.is_empty(),
         };
-        if !is_due || !counter.running.is_empty() || self.peers.gossip().is_standalone() {
+        if !is_due || counter.count.is_running() || self.peers.gossip().is_standalone() {
             return;
         }
         // A count confirms the drain to the other nodes, so the drain must be in the maps.
@@ -93,13 +83,12 @@ impl LocalNode {
             .map(|(target, stamp)| (target.clone(), stamp))
             .unzip();
         let count = self.build_drain_count_task(&targets, true, datapath);
-        self.drain_progress.started_at = Some(Instant::now());
-        self.drain_progress.running.spawn_blocking(move || {
+        self.drain_progress.count.start(move || {
             let progress = count()?.into_iter().zip(stamps).map(|(used, stamp)| {
                 let connections = used.connections_by_backend.into_iter();
                 DrainProgress::from_counts(stamp, connections, used.clients_with_affinity)
             });
-            Ok(targets.into_iter().zip(progress).collect())
+            anyhow::Ok(targets.into_iter().zip(progress).collect())
         });
     }
 

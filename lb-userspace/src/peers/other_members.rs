@@ -31,6 +31,12 @@ impl<'a> OtherMembers<'a> {
             .collect()
     }
 
+    pub(crate) fn list_names_and_states(
+        &self,
+    ) -> impl Iterator<Item = (&'a String, &'a MemberState)> {
+        self.0.iter().map(|(name, state)| (*name, *state))
+    }
+
     pub(crate) fn list_states(&self) -> impl Iterator<Item = &'a MemberState> + Clone {
         self.0.values().copied()
     }

@@ -159,7 +159,7 @@ impl Monitor {
     }
 
     /// Polls the flow table and the sysctls. `snapshot` has the host's network, unless that could not be read.
-    pub(crate) async fn on_tick(
+    pub(crate) fn on_tick(
         &mut self,
         node: &LocalNode,
         snapshot: Option<&NetworkSnapshot>,
@@ -168,7 +168,7 @@ impl Monitor {
         let maps = &node.applied.bpf_map_contents;
         self.healthz_server
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
-        self.flow_table.poll(datapath, maps).await;
+        self.flow_table.poll(datapath, maps);
         if node.options.config_source.is_plain() {
             self.host_ports
                 .poll(&node.applied.desired, datapath.take_dropped_destination());
@@ -194,7 +194,7 @@ impl Monitor {
         node: &LocalNode,
         vips: &Vips,
     ) -> bool {
-        let attempts = &vips.path_tests().attempts;
+        let attempts = &vips.diagnosis().attempts;
         let failing_backends: Vec<Finding> = attempts.list_findings().collect();
         let do_clients_fail = failing_backends.iter().any(Finding::is_trouble);
         if do_clients_fail {

@@ -3,4 +3,5 @@
 pub(crate) mod event_log;
 pub(crate) mod log_writer;
 pub(crate) mod outdated;
+pub(crate) mod paced_job;
 pub(crate) mod stop_signals;

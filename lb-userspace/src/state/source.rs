@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use itertools::Itertools;
 use lb_api::ConfigSourceStatus;
 use lb_findings::{Finding, FindingId, Symptom};
-use lb_model::{DesiredState, Diagnosis, EndpointCounts, Node};
+use lb_model::{CauseAndRemedy, DesiredState, EndpointCounts, Node};
 use lb_observe::metrics;
 use lb_source::{ConfigSource, ConfigWarning, LoadedSource, SourceLocation};
 use prometheus_client::metrics::histogram::Histogram;
@@ -24,7 +24,7 @@ pub(crate) struct ConfigSourceState {
     /// The mistakes in the configuration that is in effect.
     mistakes: Vec<Finding>,
     /// The errors for which the latest update, or files of it, are not in effect.
-    rejections: Vec<Diagnosis>,
+    rejections: Vec<CauseAndRemedy>,
     /// An incrementally updated index of the endpoints that have no `nodeName`.
     endpoints_without_node_name: EndpointCounts,
     /// The arrival time of the oldest configuration change that is not yet applied to the BPF maps.
@@ -162,7 +162,7 @@ impl ConfigSourceState {
     /// `active_config` describes the configuration that stays in effect.
     pub(crate) fn reject_update(
         &mut self,
-        problems: impl IntoIterator<Item = Diagnosis>,
+        problems: impl IntoIterator<Item = CauseAndRemedy>,
         active_config: &str,
     ) {
         self.rejections = Vec::from_iter(problems);
@@ -197,8 +197,8 @@ impl ConfigSourceState {
 }
 
 /// Returns a finding that quotes an error of the source after the words `effect`.
-fn report_error(id: FindingId, subject: &str, effect: &str, error: &Diagnosis) -> Finding {
-    let diagnosis = Diagnosis::new(format!("{effect}{}", error.cause), &error.remedy);
+fn report_error(id: FindingId, subject: &str, effect: &str, error: &CauseAndRemedy) -> Finding {
+    let diagnosis = CauseAndRemedy::new(format!("{effect}{}", error.cause), &error.remedy);
     Finding::from_diagnosis(id, subject, diagnosis)
         .with_symptoms([Symptom::Error(error.cause.clone())])
 }

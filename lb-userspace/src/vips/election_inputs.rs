@@ -30,7 +30,7 @@ impl Vips {
         datapath: &mut Datapath,
         announceable: &BTreeSet<IpAddr>,
     ) {
-        self.update_fitness(node, announceable);
+        self.update_fitness(node, announceable.clone());
         // A --snat-address is announced without a service, so there is nothing to test.
         let mut testable = announceable.clone();
         let snat_addresses = &node.options.snat.dedicated_addresses;
@@ -42,8 +42,8 @@ impl Vips {
             node.host.links(),
             &node.applied,
         );
-        self.eligibility
-            .dry_run_checks
+        self.diagnosis
+            .dry_runs
             .check_new_and_failing_vips(&testable, &mut runner);
         let is_isolated = node.peers.gossip().membership_view.is_isolated();
         self.floating
@@ -75,7 +75,9 @@ impl Vips {
             find_vips_cut_off_from_endpoints(node, &groups);
         let interfaces =
             AnnouncingInterfaces::new(node.host.links(), &node.options.node_name, desired);
-        let mut unservable_vips = self.eligibility.find_unservable_vips(&groups, &interfaces);
+        let mut unservable_vips =
+            self.eligibility
+                .find_unservable_vips(&groups, &interfaces, &self.diagnosis);
         let addresses = announceable
             .union(&lingering)
             .copied()
@@ -87,7 +89,10 @@ impl Vips {
             };
             (ip, address)
         });
-        let electable: BTreeMap<IpAddr, AnnounceableAddress> = electable.collect();
+        let mut electable: BTreeMap<IpAddr, AnnounceableAddress> = electable.collect();
+        let mut state = MemberElectionState::default();
+        (self.eligibility.candidacy_by_floating_address).add_to_inputs(&mut electable, &mut state);
+        unservable_vips.append(&mut state.unservable_vips);
         self.add_groups_for_vips_left_by_previous_agent(node, &mut groups, electable.keys());
         self.eligibility.vips_declined_due_to_config_mismatch = peers
             .find_vips_wrongly_expected_of_this_node(
@@ -108,14 +113,11 @@ impl Vips {
         if node.store.state().in_maintenance {
             unservable_vips.extend(groups.keys());
         }
-        let candidacies = self.eligibility.candidacy_by_floating_address.iter();
-        let fitness = self.eligibility.fitness_by_vip.iter();
+        let fitness = self.diagnosis.list_fitness();
         let mut failing: BTreeSet<IpAddr> = fitness
-            .filter_map(|(ip, fitness)| fitness.is_degraded.then_some(*ip))
+            .filter_map(|(ip, fitness)| fitness.is_degraded.then_some(ip))
             .collect();
-        for (&ip, candidacy) in candidacies.clone() {
-            failing.extend(candidacy.health_check_failure.is_some().then_some(ip));
-        }
+        failing.append(&mut state.vips_failing_self_test);
         failing.extend(self.find_addresses_cut_off_from_clients(node, &electable, &groups));
         if node.host.backend_routes().has_looked_up_routes() {
             self.eligibility.unplugged_backends = node.host.list_unplugged_backends();
@@ -147,14 +149,7 @@ impl Vips {
                 vips_failing_self_test: failing,
                 lingering_vips: lingering,
                 subnets: Some(node.host.links().attached_subnets()),
-                floating_group_by_address: candidacies
-                    .clone()
-                    .map(|(&ip, candidacy)| (ip, candidacy.first_ip_of_group))
-                    .collect(),
-                priority_by_floating_address: candidacies
-                    .map(|(&ip, candidacy)| (ip, candidacy.priority))
-                    .collect(),
-                ..MemberElectionState::default()
+                ..state
             },
             desired,
             election_group_by_address: &groups,
@@ -249,26 +244,16 @@ impl Vips {
         interfaces: &AnnouncingInterfaces<'_>,
         group: Option<&VipGroup<'_>>,
     ) -> AnnounceableAddress {
-        let candidacy = self.eligibility.candidacy_by_floating_address.get(&ip);
-        let fault = self.eligibility.explain_fault(ip, &self.path_tests);
-        let is_untested = !self.eligibility.can_serve_vip(ip);
+        let fault = self.eligibility.explain_fault(ip, &self.diagnosis);
+        let is_untested = !self.eligibility.can_serve_vip(ip, &self.diagnosis);
         AnnounceableAddress {
-            interfaces: match candidacy {
-                Some(candidacy) => candidacy
-                    .addresses_or_ineligibility_reason
-                    .iter()
-                    .flatten()
-                    .map(|placed| placed.ifindex)
-                    .collect(),
-                None => interfaces.select_for_vip(ip, group),
-            },
+            interfaces: interfaces.select_for_vip(ip, group),
             unservable_reason: fault.or_else(|| {
                 is_untested.then(|| "it has not passed this node's self-test".to_owned())
             }),
             is_lingering: false,
             is_snat_source: node.options.snat.dedicated_addresses.contains(&ip),
-            is_assigned_to_interface: candidacy.is_some()
-                && self.floating.installer.is_address_installed(ip),
+            is_assigned_to_interface: false,
         }
     }
 

@@ -6,12 +6,12 @@ use std::{
 };
 
 use lb_findings::{Finding, FindingId, Symptom};
-use lb_group::election::VipGroup;
+use lb_group::{candidacy::Candidacies, election::VipGroup};
 use lb_model::{DesiredState, Labels, TrafficPolicy};
 
-use super::{floating::Candidacies, unplugged::UnpluggedVips};
+use super::unplugged::UnpluggedVips;
 use crate::{
-    diagnosis::{dry_run::VipDryRunChecks, fitness::Fitness, self_tests::PathTests},
+    diagnosis::Diagnosis,
     host::links::{HostInterfaces, LinkFault},
 };
 
@@ -25,9 +25,6 @@ pub(crate) struct VipEligibility {
     link_faults: BTreeMap<IpAddr, LinkFault>,
     /// This node's priority and eligibility for each floating address.
     pub(crate) candidacy_by_floating_address: Candidacies,
-    /// The verdicts of the tests of the real path, for the VIPs about which there is a doubt.
-    pub(crate) fitness_by_vip: BTreeMap<IpAddr, Fitness>,
-    pub(crate) dry_run_checks: VipDryRunChecks,
     /// The VIPs whose endpoints are all on nodes that are down, while this node hears nobody.
     pub(crate) vips_cut_off_from_endpoints: BTreeSet<IpAddr>,
     /// The backends without a carrier, as of the last lookup of their routes.
@@ -83,24 +80,16 @@ impl VipEligibility {
     /// Returns whether this node can serve the VIP: the BPF program forwards its test packets, the
     /// replies of some backend get reverse NAT, and the node is not cut off
     /// from all its endpoints. For a floating address, only this node's candidacy counts.
-    pub(crate) fn can_serve_vip(&self, ip: IpAddr) -> bool {
+    pub(crate) fn can_serve_vip(&self, ip: IpAddr, diagnosis: &Diagnosis) -> bool {
         if let Some(candidacy) = self.candidacy_by_floating_address.get(&ip) {
             return candidacy.addresses_or_ineligibility_reason.is_ok();
         }
-        self.dry_run_checks.is_vip_working(ip)
-            && !self.is_unfit_for(ip)
-            && !self.vips_cut_off_from_endpoints.contains(&ip)
-    }
-
-    fn is_unfit_for(&self, ip: IpAddr) -> bool {
-        self.fitness_by_vip
-            .get(&ip)
-            .is_some_and(|fitness| fitness.is_unfit)
+        diagnosis.is_vip_working(ip) && !self.vips_cut_off_from_endpoints.contains(&ip)
     }
 
     /// Returns the fault of this node that keeps it from serving a VIP, if there is one. A fault of
     /// an interface comes first, because it also makes the other checks fail.
-    pub(crate) fn explain_fault(&self, ip: IpAddr, path_tests: &PathTests) -> Option<String> {
+    pub(crate) fn explain_fault(&self, ip: IpAddr, diagnosis: &Diagnosis) -> Option<String> {
         if let Some(candidacy) = self.candidacy_by_floating_address.get(&ip) {
             return candidacy.addresses_or_ineligibility_reason.clone().err();
         }
@@ -108,12 +97,7 @@ impl VipEligibility {
             .get(&ip)
             .map(ToString::to_string)
             .or_else(|| {
-                let reason = self.dry_run_checks.failure_reason(ip).map(str::to_owned);
-                let reason = reason.or_else(|| {
-                    path_tests
-                        .explain_fault_of_vip(ip)
-                        .filter(|_| self.is_unfit_for(ip))
-                });
+                let reason = diagnosis.explain_fault_of_vip(ip);
                 let is_cut_off = self.vips_cut_off_from_endpoints.contains(&ip);
                 let cut_off =
                     "this node reaches no other node, and all its backends are on other nodes";
@@ -121,20 +105,21 @@ impl VipEligibility {
             })
     }
 
-    /// Returns the VIPs that have endpoints which this node may use, but that it cannot serve, because
+    /// Returns the services' VIPs that have endpoints which this node may use, but that it cannot serve, because
     /// a self-test fails or no required interface works. Records the faults of the interfaces.
     pub(crate) fn find_unservable_vips(
         &mut self,
         vip_groups: &BTreeMap<IpAddr, VipGroup<'_>>,
         interfaces: &AnnouncingInterfaces<'_>,
+        diagnosis: &Diagnosis,
     ) -> BTreeSet<IpAddr> {
         let eligible = vip_groups.iter().filter(|(_, group)| {
             let has_cluster_policy = group.external_traffic_policy == TrafficPolicy::Cluster;
-            group.has_serving_endpoint()
+            !group.is_floating()
+                && group.has_serving_endpoint()
                 && (has_cluster_policy || group.has_serving_endpoint_on(interfaces.node_name))
         });
-        let service_vips = eligible.clone().filter(|(_, group)| !group.is_floating());
-        let link_faults = service_vips.filter_map(|(&ip, group)| {
+        let link_faults = eligible.clone().filter_map(|(&ip, group)| {
             let (links, selected) = (interfaces.links, interfaces.select_for_vip(ip, Some(group)));
             let link_fault = links.find_link_fault(ip, selected.clone());
             Some((
@@ -145,7 +130,7 @@ impl VipEligibility {
         self.link_faults = link_faults.collect();
         eligible
             .map(|(&ip, _)| ip)
-            .filter(|ip| self.link_faults.contains_key(ip) || !self.can_serve_vip(*ip))
+            .filter(|ip| self.link_faults.contains_key(ip) || !self.can_serve_vip(*ip, diagnosis))
             .collect()
     }
 

@@ -41,7 +41,7 @@ impl Vips {
                 finding.demote_unless(is_needed).with_symptoms(symptom)
             })
             .chain(self.ownership.report_election_disagreements(Instant::now()))
-            .chain(self.list_latent_faults())
+            .chain(self.diagnosis.list_latent_faults())
             .chain(self.report_unheard_owners(node))
             .chain(self.eligibility.report_links_down())
             .chain(
@@ -65,7 +65,7 @@ impl Vips {
                 != Some(IneligibleReason::NotSelected);
             match self
                 .eligibility
-                .explain_fault(ip, &self.path_tests)
+                .explain_fault(ip, &self.diagnosis)
                 .filter(|_| is_selected)
             {
                 Some(fault) => (

@@ -5,14 +5,13 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 use lb_common::{AddressRoles, SOLE_CLAIM_GRACE_NS};
 use lb_datapath::Datapath;
 use lb_group::{member::ForwardingFeature, ownership::LocalOwnership};
-use lb_model::InterfacesByVip;
+use lb_model::{
+    InterfacesByVip,
+    timers::{STANDALONE_ARP_GRACE_PERIOD, UNPROBED_ARP_GRACE_PERIOD},
+};
 
-use super::{STANDALONE_ARP_GRACE_PERIOD, Vips};
+use super::Vips;
 use crate::{forwarding::LocalNode, peers::other_members::OtherMembers};
-
-/// Time for which the BPF program keeps answering ARP and NDP after the agent exits, for the VIPs that no
-/// other node could take, if a node that returns meanwhile would send no probe that ends it.
-const UNPROBED_ARP_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The way in which other nodes would take an address that this agent leaves behind.
 #[derive(Clone, Copy)]

@@ -7,19 +7,17 @@ use std::{
     time::Duration,
 };
 
-use lb_gossip::MISSED_HEARTBEATS;
 use lb_group::ownership::{ConflictProbe, NetworkEvent, ProbeReplies};
 use lb_linux::{
     announce::{AddressWatcher, WatchEvent},
     net::Link,
 };
-use lb_model::Mac;
+use lb_model::{
+    Mac,
+    timers::{MISSED_HEARTBEATS, START_ALLOWANCE},
+};
 
 use crate::host::links::HostInterfaces;
-
-/// The time by which a host may exceed the heartbeat timeout while its agent starts. The kernel of a
-/// slow host is silent for seconds while the agent creates the BPF maps and loads the programs.
-const START_ALLOWANCE: Duration = Duration::from_secs(3);
 
 /// Asks the LAN by ARP and NDP which hosts answer for an address, once or repeatedly, and collects the
 /// results for the ownership state machine.

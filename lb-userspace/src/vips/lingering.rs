@@ -8,15 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::FutureExt;
-use lb_datapath::{Datapath, DatapathError};
+use lb_datapath::Datapath;
 use lb_group::ownership::LocalOwnership;
-use tokio::task::{JoinHandle, spawn_blocking};
+use lb_model::timers::LINGERING_HANDOVER_PERIOD;
 
-/// Time after releasing a VIP during which this node may still take it back to keep its open
-/// connections alive. Nodes notice the loss of a backend one after the other, so the VIP may first pass
-/// to a node that is about to lose its last backend too.
-const HANDOVER_PERIOD: Duration = Duration::from_secs(10);
+use crate::runtime::paced_job::PacedJob;
+
 /// Interval between scans of the flow table while the same VIPs linger.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -27,9 +24,8 @@ pub(crate) struct LingeringVips {
     pub(crate) vips: BTreeSet<IpAddr>,
     /// The VIPs that have neither a usable backend nor a connection.
     idle_vips: BTreeSet<IpAddr>,
-    /// The scan under way, which returns the VIPs without connections.
-    running_flow_table_scan: Option<JoinHandle<Result<BTreeSet<IpAddr>, DatapathError>>>,
-    next_scan_at: Option<Instant>,
+    /// The scan that returns the VIPs without connections.
+    scan: PacedJob<BTreeSet<IpAddr>>,
 }
 
 impl LingeringVips {
@@ -57,10 +53,10 @@ impl LingeringVips {
             let was_just_owned = match tenure {
                 LocalOwnership::Never => false,
                 LocalOwnership::Current => true,
-                LocalOwnership::EndedAt(time) => now < time + HANDOVER_PERIOD,
+                LocalOwnership::EndedAt(time) => now < time + LINGERING_HANDOVER_PERIOD,
             };
             if was_just_owned && !self.idle_vips.contains(&ip) && self.vips.insert(ip) {
-                self.next_scan_at = None;
+                self.scan.skip_pause();
             }
         }
     }
@@ -74,40 +70,23 @@ impl LingeringVips {
     /// has ceased to linger. Call it on every tick.
     pub(crate) fn remove_idle_vips(&mut self, datapath: &Datapath) -> bool {
         let count_before = self.vips.len();
-        if let Some(result) = self
-            .running_flow_table_scan
-            .as_mut()
-            .and_then(FutureExt::now_or_never)
-        {
-            self.running_flow_table_scan = None;
-            match result
-                .map_err(anyhow::Error::from)
-                .and_then(|idle| Ok(idle?))
-            {
-                Ok(idle) => self.record_idle_vips(idle),
-                Err(error) => tracing::warn!(
-                    "looking for connections to addresses without a backend failed, and will be tried \
-                     again: {error}"
-                ),
-            }
+        match self.scan.take_result() {
+            None => {}
+            Some(Ok(idle)) => self.record_idle_vips(idle),
+            Some(Err(error)) => tracing::warn!(
+                "looking for connections to addresses without a backend failed, and will be tried again: {error}"
+            ),
         }
         self.start_scan_if_due(datapath);
         self.vips.len() < count_before
     }
 
     fn start_scan_if_due(&mut self, datapath: &Datapath) {
-        let now = Instant::now();
-        if self.vips.is_empty()
-            || self.running_flow_table_scan.is_some()
-            || self.next_scan_at.is_some_and(|time| now < time)
-        {
-            return;
+        if !self.vips.is_empty() && self.scan.is_due(SCAN_INTERVAL) {
+            let (flows, vips) = (datapath.open_flow_reader(), self.vips.clone());
+            self.scan
+                .start(move || flows.select_vips_without_connections(vips));
         }
-        self.next_scan_at = Some(now + SCAN_INTERVAL);
-        let (flows, vips) = (datapath.open_flow_reader(), self.vips.clone());
-        self.running_flow_table_scan = Some(spawn_blocking(move || {
-            flows.select_vips_without_connections(vips)
-        }));
     }
 }
 
@@ -124,9 +103,15 @@ mod tests {
             lingering.record_vips_without_backend(&[(VIP, ownership)], start + elapsed);
             lingering.vips.contains(&VIP)
         };
-        assert!(lingers(LocalOwnership::Current, HANDOVER_PERIOD));
-        assert!(lingers(LocalOwnership::EndedAt(start), HANDOVER_PERIOD / 2));
-        assert!(!lingers(LocalOwnership::EndedAt(start), HANDOVER_PERIOD));
+        assert!(lingers(LocalOwnership::Current, LINGERING_HANDOVER_PERIOD));
+        assert!(lingers(
+            LocalOwnership::EndedAt(start),
+            LINGERING_HANDOVER_PERIOD / 2
+        ));
+        assert!(!lingers(
+            LocalOwnership::EndedAt(start),
+            LINGERING_HANDOVER_PERIOD
+        ));
         assert!(!lingers(LocalOwnership::Never, Duration::ZERO));
     }
 

@@ -15,6 +15,7 @@ mod lan_prober;
 mod lingering;
 mod owner_query;
 mod routes;
+mod self_tests;
 mod unplugged;
 pub(crate) mod unreached;
 
@@ -38,7 +39,7 @@ use lb_linux::{
     announce::{self, Announcer},
     net::{Link, NetworkSnapshot},
 };
-use lb_model::DesiredState;
+use lb_model::{DesiredState, timers::STANDALONE_ARP_GRACE_PERIOD};
 use tokio::time::sleep_until;
 
 use self::{
@@ -49,28 +50,24 @@ use self::{
     lingering::LingeringVips,
 };
 use crate::{
-    diagnosis::self_tests::PathTests,
+    diagnosis::Diagnosis,
     forwarding::LocalNode,
     options::Options,
     runtime::{outdated::Outdated, stop_signals::StopReason},
     state::apply::{AppliedState, list_announceable_vips},
 };
 
-/// Time for which the BPF program of a standalone node keeps answering ARP and NDP without an
-/// agent. No other node would take over, so this is longer than an agent restart.
-const STANDALONE_ARP_GRACE_PERIOD: Duration = Duration::from_secs(60);
-
 /// The addresses that this node announces or could announce.
 pub(crate) struct Vips {
-    pub(crate) ownership: Ownership,
+    ownership: Ownership,
     /// The time at which ownership must be decided again, even if nothing changes.
     next_decision_at: Option<Instant>,
-    pub(crate) eligibility: VipEligibility,
+    eligibility: VipEligibility,
     lingering: LingeringVips,
-    pub(crate) floating: FloatingAddresses,
+    floating: FloatingAddresses,
     lan_prober: LanProber,
-    pub(crate) path_tests: PathTests,
-    pub(crate) bgp: BgpAdvertiser,
+    diagnosis: Diagnosis,
+    bgp: BgpAdvertiser,
     /// Whether this node's first BGP routes wait for its tunnels, which the connections that they draw will need.
     are_first_routes_delayed: bool,
     announcer: Announcer,
@@ -132,7 +129,7 @@ impl Vips {
             lingering: LingeringVips::default(),
             floating,
             lan_prober: LanProber::new(heartbeat_interval),
-            path_tests: PathTests::new(options.probe_backends),
+            diagnosis: Diagnosis::new(options.probe_backends),
             bgp: BgpAdvertiser::new(list_announceable_vips(datapath)),
             are_first_routes_delayed: false,
             announcer,
@@ -154,8 +151,8 @@ impl Vips {
         &self.floating
     }
 
-    pub(crate) const fn path_tests(&self) -> &PathTests {
-        &self.path_tests
+    pub(crate) const fn diagnosis(&self) -> &Diagnosis {
+        &self.diagnosis
     }
 
     pub(crate) const fn bgp(&self) -> &BgpAdvertiser {
@@ -238,7 +235,7 @@ impl Vips {
         tokio::select! {
             () = timer => VipEvent::DecisionDue,
             () = self.lan_prober.wait_for_lan_event() => VipEvent::DecisionDue,
-            () = self.path_tests.probes.wait_for_results() => VipEvent::BackendProbesEnded,
+            () = self.diagnosis.probes.wait_for_results() => VipEvent::BackendProbesEnded,
         }
     }
 
@@ -259,7 +256,7 @@ impl Vips {
     pub(crate) fn on_tick(&mut self, node: &LocalNode, datapath: &mut Datapath) -> Outdated {
         handover::sync_multicast_filters(datapath);
         let has_received_packets = node.host.silent_interfaces().has_received_packets();
-        self.path_tests.probes.begin_tick(Instant::now());
+        self.diagnosis.probes.begin_tick(Instant::now());
         let changes = [
             self.self_test_next_batch_of_vips(node, datapath),
             self.lingering.remove_idle_vips(datapath),
@@ -346,7 +343,7 @@ impl Vips {
         let rejections = self.floating.install_owned_addresses(
             self.ownership.announced_addresses(),
             &self.eligibility.candidacy_by_floating_address,
-            !gossip.is_converged(),
+            floating::describe_peers(&node.options.node_name, gossip),
         );
         self.ownership.stop_announcing_failed_addresses(&rejections);
         let claimed = self.claim_owned_addresses(node, datapath);
@@ -461,8 +458,7 @@ impl Vips {
         let vacant = self
             .ownership
             .list_addresses_unannounced_by_elected_node(Instant::now());
-        let fitness = self.eligibility.fitness_by_vip.iter();
-        let is_handing_over = gossip.is_shutting_down && !gossip.is_restarting;
+        let fitness = self.diagnosis.list_fitness();
         membership.publish_state(MemberState {
             vip_election_state: election_state,
             answers_pings: true,
@@ -472,7 +468,7 @@ impl Vips {
                 .map(|(ip, mac)| (ip, mac.to_string()))
                 .collect(),
             forwarding_self_test_passed_by_vip: fitness
-                .filter_map(|(ip, fitness)| Some((*ip, fitness.has_passed?)))
+                .filter_map(|(ip, fitness)| Some((ip, fitness.has_passed?)))
                 .collect(),
             forwarding_features: ForwardingFeatures::supported_by_this_release().with_feature(
                 ForwardingFeature::DefaultDsr,
@@ -484,7 +480,7 @@ impl Vips {
             conflict_rank_by_floating_address: self
                 .floating
                 .standings
-                .list_conflict_ranks(is_handing_over),
+                .list_conflict_ranks(gossip.is_shutting_down, gossip.is_restarting),
             gain_count_by_address: self.ownership.collect_gain_counts(|gains| gains.own),
             findings,
             dsr_frontends: node.peers.list_own_dsr_frontends(),

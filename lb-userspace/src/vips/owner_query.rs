@@ -88,7 +88,7 @@ impl Vips {
         }
         let reason = self
             .eligibility
-            .explain_fault(ip, &self.path_tests)
+            .explain_fault(ip, &self.diagnosis)
             .or_else(|| explain_if_vip_is_host_address(node, ip))
             .unwrap_or_else(|| "all its backends are drained, unhealthy or gone".to_owned());
         owner.set_cannot_serve_vip_reason(&node.options.node_name, &reason);

@@ -142,7 +142,7 @@ impl Vips {
         let should_advertise = |&ip: &IpAddr| {
             let may_advertise_now = may_add_routes || self.bgp.advertised_vips.contains_key(&ip);
             may_advertise_now
-                && self.eligibility.can_serve_vip(ip)
+                && self.eligibility.can_serve_vip(ip, &self.diagnosis)
                 && advertisers.may_advertise_vip(&node.options.node_name, ip)
         };
         announceable

@@ -21,7 +21,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use lb_model::{Diagnosis, Node, TrafficPolicy};
+use lb_model::{CauseAndRemedy, Node, TrafficPolicy};
 use sha2::{Digest, Sha256};
 
 pub use self::vip_group::{
@@ -277,7 +277,7 @@ impl MemberElectionState {
 impl ElectionOutcome {
     /// Describes why no node was elected, including each node's reason for being ineligible.
     /// Returns `None` if there is a winner.
-    pub fn explain_no_owner(&self) -> Option<Diagnosis> {
+    pub fn explain_no_owner(&self) -> Option<CauseAndRemedy> {
         let no_owner_reason = self.winner.as_ref().err()?;
         if *no_owner_reason != NoVipOwnerReason::NoCandidate {
             return Some(no_owner_reason.diagnose());
@@ -285,7 +285,7 @@ impl ElectionOutcome {
         let mut nodes_by_reason: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         let mut remedies = BTreeSet::new();
         for candidate in &self.candidates {
-            let Diagnosis { cause, remedy } = candidate
+            let CauseAndRemedy { cause, remedy } = candidate
                 .ineligible_reason
                 .map(IneligibleReason::diagnose)
                 .unwrap_or_default();
@@ -299,7 +299,7 @@ impl ElectionOutcome {
         let clauses =
             clauses.map(|(reason, nodes)| format!("not by {}: {reason}", nodes.join(", ")));
         let clauses: Vec<_> = clauses.collect();
-        Some(Diagnosis::new(
+        Some(CauseAndRemedy::new(
             clauses.join("; "),
             Vec::from_iter(remedies).join(", or "),
         ))
@@ -321,7 +321,7 @@ pub fn rank_nodes_by_hash(
 }
 
 impl NoVipOwnerReason {
-    fn diagnose(self) -> Diagnosis {
+    fn diagnose(self) -> CauseAndRemedy {
         let (cause, remedy) = match self {
             Self::NoEndpoint => ("no endpoint of its services is ready or serving", ""),
             Self::NotAdvertised => (
@@ -340,7 +340,7 @@ impl NoVipOwnerReason {
                 "",
             ),
         };
-        Diagnosis::new(cause, remedy)
+        CauseAndRemedy::new(cause, remedy)
     }
 }
 
@@ -351,7 +351,7 @@ impl fmt::Display for NoVipOwnerReason {
 }
 
 impl IneligibleReason {
-    fn diagnose(self) -> Diagnosis {
+    fn diagnose(self) -> CauseAndRemedy {
         let (cause, remedy) = match self {
             Self::NotLive => ("its agent does not run, or gossip does not reach it", ""),
             Self::Starting => ("it has just started, and listens for other nodes first", ""),
@@ -391,7 +391,7 @@ impl IneligibleReason {
                 "",
             ),
         };
-        Diagnosis::new(cause, remedy)
+        CauseAndRemedy::new(cause, remedy)
     }
 }
 

@@ -5,17 +5,12 @@ mod standing;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    time::Duration,
 };
 
 pub(crate) use self::standing::yields_to_rank;
+
 use self::standing::{OwnershipHistory, OwnershipObservation};
 use crate::member::{Member, MembershipView};
-
-/// Time for which a host's stack resets no unknown connection to an address that it has taken from a host that
-/// seems down. If that one was only frozen, it gets the address back, and its connections go on. VRRP's defaults
-/// keep the clients of a dead host waiting for as long.
-pub const HOST_RESET_HOLD: Duration = Duration::from_secs(3);
 
 /// The other nodes, as this one sees them.
 #[derive(Clone, Copy)]
@@ -30,13 +25,13 @@ pub struct Peers<'a> {
 
 /// The facts about one floating address that this host knows without gossip.
 #[derive(Clone, Copy, Default)]
-pub struct LocalFacts {
+pub(crate) struct LocalFacts {
     /// Whether the address is on an interface of this host.
-    pub is_held: bool,
+    pub(crate) is_held: bool,
     /// Whether an interface of the address's group is down.
-    pub is_link_down: bool,
+    pub(crate) is_link_down: bool,
     /// Whether a service on the address has had no healthy backend since this host started or was cut off.
-    pub awaits_healthy_backend: bool,
+    pub(crate) awaits_healthy_backend: bool,
 }
 
 /// This host's right to each floating address.
@@ -77,7 +72,7 @@ impl Standings {
     }
 
     /// Records the state of `ip` before an election.
-    pub fn record_facts(&mut self, ip: IpAddr, local: LocalFacts, peers: Peers<'_>) {
+    pub(crate) fn record_facts(&mut self, ip: IpAddr, local: LocalFacts, peers: Peers<'_>) {
         let claimant = peers.find_claimant(ip);
         self.last_claimant_by_address
             .extend(claimant.map(|name| (ip, name.clone())));
@@ -114,9 +109,14 @@ impl Standings {
     }
 
     /// Returns a rank for each floating address that this host has. If two hosts have the same address
-    /// after a network partition, the one with the higher rank keeps it. A host that `is_handing_over` has the
-    /// lowest rank, so that no other host gives an address back to it.
-    pub fn list_conflict_ranks(&self, is_handing_over: bool) -> BTreeMap<IpAddr, u8> {
+    /// after a network partition, the one with the higher rank keeps it. A host that leaves for more than a restart has
+    /// the lowest rank, so that no other host gives an address back to it.
+    pub fn list_conflict_ranks(
+        &self,
+        is_leaving: bool,
+        is_restarting: bool,
+    ) -> BTreeMap<IpAddr, u8> {
+        let is_handing_over = is_leaving && !is_restarting;
         let histories = self.history_by_address.iter();
         histories
             .filter_map(|(ip, history)| Some((*ip, history.rank_in_ownership_conflict()?)))
@@ -126,7 +126,11 @@ impl Standings {
 
     /// Returns the reason why this node must leave `ip` to its current or previous owner, or `None` if
     /// it may take part in the election.
-    pub fn find_reason_to_yield_address(&self, ip: IpAddr, peers: Peers<'_>) -> Option<String> {
+    pub(crate) fn find_reason_to_yield_address(
+        &self,
+        ip: IpAddr,
+        peers: Peers<'_>,
+    ) -> Option<String> {
         let history = self.history_by_address.get(&ip)?;
         if history.awaits_previous_owner() {
             return Some(format!(

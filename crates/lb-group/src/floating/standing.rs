@@ -4,13 +4,8 @@
 //! every isolated host takes the address. When the hosts reach each other again, the one that has the
 //! clients' connections should keep it.
 
-/// The number of one-second ticks with received packets after which a host counts as serving clients.
-/// Two are not enough: the ticks in which an outage begins and ends may both count packets from before
-/// or after the outage.
-const TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING: u8 = 3;
-/// The number of seconds for which a host whose link has come back up leaves a floating address to its
-/// previous owner. The ports of a restarting switch do not come up at once.
-const TICKS_TO_AWAIT_OWNER: u8 = 6;
+use lb_model::timers::{TICKS_TO_AWAIT_OWNER, TICKS_WITH_PACKETS_TO_COUNT_AS_SERVING};
+
 /// The bonus for healthy backends in the rank that decides which of two hosts keeps a floating address.
 /// It exceeds every [`OwnershipClaimStrength`], so it counts first. Both go into one rank, because with two separate
 /// rules each of two hosts could yield to the other.

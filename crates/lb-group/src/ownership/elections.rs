@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use lb_model::{Diagnosis, Node};
+use lb_model::{CauseAndRemedy, Node};
 
 use crate::election::{
     self, ElectionContext, GroupElectionInputs, IneligibleReason, MemberElectionState, VipGroup,
@@ -16,7 +16,7 @@ use crate::election::{
 pub(super) struct Election {
     vip_group_inputs: GroupElectionInputs,
     /// The elected node, or the reason why there is none.
-    pub(super) winner: Result<String, Diagnosis>,
+    pub(super) winner: Result<String, CauseAndRemedy>,
     /// The eligible node that ranks second, and would take over from the winner.
     pub(super) runner_up: Option<String>,
     /// The best node that may become eligible by itself at any moment, and then win without having been the

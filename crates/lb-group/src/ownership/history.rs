@@ -5,17 +5,11 @@
 //! flow entry by replication. It forwards connections without an entry to the previous owner. And
 //! for a while after any change, no node resets a connection that it does not know.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Instant};
+
+use lb_model::timers::RECIPIENT_RETENTION_TIME;
 
 use super::gains::GainCounts;
-
-/// Time for which a node still gets an address's flow entries after it has ceased to be the owner or
-/// the runner-up in the election. It covers the gap in which a runner-up has won but does not announce
-/// the address yet.
-const RECIPIENT_RETENTION_TIME: Duration = Duration::from_secs(10);
 
 /// The owners of an address, as far as this node has seen them.
 #[derive(Debug, Default)]

@@ -29,10 +29,13 @@ mod rival;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use lb_model::{InterfacesByVip, Mac};
+use lb_model::{
+    InterfacesByVip, Mac,
+    timers::{FLAP_PERIOD, RECHECK_INTERVAL},
+};
 
 use self::{
     elections::{CachedElectionInputs, Election},
@@ -53,15 +56,10 @@ use crate::{
 
 /// Maximum number of addresses in one probe. Each costs three broadcast or multicast frames.
 const MAX_ADDRESSES_PER_PROBE: usize = 256;
-/// Interval at which an owner probes the LAN for its own addresses, while another host may be using
-/// them unnoticed.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of its announced addresses that a node probes for conflicts at each [`RECHECK_INTERVAL`]. It
 /// is small because switches with ARP inspection shut down a port at about 15 requests a second. The
 /// limit is raised once another node has been found to answer for an address.
 const ADDRESSES_PER_RECHECK: usize = 2;
-/// Time after a node's return in which another failure counts as flapping.
-const FLAP_PERIOD: Duration = Duration::from_secs(60);
 
 /// The state machine that decides which addresses this node announces, with one record for each
 /// address.
@@ -114,7 +112,7 @@ pub struct Actions {
     /// The addresses that may have moved, so that packets of unknown connections must not be reset for
     /// a while.
     pub addresses_to_suppress_tcp_resets_for: BTreeSet<IpAddr>,
-    /// The floating addresses that need a [`HOST_RESET_HOLD`](crate::floating::HOST_RESET_HOLD) before they are
+    /// The floating addresses that need a [`HOST_RESET_HOLD`](lb_model::timers::HOST_RESET_HOLD) before they are
     /// put on an interface.
     pub addresses_to_hold_host_resets_for: BTreeSet<IpAddr>,
     /// The conflict probe to start.

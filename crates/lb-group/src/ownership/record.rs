@@ -2,13 +2,15 @@
 
 mod delays;
 
-use std::{
-    collections::BTreeSet,
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
-use lb_model::{AddressOwnerChange, Mac};
+use lb_model::{
+    AddressOwnerChange, Mac,
+    timers::{
+        DEFEND_INTERVAL, FLOATING_REPORT_DELAY, REPROBE_INTERVAL, RESTART_REPORT_DELAY,
+        VACANCY_REPORT_DELAY,
+    },
+};
 
 use super::{
     elections::Election,
@@ -16,23 +18,6 @@ use super::{
     inputs::{OwnershipContext, ProbeReplies},
     rival::{ConflictingHost, HostIdentity, OtherAnnouncer, delay_before_yielding_address},
 };
-
-/// Time after which a conflict probe is repeated, if the host that answered for the address is not a
-/// known node.
-const REPROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum time between two defences of an address (`DEFEND_INTERVAL` of RFC 5227). Two hosts that
-/// defended it at once would flood the LAN.
-const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which another node may keep answering for a floating address while its agent restarts,
-/// before that is reported as a conflict.
-const RESTART_REPORT_DELAY: Duration = Duration::from_secs(30);
-
-/// Time for which an address may have no owner before that is reported. Short gaps are normal while
-/// nodes and pods restart.
-const VACANCY_REPORT_DELAY: Duration = Duration::from_secs(5);
-/// Time for which no node may be elected for a floating address before that is reported. It is short,
-/// because clients have already failed for as long as the address's checks took to fail.
-const FLOATING_REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of this node in announcing one address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,20 +1,18 @@
 //! Builds the operator's messages and findings about address ownership: why this node has gained or lost an address,
 //! which other hosts answer for one, and which addresses have no owner.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
 use lb_findings::{Finding, FindingId};
-use lb_model::{Diagnosis, Mac};
+use lb_model::{
+    CauseAndRemedy, Mac,
+    timers::{COMPETITOR_REPORT_DELAY, RELEASE_TIMEOUT},
+};
 
 use super::{
     GainCounts, Ownership,
     inputs::OwnershipContext,
     record::{AddressRecord, AnnouncementPhase},
-    rival::RELEASE_TIMEOUT,
 };
 use crate::election::IneligibleReason;
 
@@ -28,10 +26,6 @@ pub struct AddressMove {
     /// The cause of the move, in words for the operator.
     pub reason: String,
 }
-
-/// Time for which another host must answer for an address that this node announces before the conflict
-/// is reported. A poll or a probe has confirmed it by then.
-const COMPETITOR_REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// Returns an `AddressMove` if this node has gained or lost `ip` since the last call. Must be called
 /// before `record.history` is updated, because the reason for a gain is derived from the former owners.
@@ -163,7 +157,7 @@ impl Ownership {
     pub fn list_addresses_without_elected_node(
         &self,
         now: Instant,
-    ) -> impl Iterator<Item = (IpAddr, Diagnosis)> {
+    ) -> impl Iterator<Item = (IpAddr, CauseAndRemedy)> {
         self.address_records
             .iter()
             .filter_map(move |(&ip, record)| {

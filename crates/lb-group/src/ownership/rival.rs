@@ -17,16 +17,13 @@ use std::{
 };
 
 use lb_findings::{Finding, FindingId};
-use lb_model::Mac;
+use lb_model::{
+    Mac,
+    timers::{CONFIRMATION_DELAY, RELEASE_TIMEOUT},
+};
 
 use super::inputs::OwnershipContext;
 
-/// Time within which a member is expected to release an address after losing the election for it.
-pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which this node keeps announcing an address before it yields to a member that also answers
-/// for it but is cut off from gossip. The delay lets ARP or NDP polling confirm that the member can
-/// still receive packets, and not only send them.
-const CONFIRMATION_DELAY: Duration = Duration::from_millis(800);
 /// Delays after which this node gives up an address if a node that is not a gossip member answers ARP
 /// or NDP for it too. The first delay applies if this node has the higher gossip address of the two,
 /// the second if it has the lower. This node yields in both cases, because the other node may follow a

@@ -17,7 +17,7 @@ use k8s_openapi::{
 use kube::Resource;
 use lb_common::Family;
 use lb_ipam::{AddressAssignment, AllocationError, PoolUsage};
-use lb_model::{DesiredState, Diagnosis, LoadBalancerName};
+use lb_model::{CauseAndRemedy, DesiredState, LoadBalancerName};
 use lb_source::{
     ConfigWarning,
     cluster::ClusterSnapshot,
@@ -305,7 +305,7 @@ pub(super) fn invalid_object_events(
             regarding: objects.get(&diagnostic.object_name)?.clone(),
             reason: "Invalid",
             is_warning: true,
-            note: Diagnosis::new(&diagnostic.message, &diagnostic.remedy).to_string(),
+            note: CauseAndRemedy::new(&diagnostic.message, &diagnostic.remedy).to_string(),
         })
     });
     events.collect()

@@ -12,18 +12,15 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use lb_model::{AddressOwnerChange, InterfacesByVip, Mac};
+use lb_model::{
+    AddressOwnerChange, InterfacesByVip, Mac,
+    timers::{CONFLICT_PROBE_INTERVAL, CONFLICT_PROBE_TIMEOUT, HOST_POLL_TIMEOUT},
+};
 use tokio::time::{Instant, sleep_until};
 
 use super::{discovery::NeighbourProtocol, prober::ArpNdpProber, supervisor::check_announceable};
 use crate::net::Link;
 
-/// The time between two probes for an address. The RFC waits for seconds, to allow for slow links.
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// The time without a reply after which an address is free. It allows for lost frames.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(300);
-/// The time without a reply after which a polled host has given its address up.
-const POLL_TIMEOUT: Duration = Duration::from_millis(400);
 /// The number of queued frames after which a due probe waits no longer.
 const MAX_REPLIES_BEFORE_TIMER: usize = 4096;
 
@@ -213,8 +210,8 @@ impl Target {
     }
 
     fn record_probe(&mut self, now: Instant) {
-        self.silence += PROBE_INTERVAL;
-        self.next_probe_at = now + PROBE_INTERVAL;
+        self.silence += CONFLICT_PROBE_INTERVAL;
+        self.next_probe_at = now + CONFLICT_PROBE_INTERVAL;
     }
 }
 
@@ -222,12 +219,12 @@ impl Targets {
     fn start_query(&mut self, addresses: InterfacesByVip, now: Instant) {
         self.running_query = Some(QueryReplies::default());
         let mut remaining = std::mem::take(&mut self.remaining_timeouts);
-        remaining.retain(|_, (_, ended_at)| now < *ended_at + QUERY_TIMEOUT);
+        remaining.retain(|_, (_, ended_at)| now < *ended_at + CONFLICT_PROBE_TIMEOUT);
         for (ip, interfaces) in addresses {
             let continued = remaining.get(&ip).map(|(timeout, _)| timeout);
             let timeout = *continued
                 .or(self.extended_timeouts.get(&ip))
-                .unwrap_or(&QUERY_TIMEOUT);
+                .unwrap_or(&CONFLICT_PROBE_TIMEOUT);
             self.by_address_and_host
                 .insert((ip, None), Target::new(interfaces, timeout, now));
         }
@@ -244,7 +241,7 @@ impl Targets {
         for (&ip, &host) in hosts {
             let target = targets.entry((ip, Some(host))).or_insert(Target::new(
                 BTreeSet::new(),
-                POLL_TIMEOUT,
+                HOST_POLL_TIMEOUT,
                 now,
             ));
             target.interfaces.clone_from(interfaces);
@@ -280,7 +277,10 @@ impl Targets {
             target.has_other_host_replied = *host != Some(sender);
             if !target.has_other_host_replied {
                 target.silence = Duration::ZERO;
-                target.timeout = *self.extended_timeouts.get(&ip).unwrap_or(&POLL_TIMEOUT);
+                target.timeout = *self
+                    .extended_timeouts
+                    .get(&ip)
+                    .unwrap_or(&HOST_POLL_TIMEOUT);
             }
         }
     }
@@ -292,7 +292,7 @@ impl Targets {
             .extract_if(.., |(_, host), target| {
                 // An extended timeout takes several queries, so that no other address waits for it.
                 target.next_probe_at <= now
-                    && target.silence >= host.map_or(QUERY_TIMEOUT, |_| target.timeout)
+                    && target.silence >= host.map_or(CONFLICT_PROBE_TIMEOUT, |_| target.timeout)
             });
         let mut events = Vec::new();
         for ((ip, host), target) in expired {
@@ -355,14 +355,14 @@ mod tests {
         for target in targets.by_address_and_host.values_mut() {
             (0..count).for_each(|_| target.record_probe(now));
         }
-        targets.remove_expired(now + PROBE_INTERVAL)
+        targets.remove_expired(now + CONFLICT_PROBE_INTERVAL)
     }
 
     #[test]
     fn no_address_waits_for_the_extended_timeout_of_another() {
         let (mut targets, addresses @ [free, used, restarting]) =
             (Targets::default(), [1, 2, 3].map(build_ip));
-        targets.extend_timeouts([(restarting, 3 * QUERY_TIMEOUT)].into());
+        targets.extend_timeouts([(restarting, 3 * CONFLICT_PROBE_TIMEOUT)].into());
         for undecided in [vec![restarting], vec![restarting], vec![]] {
             targets.start_query(addresses.map(|ip| (ip, [7].into())).into(), Instant::now());
             targets.record_reply(7, HOST, used);
@@ -382,7 +382,7 @@ mod tests {
     fn a_poll_has_its_usual_timeout_again_once_the_host_is_no_longer_busy_and_has_answered() {
         let (mut targets, ip) = (Targets::default(), build_ip(1));
         targets.set_polled_hosts(&[(ip, HOST)].into(), &[7].into(), Instant::now());
-        targets.extend_timeouts([(ip, 2 * POLL_TIMEOUT)].into());
+        targets.extend_timeouts([(ip, 2 * HOST_POLL_TIMEOUT)].into());
         targets.extend_timeouts(BTreeMap::new());
         assert_eq!(leave_unanswered(&mut targets, 4), []);
         targets.record_reply(7, HOST, ip);
@@ -398,7 +398,7 @@ mod tests {
             &[7].into(),
             Instant::now(),
         );
-        targets.extend_timeouts([(restarting, 2 * POLL_TIMEOUT)].into());
+        targets.extend_timeouts([(restarting, 2 * HOST_POLL_TIMEOUT)].into());
         assert_eq!(leave_unanswered(&mut targets, 3), []);
         targets.record_reply(7, HOST, kept);
         targets.record_reply(7, Mac([4; 6]), moved);

@@ -12,7 +12,7 @@ use k8s_openapi::{
     api::core::v1::{Endpoints, Namespace, Node, Service},
     apimachinery::pkg::apis::meta::v1::Time,
 };
-use lb_model::Diagnosis;
+use lb_model::CauseAndRemedy;
 
 use super::{
     ConfigProblem, LoadResult, LoadedSource, RejectedSource, kubernetes, sanitize,
@@ -391,7 +391,8 @@ impl ObjectStore {
                 }
                 InvalidObjectFallback::Ignored => "until then it is ignored",
             };
-            let diagnosis = Diagnosis::new(message, format!("{}; {consequence}", problem.remedy));
+            let diagnosis =
+                CauseAndRemedy::new(message, format!("{}; {consequence}", problem.remedy));
             let warning = ConfigWarning {
                 withholds_address: self.is_address_withheld(&label, fallbacks),
                 ..ConfigWarning::new_rejection(problem.origin.clone(), &label, diagnosis)
@@ -509,7 +510,11 @@ impl ObjectStore {
                 error.unwrap_or_default()
             );
             let remedy = "check that the API server runs, and that it admits Naru";
-            ConfigWarning::new(SourceLocation::Cluster, "", Diagnosis::new(cause, remedy))
+            ConfigWarning::new(
+                SourceLocation::Cluster,
+                "",
+                CauseAndRemedy::new(cause, remedy),
+            )
         });
         warnings.collect()
     }

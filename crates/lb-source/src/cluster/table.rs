@@ -8,7 +8,7 @@ use std::{
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::runtime::watcher::{self, Event};
-use lb_model::Diagnosis;
+use lb_model::CauseAndRemedy;
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -130,7 +130,7 @@ impl<T: KubeObject> ObjectTable<T> {
             if stored.is_some_and(|stored| stored.origin == object.origin) {
                 std::mem::swap(first, &mut duplicate);
             }
-            let diagnosis = Diagnosis::new(
+            let diagnosis = CauseAndRemedy::new(
                 format!("it is already defined at {}", first.origin),
                 "remove or rename one of the two; until then it is ignored",
             );
@@ -196,7 +196,7 @@ impl<T: KubeObject> ObjectTable<T> {
             ConfigWarning::new_rejection(
                 SourceLocation::Cluster,
                 format_kind_and_name::<T>(key),
-                Diagnosis::new(error, remedy),
+                CauseAndRemedy::new(error, remedy),
             )
         })
     }

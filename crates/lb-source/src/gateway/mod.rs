@@ -17,7 +17,7 @@ pub mod types;
 use std::{collections::BTreeMap, sync::Arc};
 
 use k8s_openapi::api::core::v1::Service;
-use lb_model::Diagnosis;
+use lb_model::CauseAndRemedy;
 
 use self::{
     plan::{CONTROLLER_NAME, ObjectIdentityAndStatus, fail_condition},
@@ -74,10 +74,12 @@ pub(crate) fn evaluate_gateway_objects(
                 .push(listeners::validate_gateway(gateway, accepted));
         } else if !inputs.classes.keys().any(|key| key.name == *class) {
             let object = ObjectIdentityAndStatus::from_resource(gateway);
-            diagnostics.warnings.push(object.warning(Diagnosis::new(
-                format!("ignored: there is no GatewayClass `{class}`"),
-                format!("for Naru, create it with controllerName {CONTROLLER_NAME}"),
-            )));
+            diagnostics
+                .warnings
+                .push(object.warning(CauseAndRemedy::new(
+                    format!("ignored: there is no GatewayClass `{class}`"),
+                    format!("for Naru, create it with controllerName {CONTROLLER_NAME}"),
+                )));
             plan.gateways_without_class.push(object);
         }
     }

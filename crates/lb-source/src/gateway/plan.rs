@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use kube_core::Selector;
 use lb_common::Protocol;
-use lb_model::{Diagnosis, Labels, LoadBalancerName};
+use lb_model::{CauseAndRemedy, Labels, LoadBalancerName};
 use serde_json::Value;
 
 use super::types::{GatewayApiObject, GatewayApiReference, ResourceSpec};
@@ -57,7 +57,7 @@ pub(crate) struct ConditionFailure {
     /// The condition's `message`: the cause and how to fix it.
     pub(super) message: String,
     /// The parts of the message.
-    pub(super) diagnosis: Diagnosis,
+    pub(super) diagnosis: CauseAndRemedy,
 }
 
 pub(crate) type ConditionResult<T = ()> = Result<T, ConditionFailure>;
@@ -67,7 +67,7 @@ pub(crate) fn fail_condition<T>(
     cause: impl Into<String>,
     remedy: &str,
 ) -> ConditionResult<T> {
-    let diagnosis = Diagnosis::new(cause, remedy);
+    let diagnosis = CauseAndRemedy::new(cause, remedy);
     Err(ConditionFailure {
         reason,
         message: diagnosis.to_string(),
@@ -107,7 +107,7 @@ pub(crate) struct Listener {
     /// traffic.
     pub(crate) backends: Vec<Backend>,
     /// The error of that route or, if none is attached, that of a route which may have been meant for this listener.
-    pub(super) route_error: Option<Diagnosis>,
+    pub(super) route_error: Option<CauseAndRemedy>,
 }
 
 /// A resolved `backendRef`: a Service port and its relative share of new flows.
@@ -154,17 +154,17 @@ impl Gateway {
 
 impl Listener {
     /// Returns the reason why the listener has no backend, or `None` if it has one.
-    pub(crate) fn diagnose_routes(&self) -> Option<Diagnosis> {
+    pub(crate) fn diagnose_routes(&self) -> Option<CauseAndRemedy> {
         let kind = self.route_kind.unwrap_or("route");
         self.backends
             .is_empty()
             .then(|| match (&self.route_error, self.routes.first()) {
                 (Some(error), _) => error.clone(),
-                (None, Some(route)) => Diagnosis::new(
+                (None, Some(route)) => CauseAndRemedy::new(
                     format!("{kind} {route} has no backendRefs"),
                     "add a Service there",
                 ),
-                (None, None) => Diagnosis::new(
+                (None, None) => CauseAndRemedy::new(
                     "no route is attached to it",
                     format!("create a {kind} that names the Gateway in parentRefs"),
                 ),
@@ -195,7 +195,7 @@ impl ObjectIdentityAndStatus {
 
     /// Returns a warning that is no rejection. After one, a restarted agent would apply no file, in order to
     /// preserve an earlier version.
-    pub(super) fn warning(&self, diagnosis: Diagnosis) -> ConfigWarning {
+    pub(super) fn warning(&self, diagnosis: CauseAndRemedy) -> ConfigWarning {
         ConfigWarning::new(
             self.origin.clone(),
             format!("{} {}", self.kind, self.key),
@@ -252,7 +252,7 @@ impl GatewayEvaluation {
                     accepted
                         .iter()
                         .flatten()
-                        .map(|message| object.warning(Diagnosis::new(message, ""))),
+                        .map(|message| object.warning(CauseAndRemedy::new(message, ""))),
                 );
             }
         }

@@ -1,7 +1,7 @@
 //! Attaches routes to listeners and resolves their backends.
 
 use kube_core::SelectorExt;
-use lb_model::{Diagnosis, Labels};
+use lb_model::{CauseAndRemedy, Labels};
 
 use super::{
     GatewayInputs, ObjectIndex,
@@ -70,7 +70,7 @@ pub(super) fn attach_routes<const UDP: bool>(
                 }
                 parents.push((parent.clone(), accepted));
             } else if !inputs.gateways.contains_key(&name) {
-                let diagnosis = Diagnosis::new(
+                let diagnosis = CauseAndRemedy::new(
                     format!("there is no Gateway {name}"),
                     "create it, or correct parentRefs",
                 );

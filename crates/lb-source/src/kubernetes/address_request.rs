@@ -7,7 +7,7 @@ use std::{
 
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service, ServiceSpec};
 use lb_common::Family;
-use lb_model::{AddressRequest, Diagnosis, Labels, TrafficPolicy};
+use lb_model::{AddressRequest, CauseAndRemedy, Labels, TrafficPolicy};
 
 use super::ObjectKey;
 use crate::{ObjectDiagnostics, rules};
@@ -67,7 +67,7 @@ pub(super) fn parse_load_balancer_ip_request(
     };
     for key in annotations.into_iter().flat_map(BTreeMap::keys) {
         if let Some(name) = correct_annotation_name(key).filter(|name| annotated(name).is_none()) {
-            reporter.warn_of_mistake(Diagnosis::new(
+            reporter.warn_of_mistake(CauseAndRemedy::new(
                 format!("the annotation {key} is unknown, and has no effect"),
                 format!("write metallb.io/{name}"),
             ));

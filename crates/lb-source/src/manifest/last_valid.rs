@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use lb_model::Diagnosis;
+use lb_model::CauseAndRemedy;
 
 use crate::{
     ConfigProblem, ConfigWarning, Diagnostics, LoadResult, RejectedSource, SourceLocation,
@@ -105,6 +105,6 @@ fn to_rejection_warning(problem: ConfigProblem) -> ConfigWarning {
     ConfigWarning::new_rejection(
         problem.origin,
         problem.object_name,
-        Diagnosis::new(problem.message, remedy),
+        CauseAndRemedy::new(problem.message, remedy),
     )
 }

@@ -93,7 +93,7 @@ impl AgentState {
         let backend = explanation.backend;
         let host_fault = backend.and_then(|backend| {
             self.vips
-                .path_tests()
+                .diagnosis()
                 .explain_fault_of_backend(to_socket_addr(backend.addr, backend.port))
         });
         PacketTrace {

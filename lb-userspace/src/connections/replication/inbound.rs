@@ -168,7 +168,7 @@ impl InboundReplicas {
         address: Addr,
     ) -> Result<(), DatapathError> {
         self.tcp_reset_suppressions
-            .suppress_resets_of_host_stack([address], lb_group::floating::HOST_RESET_HOLD)
+            .suppress_resets_of_host_stack([address], lb_model::timers::HOST_RESET_HOLD)
     }
 
     /// Drops the entries of peers that have stopped sending, and the expired periods in which resets

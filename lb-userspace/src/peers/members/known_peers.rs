@@ -3,17 +3,13 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    time::Duration,
 };
 
 use lb_group::member::{ForwardingFeature, Member};
+use lb_model::timers::DAEMONSET_ROLLOUT_PERIOD;
 
 use super::GossipState;
 use crate::state::{source::ConfigSourceState, state_writer::StateStore};
-
-/// Time after this agent's start during which the other pods of a new DaemonSet are still expected
-/// to appear.
-const DAEMONSET_ROLLOUT_PERIOD: Duration = Duration::from_secs(120);
 
 impl GossipState {
     /// Sets the addresses that gossip contacts: the nodes that the configuration lists, the

@@ -7,14 +7,15 @@ mod messages;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use lb_datapath::ArpResponderDeadline;
-use lb_gossip::{ANNOUNCE_LEASE, Membership, MembershipError};
+use lb_gossip::{Membership, MembershipError};
 use lb_group::member::{ForwardingFeatures, Member, MemberState, MembershipView};
 use lb_ipam::PeerAllocations;
 use lb_linux::{announce::LocalSubnet, net::NetworkSnapshot};
+use lb_model::timers::{ANNOUNCE_LEASE, MAX_VIEW_AGE};
 use lb_source::ConfigSource;
 
 use crate::{
@@ -24,11 +25,6 @@ use crate::{
     },
     state::persist::PersistedState,
 };
-
-/// Time after fetching a membership view during which the agent may act on it, even if the gossip
-/// thread already has a newer one. Without this allowance, nodes whose gossiped state changes all the
-/// time would never announce a VIP.
-const MAX_VIEW_AGE: Duration = Duration::from_millis(100);
 
 /// The agent's knowledge of the other Naru nodes, gathered by gossip.
 pub(crate) struct GossipState {

@@ -1,4 +1,4 @@
-//! A simulated agent: the real state machine, with the little of the agent's loop that drives it.
+//! A simulated agent: the real state machine and candidacies, with the little of the agent's loop that drives it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,8 +11,9 @@ use chitchat::ChitchatId;
 use lb_compile::image::MapImage;
 use lb_gossip::{ExcludedNodes, simulated::SimulatedMember};
 use lb_group::{
+    candidacy::{AddressFacts, Candidacies, GroupFacts, GroupHealth, Placement},
     election::{MemberElectionState, VipGroup},
-    floating::{LocalFacts, Peers, Standings},
+    floating::{Peers, Standings},
     member::{ForwardingFeatures, MembershipView},
     ownership::{Actions, AnnounceableAddress, Host, Inputs, NetworkEvent, Ownership, Settings},
 };
@@ -37,6 +38,13 @@ pub(super) fn node_address(node: usize) -> SocketAddr {
 
 pub(super) const fn node_mac(node: usize) -> Mac {
     Mac([2, 0, 0, 0, 0, node as u8])
+}
+
+fn place_floating_address() -> Placement {
+    Placement {
+        address: FLOATING_IP.into(),
+        ifindex: INTERFACE,
+    }
 }
 
 /// The part of a node's configuration that can differ from the other nodes'.
@@ -154,9 +162,20 @@ impl Agent {
             unservable_vips: BTreeSet::from_iter(config.lacks_ipv6.then_some(IPV6_VIP)),
             ..MemberElectionState::default()
         };
-        if let Some(floating) = announceable.get_mut(&FLOATING_IP) {
-            self.evaluate_candidacy(config, floating, &mut local_election_state);
-        }
+        let name = node_name(self.node);
+        let floating_groups = Vec::from_iter(
+            config
+                .addresses
+                .contains(&FLOATING_IP)
+                .then(|| self.describe_floating_group(config)),
+        );
+        let peers = Peers {
+            this_node: &name,
+            view: &self.view,
+            are_being_discovered: !self.view.converged,
+        };
+        let candidacies = Candidacies::evaluate(floating_groups, &mut self.standings, peers);
+        candidacies.add_to_inputs(&mut announceable, &mut local_election_state);
         let mut desired = DesiredState::default();
         for &node in config.unavailable_node.iter().chain(&config.cordoned_nodes) {
             let object = Node {
@@ -188,18 +207,13 @@ impl Agent {
         let actions = self
             .ownership
             .step(&inputs, std::mem::take(&mut self.evidence), now);
-        self.has_floating_address = match self.view.converged {
-            true => self
-                .ownership
-                .announced_addresses()
-                .contains_key(&FLOATING_IP),
-            false => {
-                self.has_floating_address
-                    && announceable
-                        .get(&FLOATING_IP)
-                        .is_some_and(|floating| floating.unservable_reason.is_none())
-            }
-        };
+        let (claims, held) = (
+            self.ownership.announced_addresses(),
+            self.has_floating_address.then(place_floating_address),
+        );
+        self.has_floating_address = !candidacies
+            .select_addresses_to_hold(claims, held, peers)
+            .is_empty();
         self.standings.record_held_addresses(&BTreeSet::from_iter(
             self.has_floating_address.then_some(FLOATING_IP),
         ));
@@ -210,42 +224,26 @@ impl Agent {
         state.vip_election_state = election_states.remove(&node_name(self.node)).unwrap();
         state.conflict_rank_by_floating_address = self
             .standings
-            .list_conflict_ranks(self.is_leaving && !self.is_restarting);
+            .list_conflict_ranks(self.is_leaving, self.is_restarting);
         state.gain_count_by_address = self.ownership.collect_gain_counts(|gains| gains.own);
         self.member
             .acknowledge_view(actions.vip_owners_to_ping.clone());
         actions
     }
 
-    fn evaluate_candidacy(
-        &mut self,
-        config: &Config,
-        floating: &mut AnnounceableAddress,
-        state: &mut MemberElectionState,
-    ) {
-        let peers = Peers {
-            this_node: &node_name(self.node),
-            view: &self.view,
-            are_being_discovered: !self.view.converged,
-        };
-        let facts = LocalFacts {
-            is_held: self.has_floating_address,
-            ..LocalFacts::default()
-        };
-        self.standings.record_facts(FLOATING_IP, facts, peers);
-        floating.is_assigned_to_interface = self.has_floating_address;
-        floating.unservable_reason = self
-            .standings
-            .find_reason_to_yield_address(FLOATING_IP, peers);
-        state
-            .unservable_vips
-            .extend(floating.unservable_reason.is_some().then_some(FLOATING_IP));
-        state.priority_by_floating_address = [(
-            FLOATING_IP,
-            u32::from(config.preferred_node == Some(self.node)),
-        )]
-        .into();
-        state.floating_group_by_address = [(FLOATING_IP, FLOATING_IP)].into();
+    fn describe_floating_group(&self, config: &Config) -> GroupFacts {
+        GroupFacts {
+            addresses: vec![AddressFacts {
+                ip: FLOATING_IP,
+                placement: Ok(place_floating_address()),
+                is_held: self.has_floating_address,
+                awaits_healthy_backend: false,
+            }],
+            priority: u32::from(config.preferred_node == Some(self.node)),
+            foreign_copy: None,
+            health: GroupHealth::Passing,
+            is_held_if_all_hosts_fail: false,
+        }
     }
 
     /// Runs the timers of the rules that end connections. Clients keep sending, so packets arrive. Returns

@@ -8,11 +8,8 @@ use std::{
 
 use fastrand::Rng;
 use lb_gossip::simulated::Datagram;
-use lb_group::{
-    floating::HOST_RESET_HOLD,
-    ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies},
-};
-use lb_model::{AddressOwnerChange, Mac};
+use lb_group::ownership::{Actions, ConflictProbe, NetworkEvent, ProbeReplies};
+use lb_model::{AddressOwnerChange, Mac, timers::HOST_RESET_HOLD};
 
 use super::agent::{Agent, Config, FLOATING_IP, node_address, node_mac, node_name};
 

@@ -14,6 +14,7 @@ use std::{
 };
 
 use lb_findings::{Finding, FindingId};
+use lb_group::candidacy::GroupHealth;
 use lb_health::{CheckError, CheckResult, EndpointHealth, HealthChecker};
 use lb_model::{DesiredState, Endpoint, FloatingAddressGroup, HealthCheck, Service, ServiceName};
 
@@ -38,20 +39,6 @@ struct RunningCheck {
     has_always_passed: Option<bool>,
     /// The reason why this host could not run the check the last time.
     failure_to_run_check: Option<String>,
-}
-
-/// The combined result of a group's checks, from the best to the worst.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum GroupHealth {
-    Passing,
-    /// The last run of a health check has failed with this message, but no check has failed often
-    /// enough to count as unhealthy.
-    Faltering(String),
-    /// A check still counts as unhealthy, although its last run has passed.
-    Recovering(String),
-    Failing(String),
-    /// A check has no result yet, or too few.
-    Unknown(String),
 }
 
 impl FloatingAddressHealthChecks {

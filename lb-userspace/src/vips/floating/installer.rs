@@ -20,21 +20,11 @@ use std::{
 use anyhow::Context;
 use lb_datapath::ArpResponderDeadline;
 use lb_linux::net::FloatingAddress;
-use lb_model::FloatingAddressGroup;
+use lb_model::{
+    FloatingAddressGroup,
+    timers::{LIFETIME_POLL_INTERVAL, LIFETIME_RENEWAL_INTERVAL, MAX_STARTUP_TIME, MIN_LIFETIME},
+};
 
-/// Time between two renewals of the floating addresses' lifetimes. It must exceed 3 s: each renewal
-/// causes a netlink notification, and ntpd looks for new addresses only after 3 s without a
-/// notification.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the background thread tests whether it must renew the floating addresses'
-/// lifetimes.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The shortest lifetime with which a floating address is put on an interface. After a restart, it
-/// leaves the new agent 10 s to renew the address before the kernel removes it.
-const MIN_LIFETIME: Duration = Duration::from_secs(15);
-/// The longest time for which a starting agent keeps the previous agent's floating addresses alive,
-/// before it may announce addresses itself. The systemd unit allows as much for the start.
-const MAX_STARTUP_TIME: Duration = Duration::from_secs(300);
 /// The file in the run directory that exists while a starting agent keeps the previous agent's floating
 /// addresses alive.
 const STARTUP_MARKER: &str = "floating-startup";
@@ -215,7 +205,7 @@ impl InstalledFloatingAddresses {
     fn renew_lifetimes_if_due(&mut self) {
         let is_due = self
             .lifetimes_renewed_at
-            .is_none_or(|time| time.elapsed() >= RENEWAL_INTERVAL);
+            .is_none_or(|time| time.elapsed() >= LIFETIME_RENEWAL_INTERVAL);
         let is_starting = self
             .startup_lifetime_renewal_deadline
             .is_some_and(|time| Instant::now() < time);
@@ -288,8 +278,8 @@ fn renew_lifetimes_until_installer_dropped(held: &Weak<Mutex<InstalledFloatingAd
         held.renew_lifetimes_if_due();
         // The first address that is added needs no renewal for a whole interval.
         match held.addresses.is_empty() {
-            true => RENEWAL_INTERVAL,
-            false => POLL_INTERVAL,
+            true => LIFETIME_RENEWAL_INTERVAL,
+            false => LIFETIME_POLL_INTERVAL,
         }
     };
     while let Some(pause) = held.upgrade().map(renew) {

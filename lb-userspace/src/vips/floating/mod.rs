@@ -24,38 +24,18 @@ use std::{
 
 use lb_datapath::ArpResponderDeadline;
 use lb_findings::{Finding, FindingId};
-use lb_group::floating::{LocalFacts, Peers, Standings};
+use lb_group::{
+    candidacy::{AddressFacts, Candidacies, GroupFacts, Placement, PlacementFault},
+    floating::{Peers, Standings},
+};
 use lb_health::{CheckResult, HealthChecker};
 use lb_linux::net::{FloatingAddress, NetworkSnapshot};
 use lb_model::{DesiredState, FloatingAddressConfig, FloatingAddressGroup, InterfacesByVip};
 use tokio::sync::mpsc;
 
+use self::checks::FloatingAddressHealthChecks;
 pub(crate) use self::installer::AddressInstaller;
-use self::{
-    checks::{FloatingAddressHealthChecks, GroupHealth},
-    placement::InterfaceSelectionError,
-};
 use crate::{host::links::HostInterfaces, options::Options, peers::members::GossipState};
-
-/// This node's priority and eligibility in the election of a floating address's owner.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidacy {
-    pub(crate) priority: u32,
-    /// The first of the floating addresses that are configured to move together with this one. It
-    /// identifies their group.
-    pub(crate) first_ip_of_group: IpAddr,
-    /// The address as this node would install it on each of its interfaces, or the reason why the node
-    /// is ineligible.
-    pub(crate) addresses_or_ineligibility_reason: Result<Vec<FloatingAddress>, String>,
-    /// The message of a failing health check, if any. This node may then have the address only if the
-    /// checks fail on all other nodes too.
-    pub(crate) health_check_failure: Option<String>,
-    /// A message if an interface of the address's group is down or has no carrier.
-    pub(crate) link_fault: Option<String>,
-}
-
-/// This node's priority and eligibility for each configured floating address.
-pub(crate) type Candidacies = BTreeMap<IpAddr, Candidacy>;
 
 /// The configured floating addresses, their checks, and those of them that this host has.
 pub(crate) struct FloatingAddresses {
@@ -183,145 +163,67 @@ impl FloatingAddresses {
         links: &HostInterfaces,
         gossip: &GossipState,
     ) -> Candidacies {
-        let (held, mut candidacies) = (self.list_held_ips(), Candidacies::new());
+        let (held, peers) = (
+            self.list_held_ips(),
+            describe_peers(&options.node_name, gossip),
+        );
         self.checks.assume_healthy_for_held_addresses(&held);
-        let peers = Peers {
-            this_node: &options.node_name,
-            view: &gossip.membership_view,
-            are_being_discovered: !gossip.is_converged(),
-        };
-        for group in &self.groups {
-            let placements = group.addresses.iter().map(|configured| {
-                match self
-                    .kernel_rejection_reasons
-                    .get(&configured.address.addr())
-                {
-                    Some(rejection) => Err(InterfaceSelectionError::NoInterface(rejection.clone())),
+        let groups = self.groups.iter().map(|group| {
+            // The owner stays eligible, or a `--notify` program that adds a copy would make it flap.
+            let foreign = group.addresses.iter().find(|configured| {
+                self.is_added_by_other_program(configured)
+                    && !held.contains(&configured.address.addr())
+            });
+            let addresses = group.addresses.iter().map(|configured| {
+                let ip = configured.address.addr();
+                let placement = match self.kernel_rejection_reasons.get(&ip) {
+                    Some(rejection) => Err(PlacementFault::NoInterface(rejection.clone())),
                     None => placement::select_interface_for_address(
                         configured,
                         &self.network_snapshot,
                         links,
                         options,
                     ),
-                }
-            });
-            let placements: Vec<_> = placements.collect();
-            let link_fault = placements.iter().find_map(|placement| match placement {
-                Err(InterfaceSelectionError::LinkDown(fault)) => Some(fault.clone()),
-                _ => None,
-            });
-            for ip in group.ips() {
-                let local = LocalFacts {
-                    is_held: held.contains(&ip),
-                    is_link_down: link_fault.is_some(),
-                    awaits_healthy_backend: self.ips_awaiting_healthy_backend.contains(&ip),
                 };
-                self.standings.record_facts(ip, local, peers);
-            }
-            let fitness = link_fault
-                .clone()
-                .map_or_else(|| self.check_host_eligibility(group, &held, peers), Err);
-            let priority = group.priority_of(&options.node_name);
-            for (ip, placement) in group.ips().zip(placements) {
-                let candidacy = candidacies.entry(ip).or_insert_with(|| Candidacy {
-                    priority,
-                    first_ip_of_group: group.ips().next().unwrap_or(ip),
-                    addresses_or_ineligibility_reason: fitness.clone().map(|_| Vec::new()),
-                    health_check_failure: fitness.clone().unwrap_or_default(),
-                    link_fault: link_fault.clone(),
-                });
-                match (&mut candidacy.addresses_or_ineligibility_reason, placement) {
-                    (Ok(placed), Ok(address)) => placed.push(address),
-                    (_, Err(InterfaceSelectionError::NoInterface(fault))) => {
-                        candidacy.addresses_or_ineligibility_reason = Err(fault);
-                    }
-                    _ => {}
+                AddressFacts {
+                    ip,
+                    placement,
+                    is_held: held.contains(&ip),
+                    awaits_healthy_backend: self.ips_awaiting_healthy_backend.contains(&ip),
                 }
+            });
+            let is_vacant = group.ips().all(|ip| peers.find_claimant(ip).is_none());
+            GroupFacts {
+                addresses: addresses.collect(),
+                priority: group.priority_of(&options.node_name),
+                foreign_copy: foreign
+                    .map(|foreign| report_address_added_by_other_program(foreign).to_string()),
+                health: self.checks.evaluate_group_health(group, is_vacant),
+                is_held_if_all_hosts_fail: group.hold_addresses_if_all_hosts_unhealthy,
             }
-        }
-        candidacies
-    }
-
-    /// Checks whether this host may have the addresses of `group`. Returns the message of a failing
-    /// health check if it may have them only when no other host passes its checks.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why this host cannot have any of the addresses.
-    fn check_host_eligibility(
-        &self,
-        group: &FloatingAddressGroup,
-        held: &BTreeSet<IpAddr>,
-        peers: Peers<'_>,
-    ) -> Result<Option<String>, String> {
-        // After a claim of this host, the next owner would not probe for the other program's copy. The
-        // owner stays eligible, or a `--notify` program that adds one would make it flap.
-        let mut addresses = group.addresses.iter();
-        let foreign = addresses.find(|configured| {
-            self.is_added_by_other_program(configured) && !held.contains(&configured.address.addr())
         });
-        if let Some(foreign) = foreign {
-            return Err(report_address_added_by_other_program(foreign).to_string());
-        }
-        let is_held_by_this_host = group.ips().any(|ip| held.contains(&ip));
-        let is_vacant = group.ips().all(|ip| peers.find_claimant(ip).is_none());
-        // A fault that all hosts share reaches their checks at different times. So a standby counts as
-        // failing from its first failure, and the owner as passing from its first pass.
-        let failure = match (
-            self.checks.evaluate_group_health(group, is_vacant),
-            group.hold_addresses_if_all_hosts_unhealthy,
-        ) {
-            (GroupHealth::Passing, _) | (GroupHealth::Faltering(_), false) => None,
-            (GroupHealth::Unknown(reason), _)
-            | (GroupHealth::Recovering(reason) | GroupHealth::Failing(reason), false) => {
-                return Err(reason);
-            }
-            (GroupHealth::Faltering(_) | GroupHealth::Recovering(_), true)
-                if is_held_by_this_host =>
-            {
-                None
-            }
-            (
-                GroupHealth::Faltering(reason)
-                | GroupHealth::Recovering(reason)
-                | GroupHealth::Failing(reason),
-                true,
-            ) => Some(reason),
-        };
-        let reason = group
-            .ips()
-            .find_map(|ip| self.standings.find_reason_to_yield_address(ip, peers));
-        reason.map_or(Ok(failure), Err)
+        Candidacies::evaluate(groups.collect(), &mut self.standings, peers)
     }
 
     /// Adds the floating addresses that this node has won in elections (`claims`) to their interfaces,
-    /// and removes all others. While the node is still discovering its peers (`is_listening`), no
-    /// election has taken place. It then adds nothing, and keeps the installed addresses for which it
-    /// is eligible, because removing them would interrupt the servers that use them.
-    ///
-    /// Returns the addresses that the kernel has rejected, each with the reason.
+    /// and removes all others. Returns the addresses that the kernel has rejected, each with the reason.
     pub(crate) fn install_owned_addresses(
         &mut self,
         claims: &InterfacesByVip,
         candidacies: &Candidacies,
-        is_listening: bool,
+        peers: Peers<'_>,
     ) -> BTreeMap<IpAddr, String> {
-        let placed = candidacies
-            .values()
-            .flat_map(|candidacy| candidacy.addresses_or_ineligibility_reason.iter().flatten());
-        let desired: BTreeSet<FloatingAddress> = if is_listening {
-            let eligible: BTreeSet<IpAddr> = placed.map(|placed| placed.address.addr()).collect();
-            let held = self.installer.list_addresses().into_iter();
-            held.filter(|held| eligible.contains(&held.address.addr()))
-                .collect()
-        } else {
+        if !peers.are_being_discovered {
             self.installer.end_startup();
-            let is_claimed = |placed: &FloatingAddress| {
-                let interfaces = claims.get(&placed.address.addr());
-                interfaces.is_some_and(|interfaces| interfaces.contains(&placed.ifindex))
-            };
-            placed.copied().filter(is_claimed).collect()
-        };
+        }
+        let held = self.installer.list_addresses().into_iter();
+        let held = held.map(|FloatingAddress { address, ifindex }| Placement { address, ifindex });
+        let selected = candidacies
+            .select_addresses_to_hold(claims, held, peers)
+            .into_iter();
+        let desired = selected
+            .map(|Placement { address, ifindex }| FloatingAddress { address, ifindex })
+            .collect();
         let failures = self.installer.set_addresses(&desired);
         self.standings.record_held_addresses(&self.list_held_ips());
         let mut rejections = BTreeMap::new();
@@ -383,6 +285,14 @@ impl FloatingAddresses {
             .chain(failing)
             .chain(self.checks.report_unrunnable_checks())
             .collect()
+    }
+}
+
+pub(super) fn describe_peers<'a>(this_node: &'a str, gossip: &'a GossipState) -> Peers<'a> {
+    Peers {
+        this_node,
+        view: &gossip.membership_view,
+        are_being_discovered: !gossip.is_converged(),
     }
 }
 

@@ -1,21 +1,13 @@
 //! Selects the interface and the prefix length of a floating address. Performs no I/O.
 
-use lb_linux::net::{FloatingAddress, Link, NetworkSnapshot};
+use lb_group::candidacy::{Placement, PlacementFault};
+use lb_linux::net::{Link, NetworkSnapshot};
 use lb_model::FloatingAddressConfig;
 
 use crate::{
     host::links::{HostInterfaces, LinkFault},
     options::{Options, interfaces::suggest_flags_to_add_interface},
 };
-
-/// The reason why this host cannot have an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum InterfaceSelectionError {
-    /// The address's interface is down, so this host cannot serve its group.
-    LinkDown(String),
-    /// No interface can have the address. The rest of its group is not affected.
-    NoInterface(String),
-}
 
 /// Places an address on an interface whose subnet contains it, or else on the configured interface.
 ///
@@ -27,8 +19,8 @@ pub(super) fn select_interface_for_address(
     snapshot: &NetworkSnapshot,
     links: &HostInterfaces,
     options: &Options,
-) -> Result<FloatingAddress, InterfaceSelectionError> {
-    use InterfaceSelectionError::{LinkDown, NoInterface};
+) -> Result<Placement, PlacementFault> {
+    use PlacementFault::{LinkDown, NoInterface};
 
     let (address, configured_interface) = (configured.address, configured.interface.as_deref());
     let ip = address.addr();
@@ -79,5 +71,5 @@ pub(super) fn select_interface_for_address(
         }
     };
     let ifindex = link.index;
-    find_fault(link).map_or(Ok(FloatingAddress { address, ifindex }), Err)
+    find_fault(link).map_or(Ok(Placement { address, ifindex }), Err)
 }

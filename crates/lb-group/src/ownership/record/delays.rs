@@ -1,20 +1,11 @@
 //! Delays the result of an election that the next one is likely to reverse.
 
-use std::{
-    collections::BTreeSet,
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::IpAddr, time::Instant};
+
+use lb_model::timers::{FIRST_OWNER_TIMEOUT, OTHER_FAMILY_DELAY};
 
 use super::{AddressActions, AddressRecord, AnnouncementPhase};
 use crate::ownership::inputs::OwnershipContext;
-
-/// Longest time for which a floating address that no host has had waits for a preferred host that is starting.
-/// It covers that host's discovery of its peers.
-const FIRST_OWNER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which an owner keeps a working VIP although another node would also serve the other IP family. All
-/// nodes usually lose and regain an IPv6 prefix within that time.
-const OTHER_FAMILY_DELAY: Duration = Duration::from_secs(5);
 
 impl AddressRecord {
     /// Leaves a floating address that no host has had to a preferred host that is starting, whose takeover would

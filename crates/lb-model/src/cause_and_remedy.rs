@@ -4,15 +4,15 @@ use std::fmt;
 
 /// The cause of an error, and its remedy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Diagnosis {
+pub struct CauseAndRemedy {
     /// The fault.
     pub cause: String,
     /// The steps that end the fault. Empty if none are known.
     pub remedy: String,
 }
 
-impl Diagnosis {
-    /// Creates a diagnosis from its parts.
+impl CauseAndRemedy {
+    /// Creates the value from its parts.
     pub fn new(cause: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             cause: cause.into(),
@@ -33,7 +33,7 @@ impl Diagnosis {
     }
 }
 
-impl fmt::Display for Diagnosis {
+impl fmt::Display for CauseAndRemedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.remedy.as_str() {
             "" => f.write_str(&self.cause),
