@@ -78,14 +78,21 @@ impl NaruNode {
             ..DesiredState::default()
         };
         let facts = node_facts(namespace.uplink_ifindex, &spec);
-        let image = compile(&desired, &facts, &node.datapath.snapshot_live_map_state())?;
+        let image = compile(
+            &desired,
+            &facts,
+            &node.datapath.services.snapshot_live_map_state(),
+        )?;
         node.datapath.apply(&image)?;
         // The drain window is zero, so the backends are stable at once and their replies need no
         // flow entries.
-        node.datapath.apply_expired_drain_timers()?;
+        node.datapath.services.apply_expired_drain_timers()?;
         // Run the initial sweep, as an agent does, to establish that no flow entries of an earlier
         // agent exist.
-        node.datapath.create_flow_garbage_collector().sweep()?;
+        node.datapath
+            .flows()
+            .create_flow_garbage_collector()
+            .sweep()?;
         let mode = match spec.card {
             Card::NativeXdp => AttachMode::Native,
             Card::Ordinary => AttachMode::Tc,

@@ -5,8 +5,9 @@
 //! the existing pins, so a restart is an ordinary reconcile, and an upgrade replaces the programs
 //! behind live links.
 //!
-//! The modules `kernel` and `maps` do not depend on [`Datapath`]. Each other submodule adds the methods
-//! for its own task to that type.
+//! [`Datapath`] has four parts, each with the folder of its methods: [`Links`] (`attach/`), [`ServiceMaps`]
+//! (`services/`), [`Flows`] and [`Stats`]. `resize/` replaces the maps and the programs, so it needs the whole.
+//! `kernel/` and `maps/` depend on none of these.
 #![deny(unsafe_code)]
 
 mod attach;
@@ -74,7 +75,7 @@ pub use self::{
         spec::MapGroup,
     },
     neighbours::NeighbourUpdater,
-    open::Datapath,
+    open::{Datapath, Flows, Links, ServiceMaps, Stats},
     options::{
         DEFAULT_DRAIN_WINDOW, DEFAULT_PIN_DIR, Options, PreloadedPrograms, RemovedBackendPolicy,
         StackBypassMode,

@@ -1,6 +1,6 @@
 //! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
@@ -19,7 +19,7 @@ use super::{
         flow_tables::{FLOW_TABLES, FlowTableCopy, FlowTables, random_secret},
         mirrors::Mirrors,
         shared::{CurrentMaps, MapSet},
-        spec::MapSpec,
+        spec::{MapGroup, MapSpec},
         table,
     },
     options::{Options, PreloadedPrograms},
@@ -31,34 +31,66 @@ use super::{
     upgrade::{abi::move_max_capacity_maps_to_older_abi_dir, conversions::PendingConversions},
 };
 
-/// The loaded BPF programs and their maps.
+/// The loaded BPF programs and their maps. Its own methods are those that may replace both, because a map grows, and
+/// the few that need several parts.
 pub struct Datapath {
-    pub(super) options: Options,
+    /// The programs and the hooks to which they are attached.
+    pub links: Links,
+    /// The maps, and what the agent has written to them.
+    pub services: ServiceMaps,
+    pub(super) options: Arc<Options>,
     /// The compressed object, from which the programs are loaded again for maps of another size.
     pub(super) bpf_object_bytes: &'static [u8],
-    pub(super) ebpf: Ebpf,
     /// A second copy of the XDP program, for dry runs: it shares the pinned maps, but only reports what
     /// it would do with a test packet.
     pub(super) dry_run_ebpf: DryRunObject,
-    /// The handles to the BPF maps, the same as in [`Self::current_maps`]. Only this struct replaces
-    /// the maps, so it uses them without a lock.
-    pub(super) maps: MapSet,
     /// The handles to the BPF maps that other threads use, behind a lock so that a resize can replace
     /// them.
     pub(super) current_maps: CurrentMaps,
-    pub(super) mirrored_maps: Mirrors,
-    pub(super) pending_map_conversions: PendingConversions,
     pub(super) traffic_samples: TrafficSamples,
-    pub(super) cached_map_state: CachedMapState,
+    pub(super) capacities: MapCapacities,
+    /// The groups of maps that are to have their full size.
+    pub(super) groups_to_grow: BTreeSet<MapGroup>,
+    pub(super) map_resize_state: ResizeState,
+    _lock: PinDirLock,
+}
+
+/// The part of the datapath that attaches programs. It touches no map. Its methods are in `attach/`.
+pub struct Links {
+    pub(super) options: Arc<Options>,
+    pub(super) ebpf: Ebpf,
     /// The TC hooks to which this agent has attached its own programs.
     pub(super) own_tc_hooks: BTreeSet<TcHook>,
     /// The interfaces that the previous agent was attached to without native XDP.
     pub(super) interfaces_inherited_without_native_xdp: BTreeSet<u32>,
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
-    pub(super) capacities: MapCapacities,
-    pub(super) map_resize_state: ResizeState,
-    _lock: PinDirLock,
+}
+
+/// The part of the datapath that writes the maps and remembers their contents. It touches no program, and lets no
+/// map grow. Most of its methods are in `services/`.
+pub struct ServiceMaps {
+    pub(super) options: Arc<Options>,
+    /// The handles to the BPF maps, the same as in [`Datapath::current_maps`]. Only the datapath replaces
+    /// the maps, so it uses them without a lock.
+    pub(super) maps: MapSet,
+    pub(super) mirrored_maps: Mirrors,
+    pub(super) cached_map_state: CachedMapState,
+    pub(super) pending_map_conversions: PendingConversions,
+}
+
+/// The part of the datapath that gives other threads their handles to the flow tables. Its methods are in `flows/`.
+#[derive(Clone, Copy)]
+pub struct Flows<'a> {
+    pub(super) services: &'a ServiceMaps,
+    pub(super) current_maps: &'a CurrentMaps,
+    pub(super) map_resize_state: &'a ResizeState,
+}
+
+/// The part of the datapath that reads the programs' counters and samples. Its methods are in `stats/`.
+#[derive(Clone, Copy)]
+pub struct Stats<'a> {
+    pub(super) services: &'a ServiceMaps,
 }
 
 impl Datapath {
@@ -140,44 +172,75 @@ impl Datapath {
             true => CachedMapState::default(),
             false => CachedMapState::read_from_maps(&maps, &mirrors)?,
         };
+        let options = Arc::new(options);
         let mut datapath = Self {
+            current_maps: CurrentMaps::new(maps.clone()),
+            links: Links {
+                options: Arc::clone(&options),
+                ebpf,
+                own_tc_hooks: BTreeSet::new(),
+                interfaces_inherited_without_native_xdp: BTreeSet::new(),
+                sk_lookup_link: None,
+            },
+            services: ServiceMaps {
+                options: Arc::clone(&options),
+                maps,
+                mirrored_maps: mirrors,
+                cached_map_state,
+                pending_map_conversions,
+            },
+            groups_to_grow: options.preallocated_map_groups.clone(),
             options,
             bpf_object_bytes: object,
-            ebpf,
             dry_run_ebpf,
-            current_maps: CurrentMaps::new(maps.clone()),
-            maps,
-            mirrored_maps: mirrors,
-            pending_map_conversions,
             traffic_samples: TrafficSamples::new(),
-            cached_map_state,
-            own_tc_hooks: BTreeSet::new(),
-            interfaces_inherited_without_native_xdp: BTreeSet::new(),
-            sk_lookup_link: None,
             capacities,
             map_resize_state: ResizeState::default(),
             _lock: lock,
         };
-        datapath.interfaces_inherited_without_native_xdp =
-            datapath.list_interfaces_without_native_xdp()?;
+        datapath.links.interfaces_inherited_without_native_xdp =
+            datapath.links.list_interfaces_without_native_xdp()?;
         datapath.map_resize_state.interrupted_flow_copy = replaced_flow_tables
-            .map(|tables| FlowTableCopy::new(tables.into(), datapath.flow_tables()));
-        datapath.rebuild_address_filter_if_stale();
-        datapath.sync_all_cluster_ips()?;
-        datapath.rebuild_device_cache();
-        datapath.rebuild_frontend_cache(None);
-        datapath.enable_translation_on_localhost_for(
-            datapath.cached_map_state.backends.by_index().values(),
-            datapath.mirrored_maps.node_ports.entries.values(),
+            .map(|tables| FlowTableCopy::new(tables.into(), datapath.services.flow_tables()));
+        datapath.services.rebuild_address_filter_if_stale();
+        datapath.services.sync_all_cluster_ips()?;
+        datapath.services.rebuild_device_cache();
+        datapath.services.rebuild_frontend_cache(None);
+        datapath.services.enable_translation_on_localhost_for(
+            datapath
+                .services
+                .cached_map_state
+                .backends
+                .by_index()
+                .values(),
+            datapath.services.mirrored_maps.node_ports.entries.values(),
         );
         Ok(datapath)
+    }
+
+    /// Returns the part that opens the flow tables.
+    pub const fn flows(&self) -> Flows<'_> {
+        Flows {
+            services: &self.services,
+            current_maps: &self.current_maps,
+            map_resize_state: &self.map_resize_state,
+        }
+    }
+
+    /// Returns the part that reads counters and samples.
+    pub const fn stats(&self) -> Stats<'_> {
+        Stats {
+            services: &self.services,
+        }
     }
 
     /// Returns whether the packets of pods and of the node's own processes are translated.
     pub fn serves_internal_clients(&self) -> bool {
         self.options.serves_internal_clients
     }
+}
 
+impl Links {
     /// Returns the reader of the packet log, or `None` if packet logging is off. The caller must
     /// drain it to keep its buffer from filling.
     pub fn packet_log(&mut self) -> Result<Option<aya_log::EbpfLogger<&'static dyn log::Log>>> {

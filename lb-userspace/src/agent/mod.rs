@@ -151,12 +151,12 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
     let mut network_events = network.subscribe()?;
     let announcer = Announcer::start(network.clone())?;
     let (checker, mut observations) = HealthChecker::new();
-    let lease = datapath.open_arp_deadline_handle();
+    let lease = datapath.services.open_arp_deadline_handle();
     let downtime = (!is_first_attach).then_some(lease.time_since_expiry()?);
     let backend_health = BackendHealth::new(checker, downtime);
     let (floating, mut floating_check_results) =
         FloatingAddresses::start(floating_address_groups, installer, lease);
-    if let Some(offload_requests) = datapath.create_stack_bypass_approver()? {
+    if let Some(offload_requests) = datapath.flows().create_stack_bypass_approver()? {
         tokio::spawn(offload_requests.serve());
     }
     tokio::spawn(datapath.create_neighbour_updater()?.serve());
@@ -165,7 +165,7 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
         network,
         backend_health,
         store,
-        datapath.current_map_contents(),
+        datapath.services.current_map_contents(),
     );
     node.source.has_saved_manifests = has_saved_manifests;
     let is_in_cluster = matches!(node.options.config_source, ConfigSource::Cluster(_));
@@ -205,7 +205,7 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
     }
     let (flowless_slots_tx, mut flowless_slots_rx) = mpsc::channel(1);
     tokio::spawn(run_flow_sweeper(
-        state.datapath.create_flow_garbage_collector(),
+        state.datapath.flows().create_flow_garbage_collector(),
         flowless_slots_tx,
     ));
     // Join gossip last: other nodes rely on a member as soon as it has joined.
@@ -230,7 +230,7 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
             }
             changes = network_events.wait_for_changes_or_carrier_loss(interfaces_with_carrier) => {
                 let changes = changes.context("watching for network changes")?;
-                state.datapath.invalidate_next_hops();
+                state.datapath.services.invalidate_next_hops();
                 if changes.affects_links_addresses_or_routes() {
                     state.node.host.invalidate_cache();
                     network_batch_end.get_or_insert_with(|| Instant::now() + NETWORK_CHANGE_BATCH_DELAY);
@@ -271,7 +271,7 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
                 state.on_health_check_results(std::iter::once(first_observation).chain(queued).collect())
             }
             Some(flowless_slots) = flowless_slots_rx.recv() => {
-                let cleared = state.datapath.disable_flow_lookups_for_drained_slots(&flowless_slots);
+                let cleared = state.datapath.services.disable_flow_lookups_for_drained_slots(&flowless_slots);
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
                 Outdated::NOTHING
             }
@@ -396,7 +396,7 @@ async fn recv_latest_config_updates(
 
 /// Forwards the BPF program's log records to the agent's log, if packet logging is enabled.
 fn forward_bpf_log_records(datapath: &mut Datapath) -> anyhow::Result<()> {
-    let Some(logger) = datapath.packet_log()? else {
+    let Some(logger) = datapath.links.packet_log()? else {
         return Ok(());
     };
     #[allow(deprecated, reason = "its successor is an unsafe function")]

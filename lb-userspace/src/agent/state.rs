@@ -119,7 +119,7 @@ impl AgentState {
         self.node.host.invalidate_cache();
         self.reconcile(Outdated::MAPS).await;
         // The reconcile has replaced the last programs of the previous agent, those on pod veths.
-        self.datapath.convert_maps_of_earlier_releases()?;
+        self.datapath.services.convert_maps_of_earlier_releases()?;
         self.update_findings();
         let maps = &self.node.applied.bpf_map_contents;
         let attached = self.node.host.links().bpf_attachments.values();
@@ -143,7 +143,10 @@ impl AgentState {
 
     /// Starts gossip and the replication of flows.
     pub(super) async fn join_group(&mut self, settings: lb_gossip::Options) -> anyhow::Result<()> {
-        let (node, deadline) = (&mut self.node, self.datapath.open_arp_deadline_handle());
+        let (node, deadline) = (
+            &mut self.node,
+            self.datapath.services.open_arp_deadline_handle(),
+        );
         let joined = node
             .peers
             .join_gossip(settings, &node.source, &mut node.host, deadline);
@@ -369,7 +372,7 @@ impl AgentState {
     /// Waits briefly for other nodes to take over this node's VIPs, then leaves gossip, closes the BGP
     /// sessions and finishes pending work.
     pub(super) async fn shut_down(&mut self, reason: StopReason) {
-        self.datapath.enable_socket_lb_for_new_pods();
+        self.datapath.services.enable_socket_lb_for_new_pods();
         // Only the probes of the other nodes keep them from taking an address that stays here.
         let is_restarting =
             reason == StopReason::Restart && self.node.options.detect_address_conflicts;

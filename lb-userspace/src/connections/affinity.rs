@@ -31,13 +31,13 @@ impl AffinityRenewal {
                 Finding::new(FindingId::TaskFailed, "session affinities", cause)
             });
         }
-        let Some(interval) = datapath.affinity_renewal_interval() else {
+        let Some(interval) = datapath.flows().affinity_renewal_interval() else {
             self.failure = None;
             return;
         };
         let pause = self.scan.pace().cost.elapsed * MIN_INTERVAL_TO_DURATION_RATIO;
         if self.scan.is_due(interval.max(pause)) {
-            let affinities = datapath.open_session_affinity_handle();
+            let affinities = datapath.flows().open_session_affinity_handle();
             self.scan.start(move || affinities.renew());
         }
     }

@@ -156,7 +156,9 @@ fn open_auditor(
             .list_overlapping_frontends(frontend, peer);
         Some(((*frontend, address), overlapping))
     });
-    datapath.open_flow_auditor(applied, missing.collect(), failures.clone())
+    datapath
+        .flows()
+        .open_flow_auditor(applied, missing.collect(), failures.clone())
 }
 
 fn list_dsr_frontends_missing_on_peers(

@@ -24,7 +24,7 @@ const CLIENTS_PER_PROBE: usize = 8;
 pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
     match ending {
         Ending::ProbeClientsOfNode(node) => {
-            let flows = datapath.open_flow_reader();
+            let flows = datapath.flows().open_flow_reader();
             spawn_blocking(move || provoke_client_acks_to_test_lan(&flows, &node));
         }
         Ending::AbortSocketsToBackends(failed) => {
@@ -40,7 +40,7 @@ pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
             addresses,
             are_local,
         } => {
-            let host_flows = datapath.open_host_flow_handle();
+            let host_flows = datapath.flows().open_host_flow_handle();
             spawn_blocking(move || {
                 if let Err(error) =
                     host_flows.end_udp_flows_to_moved_addresses(&addresses, are_local)
@@ -92,7 +92,7 @@ fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
 }
 
 fn abort_sockets_to_failed_backends(failed: FailedBackendsByService, datapath: &Datapath) {
-    match datapath.open_socket_abort_handle() {
+    match datapath.flows().open_socket_abort_handle() {
         Ok(None) => {}
         Ok(Some(sockets)) => drop(spawn_blocking(move || {
             log_aborted_sockets(

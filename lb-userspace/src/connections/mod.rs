@@ -154,7 +154,7 @@ impl Connections {
             unplugged_vips: &vips.eligibility().unplugged_vips.served_elsewhere,
             list_host_addresses: &|peer| list_own_addresses_of_peer(node, peer),
             api_server_frontends: match datapath.serves_api_server() {
-                true => datapath.socket_frontends().collect(),
+                true => datapath.services.socket_frontends().collect(),
                 false => Vec::new(),
             },
         };
@@ -176,7 +176,10 @@ impl Connections {
         vips: &Vips,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
-        let (gained, services) = (&actions.gained_addresses, datapath.snapshot_services());
+        let (gained, services) = (
+            &actions.gained_addresses,
+            datapath.flows().snapshot_services(),
+        );
         node.host
             .bridge_ports()
             .prepare_conntrack_for_bridge_guests(gained);
@@ -195,6 +198,7 @@ impl Connections {
             if gained.iter().any(|vip| is_served(*vip)) {
                 result = result.and(
                     datapath
+                        .flows()
                         .open_reset_suppression_handle()
                         .drop_unknown_dnat_replies_briefly(),
                 );
@@ -233,7 +237,7 @@ impl Connections {
     ) {
         let (claims, services) = (
             vips.ownership().announced_addresses(),
-            datapath.snapshot_services(),
+            datapath.flows().snapshot_services(),
         );
         let snat_vips = claims
             .iter()
@@ -287,6 +291,7 @@ pub(crate) fn suppress_resets_at_startup(
             .into_iter()
             .map(Addr::from);
         datapath
+            .flows()
             .open_reset_suppression_handle()
             .suppress_resets_for_vips(addresses, RESET_HOLD_PERIOD)?;
     }

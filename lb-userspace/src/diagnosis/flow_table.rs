@@ -82,12 +82,12 @@ impl FlowTableMonitor {
                 }
             }
         }
-        let seconds = datapath.max_flow_table_capacity() / ENTRIES_SCANNED_PER_SECOND;
+        let seconds = datapath.services.max_flow_table_capacity() / ENTRIES_SCANNED_PER_SECOND;
         if self
             .scan
             .is_due(Duration::from_secs(seconds.into()).min(MAX_SCAN_INTERVAL))
         {
-            let tables = datapath.flow_tables();
+            let tables = datapath.services.flow_tables();
             self.scan.start(move || FlowTableUsage::measure(&tables));
         }
     }
@@ -181,12 +181,17 @@ impl FlowTableMonitor {
 impl LossCounters {
     fn read(datapath: &Datapath) -> Result<Self, DatapathError> {
         Ok(Self {
-            evictions_by_state: datapath.flow_eviction_counts_by_state()?,
-            retries: datapath.count_retries()?,
-            table_full_drops: datapath.count_packets_with_verdict(Verdict::TableFull)?,
+            evictions_by_state: datapath.stats().flow_eviction_counts_by_state()?,
+            retries: datapath.stats().count_retries()?,
+            table_full_drops: datapath
+                .stats()
+                .count_packets_with_verdict(Verdict::TableFull)?,
             snat_port_exhaustion_drops: datapath
+                .stats()
                 .count_packets_with_verdict(Verdict::PortsExhausted)?,
-            syn_flood_drops: datapath.count_packets_with_verdict(Verdict::SynFlood)?,
+            syn_flood_drops: datapath
+                .stats()
+                .count_packets_with_verdict(Verdict::SynFlood)?,
         })
     }
 }

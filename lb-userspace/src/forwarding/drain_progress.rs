@@ -117,8 +117,8 @@ impl LocalNode {
             )
         });
         let backends_by_target: Vec<_> = backends_by_target.collect();
-        let flows = datapath.open_flow_reader();
-        let affinities = datapath.open_session_affinity_handle();
+        let flows = datapath.flows().open_flow_reader();
+        let affinities = datapath.flows().open_session_affinity_handle();
         move || {
             let counts = flows.count_connections_by_backend(&counting_nodes)?;
             let count_for =

@@ -68,7 +68,7 @@ impl LocalNode {
             .interfaces_selected_for_attachment()
             .collect();
         datapath.copy_flows_of_interrupted_resize()?;
-        for error in datapath.replace_inherited_ingress_programs(&selected) {
+        for error in datapath.links.replace_inherited_ingress_programs(&selected) {
             tracing::warn!("{error}; trying again");
         }
         let failures = self

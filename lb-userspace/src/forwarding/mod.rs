@@ -151,7 +151,7 @@ impl LocalNode {
 
     /// Performs the periodic work on the maps, the host and the peers.
     pub(crate) async fn on_tick(&mut self, datapath: &mut Datapath) -> Outdated {
-        if let Err(error) = datapath.apply_expired_drain_timers() {
+        if let Err(error) = datapath.services.apply_expired_drain_timers() {
             tracing::warn!("ending drain windows failed, and will be tried again: {error}");
         }
         if let Err(error) = datapath.reassign_per_cpu_traffic_counters(Instant::now()) {

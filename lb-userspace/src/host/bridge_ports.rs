@@ -61,7 +61,7 @@ impl BridgePorts {
         // Whoever creates a guest's port may still add an ingress qdisc to it.
         let new_port_time = match (
             &self.earliest_attach_time_by_ifindex,
-            datapath.tc_mechanism(),
+            datapath.links.tc_mechanism(),
         ) {
             (Some(_), TcMechanism::Clsact) => now + CLSACT_MIN_VETH_AGE,
             _ => now,

@@ -269,14 +269,16 @@ impl HostNetwork {
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         let rule_sources = self.netlink.policy_rule_source_prefixes().await?;
-        let mut frontends = datapath.addresses();
+        let mut frontends = datapath.services.addresses();
         let has_rule_for_vip = frontends.any(|(addr, usage)| {
             let ip = addr.to_ip();
             usage.contains(AddressRoles::VIP_SNAT_REPLIES)
                 || usage.contains(AddressRoles::VIP)
                     && rule_sources.iter().any(|network| network.contains(&ip))
         });
-        datapath.set_reply_routing_uses_vip_as_source(has_rule_for_vip);
+        datapath
+            .services
+            .set_reply_routing_uses_vip_as_source(has_rule_for_vip);
         Ok(())
     }
 
@@ -298,7 +300,9 @@ impl HostNetwork {
         self.cache.interfaces_with_own_routing = Some(own_routing.clone());
         let wanted = BTreeSet::from_iter(self.links.list_wanted_interfaces());
         own_routing.retain(|(index, _)| wanted.contains(index));
-        datapath.set_interfaces_with_own_routing(&own_routing)?;
+        datapath
+            .services
+            .set_interfaces_with_own_routing(&own_routing)?;
         self.route_lookups.enable(
             &self.links,
             &self.cache.backend_routes,
@@ -384,5 +388,5 @@ fn needs_dnat_for_internal_clients(options: &Options, datapath: &Datapath) -> bo
     let detector = options.kube_proxy_detector.as_ref();
     datapath.serves_internal_clients()
         && (detector.is_none_or(|detector| detector.status.borrow().is_served_by_naru())
-            || datapath.needs_internal_client_programs())
+            || datapath.services.needs_internal_client_programs())
 }

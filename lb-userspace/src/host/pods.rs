@@ -96,7 +96,7 @@ impl PodVeths {
         self.is_service_dnat_enabled = inputs.needs_service_dnat;
         let prepared = match inputs.needs_service_dnat {
             true => write_node_addresses_and_interfaces(inputs, datapath),
-            false => datapath.remove_node_veth_for_host_processes(),
+            false => datapath.services.remove_node_veth_for_host_processes(),
         };
         if let Err(error) = prepared {
             self.problems.push(error.to_string());
@@ -120,7 +120,7 @@ impl PodVeths {
         datapath: &mut Datapath,
     ) {
         let veths = self.write_maps(inputs, network, datapath).await;
-        let failures = datapath.attach_to_pod_veths(&veths);
+        let failures = datapath.links.attach_to_pod_veths(&veths);
         self.are_all_attached &= failures.is_empty();
         self.problems
             .extend(failures.iter().map(ToString::to_string));
@@ -141,7 +141,10 @@ impl PodVeths {
             false => Duration::ZERO,
         };
         let attach_delay = self.are_all_attached.then_some(attach_delay);
-        if let Err(error) = datapath.publish_which_pods_have_tc_programs(attach_delay) {
+        if let Err(error) = datapath
+            .services
+            .publish_which_pods_have_tc_programs(attach_delay)
+        {
             tracing::warn!("{error}; new pods are served at the socket");
         }
     }
@@ -188,7 +191,7 @@ impl PodVeths {
         datapath: &mut Datapath,
     ) -> anyhow::Result<BTreeMap<u32, PodVeth>> {
         let pods: Vec<&Link> = select_pod_veths(inputs).collect();
-        let uses_clsact = datapath.tc_mechanism() == TcMechanism::Clsact;
+        let uses_clsact = datapath.links.tc_mechanism() == TcMechanism::Clsact;
         let mut links = inputs.snapshot.links.values();
         let translates = inputs.needs_service_dnat
             && !links.any(|link| BPF_CNI_INTERFACES.contains(&link.name.as_str()));
@@ -221,7 +224,7 @@ impl PodVeths {
                 find_host_stack_bypass_blocker(link, qdisc.is_some() && !uses_clsact, datapath);
             self.host_stack_bypass_blockers
                 .insert(link.name.clone(), blocker);
-            let may_bypass_stack = blocker.is_none() && datapath.is_stack_bypass_enabled();
+            let may_bypass_stack = blocker.is_none() && datapath.flows().is_stack_bypass_enabled();
             if translates && uses_clsact && qdisc == Some(&TcFilterQdisc::Ingress) {
                 self.are_all_attached = false;
                 self.problems.push(format!(
@@ -274,14 +277,14 @@ fn find_host_stack_bypass_blocker(
     has_foreign_filters: bool,
     datapath: &Datapath,
 ) -> Option<&'static str> {
-    if datapath.bypasses_stack_despite_third_party_tc() {
+    if datapath.flows().bypasses_stack_despite_third_party_tc() {
         None
     } else if link.has_qdisc_other_than_noqueue {
         Some("a queue limits its rate")
     } else if has_foreign_filters {
         Some("other TC filters are attached")
-    } else if datapath.is_stack_bypass_enabled()
-        && datapath.has_third_party_tcx_programs(link.index)
+    } else if datapath.flows().is_stack_bypass_enabled()
+        && datapath.links.has_third_party_tcx_programs(link.index)
     {
         Some("other BPF programs are attached")
     } else {
@@ -294,9 +297,13 @@ fn write_node_addresses_and_interfaces(
     datapath: &mut Datapath,
 ) -> Result<(), DatapathError> {
     let podless = inputs.snapshot.list_non_pod_interfaces_with_address();
-    datapath.set_non_pod_interfaces(podless.filter(|_| inputs.serves_unnamed_interfaces))?;
+    datapath
+        .services
+        .set_non_pod_interfaces(podless.filter(|_| inputs.serves_unnamed_interfaces))?;
     let addresses = inputs.snapshot.host_addresses().into_iter();
-    datapath.set_node_addresses(&select_alias_routes(inputs), addresses)
+    datapath
+        .services
+        .set_node_addresses(&select_alias_routes(inputs), addresses)
 }
 
 /// Returns one route per IP family in which the node has an address. It leads to the substitute

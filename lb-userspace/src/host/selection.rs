@@ -31,7 +31,7 @@ impl HostNetwork {
         snapshot: &NetworkSnapshot,
         inputs: &SelectionInputs<'_>,
     ) -> anyhow::Result<BTreeMap<u32, bool>> {
-        let mut inherited = inputs.datapath.attached_interfaces()?;
+        let mut inherited = inputs.datapath.links.attached_interfaces()?;
         // Side interfaces have no entry, and must not get a role for having been attached.
         let devices = &inputs.maps.devices;
         inherited.retain(|index| devices.is_empty() || devices.contains_key(index));

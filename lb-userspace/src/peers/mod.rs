@@ -294,9 +294,12 @@ impl Peers {
     /// `mtu` is the smallest of the interfaces that face clients.
     pub(crate) fn configure_forwarding(&self, mtu: Option<u32>, datapath: &Datapath) {
         let needs_tunnel = self.dsr_paths.needs_tunnel_on_link();
-        datapath.set_own_source_mac_for_forwarding(self.dsr_paths.needs_own_source_mac());
-        datapath.set_on_link_encapsulation(needs_tunnel);
         datapath
+            .services
+            .set_own_source_mac_for_forwarding(self.dsr_paths.needs_own_source_mac());
+        datapath.services.set_on_link_encapsulation(needs_tunnel);
+        datapath
+            .services
             .set_mss_clamp(mtu.filter(|_| needs_tunnel || self.forwarding.has_tunneled_peers()));
     }
 

@@ -152,7 +152,10 @@ impl ReturnPathMonitor {
     ) -> anyhow::Result<()> {
         let mut suspects = Vec::new();
         if !self.vips.is_empty() && !gossip.is_standalone() {
-            let attempts = datapath.read_sampled_connection_attempts()?.into_iter();
+            let attempts = datapath
+                .stats()
+                .read_sampled_connection_attempts()?
+                .into_iter();
             let unanswered = attempts.filter(|attempt| {
                 attempt.sample.syn_retransmissions > 0
                     && !attempt.is_internal

@@ -26,12 +26,15 @@ impl HealthPortBinder {
         }) {
             return Self(None);
         }
-        let steering = datapath.attach_sk_lookup_program().inspect_err(|error| {
-            tracing::warn!(
-                "{error}; the agent binds kube-proxy's health ports instead; if kube-proxy \
+        let steering = datapath
+            .links
+            .attach_sk_lookup_program()
+            .inspect_err(|error| {
+                tracing::warn!(
+                    "{error}; the agent binds kube-proxy's health ports instead; if kube-proxy \
                  returns, restart it once Naru has released them"
-            );
-        });
+                );
+            });
         Self(steering.ok())
     }
 

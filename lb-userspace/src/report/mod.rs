@@ -65,7 +65,7 @@ impl Monitor {
         let (name, proxy) = (&options.node_name, &options.kube_proxy_detector);
         let notify_hook = options.notify_program.clone().map(|program| {
             // The previous agent may have lost a floating address without reporting it.
-            let inherited_vips = datapath.arp_ndp_addresses().into_keys();
+            let inherited_vips = datapath.services.arp_ndp_addresses().into_keys();
             NotifyHook::start(
                 program,
                 name.clone(),
@@ -170,8 +170,10 @@ impl Monitor {
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
         self.flow_table.poll(datapath, maps);
         if node.options.config_source.is_plain() {
-            self.host_ports
-                .poll(&node.applied.desired, datapath.take_dropped_destination());
+            self.host_ports.poll(
+                &node.applied.desired,
+                datapath.stats().take_dropped_destination(),
+            );
         }
         if let Some(snapshot) = snapshot {
             self.misconfigurations

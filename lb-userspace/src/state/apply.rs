@@ -88,7 +88,10 @@ impl AppliedState {
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         self.heap_trim_pending_since = Some(Instant::now());
-        let (in_use, cache) = (datapath.snapshot_live_map_state(), &mut self.compile_cache);
+        let (in_use, cache) = (
+            datapath.services.snapshot_live_map_state(),
+            &mut self.compile_cache,
+        );
         // Take the previous facts: if applying fails, the maps match neither the old nor the new
         // inputs.
         let image = match self.node_facts.take() {
@@ -207,7 +210,7 @@ impl AppliedState {
 
 /// Returns the VIPs that the BPF maps mark as eligible for announcement.
 pub(crate) fn list_announceable_vips(datapath: &Datapath) -> BTreeSet<IpAddr> {
-    let addresses = datapath.addresses();
+    let addresses = datapath.services.addresses();
     addresses
         .filter(|(_, usage)| usage.contains(AddressRoles::ANNOUNCED))
         .map(|(addr, _)| addr.to_ip())

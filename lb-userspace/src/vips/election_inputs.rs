@@ -63,7 +63,7 @@ impl Vips {
             node.host.links(),
             node.peers.gossip(),
         );
-        let served = datapath.addresses();
+        let served = datapath.services.addresses();
         let served = served.filter(|(_, roles)| roles.contains(AddressRoles::VIP));
         let served: BTreeMap<IpAddr, AddressRoles> =
             served.map(|(addr, roles)| (addr.to_ip(), roles)).collect();

@@ -53,9 +53,9 @@ impl Vips {
             return BTreeSet::new();
         }
         if !self.ownership.has_begun_announcing() && node.options.announce_vips {
-            let still_sole =
-                (self.ownership).select_sole_claims(datapath.sole_claims().iter().copied());
-            let mut inherited = datapath.arp_ndp_addresses();
+            let still_sole = (self.ownership)
+                .select_sole_claims(datapath.services.sole_claims().iter().copied());
+            let mut inherited = datapath.services.arp_ndp_addresses();
             inherited.retain(|ip, _| {
                 still_sole.contains(ip) && node.applied.has_role(*ip, AddressRoles::VIP)
             });
@@ -174,7 +174,7 @@ fn do_peers_probe_before_claiming(node: &LocalNode) -> bool {
 
 /// Keeps the cards listening for the solicitations of this node's IPv6 addresses, also without the agent.
 pub(super) fn sync_multicast_filters(datapath: &mut Datapath) {
-    if let Err(error) = datapath.sync_multicast_filters() {
+    if let Err(error) = datapath.services.sync_multicast_filters() {
         tracing::warn!(
             "changing a multicast filter failed: {error}; an IPv6 address may not be found while the \
              agent restarts"

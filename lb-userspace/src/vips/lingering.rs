@@ -83,7 +83,7 @@ impl LingeringVips {
 
     fn start_scan_if_due(&mut self, datapath: &Datapath) {
         if !self.vips.is_empty() && self.scan.is_due(SCAN_INTERVAL) {
-            let (flows, vips) = (datapath.open_flow_reader(), self.vips.clone());
+            let (flows, vips) = (datapath.flows().open_flow_reader(), self.vips.clone());
             self.scan
                 .start(move || flows.select_vips_without_connections(vips));
         }

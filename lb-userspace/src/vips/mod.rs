@@ -104,10 +104,10 @@ impl Vips {
         announcer: Announcer,
         datapath: &Datapath,
     ) -> Self {
-        let inherited_previous_owners = datapath.previous_vip_owners();
-        let formerly_owned = datapath.arp_ndp_addresses().into_keys();
+        let inherited_previous_owners = datapath.services.previous_vip_owners();
+        let formerly_owned = datapath.services.arp_ndp_addresses().into_keys();
         let formerly_owned = formerly_owned.chain(inherited_previous_owners.keys().copied());
-        let mut inherited_claims = datapath.arp_ndp_addresses();
+        let mut inherited_claims = datapath.services.arp_ndp_addresses();
         for held in floating.installer.list_addresses() {
             let interfaces = inherited_claims.entry(held.address.addr()).or_default();
             interfaces.insert(held.ifindex);
@@ -133,7 +133,7 @@ impl Vips {
             bgp: BgpAdvertiser::new(list_announceable_vips(datapath)),
             are_first_routes_delayed: false,
             announcer,
-            arp_responder_deadline: datapath.open_arp_deadline_handle(),
+            arp_responder_deadline: datapath.services.open_arp_deadline_handle(),
             inherited_previous_owners,
             stop_reason: None,
         }
@@ -170,14 +170,20 @@ impl Vips {
         datapath: &Datapath,
     ) -> BTreeSet<IpAddr> {
         let mut announceable = list_announceable_vips(datapath);
-        announceable.extend(datapath.arp_ndp_addresses().into_keys().filter(|&ip| {
-            applied.has_role(ip, AddressRoles::HOST)
-                && !self
-                    .eligibility
-                    .candidacy_by_floating_address
-                    .contains_key(&ip)
-                && applied.vip_has_usable_backend(ip)
-        }));
+        announceable.extend(
+            datapath
+                .services
+                .arp_ndp_addresses()
+                .into_keys()
+                .filter(|&ip| {
+                    applied.has_role(ip, AddressRoles::HOST)
+                        && !self
+                            .eligibility
+                            .candidacy_by_floating_address
+                            .contains_key(&ip)
+                        && applied.vip_has_usable_backend(ip)
+                }),
+        );
         announceable
     }
 
@@ -399,7 +405,7 @@ impl Vips {
             .set_arp_ndp_addresses(&answerable)
             .context("claiming addresses");
         if let Err(error) = &claimed {
-            let answered = datapath.arp_ndp_addresses();
+            let answered = datapath.services.arp_ndp_addresses();
             let missing = answerable
                 .into_keys()
                 .filter(|ip| !answered.contains_key(ip));

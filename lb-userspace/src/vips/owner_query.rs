@@ -168,7 +168,7 @@ impl Vips {
         &self,
         datapath: &Datapath,
     ) -> Result<Vec<AnnouncedVip>, DatapathError> {
-        let counts = datapath.arp_ndp_counters()?;
+        let counts = datapath.services.arp_ndp_counters()?;
         let status = self.announcer.status(&counts);
         let announced = status.into_iter().map(|status| AnnouncedVip {
             vip: status.vip,

@@ -61,7 +61,7 @@ impl Node {
 
     pub(crate) fn apply_desired_state(&mut self, desired: &DesiredState) {
         let facts = self.node_facts();
-        let in_use = self.datapath().snapshot_live_map_state();
+        let in_use = self.datapath().services.snapshot_live_map_state();
         self.image =
             compile(desired, &facts, &in_use).expect("the service does not fit into the maps");
         let image = self.image.clone();
@@ -93,18 +93,22 @@ impl Node {
     pub(crate) fn end_drain_window(&mut self) {
         let datapath = self.datapath();
         datapath
+            .services
             .apply_expired_drain_timers()
             .expect("cannot write the maps");
         let swept = datapath
+            .flows()
             .create_flow_garbage_collector()
             .sweep()
             .expect("tables");
-        datapath.disable_flow_lookups_for_drained_slots(&swept.drained_slots);
+        datapath
+            .services
+            .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
     }
 
     pub(crate) fn run_program(&mut self, hook: Hook, frame: &[u8]) -> ProgTestRunOutput {
         let uplink = lan::uplink_ifindex();
-        let output = self.datapath().test_run(hook, frame, uplink);
+        let output = self.datapath().links.test_run(hook, frame, uplink);
         output.expect("BPF_PROG_TEST_RUN rejected the frame")
     }
 
@@ -112,6 +116,7 @@ impl Node {
     pub(crate) fn describe_flow_entry(&mut self, ip: IpAddr, port: u16) -> String {
         let (flows, _) = self
             .datapath()
+            .flows()
             .open_flow_reader()
             .list_flows(usize::MAX)
             .expect("cannot read the flow table");
@@ -131,6 +136,7 @@ impl Node {
     pub(crate) fn flow_entry_count(&mut self) -> usize {
         let (flows, _) = self
             .datapath()
+            .flows()
             .open_flow_reader()
             .list_flows(usize::MAX)
             .expect("cannot read the flow table");
@@ -139,7 +145,7 @@ impl Node {
 
     /// Returns the number of stateless slots and the total number of slots.
     pub(crate) fn stateless_slot_counts(&mut self) -> (usize, usize) {
-        self.datapath().count_stateless_slots()
+        self.datapath().services.count_stateless_slots()
     }
 
     fn node_facts(&self) -> NodeFacts {

@@ -97,11 +97,12 @@ impl LoadedProgram {
             },
         )
         .expect("cannot load the program");
-        let lease = datapath.open_arp_deadline_handle();
+        let lease = datapath.services.open_arp_deadline_handle();
         lease
             .renew(Duration::from_secs(86_400))
             .expect("cannot renew the deadline");
         let tc_ingress = datapath
+            .links
             .program_fd(Hook::TcIngress)
             .expect("cannot load TC ingress");
         veths::register_veths(&pin_dir);
@@ -180,7 +181,7 @@ impl LoadedProgram {
             services: services.collect(),
             ..DesiredState::default()
         };
-        let in_use = self.datapath.snapshot_live_map_state();
+        let in_use = self.datapath.services.snapshot_live_map_state();
         let image =
             compile(&desired, &node_facts, &in_use).expect("the services do not fit into the maps");
         self.datapath.apply(&image).expect("cannot write the maps");
@@ -214,6 +215,7 @@ impl LoadedProgram {
         // took.
         self.agent_maps.end_drain_windows();
         self.datapath
+            .services
             .apply_expired_drain_timers()
             .expect("cannot write the maps");
     }
@@ -239,8 +241,11 @@ impl LoadedProgram {
             Entry::Interface(Hook::TcIngress, _) if is_verified => {
                 Ok(self.verified_checksum_entry.test_run(frame, index))
             }
-            Entry::Interface(hook, _) => self.datapath.test_run(hook, frame, index),
-            Entry::Veth(program, _) => self.datapath.test_run_on_veth(program, frame, index, 0),
+            Entry::Interface(hook, _) => self.datapath.links.test_run(hook, frame, index),
+            Entry::Veth(program, _) => self
+                .datapath
+                .links
+                .test_run_on_veth(program, frame, index, 0),
         };
         let output = output.unwrap_or_else(|error| panic!("{entry}: {frame:02x?}: {error}"));
         let hook = entry.hook();
@@ -333,6 +338,7 @@ impl LoadedProgram {
     pub(crate) fn verdict_counters(&self) -> VerdictCounters {
         let counts = self
             .datapath
+            .stats()
             .verdict_counts()
             .expect("cannot read the verdict counters");
         counts
@@ -343,6 +349,7 @@ impl LoadedProgram {
 
     pub(crate) fn service_stats(&self, index: u32) -> TrafficCounters {
         self.datapath
+            .stats()
             .service_stats(index)
             .expect("cannot read the service's counters")
     }
@@ -350,6 +357,7 @@ impl LoadedProgram {
     pub(crate) fn backend_stats(&self, id: u32) -> TrafficCounters {
         let index = lb_common::BackendId(id).index();
         self.datapath
+            .stats()
             .backend_stats(index)
             .expect("cannot read the backend's counters")
     }

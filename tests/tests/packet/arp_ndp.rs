@@ -117,14 +117,14 @@ fn node_with_claimed_vips() -> (TestNode, ArpResponderDeadline) {
     node.datapath
         .set_arp_ndp_addresses(&claims_on_interfaces(&["uplink"]))
         .unwrap();
-    let lease = node.datapath.open_arp_deadline_handle();
+    let lease = node.datapath.services.open_arp_deadline_handle();
     lease.renew(MINUTE).unwrap();
     (node, lease)
 }
 
 /// Returns the uplink's request and response counters for the IPv4 VIP and the IPv6 VIP.
 fn arp_ndp_counters(node: &TestNode) -> [(u64, u64); 2] {
-    let counts = node.datapath.arp_ndp_counters().unwrap();
+    let counts = node.datapath.services.arp_ndp_counters().unwrap();
     [IpAddr::from(VIP), parse_addr(VIP6).ip()].map(|vip| {
         let count = counts[&(vip, ifindex_of("uplink"))];
         (count.requests, count.responses)
@@ -404,11 +404,11 @@ pub(crate) fn register_tests() {
         }
         // The next agent inherits only the claims that the program has not given up.
         let mut node = node.restart_agent();
-        assert!(node.datapath.sole_claims().is_empty());
+        assert!(node.datapath.services.sole_claims().is_empty());
         node.datapath.set_sole_claims(&vips).unwrap();
         let node = node.restart_agent();
-        assert_eq!(*node.datapath.sole_claims(), vips);
-        assert_eq!(node.datapath.arp_ndp_addresses(), claims_on_interfaces(&["uplink"]));
+        assert_eq!(*node.datapath.services.sole_claims(), vips);
+        assert_eq!(node.datapath.services.arp_ndp_addresses(), claims_on_interfaces(&["uplink"]));
     });
     case("a VIP claim is per interface, survives a restart and ends on release").register(|| {
         let (mut node, _lease) = node_with_claimed_vips();
@@ -424,7 +424,7 @@ pub(crate) fn register_tests() {
 
         let mut node = node.restart_agent();
         assert_eq!(
-            node.datapath.arp_ndp_addresses(),
+            node.datapath.services.arp_ndp_addresses(),
             claims_on_interfaces(&["uplink"])
         );
         assert_answered(&mut node, "uplink");
@@ -446,8 +446,17 @@ pub(crate) fn register_tests() {
             .unwrap();
         node.assert_ingress_unchanged("released", &frame, NotIp);
         node.assert_ingress_unchanged("released", &valid_solicitation().to_packet(), NotOurs);
-        assert_eq!(node.datapath.arp_ndp_addresses(), InterfacesByVip::new());
-        assert!(node.datapath.arp_ndp_counters().unwrap().is_empty());
+        assert_eq!(
+            node.datapath.services.arp_ndp_addresses(),
+            InterfacesByVip::new()
+        );
+        assert!(
+            node.datapath
+                .services
+                .arp_ndp_counters()
+                .unwrap()
+                .is_empty()
+        );
     });
     case("ARP and NDP for a claim on an unattached interface pass to the stack").register(|| {
         let (mut node, _lease) = node_with_claimed_vips();

@@ -12,7 +12,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(220);
 /// Returns the repeats of the SYN and of the first data, for the attempt of a client.
 fn read_repeats(node: &TestNode, client: u16) -> Option<(u8, u8)> {
     let port = V4.client_addr(client).parse::<SocketAddr>().unwrap().port();
-    let attempts = node.datapath.read_sampled_connection_attempts().unwrap();
+    let attempts = node
+        .datapath
+        .stats()
+        .read_sampled_connection_attempts()
+        .unwrap();
     let mut samples = attempts.iter().map(|attempt| attempt.sample);
     let sample = samples.find(|sample| sample.tuple.src_port.get() == port)?;
     Some((
@@ -30,6 +34,7 @@ pub(crate) fn register_tests() {
             }
             sleep(SAMPLE_INTERVAL);
             node.datapath
+                .stats()
                 .read_sampled_connection_attempts()
                 .unwrap()
                 .len()

@@ -88,10 +88,10 @@ impl<'a> Site<'a> {
     /// Returns who avoids each backend, as `naru backends` shows it.
     fn list_avoiding_clients(&mut self) -> Vec<Option<AvoidedBy>> {
         let datapath = &mut self.node.datapath;
-        let backends = datapath.snapshot_live_map_state().backends;
+        let backends = datapath.services.snapshot_live_map_state().backends;
         let ids = backends.iter().map(|backend| backend.id);
         let used = ids.filter(|id| !id.is_none());
-        used.map(|id| datapath.find_avoiding_clients(id).unwrap())
+        used.map(|id| datapath.stats().find_avoiding_clients(id).unwrap())
             .collect()
     }
 }

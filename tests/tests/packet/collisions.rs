@@ -73,6 +73,7 @@ fn exchange_segments(node: &mut TestNode, packet: &Packet) -> String {
     let reply = tcp(&pod, &source, SYN | ACK);
     let out = node
         .datapath
+        .links
         .test_run(TcEgress, &reply.to_bytes(), node.ingress_ifindex)
         .unwrap();
     assert_eq!(

@@ -68,8 +68,14 @@ impl CountedFlow {
             flows_started: 1,
             ..TrafficCounters::default()
         };
-        assert_eq!(node.datapath.service_stats(self.service).unwrap(), expected);
-        assert_eq!(node.datapath.backend_stats(self.backend).unwrap(), expected);
+        assert_eq!(
+            node.datapath.stats().service_stats(self.service).unwrap(),
+            expected
+        );
+        assert_eq!(
+            node.datapath.stats().backend_stats(self.backend).unwrap(),
+            expected
+        );
     }
 
     /// Sends a segment, and returns whether the service counted it in its shared entry.
@@ -170,12 +176,15 @@ pub(crate) fn register_tests() {
             // The new service and backend get indices that the release has used for others.
             node.set_services(&[first, rr_service(&[V4.third_frontend], &[PODS[1]])]);
             node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
-            node.datapath.convert_maps_of_earlier_releases().unwrap();
+            node.datapath
+                .services
+                .convert_maps_of_earlier_releases()
+                .unwrap();
 
             let node = node.restart_agent();
             let cpus = aya::util::nr_cpus().unwrap() as u64;
-            let services = [0, 1].map(|index| node.datapath.service_stats(index).unwrap());
-            let backends = [1, 2].map(|index| node.datapath.backend_stats(index).unwrap());
+            let services = [0, 1].map(|index| node.datapath.stats().service_stats(index).unwrap());
+            let backends = [1, 2].map(|index| node.datapath.stats().backend_stats(index).unwrap());
             let packets = |counters: TrafficCounters| counters.packets_from_clients;
             assert_eq!(services.map(packets), [100 * cpus + 1, 0]);
             assert_eq!(backends.map(packets), [10 * cpus + 1, 0]);

@@ -86,7 +86,7 @@ pub(crate) fn register_tests() {
                 // Reopen the datapath, to check the real map contents rather than the writer's cached
                 // image.
                 let mut node = node.restart_agent();
-                let image = node.datapath.current_map_contents();
+                let image = node.datapath.services.current_map_contents();
                 assert_eq!((image.backends.len(), image.frontends.len()), (1, 1));
                 assert_eq!(
                     node.set_services(&before).total(),

@@ -228,7 +228,7 @@ pub(crate) fn register_tests() {
         node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
         node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
         node.assert_reverse_nat(&reply_from_pod(POD, SYN | ACK), WEB_VIP);
-        let stats = node.datapath.service_stats(0).unwrap();
+        let stats = node.datapath.stats().service_stats(0).unwrap();
         let packets = (
             stats.flows_started,
             stats.packets_from_clients,
@@ -239,7 +239,7 @@ pub(crate) fn register_tests() {
             (stats.bytes_from_clients, stats.bytes_to_clients),
             (2 * 54, 54)
         );
-        assert_eq!(node.datapath.backend_stats(1).unwrap(), stats);
+        assert_eq!(node.datapath.stats().backend_stats(1).unwrap(), stats);
     });
     case("a deleted service stops forwarding, and its reused index has zeroed counters").register(
         || {
@@ -249,7 +249,14 @@ pub(crate) fn register_tests() {
             node.assert_unchanged(first_hook(), &V4.tcp_to_vip(0, ACK), NotOurs);
             thread::sleep(Duration::from_secs(3));
             node.set_services(&[rr_service(&["192.168.56.12:80"], &PODS)]);
-            assert_eq!(node.datapath.service_stats(0).unwrap().flows_started, 0);
+            assert_eq!(
+                node.datapath
+                    .stats()
+                    .service_stats(0)
+                    .unwrap()
+                    .flows_started,
+                0
+            );
         },
     );
 }

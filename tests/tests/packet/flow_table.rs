@@ -95,7 +95,7 @@ pub(crate) fn register_tests() {
             1,
             ReverseNatData::RELEASED,
         );
-        let mut sweeper = node.datapath.create_flow_garbage_collector();
+        let mut sweeper = node.datapath.flows().create_flow_garbage_collector();
         // The sweeps detect the locked entries, free them, and then remove the orphaned reply
         // entry.
         for _ in 0..3 {
@@ -135,7 +135,11 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
     };
     let is_reply_translated = |node: &mut TestNode, to: &str| {
         let reply = tcp(backend, to, SYN | ACK).to_bytes();
-        let output = node.datapath.test_run(reply_hook, &reply, ingress).unwrap();
+        let output = node
+            .datapath
+            .links
+            .test_run(reply_hook, &reply, ingress)
+            .unwrap();
         output.output_frame != reply
     };
     let sources: Vec<_> = (0..60).map(|n| send_segment(&mut node, n, SYN)).collect();
@@ -185,7 +189,11 @@ fn assert_flows_survive_syn_flood(backend: &str, verdict: Verdict, reply_hook: H
 
 /// Returns the eviction counters that are not zero, by state.
 fn evictions(node: &TestNode) -> BTreeMap<&'static str, u64> {
-    let mut counts = node.datapath.flow_eviction_counts_by_state().unwrap();
+    let mut counts = node
+        .datapath
+        .stats()
+        .flow_eviction_counts_by_state()
+        .unwrap();
     counts.retain(|_, count| *count > 0);
     counts
 }
@@ -218,7 +226,7 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     let services = frontends.map(|frontend| rr_service(&[frontend], &[REMOTE]));
     let mut node = TestNode::with_max_flows(&services, MAX_FLOWS);
     let flows = fill_with_established_flows(&mut node, is_tcp);
-    let usage = FlowTableUsage::measure(&node.datapath.flow_tables()).unwrap();
+    let usage = FlowTableUsage::measure(&node.datapath.services.flow_tables()).unwrap();
     let capacity = TABLE_CAPACITY as u32;
     assert_eq!(
         (usage.unexpired_flow_count, usage.established_flow_count),
@@ -240,7 +248,12 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
 
     assert_forwarded(&mut node, &flows);
     node.age_flows(active_ticks / 2);
-    let drops = |node: &TestNode| node.datapath.count_packets_with_verdict(TableFull).unwrap();
+    let drops = |node: &TestNode| {
+        node.datapath
+            .stats()
+            .count_packets_with_verdict(TableFull)
+            .unwrap()
+    };
     let drops_before = drops(&node);
     assert!((0..50).all(|n| is_syn_dropped(&mut node, n)));
     assert_eq!(drops(&node), drops_before + 50);
@@ -270,7 +283,7 @@ fn race_fins_on_two_cpus() {
     const FLOWS: u16 = 4000;
     let mut node = TestNode::with_max_flows(&[rr_service(&[WEB_VIP], &[REMOTE])], 16_384);
     let (hook, ingress) = (first_hook(), node.ingress_ifindex);
-    let fd = node.datapath.program_fd(hook).unwrap();
+    let fd = node.datapath.links.program_fd(hook).unwrap();
     let fins = (0..FLOWS).map(|n| {
         let (source, _) = src_and_dst(&node.send_unchecked(&V4.tcp_to_vip(n, SYN)));
         [V4.tcp_to_vip(n, FIN | ACK), tcp(REMOTE, &source, FIN | ACK)]
@@ -289,6 +302,7 @@ fn race_fins_on_two_cpus() {
     thread::scope(|scope| _ = [0, 1].map(|side| scope.spawn(move || send(side))));
     let (flows, _) = node
         .datapath
+        .flows()
         .open_flow_reader()
         .list_flows(usize::MAX)
         .unwrap();
@@ -300,7 +314,7 @@ fn race_fins_on_two_cpus() {
 fn race_two_cpus_against_sweep() {
     let mut node = node_with_small_tables(&[REMOTE, POD]);
     let hook = first_hook();
-    let fd = node.datapath.program_fd(hook).unwrap();
+    let fd = node.datapath.links.program_fd(hook).unwrap();
     let ingress = node.ingress_ifindex;
     let records = node.datapath.open_flow_tables();
     let done = AtomicBool::new(false);

@@ -34,9 +34,10 @@ fn colliding_frontends() -> [String; 2] {
 #[track_caller]
 fn assert_counted_for_service(node: &mut TestNode, n: u16, frontend: &str) {
     let key = frontend_key(parse_addr(frontend).port());
-    let service = node.datapath.current_map_contents().frontends[&key].service_index();
+    let service = node.datapath.services.current_map_contents().frontends[&key].service_index();
     let count = |node: &TestNode| {
         node.datapath
+            .stats()
             .service_stats(service)
             .unwrap()
             .packets_from_clients

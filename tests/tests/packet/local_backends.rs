@@ -22,7 +22,7 @@ pub(crate) fn register_tests() {
                 assert_eq!(node.sweep_flows().unneeded_flow_entries_removed, 0);
                 let flows = usize::from(FLOW_COUNT);
                 assert_eq!(node.flow_and_reply_counts(), (flows, flows));
-                let stats = node.datapath.service_stats(0).unwrap();
+                let stats = node.datapath.stats().service_stats(0).unwrap();
                 let counters = [
                     stats.flows_started,
                     stats.packets_from_clients,

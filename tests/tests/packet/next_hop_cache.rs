@@ -20,7 +20,7 @@ fn assert_follows_mac_change(
     let set_neighbour_mac = |mac| set_static_neighbour(neighbour.parse().unwrap(), mac, "uplink");
     assert_sent_to(&mut node, mac);
     set_neighbour_mac(new_mac);
-    node.datapath.invalidate_next_hops();
+    node.datapath.services.invalidate_next_hops();
     assert_sent_to(&mut node, new_mac);
     set_neighbour_mac(mac);
     sleep(CACHE_EXPIRY);

@@ -82,11 +82,12 @@ fn check_dnat() {
             let segment = tcp(server, &client, flags).to_bytes();
             let output = node
                 .datapath
+                .links
                 .test_run(TcIngress, &segment, node.ingress_ifindex);
             HookAction::from_return_code(TcIngress, output.unwrap().return_code) == HookAction::Drop
         };
         assert!(!is_dropped(&mut successor, ACK), "no address has moved");
-        let mut holds = successor.datapath.open_reset_suppression_handle();
+        let mut holds = successor.datapath.flows().open_reset_suppression_handle();
         holds.drop_unknown_dnat_replies_briefly().unwrap();
         assert!(
             is_dropped(&mut successor, ACK),

@@ -113,13 +113,18 @@ impl LoadedDatapath {
         for map in self.all_maps() {
             clear_maps::clear_map(&map, self.options.max_half_open_flow_growth_per_tick != 0);
         }
-        self.datapath.reset_cached_state().unwrap();
+        self.datapath.services.reset_cached_state().unwrap();
         assert_eq!(
-            self.datapath.verdict_counts().unwrap(),
+            self.datapath.stats().verdict_counts().unwrap(),
             [],
             "verdict counters remain after the reset"
         );
-        let (flows, _) = self.datapath.open_flow_reader().list_flows(1).unwrap();
+        let (flows, _) = self
+            .datapath
+            .flows()
+            .open_flow_reader()
+            .list_flows(1)
+            .unwrap();
         assert!(flows.is_empty(), "flows remain after the reset");
     }
 

@@ -78,7 +78,14 @@ fn check_local() {
         let services = ["10000-20000", "10000-20000/udp", "10000-20000/sctp"];
         let mut node =
             TestNode::new(&services.map(|ports| range_service(family.vip, ports, &[pod])));
-        assert_eq!(node.datapath.current_map_contents().frontends.len(), 3);
+        assert_eq!(
+            node.datapath
+                .services
+                .current_map_contents()
+                .frontends
+                .len(),
+            3
+        );
         for port in [10_000, 15_000, 20_000] {
             let (vip, pod) = (at_port(family.vip, port), at_port(pod, port));
             node.assert_dnat_to_pod(&tcp(&client, &vip, SYN), &pod);
@@ -342,7 +349,7 @@ fn check_affinity_of_open_connection() {
     node.assert_dnat_to_pod(&tcp(&clients[2], WEB_VIP, FIN | ACK), V4.local_pods[2]);
     // The datapath's clock advances in ticks of 1.07 s.
     sleep(Duration::from_millis(3 * 1074 + 200));
-    let affinities = node.datapath.open_session_affinity_handle();
+    let affinities = node.datapath.flows().open_session_affinity_handle();
     affinities.renew().unwrap();
     assert_eq!(open_data_connection(&mut node, 1, 41_000), b);
     // The others follow the range's own rotation.
@@ -373,7 +380,7 @@ fn check_affinity_of_drained_server() {
     for n in 1..4 {
         assert_eq!(open_data_connection(&mut node, n, 41_000), b);
     }
-    let affinities = node.datapath.open_session_affinity_handle();
+    let affinities = node.datapath.flows().open_session_affinity_handle();
     let count = affinities.count_clients_of_drained_backends(&[parse_addr(a)]);
     assert_eq!(count.unwrap(), 1);
     drop(affinities);

@@ -30,7 +30,13 @@ pub(crate) fn register_tests() {
                     ErrorLocal,
                     &icmp_error_about_reply(&V4, 0, pod),
                 );
-                let backend = node.datapath.open_flow_reader().list_flows(9).unwrap().0[0]
+                let backend = node
+                    .datapath
+                    .flows()
+                    .open_flow_reader()
+                    .list_flows(9)
+                    .unwrap()
+                    .0[0]
                     .backend
                     .unwrap();
                 assert_eq!(backend.liveness, 0);

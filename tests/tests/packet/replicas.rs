@@ -22,7 +22,7 @@ fn with_vip_snat(service: Service) -> Service {
 
 fn hold_resets(node: &TestNode, family: &FamilyAddrs, duration: Duration) {
     let vip = Addr::from(parse_addr(family.vip).ip());
-    let mut holds = node.datapath.open_reset_suppression_handle();
+    let mut holds = node.datapath.flows().open_reset_suppression_handle();
     holds.suppress_resets_for_vips([vip], duration).unwrap();
 }
 
@@ -36,14 +36,14 @@ fn read_changes(exporter: &mut ReplicaExporter) -> Vec<Option<Replica>> {
 
 /// Returns the replicas of all entries, and ends the node.
 pub(crate) fn export_all(node: TestNode) -> Vec<Replica> {
-    let mut exporter = node.datapath.create_replica_exporter();
+    let mut exporter = node.datapath.flows().create_replica_exporter();
     read_changes(&mut exporter).into_iter().flatten().collect()
 }
 
 /// Imports replicas that the peer nuc02 has sent. Returns the number that changed the maps.
 pub(crate) fn import_all(node: &TestNode, replicas: &[Replica]) -> usize {
     let origin = Some(parse_addr(REMOTE).ip().into());
-    let mut importer = node.datapath.create_replica_importer();
+    let mut importer = node.datapath.flows().create_replica_importer();
     let imported = replicas
         .iter()
         .filter(|replica| importer.import(replica, origin).unwrap());
@@ -70,7 +70,7 @@ fn check_floating_address_as_source() {
 
         let mut successor = TestNode::with_floating_address(&services, ip);
         let reply = tcp(server, &source, ACK);
-        let mut holds = successor.datapath.open_reset_suppression_handle();
+        let mut holds = successor.datapath.flows().open_reset_suppression_handle();
         holds.drop_unknown_dnat_replies_briefly().unwrap();
         successor.assert_verdict(first_hook(), &reply, RefusalSuppressed);
         // The host's own connections are not held back.
@@ -96,7 +96,7 @@ fn check_hold_of_host_resets() {
     for family in FAMILIES {
         let (floating, client) = (parse_addr(family.vip).ip(), family.client_addr(0));
         let mut node = TestNode::with_floating_address(&[], floating);
-        let mut holds = node.datapath.open_reset_suppression_handle();
+        let mut holds = node.datapath.flows().open_reset_suppression_handle();
         let reset = tcp(family.vip, &client, RST);
         hold_resets(&node, &family, Duration::from_secs(30));
         node.assert_unchanged(TcEgress, &reset, NotOurs);
@@ -219,7 +219,7 @@ fn check_node_snat_connections() {
         let mut successor = TestNode::new(&services);
         // The entry takes precedence over the VIP's previous owner, and outlasts it.
         successor.take_over_from(Some("192.168.56.250"));
-        let mut importer = successor.datapath.create_replica_importer();
+        let mut importer = successor.datapath.flows().create_replica_importer();
         let [old, new] =
             ["192.168.56.251:0", REMOTE].map(|node| Some(parse_addr(node).ip().into()));
         assert!(importer.import(&replicas[0], old).unwrap());
@@ -252,7 +252,7 @@ fn check_node_snat_datagram_flows() {
         successor.assert_output(first_hook(), &query, Returned, &forwarded);
         let mut failures = FlowFailures::default();
         failures.dead_ends.failed_nodes.insert(origin);
-        let mut importer = successor.datapath.create_replica_importer();
+        let mut importer = successor.datapath.flows().create_replica_importer();
         importer.set_nodes_dropping_datagrams(&failures.dead_ends);
         successor.audit_flows_during(failures);
         assert!(!importer.import(&replicas[0], Some(origin)).unwrap());
@@ -262,7 +262,7 @@ fn check_node_snat_datagram_flows() {
 
 fn check_exported_changes() {
     let mut node = TestNode::new(&[rr_service(&[WEB_VIP], &[REMOTE])]);
-    let mut exporter = node.datapath.create_replica_exporter();
+    let mut exporter = node.datapath.flows().create_replica_exporter();
     node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(1, SYN), REMOTE);
     assert_eq!(read_changes(&mut exporter), []);
     open_nat_connection(&mut node, &V4, 0, REMOTE);
@@ -425,7 +425,7 @@ fn check_reset_holds() {
         sleep(Duration::from_millis(1100));
         node.assert_verdict(first_hook(), &unknown, RefusedReset);
         // A node whose agent has just stopped holds the resets of all VIPs by itself.
-        let lease = node.datapath.open_arp_deadline_handle();
+        let lease = node.datapath.services.open_arp_deadline_handle();
         lease.renew(Duration::ZERO).unwrap();
         node.assert_verdict(first_hook(), &unknown, RefusalSuppressed);
         node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);

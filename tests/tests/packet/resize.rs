@@ -85,7 +85,7 @@ fn check_removed_affinity() {
     node.set_services(&build_services(REMOTE));
     assert_eq!(send_segment(&mut node, 0, SYN).1, REMOTE);
 
-    let importer = node.datapath.create_replica_importer();
+    let importer = node.datapath.flows().create_replica_importer();
     importer.reserve_room_for_replicas(MAX_AFFINITY_CLIENTS);
     node.datapath.resize_maps_if_needed();
     assert!(node.datapath.is_resizing_maps());
@@ -138,7 +138,11 @@ fn check_eviction_before_growth() {
             .set(Setting::FlowTableMayGrow as u32, u64::from(may_grow), 0)
             .unwrap();
         clients.for_each(|client| establish(&mut node, client));
-        let evictions = node.datapath.flow_eviction_counts_by_state().unwrap();
+        let evictions = node
+            .datapath
+            .stats()
+            .flow_eviction_counts_by_state()
+            .unwrap();
         assert_eq!(
             evictions.values().sum::<u64>() == 0,
             may_grow,
@@ -167,7 +171,7 @@ fn check_dropped_syns_after_growth() {
             .set(reduce_to_range(hash, small.len()), hash, 0)
             .unwrap();
     }
-    let importer = node.datapath.create_replica_importer();
+    let importer = node.datapath.flows().create_replica_importer();
     importer.reserve_room_for_replicas(10_000);
     node.datapath.resize_maps_if_needed();
     while node.datapath.is_resizing_maps() {
@@ -201,6 +205,7 @@ pub(crate) fn register_tests() {
         send_segment(&mut node, 1, SYN);
         assert_eq!(
             node.datapath
+                .stats()
                 .count_packets_with_verdict(TupleClash)
                 .unwrap(),
             1
@@ -225,12 +230,12 @@ pub(crate) fn register_tests() {
                 options.max_flows = LARGE;
                 options.preallocated_map_groups.remove(&MapGroup::Flows);
             });
-            let mut sweeper = node.datapath.create_flow_garbage_collector();
-            let mut exporter = node.datapath.create_replica_exporter();
+            let mut sweeper = node.datapath.flows().create_flow_garbage_collector();
+            let mut exporter = node.datapath.flows().create_replica_exporter();
             node.datapath.resize_maps_if_needed();
             assert!(!node.datapath.is_resizing_maps());
             // With the flows of other nodes, the table would be more than a quarter full.
-            let importer = node.datapath.create_replica_importer();
+            let importer = node.datapath.flows().create_replica_importer();
             importer.reserve_room_for_replicas(50);
             node.datapath.resize_maps_if_needed();
             assert!(node.datapath.is_resizing_maps() && has_size(&node, SMALL));

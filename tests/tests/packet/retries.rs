@@ -60,8 +60,12 @@ fn check_refusal(family: &FamilyAddrs) {
     let next_client = other_client(family, 9);
     node.assert_dnat_to_pod(&tcp(&next_client, family.vip, SYN), first);
     assert_eq!(node.flow_and_reply_counts(), (3, 3));
-    assert_eq!(node.datapath.count_retries().unwrap(), 1);
-    let attempts = node.datapath.read_sampled_connection_attempts().unwrap();
+    assert_eq!(node.datapath.stats().count_retries().unwrap(), 1);
+    let attempts = node
+        .datapath
+        .stats()
+        .read_sampled_connection_attempts()
+        .unwrap();
     let retried = attempts
         .iter()
         .filter(|attempt| attempt.sample.was_retried());

@@ -23,7 +23,7 @@ pub(crate) fn register_tests() {
                     initial_backends
                 );
                 assert_eq!(node.flow_and_reply_counts(), (0, 0));
-                let stats = node.datapath.service_stats(0).unwrap();
+                let stats = node.datapath.stats().service_stats(0).unwrap();
                 let (flows, packets) = (u64::from(FLOW_COUNT), 3 * u64::from(FLOW_COUNT));
                 assert_eq!(
                     (stats.flows_started, stats.packets_from_clients),
@@ -60,7 +60,10 @@ pub(crate) fn register_tests() {
             ..maglev_service(&[V4.second_frontend], &[POD])
         };
         let mut node = TestNode::new(&[nat, with_affinity]).after_drain_window();
-        assert_eq!(node.datapath.count_stateless_slots(), (0, 2 * 1021));
+        assert_eq!(
+            node.datapath.services.count_stateless_slots(),
+            (0, 2 * 1021)
+        );
         let first = node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, SYN), REMOTE);
         assert_eq!(
             node.assert_nat_forward(first_hook(), &V4.tcp_to_vip(0, ACK), REMOTE),

@@ -24,7 +24,7 @@ fn run_within_one_tick(services: &[lb_model::Service], limit: u16, test: impl Fn
         let mut node = TestNode::with_half_open_limit(services, limit.into());
         // Verifying the programs would take most of the tick.
         for hook in [first_hook(), TcIngress] {
-            node.datapath.program_fd(hook).unwrap();
+            node.datapath.links.program_fd(hook).unwrap();
         }
         node.dry_run_backend(&V4.tcp_to_vip(0, SYN));
         wait_for_next_tick();
@@ -43,7 +43,12 @@ fn run_within_one_tick(services: &[lb_model::Service], limit: u16, test: impl Fn
 /// Sends a frame through `hook`, and returns whether the flood defence dropped it. The dry run is
 /// left out, because the defence does not apply to it.
 fn is_held_back(node: &mut TestNode, hook: Hook, packet: &Packet) -> bool {
-    let drops = |node: &TestNode| node.datapath.count_packets_with_verdict(SynFlood).unwrap();
+    let drops = |node: &TestNode| {
+        node.datapath
+            .stats()
+            .count_packets_with_verdict(SynFlood)
+            .unwrap()
+    };
     let before = drops(node);
     let output = (node.datapath).test_run(hook, &packet.to_bytes(), node.ingress_ifindex);
     let action = HookAction::from_return_code(hook, output.unwrap().return_code);

@@ -107,10 +107,10 @@ pub(crate) fn register_tests() {
             let [a, b, c] = V4.remote_pods;
             let draining = &format!("{a}!");
             let mut node = TestNode::new(&V4.maglev_services(&[a])).after_drain_window();
-            assert_eq!(node.datapath.count_stateless_slots(), (1021, 1021));
+            assert_eq!(node.datapath.services.count_stateless_slots(), (1021, 1021));
             node.assert_backend(&V4.tcp_to_vip(0, SYN), a);
             node.set_services(&V4.maglev_services(&[draining, b]));
-            assert_eq!(node.datapath.count_stateless_slots(), (0, 1021));
+            assert_eq!(node.datapath.services.count_stateless_slots(), (0, 1021));
             node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
             node.assert_backend(&V4.tcp_to_vip(1, SYN), b);
             // During the drain window, flow entries distinguish new connections from old ones.
@@ -134,22 +134,25 @@ pub(crate) fn register_tests() {
             node.set_services(&V4.maglev_services(&[draining, b, c]));
             assert_eq!(
                 node.datapath
+                    .services
                     .disable_flow_lookups_for_drained_slots(&stale.drained_slots),
                 0
             );
             node.end_drain_window();
             let swept = node.sweep_flows();
             node.datapath
+                .services
                 .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
-            assert_eq!(node.datapath.count_stateless_slots(), (1020, 1021));
+            assert_eq!(node.datapath.services.count_stateless_slots(), (1020, 1021));
             node.assert_backend(&V4.tcp_to_vip(0, ACK), a);
             assert_eq!(node.flow_and_reply_counts(), (1, 0));
             // The last slot becomes stateless when the remaining flow's pod is removed.
             node.set_services(&V4.maglev_services(&[b, c]));
             let swept = node.sweep_flows();
             node.datapath
+                .services
                 .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
-            assert_eq!(node.datapath.count_stateless_slots(), (1021, 1021));
+            assert_eq!(node.datapath.services.count_stateless_slots(), (1021, 1021));
             assert_eq!(node.flow_and_reply_counts(), (0, 0));
         },
     );

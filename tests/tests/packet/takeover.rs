@@ -117,7 +117,7 @@ pub(crate) fn register_tests() {
             for family in FAMILIES {
                 let mut node = standby_node_without_pods(&family);
                 node.take_over_from(PREVIOUS_OWNER);
-                assert_eq!(node.datapath.count_stateless_slots(), (0, 1021));
+                assert_eq!(node.datapath.services.count_stateless_slots(), (0, 1021));
                 for _ in 0..2 {
                     assert_sent_to_previous_owner(&mut node, &family, 0);
                 }
@@ -144,6 +144,7 @@ pub(crate) fn register_tests() {
                 );
                 assert_eq!(
                     node.datapath
+                        .services
                         .disable_flow_lookups_for_drained_slots(&swept.drained_slots),
                     1020
                 );
@@ -187,6 +188,7 @@ pub(crate) fn register_tests() {
                 .unwrap();
             assert_eq!(
                 node.datapath
+                    .services
                     .disable_flow_lookups_for_drained_slots(&swept.drained_slots),
                 1021
             );
@@ -222,13 +224,14 @@ pub(crate) fn register_tests() {
             let swept = node.sweep_flows();
             let stateless_slots = node
                 .datapath
+                .services
                 .disable_flow_lookups_for_drained_slots(&swept.drained_slots);
             assert!(
                 node.flow_and_reply_counts().0 > 0 && stateless_slots < 1021,
                 "{stateless_slots} slots"
             );
         }
-        assert!(node.datapath.count_stateless_slots().0 > 900);
+        assert!(node.datapath.services.count_stateless_slots().0 > 900);
     });
     case("takeover: also forwards old connections of a service that is added later").register(
         || {
@@ -242,7 +245,7 @@ pub(crate) fn register_tests() {
             node.set_services(&[maglev_service(&[WEB_VIP], &V4.local_pods[..1])]);
             assert_sent_to_previous_owner(&mut node, &V4, 0);
             assert_sent_to_previous_owner(&mut node, &V4, 2);
-            assert_eq!(node.datapath.count_stateless_slots().0, 0);
+            assert_eq!(node.datapath.services.count_stateless_slots().0, 0);
         },
     );
     case("takeover: an unknown flow uses DSR even if the service was just in NAT mode").register(

@@ -232,7 +232,7 @@ impl TestNode {
     pub(crate) fn end_drain_window(&mut self) {
         // The datapath timestamps changes with a resolution of 100 ms.
         sleep(Duration::from_millis(200));
-        self.datapath.apply_expired_drain_timers().unwrap();
+        self.datapath.services.apply_expired_drain_timers().unwrap();
     }
 
     /// Creates a node for the current variant, with the options that `configure` sets.
@@ -286,7 +286,7 @@ impl TestNode {
         let image = compile(
             &self.desired,
             &self.node_facts,
-            &self.datapath.snapshot_live_map_state(),
+            &self.datapath.services.snapshot_live_map_state(),
         )
         .unwrap();
         self.datapath.apply(&image)
@@ -302,6 +302,7 @@ impl TestNode {
     pub(crate) fn audit_flows_during(&mut self, failures: FlowFailures) -> usize {
         let auditor = self
             .datapath
+            .flows()
             .open_flow_auditor(&self.desired, Default::default(), failures)
             .unwrap();
         let reset = auditor.correct_stray_flows(auditor.find_stray_flows().unwrap());
@@ -508,7 +509,10 @@ impl TestNode {
         let has_dry_run = hook == Hook::Xdp && self.run.variant.has_fast_path;
         let predicted = has_dry_run.then(|| self.predict_verdict(frame, &counters));
         self.hide_ticks_from_retries();
-        let output = self.datapath.test_run(hook, frame, self.ingress_ifindex);
+        let output = self
+            .datapath
+            .links
+            .test_run(hook, frame, self.ingress_ifindex);
         let output = output.unwrap();
         let counted = counters.find_changes();
         let [(counted_at, verdict)] = counted[..] else {
@@ -531,6 +535,7 @@ impl TestNode {
     fn predict_verdict(&mut self, frame: &[u8], counters: &VerdictSnapshot) -> Verdict {
         let flows = self
             .datapath
+            .flows()
             .open_flow_reader()
             .list_flows(usize::MAX)
             .unwrap()
@@ -540,6 +545,7 @@ impl TestNode {
         assert_eq!(counters.find_changes(), [], "the dry run changed counters");
         let after = self
             .datapath
+            .flows()
             .open_flow_reader()
             .list_flows(usize::MAX)
             .unwrap()
@@ -553,9 +559,10 @@ impl TestNode {
     /// Runs a frame through the first hook and returns the output. Skips all checks, for speed.
     pub(crate) fn send_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
         self.hide_ticks_from_retries();
-        let output = self
-            .datapath
-            .test_run(first_hook(), &frame.to_bytes(), self.ingress_ifindex);
+        let output =
+            self.datapath
+                .links
+                .test_run(first_hook(), &frame.to_bytes(), self.ingress_ifindex);
         output.unwrap().output_frame
     }
 
@@ -590,10 +597,14 @@ impl TestNode {
     }
 
     fn packets_by_backend(&mut self) -> BTreeMap<u32, (String, u64)> {
-        let backends = self.datapath.snapshot_live_map_state().backends;
+        let backends = self.datapath.services.snapshot_live_map_state().backends;
         let counts = backends.iter().map(|backend| {
             let addr = SocketAddr::new(backend.addr.to_ip(), backend.port.get());
-            let stats = self.datapath.backend_stats(backend.id.index()).unwrap();
+            let stats = self
+                .datapath
+                .stats()
+                .backend_stats(backend.id.index())
+                .unwrap();
             (backend.id.0, (addr.to_string(), stats.packets_from_clients))
         });
         counts.collect()
@@ -612,7 +623,12 @@ impl TestNode {
     /// Returns the state of the flow from `client`, as `naru flows` shows it.
     #[track_caller]
     pub(crate) fn flow_state(&self, client: &str) -> &'static str {
-        let (flows, _) = self.datapath.open_flow_reader().list_flows(100).unwrap();
+        let (flows, _) = self
+            .datapath
+            .flows()
+            .open_flow_reader()
+            .list_flows(100)
+            .unwrap();
         let mut flows = flows.into_iter();
         let found =
             flows.find(|flow| client == format!("{}:{}", flow.tuple.src, flow.tuple.src_port));
@@ -632,6 +648,7 @@ impl TestNode {
     /// Runs one garbage collection sweep over the flow tables, as the agent does.
     pub(crate) fn sweep_flows(&mut self) -> FlowGcResult {
         self.datapath
+            .flows()
             .create_flow_garbage_collector()
             .sweep()
             .unwrap()
@@ -737,7 +754,7 @@ impl TestNode {
     }
 
     pub(crate) fn verdict_counts(&self) -> BTreeMap<(Hook, Verdict), u64> {
-        let counts = self.datapath.verdict_counts().unwrap().into_iter();
+        let counts = self.datapath.stats().verdict_counts().unwrap().into_iter();
         counts
             .map(|(hook, verdict, count)| ((hook, verdict), count.packets))
             .collect()

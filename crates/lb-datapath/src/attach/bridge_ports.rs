@@ -20,17 +20,22 @@ impl Datapath {
     ) -> Result<Vec<DatapathError>> {
         // The program must never run on a port without its entry, or it takes the port for an
         // interface.
-        self.detach_devices_of_role_except(
+        self.links.detach_devices_of_role_except(
             AttachRole::BridgePort,
             &ports.keys().copied().collect(),
         )?;
         let entries: OrdMap<u32, BridgePort> = ports.clone().into();
-        let before = self.mirrored_maps.bridge_ports.entries.clone();
-        self.mirrored_maps
+        let before = self.services.mirrored_maps.bridge_ports.entries.clone();
+        self.services
+            .mirrored_maps
             .bridge_ports
             .apply_diff(&before, &entries)?;
         let failures = ports.keys().filter_map(|&index| {
-            self.attach_to_transient_device(AttachRole::BridgePort, index, &[Direction::Ingress])
+            self.links.attach_to_transient_device(
+                AttachRole::BridgePort,
+                index,
+                &[Direction::Ingress],
+            )
         });
         Ok(failures.collect())
     }

@@ -17,7 +17,7 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use super::{pins::read_pinned_program_id, unpin};
 use crate::{
-    Datapath,
+    ServiceMaps,
     maps::{spec::MapSpec, table},
     pin_dir::LINKS_DIR,
 };
@@ -26,7 +26,7 @@ use crate::{
 /// agent, which serves only the Kubernetes API server's address.
 pub const API_SERVER_PIN_DIR_SUFFIX: &str = "-api-server";
 
-impl Datapath {
+impl ServiceMaps {
     /// Returns the service addresses and ports that the cgroup programs load-balance for the sockets of
     /// this node.
     pub fn socket_frontends(&self) -> impl Iterator<Item = SocketAddr> {

@@ -21,7 +21,7 @@ impl Datapath {
     pub fn register_probe_packet_token(&mut self) -> Result<HookProbeToken> {
         let random = random_secret();
         let token = [random as u32, (random >> 32) as u32];
-        self.maps.hook_probes.insert(token, 0)?;
+        self.services.maps.hook_probes.insert(token, 0)?;
         Ok(token)
     }
 
@@ -49,7 +49,7 @@ impl Datapath {
     }
 
     fn remove_probe_and_read_seen_hooks(&mut self, token: HookProbeToken) -> Result<u32> {
-        let probes = &self.maps.hook_probes;
+        let probes = &self.services.maps.hook_probes;
         let seen = probes.add_map_name_to_error(probes.map.get(&token, 0))?;
         probes.remove(&token)?;
         Ok(seen)

@@ -23,7 +23,7 @@ use super::{
     unpin,
 };
 use crate::{
-    Datapath,
+    Datapath, Links,
     error::{DatapathError, Result},
     kernel::{
         drivers::{DriverWithResetOnXdpAttach, read_driver_name},
@@ -109,6 +109,7 @@ impl Datapath {
     ) -> Result<InterfaceAttachment> {
         // Trying native XDP at a restart could reset the link under the inherited connections.
         let keeps_tc = self
+            .links
             .interfaces_inherited_without_native_xdp
             .contains(&ifindex);
         let (is_l3, mode) = match mode {
@@ -118,25 +119,28 @@ impl Datapath {
         if mode != AttachMode::Tc {
             // Load the XDP program before replacing anything, so that old and new programs run side
             // by side as briefly as possible.
-            load_xdp_program(&mut self.ebpf, mode != AttachMode::Generic)?;
+            load_xdp_program(&mut self.links.ebpf, mode != AttachMode::Generic)?;
         }
         for direction in Direction::BOTH {
-            self.attach_tc_program(AttachRole::Interface.hook(ifindex, direction))?;
+            self.links
+                .attach_tc_program(AttachRole::Interface.hook(ifindex, direction))?;
         }
         // From now on TC egress tracks the host's new connections; adopt the existing ones.
-        self.import_existing_host_connections(&self.current_map_contents_without_slots())?;
+        self.import_existing_host_connections(&self.services.current_map_contents_without_slots())?;
         // TC ingress now does everything that XDP does, so XDP can go without a gap.
-        let mode = self.attach_xdp(interface, ifindex, mode)?;
+        let mode = self.links.attach_xdp(interface, ifindex, mode)?;
         Ok(InterfaceAttachment {
             interface: interface.to_owned(),
             ifindex,
             is_native_xdp: mode == AttachMode::Native,
-            tc_mechanism: self.tc_mechanism(),
+            tc_mechanism: self.links.tc_mechanism(),
             is_l3,
             is_tc_only: mode == AttachMode::Tc && !is_l3,
         })
     }
+}
 
+impl Links {
     /// Returns whether `attachment` should have an XDP program, and its link or dispatcher is gone.
     pub fn has_lost_xdp(&self, attachment: &InterfaceAttachment) -> bool {
         let index = attachment.ifindex;

@@ -19,7 +19,7 @@ use lb_linux::net;
 
 use super::tc::{AttachRole, Direction};
 use crate::{
-    Datapath,
+    Datapath, Links, ServiceMaps,
     error::{DatapathError, Result},
     kernel::clock::monotonic_now_ns,
     options::Options,
@@ -56,9 +56,9 @@ impl Datapath {
         routes: &[net::FrontendAliasRoute],
     ) -> Result<()> {
         let veth = net::configure_node_veth().map_err(DatapathError::HostTrafficVethPair)?;
-        if self.maps.node_veth.get(0) != veth.to_word() {
+        if self.services.maps.node_veth.get(0) != veth.to_word() {
             // The stack end of a new pair has the index of the deleted one.
-            self.find_veths_and_ports_without_programs()?;
+            self.links.find_veths_and_ports_without_programs()?;
         }
         for (index, direction) in [
             (LOOPBACK_IFINDEX, Direction::Egress),
@@ -66,9 +66,10 @@ impl Datapath {
             (veth.host_stack_end_ifindex, Direction::Egress),
             (veth.nat_end_ifindex, Direction::Ingress),
         ] {
-            self.attach_tc_program(AttachRole::PodVeth.hook(index, direction))?;
+            self.links
+                .attach_tc_program(AttachRole::PodVeth.hook(index, direction))?;
         }
-        self.maps.node_veth.set(0, veth.to_word());
+        self.services.maps.node_veth.set(0, veth.to_word());
         // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
         let mut routes = routes.iter();
         routes
@@ -76,9 +77,39 @@ impl Datapath {
             .map_err(DatapathError::HostTrafficVethPair)
     }
 
+    /// Writes the host ends of the pods' veths, by interface index, and detaches the programs from all other pods.
+    pub fn set_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Result<()> {
+        let node_veth = HostTrafficVethPair::from_word(self.services.maps.node_veth.get(0));
+        let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
+        if node_veth != HostTrafficVethPair::default() {
+            kept.extend([
+                LOOPBACK_IFINDEX,
+                node_veth.host_stack_end_ifindex,
+                node_veth.nat_end_ifindex,
+            ]);
+        }
+        self.links
+            .detach_devices_of_role_except(AttachRole::PodVeth, &kept)?;
+        let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
+        let bridges = veths.values().filter(|veth| veth.bridge_ifindex != 0);
+        entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
+        let before = self.services.mirrored_maps.pod_veths.entries.clone();
+        self.services
+            .mirrored_maps
+            .pod_veths
+            .apply_diff(&before, &entries)?;
+        let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
+        self.services
+            .maps
+            .write_setting(Setting::BypassingVeths, bypassing.count() as u64);
+        Ok(())
+    }
+}
+
+impl ServiceMaps {
     /// Sets the interfaces behind which there is no pod. Their packets to a service may be source-NATed
     /// to the node's address, on the veth pair that translates the packets of the node's own processes.
-    /// Call it before [`Self::set_up_node_veth_for_host_processes`].
+    /// Call it before [`crate::Datapath::set_up_node_veth_for_host_processes`].
     pub fn set_non_pod_interfaces(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
         let entries: OrdMap<u32, u8> = indices
             .take(MAX_DEVICES)
@@ -127,38 +158,6 @@ impl Datapath {
             .node_veth
             .set(0, HostTrafficVethPair::default().to_word());
         delete_node_veth_if_owned_by_pin_dir(&self.options.pin_dir)
-    }
-
-    /// Writes the host ends of the pods' veths, by interface index, and detaches the programs from all other pods.
-    pub fn set_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Result<()> {
-        let node_veth = HostTrafficVethPair::from_word(self.maps.node_veth.get(0));
-        let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
-        if node_veth != HostTrafficVethPair::default() {
-            kept.extend([
-                LOOPBACK_IFINDEX,
-                node_veth.host_stack_end_ifindex,
-                node_veth.nat_end_ifindex,
-            ]);
-        }
-        self.detach_devices_of_role_except(AttachRole::PodVeth, &kept)?;
-        let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
-        let bridges = veths.values().filter(|veth| veth.bridge_ifindex != 0);
-        entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
-        let before = self.mirrored_maps.pod_veths.entries.clone();
-        self.mirrored_maps.pod_veths.apply_diff(&before, &entries)?;
-        let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
-        self.maps
-            .write_setting(Setting::BypassingVeths, bypassing.count() as u64);
-        Ok(())
-    }
-
-    /// Attaches the programs to the veths that [`Self::set_pod_veths`] has written. Returns the error of each
-    /// veth that exists but could not get the programs.
-    pub fn attach_to_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Vec<DatapathError> {
-        let failures = veths.keys().filter_map(|&index| {
-            self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
-        });
-        failures.collect()
     }
 
     /// Tells the cgroup socket programs which pods have TC programs on their veth, and so need no load
@@ -215,5 +214,16 @@ impl Datapath {
         map.remove_keys(others)?;
         map.insert_changed(cluster_ips.into_iter().map(|addr| (addr, 1)).collect())?;
         Ok(())
+    }
+}
+
+impl Links {
+    /// Attaches the programs to the veths that [`crate::Datapath::set_pod_veths`] has written. Returns the error of each
+    /// veth that exists but could not get the programs.
+    pub fn attach_to_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Vec<DatapathError> {
+        let failures = veths.keys().filter_map(|&index| {
+            self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
+        });
+        failures.collect()
     }
 }

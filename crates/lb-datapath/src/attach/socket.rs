@@ -18,7 +18,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::{cgroup, pins::open_pinned_link, unpin};
 use crate::{
-    Datapath,
+    Datapath, Links,
     error::{DatapathError, Result},
     load::{find_program, load_program},
     pin_dir::LINKS_DIR,
@@ -58,33 +58,33 @@ impl Datapath {
     pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
             for name in SOCKET_PROGRAMS {
-                unpin::detach_and_remove(&self.cgroup_link_pin_path(name))?;
+                unpin::detach_and_remove(&self.links.cgroup_link_pin_path(name))?;
             }
-            return self.detach_obsolete_socket_program();
+            return self.links.detach_obsolete_socket_program();
         };
         let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let _lock = lock_cgroup(path);
         self.check_no_conflicting_agent_on_cgroup(path, &cgroup)?;
         for name in SOCKET_PROGRAMS {
-            load_program(name, find_program(&mut self.ebpf, name)?)?;
+            load_program(name, find_program(&mut self.links.ebpf, name)?)?;
             // Links always coexist with other programs, and the kernel rejects the flag that asks
             // for it.
             let mode = CgroupAttachMode::Single;
             if name == SOCK_OPS {
-                let program: &mut SockOps = find_program(&mut self.ebpf, name)?;
+                let program: &mut SockOps = find_program(&mut self.links.ebpf, name)?;
                 let link = program
                     .attach(&cgroup, mode)
                     .and_then(|id| program.take_link(id));
-                self.replace_pinned_cgroup_link(path, name, link)?;
+                self.links.replace_pinned_cgroup_link(path, name, link)?;
             } else {
-                let program: &mut CgroupSockAddr = find_program(&mut self.ebpf, name)?;
+                let program: &mut CgroupSockAddr = find_program(&mut self.links.ebpf, name)?;
                 let link = program
                     .attach(&cgroup, mode)
                     .and_then(|id| program.take_link(id));
-                self.replace_pinned_cgroup_link(path, name, link)?;
+                self.links.replace_pinned_cgroup_link(path, name, link)?;
             }
         }
-        self.detach_obsolete_socket_program()
+        self.links.detach_obsolete_socket_program()
     }
 
     /// Fails if another agent translates one of this agent's frontends on the cgroup, because the
@@ -95,7 +95,7 @@ impl Datapath {
             .map_err(DatapathError::from_io_error(path))?;
         let attached = ids.len();
         for name in [CONNECT4, &format!("{CONNECT4}-new")] {
-            let link = open_pinned_link(&self.cgroup_link_pin_path(name))
+            let link = open_pinned_link(&self.links.cgroup_link_pin_path(name))
                 .ok()
                 .flatten();
             let own = link.and_then(|link| FdLink::from(link).info().ok());
@@ -107,7 +107,8 @@ impl Datapath {
             }
             let mut frontends = cgroup::frontends_served_by_socket_program(&other).into_iter();
             let shared = frontends.find(|frontend| {
-                self.mirrored_maps
+                self.services
+                    .mirrored_maps
                     .socket_frontends
                     .entries
                     .contains_key(frontend)
@@ -128,7 +129,9 @@ impl Datapath {
         }
         Ok(())
     }
+}
 
+impl Links {
     /// Pins a new cgroup link and detaches the previous agent's link for the same program.
     fn replace_pinned_cgroup_link<L>(
         &self,

@@ -19,7 +19,7 @@ use lb_common::{Frontend, Port, Protocol};
 use lb_model::format_error_chain;
 
 use crate::{
-    Datapath,
+    Links,
     error::{DatapathError, Result},
     kernel::syscall::repeat_interrupted_call,
     load::{SK_LOOKUP_PROGRAM, find_program, load_error},
@@ -33,7 +33,7 @@ const NAMESPACE: &str = "/proc/thread-self/ns/net";
 #[derive(Clone)]
 pub struct SkLookupListeners(Arc<Mutex<NamedMap<SockHash<MapData, Frontend>>>>);
 
-impl Datapath {
+impl Links {
     /// Attaches the `sk_lookup` program that steers connections to listeners in this network
     /// namespace. Call it only once.
     pub fn attach_sk_lookup_program(&mut self) -> Result<SkLookupListeners> {

@@ -22,7 +22,7 @@ use super::{
     unpin,
 };
 use crate::{
-    Datapath,
+    Links,
     error::{DatapathError, Result},
     kernel::{features, syscall::repeat_interrupted_call},
     load::{
@@ -189,7 +189,7 @@ pub(crate) fn select_l2_or_l3_program(kind: &str, ifindex: u32) -> Result<&str> 
     })
 }
 
-impl Datapath {
+impl Links {
     /// Returns the mechanism by which the TC programs are attached on this kernel.
     pub fn tc_mechanism(&self) -> TcMechanism {
         self.options.tc_attach_mode.resolve_for_kernel()
@@ -288,7 +288,7 @@ impl Datapath {
     }
 
     /// Asks the kernel whether Naru's TC program on an interface runs first, runs behind others, or is
-    /// missing. A missing one is attached by the next [`Self::attach`].
+    /// missing. A missing one is attached by the next [`crate::Datapath::attach`].
     pub fn locate_tc_program(
         &mut self,
         ifindex: u32,

@@ -18,7 +18,7 @@ use imbl::OrdMap;
 use lb_common::vlan::attached_vlan_key;
 
 use crate::{
-    Datapath,
+    Links, ServiceMaps,
     error::{DatapathError, Result},
     kernel::ethtool::InterfaceFeatures,
     load::netns_cookie,
@@ -33,7 +33,7 @@ const STRIPPING_FEATURES: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-pars
 /// removes that directory too.
 const DISABLED_FEATURES_DIR: &str = "v0/vlan-stripping";
 
-impl Datapath {
+impl ServiceMaps {
     /// Tells the programs on each parent interface to pass the frames of these VLANs, because the
     /// programs on the VLAN device, or on a device above it, handle them. Each VLAN is given as the
     /// parent's index and the VLAN ID.
@@ -47,7 +47,9 @@ impl Datapath {
             .apply_diff(&before, &desired)?;
         Ok(())
     }
+}
 
+impl Links {
     /// Turns off the stripping of VLAN tags on an interface, if it is on. Returns false if the
     /// driver keeps stripping them.
     pub fn disable_vlan_stripping(&self, interface: &str, ifindex: u32) -> Result<bool> {

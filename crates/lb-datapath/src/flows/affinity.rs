@@ -18,7 +18,7 @@ use lb_common::{
 use lb_compile::image::MapImage;
 
 use crate::{
-    Datapath,
+    Flows,
     error::Result,
     kernel::clock::current_tick,
     maps::{flow_tables::StoredFlow, shared::MapSet},
@@ -36,11 +36,12 @@ pub struct SessionAffinities {
     maps: MapSet,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns the interval at which [`SessionAffinities::renew`] must run so that no affinity of a
     /// connected client expires, or `None` if no service has session affinity.
     pub fn affinity_renewal_interval(&self) -> Option<Duration> {
         let settings = self
+            .services
             .last_applied_map_contents()?
             .affinity_timeout_by_service
             .values();
@@ -55,10 +56,11 @@ impl Datapath {
     pub fn open_session_affinity_handle(&self) -> SessionAffinities {
         SessionAffinities {
             image: self
+                .services
                 .last_applied_map_contents()
                 .cloned()
                 .unwrap_or_default(),
-            maps: self.maps.clone(),
+            maps: self.services.maps.clone(),
         }
     }
 }

@@ -19,7 +19,7 @@ use lb_compile::image::MapImage;
 use lb_linux::net::{self, Connection};
 
 use crate::{
-    Datapath,
+    Datapath, Flows,
     error::{DatapathError, Result},
     kernel::clock::current_tick,
     maps::{
@@ -143,12 +143,14 @@ impl MapSet {
     }
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns a handle with which another thread can end host flows.
     pub fn open_host_flow_handle(&self) -> HostFlowHandle {
         HostFlowHandle(self.current_maps.clone())
     }
+}
 
+impl Datapath {
     /// Starts tracking the host's open connections, before the desired map contents `image` make
     /// Naru intercept packets to their addresses.
     ///
@@ -182,7 +184,10 @@ impl Datapath {
         {
             return Err(DatapathError::MapsGrowing);
         }
-        let to_frontends = self.maps.import_existing_connections(found, image)?;
+        let to_frontends = self
+            .services
+            .maps
+            .import_existing_connections(found, image)?;
         listed.map_err(|error| DatapathError::Map {
             map: table::HOST_FLOWS.name,
             reason: format!("listing the host's connections: {error}"),

@@ -15,7 +15,7 @@ use lb_model::format_error_chain;
 use tokio::io::unix::AsyncFd;
 
 use crate::{
-    Datapath,
+    Flows,
     error::{DatapathError, Result},
     maps::{dirs, handles::NamedMap, mmap_array::MmapArray, table},
     options::StackBypassMode,
@@ -30,16 +30,16 @@ pub struct StackBypassApprover {
     flow_hash_secret: u64,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns whether packets to and from local pods may bypass the host's stack.
     pub fn is_stack_bypass_enabled(&self) -> bool {
-        self.options.is_stack_bypass_enabled()
+        self.services.options.is_stack_bypass_enabled()
     }
 
     /// Returns whether packets bypass the stack even on pod veths that have a qdisc or other
     /// software's TC programs (`--local-path direct`).
     pub fn bypasses_stack_despite_third_party_tc(&self) -> bool {
-        self.options.stack_bypass_mode == StackBypassMode::Direct
+        self.services.options.stack_bypass_mode == StackBypassMode::Direct
     }
 
     /// Creates the handler of the BPF program's requests to let connections bypass the host's
@@ -47,19 +47,19 @@ impl Datapath {
     /// disabled. Call it only once.
     #[allow(deprecated, reason = "the replacement API is unsafe")]
     pub fn create_stack_bypass_approver(&mut self) -> Result<Option<StackBypassApprover>> {
-        if !self.options.is_stack_bypass_enabled() {
+        if !self.services.options.is_stack_bypass_enabled() {
             return Ok(None);
         }
         let map = table::BYPASS_REQUESTS.name;
-        let pin = dirs::pin_path(&self.options.pin_dir, &table::BYPASS_REQUESTS);
+        let pin = dirs::pin_path(&self.services.options.pin_dir, &table::BYPASS_REQUESTS);
         let requests = AsyncFd::new(NamedMap::open_pinned(map, &pin)?.map);
         Ok(Some(StackBypassApprover {
             requests: requests.map_err(|error| DatapathError::Map {
                 map,
                 reason: format_error_chain(error),
             })?,
-            bypass_entries: Arc::clone(&self.maps.offloads),
-            flow_hash_secret: self.maps.hash_secret.get(0),
+            bypass_entries: Arc::clone(&self.services.maps.offloads),
+            flow_hash_secret: self.services.maps.hash_secret.get(0),
         }))
     }
 }

@@ -10,7 +10,7 @@ use lb_common::{Addr, Backend, Flow, FlowOrigin, Port, Protocol, Tuple};
 use lb_compile::image::BackendTable;
 
 use crate::{
-    Datapath, error::Result, kernel::clock::current_tick, maps::flow_tables::FlowTables,
+    Flows, ServiceMaps, error::Result, kernel::clock::current_tick, maps::flow_tables::FlowTables,
     options::RemovedBackendPolicy,
 };
 
@@ -37,16 +37,18 @@ pub struct FlowReader {
     pub(crate) removed_backend_policy: RemovedBackendPolicy,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns a reader of the flows and their present backends, for use in another thread.
     pub fn open_flow_reader(&self) -> FlowReader {
         FlowReader {
-            flow_tables: self.flow_tables(),
-            backends: self.cached_map_state.backends.clone(),
-            removed_backend_policy: self.options.removed_backend_policy,
+            flow_tables: self.services.flow_tables(),
+            backends: self.services.cached_map_state.backends.clone(),
+            removed_backend_policy: self.services.options.removed_backend_policy,
         }
     }
+}
 
+impl ServiceMaps {
     /// Returns a shared handle to the flow tables, for reading them from another thread.
     pub fn flow_tables(&self) -> Arc<FlowTables> {
         Arc::clone(&self.maps.flow_tables)

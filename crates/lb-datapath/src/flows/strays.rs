@@ -20,7 +20,7 @@ use lb_model::{DesiredState, ServiceName};
 
 use super::reader::FlowReader;
 use crate::{
-    Datapath,
+    Flows,
     error::Result,
     kernel::clock::current_tick,
     maps::{flow_tables::StoredFlow, shared::MapSet},
@@ -50,7 +50,7 @@ impl FlowAudit {
     }
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns a handle that judges flows by `applied`, from which the maps were last written. Returns
     /// `None` if that write is incomplete.
     pub fn open_flow_auditor(
@@ -62,15 +62,15 @@ impl Datapath {
         Some(FlowAuditor {
             applied: AppliedServices {
                 services: applied.services.clone(),
-                image: self.last_applied_map_contents()?.clone(),
-                backends: self.cached_map_state.backends.clone(),
-                lets_removed_endpoints_finish: self.options.removed_backend_policy
+                image: self.services.last_applied_map_contents()?.clone(),
+                backends: self.services.cached_map_state.backends.clone(),
+                lets_removed_endpoints_finish: self.services.options.removed_backend_policy
                     == RemovedBackendPolicy::Leave,
                 frontends_missing_on_peers,
                 failures,
             },
             flows: self.open_flow_reader(),
-            maps: self.maps.clone(),
+            maps: self.services.maps.clone(),
         })
     }
 }

@@ -16,7 +16,7 @@ use lb_compile::image::MapImage;
 
 use super::open_flows::BackendFlowRecount;
 use crate::{
-    Datapath,
+    Flows,
     error::Result,
     kernel::clock::current_tick,
     maps::{
@@ -59,16 +59,20 @@ pub struct FlowGarbageCollector {
     slot_update_counter: Arc<AtomicU64>,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Creates a garbage collector for this datapath's flow tables.
     pub fn create_flow_garbage_collector(&self) -> FlowGarbageCollector {
         FlowGarbageCollector {
             current_maps: self.current_maps.clone(),
-            maps: self.maps.clone(),
+            maps: self.services.maps.clone(),
             entries_locked_at_last_pass: BTreeSet::new(),
-            removed_backend_policy: self.options.removed_backend_policy,
-            flow_hash_seed: self.options.flow_hash_seed,
-            slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
+            removed_backend_policy: self.services.options.removed_backend_policy,
+            flow_hash_seed: self.services.options.flow_hash_seed,
+            slot_update_counter: self
+                .services
+                .cached_map_state
+                .drain_timers
+                .slot_update_counter(),
         }
     }
 }

@@ -16,7 +16,7 @@ use lb_compile::{flow_failures::FailedBackendsByService, image};
 use lb_linux::net;
 
 use crate::{
-    Datapath,
+    Flows,
     error::{DatapathError, Result},
     maps::{dirs, table},
 };
@@ -29,15 +29,15 @@ pub struct TranslatedSockets {
     port_ranges: OrdMap<Frontend, PortRanges>,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns a handle for aborting the sockets that the cgroup programs have connected to a backend.
     /// Returns `None` if those programs serve no frontend.
     pub fn open_socket_abort_handle(&self) -> Result<Option<TranslatedSockets>> {
-        let service_by_frontend = self.mirrored_maps.socket_frontends.entries.clone();
+        let service_by_frontend = self.services.mirrored_maps.socket_frontends.entries.clone();
         if service_by_frontend.is_empty() {
             return Ok(None);
         }
-        let pin = dirs::pin_path(&self.options.pin_dir, &table::SOCKET_PEERS);
+        let pin = dirs::pin_path(&self.services.options.pin_dir, &table::SOCKET_PEERS);
         Ok(Some(TranslatedSockets {
             frontend_by_socket: MapData::from_pin(pin)
                 .map_err(DatapathError::from_map_error(table::SOCKET_PEERS.name))?,

@@ -11,7 +11,7 @@ use lb_compile::image::MapImage;
 
 use super::raw_map::RawMap;
 use crate::{
-    Datapath,
+    Datapath, ServiceMaps,
     error::{DatapathError, Result},
     kernel::clock::current_tick,
     maps::{
@@ -41,13 +41,6 @@ impl Datapath {
         flow_capacity_for_bucket_count(flow_bucket_count(self.options.max_flows))
     }
 
-    /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
-    /// maximum, or the present capacity if that is larger.
-    pub fn max_flow_table_capacity(&self) -> u32 {
-        let limit = flow_bucket_count(self.options.max_flows) * WAYS;
-        limit.max(self.maps.flow_tables.capacity())
-    }
-
     /// Ensures that the BPF maps can hold their current contents and the desired contents `image`
     /// together. A map that is too small grows before this returns, unless [`Self::stop_waiting_for_verifier`]
     /// was called.
@@ -57,7 +50,7 @@ impl Datapath {
         let last_backend = image.backends.get_max().map_or(0, |(index, _)| *index);
         let last_table = image.lookup_slots_by_table_offset.get_max();
         let last_counter = CounterId::of_service(last_service).0 as usize;
-        let mirrors = &self.mirrored_maps;
+        let mirrors = &self.services.mirrored_maps;
         let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
         let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
@@ -125,9 +118,7 @@ impl Datapath {
                 true => demand > capacity / 2,
                 false => demand > capacity / 4 * 3,
             };
-            self.options
-                .preallocated_map_groups
-                .extend(group.filter(|_| is_nearly_full));
+            self.groups_to_grow.extend(group.filter(|_| is_nearly_full));
         }
         too_small
     }
@@ -135,7 +126,7 @@ impl Datapath {
     /// Returns the groups of maps that need a resize: those that are filling up, and those that should
     /// have their maximum size but do not. Also returns the size for the flow table, if it is among them.
     pub(super) fn find_groups_to_resize(&mut self) -> Result<(BTreeSet<MapGroup>, u32)> {
-        let mut groups = self.options.preallocated_map_groups.clone();
+        let mut groups = self.groups_to_grow.clone();
         groups.retain(|group| !self.capacities.is_full_size(*group));
         let replicas = self
             .map_resize_state
@@ -156,17 +147,17 @@ impl Datapath {
             self.capacities.flow_table_bucket_count(),
             self.options.max_flows,
         );
-        let flows = self.maps.flow_tables.estimate_flow_count(current_tick()?);
+        let flows = self
+            .services
+            .maps
+            .flow_tables
+            .estimate_flow_count(current_tick()?);
         let count = flows as usize + replicas;
         let increase = count.saturating_sub(std::mem::replace(
             &mut self.map_resize_state.latest_flow_count,
             count,
         ));
-        if self
-            .options
-            .preallocated_map_groups
-            .contains(&MapGroup::Flows)
-        {
+        if self.groups_to_grow.contains(&MapGroup::Flows) {
             let can_shrink = buckets > flow_bucket_count(max_flows) && flows <= max_flows;
             return Ok((self.may_flow_table_grow() || can_shrink).then_some(max_flows));
         }
@@ -194,11 +185,24 @@ impl Datapath {
             }
         }
         // Any replica may be a session affinity.
-        let mut tables = self.cached_map_state.lookup_table_by_index.values();
+        let mut tables = self
+            .services
+            .cached_map_state
+            .lookup_table_by_index
+            .values();
         Ok(
             replicas > self.capacities.get(&table::AFFINITY) as usize / 2
                 && tables.any(|table| table.has_affinity()),
         )
+    }
+}
+
+impl ServiceMaps {
+    /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
+    /// maximum, or the present capacity if that is larger.
+    pub fn max_flow_table_capacity(&self) -> u32 {
+        let limit = flow_bucket_count(self.options.max_flows) * WAYS;
+        limit.max(self.maps.flow_tables.capacity())
     }
 }
 

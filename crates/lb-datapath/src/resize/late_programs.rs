@@ -30,7 +30,7 @@ impl Datapath {
     /// [`Self::stop_waiting_for_verifier`], when a program is loaded on its first use.
     pub(crate) fn request_programs(&mut self, names: &[&'static str]) -> Result<()> {
         let state = &mut self.map_resize_state;
-        if !state.must_not_block || names.iter().all(|name| is_loaded(&self.ebpf, name)) {
+        if !state.must_not_block || names.iter().all(|name| is_loaded(&self.links.ebpf, name)) {
             return Ok(());
         }
         state.late_programs.wanted.extend(names);
@@ -41,7 +41,7 @@ impl Datapath {
     pub(super) fn start_late_load(&mut self) -> Result<()> {
         let late = &mut self.map_resize_state.late_programs;
         let mut names = mem::take(&mut late.wanted);
-        names.retain(|name| !is_loaded(&self.ebpf, name));
+        names.retain(|name| !is_loaded(&self.links.ebpf, name));
         if names.is_empty() {
             return Ok(());
         }
@@ -79,8 +79,11 @@ impl Datapath {
             .join()
             .unwrap_or_else(|panic| resume_unwind(panic))?;
         for (name, program) in copy.programs_mut() {
-            if program.fd().is_ok() && !is_loaded(&self.ebpf, name) {
-                mem::swap(program, find_program::<Program>(&mut self.ebpf, name)?);
+            if program.fd().is_ok() && !is_loaded(&self.links.ebpf, name) {
+                mem::swap(
+                    program,
+                    find_program::<Program>(&mut self.links.ebpf, name)?,
+                );
             }
         }
         drop(copy);

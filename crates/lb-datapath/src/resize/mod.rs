@@ -104,7 +104,8 @@ impl Datapath {
             self.map_resize_state.last_failure_time_and_message = Some((Instant::now(), message));
         }
         let may_grow = self.may_flow_table_grow() && self.last_resize_failure().is_none();
-        self.maps
+        self.services
+            .maps
             .write_setting(Setting::FlowTableMayGrow, may_grow.into());
         match self.is_resizing_maps() {
             true => STAGING_POLL_INTERVAL,
@@ -161,8 +162,8 @@ impl Datapath {
         }
         if self.map_resize_state.has_links_to_old_programs {
             let pin_dir = &self.options.pin_dir;
-            let links = links::list_links_and_load_programs(pin_dir, &mut self.ebpf)?;
-            links::switch_links_to_new_programs(pin_dir, &links, &mut self.ebpf)?;
+            let links = links::list_links_and_load_programs(pin_dir, &mut self.links.ebpf)?;
+            links::switch_links_to_new_programs(pin_dir, &links, &mut self.links.ebpf)?;
             (
                 self.map_resize_state.has_links_to_old_programs,
                 self.map_resize_state.last_failure_time_and_message,
@@ -186,17 +187,17 @@ impl Datapath {
         if groups.is_empty() {
             return Ok(());
         }
-        let loaded = self.ebpf.programs();
+        let loaded = self.links.ebpf.programs();
         let loaded =
             loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
         let plan = ResizePlan {
             bpf_object_bytes: self.bpf_object_bytes,
-            options: self.options.clone(),
+            options: (*self.options).clone(),
             current_capacities: self.capacities.clone(),
             new_capacities: self
                 .capacities
                 .with_max_capacity_for(&groups, flow_table_size),
-            flow_tables: self.flow_tables(),
+            flow_tables: self.services.flow_tables(),
             program_names: loaded.map(|(name, _)| name.to_owned()).collect(),
         };
         let pin_dir = self.options.pin_dir.clone();
@@ -249,7 +250,7 @@ impl Datapath {
 
         let paused_at = copies.flows.is_some().then(Instant::now);
         if paused_at.is_some() {
-            self.maps.write_setting(
+            self.services.maps.write_setting(
                 Setting::InsertsPausedUntil,
                 u64::from(current_tick()?) + MAX_PAUSE_TICKS,
             );
@@ -259,7 +260,9 @@ impl Datapath {
             .and_then(|()| dirs::commit_staged_maps(pin_dir));
         let switched = committed
             .map(|()| links::switch_links_to_new_programs(pin_dir, &links, &mut staged.ebpf));
-        self.maps.write_setting(Setting::InsertsPausedUntil, 0);
+        self.services
+            .maps
+            .write_setting(Setting::InsertsPausedUntil, 0);
         let pause = paused_at.map(|paused_at| paused_at.elapsed());
         let switched = switched?;
 
@@ -272,16 +275,19 @@ impl Datapath {
             });
         self.map_resize_state.has_links_to_old_programs = switched.is_err();
         current_maps.clone_from(&staged.maps);
-        self.mirrored_maps.replace_map_handles(&staged.maps);
-        self.maps = staged.maps;
-        (self.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
+        self.services
+            .mirrored_maps
+            .replace_map_handles(&staged.maps);
+        self.services.maps = staged.maps;
+        (self.links.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
         self.capacities = staged.capacities;
         dirs::move_committed_maps(pin_dir)?;
         move_max_capacity_maps_to_older_abi_dir(pin_dir, &self.capacities)?;
         // The copy of an LRU map keeps each entry that has vanished meanwhile, because it cannot tell an
         // eviction from a removal.
-        if let Some(image) = self.last_applied_map_contents() {
-            self.restrict_affinities_to_backends(image, image)?;
+        if let Some(image) = self.services.last_applied_map_contents() {
+            self.services
+                .restrict_affinities_to_backends(image, image)?;
         }
         switched.and(merged).map(|()| pause)
     }

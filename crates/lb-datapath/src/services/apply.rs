@@ -25,7 +25,7 @@ use super::{
     predecessors::find_previous_services_of_ports,
 };
 use crate::{
-    Datapath,
+    Datapath, ServiceMaps,
     error::Result,
     maps::{
         diff::{MapContentsChange, MapWriteCounts, changed_entries, removed_keys},
@@ -115,7 +115,7 @@ impl CachedMapState {
     }
 }
 
-impl Datapath {
+impl ServiceMaps {
     /// Returns the addresses in the `ADDRESSES` map, each with its roles.
     pub fn addresses(&self) -> impl Iterator<Item = (Addr, AddressRoles)> + '_ {
         let addresses = self.mirrored_maps.addresses.entries.iter();
@@ -243,88 +243,6 @@ impl Datapath {
         Slot(self.maps.slots.get(index as usize))
     }
 
-    /// Updates the maps to match `image`. Applying the same image again writes nothing. Changes
-    /// that must wait for a timer are made later by [`Self::apply_expired_drain_timers`].
-    ///
-    /// New entries are written before anything refers to them, in the order devices, backends,
-    /// slots, services, frontends, addresses. Old entries are removed in the reverse order, once
-    /// nothing refers to them.
-    ///
-    /// If the maps are too small for `image`, they grow first. That reloads the BPF programs, and so
-    /// takes as long as starting the agent.
-    pub fn apply(&mut self, image: &MapImage) -> Result<MapWriteCounts> {
-        self.ensure_map_capacity_for_image(image)?;
-        let mut applied = MapWriteCounts::default();
-        let before = self.cached_map_state.last_applied_map_contents.take();
-        let was_last_write_complete = before.is_some();
-        let change = &MapContentsChange {
-            before: before.unwrap_or_else(|| self.current_map_contents_without_slots()),
-            desired: image,
-        };
-        let before = &change.before;
-        self.add_to_address_filter(change);
-        self.cache_snat_addresses(change);
-        let devices = changed_entries(&before.devices, &image.devices);
-        applied.devices += self.mirrored_maps.devices.insert_changed(devices)?;
-        self.rebuild_device_cache();
-        let peers = changed_entries(
-            &before.local_address_by_tunnel_peer,
-            &image.local_address_by_tunnel_peer,
-        );
-        applied.addresses += self.mirrored_maps.peers.insert_changed(peers)?;
-        applied.backends += self.add_backends(change)?;
-        if applied.backends > 0 {
-            // Invalidate before any slot points to the new backends.
-            self.invalidate_next_hops();
-        }
-        // Enable reverse NAT for a local backend before it gets a flow.
-        let local_backends = changed_entries(&before.local_backends, &image.local_backends);
-        applied.backends += self
-            .mirrored_maps
-            .local_backends
-            .insert_changed(local_backends)?;
-        applied.source_ranges += self.add_source_ranges(change).or_else(|_| {
-            // The map may be too full for both old and new ranges. Removing ranges early only
-            // denies clients that are about to be denied anyway.
-            self.remove_source_ranges(change)?;
-            self.add_source_ranges(change)
-        })?;
-        applied.services += self.set_affinity_timeouts(change)?;
-        let links = &mut self.mirrored_maps.affinity_links;
-        applied.services += links.apply_diff(
-            &before.next_backend_sharing_affinity,
-            &image.next_backend_sharing_affinity,
-        )?;
-        let predecessors = find_previous_services_of_ports(change);
-        applied.slots += self.write_changed_lookup_table_slots(change, &predecessors);
-        self.copy_affinities_to_new_services(image, &predecessors)?;
-        applied.services += self.switch_service_lookup_tables(change)?;
-        self.update_frontends(change, &mut applied)?;
-        // The predecessors have bound further clients meanwhile.
-        self.copy_affinities_to_new_services(image, &predecessors)?;
-        match was_last_write_complete {
-            true => self.sync_cluster_ips(change.list_addresses_of_changed_frontends())?,
-            false => self.sync_all_cluster_ips()?,
-        }
-        applied.source_ranges += self.remove_source_ranges(change)?;
-        applied.services += self.remove_services(change);
-        self.remove_stale_affinities(change, &applied)?;
-        // A client whose affinity still named such a backend would be balanced anew.
-        applied.backends += self.stop_new_flows_to_replaced_backends(image)?;
-        applied.backends += self.remove_backends(change)?;
-        self.schedule_rev_nat_removal(change);
-        let removed = removed_keys(&before.devices, &image.devices);
-        applied.devices += self.mirrored_maps.devices.remove_keys(removed)?;
-        let removed = removed_keys(
-            &before.local_address_by_tunnel_peer,
-            &image.local_address_by_tunnel_peer,
-        );
-        applied.addresses += self.mirrored_maps.peers.remove_keys(removed)?;
-        self.rebuild_device_cache();
-        self.record_applied_map_contents(image);
-        Ok(applied)
-    }
-
     fn add_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
         let backends = changed_entries(&change.before.backends, &change.desired.backends);
         let frontends = changed_entries(&change.before.node_ports, &change.desired.node_ports);
@@ -434,46 +352,6 @@ impl Datapath {
         }
     }
 
-    fn update_frontends(
-        &mut self,
-        change: &MapContentsChange<'_>,
-        applied: &mut MapWriteCounts,
-    ) -> Result<()> {
-        let MapContentsChange {
-            before,
-            desired: image,
-        } = change;
-        let ends_announce_mode = removed_keys(&before.node_ports, &image.node_ports)
-            .iter()
-            .any(|frontend| image.frontends.contains_key(frontend));
-        if ends_announce_mode {
-            // The fast path must look for the proxy's connections, which TC egress has tracked.
-            self.maps.adoptions.set(0, self.maps.adoptions.get(0) + 1);
-        }
-        if before.frontends == image.frontends && before.port_ranges == image.port_ranges {
-            return self.write_frontends_and_addresses(change, applied);
-        }
-        let is_new = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
-        let adds_frontends = changed_entries(&before.frontends, &image.frontends)
-            .iter()
-            .any(is_new)
-            || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
-        let takes_over_from_netfilter = (adds_frontends || ends_announce_mode)
-            && self.import_existing_host_connections(image)?;
-        self.rebuild_frontend_cache(Some(change.desired));
-        let stored = self.write_frontends_and_addresses(change, applied);
-        // Rebuild the cache even after a failure, so that it matches the frontends that were
-        // written.
-        self.rebuild_frontend_cache(None);
-        // The programs may have cached that packets to a new frontend belong to the host.
-        self.invalidate_next_hops();
-        if takes_over_from_netfilter {
-            // Netfilter may have accepted more connections before the frontends were written.
-            self.import_existing_host_connections(image)?;
-        }
-        stored
-    }
-
     /// Writes the frontends, node ports and addresses. An address is added before its frontends and
     /// removed after them, so that a packet to a VIP without a matching frontend is dropped instead
     /// of misrouted.
@@ -556,6 +434,148 @@ impl Datapath {
             count += 1;
         }
         Ok(count)
+    }
+}
+
+impl Datapath {
+    /// Updates the maps to match `image`. Applying the same image again writes nothing. Changes
+    /// that must wait for a timer are made later by [`crate::ServiceMaps::apply_expired_drain_timers`].
+    ///
+    /// New entries are written before anything refers to them, in the order devices, backends,
+    /// slots, services, frontends, addresses. Old entries are removed in the reverse order, once
+    /// nothing refers to them.
+    ///
+    /// If the maps are too small for `image`, they grow first. That reloads the BPF programs, and so
+    /// takes as long as starting the agent.
+    pub fn apply(&mut self, image: &MapImage) -> Result<MapWriteCounts> {
+        self.ensure_map_capacity_for_image(image)?;
+        let mut applied = MapWriteCounts::default();
+        let before = self
+            .services
+            .cached_map_state
+            .last_applied_map_contents
+            .take();
+        let was_last_write_complete = before.is_some();
+        let change = &MapContentsChange {
+            before: before.unwrap_or_else(|| self.services.current_map_contents_without_slots()),
+            desired: image,
+        };
+        let before = &change.before;
+        self.services.add_to_address_filter(change);
+        self.services.cache_snat_addresses(change);
+        let devices = changed_entries(&before.devices, &image.devices);
+        applied.devices += self
+            .services
+            .mirrored_maps
+            .devices
+            .insert_changed(devices)?;
+        self.services.rebuild_device_cache();
+        let peers = changed_entries(
+            &before.local_address_by_tunnel_peer,
+            &image.local_address_by_tunnel_peer,
+        );
+        applied.addresses += self.services.mirrored_maps.peers.insert_changed(peers)?;
+        applied.backends += self.services.add_backends(change)?;
+        if applied.backends > 0 {
+            // Invalidate before any slot points to the new backends.
+            self.services.invalidate_next_hops();
+        }
+        // Enable reverse NAT for a local backend before it gets a flow.
+        let local_backends = changed_entries(&before.local_backends, &image.local_backends);
+        applied.backends += self
+            .services
+            .mirrored_maps
+            .local_backends
+            .insert_changed(local_backends)?;
+        applied.source_ranges += self.services.add_source_ranges(change).or_else(|_| {
+            // The map may be too full for both old and new ranges. Removing ranges early only
+            // denies clients that are about to be denied anyway.
+            self.services.remove_source_ranges(change)?;
+            self.services.add_source_ranges(change)
+        })?;
+        applied.services += self.services.set_affinity_timeouts(change)?;
+        let links = &mut self.services.mirrored_maps.affinity_links;
+        applied.services += links.apply_diff(
+            &before.next_backend_sharing_affinity,
+            &image.next_backend_sharing_affinity,
+        )?;
+        let predecessors = find_previous_services_of_ports(change);
+        applied.slots += self
+            .services
+            .write_changed_lookup_table_slots(change, &predecessors);
+        self.services
+            .copy_affinities_to_new_services(image, &predecessors)?;
+        applied.services += self.services.switch_service_lookup_tables(change)?;
+        self.update_frontends(change, &mut applied)?;
+        // The predecessors have bound further clients meanwhile.
+        self.services
+            .copy_affinities_to_new_services(image, &predecessors)?;
+        match was_last_write_complete {
+            true => self
+                .services
+                .sync_cluster_ips(change.list_addresses_of_changed_frontends())?,
+            false => self.services.sync_all_cluster_ips()?,
+        }
+        applied.source_ranges += self.services.remove_source_ranges(change)?;
+        applied.services += self.services.remove_services(change);
+        self.services.remove_stale_affinities(change, &applied)?;
+        // A client whose affinity still named such a backend would be balanced anew.
+        applied.backends += self.services.stop_new_flows_to_replaced_backends(image)?;
+        applied.backends += self.services.remove_backends(change)?;
+        self.services.schedule_rev_nat_removal(change);
+        let removed = removed_keys(&before.devices, &image.devices);
+        applied.devices += self.services.mirrored_maps.devices.remove_keys(removed)?;
+        let removed = removed_keys(
+            &before.local_address_by_tunnel_peer,
+            &image.local_address_by_tunnel_peer,
+        );
+        applied.addresses += self.services.mirrored_maps.peers.remove_keys(removed)?;
+        self.services.rebuild_device_cache();
+        self.services.record_applied_map_contents(image);
+        Ok(applied)
+    }
+
+    fn update_frontends(
+        &mut self,
+        change: &MapContentsChange<'_>,
+        applied: &mut MapWriteCounts,
+    ) -> Result<()> {
+        let MapContentsChange {
+            before,
+            desired: image,
+        } = change;
+        let ends_announce_mode = removed_keys(&before.node_ports, &image.node_ports)
+            .iter()
+            .any(|frontend| image.frontends.contains_key(frontend));
+        if ends_announce_mode {
+            // The fast path must look for the proxy's connections, which TC egress has tracked.
+            self.services
+                .maps
+                .adoptions
+                .set(0, self.services.maps.adoptions.get(0) + 1);
+        }
+        if before.frontends == image.frontends && before.port_ranges == image.port_ranges {
+            return self.services.write_frontends_and_addresses(change, applied);
+        }
+        let is_new = |(frontend, _): &(_, _)| !before.frontends.contains_key(frontend);
+        let adds_frontends = changed_entries(&before.frontends, &image.frontends)
+            .iter()
+            .any(is_new)
+            || !changed_entries(&before.port_ranges, &image.port_ranges).is_empty();
+        let takes_over_from_netfilter = (adds_frontends || ends_announce_mode)
+            && self.import_existing_host_connections(image)?;
+        self.services.rebuild_frontend_cache(Some(change.desired));
+        let stored = self.services.write_frontends_and_addresses(change, applied);
+        // Rebuild the cache even after a failure, so that it matches the frontends that were
+        // written.
+        self.services.rebuild_frontend_cache(None);
+        // The programs may have cached that packets to a new frontend belong to the host.
+        self.services.invalidate_next_hops();
+        if takes_over_from_netfilter {
+            // Netfilter may have accepted more connections before the frontends were written.
+            self.import_existing_host_connections(image)?;
+        }
+        stored
     }
 }
 

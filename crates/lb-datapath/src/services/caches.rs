@@ -10,11 +10,11 @@ use lb_common::{
 use lb_compile::image::MapImage;
 
 use crate::{
-    Datapath,
+    ServiceMaps,
     maps::diff::{MapContentsChange, changed_entries},
 };
 
-impl Datapath {
+impl ServiceMaps {
     /// Makes the program on `lo` look for flows among the packets to localhost, if one of these backends or
     /// frontends can have such a flow. That lasts while this agent runs, because flows outlive their services.
     pub(crate) fn enable_translation_on_localhost_for<'a>(

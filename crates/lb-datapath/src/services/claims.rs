@@ -17,7 +17,7 @@ use lb_model::InterfacesByVip;
 use nix::time::{ClockId, clock_gettime};
 
 use crate::{
-    Datapath,
+    Datapath, ServiceMaps,
     error::{DatapathError, Result},
     maps::{
         diff::{changed_entries, removed_keys},
@@ -69,7 +69,7 @@ impl Datapath {
     ///
     /// # Errors
     ///
-    /// Fails if the map is full. [`Self::arp_ndp_addresses`] then returns the addresses that are answered
+    /// Fails if the map is full. [`crate::ServiceMaps::arp_ndp_addresses`] then returns the addresses that are answered
     /// for.
     pub fn set_arp_ndp_addresses(&mut self, claims: &InterfacesByVip) -> Result<()> {
         let desired = claims.iter().flat_map(|(&ip, interfaces)| {
@@ -78,16 +78,29 @@ impl Datapath {
             interfaces.map(move |&ifindex| ArpNdpResponderKey { addr, ifindex })
         });
         let desired: BTreeSet<ArpNdpResponderKey> = desired.collect();
-        let sole_claim_count = self.cached_map_state.sole_claims.len();
+        let sole_claim_count = self.services.cached_map_state.sole_claims.len();
         self.prepare_map_capacity(&[(table::CLAIMS, desired.len() + sole_claim_count)])?;
-        let before = self.cached_map_state.arp_ndp_responder_keys.clone();
+        let before = self
+            .services
+            .cached_map_state
+            .arp_ndp_responder_keys
+            .clone();
         for claim in before.difference(&desired) {
-            self.maps.claims.remove(claim)?;
-            self.cached_map_state.arp_ndp_responder_keys.remove(claim);
+            self.services.maps.claims.remove(claim)?;
+            self.services
+                .cached_map_state
+                .arp_ndp_responder_keys
+                .remove(claim);
         }
         for &claim in desired.difference(&before) {
-            self.maps.claims.insert(claim, ArpNdpCounters::default())?;
-            self.cached_map_state.arp_ndp_responder_keys.insert(claim);
+            self.services
+                .maps
+                .claims
+                .insert(claim, ArpNdpCounters::default())?;
+            self.services
+                .cached_map_state
+                .arp_ndp_responder_keys
+                .insert(claim);
         }
         Ok(())
     }
@@ -99,27 +112,89 @@ impl Datapath {
     ///
     /// Fails if the map cannot grow or be written.
     pub fn set_sole_claims(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
-        let before = self.cached_map_state.sole_claims.clone();
+        let before = self.services.cached_map_state.sole_claims.clone();
         let key = |&ip: &IpAddr| ArpNdpResponderKey {
             addr: ip.into(),
             ifindex: ArpNdpResponderKey::SOLE_CLAIM_IFINDEX,
         };
         for ip in before.difference(addresses) {
-            self.maps.claims.remove(&key(ip))?;
-            self.cached_map_state.sole_claims.remove(ip);
+            self.services.maps.claims.remove(&key(ip))?;
+            self.services.cached_map_state.sole_claims.remove(ip);
         }
         let addresses = addresses.iter().take(MAX_SOLE_CLAIMS);
-        let claim_count = self.cached_map_state.arp_ndp_responder_keys.len();
+        let claim_count = self.services.cached_map_state.arp_ndp_responder_keys.len();
         self.prepare_map_capacity(&[(table::CLAIMS, claim_count + addresses.len())])?;
         for ip in addresses.filter(|ip| !before.contains(ip)) {
-            self.maps
+            self.services
+                .maps
                 .claims
                 .insert(key(ip), ArpNdpCounters::default())?;
-            self.cached_map_state.sole_claims.insert(*ip);
+            self.services.cached_map_state.sole_claims.insert(*ip);
         }
         Ok(())
     }
 
+    /// Sets each VIP's previous owner, to which the BPF program forwards packets of unknown
+    /// connections.
+    ///
+    /// `previous_owners` maps a VIP to the previous owner's address on a LAN shared with this node.
+    /// `gained` lists the VIPs that are moving to this node now. Until the drain window ends, their
+    /// connections without a flow entry are assumed to have started on the previous owner, if one
+    /// is known.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map is full. [`crate::ServiceMaps::previous_vip_owners`] then returns the entries that are in
+    /// effect.
+    pub fn set_previous_vip_owners(
+        &mut self,
+        previous_owners: &BTreeMap<IpAddr, IpAddr>,
+        gained: &BTreeSet<IpAddr>,
+    ) -> Result<()> {
+        self.prepare_map_capacity(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
+        let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
+            .iter()
+            .partition(|ip| previous_owners.contains_key(ip));
+        let addrs = |ips: BTreeSet<IpAddr>| ips.into_iter().map(Addr::from).collect();
+        self.services
+            .start_forwarding_to_previous_vip_owners(&addrs(known));
+        self.services
+            .force_flow_lookups_for_gained_vips(&addrs(unknown));
+        let previous_owners = previous_owners.iter();
+        let desired = previous_owners.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
+        let before = self.services.mirrored_maps.previous_owners.entries.clone();
+        // Remove old entries first, to free space in the map.
+        let desired = desired.collect();
+        self.services
+            .mirrored_maps
+            .previous_owners
+            .remove_keys(removed_keys(&before, &desired))?;
+        self.services
+            .mirrored_maps
+            .previous_owners
+            .insert_changed(changed_entries(&before, &desired))?;
+        Ok(())
+    }
+
+    /// Sets, for each VIP, the nodes to which the BPF program relays an ICMP "packet too big" error if
+    /// this node does not know the connection that the error refers to.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the map cannot grow or be written.
+    pub fn set_packet_too_big_relay_targets(
+        &mut self,
+        relays: &BTreeMap<IpAddr, PacketTooBigRelayTargets>,
+    ) -> Result<()> {
+        self.prepare_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
+        let desired = relays.iter().map(|(&vip, &relay)| (Addr::from(vip), relay));
+        let mirror = &mut self.services.mirrored_maps.path_mtu_relays;
+        let before = mirror.entries.clone();
+        mirror.apply_diff(&before, &desired.collect()).map(drop)
+    }
+}
+
+impl ServiceMaps {
     /// Returns the addresses that are marked as ones that no other node can take.
     pub const fn sole_claims(&self) -> &BTreeSet<IpAddr> {
         &self.cached_map_state.sole_claims
@@ -154,44 +229,6 @@ impl Datapath {
         Ok(counts)
     }
 
-    /// Sets each VIP's previous owner, to which the BPF program forwards packets of unknown
-    /// connections.
-    ///
-    /// `previous_owners` maps a VIP to the previous owner's address on a LAN shared with this node.
-    /// `gained` lists the VIPs that are moving to this node now. Until the drain window ends, their
-    /// connections without a flow entry are assumed to have started on the previous owner, if one
-    /// is known.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the map is full. [`Self::previous_vip_owners`] then returns the entries that are in
-    /// effect.
-    pub fn set_previous_vip_owners(
-        &mut self,
-        previous_owners: &BTreeMap<IpAddr, IpAddr>,
-        gained: &BTreeSet<IpAddr>,
-    ) -> Result<()> {
-        self.prepare_map_capacity(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
-        let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
-            .iter()
-            .partition(|ip| previous_owners.contains_key(ip));
-        let addrs = |ips: BTreeSet<IpAddr>| ips.into_iter().map(Addr::from).collect();
-        self.start_forwarding_to_previous_vip_owners(&addrs(known));
-        self.force_flow_lookups_for_gained_vips(&addrs(unknown));
-        let previous_owners = previous_owners.iter();
-        let desired = previous_owners.map(|(&vip, &node)| (Addr::from(vip), Addr::from(node)));
-        let before = self.mirrored_maps.previous_owners.entries.clone();
-        // Remove old entries first, to free space in the map.
-        let desired = desired.collect();
-        self.mirrored_maps
-            .previous_owners
-            .remove_keys(removed_keys(&before, &desired))?;
-        self.mirrored_maps
-            .previous_owners
-            .insert_changed(changed_entries(&before, &desired))?;
-        Ok(())
-    }
-
     /// Returns each VIP's previous owner node, to which packets of unknown connections are
     /// forwarded.
     pub fn previous_vip_owners(&self) -> BTreeMap<IpAddr, IpAddr> {
@@ -199,23 +236,6 @@ impl Datapath {
         previous_owners
             .map(|(vip, node)| (vip.to_ip(), node.to_ip()))
             .collect()
-    }
-
-    /// Sets, for each VIP, the nodes to which the BPF program relays an ICMP "packet too big" error if
-    /// this node does not know the connection that the error refers to.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the map cannot grow or be written.
-    pub fn set_packet_too_big_relay_targets(
-        &mut self,
-        relays: &BTreeMap<IpAddr, PacketTooBigRelayTargets>,
-    ) -> Result<()> {
-        self.prepare_map_capacity(&[(table::PATH_MTU_RELAYS, relays.len())])?;
-        let desired = relays.iter().map(|(&vip, &relay)| (Addr::from(vip), relay));
-        let mirror = &mut self.mirrored_maps.path_mtu_relays;
-        let before = mirror.entries.clone();
-        mirror.apply_diff(&before, &desired.collect()).map(drop)
     }
 
     /// Returns a handle for reading and renewing the deadline until which the BPF program answers ARP and

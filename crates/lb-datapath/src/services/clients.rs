@@ -8,7 +8,7 @@ use lb_common::{Backend, BackendId, SessionAffinityEntry};
 use lb_compile::image::{MapImage, SourceRangeKey};
 
 use crate::{
-    Datapath,
+    ServiceMaps,
     error::Result,
     maps::{
         diff::{MapContentsChange, MapWriteCounts, changed_entries},
@@ -33,7 +33,7 @@ pub(super) fn read_source_ranges(maps: &Maps) -> Result<OrdSet<SourceRangeKey>> 
     networks.collect()
 }
 
-impl Datapath {
+impl ServiceMaps {
     /// Inserts new source ranges and returns their number. Call it before any frontend starts to
     /// enforce them.
     pub(super) fn add_source_ranges(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {

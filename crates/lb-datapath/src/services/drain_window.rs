@@ -27,7 +27,7 @@ use lb_compile::image::MapImage;
 
 use super::predecessors::PreviousServicesOfPorts;
 use crate::{
-    Datapath,
+    ServiceMaps,
     error::Result,
     maps::{
         diff::{MapContentsChange, changed_entries, removed_keys},
@@ -142,7 +142,7 @@ impl DrainTimers {
     }
 }
 
-impl Datapath {
+impl ServiceMaps {
     /// Writes the slots of all changed tables, keeping the previous backends that existing flows
     /// need, and starts their drain windows. Returns the number of slots written.
     pub(super) fn write_changed_lookup_table_slots(

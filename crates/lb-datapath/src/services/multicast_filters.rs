@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, io, path::Path};
 use lb_common::{ArpNdpCounters, ArpNdpResponderKey, Family};
 
 use crate::{
-    Datapath,
+    ServiceMaps,
     error::Result,
     kernel::multicast::set_multicast_filter_entry,
     maps::{dirs, handles::HashHandle, table},
@@ -37,7 +37,7 @@ impl MulticastFilters {
     }
 }
 
-impl Datapath {
+impl ServiceMaps {
     /// Makes the multicast filters follow the claims. Call it about once a second: a failover must not
     /// wait for it.
     ///

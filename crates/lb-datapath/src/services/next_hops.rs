@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use imbl::OrdMap;
 use lb_common::{Family, Setting, tunnel};
 
-use crate::{Datapath, error::Result};
+use crate::{ServiceMaps, error::Result};
 
-impl Datapath {
+impl ServiceMaps {
     /// Selects the source address for routing the replies of local pods: the VIP if `by_vip` is
     /// true, otherwise the pod's own address, as the kernel's stack does.
     pub fn set_reply_routing_uses_vip_as_source(&self, by_vip: bool) {

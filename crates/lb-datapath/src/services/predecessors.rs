@@ -17,7 +17,7 @@ use lb_common::{
 use lb_compile::image::{MapImage, list_entries_at_address};
 
 use crate::{
-    Datapath,
+    ServiceMaps,
     error::Result,
     maps::diff::{MapContentsChange, changed_entries},
 };
@@ -81,7 +81,7 @@ fn port_range_of_frontend(image: &MapImage, frontend: &Frontend) -> RangeInclusi
     first..=range.map_or(first, |range| range.last)
 }
 
-impl Datapath {
+impl ServiceMaps {
     /// Finds, among the services that served a new service's ports before, a slot table that hashes
     /// each flow to the same position as the new `table`. Only one table is returned, because a slot
     /// has room for one previous backend.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use lb_common::{Addr, Setting, flow};
 
 use crate::{
-    Datapath,
+    Flows,
     error::Result,
     kernel::clock::{current_tick, duration_to_ticks},
     maps::shared::CurrentMaps,
@@ -26,12 +26,12 @@ pub struct TcpResetSuppression {
     is_enabled: bool,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns a handle for temporarily suppressing the TCP resets for unknown connections to VIPs.
     pub fn open_reset_suppression_handle(&self) -> TcpResetSuppression {
         TcpResetSuppression {
             maps: self.current_maps.clone(),
-            is_enabled: !self.options.serves_api_server,
+            is_enabled: !self.services.options.serves_api_server,
         }
     }
 }

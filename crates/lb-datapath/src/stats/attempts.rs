@@ -11,7 +11,7 @@ use lb_common::{
     attempt::{ConnectionAttemptSample, TIME_UNIT_BITS},
 };
 
-use crate::{Datapath, error::Result, kernel::clock::monotonic_now_ns};
+use crate::{Stats, error::Result, kernel::clock::monotonic_now_ns};
 
 /// A sampled recent attempt of a client to open a connection or UDP flow, with the state that the flow
 /// has now.
@@ -32,18 +32,21 @@ pub struct ConnectionAttempt {
     pub is_internal: bool,
 }
 
-impl Datapath {
+impl Stats<'_> {
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
     pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
         // The clock is read after each map, because a sample from the future would count as expired.
         let read_clock = || monotonic_now_ns().map(|now| (now >> TIME_UNIT_BITS) as u32);
-        let (summaries, now) = (self.maps.sample_summaries.get(0)?, read_clock()?);
+        let (summaries, now) = (self.services.maps.sample_summaries.get(0)?, read_clock()?);
         let rows = (0..)
             .zip(summaries)
             .filter(|(_, summary)| !summary.have_samples_expired(now))
-            .map(|(row, _)| self.maps.attempts.get(row));
-        let (rows, flows) = (rows.collect::<Result<Vec<_>>>()?, self.flow_tables());
+            .map(|(row, _)| self.services.maps.attempts.get(row));
+        let (rows, flows) = (
+            rows.collect::<Result<Vec<_>>>()?,
+            self.services.flow_tables(),
+        );
         let now = read_clock()?;
         let time_since = |time: u32| {
             let units = now.wrapping_sub(time);
@@ -55,7 +58,11 @@ impl Datapath {
             let stored = flows
                 .get(&sample.tuple)
                 .filter(|_| sample.is_from_socket_lb == 0);
-            let backend = self.cached_map_state.backends.get(sample.backend.index());
+            let backend = self
+                .services
+                .cached_map_state
+                .backends
+                .get(sample.backend.index());
             let has_own_state = sample.was_retried()
                 || sample.is_from_socket_lb != 0
                 || sample.tuple.protocol == Protocol::Tcp as u8

@@ -13,7 +13,7 @@ use lb_common::{Backend, DryRunTrace, Hook, Protocol, Tuple, Verdict};
 use lb_model::format_error_chain;
 
 use crate::{
-    Datapath,
+    Datapath, Links,
     error::{DatapathError, Result},
     kernel::syscall::repeat_interrupted_call,
     load::{
@@ -82,6 +82,7 @@ impl Datapath {
                 reason: format!("the program reports an unknown verdict {}", trace.verdict),
             })?;
         let backend = self
+            .services
             .cached_map_state
             .backends
             .get(trace.backend.index())
@@ -103,13 +104,15 @@ impl Datapath {
 
     /// Runs the dry-run program on a frame and returns the trace that it wrote.
     fn dry_run_and_read_trace(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
-        self.maps.trace.set(0, DryRunTrace::default())?;
+        self.services.maps.trace.set(0, DryRunTrace::default())?;
         let mut object = self.dry_run_ebpf.lock_object();
         let xdp = load_xdp_program(&mut object, true)?;
         test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;
-        self.maps.trace.get(0)
+        self.services.maps.trace.get(0)
     }
+}
 
+impl Links {
     /// Returns a duplicate of the file descriptor of the program for `hook`, so that a benchmark
     /// can tail-call it.
     ///

@@ -13,7 +13,7 @@ use lb_common::{
     stats::{CounterId, PerCpuCounterEntryOwner},
 };
 
-use crate::{Datapath, error::Result, maps::table::Maps};
+use crate::{Datapath, ServiceMaps, Stats, error::Result, maps::table::Maps};
 
 /// The minimum time between two reassignments of the per-CPU traffic counters to the busiest services and
 /// backends. It is far longer than any run of a BPF program, so no program still writes a per-CPU entry
@@ -38,31 +38,39 @@ pub(crate) struct TrafficSamples {
     last_update_count_by_per_cpu_entry: BTreeMap<u32, u64>,
 }
 
-impl Datapath {
+impl Stats<'_> {
     /// Returns the traffic counters of the service at `index`, summed over all CPUs.
     pub fn service_stats(&self, index: u32) -> Result<TrafficCounters> {
-        self.maps.read_traffic(CounterId::of_service(index))
+        self.services
+            .maps
+            .read_traffic(CounterId::of_service(index))
     }
 
     /// Returns the traffic counters of the backend at `index`, summed over all CPUs.
     pub fn backend_stats(&self, index: u32) -> Result<TrafficCounters> {
-        self.maps.read_traffic(CounterId::of_backend(index))
+        self.services
+            .maps
+            .read_traffic(CounterId::of_backend(index))
     }
+}
 
+impl Datapath {
     /// Assigns the limited number of per-CPU traffic counters to the busiest services and backends, so
     /// that CPUs do not contend for one cache line when they count that traffic. Call it periodically.
     /// The reported packet and byte totals are not affected.
     pub fn reassign_per_cpu_traffic_counters(&mut self, now: Instant) -> Result<()> {
-        let state = &self.cached_map_state;
+        let state = &self.services.cached_map_state;
         let mut services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);
         let last_backend = state.backends.by_index().get_max();
         let last_backend = last_backend.map_or(0, |(index, _)| *index);
         let last_id = CounterId::of_service(last_service).max(CounterId::of_backend(last_backend));
         self.traffic_samples
-            .reassign_per_cpu_entries(&self.maps, last_id, now)
+            .reassign_per_cpu_entries(&self.services.maps, last_id, now)
     }
+}
 
+impl ServiceMaps {
     /// Iterates over the counters of all services and backends.
     pub(crate) fn list_traffic_counter_ids(&self) -> impl Iterator<Item = CounterId> {
         let state = &self.cached_map_state;

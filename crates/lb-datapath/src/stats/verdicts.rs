@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use lb_common::{AddressRoles, Frontend, Hook, Port, Protocol, Setting, Verdict, VerdictCount};
 
-use crate::{Datapath, error::Result};
+use crate::{Stats, error::Result};
 
-impl Datapath {
+impl Stats<'_> {
     /// Returns the packet and byte counts for each hook and verdict, summed over all CPUs. Zero
     /// counts are omitted.
     pub fn verdict_counts(&self) -> Result<Vec<(Hook, Verdict, VerdictCount)>> {
@@ -31,11 +31,13 @@ impl Datapath {
 
     /// Returns a port of a VIP at which a new flow has been dropped since the last call, because no service has it.
     pub fn take_dropped_destination(&self) -> Option<lb_model::Frontend> {
-        let word =
-            Some(self.maps.read_setting(Setting::DroppedDestination)).filter(|word| *word != 0)?;
-        self.maps.write_setting(Setting::DroppedDestination, 0);
+        let word = Some(self.services.maps.read_setting(Setting::DroppedDestination))
+            .filter(|word| *word != 0)?;
+        self.services
+            .maps
+            .write_setting(Setting::DroppedDestination, 0);
         let (port, protocol) = (word as u16, (word >> 16) as u8);
-        let (vip, _) = self.addresses().find(|(addr, roles)| {
+        let (vip, _) = self.services.addresses().find(|(addr, roles)| {
             roles.contains(AddressRoles::VIP)
                 && Frontend::pack_for_sample(addr, Port::new(port), protocol) == word
         })?;
@@ -46,14 +48,15 @@ impl Datapath {
     }
 
     fn read_verdict_count(&self, hook: Hook, verdict: Verdict) -> Result<VerdictCount> {
-        self.maps
+        self.services
+            .maps
             .verdicts
             .sum_over_cpus(verdict.counter_index(hook))
     }
 
     /// Returns how often a flow has got another backend since the programs were loaded.
     pub fn count_retries(&self) -> Result<u64> {
-        let map = &self.maps.cpu_state;
+        let map = &self.services.maps.cpu_state;
         let cpus = map.add_map_name_to_error(map.map.get(&0, 0))?;
         Ok(cpus.iter().map(|cpu| cpu.retries).sum())
     }
@@ -62,7 +65,7 @@ impl Datapath {
     /// loaded, by the name of the flow's state. Zero counts are included.
     pub fn flow_eviction_counts_by_state(&self) -> Result<BTreeMap<&'static str, u64>> {
         let mut counts = BTreeMap::new();
-        let map = &self.maps.cpu_state;
+        let map = &self.services.maps.cpu_state;
         let cpus = map.add_map_name_to_error(map.map.get(&0, 0))?;
         for (state, count) in cpus.iter().flat_map(|cpu| cpu.evictions.by_state_name()) {
             *counts.entry(state).or_default() += count;

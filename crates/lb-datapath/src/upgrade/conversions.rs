@@ -9,7 +9,7 @@ use std::path::Path;
 use lb_common::{Hook, TrafficCounters, Verdict, VerdictCount, stats::CounterId};
 
 use crate::{
-    Datapath,
+    ServiceMaps,
     error::Result,
     maps::{
         dirs::{self, maps_dir},
@@ -25,7 +25,7 @@ struct MapLayoutConversion {
     old_pins: &'static [&'static str],
     new_maps: &'static [MapSpec],
     /// Adds the contents of the old maps, which are pinned in the given directory, to the new ones.
-    convert: fn(&Datapath, &Path) -> Result<()>,
+    convert: fn(&ServiceMaps, &Path) -> Result<()>,
 }
 
 /// The pin names of an earlier release's per-CPU traffic counters, by service index and by backend
@@ -89,7 +89,7 @@ impl MapLayoutConversion {
     }
 }
 
-impl Datapath {
+impl ServiceMaps {
     /// Adds the contents of an earlier release's maps to this version's, and unpins them. Call it once
     /// all links run this version's programs, so that nothing writes those maps any more.
     pub fn convert_maps_of_earlier_releases(&mut self) -> Result<()> {
@@ -125,22 +125,22 @@ fn open_traffic_map_of_earlier_release(
     PerCpuHandle::open_pinned(pin, &dir.join(pin))
 }
 
-fn convert_traffic_counters(datapath: &Datapath, dir: &Path) -> Result<()> {
-    for id in datapath.list_traffic_counter_ids() {
+fn convert_traffic_counters(services: &ServiceMaps, dir: &Path) -> Result<()> {
+    for id in services.list_traffic_counter_ids() {
         let total = open_traffic_map_of_earlier_release(dir, id)?.sum_over_cpus(id.index())?;
-        datapath.maps.add_to_cpu_shared_traffic_counter(id, total);
+        services.maps.add_to_cpu_shared_traffic_counter(id, total);
     }
     Ok(())
 }
 
-fn convert_low_numbered_verdict_counts(datapath: &Datapath, dir: &Path) -> Result<()> {
-    add_verdict_counts(datapath, dir, OLD_FIRST_VERDICTS_PIN, |hook, verdict| {
+fn convert_low_numbered_verdict_counts(services: &ServiceMaps, dir: &Path) -> Result<()> {
+    add_verdict_counts(services, dir, OLD_FIRST_VERDICTS_PIN, |hook, verdict| {
         (verdict < FIRST_VERDICT_COUNT).then_some(hook * FIRST_VERDICT_COUNT + verdict)
     })
 }
 
-fn convert_high_numbered_verdict_counts(datapath: &Datapath, dir: &Path) -> Result<()> {
-    add_verdict_counts(datapath, dir, LATER_VERDICTS, |hook, verdict| {
+fn convert_high_numbered_verdict_counts(services: &ServiceMaps, dir: &Path) -> Result<()> {
+    add_verdict_counts(services, dir, LATER_VERDICTS, |hook, verdict| {
         Some(verdict.checked_sub(FIRST_VERDICT_COUNT)? * Hook::ALL.len() + hook)
     })
 }
@@ -148,13 +148,13 @@ fn convert_high_numbered_verdict_counts(datapath: &Datapath, dir: &Path) -> Resu
 /// Adds the verdict counters in an earlier release's map `pin` to the current ones. `find_index` takes
 /// the numbers of a hook and a verdict, and returns their index in that map, if it has one.
 fn add_verdict_counts(
-    datapath: &Datapath,
+    services: &ServiceMaps,
     dir: &Path,
     pin: &'static str,
     find_index: impl Fn(usize, usize) -> Option<usize>,
 ) -> Result<()> {
     let old = PerCpuHandle::<VerdictCount>::open_pinned(pin, &dir.join(pin))?;
-    let new = &datapath.maps.verdicts;
+    let new = &services.maps.verdicts;
     for hook in Hook::ALL {
         for &verdict in Verdict::ALL {
             if let Some(old_index) = find_index(hook as usize, verdict as usize) {

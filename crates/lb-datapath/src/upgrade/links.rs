@@ -1,7 +1,7 @@
 //! Takes over the programs that earlier releases have attached.
 
 use crate::{
-    Datapath,
+    Links,
     attach::{
         tc::{AttachRole, Direction},
         unpin,
@@ -12,10 +12,10 @@ use crate::{
 /// Name of a cgroup egress program of earlier releases, whose link an upgrade must remove.
 const OBSOLETE_PROGRAM: &str = "naru_guard";
 
-impl Datapath {
+impl Links {
     /// Replaces the previous agent's ingress programs on `interfaces`, and returns the failures.
     ///
-    /// Call it before [`Self::attach`] replaces any egress program. The first releases do not flag
+    /// Call it before [`crate::Datapath::attach`] replaces any egress program. The first releases do not flag
     /// the packets that they forward, so TC egress would take them for the host's own, and give them
     /// another source port.
     pub fn replace_inherited_ingress_programs(&mut self, interfaces: &[u32]) -> Vec<DatapathError> {

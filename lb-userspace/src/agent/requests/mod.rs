@@ -88,13 +88,13 @@ impl AgentState {
             Request::Events => Reply::Events(self.events.list_events()),
             Request::Explain(question) => self.handle_explain_packet_request(&question),
             Request::Flows(limit) => {
-                let flows = self.datapath.open_flow_reader();
+                let flows = self.datapath.flows().open_flow_reader();
                 return Ok(ReadyOrDeferredReply::defer_reply(move || {
                     Ok(Reply::Flows(explain::list_flows(&flows, limit)?))
                 }));
             }
             Request::Connections => {
-                let flows = self.datapath.open_flow_reader();
+                let flows = self.datapath.flows().open_flow_reader();
                 return Ok(ReadyOrDeferredReply::defer_reply(move || {
                     Ok(Reply::Connections(
                         flows.count_connections_by_backend(&BTreeSet::new())?,

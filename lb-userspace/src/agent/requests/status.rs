@@ -11,7 +11,7 @@ use crate::agent::state::AgentState;
 
 impl AgentState {
     pub(super) fn build_status_report(&self) -> Result<Status, DatapathError> {
-        let verdicts = self.datapath.verdict_counts()?;
+        let verdicts = self.datapath.stats().verdict_counts()?;
         let mut source = self.node.source.status.clone();
         source.config_age_secs = self
             .node
@@ -152,7 +152,7 @@ impl AgentState {
                     .map(ToString::to_string)
                     .collect(),
                 no_address_reason: None,
-                traffic: self.datapath.service_stats(index)?.into(),
+                traffic: self.datapath.stats().service_stats(index)?.into(),
             });
         }
         let desired_with_network_facts = self.node.source.desired_with_network_facts.as_ref();
@@ -216,9 +216,10 @@ impl AgentState {
                 }) else {
                     continue;
                 };
-                let avoided_by = (self.datapath.find_avoiding_clients(entry.id)?).filter(|_| {
-                    entry.accepts_new_flows != 0 && services_with_retries.contains(name)
-                });
+                let avoided_by =
+                    (self.datapath.stats().find_avoiding_clients(entry.id)?).filter(|_| {
+                        entry.accepts_new_flows != 0 && services_with_retries.contains(name)
+                    });
                 backends.push(Backend {
                     service: name.to_string(),
                     address,
@@ -254,7 +255,7 @@ impl AgentState {
                             error: health.last_error.clone(),
                         }),
                     id: entry.id.to_string(),
-                    traffic: self.datapath.backend_stats(index)?.into(),
+                    traffic: self.datapath.stats().backend_stats(index)?.into(),
                 });
             }
         }

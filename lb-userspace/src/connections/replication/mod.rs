@@ -62,14 +62,14 @@ impl FlowReplication {
         (outbox, inbox): (PeerSender, mpsc::Receiver<PeerMessage>),
     ) -> anyhow::Result<Self> {
         let inbound = InboundReplicas::new(
-            datapath.create_replica_importer(),
-            datapath.open_reset_suppression_handle(),
+            datapath.flows().create_replica_importer(),
+            datapath.flows().open_reset_suppression_handle(),
         );
         let inbound = Arc::new(Mutex::new(inbound));
         let (instructions, instructions_rx) = watch::channel(WorkerInputs::default());
         let (flushed_tx, flushed) = watch::channel(false);
         let (stalled_peers_tx, stalled_peers) = watch::channel(Vec::new());
-        let exporter = datapath.create_replica_exporter();
+        let exporter = datapath.flows().create_replica_exporter();
         let worker = Worker::new(
             exporter,
             Arc::clone(&inbound),

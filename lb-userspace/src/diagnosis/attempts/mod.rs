@@ -77,8 +77,10 @@ impl ConnectionAttemptMonitor {
     ) -> Result<(), DatapathError> {
         let (applied, now) = (&around.node.applied, Instant::now());
         let (image, services) = (&applied.bpf_map_contents, &applied.desired.services);
-        let mut by_backend =
-            self.merge_with_remembered(around.datapath.read_sampled_connection_attempts()?, now);
+        let mut by_backend = self.merge_with_remembered(
+            around.datapath.stats().read_sampled_connection_attempts()?,
+            now,
+        );
         by_backend.retain(|&(_, id), _| {
             let backend = image.backends.get(&id.index());
             backend.is_some_and(|backend| {
@@ -149,6 +151,7 @@ impl ConnectionAttemptMonitor {
             || probe.is_some()
             || around
                 .datapath
+                .stats()
                 .backend_stats(backend.id.index())?
                 .packets_to_clients
                 != 0;

@@ -100,6 +100,7 @@ impl HookMonitor {
             return false;
         }
         let names = datapath
+            .links
             .find_veths_and_ports_without_programs()
             .unwrap_or_else(|error| {
                 self.errors.push(format!(
@@ -134,7 +135,7 @@ impl InterfaceMonitor {
         let probe_result = probe_result.transpose()?;
         let mut positions = Vec::new();
         for direction in Direction::BOTH {
-            positions.push(datapath.locate_tc_program(link.index, direction)?);
+            positions.push(datapath.links.locate_tc_program(link.index, direction)?);
         }
         // A probe is an Ethernet frame, and a link that is down does not take it.
         let probe_mac = link
@@ -142,7 +143,7 @@ impl InterfaceMonitor {
             .filter(|_| link.carrier && positions.contains(&HookPosition::Behind));
         let observation = match probe_result {
             _ if positions.contains(&HookPosition::Missing)
-                || datapath.has_lost_xdp(attachment) =>
+                || datapath.links.has_lost_xdp(attachment) =>
             {
                 HookCheckResult::Defective(HookDefect::Removed)
             }
@@ -179,7 +180,10 @@ impl InterfaceMonitor {
             }
             HookDefect::Removed => {}
             HookDefect::Bypassed(direction) => {
-                match datapath.move_tc_program_to_front(link.index, direction) {
+                match datapath
+                    .links
+                    .move_tc_program_to_front(link.index, direction)
+                {
                     Ok(()) if is_news => tracing::warn!(
                         "{name}: another TC {} program ended the chain; Naru now runs before it",
                         direction.name()

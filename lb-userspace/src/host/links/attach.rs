@@ -54,7 +54,10 @@ impl HostInterfaces {
         });
         self.non_announcing_client_attachments
             .retain(|index, _| self.plan.side_interfaces.contains(index));
-        match datapath.detach_interfaces_except(&self.list_wanted_interfaces().collect()) {
+        match datapath
+            .links
+            .detach_interfaces_except(&self.list_wanted_interfaces().collect())
+        {
             Ok(detached) => {
                 for link in detached
                     .iter()
@@ -105,7 +108,7 @@ impl HostInterfaces {
         datapath: &mut Datapath,
     ) -> Result<(), DatapathError> {
         let vlans = snapshot.find_vlans_at_or_below_interfaces(self.list_wanted_interfaces());
-        datapath.set_attached_vlans(&vlans)
+        datapath.services.set_attached_vlans(&vlans)
     }
 
     /// Attaches to an interface, unless it is attached in the mode that suits it.
@@ -138,7 +141,7 @@ impl HostInterfaces {
                 let keeps_native_xdp = options.attach_mode == AttachMode::Auto
                     && link.kind == LinkKind::Other
                     && lb_datapath::may_reset_link_for_xdp(&link.card)
-                    && datapath.has_native_xdp(link.index);
+                    && datapath.links.has_native_xdp(link.index);
                 HookChoice::new(planned.hook, keeps_native_xdp)
             }
         };
@@ -245,7 +248,10 @@ impl HostInterfaces {
         let mut errors = Vec::new();
         let native = self.interfaces_with_native_xdp();
         for link in native.iter().filter_map(|index| snapshot.links.get(index)) {
-            match datapath.disable_vlan_stripping(&link.name, link.index) {
+            match datapath
+                .links
+                .disable_vlan_stripping(&link.name, link.index)
+            {
                 Ok(false) if snapshot.carries_vlans(link) => {
                     let outcome =
                         self.fall_back_to_tc_for_stripped_vlans(requested, datapath, link);
@@ -259,7 +265,7 @@ impl HostInterfaces {
         let mut keep = self.interfaces_with_native_xdp();
         let selected = self.interfaces_selected_for_attachment();
         keep.extend(selected.filter(|index| !attached.contains(index)));
-        errors.extend(datapath.restore_vlan_stripping_except(&keep).err());
+        errors.extend(datapath.links.restore_vlan_stripping_except(&keep).err());
         errors
     }
 
@@ -323,7 +329,7 @@ impl HostInterfaces {
             .filter_map(|index| snapshot.links.get(&index))
         {
             let is_nic = matches!(upper.kind, LinkKind::Other | LinkKind::Veth);
-            if !is_nic && datapath.detach_generic_xdp(upper.index)? {
+            if !is_nic && datapath.links.detach_generic_xdp(upper.index)? {
                 detached_uppers.push(upper);
             }
         }

@@ -194,12 +194,12 @@ impl Responder {
         let image = compile(
             &DesiredState::default(),
             &node_facts,
-            &datapath.snapshot_live_map_state(),
+            &datapath.services.snapshot_live_map_state(),
         )
         .unwrap();
         datapath.apply(&image).unwrap();
         let attachment = datapath.attach("eth0", node.eth0_index, Some(AttachMode::Tc));
-        let deadline = datapath.open_arp_deadline_handle();
+        let deadline = datapath.services.open_arp_deadline_handle();
         deadline.renew(Duration::from_secs(60)).unwrap();
         Self {
             _attachment: attachment.unwrap(),
@@ -220,7 +220,7 @@ impl Responder {
 
     /// Returns the status of the only claim, including the BPF program's counters.
     fn sole_claim_status(&self, node: &AnnouncerNode) -> AnnounceStatus {
-        let counts = self.datapath.arp_ndp_counters().unwrap();
+        let counts = self.datapath.services.arp_ndp_counters().unwrap();
         node.announcer.status(&counts)[0].clone()
     }
 

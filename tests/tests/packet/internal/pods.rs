@@ -178,7 +178,7 @@ fn check_balancing() {
             }
         }
         let index = u32::from(transport == Transport::Udp);
-        let stats = node.datapath.service_stats(index).unwrap();
+        let stats = node.datapath.stats().service_stats(index).unwrap();
         assert_eq!(stats.flows_started, 6);
         assert_eq!(
             (stats.packets_from_clients, stats.bytes_from_clients),

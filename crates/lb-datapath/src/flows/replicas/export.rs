@@ -15,7 +15,7 @@ use lb_common::{
 
 use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ServiceSnapshot};
 use crate::{
-    Datapath,
+    Flows,
     error::Result,
     kernel::clock::current_tick,
     maps::{
@@ -114,14 +114,14 @@ impl FlowVersion {
     }
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Creates a handle that reads this node's flow entries and session affinities, for replication to
     /// other nodes.
     pub fn create_replica_exporter(&self) -> ReplicaExporter {
-        let capacity = self.max_flow_table_capacity() as usize;
+        let capacity = self.services.max_flow_table_capacity() as usize;
         ReplicaExporter {
             current_maps: self.current_maps.clone(),
-            maps: self.maps.clone(),
+            maps: self.services.maps.clone(),
             services: self.snapshot_services(),
             frontend_by_service_with_affinity: BTreeMap::new(),
             affinity_frontends_are_stale: true,

@@ -22,7 +22,7 @@ use lb_linux::net;
 
 use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, ServiceSnapshot};
 use crate::{
-    Datapath,
+    Flows,
     error::Result,
     kernel::clock::current_tick,
     maps::{
@@ -59,19 +59,23 @@ pub struct ReplicaImporter {
     has_logged_conntrack_insert_failure: bool,
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Creates a handle that writes other nodes' flow entries and session affinities into this node's
     /// maps.
     pub fn create_replica_importer(&self) -> ReplicaImporter {
         ReplicaImporter {
             current_maps: self.current_maps.clone(),
-            maps: self.maps.clone(),
-            max_flow_table_capacity: self.max_flow_table_capacity(),
+            maps: self.services.maps.clone(),
+            max_flow_table_capacity: self.services.max_flow_table_capacity(),
             expected_failover_replica_count: Arc::clone(
                 &self.map_resize_state.failover_import_entry_count,
             ),
-            slot_update_counter: self.cached_map_state.drain_timers.slot_update_counter(),
-            flow_hash_seed: self.options.flow_hash_seed,
+            slot_update_counter: self
+                .services
+                .cached_map_state
+                .drain_timers
+                .slot_update_counter(),
+            flow_hash_seed: self.services.options.flow_hash_seed,
             services: self.snapshot_services(),
             former_node_addresses: BTreeSet::new(),
             nodes_dropping_datagrams: NodesDroppingDatagrams::default(),

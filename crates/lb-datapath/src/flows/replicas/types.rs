@@ -10,7 +10,7 @@ use lb_common::{
 };
 use lb_compile::image::BackendTable;
 
-use crate::{Datapath, kernel::clock::duration_to_ticks};
+use crate::{Flows, kernel::clock::duration_to_ticks};
 
 /// An entry of the flow table or of the session affinity map, independent of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,17 +118,17 @@ impl ServiceSnapshot {
     }
 }
 
-impl Datapath {
+impl Flows<'_> {
     /// Returns the frontends and backends that are in the maps now.
     pub fn snapshot_services(&self) -> ServiceSnapshot {
         ServiceSnapshot {
-            addresses: self.mirrored_maps.addresses.entries.clone(),
-            frontends: self.mirrored_maps.frontends.entries.clone(),
-            node_ports: self.mirrored_maps.node_ports.entries.clone(),
-            port_ranges: self.mirrored_maps.port_ranges.entries.clone(),
-            slot_tables: self.cached_map_state.lookup_table_by_index.clone(),
-            backends: self.cached_map_state.backends.clone(),
-            backends_kept_for_affinities: (self.last_applied_map_contents())
+            addresses: self.services.mirrored_maps.addresses.entries.clone(),
+            frontends: self.services.mirrored_maps.frontends.entries.clone(),
+            node_ports: self.services.mirrored_maps.node_ports.entries.clone(),
+            port_ranges: self.services.mirrored_maps.port_ranges.entries.clone(),
+            slot_tables: self.services.cached_map_state.lookup_table_by_index.clone(),
+            backends: self.services.cached_map_state.backends.clone(),
+            backends_kept_for_affinities: (self.services.last_applied_map_contents())
                 .map(|image| image.backends_kept_for_affinities.clone())
                 .unwrap_or_default(),
         }
