@@ -111,7 +111,12 @@ impl AgentState {
             }
             written => written?,
         }
-        connections::suppress_resets_at_startup(&self.node, &self.vips, &self.datapath)?;
+        connections::suppress_resets_at_startup(
+            self.node.peers.gossip(),
+            &self.node.applied,
+            &self.vips,
+            &self.datapath,
+        )?;
         self.node
             .attach_programs_at_startup(&snapshot, &mut self.datapath)
             .await?;
@@ -213,7 +218,7 @@ impl AgentState {
     /// Performs the work that is due every second.
     pub(super) async fn on_tick(&mut self) -> Outdated {
         let (node, vips, datapath) = (&mut self.node, &mut self.vips, &mut self.datapath);
-        vips.renew_arp_responder_deadline(node);
+        vips.renew_arp_responder_deadline(node.peers.gossip());
         let prepared = self.connections.on_tick(node, vips, datapath).await;
         self.failures.extend(
             prepared
@@ -229,12 +234,16 @@ impl AgentState {
             | vips.on_tick(node, datapath)
             | self.monitor.on_tick(node, snapshot.as_deref(), datapath)
             | Outdated::MAPS.when(!self.failures.is_empty());
-        if self.monitor.are_findings_due(&self.node) {
+        if self.monitor.are_findings_due(&self.node.applied) {
             self.update_findings();
         }
         // BGP sessions and findings change without an announcement.
-        self.monitor
-            .publish_kubernetes_status(&self.node, &self.vips);
+        self.monitor.publish_kubernetes_status(
+            self.node.host.links(),
+            self.node.peers.gossip(),
+            &self.node.addresses,
+            &self.vips,
+        );
         outdated
     }
 
@@ -263,13 +272,17 @@ impl AgentState {
                 self.node.source.status.is_latest_config_applied &= self.node.is_desired_applied();
             }
             self.failures
-                .extend(self.monitor.sync_health_ports(&self.node));
+                .extend(self.monitor.sync_health_ports(&self.node.applied));
             self.reconcile_announcements();
         }
         self.connections
             .end_dead_connections(&self.node, &self.vips, &self.datapath);
-        self.connections
-            .audit_flows_if_due(&self.node, &self.datapath);
+        self.connections.audit_flows_if_due(
+            &self.node.peers,
+            &self.node.finishing_endpoints,
+            &self.node.applied,
+            &self.datapath,
+        );
         self.node.count_drained_connections_if_due(&self.datapath);
         self.report_new_failures();
     }
@@ -310,8 +323,13 @@ impl AgentState {
         snapshot: &NetworkSnapshot,
         attached: &BTreeMap<u32, bool>,
     ) -> anyhow::Result<()> {
-        self.vips
-            .record_next_hops(&self.node, snapshot, &attached.keys().copied().collect());
+        self.vips.record_next_hops(
+            &self.node.options,
+            &self.node.source,
+            self.node.host.links(),
+            snapshot,
+            &attached.keys().copied().collect(),
+        );
         if let Some(change) = self
             .node
             .write_maps(snapshot, attached, &mut self.datapath)
@@ -340,9 +358,13 @@ impl AgentState {
         self.failures
             .extend(errors.map(|error| report_failure("announcements", &error)));
         vips.publish_gossip_state(node, self.monitor.list_findings_to_gossip());
-        vips.renew_arp_responder_deadline(node);
-        self.connections
-            .record_moved_addresses(&actions.gained_addresses, node, vips);
+        vips.renew_arp_responder_deadline(node.peers.gossip());
+        self.connections.record_moved_addresses(
+            &actions.gained_addresses,
+            node.host.links(),
+            node.peers.gossip(),
+            vips,
+        );
         self.connections.end_dead_connections(node, vips, datapath);
         self.events
             .record_address_moves(&actions.address_moves, |ip| {
@@ -403,7 +425,13 @@ impl AgentState {
         }
         self.connections.flush_replicas().await;
         self.node.peers.stop_gossip();
-        self.vips.shut_down(&self.node, &mut self.datapath).await;
+        self.vips
+            .shut_down(
+                &self.node.options,
+                self.node.peers.gossip(),
+                &mut self.datapath,
+            )
+            .await;
         self.monitor.shut_down().await;
         if let Some(warning) = self.node.store.writer().wait_until_saved() {
             tracing::warn!("{warning}");

@@ -14,8 +14,8 @@ use lb_findings::{Finding, FindingId};
 use lb_model::ServiceName;
 
 use super::endings;
-use crate::forwarding::LocalNode;
 use crate::runtime::paced_job::{Pace, PacedJob};
+use crate::{forwarding::finishing::FinishingEndpoints, peers::Peers, state::apply::AppliedState};
 
 /// The pause between two searches, as a multiple of the CPU time of the last one, so that the rollouts of
 /// a large cluster do not occupy a CPU. The elapsed time would multiply each wait for a CPU or for the main loop.
@@ -87,17 +87,25 @@ impl FlowAudits {
     }
 
     /// Starts a search if the maps have changed, or if flows may have gone astray without that.
-    pub(super) fn start_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
-        let (maps_written_at, now) = (node.applied.applied_at, Instant::now());
+    pub(super) fn start_if_due(
+        &mut self,
+        peers: &Peers,
+        finishing_endpoints: &FinishingEndpoints,
+        applied: &AppliedState,
+        datapath: &Datapath,
+    ) {
+        let (maps_written_at, now) = (applied.applied_at, Instant::now());
         let may_have_strays = || {
-            node.finishing_endpoints.may_any_have_finished()
-                || list_dsr_frontends_missing_on_peers(node).next().is_some()
+            finishing_endpoints.may_any_have_finished()
+                || list_dsr_frontends_missing_on_peers(peers, applied)
+                    .next()
+                    .is_some()
         };
         if self
             .schedule
             .is_search_due(self.search.pace(), maps_written_at, may_have_strays, now)
             && !self.search.is_running()
-            && let Some(auditor) = open_auditor(node, &self.flow_failures, datapath)
+            && let Some(auditor) = open_auditor(peers, applied, &self.flow_failures, datapath)
         {
             self.schedule.audited_version = maps_written_at;
             self.search.start(move || auditor.find_stray_flows());
@@ -113,7 +121,8 @@ impl FlowAudits {
     pub(super) fn finish_search(
         &mut self,
         searched: anyhow::Result<FlowAudit>,
-        node: &LocalNode,
+        peers: &Peers,
+        applied: &AppliedState,
         datapath: &Datapath,
     ) -> Option<EndpointsInUse> {
         let searched_at = self.search.pace().started_at?;
@@ -125,7 +134,7 @@ impl FlowAudits {
         let mut audit = searched.ok()?;
         let endpoints = std::mem::take(&mut audit.finishing_endpoints);
         if !audit.is_clean()
-            && let Some(auditor) = open_auditor(node, &self.flow_failures, datapath)
+            && let Some(auditor) = open_auditor(peers, applied, &self.flow_failures, datapath)
         {
             tokio::spawn(endings::end_stray_flows(auditor, audit));
         }
@@ -142,31 +151,31 @@ impl FlowAudits {
 
 /// Returns a handle that judges by the applied services, unless the maps hold others.
 fn open_auditor(
-    node: &LocalNode,
+    peers: &Peers,
+    applied: &AppliedState,
     failures: &FlowFailures,
     datapath: &Datapath,
 ) -> Option<FlowAuditor> {
-    let (applied, _) = node.applied.last_compile_inputs()?;
-    let missing = list_dsr_frontends_missing_on_peers(node).filter_map(|(frontend, peer)| {
-        let address =
-            (node.peers.forwarding()).peer_address_for_forwarding(peer, frontend.addr.ip())?;
-        let overlapping = node
-            .peers
-            .services()
-            .list_overlapping_frontends(frontend, peer);
-        Some(((*frontend, address), overlapping))
-    });
+    let (desired, _) = applied.last_compile_inputs()?;
+    let missing =
+        list_dsr_frontends_missing_on_peers(peers, applied).filter_map(|(frontend, peer)| {
+            let address =
+                (peers.forwarding()).peer_address_for_forwarding(peer, frontend.addr.ip())?;
+            let overlapping = peers.services().list_overlapping_frontends(frontend, peer);
+            Some(((*frontend, address), overlapping))
+        });
     datapath
         .flows()
-        .open_flow_auditor(applied, missing.collect(), failures.clone())
+        .open_flow_auditor(desired, missing.collect(), failures.clone())
 }
 
-fn list_dsr_frontends_missing_on_peers(
-    node: &LocalNode,
-) -> impl Iterator<Item = &(lb_model::Frontend, String)> {
-    let missing = node.peers.services().list_frontends_missing_on_peers();
+fn list_dsr_frontends_missing_on_peers<'a>(
+    peers: &'a Peers,
+    applied: &'a AppliedState,
+) -> impl Iterator<Item = &'a (lb_model::Frontend, String)> {
+    let missing = peers.services().list_frontends_missing_on_peers();
     missing.filter(|(frontend, _)| {
-        node.applied.desired.services.values().any(|service| {
+        applied.desired.services.values().any(|service| {
             let mut frontends = service.load_balancer_and_external_ip_frontends();
             service.remote_forwarding_mode == ForwardingMode::Dsr
                 && frontends.any(|other| other == frontend)

@@ -30,8 +30,11 @@ use self::{
 };
 use crate::{
     connections::rules::{ConnectionRules, Event, Inputs},
-    forwarding::LocalNode,
+    forwarding::{LocalNode, finishing::FinishingEndpoints},
+    host::{HostNetwork, links::HostInterfaces},
+    peers::{Peers, members::GossipState},
     runtime::outdated::Outdated,
+    state::apply::AppliedState,
     vips::Vips,
 };
 
@@ -68,8 +71,15 @@ impl Connections {
     }
 
     /// Starts a search for the flows that cannot stay as they are, if one is due.
-    pub(crate) fn audit_flows_if_due(&mut self, node: &LocalNode, datapath: &Datapath) {
-        self.audits.start_if_due(node, datapath);
+    pub(crate) fn audit_flows_if_due(
+        &mut self,
+        peers: &Peers,
+        finishing_endpoints: &FinishingEndpoints,
+        applied: &AppliedState,
+        datapath: &Datapath,
+    ) {
+        self.audits
+            .start_if_due(peers, finishing_endpoints, applied, datapath);
     }
 
     /// Waits until that search ends. Cancel safe.
@@ -84,7 +94,9 @@ impl Connections {
         node: &mut LocalNode,
         datapath: &Datapath,
     ) -> Outdated {
-        let in_use = self.audits.finish_search(audit, node, datapath);
+        let in_use = self
+            .audits
+            .finish_search(audit, &node.peers, &node.applied, datapath);
         Outdated::MAPS.when(in_use.is_some_and(|in_use| {
             (node.finishing_endpoints).forget_finished(
                 &in_use.endpoints,
@@ -103,7 +115,8 @@ impl Connections {
     pub(crate) fn record_moved_addresses(
         &mut self,
         gained: &BTreeSet<IpAddr>,
-        node: &LocalNode,
+        links: &HostInterfaces,
+        gossip: &GossipState,
         vips: &Vips,
     ) {
         let installed = vips.floating().installer.list_addresses();
@@ -128,8 +141,9 @@ impl Connections {
             let previous_owner = previous_owners.get(&ip);
             (
                 ip,
-                previous_owner
-                    .is_none_or(|name| can_previous_owner_reach_clients(node, vips, name, ip)),
+                previous_owner.is_none_or(|name| {
+                    can_previous_owner_reach_clients(links, gossip, vips, name, ip)
+                }),
             )
         });
         self.record_event(Event::FloatingAddressesGained(floating.collect()));
@@ -184,7 +198,7 @@ impl Connections {
             .bridge_ports()
             .prepare_conntrack_for_bridge_guests(gained);
         let is_served = |vip: IpAddr| services.has_role(vip.into(), AddressRoles::VIP);
-        let previous_owners = vips.list_previous_owner_addresses(node, is_served);
+        let previous_owners = vips.list_previous_owner_addresses(&node.peers, is_served);
         let mut result = datapath.set_previous_vip_owners(&previous_owners, gained);
         if let Some(replication) = &self.replication {
             // The longer hold of an address with services replaces this one's entry.
@@ -222,7 +236,8 @@ impl Connections {
         let mut result = Ok(());
         if self.replication.is_some() {
             result = self.prepare_for_failover(&Actions::default(), node, vips, datapath);
-            self.refresh_snat_vip_neighbours(node, vips, datapath).await;
+            self.refresh_snat_vip_neighbours(&node.host, &node.peers, vips, datapath)
+                .await;
         }
         self.record_event(Event::Tick);
         self.end_dead_connections(node, vips, datapath);
@@ -231,7 +246,8 @@ impl Connections {
 
     async fn refresh_snat_vip_neighbours(
         &mut self,
-        node: &LocalNode,
+        host: &HostNetwork,
+        peers: &Peers,
         vips: &Vips,
         datapath: &Datapath,
     ) {
@@ -242,21 +258,21 @@ impl Connections {
         let snat_vips = claims
             .iter()
             .filter(|(vip, _)| services.has_role((**vip).into(), AddressRoles::VIP_SNAT_REPLIES));
-        let links = &node.host.links().by_index;
+        let links = &host.links().by_index;
         let previous_owners: BTreeMap<IpAddr, &String> =
             vips.ownership().list_previous_owners().collect();
         let neighbours = snat_vips.flat_map(|(&vip, interfaces)| {
             let previous_owner = previous_owners.get(&vip);
             interfaces.iter().filter_map(move |&index| {
-                let mac = previous_owner
-                    .and_then(|name| node.peers.dsr_paths().find_mac_of_peer(name, index));
+                let mac =
+                    previous_owner.and_then(|name| peers.dsr_paths().find_mac_of_peer(name, index));
                 Some(((index, vip), mac.or(links.get(&index)?.mac)?))
             })
         });
         let neighbours = neighbours.collect();
         if let Err(error) = self
             .snat_vip_neighbours
-            .sync(&neighbours, node.host.netlink())
+            .sync(&neighbours, host.netlink())
             .await
         {
             tracing::warn!("{error}; connections that moved here may not reach local backends");
@@ -280,14 +296,14 @@ impl Connections {
 /// them, if this node has had peers. After a reboot, clients and other nodes may still send it
 /// connections that another node serves.
 pub(crate) fn suppress_resets_at_startup(
-    node: &LocalNode,
+    gossip: &GossipState,
+    applied: &AppliedState,
     vips: &Vips,
     datapath: &Datapath,
 ) -> anyhow::Result<()> {
-    let gossip = node.peers.gossip();
     if !gossip.is_standalone() && !gossip.known_peers.is_empty() {
         let addresses = vips
-            .list_announceable(&node.applied, datapath)
+            .list_announceable(applied, datapath)
             .into_iter()
             .map(Addr::from);
         datapath
@@ -340,8 +356,14 @@ fn list_own_addresses_of_peer(node: &LocalNode, peer: &str) -> Vec<IpAddr> {
 }
 
 /// Returns whether `name`, the previous owner of the floating address `ip`, can still reach its clients.
-fn can_previous_owner_reach_clients(node: &LocalNode, vips: &Vips, name: &str, ip: IpAddr) -> bool {
-    let member = node.peers.gossip().membership_view.members.get(name);
+fn can_previous_owner_reach_clients(
+    links: &HostInterfaces,
+    gossip: &GossipState,
+    vips: &Vips,
+    name: &str,
+    ip: IpAddr,
+) -> bool {
+    let member = gossip.membership_view.members.get(name);
     let candidacies = &vips.eligibility().candidacy_by_floating_address;
     let placements = candidacies
         .get(&ip)
@@ -350,7 +372,7 @@ fn can_previous_owner_reach_clients(node: &LocalNode, vips: &Vips, name: &str, i
         return true;
     };
     placements.iter().any(|placement| {
-        let subnets = node.host.links().list_subnets_of(placement.ifindex);
+        let subnets = links.list_subnets_of(placement.ifindex);
         peer_addresses::has_fixed_address_on_link(
             placement.address,
             subnets.map(|subnet| subnet.addr()),

@@ -18,13 +18,15 @@ use lb_model::{DesiredState, Service};
 use lb_source::ConfigSource;
 
 use crate::{
-    forwarding::LocalNode,
     host::{
+        HostNetwork,
         backend_routes::BackendRoutes,
         forwarding::{LOOPBACK, RouteLookups},
         links::HostInterfaces,
     },
     options::{Options, interfaces},
+    peers::Peers,
+    state::apply::AppliedState,
 };
 
 /// Minimum interval between misconfiguration checks that are triggered by endpoint changes or sysctls.
@@ -53,15 +55,19 @@ impl MisconfigurationCheck {
     /// check may wait, because it takes longer than the change itself, and would delay the announcement.
     pub(crate) fn check_or_defer(
         &mut self,
-        node: &LocalNode,
+        options: &Options,
+        host: &HostNetwork,
+        peers: &Peers,
+        applied: &AppliedState,
         snapshot: &NetworkSnapshot,
         may_wait: bool,
     ) {
-        let interval = node.scale_interval_to_services().max(MIN_CHECK_INTERVAL);
+        let interval = applied.scale_interval_to_services().max(MIN_CHECK_INTERVAL);
         self.is_deferred = (may_wait || interval > MIN_CHECK_INTERVAL) && !self.is_check_allowed();
         if !self.is_deferred {
             self.sysctls = SysctlSnapshot::default();
-            self.findings = find_misconfigurations(node, snapshot, &mut self.sysctls);
+            self.findings =
+                find_misconfigurations(options, host, peers, applied, snapshot, &mut self.sysctls);
             self.next_check_allowed_at = Some(Instant::now() + interval);
         }
     }
@@ -69,12 +75,15 @@ impl MisconfigurationCheck {
     /// Runs a deferred check without a reconcile, which would delay the next change for longer.
     pub(crate) fn run_deferred_check_if_due(
         &mut self,
-        node: &LocalNode,
+        options: &Options,
+        host: &HostNetwork,
+        peers: &Peers,
+        applied: &AppliedState,
         snapshot: &NetworkSnapshot,
     ) {
         // A network change empties the cache of routes. Its reconcile then fills it and checks.
-        if self.is_deferred && node.host.backend_routes().has_looked_up_routes() {
-            self.check_or_defer(node, snapshot, true);
+        if self.is_deferred && host.backend_routes().has_looked_up_routes() {
+            self.check_or_defer(options, host, peers, applied, snapshot, true);
         }
     }
 
@@ -90,27 +99,30 @@ impl MisconfigurationCheck {
 
 /// Checks sysctls, routes and options against the applied services.
 fn find_misconfigurations(
-    node: &LocalNode,
+    options: &Options,
+    host: &HostNetwork,
+    peers: &Peers,
+    applied: &AppliedState,
     snapshot: &NetworkSnapshot,
     sysctls: &mut SysctlSnapshot,
 ) -> BTreeSet<Finding> {
-    let (options, links, desired) = (&node.options, node.host.links(), &node.applied.desired);
-    let mut findings = BTreeSet::from_iter(node.report_refused_snat_sources());
-    let image = &keep_only_backends_needing_forwarding(&node.applied.bpf_map_contents, desired);
+    let (links, desired) = (host.links(), &applied.desired);
+    let mut findings = BTreeSet::new();
+    let image = &keep_only_backends_needing_forwarding(&applied.bpf_map_contents, desired);
     check_ip_forwarding(
         sysctls,
         image,
         snapshot,
-        node.host.route_lookups(),
+        host.route_lookups(),
         &mut findings,
     );
     check_snat_addresses(options, links, snapshot, &mut findings);
     findings
         .extend(check_ipvs_strict_arp(sysctls, links, snapshot).filter(|_| options.announce_vips));
-    check_dsr_fallback_to_nat(node, image, &mut findings);
+    check_dsr_fallback_to_nat(options, peers, applied, image, &mut findings);
     findings.extend(report_services_broken_by_ecmp(desired));
     findings.extend(report_unselected_dhcp_interfaces(options, desired, links));
-    let routes = node.host.backend_routes();
+    let routes = host.backend_routes();
     check_backend_routes(
         options,
         image,
@@ -312,9 +324,15 @@ fn check_snat_addresses(
 
 /// Reports endpoints of DSR services that fall back to NAT, because packets cannot be forwarded to
 /// their node by DSR.
-fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut BTreeSet<Finding>) {
+fn check_dsr_fallback_to_nat(
+    options: &Options,
+    peers: &Peers,
+    applied: &AppliedState,
+    image: &MapImage,
+    findings: &mut BTreeSet<Finding>,
+) {
     let nat = LazyCell::new(|| find_backends_reached_only_by_nat(image));
-    let services = node.applied.desired.services.iter();
+    let services = applied.desired.services.iter();
     for (name, service) in
         services.filter(|(_, service)| service.remote_forwarding_mode == ForwardingMode::Dsr)
     {
@@ -325,8 +343,8 @@ fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut 
                 && nat.contains(&(addr.ip(), addr.port()))
         }) {
             match &endpoint.node {
-                Some(peer) if node.peers.gossip().is_converged() => {
-                    findings.extend(explain_dsr_fallback(node, peer, addr));
+                Some(peer) if peers.gossip().is_converged() => {
+                    findings.extend(explain_dsr_fallback(options, peers, applied, peer, addr));
                 }
                 // BGP only prefers `dsr`, and plain servers are on no node.
                 None if service.set_by_user.forwarding_mode_is_set => {
@@ -347,12 +365,15 @@ fn check_dsr_fallback_to_nat(node: &LocalNode, image: &MapImage, findings: &mut 
 
 /// Returns the reason why DSR does not reach `peer`. Returns `None` if it does, and the peer only lacks
 /// the service: that ends by itself, or is reported as a difference of the configurations.
-fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) -> Option<Finding> {
-    let (gossip, facts) = (
-        node.peers.gossip(),
-        node.applied.last_compile_inputs().unzip().1,
-    );
-    let join_remedy = match node.options.config_source {
+fn explain_dsr_fallback(
+    options: &Options,
+    peers: &Peers,
+    applied: &AppliedState,
+    peer: &String,
+    endpoint: &SocketAddr,
+) -> Option<Finding> {
+    let (gossip, facts) = (peers.gossip(), applied.last_compile_inputs().unzip().1);
+    let join_remedy = match options.config_source {
         ConfigSource::Cluster(_) | ConfigSource::Manifests(_) => {
             "run naru on both nodes with the same --gossip-key, and give each a Node object with an InternalIP"
         }
@@ -367,12 +388,7 @@ fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) 
             format!("endpoints on node {peer} have changed while its agent was away"),
             "start naru there",
         )
-    } else if let Some(client) = node
-        .peers
-        .return_obstacles()
-        .unrouted_client_by_peer
-        .get(peer)
-    {
+    } else if let Some(client) = peers.return_obstacles().unrouted_client_by_peer.get(peer) {
         (
             format!("node {peer} has no route to the client {client}"),
             "add a route there",
@@ -388,7 +404,7 @@ fn explain_dsr_fallback(node: &LocalNode, peer: &String, endpoint: &SocketAddr) 
             format!("node {peer} does not take part in gossip"),
             join_remedy,
         )
-    } else if (node.peers.forwarding())
+    } else if (peers.forwarding())
         .peer_address_for_forwarding(peer, endpoint.ip())
         .is_some()
         && gossip.peer_supports(peer, ForwardingFeature::BgpDsr)

@@ -10,8 +10,8 @@
 
 mod backends;
 mod desired;
-mod drain_progress;
-mod finishing;
+pub(crate) mod drain_progress;
+pub(crate) mod finishing;
 pub(crate) mod health;
 mod maps;
 mod node_facts;
@@ -19,11 +19,7 @@ mod shared_addresses;
 mod slow_start;
 mod table_size;
 
-use std::{
-    collections::BTreeSet,
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
 use lb_compile::image::MapImage;
 use lb_datapath::Datapath;
@@ -63,12 +59,6 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Returns the least interval of work that visits all services, which bounds its share of the CPU time
-    /// in a large cluster.
-    pub(crate) fn scale_interval_to_services(&self) -> Duration {
-        Duration::from_millis(self.applied.desired.services.len() as u64)
-    }
-
     /// Creates the state from the pinned maps and the state file, before any configuration is applied.
     pub(crate) fn new(
         options: Options,
@@ -212,6 +202,7 @@ impl LocalNode {
             findings.extend(files.report_unused(&self.options.config_source, has_gossip));
         }
         findings.extend(self.check_listed_nodes());
+        findings.extend(self.report_refused_snat_sources());
         findings.extend(self.host.list_findings());
         findings.extend(
             self.peers

@@ -17,7 +17,10 @@ use lb_kube::status::{
 use lb_model::{LoadBalancerName, ServiceName};
 use lb_source::cluster::KubeSource;
 
-use crate::{forwarding::LocalNode, vips::Vips};
+use crate::{
+    addresses::ServiceAddresses, host::links::HostInterfaces, options::Options,
+    peers::members::GossipState, vips::Vips,
+};
 
 /// The age from which a finding is reported for a Service, unless its Event has a reason of its own. A new
 /// Service waits for its address and its pods.
@@ -41,8 +44,13 @@ impl KubernetesReporter {
     }
 
     /// Publishes an Event for each of this node's gains and losses of addresses.
-    pub(super) fn publish_address_moves(&self, moves: &[AddressMove], node: &LocalNode) {
-        let assignment = node.addresses.assigner().latest_assignment.as_ref();
+    pub(super) fn publish_address_moves(
+        &self,
+        moves: &[AddressMove],
+        options: &Options,
+        addresses: &ServiceAddresses,
+    ) {
+        let assignment = addresses.assigner().latest_assignment.as_ref();
         let Some(assignment) = assignment.filter(|_| !moves.is_empty()) else {
             return;
         };
@@ -65,7 +73,7 @@ impl KubernetesReporter {
                     is_gained_by_this_node: change.is_gained_by_this_node,
                     note: format!(
                         "node {:?} has {verb} {address}: {reason}",
-                        node.options.node_name
+                        options.node_name
                     ),
                 });
             }
@@ -74,9 +82,14 @@ impl KubernetesReporter {
 
     /// Derives the problems of the Services from the findings of the whole group. Only one node reports
     /// them. During an upgrade, older agents also write their own Events.
-    pub(super) fn derive_problems(&mut self, own: &FindingRegistry, node: &LocalNode, vips: &Vips) {
-        let assignment = node.addresses.assigner().latest_assignment.as_ref();
-        let gossip = node.peers.gossip();
+    pub(super) fn derive_problems(
+        &mut self,
+        own: &FindingRegistry,
+        gossip: &GossipState,
+        addresses: &ServiceAddresses,
+        vips: &Vips,
+    ) {
+        let assignment = addresses.assigner().latest_assignment.as_ref();
         let is_writer = gossip.is_this_node_ranked_first_by(|state| !state.shares_findings);
         self.problems = assignment.filter(|_| is_writer).map(|assignment| {
             let own = own.list_stable_findings();
@@ -93,18 +106,24 @@ impl KubernetesReporter {
 
     /// Reports which Services this node announces by L2 or BGP, the state of its BGP sessions, and what it
     /// has learned about addresses.
-    pub(super) fn publish_status(&self, node: &LocalNode, vips: &Vips) {
-        let Some(assignment) = &node.addresses.assigner().latest_assignment else {
+    pub(super) fn publish_status(
+        &self,
+        links: &HostInterfaces,
+        gossip: &GossipState,
+        addresses: &ServiceAddresses,
+        vips: &Vips,
+    ) {
+        let Some(assignment) = &addresses.assigner().latest_assignment else {
             return;
         };
         let claims = vips.ownership().announced_addresses();
-        let attached = node.host.links().client_facing_interfaces();
+        let attached = links.client_facing_interfaces();
         let announced = assignment.addresses.iter().filter_map(|(name, addresses)| {
             let claimed: Vec<_> = addresses.iter().filter_map(|ip| claims.get(ip)).collect();
             let interfaces: BTreeSet<u32> = claimed.iter().copied().flatten().copied().collect();
             let names = interfaces
                 .iter()
-                .filter_map(|index| node.host.links().by_index.get(index));
+                .filter_map(|index| links.by_index.get(index));
             let names = names.map(|link| link.name.clone());
             let interface_names = if interfaces == attached {
                 BTreeSet::new()
@@ -128,7 +147,7 @@ impl KubernetesReporter {
         let sessions =
             with_outcome.map(|session| (session.name, (session.peer_address, session.last_error)));
         let desired = &assignment.desired_state_with_addresses;
-        let unusable = node.addresses.list_locally_unusable(vips.ownership());
+        let unusable = addresses.list_locally_unusable(vips.ownership());
         self.writer.set_status(NodeStatusReport {
             l2_announcements: announced,
             bgp_announcements: routed.collect(),
@@ -137,7 +156,7 @@ impl KubernetesReporter {
             unusable_addresses: unusable
                 .filter(|(ip, _)| desired.pools.values().any(|pool| pool.contains(*ip)))
                 .collect(),
-            prefixes_and_dhcp_leases: reports_dynamic_addresses(node)
+            prefixes_and_dhcp_leases: reports_dynamic_addresses(gossip)
                 .then(|| desired.dynamic_addresses.clone()),
         });
     }
@@ -145,10 +164,8 @@ impl KubernetesReporter {
 
 /// Returns whether this node reports the group's IPv6 prefixes and DHCP leases. A member that gossips
 /// prefixes is preferred, because older Naru versions learn none.
-fn reports_dynamic_addresses(node: &LocalNode) -> bool {
-    node.peers
-        .gossip()
-        .is_this_node_ranked_first_by(|state| state.interface_ipv6_prefixes.is_empty())
+fn reports_dynamic_addresses(gossip: &GossipState) -> bool {
+    gossip.is_this_node_ranked_first_by(|state| state.interface_ipv6_prefixes.is_empty())
 }
 
 /// Returns the reason of the Event for a finding, unless the finding is not for the user of a Service.

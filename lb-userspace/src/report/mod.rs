@@ -23,15 +23,19 @@ use self::{
     kubernetes_status::KubernetesReporter, notify::NotifyHook,
 };
 use crate::{
+    addresses::ServiceAddresses,
     diagnosis::{
         flow_table::FlowTableMonitor,
         host_ports::{self, HostPorts},
         misconfigurations::{self, MisconfigurationCheck},
     },
     forwarding::{LocalNode, MapChange},
+    host::links::HostInterfaces,
     kube_proxy::ServiceProxyHandle,
     options::Options,
+    peers::members::GossipState,
     runtime::{log_writer, outdated::Outdated},
+    state::apply::AppliedState,
     vips::{Vips, floating::FloatingAddresses, unreached},
 };
 
@@ -121,13 +125,19 @@ impl Monitor {
         node: &LocalNode,
         snapshot: &NetworkSnapshot,
     ) {
-        self.misconfigurations
-            .check_or_defer(node, snapshot, change.concerns_only_endpoints);
+        self.misconfigurations.check_or_defer(
+            &node.options,
+            &node.host,
+            &node.peers,
+            &node.applied,
+            snapshot,
+            change.concerns_only_endpoints,
+        );
     }
 
     /// Serves the health check node ports of the applied services. Returns a finding for each failure.
-    pub(crate) fn sync_health_ports(&mut self, node: &LocalNode) -> Vec<Finding> {
-        let inputs = node.applied.last_compile_inputs();
+    pub(crate) fn sync_health_ports(&mut self, applied: &AppliedState) -> Vec<Finding> {
+        let inputs = applied.last_compile_inputs();
         inputs.map_or_else(Vec::new, |(desired, facts)| {
             self.health_check_node_ports.sync_servers(desired, facts)
         })
@@ -136,9 +146,14 @@ impl Monitor {
     /// Tells Kubernetes and the notify program what this node announces now.
     pub(crate) fn on_announced(&self, moves: &[AddressMove], node: &LocalNode, vips: &Vips) {
         if let Some(kubernetes) = &self.kubernetes {
-            kubernetes.publish_address_moves(moves, node);
+            kubernetes.publish_address_moves(moves, &node.options, &node.addresses);
         }
-        self.publish_kubernetes_status(node, vips);
+        self.publish_kubernetes_status(
+            node.host.links(),
+            node.peers.gossip(),
+            &node.addresses,
+            vips,
+        );
         if let Some(hook) = &self.notify_hook {
             let claimed = vips.ownership().announced_addresses().keys().copied();
             let claimed = claimed.filter(|ip| !node.options.snat.dedicated_addresses.contains(ip));
@@ -152,9 +167,15 @@ impl Monitor {
         }
     }
 
-    pub(crate) fn publish_kubernetes_status(&self, node: &LocalNode, vips: &Vips) {
+    pub(crate) fn publish_kubernetes_status(
+        &self,
+        links: &HostInterfaces,
+        gossip: &GossipState,
+        addresses: &ServiceAddresses,
+        vips: &Vips,
+    ) {
         if let Some(kubernetes) = &self.kubernetes {
-            kubernetes.publish_status(node, vips);
+            kubernetes.publish_status(links, gossip, addresses, vips);
         }
     }
 
@@ -176,16 +197,21 @@ impl Monitor {
             );
         }
         if let Some(snapshot) = snapshot {
-            self.misconfigurations
-                .run_deferred_check_if_due(node, snapshot);
+            self.misconfigurations.run_deferred_check_if_due(
+                &node.options,
+                &node.host,
+                &node.peers,
+                &node.applied,
+                snapshot,
+            );
         }
         // The reconcile reports why the network cannot be read.
         Outdated::MAPS.when(snapshot.is_none() || self.misconfigurations.has_sysctl_changed())
     }
 
     /// Returns whether enough time has passed to collect the findings again unasked.
-    pub(crate) fn are_findings_due(&self, node: &LocalNode) -> bool {
-        self.findings_updated_at.elapsed() >= node.scale_interval_to_services()
+    pub(crate) fn are_findings_due(&self, applied: &AppliedState) -> bool {
+        self.findings_updated_at.elapsed() >= applied.scale_interval_to_services()
     }
 
     /// Replaces the findings with those of the other components and the monitor's own. Returns whether
@@ -222,10 +248,17 @@ impl Monitor {
             .chain(self.host_ports.list_findings())
             .chain(self.flow_table.list_findings())
             .chain(unreached::report_addresses_outside_subnets(
-                node, vips, attempts,
+                &node.options,
+                node.host.links(),
+                &node.applied,
+                vips,
+                attempts,
             ))
             .chain(unreached::report_unannounced_external_ips(
-                node, vips, attempts,
+                &node.addresses,
+                &node.applied,
+                vips,
+                attempts,
             ))
             .chain(unreached::report_unused_routes(vips, attempts))
             .chain((self.pin_lifetime == PinLifetime::MountNamespace).then(report_private_pins))
@@ -248,7 +281,7 @@ impl Monitor {
             self.gossiped_findings = self.findings.list_findings_to_gossip();
         }
         if let Some(kubernetes) = &mut self.kubernetes {
-            kubernetes.derive_problems(&self.findings, node, vips);
+            kubernetes.derive_problems(&self.findings, node.peers.gossip(), &node.addresses, vips);
         }
         has_changed
     }
@@ -267,10 +300,10 @@ impl Monitor {
     }
 
     /// Returns the findings of this node and of its peers.
-    pub(crate) fn list_group_findings(&self, node: &LocalNode) -> StatusFindings {
+    pub(crate) fn list_group_findings(&self, gossip: &GossipState) -> StatusFindings {
         StatusFindings::new(
             self.findings.list_findings(),
-            node.peers.gossip().list_findings_of_peers(),
+            gossip.list_findings_of_peers(),
         )
     }
 }

@@ -43,6 +43,12 @@ pub(crate) struct AppliedState {
 }
 
 impl AppliedState {
+    /// Returns the least interval of work that visits all services, which bounds its share of the CPU time
+    /// in a large cluster.
+    pub(crate) fn scale_interval_to_services(&self) -> Duration {
+        Duration::from_millis(self.desired.services.len() as u64)
+    }
+
     /// Creates the state from the contents that the previous agent left in the pinned maps.
     pub(crate) fn from_pinned_maps(bpf_map_contents: MapImage) -> Self {
         Self {

@@ -18,6 +18,8 @@ use super::{Vips, eligibility::AnnouncingInterfaces, unplugged::find_unplugged_v
 use crate::{
     diagnosis::dry_run,
     forwarding::LocalNode,
+    host::HostNetwork,
+    options::Options,
     peers::{members::GossipState, other_members::OtherMembers},
 };
 
@@ -30,7 +32,12 @@ impl Vips {
         datapath: &mut Datapath,
         announceable: &BTreeSet<IpAddr>,
     ) {
-        self.update_fitness(node, announceable.clone());
+        self.update_fitness(
+            &node.options,
+            node.peers.gossip(),
+            &node.applied,
+            announceable.clone(),
+        );
         // A --snat-address is announced without a service, so there is nothing to test.
         let mut testable = announceable.clone();
         let snat_addresses = &node.options.snat.dedicated_addresses;
@@ -85,7 +92,12 @@ impl Vips {
         let electable = addresses.map(|ip| {
             let address = AnnounceableAddress {
                 is_lingering: lingering.contains(&ip),
-                ..self.build_election_input_for_address(node, ip, &interfaces, groups.get(&ip))
+                ..self.build_election_input_for_address(
+                    &node.options,
+                    ip,
+                    &interfaces,
+                    groups.get(&ip),
+                )
             };
             (ip, address)
         });
@@ -93,7 +105,11 @@ impl Vips {
         let mut state = MemberElectionState::default();
         (self.eligibility.candidacy_by_floating_address).add_to_inputs(&mut electable, &mut state);
         unservable_vips.append(&mut state.unservable_vips);
-        self.add_groups_for_vips_left_by_previous_agent(node, &mut groups, electable.keys());
+        self.add_groups_for_vips_left_by_previous_agent(
+            &node.options,
+            &mut groups,
+            electable.keys(),
+        );
         self.eligibility.vips_declined_due_to_config_mismatch = peers
             .find_vips_wrongly_expected_of_this_node(
                 self.ownership.announced_addresses().keys(),
@@ -118,7 +134,7 @@ impl Vips {
             .filter_map(|(ip, fitness)| fitness.is_degraded.then_some(ip))
             .collect();
         failing.append(&mut state.vips_failing_self_test);
-        failing.extend(self.find_addresses_cut_off_from_clients(node, &electable, &groups));
+        failing.extend(self.find_addresses_cut_off_from_clients(&node.host, &electable, &groups));
         if node.host.backend_routes().has_looked_up_routes() {
             self.eligibility.unplugged_backends = node.host.list_unplugged_backends();
         }
@@ -212,13 +228,12 @@ impl Vips {
     /// the addresses that fail over together with them.
     fn find_addresses_cut_off_from_clients(
         &self,
-        node: &LocalNode,
+        host: &HostNetwork,
         electable: &BTreeMap<IpAddr, AnnounceableAddress>,
         groups: &BTreeMap<IpAddr, VipGroup<'_>>,
     ) -> Vec<IpAddr> {
         let [as_standby, as_owner] = [false, true].map(|is_owner| {
-            node.host
-                .silent_interfaces()
+            host.silent_interfaces()
                 .list_interfaces_cut_off_from_clients(is_owner)
         });
         if as_standby.is_empty() {
@@ -226,8 +241,7 @@ impl Vips {
         }
         let cut_off = electable.iter().filter(|(ip, address)| {
             let is_owner = self.ownership.announced_addresses().contains_key(*ip);
-            let required = node
-                .host
+            let required = host
                 .links()
                 .interfaces_required_for_vip(**ip, address.interfaces.clone());
             !required.is_empty()
@@ -239,7 +253,7 @@ impl Vips {
 
     fn build_election_input_for_address(
         &self,
-        node: &LocalNode,
+        options: &Options,
         ip: IpAddr,
         interfaces: &AnnouncingInterfaces<'_>,
         group: Option<&VipGroup<'_>>,
@@ -252,7 +266,7 @@ impl Vips {
                 is_untested.then(|| "it has not passed this node's self-test".to_owned())
             }),
             is_lingering: false,
-            is_snat_source: node.options.snat.dedicated_addresses.contains(&ip),
+            is_snat_source: options.snat.dedicated_addresses.contains(&ip),
             is_assigned_to_interface: false,
         }
     }
@@ -261,11 +275,11 @@ impl Vips {
     /// owner even without a valid configuration.
     pub(super) fn add_groups_for_vips_left_by_previous_agent<'a>(
         &self,
-        node: &LocalNode,
+        options: &Options,
         groups: &mut BTreeMap<IpAddr, VipGroup<'_>>,
         electable: impl Iterator<Item = &'a IpAddr>,
     ) {
-        let snat_addresses = &node.options.snat.dedicated_addresses;
+        let snat_addresses = &options.snat.dedicated_addresses;
         for &ip in electable.filter(|ip| !snat_addresses.contains(ip)) {
             groups
                 .entry(ip)

@@ -13,17 +13,21 @@ use lb_group::election::{IneligibleReason, VipGroup};
 use lb_model::{Node, TrafficPolicy};
 
 use super::{Vips, routes};
-use crate::forwarding::LocalNode;
+use crate::{forwarding::LocalNode, peers::members::GossipState, state::apply::AppliedState};
 
 impl Vips {
     pub(crate) fn list_findings(&self, node: &LocalNode, datapath: &Datapath) -> Vec<Finding> {
-        let conflicts = self.list_address_conflicts(node, datapath);
+        let conflicts = self.list_address_conflicts(node.peers.gossip(), &node.applied, datapath);
         let unreachable = self
             .list_ownerless_addresses()
             .chain(conflicts.map(|(ip, finding, _)| (ip, finding)))
             .chain(self.bgp.list_vips_without_route())
             .chain(self.bgp.list_unserved_vips_in_aggregates())
-            .chain(routes::list_vips_that_no_node_advertises(node))
+            .chain(routes::list_vips_that_no_node_advertises(
+                &node.options,
+                node.peers.gossip(),
+                &node.addresses,
+            ))
             .chain(list_unserved_node_addresses(
                 node.source.nodes(),
                 &node.addresses.assigner().build_vip_groups(),
@@ -42,7 +46,7 @@ impl Vips {
             })
             .chain(self.ownership.report_election_disagreements(Instant::now()))
             .chain(self.diagnosis.list_latent_faults())
-            .chain(self.report_unheard_owners(node))
+            .chain(self.report_unheard_owners(node.peers.gossip()))
             .chain(self.eligibility.report_links_down())
             .chain(
                 self.floating
@@ -85,11 +89,12 @@ impl Vips {
     /// clients. Also leaves out addresses for which no client asks, because it has a route.
     pub(super) fn list_address_conflicts(
         &self,
-        node: &LocalNode,
+        gossip: &GossipState,
+        applied: &AppliedState,
         datapath: &Datapath,
     ) -> impl Iterator<Item = (IpAddr, Finding, Option<&String>)> {
-        let electable = LazyCell::new(|| self.list_electable(&node.applied, datapath));
-        let failed_members = &node.peers.gossip().membership_view.failed_members;
+        let electable = LazyCell::new(|| self.list_electable(applied, datapath));
+        let failed_members = &gossip.membership_view.failed_members;
         self.ownership
             .list_conflicts(Instant::now())
             .filter(move |(ip, _, name)| {
@@ -100,8 +105,8 @@ impl Vips {
     }
 
     /// Returns a finding for each node that answers for VIPs while its agent is not heard.
-    fn report_unheard_owners(&self, node: &LocalNode) -> impl Iterator<Item = Finding> {
-        let failed_members = &node.peers.gossip().membership_view.failed_members;
+    fn report_unheard_owners(&self, gossip: &GossipState) -> impl Iterator<Item = Finding> {
+        let failed_members = &gossip.membership_view.failed_members;
         let responders = self.ownership.list_conflicts(Instant::now());
         let owners =
             responders.filter_map(|(.., name)| name.filter(|name| failed_members.contains(*name)));

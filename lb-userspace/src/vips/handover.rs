@@ -11,7 +11,12 @@ use lb_model::{
 };
 
 use super::Vips;
-use crate::{forwarding::LocalNode, peers::other_members::OtherMembers};
+use crate::{
+    addresses::ServiceAddresses,
+    options::Options,
+    peers::{members::GossipState, other_members::OtherMembers},
+    state::apply::AppliedState,
+};
 
 /// The way in which other nodes would take an address that this agent leaves behind.
 #[derive(Clone, Copy)]
@@ -44,20 +49,22 @@ impl Vips {
     /// adds to `claims`.
     pub(super) fn select_sole_claims(
         &self,
-        node: &LocalNode,
+        options: &Options,
+        gossip: &GossipState,
+        applied: &AppliedState,
         datapath: &Datapath,
         claims: &mut InterfacesByVip,
     ) -> BTreeSet<IpAddr> {
         // A standalone node's deadline is long enough for all addresses.
-        if node.peers.gossip().is_standalone() || !do_peers_probe_before_claiming(node) {
+        if gossip.is_standalone() || !do_peers_probe_before_claiming(options, gossip) {
             return BTreeSet::new();
         }
-        if !self.ownership.has_begun_announcing() && node.options.announce_vips {
+        if !self.ownership.has_begun_announcing() && options.announce_vips {
             let still_sole = (self.ownership)
                 .select_sole_claims(datapath.services.sole_claims().iter().copied());
             let mut inherited = datapath.services.arp_ndp_addresses();
             inherited.retain(|ip, _| {
-                still_sole.contains(ip) && node.applied.has_role(*ip, AddressRoles::VIP)
+                still_sole.contains(ip) && applied.has_role(*ip, AddressRoles::VIP)
             });
             claims.extend(inherited);
         }
@@ -67,12 +74,11 @@ impl Vips {
     /// Returns an address that would have no owner or no route if this node gave it up.
     pub(crate) fn find_address_no_other_node_can_take_over(
         &self,
-        node: &LocalNode,
+        gossip: &GossipState,
     ) -> Option<IpAddr> {
         let claimed = self.ownership.find_address_without_successor();
         let advertised = self.bgp.advertised_vips.keys().next().copied();
         // A standalone node cannot know whether other hosts advertise the same addresses.
-        let gossip = node.peers.gossip();
         let is_last = !gossip.is_standalone()
             && OtherMembers::from_gossip(gossip)
                 .list_advertisers(true)
@@ -84,16 +90,19 @@ impl Vips {
     /// Makes this node forward unknown connections to the owner of each address in mode `announce` that it has
     /// never owned. MetalLB's speaker on this node may answer for the address too, and then turns the clients
     /// here in the middle of a connection that only the owner's conntrack knows.
-    pub(super) fn send_unknown_connections_of_proxy_to_owners(&mut self, node: &LocalNode) {
-        if node
-            .addresses
+    pub(super) fn send_unknown_connections_of_proxy_to_owners(
+        &mut self,
+        addresses: &ServiceAddresses,
+        applied: &AppliedState,
+    ) {
+        if addresses
             .assigner()
             .find_service_asking_for_proxy()
             .is_none()
         {
             return;
         }
-        let services = node.applied.desired.services.values();
+        let services = applied.desired.services.values();
         let frontends = services
             .filter(|service| service.is_announced_only)
             .flat_map(|service| &service.frontends);
@@ -121,8 +130,13 @@ impl Vips {
     }
 
     /// Closes the BGP sessions, and leaves the remaining addresses to the next agent.
-    pub(crate) async fn shut_down(&mut self, node: &LocalNode, datapath: &mut Datapath) {
-        self.set_arp_responder_deadline_at_exit(node);
+    pub(crate) async fn shut_down(
+        &mut self,
+        options: &Options,
+        gossip: &GossipState,
+        datapath: &mut Datapath,
+    ) {
+        self.set_arp_responder_deadline_at_exit(options, gossip);
         sync_multicast_filters(datapath);
         self.bgp.close_sessions().await;
         self.floating.installer.renew_lifetimes_at_exit();
@@ -131,11 +145,10 @@ impl Vips {
     /// Sets the final ARP and NDP deadline at exit. If this node still has VIPs that no other node
     /// can take, the BPF program keeps answering long enough for the agent to restart. Otherwise it
     /// stops at once.
-    fn set_arp_responder_deadline_at_exit(&self, node: &LocalNode) {
+    fn set_arp_responder_deadline_at_exit(&self, options: &Options, gossip: &GossipState) {
         // In a group, the lifetime of a floating address is longer than the grace period.
         let needs_lease = |ip: &&IpAddr| {
-            node.peers.gossip().is_standalone()
-                || !self.floating.installer.is_address_installed(**ip)
+            gossip.is_standalone() || !self.floating.installer.is_address_installed(**ip)
         };
         let remaining_vips = self
             .ownership
@@ -143,9 +156,9 @@ impl Vips {
             .keys()
             .filter(needs_lease)
             .count();
-        let successors = match node.peers.gossip().is_standalone() {
+        let successors = match gossip.is_standalone() {
             true => Successors::None,
-            false if do_peers_probe_before_claiming(node) => Successors::Probing,
+            false if do_peers_probe_before_claiming(options, gossip) => Successors::Probing,
             false => Successors::Silent,
         };
         let Some(grace_period) = successors.select_lease_at_exit(remaining_vips > 0) else {
@@ -167,9 +180,9 @@ impl Vips {
 
 /// Returns whether another node would probe for an address that this node's agent has left behind, which
 /// ends a sole claim. Older releases do not.
-fn do_peers_probe_before_claiming(node: &LocalNode) -> bool {
-    let older = (node.peers.gossip()).first_peer_lacking_feature(ForwardingFeature::SharedServices);
-    node.options.detect_address_conflicts && older.is_none()
+fn do_peers_probe_before_claiming(options: &Options, gossip: &GossipState) -> bool {
+    let older = (gossip).first_peer_lacking_feature(ForwardingFeature::SharedServices);
+    options.detect_address_conflicts && older.is_none()
 }
 
 /// Keeps the cards listening for the solicitations of this node's IPv6 addresses, also without the agent.

@@ -52,9 +52,14 @@ use self::{
 use crate::{
     diagnosis::Diagnosis,
     forwarding::LocalNode,
+    host::links::HostInterfaces,
     options::Options,
+    peers::{Peers, members::GossipState},
     runtime::{outdated::Outdated, stop_signals::StopReason},
-    state::apply::{AppliedState, list_announceable_vips},
+    state::{
+        apply::{AppliedState, list_announceable_vips},
+        source::ConfigSourceState,
+    },
 };
 
 /// The addresses that this node announces or could announce.
@@ -217,17 +222,16 @@ impl Vips {
     /// Records the addresses on the `attached` interfaces, from which BGP's next hops are chosen.
     pub(crate) fn record_next_hops(
         &mut self,
-        node: &LocalNode,
+        options: &Options,
+        source: &ConfigSourceState,
+        links: &HostInterfaces,
         snapshot: &NetworkSnapshot,
         attached: &BTreeSet<u32>,
     ) {
-        let client_facing = node
-            .host
-            .links()
-            .list_client_facing_interfaces_uplinks_first(attached);
-        let name = &node.options.node_name;
+        let client_facing = links.list_client_facing_interfaces_uplinks_first(attached);
+        let name = &options.node_name;
         self.bgp
-            .update_host_addresses(snapshot, client_facing, name, node.source.find_node(name));
+            .update_host_addresses(snapshot, client_facing, name, source.find_node(name));
     }
 
     /// Waits for the next background event. Cancel safe.
@@ -264,14 +268,19 @@ impl Vips {
         let has_received_packets = node.host.silent_interfaces().has_received_packets();
         self.diagnosis.probes.begin_tick(Instant::now());
         let changes = [
-            self.self_test_next_batch_of_vips(node, datapath),
+            self.self_test_next_batch_of_vips(
+                node.host.links(),
+                &node.addresses,
+                &node.applied,
+                datapath,
+            ),
             self.lingering.remove_idle_vips(datapath),
             self.watch_clients(node, datapath),
             self.floating.record_tick(has_received_packets),
             self.announcer.has_address_conflicts(),
             self.are_first_routes_delayed,
             // BGP sessions change without an event, and a hold of resets must be renewed.
-            routes::has_routed_service_of_proxy(node),
+            routes::has_routed_service_of_proxy(&node.addresses),
         ];
         Outdated::ANNOUNCEMENTS.when(changes.contains(&true))
     }
@@ -290,12 +299,21 @@ impl Vips {
         if self.are_first_routes_delayed {
             routed_vips.clear();
         }
-        self.set_previous_owners_of_new_bgp_vips(node, &routed_vips, &mut actions.gained_addresses);
+        self.set_previous_owners_of_new_bgp_vips(
+            &node.peers,
+            &routed_vips,
+            &mut actions.gained_addresses,
+        );
         if node.addresses.desired().is_some() {
-            self.resolve_inherited_previous_owners(node);
+            self.resolve_inherited_previous_owners(&node.peers);
         }
-        self.protect_routed_connections_of_proxy(node, &mut actions);
-        self.send_unknown_connections_of_proxy_to_owners(node);
+        self.protect_routed_connections_of_proxy(
+            &node.options,
+            &node.peers,
+            &node.addresses,
+            &mut actions,
+        );
+        self.send_unknown_connections_of_proxy_to_owners(&node.addresses, &node.applied);
         Decision {
             actions,
             routed_vips,
@@ -303,12 +321,12 @@ impl Vips {
     }
 
     /// Finds the names of the previous owners that the previous agent has left in the maps.
-    fn resolve_inherited_previous_owners(&mut self, node: &LocalNode) {
-        let peers = node.peers.forwarding();
+    fn resolve_inherited_previous_owners(&mut self, peers: &Peers) {
+        let forwarding = peers.forwarding();
         for (vip, address) in std::mem::take(&mut self.inherited_previous_owners) {
-            let mut names = node.peers.gossip().known_peers.keys();
-            if let Some(name) =
-                names.find(|name| peers.peer_address_for_forwarding(name, vip) == Some(address))
+            let mut names = peers.gossip().known_peers.keys();
+            if let Some(name) = names
+                .find(|name| forwarding.peer_address_for_forwarding(name, vip) == Some(address))
             {
                 self.ownership.set_previous_owner(vip, name.clone());
             }
@@ -318,7 +336,7 @@ impl Vips {
     /// Returns the address of each VIP's previous owner, which gets the packets of unknown connections.
     pub(crate) fn list_previous_owner_addresses(
         &self,
-        node: &LocalNode,
+        peers: &Peers,
         is_served: impl Fn(IpAddr) -> bool,
     ) -> BTreeMap<IpAddr, IpAddr> {
         let mut addresses = self.inherited_previous_owners.clone();
@@ -326,10 +344,7 @@ impl Vips {
             self.ownership
                 .list_previous_owners()
                 .filter_map(|(vip, name)| {
-                    let address = node
-                        .peers
-                        .forwarding()
-                        .peer_address_for_forwarding(name, vip)?;
+                    let address = peers.forwarding().peer_address_for_forwarding(name, vip)?;
                     is_served(vip).then_some((vip, address))
                 }),
         );
@@ -371,9 +386,15 @@ impl Vips {
             node.host.links(),
         );
         if let Some(probe) = &actions.probe {
-            self.start_lan_probe(node, probe.clone());
+            self.start_lan_probe(
+                &node.source,
+                node.host.links(),
+                node.peers.gossip(),
+                probe.clone(),
+            );
         }
-        let relayed = routes::update_path_mtu_relays(node, datapath);
+        let relayed =
+            routes::update_path_mtu_relays(&node.options, &node.peers, &node.addresses, datapath);
         let relayed = relayed.context("large replies may hang behind a link with a small MTU");
         self.advertise_bgp_routes(node, &decision.routed_vips);
         [claimed, relayed]
@@ -400,7 +421,13 @@ impl Vips {
                 .candidacy_by_floating_address
                 .contains_key(ip)
         });
-        let sole_claims = self.select_sole_claims(node, datapath, &mut answerable);
+        let sole_claims = self.select_sole_claims(
+            &node.options,
+            node.peers.gossip(),
+            &node.applied,
+            datapath,
+            &mut answerable,
+        );
         let claimed = datapath
             .set_arp_ndp_addresses(&answerable)
             .context("claiming addresses");
@@ -417,25 +444,30 @@ impl Vips {
         claimed.and(marked.context("marking the addresses that no other node can take"))
     }
 
-    fn start_lan_probe(&mut self, node: &LocalNode, probe: ConflictProbe) {
-        let gossip = node.peers.gossip();
+    fn start_lan_probe(
+        &mut self,
+        source: &ConfigSourceState,
+        links: &HostInterfaces,
+        gossip: &GossipState,
+        probe: ConflictProbe,
+    ) {
         let nodes = ProbedNodes {
             name_by_address: match probe.also_probes_node_addresses {
-                true => gossip.other_nodes_by_address(&node.source),
+                true => gossip.other_nodes_by_address(source),
                 false => BTreeMap::new(),
             },
-            may_have_agents_still_starting: gossip.may_have_agents_still_starting(&node.source),
+            may_have_agents_still_starting: gossip.may_have_agents_still_starting(source),
         };
-        self.lan_prober.start_probe(probe, nodes, node.host.links());
+        self.lan_prober.start_probe(probe, nodes, links);
     }
 
     /// Extends the deadline until which the BPF program answers ARP and NDP. Called every second
     /// and whenever this node's VIPs change. With gossip, this only signals the gossip thread,
     /// which extends the deadline a little at a time.
-    pub(crate) fn renew_arp_responder_deadline(&self, node: &LocalNode) {
-        if let Some(membership) = &node.peers.gossip().membership {
-            membership.acknowledge_view(node.peers.gossip().membership_view.sequence);
-        } else if node.peers.gossip().is_standalone()
+    pub(crate) fn renew_arp_responder_deadline(&self, gossip: &GossipState) {
+        if let Some(membership) = &gossip.membership {
+            membership.acknowledge_view(gossip.membership_view.sequence);
+        } else if gossip.is_standalone()
             && let Err(error) = self
                 .arp_responder_deadline
                 .renew(STANDALONE_ARP_GRACE_PERIOD)

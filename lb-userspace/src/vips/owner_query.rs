@@ -9,7 +9,12 @@ use lb_group::election::{self, MemberElectionState, NoVipOwnerReason};
 use lb_linux::announce::AnnounceState;
 
 use super::Vips;
-use crate::forwarding::LocalNode;
+use crate::{
+    forwarding::LocalNode,
+    host::links::HostInterfaces,
+    peers::members::GossipState,
+    state::{apply::AppliedState, source::ConfigSourceState},
+};
 
 impl Vips {
     /// Runs the election for one VIP and explains the result, for `naru owner`. The candidates are
@@ -37,7 +42,11 @@ impl Vips {
         let desired = node.addresses.desired();
         let mut groups = desired.map(election::vip_groups).unwrap_or_default();
         let electable = self.list_electable(&node.applied, datapath);
-        self.add_groups_for_vips_left_by_previous_agent(node, &mut groups, electable.iter());
+        self.add_groups_for_vips_left_by_previous_agent(
+            &node.options,
+            &mut groups,
+            electable.iter(),
+        );
         let group = groups.remove(&ip);
         let context = self
             .ownership
@@ -73,7 +82,7 @@ impl Vips {
         if nodes.is_none() {
             owner.clear_owner_unless_announcing();
             if let Some((_, reason, _)) = self
-                .list_address_conflicts(node, datapath)
+                .list_address_conflicts(node.peers.gossip(), &node.applied, datapath)
                 .find(|(address, ..)| *address == ip)
             {
                 owner.set_not_announcing_reason(&node.options.node_name, reason.to_string());
@@ -89,25 +98,27 @@ impl Vips {
         let reason = self
             .eligibility
             .explain_fault(ip, &self.diagnosis)
-            .or_else(|| explain_if_vip_is_host_address(node, ip))
+            .or_else(|| explain_if_vip_is_host_address(&node.applied, ip))
             .unwrap_or_else(|| "all its backends are drained, unhealthy or gone".to_owned());
         owner.set_cannot_serve_vip_reason(&node.options.node_name, &reason);
         owner
     }
 
     /// Returns the owner of each floating address and this node's candidacy, for `naru status`.
-    pub(crate) fn list_floating_addresses(&self, node: &LocalNode) -> Vec<FloatingAddressStatus> {
-        let members = self
-            .ownership
-            .list_election_states(&node.peers.gossip().membership_view);
+    pub(crate) fn list_floating_addresses(
+        &self,
+        links: &HostInterfaces,
+        gossip: &GossipState,
+    ) -> Vec<FloatingAddressStatus> {
+        let members = self.ownership.list_election_states(&gossip.membership_view);
         let candidacies = self.eligibility.candidacy_by_floating_address.iter();
         let statuses = candidacies.map(|(&address, candidacy)| {
             let mut members = members.iter();
             let owner = members.find(|(_, member)| member.announced_vips.contains(&address));
             let placement = candidacy.addresses_or_ineligibility_reason.as_ref();
-            let links = placement.iter().copied().flatten();
-            let links = links.filter_map(|placed| node.host.links().by_index.get(&placed.ifindex));
-            let names: Vec<&str> = links.map(|link| link.name.as_str()).collect();
+            let placed = placement.iter().copied().flatten();
+            let used = placed.filter_map(|placed| links.by_index.get(&placed.ifindex));
+            let names: Vec<&str> = used.map(|link| link.name.as_str()).collect();
             FloatingAddressStatus {
                 address,
                 owner: owner.map(|(name, _)| name.clone()),
@@ -122,13 +133,15 @@ impl Vips {
 
     /// Returns the gossip members and message counters for `naru status`. `None` if gossip is not
     /// running, as on a standalone node.
-    pub(crate) fn gossip_status(&self, node: &LocalNode) -> Option<GossipStatus> {
-        let membership = node.peers.gossip().membership.as_ref()?;
-        let view = &node.peers.gossip().membership_view;
+    pub(crate) fn gossip_status(
+        &self,
+        source: &ConfigSourceState,
+        gossip: &GossipState,
+    ) -> Option<GossipStatus> {
+        let membership = gossip.membership.as_ref()?;
+        let view = &gossip.membership_view;
         let counters = membership.gossip_counters();
-        let statuses = self
-            .ownership
-            .list_election_states(&node.peers.gossip().membership_view);
+        let statuses = self.ownership.list_election_states(&gossip.membership_view);
         Some(GossipStatus {
             running: membership.is_running(),
             is_ready_for_elections: view.converged,
@@ -149,12 +162,8 @@ impl Vips {
                 .collect(),
             lost_members: view.failed_members.iter().cloned().collect(),
             unreachable_nodes: view.down_since_by_node.keys().cloned().collect(),
-            stopped_members: node.peers.gossip().list_stopped_peers().cloned().collect(),
-            unheard_nodes: node
-                .peers
-                .gossip()
-                .list_nodes_never_heard_from(&node.source)
-                .collect(),
+            stopped_members: gossip.list_stopped_peers().cloned().collect(),
+            unheard_nodes: gossip.list_nodes_never_heard_from(source).collect(),
             messages_received: counters.received_messages(),
             messages_sent: counters.sent_messages(),
             bytes_sent: counters.sent_bytes(),
@@ -189,9 +198,8 @@ impl Vips {
 }
 
 /// Returns why a VIP is not announced if the reason is that this host has it on an interface.
-fn explain_if_vip_is_host_address(node: &LocalNode, ip: IpAddr) -> Option<String> {
-    let is_own =
-        node.applied.has_role(ip, AddressRoles::HOST) && node.applied.vip_has_usable_backend(ip);
+fn explain_if_vip_is_host_address(applied: &AppliedState, ip: IpAddr) -> Option<String> {
+    let is_own = applied.has_role(ip, AddressRoles::HOST) && applied.vip_has_usable_backend(ip);
     is_own.then(|| {
         "this host has the address on its loopback or another interface, so Naru does not announce it; \
          remove it there to let it move between hosts"

@@ -12,7 +12,11 @@ use lb_group::{member::ForwardingFeature, ownership::Actions};
 
 use super::{Vips, advertisers::Advertisers};
 use crate::{
-    forwarding::LocalNode, peers::other_members::OtherMembers, runtime::stop_signals::StopReason,
+    addresses::ServiceAddresses,
+    forwarding::LocalNode,
+    options::Options,
+    peers::{Peers, members::GossipState, other_members::OtherMembers},
+    runtime::stop_signals::StopReason,
 };
 
 impl Vips {
@@ -21,11 +25,11 @@ impl Vips {
     /// will do, because routers spread a VIP's connections over all advertising nodes.
     pub(super) fn set_previous_owners_of_new_bgp_vips(
         &mut self,
-        node: &LocalNode,
+        peers: &Peers,
         bgp_vips: &BTreeSet<IpAddr>,
         gained: &mut BTreeSet<IpAddr>,
     ) {
-        let (gossip, forwarding) = (node.peers.gossip(), node.peers.forwarding());
+        let (gossip, forwarding) = (peers.gossip(), peers.forwarding());
         for ip in self.bgp.record_newly_advertised_vips(bgp_vips) {
             let established_peer = gossip
                 .peers_neither_starting_nor_leaving()
@@ -46,16 +50,18 @@ impl Vips {
     /// session is down, and their retransmissions succeed once the route is back.
     pub(super) fn protect_routed_connections_of_proxy(
         &mut self,
-        node: &LocalNode,
+        options: &Options,
+        peers: &Peers,
+        addresses: &ServiceAddresses,
         actions: &mut Actions,
     ) {
-        if !has_routed_service_of_proxy(node) {
+        if !has_routed_service_of_proxy(addresses) {
             return;
         }
-        let Some(advertisers) = collect_advertisers(node) else {
+        let Some(advertisers) = collect_advertisers(options, addresses) else {
             return;
         };
-        let (gossip, forwarding) = (node.peers.gossip(), node.peers.forwarding());
+        let (gossip, forwarding) = (peers.gossip(), peers.forwarding());
         let is_session_down = self
             .bgp
             .session_statuses()
@@ -65,7 +71,7 @@ impl Vips {
                 .list_findings_of_peers()
                 .any(|finding| finding.id == FindingId::BgpSessionDown.name());
         let next_nodes = advertisers.list_next_nodes_for_proxy(
-            &node.options.node_name,
+            &options.node_name,
             gossip.known_peers.keys(),
             |name, vip| {
                 !gossip.is_node_down(name)
@@ -92,7 +98,8 @@ impl Vips {
         let labels = node_object
             .map(|node| node.labels.clone())
             .unwrap_or_default();
-        let advertisers = (!vips.is_empty()).then(|| collect_advertisers(node));
+        let advertisers =
+            (!vips.is_empty()).then(|| collect_advertisers(&node.options, &node.addresses));
         let (shared, replaceable) = advertisers
             .flatten()
             .map(|advertisers| {
@@ -131,7 +138,8 @@ impl Vips {
         announceable: &BTreeSet<IpAddr>,
     ) -> BTreeSet<IpAddr> {
         let may_announce = node.options.announce_vips && !node.store.state().in_maintenance;
-        let advertisers = (may_announce && has_bgp_peers(node)).then(|| collect_advertisers(node));
+        let advertisers = (may_announce && has_bgp_peers(&node.addresses))
+            .then(|| collect_advertisers(&node.options, &node.addresses));
         let Some(advertisers) = advertisers.flatten() else {
             return BTreeSet::new();
         };
@@ -154,54 +162,61 @@ impl Vips {
 }
 
 /// Gathers the inputs of the decisions about routes. Returns `None` without a valid configuration.
-fn collect_advertisers(node: &LocalNode) -> Option<Advertisers<'_>> {
+fn collect_advertisers<'a>(
+    options: &Options,
+    addresses: &'a ServiceAddresses,
+) -> Option<Advertisers<'a>> {
     Some(Advertisers {
-        desired: node.addresses.desired()?,
-        groups: node.addresses.assigner().build_vip_groups(),
-        ignores_exclude_label: node.options.ignore_exclude_from_lb_label,
+        desired: addresses.desired()?,
+        groups: addresses.assigner().build_vip_groups(),
+        ignores_exclude_label: options.ignore_exclude_from_lb_label,
     })
 }
 
-fn has_bgp_peers(node: &LocalNode) -> bool {
-    let desired = node.addresses.desired();
+fn has_bgp_peers(addresses: &ServiceAddresses) -> bool {
+    let desired = addresses.desired();
     desired.is_some_and(|desired| !desired.bgp_peers.is_empty())
 }
 
 /// Returns whether BGP is in use, and a service asks for mode `announce`.
-pub(super) fn has_routed_service_of_proxy(node: &LocalNode) -> bool {
-    let assigner = node.addresses.assigner();
-    assigner.find_service_asking_for_proxy().is_some() && has_bgp_peers(node)
+pub(super) fn has_routed_service_of_proxy(addresses: &ServiceAddresses) -> bool {
+    let assigner = addresses.assigner();
+    assigner.find_service_asking_for_proxy().is_some() && has_bgp_peers(addresses)
 }
 
 /// Returns each VIP that depends on BGP but that the configuration lets no running node advertise, with
 /// its finding.
-pub(super) fn list_vips_that_no_node_advertises(node: &LocalNode) -> Vec<(IpAddr, Finding)> {
-    let Some(advertisers) = collect_advertisers(node) else {
+pub(super) fn list_vips_that_no_node_advertises(
+    options: &Options,
+    gossip: &GossipState,
+    addresses: &ServiceAddresses,
+) -> Vec<(IpAddr, Finding)> {
+    let Some(advertisers) = collect_advertisers(options, addresses) else {
         return Vec::new();
     };
-    let gossip = node.peers.gossip();
     let names = (advertisers.desired.nodes.keys())
         .chain(gossip.membership_view.members.keys())
-        .chain([&node.options.node_name]);
+        .chain([&options.node_name]);
     advertisers.report_vips_without_advertiser(names.filter(|name| !gossip.is_node_down(name)))
 }
 
 /// Writes into the BPF maps the nodes to which ICMP "packet too big" errors are relayed, for each
 /// VIP that has the traffic policy `Local` and is advertised by BGP.
 pub(super) fn update_path_mtu_relays(
-    node: &LocalNode,
+    options: &Options,
+    peers: &Peers,
+    addresses: &ServiceAddresses,
     datapath: &mut Datapath,
 ) -> Result<(), DatapathError> {
-    let peers = &node.peers;
     let find_address = |peer: &str, vip| {
         let is_reachable =
             !peers.gossip().is_node_down(peer) && !peers.dsr_paths().failing_peers().contains(peer);
         let address = peers.forwarding().peer_address_for_forwarding(peer, vip);
         address.filter(|_| is_reachable)
     };
-    let advertisers = has_bgp_peers(node).then(|| collect_advertisers(node));
+    let advertisers = has_bgp_peers(addresses).then(|| collect_advertisers(options, addresses));
     let relays = advertisers.flatten().map(|advertisers| {
-        advertisers.select_packet_too_big_relays(&node.options.node_name, find_address)
+        advertisers.select_packet_too_big_relays(&options.node_name, find_address)
     });
     datapath.set_packet_too_big_relay_targets(&relays.unwrap_or_default())
 }

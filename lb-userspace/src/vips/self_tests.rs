@@ -6,9 +6,13 @@ use lb_datapath::Datapath;
 
 use super::Vips;
 use crate::{
+    addresses::ServiceAddresses,
     diagnosis::{FitnessInputs, attempts::Surroundings, dry_run::TestPacketRunner},
     forwarding::LocalNode,
-    peers::other_members::OtherMembers,
+    host::links::HostInterfaces,
+    options::Options,
+    peers::{members::GossipState, other_members::OtherMembers},
+    state::apply::AppliedState,
 };
 
 impl Vips {
@@ -19,7 +23,9 @@ impl Vips {
             &mut self.diagnosis,
         );
         let judged = diagnosis.attempts.judge_samples(&mut Surroundings {
-            node,
+            options: &node.options,
+            links: node.host.links(),
+            applied: &node.applied,
             datapath,
             host_rules: &mut diagnosis.host_rules,
             probes: &mut diagnosis.probes,
@@ -39,26 +45,32 @@ impl Vips {
         if let Err(error) = judged {
             tracing::warn!("watching whether clients are served: {error}");
         }
-        self.update_fitness(node, electable)
+        self.update_fitness(&node.options, node.peers.gossip(), &node.applied, electable)
     }
 
     /// Judges this node's fitness for `vips`, and sends the probes that are due. Returns whether a verdict has
     /// changed.
-    pub(super) fn update_fitness(&mut self, node: &LocalNode, mut vips: BTreeSet<IpAddr>) -> bool {
+    pub(super) fn update_fitness(
+        &mut self,
+        options: &Options,
+        gossip: &GossipState,
+        applied: &AppliedState,
+        mut vips: BTreeSet<IpAddr>,
+    ) -> bool {
         // The services on a floating address do not affect its election.
         for ip in self.floating.configured_ips() {
             vips.remove(&ip);
         }
-        let (gossip, compiled) = (node.peers.gossip(), node.applied.last_compile_inputs());
+        let compiled = applied.last_compile_inputs();
         let has_changed = self.diagnosis.update_fitness(&FitnessInputs {
             vips: &vips,
             owned: self.ownership.announced_addresses(),
             members: OtherMembers::from_gossip(gossip),
             is_gossip_converged: gossip.is_converged(),
-            applied: &node.applied.desired,
+            applied: &applied.desired,
             facts_for_probes: compiled
                 .map(|(_, facts)| facts)
-                .filter(|_| node.options.probe_backends),
+                .filter(|_| options.probe_backends),
             now: Instant::now(),
         });
         self.diagnosis.probes.send_queued_probes();
@@ -69,15 +81,12 @@ impl Vips {
     /// Returns whether any VIP changed between working and failing.
     pub(super) fn self_test_next_batch_of_vips(
         &mut self,
-        node: &LocalNode,
+        links: &HostInterfaces,
+        addresses: &ServiceAddresses,
+        applied: &AppliedState,
         datapath: &mut Datapath,
     ) -> bool {
-        let mut runner = TestPacketRunner::new(
-            node.addresses.desired(),
-            datapath,
-            node.host.links(),
-            &node.applied,
-        );
+        let mut runner = TestPacketRunner::new(addresses.desired(), datapath, links, applied);
         self.diagnosis
             .dry_runs
             .recheck_next_batch_of_vips(&mut runner)

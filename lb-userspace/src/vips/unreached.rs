@@ -7,7 +7,10 @@ use ipnet::IpNet;
 use lb_common::AddressRoles;
 use lb_findings::{Finding, FindingId};
 
-use crate::{diagnosis::attempts::ConnectionAttemptMonitor, forwarding::LocalNode, vips::Vips};
+use crate::{
+    addresses::ServiceAddresses, diagnosis::attempts::ConnectionAttemptMonitor,
+    host::links::HostInterfaces, options::Options, state::apply::AppliedState, vips::Vips,
+};
 
 /// Seconds for which a BGP session must be up before the lack of clients is worth a hint.
 const ROUTE_HINT_DELAY_SECS: u64 = 10;
@@ -15,13 +18,15 @@ const ROUTE_HINT_DELAY_SECS: u64 = 10;
 /// Returns a finding for each address that this node announces only by ARP or NDP, although no host of
 /// its subnets would ask for it.
 pub(crate) fn report_addresses_outside_subnets(
-    node: &LocalNode,
+    options: &Options,
+    links: &HostInterfaces,
+    applied: &AppliedState,
     vips: &Vips,
     attempts: &ConnectionAttemptMonitor,
 ) -> Vec<Finding> {
-    let (links, bgp) = (node.host.links(), vips.bgp());
+    let bgp = vips.bgp();
     let is_routed = |ip| {
-        let mut advertisements = node.applied.desired.bgp_advertisements_for(ip);
+        let mut advertisements = applied.desired.bgp_advertisements_for(ip);
         advertisements.next().is_some()
     };
     let announced = vips.ownership().announced_addresses().iter();
@@ -29,7 +34,7 @@ pub(crate) fn report_addresses_outside_subnets(
         !bgp.is_on_link(ip)
             && !is_routed(ip)
             && !attempts.has_seen_client_of(ip)
-            && !node.options.snat.dedicated_addresses.contains(&ip)
+            && !options.snat.dedicated_addresses.contains(&ip)
     });
     let findings = unreached.map(|(ip, interfaces)| {
         let subnets = interfaces
@@ -56,11 +61,12 @@ fn report_address_outside(ip: IpAddr, mut subnets: impl Iterator<Item = IpNet>) 
 /// Returns a finding for each external IP for which the hosts of a LAN would ask in vain. Kubernetes leaves it to
 /// the user to bring such an address to a node, which another program may do.
 pub(crate) fn report_unannounced_external_ips(
-    node: &LocalNode,
+    addresses: &ServiceAddresses,
+    applied: &AppliedState,
     vips: &Vips,
     attempts: &ConnectionAttemptMonitor,
 ) -> Vec<Finding> {
-    let desired = &node.applied.desired;
+    let desired = &applied.desired;
     let external = desired.services.iter().flat_map(|(name, service)| {
         service
             .external_ip_frontends
@@ -70,14 +76,14 @@ pub(crate) fn report_unannounced_external_ips(
     let mut unreached = BTreeMap::from_iter(external.filter(|&(ip, _)| {
         vips.bgp().is_on_link(ip)
             && !attempts.has_seen_client_of(ip)
-            && !node.applied.has_role(ip, AddressRoles::HOST)
+            && !applied.has_role(ip, AddressRoles::HOST)
     }));
     if !unreached.is_empty() {
-        let announced = node.addresses.assigner().build_vip_groups();
+        let announced = addresses.assigner().build_vip_groups();
         for ip in desired
             .nodes
             .values()
-            .flat_map(|node| &node.addresses)
+            .flat_map(|object| &object.addresses)
             .chain(announced.keys())
         {
             unreached.remove(ip);

@@ -176,7 +176,7 @@ impl AgentState {
         if is_on
             && let Some(ip) = self
                 .vips
-                .find_address_no_other_node_can_take_over(&self.node)
+                .find_address_no_other_node_can_take_over(self.node.peers.gossip())
         {
             bail!(
                 "no other node can take {ip} over, so nothing has changed; `naru owner {ip}` shows why"

@@ -63,11 +63,15 @@ impl AgentState {
             service_count: self.node.applied.bpf_map_contents.service_count(),
             backend_count: self.node.applied.bpf_map_contents.backends.len(),
             flow_table: self.monitor.flow_table_status(),
-            gossip: self.vips.gossip_status(&self.node),
+            gossip: self
+                .vips
+                .gossip_status(&self.node.source, self.node.peers.gossip()),
             announced_vips: self.vips.list_announced_vips(&self.datapath)?,
             address_moves: self.events.list_ownership_change_counts(),
             in_maintenance: self.node.store.state().in_maintenance,
-            floating_addresses: self.vips.list_floating_addresses(&self.node),
+            floating_addresses: self
+                .vips
+                .list_floating_addresses(self.node.host.links(), self.node.peers.gossip()),
             bgp_sessions: self.vips.bgp().session_statuses(),
             advertised_routes: self.vips.bgp().advertised_vips.clone(),
             drained_backends: self
@@ -87,7 +91,7 @@ impl AgentState {
                     bytes: count.bytes,
                 })
                 .collect(),
-            findings: self.monitor.list_group_findings(&self.node),
+            findings: self.monitor.list_group_findings(self.node.peers.gossip()),
         })
     }
 

@@ -25,13 +25,15 @@ use super::{
     host_rules::{ClientPath, FaultKind, HostFault, HostRules, ServiceBackend, list_entrances},
     probes::{Occasion, Probe, ProbeOutcome, ProbeQueue, ProbeResult, resolve_server},
 };
-use crate::forwarding::LocalNode;
+use crate::{host::links::HostInterfaces, options::Options, state::apply::AppliedState};
 
 type AttemptsByBackend = BTreeMap<ServiceBackend, Vec<ConnectionAttempt>>;
 
 /// The sources from which the monitor learns what the samples do not show.
 pub(crate) struct Surroundings<'a> {
-    pub(crate) node: &'a LocalNode,
+    pub(crate) options: &'a Options,
+    pub(crate) links: &'a HostInterfaces,
+    pub(crate) applied: &'a AppliedState,
     pub(crate) datapath: &'a Datapath,
     pub(crate) host_rules: &'a mut HostRules,
     pub(crate) probes: &'a mut ProbeQueue,
@@ -75,7 +77,7 @@ impl ConnectionAttemptMonitor {
         &mut self,
         around: &mut Surroundings<'_>,
     ) -> Result<(), DatapathError> {
-        let (applied, now) = (&around.node.applied, Instant::now());
+        let (applied, now) = (around.applied, Instant::now());
         let (image, services) = (&applied.bpf_map_contents, &applied.desired.services);
         let mut by_backend = self.merge_with_remembered(
             around.datapath.stats().read_sampled_connection_attempts()?,
@@ -119,7 +121,12 @@ impl ConnectionAttemptMonitor {
             let path = self.judge_backend(&of_backend, judge, around)?;
             failed_clients.extend(path.map(|path| (of_backend.key, path)));
         }
-        around.host_rules.start_checks(around.node, failed_clients);
+        around.host_rules.start_checks(
+            around.options,
+            around.links,
+            around.applied,
+            failed_clients,
+        );
         self.visited_vips
             .retain(|vip| image.addresses.contains_key(&Addr::from(*vip)));
         self.locally_served.retain(|(vip, name), _| {
@@ -155,7 +162,7 @@ impl ConnectionAttemptMonitor {
                 .backend_stats(backend.id.index())?
                 .packets_to_clients
                 != 0;
-        let path = self.build_path_of_failed_client(of_backend, judge, expects_reply, around.node);
+        let path = self.build_path_of_failed_client(of_backend, judge, expects_reply, around.links);
         let fault = around
             .host_rules
             .find_fault_of_failed_client(of_backend.key)
@@ -180,7 +187,7 @@ impl ConnectionAttemptMonitor {
             return Ok(path);
         };
         let attempt = &failure.last_failed_attempt;
-        let proxy = around.node.options.kube_proxy_detector.as_ref();
+        let proxy = around.options.kube_proxy_detector.as_ref();
         let is_beside_kube_proxy = !of_backend.service.is_gateway_listener
             && proxy.is_some_and(|proxy| !proxy.status.borrow().is_served_by_naru());
         let mut findings = Vec::from_iter(
@@ -225,7 +232,7 @@ impl ConnectionAttemptMonitor {
         of_backend: &BackendAttempts<'_>,
         judge: Judge<'_>,
         expects_reply: bool,
-        node: &LocalNode,
+        links: &HostInterfaces,
     ) -> Option<ClientPath> {
         let passes_stack = of_backend.backend.mode() == ForwardingMode::Local;
         let attempts = of_backend
@@ -244,7 +251,7 @@ impl ConnectionAttemptMonitor {
                 last_port: None,
             },
             backend: resolve_server(of_backend.backend_address(), port),
-            entrances: list_entrances(node.host.links(), client, vip),
+            entrances: list_entrances(links, client, vip),
             source_ranges: of_backend.service.source_ranges.clone(),
             kind: match kind {
                 FailureKind::Refused | FailureKind::NoReply => PacketKind::First,
@@ -262,7 +269,7 @@ impl ConnectionAttemptMonitor {
         judge: Judge<'_>,
         around: &Surroundings<'_>,
     ) {
-        let addresses = &around.node.applied.bpf_map_contents.addresses;
+        let addresses = &around.applied.bpf_map_contents.addresses;
         // In mode `dsr`, every owner sends clients to this node's backends.
         let is_fed_by_dsr = of_backend.service.remote_forwarding_mode == ForwardingMode::Dsr
             && of_backend.backend.mode() == ForwardingMode::Local;

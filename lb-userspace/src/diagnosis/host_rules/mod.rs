@@ -26,7 +26,7 @@ use self::{
     job::{CheckJob, RuleCheck},
     paths::Host,
 };
-use crate::forwarding::LocalNode;
+use crate::{host::links::HostInterfaces, options::Options, state::apply::AppliedState};
 
 const FRONTEND_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const REMEDY_IN_CLUSTER: &str = "leave the packets to kube-proxy, with the annotation naru.dev/mode: announce or \
@@ -86,7 +86,9 @@ impl HostRules {
 
     pub(crate) fn start_checks(
         &mut self,
-        node: &LocalNode,
+        options: &Options,
+        links: &HostInterfaces,
+        applied: &AppliedState,
         failed_clients: BTreeMap<ServiceBackend, ClientPath>,
     ) {
         self.faults_of_failed_clients
@@ -99,12 +101,13 @@ impl HostRules {
         match failed_clients.is_empty() {
             true => self.client_job.invalidate_output(),
             false => self.client_job.start_if_due(Duration::ZERO, || {
-                ClientCheck(Host::describe_node(node), failed_clients)
+                ClientCheck(Host::describe_node(options, links), failed_clients)
             }),
         }
-        let interval = FRONTEND_CHECK_INTERVAL.max(node.scale_interval_to_services());
-        self.frontend_job
-            .start_if_due(interval, || FrontendCheck::collect_inputs(node));
+        let interval = FRONTEND_CHECK_INTERVAL.max(applied.scale_interval_to_services());
+        self.frontend_job.start_if_due(interval, || {
+            FrontendCheck::collect_inputs(options, links, applied)
+        });
     }
 
     pub(crate) const fn has_checked_frontends(&self) -> bool {
@@ -190,30 +193,29 @@ impl RuleCheck for FrontendCheck {
 }
 
 impl FrontendCheck {
-    fn collect_inputs(node: &LocalNode) -> Self {
-        let of_sockets = node.applied.bpf_map_contents.socket_lb_frontends.keys();
+    fn collect_inputs(options: &Options, links: &HostInterfaces, applied: &AppliedState) -> Self {
+        let of_sockets = applied.bpf_map_contents.socket_lb_frontends.keys();
         let udp = of_sockets.filter(|frontend| frontend.protocol == Protocol::Udp as u8);
         let aliases = udp.map(|frontend| {
             let alias = frontend_alias_prefix(frontend.addr.family());
             SocketAddr::new(alias.to_ip(), frontend.port.get())
         });
-        let links = node.host.links();
         let entrances = links.list_interfaces_with_programs().into_iter();
-        let inputs = node.applied.last_compile_inputs().into_iter();
+        let inputs = applied.last_compile_inputs().into_iter();
         let frontends = inputs
             .flat_map(|(desired, facts)| bypassed::list_forwarded_frontends(desired, facts))
             .map(|forwarded| {
-                let path = build_path_of_ordinary_client(&forwarded, node);
+                let path = build_path_of_ordinary_client(&forwarded, links, applied);
                 (forwarded, path)
             });
         Self {
-            host: Host::describe_node(node),
+            host: Host::describe_node(options, links),
             entrances: entrances
                 .map(|index| (index, links.is_client_facing(index)))
                 .collect(),
             frontends: frontends.collect(),
             aliases: aliases.collect(),
-            is_in_cluster: matches!(node.options.config_source, ConfigSource::Cluster(_)),
+            is_in_cluster: matches!(options.config_source, ConfigSource::Cluster(_)),
         }
     }
 }
@@ -222,14 +224,11 @@ impl FrontendCheck {
 /// ban or an allow list moves no VIP.
 fn build_path_of_ordinary_client(
     forwarded: &ForwardedFrontend,
-    node: &LocalNode,
+    links: &HostInterfaces,
+    applied: &AppliedState,
 ) -> Option<ClientPath> {
-    let (backend, frontend, links) = (
-        forwarded.local_backend?,
-        forwarded.frontend,
-        node.host.links(),
-    );
-    let (vip, (_, facts)) = (frontend.addr.ip(), node.applied.last_compile_inputs()?);
+    let (backend, frontend) = (forwarded.local_backend?, forwarded.frontend);
+    let (vip, (_, facts)) = (frontend.addr.ip(), applied.last_compile_inputs()?);
     let subnets = links
         .interfaces_allowed_to_announce_vip(vip)
         .flat_map(|(_, index)| links.list_subnets_of(index));

@@ -14,7 +14,10 @@ use lb_linux::net::{
 };
 use lb_model::Frontend;
 
-use crate::{forwarding::LocalNode, options::interfaces::InterfaceSelector};
+use crate::{
+    host::links::HostInterfaces,
+    options::{Options, interfaces::InterfaceSelector},
+};
 
 /// The facts about this host that a check needs.
 #[derive(PartialEq)]
@@ -28,8 +31,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn describe_node(node: &LocalNode) -> Self {
-        let links = node.host.links();
+    pub(super) fn describe_node(options: &Options, links: &HostInterfaces) -> Self {
         let attached = links.list_interfaces_with_programs();
         let upper = links
             .by_index
@@ -45,8 +47,8 @@ impl Host {
         Self {
             names_by_index: names.collect(),
             served_interfaces: &upper.collect() | &attached,
-            selectors: node.options.interfaces.clone(),
-            is_plain: node.options.config_source.is_plain(),
+            selectors: options.interfaces.clone(),
+            is_plain: options.config_source.is_plain(),
         }
     }
 
