@@ -5,7 +5,7 @@
 //! Kubernetes YAML that [`Manifests`] writes. A [`Client`] sends requests from another machine on
 //! the LAN.
 //!
-//! See `tests/tests/lan/balancing.rs` for an example.
+//! See `tests/tests/lan/forwarding/balancing.rs` for an example.
 //!
 //! # Guarantees
 //! - A lab changes only its own namespaces, never a device, address or sysctl of the host.

@@ -50,7 +50,9 @@ fn is_held_back(node: &mut TestNode, hook: Hook, packet: &Packet) -> bool {
             .unwrap()
     };
     let before = drops(node);
-    let output = (node.datapath).test_run(hook, &packet.to_bytes(), node.ingress_ifindex);
+    let output = (node.datapath)
+        .links
+        .test_run(hook, &packet.to_bytes(), node.ingress_ifindex);
     let action = HookAction::from_return_code(hook, output.unwrap().return_code);
     let is_counted = drops(node) == before + 1;
     assert_eq!(action == HookAction::Drop, is_counted);

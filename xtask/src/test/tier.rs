@@ -148,7 +148,7 @@ impl TestTier {
             Self::Upgrade => &["upgrade"],
             Self::Kernel => &["packet", "kernel"],
             Self::Vm => &["vm"],
-            Self::Vagrant => &["testbed"],
+            Self::Vagrant => &["vagrant"],
             Self::Lint | Self::Unit | Self::Lan | Self::Fuzz | Self::Fresh => &[],
         }
     }

@@ -2,10 +2,14 @@
 
 use super::ROUTED_VIP;
 use crate::{
-    discovery::add_default_route,
-    finding_queries::{find_finding, wait_for_finding, wait_for_own_finding, wait_until_cleared},
-    group::{GroupBuilder, write_config},
-    scene::{NODE, assert_contains_all, cli_json, string_field},
+    host::discovery::add_default_route,
+    support::{
+        finding_queries::{
+            find_finding, wait_for_finding, wait_for_own_finding, wait_until_cleared,
+        },
+        group::{GroupBuilder, write_config},
+        scene::{NODE, assert_contains_all, cli_json, string_field},
+    },
 };
 
 const PLAIN_SERVER: &str = "'192.168.56.102:8080'";

@@ -11,7 +11,7 @@ use naru_lab::ServiceSpec;
 use serde_json::{Value, json};
 
 use super::is_served;
-use crate::{
+use crate::support::{
     finding_queries::{wait_for_finding, wait_for_own_finding, wait_until_cleared},
     scene::{self, Scene, VIP, assert_contains_all, string_field, wait_until},
 };

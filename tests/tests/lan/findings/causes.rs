@@ -8,7 +8,7 @@ use std::{
 use naru_lab::{Agent, ServiceSpec, retry_until_ok};
 
 use super::{build_pool, is_served, replace_pool, run_check, start_with_pool};
-use crate::{
+use crate::support::{
     finding_queries::wait_for_finding,
     scene::{NODE, Scene, VIP, WAIT_TIMEOUT, assert_contains_all, wait_until},
 };

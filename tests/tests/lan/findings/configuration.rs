@@ -6,10 +6,14 @@ use naru_lab::ServiceSpec;
 
 use super::{build_pool, replace_pool};
 use crate::{
-    discovery::add_second_nic,
-    finding_queries::{extract_remedy, wait_for_finding, wait_for_own_finding, wait_until_cleared},
-    group::{GroupBuilder, write_config},
-    scene::{NODE, Scene, VIP, assert_contains_all, string_field, wait_until},
+    host::discovery::add_second_nic,
+    support::{
+        finding_queries::{
+            extract_remedy, wait_for_finding, wait_for_own_finding, wait_until_cleared,
+        },
+        group::{GroupBuilder, write_config},
+        scene::{NODE, Scene, VIP, assert_contains_all, string_field, wait_until},
+    },
 };
 
 #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use nix::{libc::O_NONBLOCK, sys::stat::Mode, unistd::mkfifo};
 
-use crate::{
+use crate::support::{
     finding_queries::{extract_quoted_remedy, wait_for_own_finding, wait_until_cleared},
     scene::{self, CLIENT_ADDRESS, NODE, wait_until},
 };

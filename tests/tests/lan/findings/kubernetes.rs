@@ -11,7 +11,7 @@ use std::{
 use naru_lab::{AgentOptions, BackgroundTask, Lab, NetNs};
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     finding_queries::{
         extract_quoted_remedy, find_finding, wait_for_own_finding, wait_until_cleared,
     },

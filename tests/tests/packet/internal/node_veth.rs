@@ -100,7 +100,9 @@ fn check_diversion() {
         let packet_to = |frontend| transport.packet(addrs.node_socket, frontend, SYN);
         for packet in [addrs.cluster_ip, addrs.alias].map(packet_to) {
             let output =
-                (node.datapath).test_run(TcEgress, &packet.to_bytes(), node.ingress_ifindex);
+                (node.datapath)
+                    .links
+                    .test_run(TcEgress, &packet.to_bytes(), node.ingress_ifindex);
             let output = output.unwrap();
             let action = HookAction::from_return_code(TcEgress, output.return_code);
             assert_eq!(action, HookAction::Redirect);
@@ -159,7 +161,10 @@ fn check_access_to_aliases() {
         node.assert_dropped(routed_from(Some("uplink")), &packet, SourceDenied);
         node.assert_passes_veth(routed_from(Some("side")), &packet);
         node.assert_passes_veth(routed_from(None), &packet);
-        let output = (node.datapath).test_run(TcIngress, &packet.to_bytes(), node.ingress_ifindex);
+        let output =
+            (node.datapath)
+                .links
+                .test_run(TcIngress, &packet.to_bytes(), node.ingress_ifindex);
         let action = HookAction::from_return_code(TcIngress, output.unwrap().return_code);
         assert_eq!(action, HookAction::Drop);
     }

@@ -51,6 +51,7 @@ impl TestNode {
         let counters = VerdictSnapshot::take(self.datapath.pins());
         self.hide_ticks_from_retries();
         let output = (self.datapath)
+            .links
             .test_run_on_veth(hook.program, &frame, ifindex_of(hook.veth), ingress)
             .unwrap();
         let counted = Vec::from_iter(verdict.map(|verdict| (TcIngress, verdict)));

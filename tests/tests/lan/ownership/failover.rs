@@ -1,0 +1,419 @@
+//! Election of a VIP's owner, and what clients observe when that node fails. The tests demand
+//! that clients are served again; `cargo xtask bench failover` measures how soon.
+
+use std::{collections::BTreeSet, net::Ipv4Addr, thread::sleep, time::Duration};
+
+use naru_lab::{
+    Algorithm, Cluster, ConnectionFate, CpuBurners, Endpoint, Fault, ServiceSpec, TrialPlan,
+    TrialRecording, UPLINK, tutorial_services,
+};
+
+use crate::support::{
+    group::{GroupBuilder, other_nodes, wait_for_stable_owner},
+    scene::{URL, cli_json, json_rows, wait_until, wait_with_timeout},
+};
+
+/// Asserts that a trial ended in a second without losses, and returns the start of that second.
+#[track_caller]
+fn expect_recovery(observation: &TrialRecording) -> Duration {
+    assert!(observation.recovered, "{:?}", observation.compute_metrics());
+    observation.udp_probes.0.last().unwrap().sent_at - Duration::from_secs(1)
+}
+
+/// Starts three nodes in DSR mode with Maglev, so that every node selects the same backend for a
+/// flow.
+fn start_dsr_cluster() -> Cluster {
+    let services = tutorial_services();
+    let services = services.map(|service| {
+        service
+            .with_algorithm(Algorithm::Maglev)
+            .with_annotation("naru.dev/mode", "dsr")
+    });
+    GroupBuilder::tutorial()
+        .with_client("far")
+        .with_services(services)
+        .start()
+}
+
+/// Returns the nodes whose pods responded to requests sent at or after `since`.
+fn responding_nodes(
+    cluster: &Cluster,
+    observation: &TrialRecording,
+    since: Duration,
+) -> BTreeSet<String> {
+    let requests = observation
+        .udp_probes
+        .0
+        .iter()
+        .filter(|request| request.sent_at >= since);
+    let pods = requests.filter_map(|request| Some(&request.reply.as_ref()?.1));
+    let node = |pod: &String| cluster.lab().pod(pod).spec().node.clone();
+    pods.map(node).collect()
+}
+
+/// Injects `fault` on the owner and then reverts it. Returns what clients observed in each of the
+/// two phases.
+fn observe_fault_and_recovery(
+    cluster: &Cluster,
+    plan: &TrialPlan,
+    fault: Fault,
+    owner: &str,
+) -> [TrialRecording; 2] {
+    let during_fault = plan
+        .run_trial(cluster, |cluster| fault.inject(cluster, owner))
+        .unwrap();
+    let during_recovery = plan
+        .run_trial(cluster, |cluster| fault.revert(cluster, owner))
+        .unwrap();
+    [during_fault, during_recovery]
+}
+
+#[test]
+fn another_node_takes_over_the_vip_when_its_owner_loses_power() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan::new(&cluster).with_connections(40);
+    let [off, on] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeOff, &owner);
+    let outcome = off.compute_metrics();
+    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
+    let since = expect_recovery(&off);
+    // The pods of the failed node stop receiving new flows as well.
+    assert!(!responding_nodes(&cluster, &off, since).contains(&owner));
+    // Connections to pods on other nodes survive if they still hash to the same pod.
+    assert!(
+        outcome.connections_by_fate[&ConnectionFate::Alive] > 0,
+        "{outcome:?}"
+    );
+    assert!(
+        outcome.connections_by_fate[&ConnectionFate::PodGone] > 0,
+        "{outcome:?}"
+    );
+    let unexplained = outcome
+        .connections_by_fate
+        .get(&ConnectionFate::Unexplained);
+    assert_eq!(unexplained, None, "{outcome:?}");
+    assert_nothing_lost(&on, 40);
+}
+
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn a_graceful_agent_stop_loses_no_request_or_connection_in_dsr_mode() {
+    assert_owner_restart_loses_nothing(&start_dsr_cluster());
+}
+
+/// With NAT and round robin, only the node that accepted a connection knows its backend.
+#[test]
+fn a_graceful_agent_stop_loses_no_request_or_connection_in_nat_mode() {
+    assert_owner_restart_loses_nothing(&GroupBuilder::tutorial().start());
+}
+
+fn assert_owner_restart_loses_nothing(cluster: &Cluster) {
+    let plan = TrialPlan::new(cluster).with_connections(20);
+    for observation in observe_fault_and_recovery(
+        cluster,
+        &plan,
+        Fault::AgentStopped,
+        &wait_for_stable_owner(cluster),
+    ) {
+        assert_nothing_lost(&observation, 20);
+    }
+}
+
+/// Covers a link that goes down and comes back, and nodes that join and leave gracefully.
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn no_request_is_lost_when_a_link_comes_back_or_a_node_joins_or_leaves_gracefully() {
+    let cluster = start_dsr_cluster();
+    let plan = TrialPlan::new(&cluster).with_connections(20);
+    let cut = observe_fault_and_recovery(
+        &cluster,
+        &plan,
+        Fault::CableUnplugged,
+        &wait_for_stable_owner(&cluster),
+    );
+    let outcome = cut[0].compute_metrics();
+    expect_recovery(&cut[0]);
+    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
+    assert_eq!(
+        outcome
+            .connections_by_fate
+            .get(&ConnectionFate::Unexplained),
+        None
+    );
+    assert_eq!(cut[1].compute_metrics().multiple_owners_ms, 0);
+    assert_nothing_lost(&cut[1], 20);
+    let first = wait_for_stable_owner(&cluster);
+    cluster.remove_node(&first).unwrap();
+    assert_ne!(wait_for_stable_owner(&cluster), first);
+    let [added, removed] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeAdded, &first);
+    assert_nothing_lost(&added, 20);
+    assert!(
+        added
+            .arp_probes
+            .responders_since(added.fault_started_at)
+            .contains(&*first)
+    );
+    let outcome = removed.compute_metrics();
+    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
+    let kinds: Vec<_> = outcome.connections_by_fate.keys().copied().collect();
+    assert_eq!(
+        kinds,
+        [ConnectionFate::Alive, ConnectionFate::PodGone],
+        "{outcome:?}"
+    );
+}
+
+/// With `--no-preempt`, a node that has recovered takes a VIP only if no other node can.
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn with_preemption_disabled_a_vip_does_not_move_back_to_a_recovered_node() {
+    let cluster = GroupBuilder::tutorial()
+        .with_agent_args(["--no-preempt", "--hold-down", "20"])
+        .start();
+    let first = wait_for_stable_owner(&cluster);
+    let is_in_state = |node: &str, state: &str| {
+        let status = cli_json(cluster.agent(node).unwrap(), "status");
+        status["gossip"]["members"][node]["state"] == state
+    };
+    // Newly started agents are held down too, so wait for that period to end.
+    let minute = Duration::from_secs(60);
+    wait_with_timeout(minute, "no node is held down", || {
+        cluster
+            .agents()
+            .all(|agent| is_in_state(agent.node_name(), "ready"))
+    });
+    assert_eq!(wait_for_stable_owner(&cluster), first);
+    let plan = TrialPlan::new(&cluster);
+    let [off, on] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeOff, &first);
+    assert_eq!(off.compute_metrics().owner_changes, 1);
+    let second = wait_for_stable_owner(&cluster);
+    assert_eq!(
+        (
+            on.compute_metrics().owner_changes,
+            on.compute_metrics().lost_probes
+        ),
+        (0, 0)
+    );
+    assert!(is_in_state(&first, "held down"));
+    cluster.power_off(&second).unwrap();
+    let third = wait_for_stable_owner(&cluster);
+    assert!(is_in_state(&first, "held down"));
+    assert_ne!(third, first, "the node that never failed must be preferred");
+    // A held-down node still takes the VIP if it is the only node left.
+    cluster.power_off(&third).unwrap();
+    assert_eq!(wait_for_stable_owner(&cluster), first);
+}
+
+/// The agent left gracefully, so gossip reports no failure. The other nodes notice the power-off
+/// because the node stops answering ARP.
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn a_node_powered_off_after_its_agent_stopped_gets_no_new_flows() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let other = &other_nodes(&cluster, &owner)[0];
+    cluster.agent(other).unwrap().stop().unwrap();
+    // The node's datapath keeps forwarding without its agent.
+    let plan = TrialPlan::new(&cluster);
+    let idle = || plan.run_trial(&cluster, |_| Ok(())).unwrap();
+    let gets_requests = |observation: &TrialRecording| {
+        responding_nodes(&cluster, observation, Duration::ZERO).contains(other)
+    };
+    let observation = idle();
+    assert_nothing_lost(&observation, 0);
+    assert!(gets_requests(&observation));
+    cluster.power_off(other).unwrap();
+    let agent = cluster.agent(&owner).unwrap();
+    wait_until("the node's backends are marked as lost", || {
+        let backends = cli_json(agent, "backends");
+        let mut node_backends = json_rows(&backends)
+            .iter()
+            .filter(|row| row["node"] == **other);
+        node_backends.all(|row| row["condition"] == "lost")
+    });
+    assert_nothing_lost(&idle(), 0);
+    cluster.power_on(other).unwrap();
+    // UDP flows without an entry keep their slots' previous backends for the drain window.
+    wait_until("the node's pods get new connections again", || {
+        let response = cluster.lab().client().get(URL).unwrap();
+        cluster.lab().pod(&response.pod).spec().node == *other
+    });
+}
+
+/// Asserts that every request was answered and that all `held_connections` long-lived connections
+/// survived.
+#[track_caller]
+fn assert_nothing_lost(observation: &TrialRecording, held_connections: usize) {
+    let outcome = observation.compute_metrics();
+    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
+    let alive = outcome
+        .connections_by_fate
+        .get(&ConnectionFate::Alive)
+        .copied();
+    assert_eq!(alive.unwrap_or_default(), held_connections, "{outcome:?}");
+    assert!(outcome.connections_by_fate.len() <= 1, "{outcome:?}");
+}
+
+#[test]
+fn a_node_whose_agent_hangs_stops_answering_arp_and_another_takes_over() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan::new(&cluster);
+    let [paused, resumed] = observe_fault_and_recovery(&cluster, &plan, Fault::AgentPaused, &owner);
+    let since = expect_recovery(&paused);
+    assert!(!paused.arp_probes.responders_since(since).contains(&*owner));
+    let outcome = paused.compute_metrics();
+    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
+    expect_recovery(&resumed);
+}
+
+#[test]
+fn each_side_of_a_split_network_elects_one_vip_owner_and_one_remains_after_healing() {
+    let cluster = start_dsr_cluster();
+    let owner = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan {
+        second_client: Some("far".to_owned()),
+        ..TrialPlan::new(&cluster).with_connections(20)
+    };
+    let [split, united] = observe_fault_and_recovery(&cluster, &plan, Fault::Partition, &owner);
+    let since = expect_recovery(&split);
+    let near = split.arp_probes.responders_since(since);
+    assert!(near.len() == 1 && !near.contains(&*owner), "{near:?}");
+    assert_eq!(
+        split
+            .second_client_arp_probes
+            .as_ref()
+            .unwrap()
+            .responders_since(since),
+        [&*owner].into()
+    );
+    assert_eq!(split.compute_metrics().multiple_owners_ms, 0);
+    assert_nothing_lost(&united, 20);
+}
+
+/// The kernel queues datagrams for absent nodes until ARP fails. That must not delay gossip to the
+/// live nodes.
+#[test]
+fn gossip_between_live_nodes_is_not_delayed_by_many_unreachable_seeds() {
+    let absent = (150..200).map(|n| format!("--join=192.168.56.{n}"));
+    let cluster = GroupBuilder::tutorial().with_agent_args(absent).start();
+    // ARP resolution fails after three seconds.
+    sleep(Duration::from_secs(3));
+    for agent in cluster.agents() {
+        let gossip = &cli_json(agent, "status")["gossip"];
+        assert_eq!(gossip["members"].as_object().unwrap().len(), 3, "{gossip}");
+        assert!(
+            !agent.read_log().contains("disappeared"),
+            "{}",
+            agent.read_log()
+        );
+    }
+}
+
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn the_vip_owner_does_not_change_while_all_cpus_are_saturated() {
+    let cluster = start_dsr_cluster();
+    wait_for_stable_owner(&cluster);
+    let time = Duration::from_secs(20);
+    let plan = TrialPlan {
+        time_after_fault: (time, time),
+        ..TrialPlan::new(&cluster)
+    };
+    let mut burners = None;
+    let observation = plan.run_trial(&cluster, |_| {
+        burners = Some(CpuBurners::start());
+        Ok(())
+    });
+    drop(burners);
+    let outcome = observation.unwrap().compute_metrics();
+    assert_eq!(
+        (outcome.owner_changes, outcome.multiple_owners_ms),
+        (0, 0),
+        "{outcome:?}"
+    );
+}
+
+/// Returns the total number of VIPs that `nodes` announce, or 0 if any agent does not respond. With
+/// thousands of VIPs, debug builds that share two cores can be busy for longer than the timeout of
+/// `naru status`.
+fn count_announced_vips(cluster: &Cluster, nodes: &[String]) -> usize {
+    let status = |node: &String| cluster.agent(node).unwrap().run_cli_json(&["status"]).ok();
+    let all: Option<Vec<_>> = nodes.iter().map(status).collect();
+    let all = all.into_iter().flatten();
+    all.map(|status| {
+        assert!(
+            json_rows(&status["gossip"]["lost"]).len() < 2,
+            "{}",
+            status["gossip"]
+        );
+        json_rows(&status["announced"]).len()
+    })
+    .sum()
+}
+
+/// Measures the frames and bytes per second that nuc01 sends while the cluster is idle.
+fn measure_idle_traffic(cluster: &Cluster) -> [u64; 2] {
+    const SECONDS: u64 = 10;
+    let sent = || {
+        let show = format!("ip -s -j link show {UPLINK}");
+        let text = cluster.lab().netns("nuc01").run_shell(&show).unwrap();
+        let links: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let sent = &links[0]["stats64"]["tx"];
+        ["packets", "bytes"].map(|counter| sent[counter].as_u64().unwrap())
+    };
+    let before = sent();
+    sleep(Duration::from_secs(SECONDS));
+    let after = sent();
+    [0, 1].map(|index| (after[index] - before[index]) / SECONDS)
+}
+
+#[test]
+#[ignore = "takes long: cargo xtask test --all"]
+fn two_thousand_vips_fail_over_as_quickly_as_one() {
+    const MAX_OUTAGE_MS: u64 = 1500;
+    const VIP_COUNT: usize = 2000;
+    let cluster = start_dsr_cluster();
+    // Only an interface with the default route announces addresses outside its subnets.
+    for node in other_nodes(&cluster, "") {
+        let route = "route replace default via 192.168.56.1\n";
+        cluster.lab().netns(&node).run_ip_batch(route).unwrap();
+    }
+    let with_one_vip = measure_idle_traffic(&cluster);
+    let pods = cluster.lab().topology().pods.iter();
+    let pods: Vec<Endpoint> = pods.map(Into::into).collect();
+    let all = (0..VIP_COUNT).map(|n| {
+        let address = Ipv4Addr::new(10, 99, (n / 200) as u8, (n % 200) as u8 + 1);
+        let service = ServiceSpec::new(&format!("s{n}"), address, 80, 3000);
+        format!(
+            "{}---\n{}",
+            service.to_yaml(),
+            service.endpoints_yaml(&pods)
+        )
+    });
+    let all = all.collect::<Vec<_>>().join("---\n");
+    cluster.manifests().write_file("many.yaml", &all).unwrap();
+    let wait_until_all_announced = |nodes: &[String]| {
+        wait_with_timeout(Duration::from_secs(90), "all VIPs are announced", || {
+            count_announced_vips(&cluster, nodes) > VIP_COUNT
+        });
+    };
+    wait_until_all_announced(&other_nodes(&cluster, ""));
+    // Wait out the five-second burst of gratuitous ARPs.
+    sleep(Duration::from_secs(6));
+    let [frames, bytes] = measure_idle_traffic(&cluster);
+    println!(
+        "idle with {VIP_COUNT} addresses: {frames} frames, {bytes} bytes/s; with one: {with_one_vip:?}"
+    );
+    let first = wait_for_stable_owner(&cluster);
+    let plan = TrialPlan::new(&cluster);
+    let off = plan.run_trial(&cluster, |cluster| Fault::NodeOff.inject(cluster, &first));
+    let outcome = off.unwrap().compute_metrics();
+    assert!(
+        outcome
+            .longest_gap_ms
+            .is_some_and(|gap| gap <= MAX_OUTAGE_MS),
+        "{outcome:?}"
+    );
+    wait_until_all_announced(&other_nodes(&cluster, &first));
+}

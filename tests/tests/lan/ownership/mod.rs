@@ -1,0 +1,15 @@
+//! Which node announces an address, and what clients see when it moves.
+
+pub mod agreement;
+pub mod announcer;
+pub mod announcing;
+pub mod api_server_address;
+pub mod failover;
+pub mod floating_addresses;
+pub mod group_changes;
+pub mod host_changes;
+pub mod local_policy;
+pub mod moving_connections;
+pub mod server_link;
+pub mod speaker;
+pub mod suspicion;

@@ -1,0 +1,5 @@
+//! The allocation of addresses.
+
+pub mod allocation;
+pub mod conflicts;
+pub mod dynamic_pools;
