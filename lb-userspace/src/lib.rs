@@ -1,5 +1,5 @@
 //! The agent and the command line. Each folder is a component of the agent, and may use only those that stand
-//! before it here. ARCHITECTURE.md follows a change through them.
+//! before it here. A house rule checks that, and ARCHITECTURE.md follows a change through them.
 //!
 //! This crate joins the others to the host. A decision that needs no I/O belongs into one of those if it can.
 #![forbid(unsafe_code)]

@@ -35,8 +35,14 @@ pub(crate) fn check_workspace(root: &Path) -> Result<Vec<LintRuleViolations>> {
     sources.sort_by(|a, b| a.path.cmp(&b.path));
     let mut rules = check_source_lint_rules(&sources);
     rules.push((
-        "lb-group must depend on neither tokio nor aya",
-        dependencies::find_io_dependencies(root, "lb-group")?,
+        "a crate may use only those below it",
+        dependencies::find_forbidden_dependencies(root)?,
+    ));
+    let pure = dependencies::PURE_CRATES.iter();
+    let with_io = pure.map(|name| dependencies::find_io_dependencies(root, name));
+    rules.push((
+        "the crates of pure decisions must depend on neither tokio nor aya",
+        with_io.collect::<Result<Vec<_>>>()?.concat(),
     ));
     Ok(rules)
 }
@@ -96,6 +102,10 @@ fn check_source_lint_rules(sources: &[SourceFile]) -> Vec<LintRuleViolations> {
         (
             "a test must name each finding",
             findings::find_untested_findings(sources),
+        ),
+        (
+            "a component of the agent may use only those that lib.rs declares before it",
+            imports::find_upward_imports(sources, "lb-userspace/src/"),
         ),
     ]
 }

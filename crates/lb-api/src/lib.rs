@@ -3,6 +3,8 @@
 //! The socket is a Unix socket in the run directory, accessible only to root. A client sends one
 //! [`Request`] as a line of JSON and receives one [`Reply`] as a line of JSON. `-o json` prints the
 //! same types, so their serialized field names are a stable interface.
+//!
+//! This crate must not know how the agent gets its answers.
 #![forbid(unsafe_code)]
 
 pub mod client;

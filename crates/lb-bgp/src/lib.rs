@@ -2,10 +2,12 @@
 //! are ignored. Each session runs in its own task and gets its routes through a channel.
 //!
 //! OPEN and UPDATE messages are encoded by `netgauze-bgp-pkt`. That project's parser rejects address
-//! families that it does not know, and its speaker has no API to advertise routes. This module
+//! families that it does not know, and its speaker has no API to advertise routes. This crate
 //! therefore has its own parser and its own speaker, which only opens outgoing connections.
 //!
 //! The alternative `zettabgp` panics on truncated attributes, and no crate implements BFD.
+//!
+//! The caller decides which routes to advertise: this crate must not know services, elections or the maps.
 #![forbid(unsafe_code)]
 
 pub mod bfd;

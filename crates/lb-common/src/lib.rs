@@ -7,6 +7,9 @@
 //!
 //! Byte order is enforced by types: [`Addr`] and [`Port`] store network byte order and expose
 //! host-order values only through named accessors.
+//!
+//! Most packed words are defined with `BitField`, so their fields cannot overlap. An address is 16 bytes everywhere,
+//! so that IPv4 and IPv6 share one code path. A change of a pinned map's layout needs a new pin name.
 #![cfg_attr(not(test), no_std)]
 
 pub mod addr;

@@ -13,6 +13,9 @@
 //!
 //! A dual-stack service becomes two services in the kernel, each with its own slot table. So does a
 //! service whose traffic policies for packets and for the node's sockets differ ([`variants`]).
+//!
+//! [`compile_incremental`] recomputes only the changed services and those that share an address with them, with the
+//! same result. This crate must not know the kernel's interfaces to the maps, or where the desired state came from.
 #![forbid(unsafe_code)]
 
 pub mod admission;

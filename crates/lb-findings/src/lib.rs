@@ -7,6 +7,10 @@
 //!
 //! A component derives its findings from its present state whenever it is asked. It neither logs them
 //! nor remembers what it has reported.
+//!
+//! Findings that share a [`Symptom`] have one cause, and people see only the first of them in the table. A command
+//! that contains a backend's name goes through [`Finding::with_command`], which quotes it. This crate must not know
+//! the components.
 #![forbid(unsafe_code)]
 
 mod causes;

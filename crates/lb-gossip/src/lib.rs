@@ -13,6 +13,10 @@
 //!       ◄── MembershipView ─────────   │
 //!                                      └─► announce lease, renewed while the agent is responsive
 //! ```
+//!
+//! A peer is *live*, *silent* (only its kernel answers) or *down*. Only live members are elected, and only nodes that
+//! are down lose their endpoints. A node reaches each verdict from its own probes: reports of others only trigger
+//! probes. This crate must not know services or the maps.
 #![forbid(unsafe_code)]
 
 mod detector;

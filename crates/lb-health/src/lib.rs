@@ -9,6 +9,8 @@
 //! `close_connections` and [`IsolatedBackendFailureTracker`] finds that it fails alone. If all endpoints are
 //! unhealthy, clients are refused immediately, as in HAProxy and keepalived. The outage is then
 //! visible, and clients that have an alternative can use it.
+//!
+//! This crate must not know the maps, or which addresses a node announces.
 #![forbid(unsafe_code)]
 
 mod checker;

@@ -3,6 +3,8 @@
 //! It surveys the cluster, decides on a [`Plan`], gives the nodes the image, writes the objects, and waits for the
 //! pods. Only the last two steps change what runs, and each can be repeated, so the next run completes an
 //! interrupted one.
+//!
+//! It knows the agents only as pods, and must not depend on their internals, so that it can upgrade every release.
 #![forbid(unsafe_code)]
 
 mod api;

@@ -1,6 +1,6 @@
 //! IP address management: allocates addresses from pools to Services of type LoadBalancer.
 //!
-//! This module does no I/O and reads no clock. An [`AllocationLedger`] records the allocations.
+//! It does no I/O and reads no clock. An [`AllocationLedger`] records the allocations.
 //! [`assign_pool_addresses()`] takes the ledger and the desired state, and returns the Services
 //! with their addresses and the updated ledger. One node, the [`AllocatorIdentity`], allocates and
 //! releases addresses; the other nodes use its ledger. In Kubernetes the controller is the
@@ -8,6 +8,9 @@
 //!
 //! A Service keeps its addresses for as long as they remain valid for it, unless it can return to one that
 //! a change of the pools has taken from it.
+//!
+//! The ledger is a CRDT, so all nodes converge. For a pool that follows an IPv6 prefix it holds suffixes, so a new
+//! prefix changes no entry. This crate must not know who announces an address.
 #![forbid(unsafe_code)]
 
 mod choose;

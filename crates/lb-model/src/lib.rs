@@ -1,7 +1,11 @@
 //! The desired state: services, their frontends and their endpoints, independent of the source.
 //!
 //! Every source (manifests, flags, a config file, a cluster) produces these types, so later stages
-//! do not know where a service came from. This module does no I/O and uses no kernel types.
+//! do not know where a service came from. This crate does no I/O and uses no kernel types.
+//!
+//! The versions of the desired state share their unchanged services ([`PersistentMap`]). A step that concerns few
+//! services keeps them in a [`ServiceSubset`], so that a change does not make it search all. The crate also has the
+//! values that several others share, and the [`timers`] of ownership.
 #![forbid(unsafe_code)]
 
 mod announce_mode;

@@ -3,6 +3,16 @@
 //! Every source is translated into one [`DesiredState`]. Kubernetes objects are validated
 //! individually, and an invalid object falls back to its last valid version. A configuration file
 //! is accepted or rejected as a whole; if it is rejected, the previous configuration stays applied.
+//!
+//! - A Gateway becomes an address request and each listener a service, so that later stages treat it like a Service.
+//!   Gateways and routes are always used as they are, without a last valid version.
+//! - A new, changed or deleted Service or EndpointSlice retranslates only that Service, unless it may affect another
+//!   object. A Node's heartbeat retranslates nothing. Any other change visits all objects.
+//! - A decoding error repeats no value from a document that may hold a BGP password.
+//! - Only the configuration file can have checks that name a file or a program. An annotation cannot.
+//! - A file that is still being written removes nothing.
+//!
+//! This crate knows the limits of the maps, and must not know their contents.
 
 #[cfg(test)]
 mod cases;

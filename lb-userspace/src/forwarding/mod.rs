@@ -1,4 +1,5 @@
-//! The first half of the agent: from the configuration to the programs and their maps.
+//! From the configuration to the programs and their maps: [`LocalNode`] joins the components that decide what
+//! this node forwards.
 //!
 //! The desired state has one type but passes through five stages, which fields and variables name:
 //!

@@ -1,5 +1,5 @@
-//! Detects import cycles between sibling modules. A module in such a cycle cannot be understood on
-//! its own.
+//! Detects import cycles between sibling modules, and imports against the order of a crate's modules. A module in
+//! a cycle cannot be understood on its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,36 @@ pub(super) fn find_import_cycles(sources: &[SourceFile]) -> Vec<String> {
         }
     }
     cycles
+}
+
+/// Returns one line for each file below `root` that uses a top-level module which `lib.rs` declares after its own.
+pub(super) fn find_upward_imports(sources: &[SourceFile], root: &str) -> Vec<String> {
+    let library = sources
+        .iter()
+        .filter(|source| source.path == format!("{root}lib.rs"));
+    let lines = library.flat_map(|source| source.non_test_text().lines());
+    let order: Vec<&str> = lines
+        .filter_map(|line| line.split_once("mod ")?.1.strip_suffix(';'))
+        .collect();
+    let find_rank = |path: &[String]| {
+        order
+            .iter()
+            .position(|name| path.first().is_some_and(|it| it == name))
+    };
+    let mut violations = BTreeSet::new();
+    for source in sources
+        .iter()
+        .filter(|source| source.path.starts_with(root))
+    {
+        if let Some((_, module)) = crate_and_module_of_file(&source.path)
+            && let Some(own_rank) = find_rank(&module)
+        {
+            let paths = referenced_paths(&module, source).into_iter();
+            let later = paths.filter(|path| find_rank(path) > Some(own_rank));
+            violations.extend(later.map(|path| format!("{} uses {}", source.path, path[0])));
+        }
+    }
+    violations.into_iter().collect()
 }
 
 /// Returns the crate's source directory and the module path for a file. Returns `None` for tests
@@ -190,6 +220,37 @@ mod tests {
             text: (*text).to_owned(),
         });
         find_import_cycles(&sources.collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_module_may_use_only_those_that_are_declared_before_it() {
+        let sources = [
+            (
+                "a/src/lib.rs",
+                "mod low;
+
+pub mod high;
+",
+            ),
+            (
+                "a/src/high.rs",
+                "use crate::low::Item;
+",
+            ),
+            (
+                "a/src/low/child.rs",
+                "use crate::{high::Item, low::Other};
+",
+            ),
+        ];
+        let sources = sources.map(|(path, text)| SourceFile {
+            path: path.into(),
+            text: text.into(),
+        });
+        assert_eq!(
+            find_upward_imports(&sources, "a/src/"),
+            ["a/src/low/child.rs uses high"]
+        );
     }
 
     #[test]

@@ -4,6 +4,9 @@
 //! Everything derived from the answers is a pure function of them ([`NetworkSnapshot`],
 //! [`is_local_endpoint`]). The namespace is that of the thread that calls [`NetlinkClient::open`]
 //! or [`NetlinkClient::subscribe`].
+//!
+//! Routes are dumped only to count the routers of a link with several IPv6 prefixes, and changes are reported only of
+//! routes that were looked up. All requests to conntrack and nftables go through `netfilter`.
 
 mod abandoned_prefixes;
 mod abort;
