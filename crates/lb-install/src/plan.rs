@@ -34,6 +34,7 @@ pub(super) struct Plan {
     /// The architectures of nodes for which there is no program.
     pub(super) missing_architectures: BTreeSet<String>,
     pub(super) is_beside_metallb: bool,
+    pod_networks: Vec<IpNet>,
 }
 
 impl Plan {
@@ -60,6 +61,7 @@ impl Plan {
                 addresses: options.addresses.clone(),
                 ..Settings::default()
             },
+            pod_networks: survey.nodes.iter().flat_map(list_pod_networks).collect(),
             obstacles: find_foreign_installation(survey).into_iter().collect(),
             ..Self::default()
         };
@@ -159,9 +161,10 @@ impl Plan {
             !networks.iter().any(holds_range)
         });
         let describe = |(text, range): (&String, AddressRange)| {
-            let family = networks
-                .iter()
-                .filter(|net| net.addr().is_ipv4() == range.first.is_ipv4());
+            let family = networks.iter().filter(|net| {
+                net.addr().is_ipv4() == range.first.is_ipv4()
+                    && !self.pod_networks.iter().any(|pods| pods.contains(*net))
+            });
             format!(
                 "--addresses {text} is in no network of the nodes [{}], so no client would ask for \
                  these addresses; choose unused ones there. For BGP or a static route, leave the flag \
@@ -268,12 +271,16 @@ fn check_kernel(system: &NodeSystemInfo) -> Option<String> {
     })
 }
 
+fn list_pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
+    let texts = node.spec.iter().flat_map(|spec| &spec.pod_cidrs).flatten();
+    texts.filter_map(|text| text.parse().ok())
+}
+
 /// Returns how `range` collides with the addresses of `node` or of its pods.
 fn describe_overlap(range: &AddressRange, node: &Node) -> Option<String> {
     let name = node.name_any();
-    let pod_networks = node.spec.iter().flat_map(|spec| &spec.pod_cidrs).flatten();
-    let mut pod_networks = pod_networks.filter_map(|text| Some((text, metallb::find_range(text)?)));
-    if let Some((network, _)) = pod_networks.find(|(_, network)| network.overlaps(range)) {
+    let overlaps = |net: &IpNet| net.network() <= range.last && range.first <= net.broadcast();
+    if let Some(network) = list_pod_networks(node).find(overlaps) {
         return Some(format!("overlaps the pod network {network} of {name}"));
     }
     // A single address of a node is a choice, as with k3s' ServiceLB. Within a range it is an oversight.
@@ -364,7 +371,9 @@ mod tests {
     fn addresses_must_be_free_and_in_a_network_of_a_node() {
         let (survey, networks) = (
             build_survey(|_| {}),
-            ["192.168.56.0/24".parse().unwrap()].into(),
+            ["10.244.0.0/32", "192.168.56.0/24"]
+                .map(|it| it.parse().unwrap())
+                .into(),
         );
         for (range, from_api, from_nodes) in [
             ("192.168.56.11-192.168.56.13", None, None),

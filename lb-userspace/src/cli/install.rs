@@ -9,9 +9,9 @@ use super::remote::ClusterArgs;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The command checks the cluster, makes a container image of this program, and loads it into each node's
-containerd through a short-lived pod. Run it again to upgrade, or after a node has joined. It keeps
-the earlier settings, and your edits of the DaemonSet and the Deployment.
+The command checks the cluster, makes a container image of this program, and loads it into each
+node's containerd through a short-lived pod. Run it again to upgrade, or after a node has joined.
+It keeps the earlier settings, and your edits of the DaemonSet and the Deployment.
 It uses the cluster of kubectl, unless you give --kubeconfig or --context.
 
 Examples:
