@@ -44,11 +44,7 @@ use crate::{
         vlan,
     },
     respond::{arp_ndp, probe},
-    support::{
-        counters,
-        scratch::{Scratch, StatsDirection},
-        trace,
-    },
+    support::{counters, scratch::StatsDirection, trace, workspace::Workspace},
 };
 
 /// XDP entry point for incoming packets on interfaces whose driver supports native XDP.
@@ -98,6 +94,9 @@ extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
     const PASS: i32 = TcFrame::<false>::PASS;
     let frame = &mut TcFrame::from_program_entry(ctx);
+    if frame.context().is_dry_run() {
+        return run_dry(frame);
+    }
     let role = bridge::select_ingress_handling(frame);
     match role {
         IngressHandling::Pass => return PASS,
@@ -132,6 +131,23 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
         }
     }
     action
+}
+
+/// Runs the slow path on the agent's test packet, and records its decisions instead of changing any state. The kernel
+/// does not carry out the action of a test run.
+#[inline(always)]
+fn run_dry(frame: &mut TcFrame<false>) -> i32 {
+    let ctx = frame.context();
+    let Ok(workspace) = Workspace::for_packet(ctx) else {
+        return TcFrame::<false>::DROP;
+    };
+    workspace.headers.is_dry_run = true;
+    // A test run compares the destination with the interface's address, even if that is the IP address of a tunnel.
+    if ctx.is_from_l3_device() {
+        frame.mark_as_addressed_to_host();
+    }
+    let _ = stage::decap(frame.context());
+    naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32)
 }
 
 #[inline(always)]
@@ -343,9 +359,9 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
                     verdict
                 }
             };
-            if let Ok(headers) = Headers::for_hook(F::HOOK) {
+            if let Ok(Workspace { headers, .. }) = Workspace::for_packet(frame.context()) {
                 log_packet(frame, headers, verdict);
-                counters::count_verdict(F::HOOK, verdict, headers.frame_len());
+                count_or_trace_verdict(F::HOOK, headers, verdict, headers.frame_len());
             }
             action
         }
@@ -363,9 +379,19 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
                     }
                 };
             }
-            counters::count_verdict(F::HOOK, verdict, len);
+            if let Ok(Workspace { headers, .. }) = Workspace::for_packet(frame.context()) {
+                count_or_trace_verdict(F::HOOK, headers, verdict, len);
+            }
             action
         }
+    }
+}
+
+#[inline(always)]
+fn count_or_trace_verdict(hook: Hook, headers: &Headers, verdict: Verdict, bytes: u64) {
+    match headers.is_dry_run {
+        true => trace::trace_verdict(headers, verdict),
+        false => counters::count_verdict(hook, verdict, bytes),
     }
 }
 
@@ -376,13 +402,16 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
 #[inline(always)]
 fn parse_headers<F: Frame>(frame: &F) -> Result<(), Verdict> {
     if F::HOOK == Hook::TcEgress {
-        parse::parse_frame(frame.context(), Headers::for_hook(F::HOOK)?)?;
+        parse::parse_frame(
+            frame.context(),
+            &mut Workspace::for_packet(frame.context())?.headers,
+        )?;
     } else {
         stage::parse_frame(frame.context())?;
     }
-    let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
+    let Workspace { headers, scratch } = Workspace::for_packet(frame.context())?;
     scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
-    trace::start_dry_run_trace(&headers.tuple);
+    trace::trace_tuple_before_nat(headers);
     Ok(())
 }
 
@@ -405,11 +434,10 @@ fn decide_and_send_packet<F: Frame>(
 ) -> Result<Verdict, Verdict> {
     let plan = match F::HOOK {
         Hook::Xdp | Hook::TcIngress => slow_path::plan_ingress(frame.context(), entry)?,
-        Hook::TcEgress => classify::classify_egress(
-            frame.context(),
-            Headers::for_hook(F::HOOK)?,
-            Scratch::for_hook(F::HOOK)?,
-        )?,
+        Hook::TcEgress => {
+            let Workspace { headers, scratch } = Workspace::for_hook(F::HOOK)?;
+            classify::classify_egress(frame.context(), headers, scratch)?
+        }
     };
     emit::execute_plan(frame, plan, action)
 }
@@ -418,7 +446,7 @@ fn decide_and_send_packet<F: Frame>(
 /// load-time constant, so the verifier removes this code when logging is off.
 #[inline(always)]
 fn log_packet<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
-    if verdict == Verdict::NotOurs {
+    if verdict == Verdict::NotOurs || headers.is_dry_run {
         return;
     }
     let tuple = &headers.tuple;

@@ -10,32 +10,29 @@ use aya_ebpf::{
     macros::btf_map,
 };
 use lb_common::{
-    Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedDevice,
-    CachedFrontend, CachedNextHop, ClientNextHop, CpuState, Device, DirectToPodConnection,
-    DryRunTrace, FlowBucket, FlowTuples, Frontend, FrontendMapValue, HostStackConnection,
+    Addr, AddressRoles, AgentBlock, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort,
+    CachedDevice, CachedFrontend, CachedNextHop, CpuState, Device, DirectToPodConnection,
+    FlowBucket, FlowTuples, Frontend, FrontendMapValue, Hook, HostStackConnection, LinkProperty,
     LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ReplyBucket, ServiceClient,
-    SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, StackBypassEntry,
-    TrafficCounters, Tuple, Verdict, VerdictCount,
+    SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, TrafficCounters,
+    Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
-    attempt::{self, BackendAttemptSamples, SampleRowSummary},
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
-        HOST_CACHE_LEN, MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS,
-        MAX_AFFINITY_LINKS, MAX_ALIASES, MAX_ATTACHED_VLANS, MAX_BACKENDS, MAX_BRIDGE_PORTS,
-        MAX_BRIDGED_FLOWS, MAX_CLAIMS, MAX_DEVICES, MAX_FRAGMENTED_PACKETS, MAX_FRONTENDS,
-        MAX_HOST_FLOWS, MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
+        MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_CLIENTS, MAX_AFFINITY_LINKS,
+        MAX_ALIASES, MAX_BACKENDS, MAX_BRIDGED_FLOWS, MAX_CLAIMS, MAX_DEVICES,
+        MAX_FRAGMENTED_PACKETS, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_LINK_PROPERTIES,
+        MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
         MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
         MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
         OFFLOAD_REQUEST_RING_BYTES,
     },
-    filter, flow, hook_probe,
+    filter, flow,
     internal::MAX_NODE_ADDRESSES,
     neighbour::{self, NeighbourReport},
-    next_hop, offload,
     port_range::PortRanges,
-    retry::RecentFailures,
     stats::{CounterId, PerCpuCounterEntryOwner},
-    syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns, HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
+    syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns},
 };
 
 /// `BPF_F_NO_PREALLOC`: allocate memory only for entries that exist.
@@ -91,10 +88,6 @@ pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::ne
 /// interface may lead to a pod, or `--interface` leaves it out. The value is unused.
 #[btf_map]
 pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
-/// The attached and side interfaces whose packets a routing rule or a VRF routes in a way of their own, keyed by
-/// interface index. The value has a bit for each address family.
-#[btf_map]
-pub static OWN_ROUTING: HashMap<u32, u8, { 2 * MAX_DEVICES }, NO_PREALLOC> = HashMap::new();
 /// The node's own addresses. The value is the source address to use in packets to a pod: the address
 /// itself or, for the loopback address, that of the uplink.
 #[btf_map]
@@ -178,26 +171,15 @@ pub static OPEN_FLOWS: Array<u64, MAX_BACKENDS, MMAPABLE> = Array::new();
 /// The interfaces that the programs are attached to, keyed by interface index.
 #[btf_map]
 pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
-/// The VLANs that lead to an attached interface, keyed by [`lb_common::vlan::attached_vlan_key`].
-/// The value is unused.
+/// The ports of attached bridges, the VLANs that lead to attached interfaces, and the interfaces with routing of
+/// their own.
 #[btf_map]
-pub static ATTACHED_VLANS: HashMap<u64, u32, MAX_ATTACHED_VLANS, NO_PREALLOC> = HashMap::new();
-/// A cache of the connections of the host and its pods whose packets may pass TC unchanged, without any
-/// hash map lookup. See [`crate::conntrack::host_cache`].
-#[btf_map]
-pub static HOST_CACHE: SingleValueArray<u64, HOST_CACHE_LEN> = SingleValueArray::new();
-/// The ports of the attached bridges, keyed by interface index.
-#[btf_map]
-pub static BRIDGE_PORTS: HashMap<u32, BridgePort, MAX_BRIDGE_PORTS, NO_PREALLOC> = HashMap::new();
+pub static LINK_PROPERTIES: HashMap<LinkProperty, BridgePort, MAX_LINK_PROPERTIES, NO_PREALLOC> =
+    HashMap::new();
 /// The flows whose packets are redirected straight from one bridge port to another, so that conntrack
 /// does not see them. Maps the tuple to the ifindex of the egress port.
 #[btf_map]
 pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
-/// The agent's outstanding probes of its own TC hooks and of the DSR path to other nodes, keyed by
-/// their random token. The value has a bit for each TC hook that has seen the probe or its reply.
-#[btf_map]
-pub static HOOK_PROBES: HashMap<hook_probe::HookProbeToken, u32, MAX_DEVICES, NO_PREALLOC> =
-    HashMap::new();
 /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
 #[btf_map]
 pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();
@@ -214,15 +196,6 @@ pub static SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }> =
 #[btf_map]
 pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
     SingleValueArray::new();
-/// Cached next hops towards clients, indexed by a hash of the reply's tuple without the client
-/// port. It also holds those from a pod's veth to local backends.
-#[btf_map]
-pub static CLIENT_NEXT_HOPS: SingleValueArray<ClientNextHop, { next_hop::CLIENT_CACHE_LEN }> =
-    SingleValueArray::new();
-/// Cached next hops of local backends' flows that may bypass the host stack, one entry per
-/// direction.
-#[btf_map]
-pub static OFFLOADS: SingleValueArray<StackBypassEntry, { offload::LEN }> = SingleValueArray::new();
 /// A ring buffer in which the program asks the agent to approve that a TCP flow's packets skip the
 /// host's network stack. Each record is the client-to-backend tuple.
 #[btf_map]
@@ -296,39 +269,18 @@ pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }>
 #[btf_map]
 pub static TRAFFIC_OWNERS: SingleValueArray<PerCpuCounterEntryOwner, { CounterId::PER_CPU_LEN }> =
     SingleValueArray::new();
-/// The clock, the rate limiters and the eviction counters of each CPU.
+/// The first entry has the clock, the rate limiters and the eviction counters of each CPU. The others are only
+/// memory, for the [`crate::support::workspace::Workspace`] of each hook and of dry runs.
 #[btf_map]
-pub static CPU_STATE: PerCpuArray<CpuState, 1> = PerCpuArray::new();
-/// The values that the agent changes at run time, one word for each [`Setting`].
+pub static CPU_STATE: PerCpuArray<CpuState, { Hook::ALL.len() + 2 }> = PerCpuArray::new();
+/// The settings, and the caches and samples of fixed size.
 #[btf_map]
-pub static SETTINGS: Array<u64, { Setting::COUNT }, MMAPABLE> = Array::new();
-/// Sampled connection attempts of each backend's clients, with their retransmissions. They show the
-/// agent which clients get no answer.
-#[btf_map]
-pub static ATTEMPTS: Array<BackendAttemptSamples, { attempt::SAMPLE_ROW_COUNT }> = Array::new();
-/// A summary of each entry of [`ATTEMPTS`]. It limits the sampling rate, and keeps other packets from
-/// reading the samples.
-#[btf_map]
-pub static SAMPLE_SUMMARIES: SingleValueArray<SampleRowSummary, { attempt::SAMPLE_ROW_COUNT }> =
-    SingleValueArray::new();
-/// The growth of each service's half-open flows in the current tick.
-#[btf_map]
-pub static HALF_OPEN: SingleValueArray<HalfOpenFlowGrowth, HALF_OPEN_COUNTERS> =
-    SingleValueArray::new();
+pub static AGENT_BLOCK: Array<AgentBlock, 1, MMAPABLE> = Array::new();
 /// The fingerprints of the SYNs that the flood defence has dropped most recently.
 #[btf_map]
 pub static DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS> = Array::new();
-/// The backends that have recently refused a flow, and the TCP connections that have got another backend.
-#[btf_map]
-pub static RETRIES: Array<RecentFailures, 1, MMAPABLE> = Array::new();
-/// The result of the last dry run, which `naru explain` reads.
-#[btf_map]
-pub static TRACE: Array<DryRunTrace, 1> = Array::new();
 
-/// 1 in the dry-run copy of the program, which updates no counters and creates no flow entries.
-#[unsafe(no_mangle)]
-pub static DRY_RUN: Global<u8> = Global::new(0);
-/// 1 if the fast path is enabled. It is off in dry runs and when every packet is logged.
+/// 1 if the fast path is enabled. It is off when every packet is logged.
 #[unsafe(no_mangle)]
 pub static FAST: Global<u8> = Global::new(0);
 /// 1 if flows of local pods may bypass the host stack.
@@ -373,10 +325,20 @@ pub static NEXT_HOP_COUNT: Global<u64> = Global::new(MAX_BACKENDS as u64);
 #[unsafe(no_mangle)]
 pub static SLOT_COUNT: Global<u64> = Global::new(MAX_SLOTS as u64);
 
+/// Returns the only value of `AGENT_BLOCK`. Other CPUs and the agent write it too.
+#[inline(always)]
+pub fn access_agent_block() -> Option<&'static mut AgentBlock> {
+    // SAFETY: a map value outlives the program run, and any bit pattern is valid. Each table says how it copes
+    // with races.
+    AGENT_BLOCK
+        .get_ptr_mut(0)
+        .map(|block| unsafe { &mut *block })
+}
+
 /// Returns the word that the agent has last written for `setting`.
 #[inline(always)]
 pub fn read_setting(setting: Setting) -> u64 {
-    SETTINGS.get(setting as u32).copied().unwrap_or_default()
+    access_agent_block().map_or(0, |block| block.settings[setting as usize])
 }
 
 /// Returns whether the maps describe a cluster that the node has left. The programs must then leave
@@ -386,10 +348,4 @@ pub fn has_node_left_cluster() -> bool {
     TETHER
         .get(0)
         .is_some_and(|devices| devices.get_ifindex(0).is_none())
-}
-
-/// Returns whether this is the dry-run copy of the program, which `naru explain` runs.
-#[inline(always)]
-pub fn is_dry_run() -> bool {
-    DRY_RUN.load() != 0
 }

@@ -7,12 +7,12 @@
 
 use crate::{BackendId, FlowState, Port, Tuple};
 
-/// Number of entries in the maps `ATTEMPTS` and `SAMPLE_SUMMARIES`. Backends whose indices are equal modulo
+/// Number of rows in [`crate::AgentBlock::attempts`]. Backends whose indices are equal modulo
 /// this number share a row.
 pub const SAMPLE_ROW_COUNT: usize = 64;
 const SAMPLES_PER_ROW: u32 = 32;
-/// The minimum time between two connection attempts that are sampled for one backend (one row of
-/// `ATTEMPTS`). Without it, a busy backend would fill its row at once, and then go unwatched until the
+/// The minimum time between two connection attempts that are sampled for one backend (one row).
+/// Without it, a busy backend would fill its row at once, and then go unwatched until the
 /// samples expire.
 const SAMPLE_INTERVAL: u32 = SAMPLE_LIFETIME / SAMPLES_PER_ROW;
 /// The time for which a sampled connection attempt cannot be replaced by another, in units of about a
@@ -26,10 +26,10 @@ pub const TIME_UNIT_BITS: u32 = 20;
 /// which follows the SYN after one round trip, from being counted.
 const MIN_RETRANSMISSION_INTERVAL: u32 = 500;
 
-/// The sampled connection attempts of one backend: an entry of the `ATTEMPTS` map.
+/// The sampled connection attempts of one backend: a row of [`crate::AgentBlock::attempts`].
 pub type BackendAttemptSamples = [ConnectionAttemptSample; SAMPLES_PER_ROW as usize];
 
-/// The time and the tags of the samples in a row of `ATTEMPTS`: an entry of the map `SAMPLE_SUMMARIES`.
+/// The time and the tags of the samples in one row.
 /// It spares most packets a read of the samples, which take 2,048 cache lines where all summaries take 36.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
@@ -100,7 +100,7 @@ const _: () = assert!(
     "must fill exactly one cache line"
 );
 
-/// Returns the index of the entry in the `ATTEMPTS` map that holds a backend's sampled connection
+/// Returns the index of the row that holds a backend's sampled connection
 /// attempts.
 #[inline(always)]
 pub const fn attempts_map_index(backend: BackendId) -> u32 {

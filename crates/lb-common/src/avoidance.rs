@@ -8,7 +8,7 @@
 
 use crate::{Addr, BackendId, bits::BitField, hash};
 
-/// The number of [`Refusal`]s in the map `RETRIES`. Backends whose indices are equal modulo this number share
+/// The number of [`Refusal`]s that are kept. Backends whose indices are equal modulo this number share
 /// one, and only the latest to refuse is avoided.
 pub const REFUSAL_RECORDS: usize = 1 << 12;
 

@@ -4,11 +4,7 @@
 
 use crate::flow_table;
 
-/// Name of a `u8` global that is 1 in the dry-run copy of the program, which `naru explain` runs.
-/// That copy updates no counters, round-robin positions or flow entries.
-pub const DRY_RUN: &str = "DRY_RUN";
-/// Name of the `u8` global that enables the fast path. It is 0 in the copy of the program that
-/// `naru explain` runs, and when every packet is logged.
+/// Name of the `u8` global that enables the fast path. It is 0 when every packet is logged.
 pub const FAST_PATH: &str = "FAST";
 /// Name of the `u8` global that lets flows of local pods bypass the host's network stack, see
 /// [`crate::offload`].
@@ -92,16 +88,14 @@ pub const MAX_POD_IP_CONNECTIONS: usize = 1 << 16;
 /// Capacity of the `HOST_FLOWS` and `HOST_PORTS` maps, which track the host's own connections. It
 /// equals the smallest conntrack table size that kube-proxy configures.
 pub const MAX_HOST_FLOWS: usize = 1 << 17;
-/// Number of entries in the `HOST_CACHE` map, which remembers the connections that TC may pass
+/// Number of entries in [`crate::AgentBlock::host_cache`], which remembers the connections that TC may pass
 /// unchanged. It takes 32 KiB.
 pub const HOST_CACHE_LEN: usize = 1 << 12;
 /// Maximum number of interfaces that Naru can attach to: the capacity of the `DEVICES` map.
 pub const MAX_DEVICES: usize = 256;
-/// Capacity of the `BRIDGE_PORTS` map. A bridge has at most 1,023 ports.
-pub const MAX_BRIDGE_PORTS: usize = 1 << 12;
-/// Capacity of the `ATTACHED_VLANS` map, which holds the VLANs that lead to an interface that Naru is
-/// attached to. One interface may need several entries, because VLANs can be stacked.
-pub const MAX_ATTACHED_VLANS: usize = 1 << 12;
+/// Capacity of the `LINK_PROPERTIES` map: 4,096 bridge ports, as many VLANs, and the routing of each attached and side
+/// interface in both families.
+pub const MAX_LINK_PROPERTIES: usize = 2 * (1 << 12) + 4 * MAX_DEVICES;
 /// Default limit of the flow table, in flows.
 pub const DEFAULT_MAX_FLOWS: usize = 1 << 18;
 /// The initial capacity, in flows, of a flow table that grows on demand.

@@ -103,7 +103,7 @@ impl CachedDevice {
     }
 }
 
-/// A port of a bridge that Naru is attached to: the value of the `BRIDGE_PORTS` map (key: the port's
+/// A port of a bridge that Naru is attached to: the value of the `LINK_PROPERTIES` map (key: the port's
 /// ifindex as `u32`), 12 bytes.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

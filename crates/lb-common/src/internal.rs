@@ -163,7 +163,7 @@ pub struct PodVeth {
 }
 
 /// Tells which pods have the TC programs on their veth: those that existed at a given time, and
-/// optionally newer ones. The agent writes it to one word of the `SETTINGS` map. Socket programs serve
+/// optionally newer ones. The agent writes it as a [`crate::Setting`]. Socket programs serve
 /// the other pods, such as those that start while the agent is down.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -14,6 +14,7 @@
 
 pub mod addr;
 pub mod affinity_link;
+pub mod agent_block;
 pub mod attempt;
 pub mod avoidance;
 pub mod backend;
@@ -30,6 +31,7 @@ pub mod hash;
 pub mod hook_probe;
 pub mod host_flow;
 pub mod internal;
+pub mod link_property;
 pub mod local_backend;
 pub mod maglev;
 pub mod neighbour;
@@ -55,6 +57,7 @@ pub mod verdict;
 pub mod vlan;
 
 pub use addr::{Addr, Family, Port, Protocol, Tuple};
+pub use agent_block::AgentBlock;
 pub use backend::{Backend, BackendId, ForwardingMode};
 pub use claim::{ArpNdpCounters, ArpNdpResponderKey, SOLE_CLAIM_GRACE_NS};
 pub use device::{BridgePort, CachedDevice, Device, SnatSource};
@@ -63,6 +66,7 @@ pub use flow_table::{FlowBucket, FlowTuples, PackedTableEntry, ReplyBucket, Reve
 pub use frontend_cache::CachedFrontend;
 pub use host_flow::{HostStackConnection, NodePortState};
 pub use internal::{FlowOrigin, PodVeth};
+pub use link_property::LinkProperty;
 pub use local_backend::LocalBackend;
 pub use next_hop::{CachedNextHop, ClientNextHop};
 pub use offload::StackBypassEntry;

@@ -86,7 +86,7 @@ impl CachedNextHop {
     }
 }
 
-/// The cached next hop towards a client: an entry of the `CLIENT_NEXT_HOPS` map, three words.
+/// The cached next hop towards a client: an entry of [`crate::AgentBlock::client_next_hops`], three words.
 ///
 /// All CPUs write the map without locking, one word at a time. The third word is a checksum over
 /// the client's key and the other two words. It identifies the client and detects a mix of two
@@ -98,7 +98,7 @@ pub struct ClientNextHop {
     torn_write_checksum: u64,
 }
 
-/// Number of entries in the cache of next hops towards clients (map `CLIENT_NEXT_HOPS`). At 96 kB
+/// Number of entries in the cache of next hops towards clients. At 96 kB
 /// it is small enough to stay in the CPU cache.
 pub const CLIENT_CACHE_LEN: usize = 1 << 12;
 

@@ -4,7 +4,7 @@
 use crate::bits::BitField;
 
 /// The cached egress path of one direction of a flow that may bypass the host's stack. It is an
-/// entry of the `OFFLOADS` map (index: [`crate::hash::reduce_to_range`] of the flow's key), four
+/// entry of [`crate::AgentBlock::bypass_entries`] (index: [`crate::hash::reduce_to_range`] of the flow's key), four
 /// words.
 ///
 /// All CPUs write the map without locking, one word at a time. The fourth word is a checksum that
@@ -41,7 +41,7 @@ pub struct StackBypassUpdate {
     pub ask_agent_to_allow_bypass: bool,
 }
 
-/// Number of entries in the `OFFLOADS` map, which takes 2 MiB.
+/// Number of entries in [`crate::AgentBlock::bypass_entries`], which take 2 MiB.
 pub const LEN: usize = 1 << 16;
 
 /// Number of packets within one tick (about a second) at which the BPF program asks the agent to

@@ -3,7 +3,8 @@
 //! A probe is a UDP datagram to the GUE tunnel port. If the peer is on the same link, the probe has the
 //! source MAC address that marks DSR frames. The peer's TC ingress program turns the probe into a
 //! reply, even while the peer's agent is stopped. This node's TC ingress program records the reply's
-//! token in the `HOOK_PROBES` map. Neither packet reaches a host's firewall. The payload, with sizes in
+//! token in its [`crate::hook_probe::PendingProbe`]. Neither packet reaches a host's firewall.
+//! The payload, with sizes in
 //! bytes:
 //!
 //! ```text

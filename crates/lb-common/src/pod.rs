@@ -22,6 +22,7 @@ pod!(
     crate::affinity_link::ServiceBackend,
     crate::attempt::ConnectionAttemptSample,
     crate::attempt::SampleRowSummary,
+    crate::LinkProperty,
     crate::PacketTooBigRelayTargets,
     crate::port_range::PortRanges
 );

@@ -23,7 +23,7 @@ pub const RETRY_RECORDS: usize = 1 << 13;
 /// The time in ticks for which a record holds. Linux gives up a connection after 127 s.
 const RECORD_LIFETIME_TICKS: u32 = 127;
 
-/// The value of the map `RETRIES`: the recent failures of backends and connections.
+/// The recent failures of backends and connections.
 #[repr(C)]
 pub struct RecentFailures {
     /// The last tick in which a refusal may affect a new flow. After it, new flows read only this word.

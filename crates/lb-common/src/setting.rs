@@ -1,7 +1,7 @@
 //! The run-time settings of the BPF programs, one 64-bit word each, which the agent changes while they
 //! run.
 
-/// The index of a word in the `SETTINGS` map. Each agent starts with all words at zero.
+/// The index of a word in [`crate::AgentBlock::settings`]. Each agent starts with all words at zero.
 #[derive(Clone, Copy, Debug)]
 pub enum Setting {
     /// A counter that the agent increments on network changes, to invalidate all cached next hops.
@@ -24,7 +24,7 @@ pub enum Setting {
     /// Tells which pods have Naru's TC programs on their veth, so that the socket programs serve only
     /// the others. The word is a [`crate::internal::PodsWithTcPrograms`].
     PodsWithTcPrograms,
-    /// The number of entries in `OWN_ROUTING`, which spares most hosts a lookup there.
+    /// Nonzero if any interface has [`crate::LinkProperty::own_routing`], which spares most hosts a lookup.
     RulesMatchIngress,
     /// Nonzero if the frames to on-link peers cross a bridge with `br_netfilter`. DSR then uses GUE for
     /// them too, because that bridge's conntrack may change a packet that it sees for the second time.
@@ -45,6 +45,6 @@ pub enum Setting {
 }
 
 impl Setting {
-    /// The number of words in the map.
+    /// The number of settings.
     pub const COUNT: usize = Self::DroppedDestination as usize + 1;
 }

@@ -191,7 +191,7 @@ impl core::ops::AddAssign for VerdictCount {
     }
 }
 
-/// The per-CPU state of the programs: the only value of the `CPU_STATE` map.
+/// The per-CPU state of the programs: the first value of the `CPU_STATE` map.
 #[repr(C)]
 #[derive(Clone, Copy, Debug)]
 pub struct CpuState {

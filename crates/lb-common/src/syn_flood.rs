@@ -7,7 +7,7 @@
 
 use crate::{Tuple, flow::has_expired, hash};
 
-/// Number of entries in the `HALF_OPEN` map. Services whose indices are equal modulo this number
+/// Number of counters of half-open flows. Services whose indices are equal modulo this number
 /// share a counter.
 pub const HALF_OPEN_COUNTERS: usize = 1 << 12;
 
@@ -15,7 +15,7 @@ pub const HALF_OPEN_COUNTERS: usize = 1 << 12;
 /// more than 99 % of them are still remembered a second later.
 pub const DROPPED_SYN_BUCKETS: usize = 1 << 19;
 
-/// The growth of a service's half-open flows within one tick: an entry of the `HALF_OPEN` map.
+/// The growth of a service's half-open flows within one tick.
 ///
 /// Bits 32–63 hold the tick (a time unit of about a second). Bits 0–31 hold the number of flows started
 /// in that tick, minus the number of handshakes completed, plus 2³¹. That bias keeps increments and

@@ -1,9 +1,13 @@
-//! The result of a dry run of the BPF program, as reported by `naru explain`.
+//! Dry runs: the agent passes a test packet to the loaded TC ingress program with `BPF_PROG_TEST_RUN`, and the program
+//! records what it would do. It sends nothing and changes no state.
 
 use crate::{BackendId, Tuple};
 
-/// The decisions that the dry-run program made for one packet: the single value of the `TRACE` map,
-/// 144 bytes. Only the dry-run program writes it.
+/// The bit of `skb->ingress_ifindex` that selects a dry run. The kernel's interface indices are positive integers, and
+/// neither a packet's content nor a mark reaches that field, so only a test run can have the bit.
+pub const DRY_RUN_IFINDEX_BIT: u32 = 1 << 31;
+
+/// The decisions that the program has made in a dry run.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DryRunTrace {

@@ -1,11 +1,10 @@
 //! Loads the BPF object, creating its maps or reusing the pinned ones.
 
 use std::{
-    fmt::Display,
     os::{fd::AsRawFd, unix::net::UnixDatagram},
     panic::resume_unwind,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, Once, PoisonError},
+    sync::{Mutex, PoisonError},
     thread,
 };
 
@@ -21,13 +20,7 @@ use lb_model::format_error_chain;
 use super::{
     error::{DatapathError, Result, pin_error_converter},
     kernel::{btf, features, syscall::repeat_interrupted_call},
-    maps::{
-        capacity::MapCapacities,
-        dirs,
-        flow_tables::FLOW_TABLES,
-        spec::{MapLifetime, MapSpec},
-        table,
-    },
+    maps::{capacity::MapCapacities, dirs, flow_tables::FLOW_TABLES, spec::MapSpec, table},
     options::{Options, RemovedBackendPolicy},
 };
 
@@ -126,15 +119,14 @@ fn omit_line_info_unless(is_kept: bool, mut object: Vec<u8>) -> Result<Vec<u8>> 
     Ok(object)
 }
 
-/// Loads the BPF object twice, without verifying any program: once for real traffic, and once for dry
-/// runs of test packets. Returns them in that order. Maps that are not pinned yet are created with
-/// `capacities`, and pinned at the path that `find_pin` returns for them.
-pub(super) fn load_live_and_dry_run_objects(
+/// Loads the BPF object, without verifying any program. Maps that are not pinned yet are created with `capacities`, and
+/// pinned at the path that `find_pin` returns for them.
+pub(super) fn load_object(
     object: &[u8],
     options: &Options,
     capacities: &MapCapacities,
     find_pin: impl Fn(&MapSpec) -> PathBuf,
-) -> Result<(Ebpf, DryRunObject)> {
+) -> Result<Ebpf> {
     let object = &omit_line_info_unless(options.keeps_line_info, adapt_object_to_kernel(object)?)?;
     let slot_count = u64::from(capacities.get(&table::SLOTS));
     let next_hop_count = u64::from(capacities.get(&table::BACKEND_NEXT_HOPS));
@@ -149,11 +141,12 @@ pub(super) fn load_live_and_dry_run_objects(
     let buckets = capacities.flow_table_bucket_count();
     let node_netns = netns_cookie();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
-    // One loader serves both copies, because each new one parses the kernel's BTF. The programs
-    // access no kernel type, so nothing is relocated against it.
+    // The programs access no kernel type, so nothing is relocated against it.
     let mut loader = EbpfLoader::new();
     loader
         .btf(None)
+        .override_global(config::FAST_PATH, &fast, true)
+        .override_global(config::OFFLOAD, &offload, true)
         .override_global(
             config::FORWARD_TO_REMOVED_BACKENDS,
             &forward_to_removed,
@@ -175,6 +168,7 @@ pub(super) fn load_live_and_dry_run_objects(
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
     for map in table::ALL {
+        loader.map_pin_path(map.name, find_pin(map));
         match (capacities.get(map), map.element_size) {
             (0, _) => {}
             (capacity, None) => _ = loader.map_max_entries(map.name, capacity),
@@ -186,30 +180,10 @@ pub(super) fn load_live_and_dry_run_objects(
     if options.max_half_open_flow_growth_per_tick == 0 {
         loader.map_max_entries(table::DROPPED_SYNS.name, 1);
     }
-    let (without_dry_run, with_dry_run): (Vec<&MapSpec>, Vec<_>) =
-        (table::ALL.iter()).partition(|map| map.lifetime == MapLifetime::Agent);
-    for map in with_dry_run {
-        loader.map_pin_path(map.name, find_pin(map));
-    }
-    let describe_error = |error| DatapathError::Load {
+    let ebpf = loader.load(object).map_err(|error| DatapathError::Load {
         program: "object".into(),
         reason: format_error_chain(&error),
-    };
-    let dry_run_ebpf = loader
-        .override_global(config::DRY_RUN, &1_u8, true)
-        .override_global(config::FAST_PATH, &0_u8, true)
-        .override_global(config::OFFLOAD, &0_u8, true)
-        .load(object)
-        .map_err(describe_error)?;
-    for map in without_dry_run {
-        loader.map_pin_path(map.name, find_pin(map));
-    }
-    let ebpf = loader
-        .override_global(config::DRY_RUN, &0_u8, true)
-        .override_global(config::FAST_PATH, &fast, true)
-        .override_global(config::OFFLOAD, &offload, true)
-        .load(object)
-        .map_err(describe_error)?;
+    })?;
     // The maps of ELF sections, such as `.rodata`, hold the constants of one load.
     let mut names = ebpf
         .maps()
@@ -220,7 +194,7 @@ pub(super) fn load_live_and_dry_run_objects(
         return Err(DatapathError::MissingFromObject { what });
     }
     drop(names);
-    Ok((ebpf, DryRunObject(Arc::new(Mutex::new(dry_run_ebpf)))))
+    Ok(ebpf)
 }
 
 /// Creates and pins an array of one value unless it exists. aya's loader cannot change the size of a value.
@@ -235,39 +209,10 @@ fn create_single_value_map(name: &'static str, pin: &Path, bytes: u32) -> Result
     map.pin(pin).map_err(pin_error_converter(pin))
 }
 
-/// The copy of the BPF object for dry runs. A lock waits for the verification of its program.
-#[derive(Clone)]
-pub(super) struct DryRunObject(Arc<Mutex<Ebpf>>);
-
-impl DryRunObject {
-    pub(super) fn lock_object(&self) -> MutexGuard<'_, Ebpf> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Verifies the program, or waits for the thread that does.
-    pub(super) fn load_program(&self) -> Result<()> {
-        load_xdp_program(&mut self.lock_object(), true).map(drop)
-    }
-
-    fn load_program_in_background(&self) {
-        let object = self.clone();
-        let warn =
-            |error: &dyn Display| tracing::warn!("{error}; the first dry run loads its program");
-        let thread = thread::Builder::new().name("verifier".to_owned());
-        if let Err(error) =
-            thread.spawn(move || object.load_program().unwrap_or_else(|error| warn(&error)))
-        {
-            warn(&error);
-        }
-    }
-}
-
 /// Verifies the programs `names` in that order, on several threads. Verification takes most of the time of a
-/// start. No packet needs the program for dry runs, so it comes last. With more than one thread, it may be
-/// unfinished on return.
+/// start.
 pub(super) fn load_programs(
     ebpf: &mut Ebpf,
-    dry_run_ebpf: &DryRunObject,
     names: &[impl AsRef<str>],
     max_threads: usize,
 ) -> Result<()> {
@@ -280,17 +225,8 @@ pub(super) fn load_programs(
     let queue = Mutex::new(programs.into_iter());
     let take_next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
     let threads = max_threads.min(thread::available_parallelism().map_or(1, usize::from));
-    let first_idle_thread = Once::new();
     let load_queued = || {
-        std::iter::from_fn(take_next)
-            .try_for_each(|(name, program)| load_program(name, program))?;
-        // A single thread means little memory or one CPU, and the caller needs both next. The verifier of
-        // Linux 6.1 does not yield while it rewrites a program, so it would also delay the heartbeats.
-        if threads == 1 {
-            return dry_run_ebpf.load_program();
-        }
-        first_idle_thread.call_once(|| dry_run_ebpf.load_program_in_background());
-        Ok(())
+        std::iter::from_fn(take_next).try_for_each(|(name, program)| load_program(name, program))
     };
     thread::scope(|scope| {
         let others = (1..threads).map(|_| scope.spawn(load_queued));
@@ -319,6 +255,11 @@ pub(super) fn load_program(name: &str, program: &mut Program) -> Result<()> {
 /// Checks that each map below `pin_dir` has the key size, value size and capacity that `object`
 /// declares, because aya reuses pinned maps without checking them. A map that grows may be smaller.
 pub(super) fn check_pinned_maps(object: &[u8], pin_dir: &Path) -> Result<()> {
+    // Parsing the object takes a measurable part of a start.
+    let is_pinned = |map| dirs::pin_path(pin_dir, map).exists();
+    if !table::ALL.iter().any(is_pinned) {
+        return Ok(());
+    }
     let object = omit_line_info_unless(false, object.to_vec())?;
     let object = aya_obj::Object::parse(&object).map_err(|error| DatapathError::Load {
         program: "object".into(),

@@ -10,8 +10,8 @@ use super::{
     error::{DatapathError, Result},
     heap,
     load::{
-        DryRunObject, TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps,
-        decompress_object, load_live_and_dry_run_objects, load_programs,
+        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, decompress_object,
+        load_object, load_programs,
     },
     maps::{
         capacity::MapCapacities,
@@ -41,9 +41,6 @@ pub struct Datapath {
     pub(super) options: Arc<Options>,
     /// The compressed object, from which the programs are loaded again for maps of another size.
     pub(super) bpf_object_bytes: &'static [u8],
-    /// A second copy of the XDP program, for dry runs: it shares the pinned maps, but only reports what
-    /// it would do with a test packet.
-    pub(super) dry_run_ebpf: DryRunObject,
     /// The handles to the BPF maps that other threads use, behind a lock so that a resize can replace
     /// them.
     pub(super) current_maps: CurrentMaps,
@@ -136,13 +133,13 @@ impl Datapath {
             options.initial_flows,
             options.max_flows,
         )?;
-        let loaded = load_live_and_dry_run_objects(&elf, &options, &capacities, find_pin);
+        let loaded = load_object(&elf, &options, &capacities, find_pin);
         drop(elf);
         if flow_tables_are_new && loaded.is_err() {
             // Otherwise the next start would reuse their size and need as much memory again.
             unpin_flow_tables()?;
         }
-        let (mut ebpf, dry_run_ebpf) = loaded?;
+        let mut ebpf = loaded?;
         move_max_capacity_maps_to_older_abi_dir(pin_dir, &capacities)?;
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
         // The verifier needs its memory next.
@@ -157,12 +154,7 @@ impl Datapath {
             programs.extend(SOCKET_PROGRAMS);
         }
         if options.preloaded_programs != PreloadedPrograms::None {
-            load_programs(
-                &mut ebpf,
-                &dry_run_ebpf,
-                &programs,
-                options.max_loader_threads,
-            )?;
+            load_programs(&mut ebpf, &programs, options.max_loader_threads)?;
         }
         let maps = MapSet::open(find_pin)?;
         // The secret keeps clients from predicting their flows' buckets.
@@ -192,7 +184,6 @@ impl Datapath {
             groups_to_grow: options.preallocated_map_groups.clone(),
             options,
             bpf_object_bytes: object,
-            dry_run_ebpf,
             traffic_samples: TrafficSamples::new(),
             capacities,
             map_resize_state: ResizeState::default(),

@@ -9,7 +9,7 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{ATTEMPTS, SAMPLE_SUMMARIES, is_dry_run},
+    maps::access_agent_block,
     packet::{frame::Context, headers::Headers, protocol, simple::FastPathPacket},
     support::{
         block,
@@ -64,7 +64,7 @@ pub fn sample_connection_attempt(
     starts_flow: bool,
 ) {
     let client_port = headers.tuple.src_port;
-    if is_dry_run() || stats.direction != StatsDirection::Request as u32 {
+    if stats.direction != StatsDirection::Request as u32 {
         return;
     }
     let is_syn = headers.is_initial_syn();
@@ -170,20 +170,26 @@ fn find_sample_of_segment(
 
 #[inline(always)]
 fn find_row_summary(backend: BackendId) -> Option<&'static mut SampleRowSummary> {
-    let summary = block::element_ptr(&SAMPLE_SUMMARIES, attempt::attempts_map_index(backend))?;
+    let summary = block::element_ptr(
+        &raw mut access_agent_block()?.sample_summaries,
+        attempt::attempts_map_index(backend),
+    )?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race take a sample
     // each.
     Some(unsafe { &mut *summary })
 }
 
-/// Returns the entry in `ATTEMPTS` to which this backend and client port map. It may hold the sample of
+/// Returns the sample to which this backend and client port map. It may be that of
 /// another connection attempt.
 #[inline(always)]
 pub fn find_connection_attempt_sample(
     backend: BackendId,
     client_port: Port,
 ) -> Option<&'static mut ConnectionAttemptSample> {
-    let row = ATTEMPTS.get_ptr_mut(attempt::attempts_map_index(backend))?;
+    let row = block::element_ptr(
+        &raw mut access_agent_block()?.attempts,
+        attempt::attempts_map_index(backend),
+    )?;
     // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
     // leave a sample that matches no flow, which the agent ignores.
     unsafe { &mut *row }.get_mut(attempt::sample_index_for_client_port(client_port))

@@ -16,7 +16,7 @@ use crate::{
         open_flows,
         table::{self, Prefetch, TableEntrySnapshot},
     },
-    maps::{FLOW_TUPLES, FLOWS, REPLIES, is_dry_run, read_setting},
+    maps::{FLOW_TUPLES, FLOWS, REPLIES, read_setting},
     packet::{headers::Headers, view::hide_from_optimiser},
     support::{
         counters,
@@ -128,9 +128,6 @@ impl ReverseNatMatch {
     /// replies can skip that write.
     #[inline(always)]
     pub fn record_timeout_refresh(&self, now: u32, state: FlowState, is_tcp: bool) {
-        if is_dry_run() {
-            return;
-        }
         let PackedTableEntry([first_word, owner]) = self.entry_snapshot.entry;
         let new_first_word = first_word & PackedTableEntry::FINGERPRINT_MASK
             | u64::from(next_timeout_refresh_tick(now, state, is_tcp));
@@ -289,7 +286,7 @@ fn is_evictable_branchless(
 /// otherwise reach the new flow's connection.
 #[inline(always)]
 pub fn evict_conflicting_flow(scratch: &Scratch) {
-    if is_dry_run() || scratch.new_flow.flow_index_to_evict == FlowTuples::NO_INDEX {
+    if scratch.new_flow.flow_index_to_evict == FlowTuples::NO_INDEX {
         return;
     }
     remove_reply_entry(
@@ -364,9 +361,6 @@ pub fn is_insert_paused(headers: &Headers, now: u32) -> bool {
 /// tracked. [`is_reply_tuple_available`] must have checked the reply tuple first.
 #[inline(always)]
 pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
-    if is_dry_run() {
-        return Ok(());
-    }
     if is_insert_paused(headers, scratch.classification.arrival_time_ticks) {
         return Err(Verdict::TupleClash);
     }

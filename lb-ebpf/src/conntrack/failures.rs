@@ -7,12 +7,11 @@ use lb_common::{
     retry::{RecentFailures, Retry, RetryKey, RetryRecord, RetryStage},
 };
 
-use crate::maps::{RETRIES, is_dry_run};
+use crate::maps::access_agent_block;
 
 #[inline(always)]
 fn access_failures() -> Option<&'static mut RecentFailures> {
-    // SAFETY: the pointer is to a map value, and any bit pattern is valid.
-    RETRIES.get_ptr_mut(0).map(|value| unsafe { &mut *value })
+    Some(&mut access_agent_block()?.recent_failures)
 }
 
 /// Returns whether a refusal may affect a new flow at tick `now`.
@@ -52,7 +51,7 @@ pub fn read_refusal(backend: BackendId) -> Refusal {
 /// about the others.
 #[inline(always)]
 pub fn record_refusal(backend: &Backend, arrival: Arrival, evidence: Evidence) {
-    if !backend.keeps_requested_port() && !is_dry_run() {
+    if !backend.keeps_requested_port() {
         naru_record_refusal(backend.id.0, arrival.0, evidence as u32);
     }
 }
@@ -82,7 +81,6 @@ pub fn forget_refusal_on_first_reply(flow: &Flow, state: FlowState) {
 pub fn forget_refusal(backend: BackendId) {
     if let Some(refusal) = access_refusal(backend)
         && refusal.is_of(backend)
-        && !is_dry_run()
     {
         *refusal = Refusal::default();
     }
@@ -102,7 +100,6 @@ pub fn find_retry(key: RetryKey, now: u32) -> Option<Retry> {
 pub fn record_retry(key: RetryKey, stage: RetryStage, first_backend: BackendId, now: u32) {
     if let Some(failures) = access_failures()
         && let Some(record) = failures.retries.get_mut(key.record_index())
-        && !is_dry_run()
     {
         *record = RetryRecord::new(key, stage, first_backend, now);
     }

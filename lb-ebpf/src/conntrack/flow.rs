@@ -17,7 +17,7 @@ use crate::{
     },
     maps::{
         ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, PREVIOUS_OWNERS, RESET_HOLDS,
-        SERVICES, SNAT_ADDRS, is_dry_run,
+        SERVICES, SNAT_ADDRS,
     },
     packet::{
         headers::{FragmentKind, Headers},
@@ -127,7 +127,7 @@ pub fn backend_for_established_flow(id: BackendId, protocol: u8) -> Option<&'sta
 /// Returns whether a client's packet finds that its backend has failed, in a service that allows retries.
 #[inline(always)]
 pub fn is_retry_due(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
-    !is_dry_run() && has_backend_failed(headers, flow, tuples, now) && {
+    has_backend_failed(headers, flow, tuples, now) && !headers.is_dry_run && {
         let (_, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
         block::read_element(&SERVICES, service).is_some_and(SlotTable::allows_retries)
     }
@@ -194,7 +194,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::NotFound;
     }
     if completes_handshake_of_previous_owner(headers, &flow, tuples, now) {
-        if !is_dry_run() {
+        if !headers.is_dry_run {
             entry::try_remove_unchanged_flow(found, tuples);
         }
         return FlowLookup::NotFound;
@@ -202,7 +202,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
         // Only the other node's replicas keep a datagram flow alive, so that it gets a new backend if
         // that node stops serving it unnoticed.
-        if headers.is_tcp() {
+        if headers.is_tcp() && !headers.is_dry_run {
             let state = state_after_client_packet(flow.state, headers.tcp_flags, true);
             update_flow_state_and_timeout(found, state, true, now);
         }
@@ -240,6 +240,10 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     } else {
         write_dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
     }
+    scratch.forwarding_mode = mode as u32;
+    if headers.is_dry_run {
+        return FlowLookup::Live(backend);
+    }
     let mut state =
         state_after_client_packet(flow.state, headers.tcp_flags, mode == ForwardingMode::Dsr);
     if headers.is_tcp() {
@@ -250,7 +254,6 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         syn_flood::count_completed_handshake(service, flow.state, state, now);
     }
     update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
-    scratch.forwarding_mode = mode as u32;
     FlowLookup::Live(backend)
 }
 
@@ -267,9 +270,6 @@ pub fn update_flow_state_and_timeout(
     let entry = before
         .with_timeout_restarted(now, state, is_tcp)
         .to_entry(found.entry.0[0]);
-    if is_dry_run() {
-        return false;
-    }
     let is_updated = table::try_update_entry(&FLOWS, found, entry);
     let (mut old_state, mut new_state) = (before.state, state);
     if !is_updated {
@@ -441,7 +441,7 @@ pub fn prepare_nat_flow(
         scratch.port_search.port_to_try_first = scratch.port_search.first_port + offset;
     } else if headers.is_tcp() {
         // UDP has no TIME_WAIT, and its ports should stay hard to guess (RFC 6056).
-        snat::prefer_least_recently_used_port(backend.id, &mut scratch.port_search);
+        snat::prefer_least_recently_used_port(headers, backend.id, &mut scratch.port_search);
     }
     let scratch = scratch.with_compiler_barrier();
     scratch.translated.src_port = Port::new(scratch.port_search.port_to_try_first as u16);
@@ -515,7 +515,9 @@ pub fn refresh_flow_of_reply(
     translated: &mut Tuple,
 ) -> Option<(FlowOrigin, u32, BackendId)> {
     let flags = headers.tcp_flags;
-    if !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags) {
+    let is_refresh_due =
+        !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags);
+    if is_refresh_due && !headers.is_dry_run {
         let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;
         let flow = Flow::from_entry(found.entry);
         // A SYN-ACK after the flow has ended answers a client that connected directly to the pod IP
@@ -523,8 +525,7 @@ pub fn refresh_flow_of_reply(
         // reverse NAT.
         let has_syn = flags & tcp_flag::SYN != 0;
         let expired_without_nat = flow.is_expired(now) && !flow.state.contains(FlowState::NAT);
-        if !is_dry_run() && has_syn && (flow.state.backend_may_reuse_tuple() || expired_without_nat)
-        {
+        if has_syn && (flow.state.backend_may_reuse_tuple() || expired_without_nat) {
             entry::remove_reply_entry(tuples.reply_entry_index, found.index);
             return None;
         }

@@ -7,7 +7,7 @@
 use lb_common::{Port, Tuple, flow::has_expired};
 
 use crate::{
-    maps::{FRAGMENTS, is_dry_run},
+    maps::FRAGMENTS,
     packet::headers::{FragmentKind, Headers},
 };
 
@@ -32,7 +32,7 @@ pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool 
         return headers.fragment_kind == FragmentKind::First;
     };
     if headers.fragment_kind == FragmentKind::First {
-        if !is_dry_run() {
+        if !headers.is_dry_run {
             insert_fragment_cache_entry(&key, headers, now);
         }
         return true;
@@ -46,7 +46,7 @@ pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool 
 /// Caches the ports of a forwarded first fragment. Does nothing for other packets.
 #[inline(always)]
 pub fn cache_ports_of_first_fragment(headers: &Headers, now: u32) {
-    if headers.fragment_kind != FragmentKind::First || is_dry_run() {
+    if headers.fragment_kind != FragmentKind::First {
         return;
     }
     insert_fragment_cache_entry(&headers.fragment_key(), headers, now);

@@ -14,7 +14,7 @@ use lb_common::{Protocol, Setting, Tuple, Verdict, config::HOST_CACHE_LEN, flow:
 
 use crate::{
     conntrack::table,
-    maps::{FAST, HOST_CACHE, read_setting},
+    maps::{FAST, access_agent_block, read_setting},
     support::block,
 };
 
@@ -64,7 +64,7 @@ impl PassThroughCacheSlot {
         }
         let hash = hash::tuple_hash(inbound, table::hash_secret());
         let entry = block::element_ptr(
-            &HOST_CACHE,
+            &raw mut access_agent_block()?.host_cache,
             hash::reduce_to_range(hash, HOST_CACHE_LEN as u32),
         )?;
         let generation = read_setting(Setting::NextHopEpoch) << 32 | u64::from(now);

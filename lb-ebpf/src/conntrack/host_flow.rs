@@ -21,8 +21,7 @@ use crate::{
         host_cache::{self, PassThroughDirection},
     },
     maps::{
-        ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, PREVIOUS_OWNERS,
-        SERVES_API_SERVER, is_dry_run,
+        ADDRESSES, ADOPTIONS, FRONTENDS, HOST_FLOWS, HOST_PORTS, PREVIOUS_OWNERS, SERVES_API_SERVER,
     },
     packet::{
         frame::{Context, TcIndexFlag},
@@ -32,6 +31,7 @@ use crate::{
         atomic::compare_and_swap,
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
+        workspace::Workspace,
     },
 };
 
@@ -58,7 +58,7 @@ impl HostFlowEntry {
     /// differs from the entry.
     #[inline(always)]
     fn replace_if_unchanged(&self, flow: HostStackConnection) -> bool {
-        if flow != self.flow && !is_dry_run() {
+        if flow != self.flow {
             compare_and_swap(self.value_ptr, self.flow.0, flow.0);
         }
         flow != self.flow
@@ -82,11 +82,9 @@ pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
 
 #[inline(always)]
 fn remove_host_flow(inbound: &Tuple, now: u32) {
-    if !is_dry_run() {
-        host_cache::update_pass_through_cache(inbound, now, None);
-        // The only failure is that the entry is gone already.
-        let _ = HOST_FLOWS.remove(inbound);
-    }
+    host_cache::update_pass_through_cache(inbound, now, None);
+    // The only failure is that the entry is gone already.
+    let _ = HOST_FLOWS.remove(inbound);
 }
 
 /// Looks up an outgoing packet among the host's own tracked connections. Stores the tuple that the
@@ -228,7 +226,12 @@ pub fn insert_host_flow_with_allocated_port(
 /// `evict_policy` (an [`EvictPolicy`] as a number) allows it. Returns whether the tuple is now
 /// free.
 #[inline(always)]
-pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool {
+pub fn try_evict_host_flow(
+    headers: &Headers,
+    inbound: &Tuple,
+    now: u32,
+    evict_policy: u32,
+) -> bool {
     let Some(found) = lookup_host_flow(inbound, now) else {
         return true;
     };
@@ -236,7 +239,7 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
     let assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
     let evicts = state.is_closed() && evict_policy >= EvictPolicy::Closed as u32
         || !assured && evict_policy >= EvictPolicy::Unassured as u32;
-    if evicts {
+    if evicts && !headers.is_dry_run {
         remove_host_flow(inbound, now);
     }
     evicts
@@ -248,7 +251,7 @@ pub fn try_evict_host_flow(inbound: &Tuple, now: u32, evict_policy: u32) -> bool
 ///
 /// The caller sets `pass_kind` if the rest of the datapath would pass the packet to the host unchanged.
 /// If this function changes neither the packet nor the connection's state, it stores `pass_kind` in
-/// `HOST_CACHE`, so that the next packets skip the lookups.
+/// the host cache, so that the next packets skip the lookups.
 #[inline(always)]
 pub fn track_inbound_host_packet(
     ctx: Context<'_>,
@@ -258,14 +261,16 @@ pub fn track_inbound_host_packet(
 ) -> Option<Result<PacketPlan, Verdict>> {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let Some(found) = lookup_host_flow(tuple, now) else {
-        if pass_kind.is_some() {
+        if pass_kind.is_some() && !headers.is_dry_run {
             host_cache::update_pass_through_cache(tuple, now, pass_kind);
         }
         return None;
     };
     if to_frontend && headers.is_initial_syn() {
         // The client is reusing its port for a new connection, which Naru handles.
-        remove_host_flow(tuple, now);
+        if !headers.is_dry_run {
+            remove_host_flow(tuple, now);
+        }
         return None;
     }
     // The client may also have reused its port on another node, from which a router has now moved the
@@ -281,7 +286,7 @@ pub fn track_inbound_host_packet(
     }
     // A UDP flow that conntrack sends to a dead pod must time out, even if its client keeps
     // sending.
-    if headers.is_tcp() || !to_frontend {
+    if (headers.is_tcp() || !to_frontend) && !headers.is_dry_run {
         let flags = headers.tcp_flags;
         let has_changed = found.replace_if_unchanged(found.flow.after_inbound_packet(
             flags,
@@ -361,7 +366,7 @@ pub fn may_be_imported_from_conntrack(hook: Hook, inbound: &Tuple) -> bool {
         return false;
     }
     // The key is built in scratch memory because the fast path has no stack space left.
-    let Ok(scratch) = Scratch::for_hook(hook) else {
+    let Ok(Workspace { scratch, .. }) = Workspace::for_hook(hook) else {
         return true;
     };
     scratch.reply_tuple = *inbound;

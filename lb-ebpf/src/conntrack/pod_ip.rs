@@ -9,7 +9,7 @@ use lb_common::Tuple;
 
 use crate::{
     conntrack::local_backend,
-    maps::{POD_IP_FLOWS, is_dry_run},
+    maps::POD_IP_FLOWS,
     packet::headers::{FragmentKind, Headers},
     support::scratch::Scratch,
 };
@@ -31,7 +31,7 @@ pub fn track_direct_packet_to_pod(headers: &Headers, now: u32, scratch: &mut Scr
         .copied()
         .unwrap_or_default();
     let after = before.after_client_packet(headers.tcp_flags, now);
-    if !is_dry_run() && !after.has_same_state_and_expiry(before) {
+    if !headers.is_dry_run && !after.has_same_state_and_expiry(before) {
         // The LRU map evicts the entry that has been idle longest. If the insert fails, the next
         // packet tries again.
         let _ = POD_IP_FLOWS.insert(reply, &after, 0);

@@ -10,7 +10,7 @@ use crate::{
         entry::{self, EvictPolicy},
         host_flow, pod_ip, table,
     },
-    maps::{PORT_CURSORS, is_dry_run},
+    maps::PORT_CURSORS,
     packet::headers::Headers,
     support::{
         atomic::fetch_add,
@@ -43,14 +43,18 @@ const ATTEMPTS_BEFORE_EPHEMERAL_PORTS: u32 = MAX_PORT_ATTEMPTS / 2;
 /// Makes the search for a free SNAT port start at the port that was least recently allocated for this
 /// backend, because its TIME_WAIT ends first.
 #[inline(always)]
-pub fn prefer_least_recently_used_port(backend: BackendId, search: &mut SnatPortSearch) {
+pub fn prefer_least_recently_used_port(
+    headers: &Headers,
+    backend: BackendId,
+    search: &mut SnatPortSearch,
+) {
     let Some(cursor) = PORT_CURSORS.get_ptr_mut(backend.index()) else {
         return;
     };
     // Start at a random offset, so that a rebooted node does not reuse the ports of its last
     // connections.
     let sequence =
-        fetch_add(cursor, (!is_dry_run()).into()).wrapping_add(table::hash_secret() >> 32);
+        fetch_add(cursor, (!headers.is_dry_run).into()).wrapping_add(table::hash_secret() >> 32);
     let offset = sequence
         .checked_rem(search.port_count.into())
         .unwrap_or_default();
@@ -89,7 +93,7 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     } as u32;
     entry::is_reply_tuple_available(headers, now, evict_policy, scratch)
         && match scratch.port_search.backend_is_local {
-            0 => host_flow::try_evict_host_flow(&scratch.reply_tuple, now, evict_policy),
+            0 => host_flow::try_evict_host_flow(headers, &scratch.reply_tuple, now, evict_policy),
             _ => !pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now),
         }
 }

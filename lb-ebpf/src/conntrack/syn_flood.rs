@@ -8,7 +8,7 @@ use lb_common::{
 
 use crate::{
     conntrack::table,
-    maps::{DROPPED_SYNS, HALF_OPEN, HALF_OPEN_LIMIT, SYN_BUCKETS, is_dry_run},
+    maps::{DROPPED_SYNS, HALF_OPEN_LIMIT, SYN_BUCKETS, access_agent_block},
     packet::{frame::Context, protocol::TCP_SEQUENCE_NUMBER_OFFSET},
     support::{atomic::fetch_add, block},
 };
@@ -82,11 +82,14 @@ fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
 }
 
 /// Returns a pointer to a service's counter of half-open flows, or `None` if the SYN flood defence is
-/// off. It is off in dry runs, so that a flood does not make the agent's self-test fail.
+/// off.
 #[inline(always)]
 fn half_open_counter(service: u32) -> Option<*mut HalfOpenFlowGrowth> {
-    if is_dry_run() || HALF_OPEN_LIMIT.load() == 0 {
+    if HALF_OPEN_LIMIT.load() == 0 {
         return None;
     }
-    block::element_ptr(&HALF_OPEN, service % HALF_OPEN_COUNTERS as u32)
+    block::element_ptr(
+        &raw mut access_agent_block()?.half_open,
+        service % HALF_OPEN_COUNTERS as u32,
+    )
 }

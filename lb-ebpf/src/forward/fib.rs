@@ -8,7 +8,7 @@ use aya_ebpf::{
     helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
 };
 use lb_common::{
-    Addr, CachedDevice, Device, Family, Hook, Port, Setting, Verdict,
+    Addr, CachedDevice, Device, Family, Hook, LinkProperty, Port, Setting, Verdict,
     device::{DeviceFlags, hops_to_previous_vip_owner, mac_has_dsr_prefix, pack_mac},
     internal::LOOPBACK_IFINDEX,
     tunnel::encap_overhead,
@@ -16,7 +16,7 @@ use lb_common::{
 
 use crate::{
     forward::{ipv4_fragments, neighbours},
-    maps::{BACKENDS, DEVICE_CACHE, DEVICES, OWN_ROUTING, PEERS, is_dry_run, read_setting},
+    maps::{BACKENDS, DEVICE_CACHE, DEVICES, LINK_PROPERTIES, PEERS, read_setting},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::{Headers, PayloadKind},
@@ -28,6 +28,7 @@ use crate::{
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         trace,
+        workspace::Workspace,
     },
 };
 
@@ -104,7 +105,7 @@ pub fn lookup_route(
     }
     let fib_result = match ret {
         BPF_FIB_LKUP_RET_SUCCESS => {
-            neighbours::report_next_hop(scratch);
+            neighbours::report_next_hop(headers, scratch);
             FibResult::Resolved
         }
         BPF_FIB_LKUP_RET_NO_NEIGH => {
@@ -121,7 +122,7 @@ pub fn lookup_route(
         BPF_FIB_LKUP_RET_FWD_DISABLED => return Err(Verdict::ForwardingOff),
         _ => return Err(Verdict::NoRoute),
     };
-    trace::trace_egress_interface(scratch.fib.ifindex);
+    trace::trace_egress_interface(headers, scratch.fib.ifindex);
     Ok(fib_result)
 }
 
@@ -132,15 +133,13 @@ fn has_own_routing(fib: &FibParams) -> bool {
     if read_setting(Setting::RulesMatchIngress) == 0 {
         return false;
     }
-    // SAFETY: the value is one byte.
-    unsafe { OWN_ROUTING.get(&fib.ifindex) }.is_some_and(|families| {
-        let family = if fib.family == 2 {
-            Family::V4
-        } else {
-            Family::V6
-        };
-        families >> family as u8 & 1 != 0
-    })
+    let family = if fib.family == 2 {
+        Family::V4
+    } else {
+        Family::V6
+    };
+    let property = LinkProperty::own_routing(fib.ifindex, family);
+    LINK_PROPERTIES.get_ptr(property).is_some()
 }
 
 #[inline(always)]
@@ -225,7 +224,7 @@ fn lookup_forwarding_route(
     scratch.fragment_mtu = 0;
     let len = ctx.wire_ip_len(headers) as u16;
     let mut fib_result = lookup_route(ctx, headers, scratch, len)?;
-    trace::trace_tuple_after_nat(&scratch.translated);
+    trace::trace_tuple_after_nat(headers, &scratch.translated);
     if fib_result == FibResult::ExceedsMtu {
         if headers.dont_fragment {
             return Ok(fib_result);
@@ -244,7 +243,7 @@ fn lookup_forwarding_route(
             return Err(Verdict::Uncut);
         } else if fib_result == FibResult::ExceedsMtu {
             // Without a length, the helper checks the MTU last, after it has resolved the neighbour.
-            neighbours::report_next_hop(scratch);
+            neighbours::report_next_hop(headers, scratch);
             fib_result = FibResult::Resolved;
         }
     }
@@ -457,10 +456,7 @@ pub fn has_policy_routing_rules() -> bool {
 /// `None` if the frame is already on the right route.
 #[inline(always)]
 pub fn reroute_reply_by_source_address<F: Frame>(frame: &mut F) -> Option<i32> {
-    let (headers, scratch) = (
-        Headers::for_hook(F::HOOK).ok()?,
-        Scratch::for_hook(F::HOOK).ok()?,
-    );
+    let Workspace { headers, scratch } = Workspace::for_hook(F::HOOK).ok()?;
     // Copy the fields to scratch memory at once, because Linux 6.1 has no stack space left here.
     {
         let network = simple::parse_ip_header(frame.context())?;
@@ -519,8 +515,7 @@ impl Context<'_> {
         // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
         let device = unsafe { DEVICES.get(self.ifindex) }?;
         let native = device.has_native_xdp != 0;
-        // A dry run also predicts what TC would do.
-        (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native || is_dry_run())
+        (self.view.load::<[u8; 6]>(0) == Some(device.mac)).then_some(native)
     }
 
     /// Returns whether no earlier hook can have applied DNAT to the packet, so that a pod IP as its

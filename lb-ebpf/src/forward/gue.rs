@@ -31,7 +31,7 @@ pub fn encap<F: Frame>(frame: &mut F, headers: &Headers, scratch: &Scratch) -> R
     let local_addr = unsafe { PEERS.get(&peer) }.ok_or(Verdict::NoPeer)?;
     let src_port = outer_udp_source_port(&headers.tuple, scratch.times_forwarded_to_previous_owner);
     let outer = Tuple::new(*local_addr, src_port, peer, PORT, Protocol::Udp as u8);
-    trace::trace_gue_outer_tuple(&outer);
+    trace::trace_gue_outer_tuple(headers, &outer);
     let (family, len) = (peer.family(), headers.ip_len as usize + UDP_HEADER_LEN);
     frame.adjust_room_for_outer_headers(family, true)?;
     frame.write_bytes_at(12, ethertype_for(family))?;

@@ -5,8 +5,8 @@ use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{Addr, flow::ns_to_ticks, hash, neighbour::MAX_NEXT_HOP_REPORTS_PER_TICK};
 
 use crate::{
-    maps::{NEIGHBOUR_REPORTS, is_dry_run},
-    packet::view::hide_from_optimiser,
+    maps::NEIGHBOUR_REPORTS,
+    packet::{headers::Headers, view::hide_from_optimiser},
     support::scratch::Scratch,
 };
 
@@ -16,7 +16,7 @@ const AF_INET: u8 = 2;
 /// Reports the next hop of the last FIB lookup, at most once per tick. The kernel revalidates a stale
 /// neighbour entry only if it learns that the entry is in use.
 #[inline(always)]
-pub fn report_next_hop(scratch: &mut Scratch) {
+pub fn report_next_hop(headers: &Headers, scratch: &mut Scratch) {
     let (fib, report) = (&scratch.fib, &mut scratch.neighbour_report);
     // SAFETY: any bit pattern is valid for this union field. An IPv4 address is its first word.
     let [a, b, c, d] = unsafe { fib.__bindgen_anon_4.ipv6_dst };
@@ -34,7 +34,7 @@ pub fn report_next_hop(scratch: &mut Scratch) {
     let hash = hide_from_optimiser(hash::addr_and_number_hash(&report.addr, number) >> 32);
     let reported_at =
         &mut scratch.next_hops_reported_at_tick[hash as usize % MAX_NEXT_HOP_REPORTS_PER_TICK];
-    if *reported_at != tick as u8 && !is_dry_run() {
+    if *reported_at != tick as u8 && !headers.is_dry_run {
         *reported_at = tick as u8;
         // If the ring buffer is full, the next tick repeats the report.
         let _ = NEIGHBOUR_REPORTS.output(report, 0);
@@ -48,8 +48,6 @@ pub fn report_sender_of_request(sender: Addr, scratch: &mut Scratch) {
     let report = &mut scratch.neighbour_report;
     (report.addr, report.ifindex) = (sender, scratch.arp_ndp_target.ifindex);
     report.claimed_mac = scratch.dst_and_src_macs[0];
-    if !is_dry_run() {
-        // If the ring buffer is full, the kernel corrects the entry when it revalidates it.
-        let _ = NEIGHBOUR_REPORTS.output(&*report, 0);
-    }
+    // If the ring buffer is full, the kernel corrects the entry when it revalidates it.
+    let _ = NEIGHBOUR_REPORTS.output(&*report, 0);
 }

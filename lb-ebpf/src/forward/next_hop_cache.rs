@@ -13,7 +13,7 @@ use lb_common::{
 
 use crate::{
     forward::fib::{self, FibResult},
-    maps::{BACKENDS, CLIENT_NEXT_HOPS, FAST, HASH_SECRET, read_setting},
+    maps::{BACKENDS, FAST, HASH_SECRET, access_agent_block, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::{
         addresses::is_translated_for_loopback_backend,
@@ -21,6 +21,7 @@ use crate::{
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         trace,
+        workspace::Workspace,
     },
 };
 
@@ -59,7 +60,7 @@ pub fn resolve_next_hop(
     if plan.next_step == SlowPathStep::RewriteAndForward
         && is_translated_for_loopback_backend(&scratch.translated.src, &scratch.translated.dst)
     {
-        trace::trace_tuple_after_nat(&scratch.translated);
+        trace::trace_tuple_after_nat(headers, &scratch.translated);
         return match ctx.hook {
             Hook::Xdp => Err(Verdict::LeftToTc),
             _ => Ok(SlowPathStep::RewriteAndDeliverToNode.into_plan_with_verdict(plan.verdict)),
@@ -67,6 +68,7 @@ pub fn resolve_next_hop(
     }
     let plan = fib::resolve_next_hop(ctx, headers, scratch, plan)?;
     let mode = match plan.verdict {
+        _ if headers.is_dry_run => return Ok(plan),
         Verdict::ForwardNat => ForwardingMode::Nat,
         Verdict::ForwardDsr => ForwardingMode::Dsr,
         _ => return Ok(plan),
@@ -141,7 +143,8 @@ pub fn lookup_backend_next_hop(
         .filter(|hop| can_fast_path_send_via_interface(ctx, hop.egress_ifindex))
 }
 
-/// Returns the cached next hop for a slow path packet to a backend in mode `nat`.
+/// Returns the cached next hop for a slow path packet to a backend in mode `nat`. A dry run gets none, because
+/// it is to test the route.
 #[inline(always)]
 pub fn lookup_nat_backend_next_hop(
     ctx: Context<'_>,
@@ -149,7 +152,7 @@ pub fn lookup_nat_backend_next_hop(
     backend_id: BackendId,
 ) -> Option<NextHop> {
     if FAST.load() == 0
-        || headers.has_vlan_tag()
+        || headers.has_vlan_tag() | headers.is_dry_run
         || BACKENDS.get(backend_id.index())?.mode() != ForwardingMode::Nat
     {
         return None;
@@ -171,7 +174,7 @@ pub fn resolve_client_next_hop(
         HASH_SECRET.get(0).copied()?,
     );
     let entry = block::element_ptr(
-        &CLIENT_NEXT_HOPS,
+        &raw mut access_agent_block()?.client_next_hops,
         hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32),
     )?;
     let (generation, len) = (next_hop_cache_generation(), packet.wire_ip_len(ctx));
@@ -180,7 +183,7 @@ pub fn resolve_client_next_hop(
     if let Some(hop) = cached.get_if_valid(key, generation, ctx.ifindex, len) {
         return can_fast_path_send_via_interface(ctx, hop.egress_ifindex).then_some(hop);
     }
-    let headers = Headers::for_hook(ctx.hook).ok()?;
+    let headers = &mut Workspace::for_hook(ctx.hook).ok()?.headers;
     headers.tos = packet.tos;
     let fib_result = fib::lookup_route(ctx, headers, scratch, len as u16).ok()?;
     if fib_result != FibResult::Resolved
@@ -212,7 +215,7 @@ pub fn resolve_dst_mac_for_packet_from_pod<'a>(
 ) -> Option<u64> {
     let key = hash::addr_and_number_hash(&scratch.route_dst, ctx.ifindex.into());
     let index = hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32);
-    let entry = block::element_ptr(&CLIENT_NEXT_HOPS, index)?;
+    let entry = block::element_ptr(&raw mut access_agent_block()?.client_next_hops, index)?;
     // The key tells the veths apart, whose indices may not fit into an entry.
     let (generation, ingress) = (next_hop_cache_generation(), 1);
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.

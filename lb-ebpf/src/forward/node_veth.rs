@@ -6,7 +6,7 @@ use lb_common::{
     internal::{HostTrafficVethPair, NODE_VETH_MAC},
 };
 
-use crate::{maps::NODE_VETH, packet::frame::Frame, support::scratch::Scratch};
+use crate::{maps::NODE_VETH, packet::frame::Frame, support::workspace::Workspace};
 
 /// Returns the interface indices of the node veth, the veth pair on which the packets of the node's own
 /// processes are translated.
@@ -35,7 +35,9 @@ fn send_from_veth_end<F: Frame>(frame: &mut F, ifindex: u32) -> Result<i32, Verd
     if ifindex == 0 {
         return Err(Verdict::NoDevice);
     }
-    let macs = &mut Scratch::for_hook(F::HOOK)?.dst_and_src_macs;
+    let macs = &mut Workspace::for_packet(frame.context())?
+        .scratch
+        .dst_and_src_macs;
     *macs = [NODE_VETH_MAC; 2];
     frame.send_with_macs(ifindex, macs)
 }

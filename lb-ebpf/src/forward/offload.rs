@@ -15,7 +15,9 @@ use lb_common::{
 
 use crate::{
     forward::next_hop_cache,
-    maps::{BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, OFFLOADS, POD_VETHS, read_setting},
+    maps::{
+        BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, POD_VETHS, access_agent_block, read_setting,
+    },
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::block,
 };
@@ -34,13 +36,16 @@ pub fn may_pod_bypass_stack(ctx: Context<'_>) -> bool {
     unsafe { POD_VETHS.get(ctx.ifindex) }.is_some_and(|veth| veth.may_bypass_stack != 0)
 }
 
-/// Returns the hash of a tuple and a pointer to its entry in `OFFLOADS`. Each direction of a flow
+/// Returns the hash of a tuple and a pointer to its bypass entry. Each direction of a flow
 /// has its own entry.
 #[inline(always)]
 fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *mut StackBypassEntry)> {
     let key = hash::tuple_hash(tuple, HASH_SECRET.get(0).copied()?);
     let index = hash::reduce_to_range(key, offload::LEN as u32);
-    Some((key, block::element_ptr(&OFFLOADS, index)?))
+    Some((
+        key,
+        block::element_ptr(&raw mut access_agent_block()?.bypass_entries, index)?,
+    ))
 }
 
 #[inline(always)]

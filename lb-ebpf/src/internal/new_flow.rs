@@ -9,7 +9,7 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, FrontendMapValue,
-    NodePortState, SnatSource, Verdict, device::DeviceFlags, internal,
+    LinkProperty, NodePortState, SnatSource, Verdict, device::DeviceFlags, internal,
 };
 
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
         frontend::{self, FrontendKind},
         loopback,
     },
-    maps::{BACKENDS, BRIDGE_PORTS, POD_VETHS},
+    maps::{BACKENDS, LINK_PROPERTIES, POD_VETHS},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
@@ -103,7 +103,12 @@ pub fn match_frontend(
     }
     match kind {
         // A container on the bridge of an attached interface is a machine of that network.
-        FrontendKind::External(_) if is_from_pod && BRIDGE_PORTS.get_ptr(ctx.ifindex).is_some() => {
+        FrontendKind::External(_)
+            if is_from_pod
+                && LINK_PROPERTIES
+                    .get_ptr(LinkProperty::bridge_port(ctx.ifindex))
+                    .is_some() =>
+        {
             return Err(Verdict::NotOurs);
         }
         FrontendKind::External(value) => {

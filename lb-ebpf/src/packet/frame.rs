@@ -11,6 +11,7 @@ use aya_ebpf::{
 use lb_common::{
     Family, Hook, Tuple, Verdict,
     checksum::{self, ChecksumDelta},
+    trace::DRY_RUN_IFINDEX_BIT,
     vlan,
 };
 
@@ -376,6 +377,12 @@ impl Context<'_> {
     pub fn ingress_ifindex(&self) -> u32 {
         // SAFETY: `raw` is this program's context, which is an `__sk_buff` at TC.
         unsafe { (*self.raw.cast::<__sk_buff>()).ingress_ifindex }
+    }
+
+    /// Returns whether the agent has passed the packet to TC ingress for a dry run.
+    #[inline(always)]
+    pub fn is_dry_run(&self) -> bool {
+        self.hook == Hook::TcIngress && self.ingress_ifindex() & DRY_RUN_IFINDEX_BIT != 0
     }
 
     /// Returns whether the program runs at TC and the packet is not a GSO or GRO aggregate.

@@ -1,8 +1,7 @@
 //! The parsed headers of the current packet. The parser writes them, and all later stages read
 //! them.
 
-use aya_ebpf::{btf_maps::PerCpuArray, macros::btf_map};
-use lb_common::{Addr, Hook, Port, Protocol, Tuple, Verdict, flow::tcp_flag};
+use lb_common::{Addr, Port, Protocol, Tuple, flow::tcp_flag};
 
 use crate::packet::{protocol::ETH_HEADER_LEN, view};
 
@@ -40,7 +39,8 @@ pub struct Headers {
     pub fragment_kind: FragmentKind,
     /// Whether routers must not fragment the packet: the DF bit for IPv4, and always true for IPv6.
     pub dont_fragment: bool,
-    padding: u8,
+    /// Whether the packet is that of a dry run, which must change no state. It is a constant of the workspace.
+    pub is_dry_run: bool,
     /// A buffer in which TC assembles the rewritten IP and transport headers before storing them in
     /// the packet.
     pub header_rewrite_buffer: [u32; L3_WORDS + L4_WORDS],
@@ -89,23 +89,7 @@ pub enum FragmentKind {
     Later = 2,
 }
 
-#[btf_map]
-static HEADERS: PerCpuArray<Headers, { Hook::ALL.len() }> = PerCpuArray::new();
-
 impl Headers {
-    /// Returns this CPU's header storage for `hook`. Until the parser has run, it holds the
-    /// previous packet's headers.
-    #[inline(always)]
-    pub fn for_hook(hook: Hook) -> Result<&'static mut Self, Verdict> {
-        let headers = HEADERS
-            .get_ptr_mut(hook as u32)
-            .ok_or(Verdict::EmitFailed)?;
-        // SAFETY: the value is per-CPU and borrowed once at a time, and programs of one hook do not
-        // nest. It holds zeros or values from an earlier run, both of which are valid for every
-        // field.
-        Ok(unsafe { &mut *headers })
-    }
-
     /// Returns `self` through a compiler barrier, so that the compiler reloads the fields and
     /// assumes no more about them than the verifier does.
     #[inline(always)]

@@ -62,6 +62,12 @@ impl TcFrame<false> {
     #[inline(always)]
     pub fn treat_as_delivered_by_bridge(&mut self, interface: u32) {
         self.set_ingress_ifindex(interface);
+        self.mark_as_addressed_to_host();
+    }
+
+    /// Sets the packet's type to `PACKET_HOST`.
+    #[inline(always)]
+    pub fn mark_as_addressed_to_host(&mut self) {
         // SAFETY: the helper gets this program's context. It fails only for packet types that do
         // not occur at ingress.
         let _ = unsafe { bpf_skb_change_type(self.skb_ptr(), PACKET_HOST) };

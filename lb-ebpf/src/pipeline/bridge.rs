@@ -16,11 +16,11 @@
 //! kube-proxy's rules would still see it first, and conntrack would have reassembled its fragments.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect, programs::TcContext};
-use lb_common::Tuple;
+use lb_common::{LinkProperty, Tuple};
 
 use crate::{
     forward::fib,
-    maps::{BRIDGE_PORTS, BRIDGE_SHORTCUTS, SERVES_API_SERVER, is_dry_run},
+    maps::{BRIDGE_SHORTCUTS, LINK_PROPERTIES, SERVES_API_SERVER},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         simple::{self, FastPathPacket},
@@ -56,7 +56,7 @@ pub fn select_ingress_handling(frame: &mut TcFrame<false>) -> IngressHandling {
     // The cache spares the other attached interfaces the hash map lookup.
     if fib::read_interface_mac(ctx.ifindex).is_none()
         // SAFETY: the agent replaces the value as a whole.
-        && let Some(port) = unsafe { BRIDGE_PORTS.get(ctx.ifindex) }
+        && let Some(port) = unsafe { LINK_PROPERTIES.get(LinkProperty::bridge_port(ctx.ifindex)) }
     {
         if ctx.has_vlan_tag_in_skb() {
             return IngressHandling::Pass;
@@ -108,7 +108,7 @@ pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
 #[inline(always)]
 fn record_egress_bridge_port(tuple: &Tuple, egress_port: u32) {
     // SAFETY: the value is one word, so it cannot be torn.
-    if unsafe { BRIDGE_SHORTCUTS.get(tuple) } != Some(&egress_port) && !is_dry_run() {
+    if unsafe { BRIDGE_SHORTCUTS.get(tuple) } != Some(&egress_port) {
         // If the insert fails, the next packet repeats it.
         let _ = BRIDGE_SHORTCUTS.insert(tuple, &egress_port, 0);
     }
@@ -121,7 +121,7 @@ fn record_egress_bridge_port(tuple: &Tuple, egress_port: u32) {
 #[inline(never)]
 pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
     let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    let Some(packet) = parse_packet(frame.context()).filter(|_| !is_dry_run()) else {
+    let Some(packet) = parse_packet(frame.context()) else {
         return PASS;
     };
     let tuple = &packet.tuple;

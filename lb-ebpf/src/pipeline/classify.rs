@@ -15,7 +15,7 @@ use crate::{
         host_flow, local_backend, pod_ip,
     },
     forward::next_hop_cache,
-    maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS, SETTINGS, is_dry_run, read_setting},
+    maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS, access_agent_block, read_setting},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers, PayloadKind},
@@ -29,6 +29,7 @@ use crate::{
         plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
         scratch::{IngressClassification, Scratch, StatsDirection, TrackedDirections},
         trace,
+        workspace::Workspace,
     },
 };
 
@@ -122,7 +123,7 @@ pub fn classify_ingress(
                     if entry.has_source_ranges()
                         && !affinity::is_source_allowed(headers.tuple.src, service)
                     {
-                        trace::trace_matched_service(service);
+                        trace::trace_matched_service(headers, service);
                         return Err(Verdict::SourceDenied);
                     }
                     scratch.classification.frontend = entry;
@@ -198,13 +199,13 @@ fn sample_dropped_destination(headers: &Headers, usage: AddressRoles) {
     let tuple = &headers.tuple;
     if verdict_when_no_service_matches(usage, Verdict::VipPort) == Verdict::VipPort
         && (headers.is_initial_syn() || !headers.is_tcp())
-        && !is_dry_run()
+        && !headers.is_dry_run
         && !is_dhcp_reply(tuple)
         && read_setting(Setting::DroppedDestination) == 0
-        && let Some(word) = SETTINGS.get_ptr_mut(Setting::DroppedDestination as u32)
+        && let Some(block) = access_agent_block()
     {
-        // SAFETY: the pointer is to a map value of one word.
-        unsafe { *word = Frontend::pack_for_sample(&tuple.dst, tuple.dst_port, tuple.protocol) };
+        block.settings[Setting::DroppedDestination as usize] =
+            Frontend::pack_for_sample(&tuple.dst, tuple.dst_port, tuple.protocol);
     }
 }
 
@@ -236,7 +237,7 @@ fn may_be_reply_of_unreplicated_flow(headers: &Headers, scratch: &mut Scratch) -
         && !host_flow::has_host_flow(tuple, now)
 }
 
-/// Returns the direction to store in `HOST_CACHE` for a packet that matches no frontend and no flow.
+/// Returns the direction to store in the host cache for a packet that matches no frontend and no flow.
 /// The cache entry lets later packets of the connection pass to the host stack without lookups. Returns
 /// `None` if nothing may be cached, because the next packet may need different handling.
 #[inline(always)]
@@ -290,10 +291,7 @@ pub fn fill_scratch_for_matched_frontend(
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<()> {
-    let (headers, scratch) = (
-        Headers::for_hook(ctx.hook).ok()?,
-        Scratch::for_hook(ctx.hook).ok()?,
-    );
+    let Workspace { headers, scratch } = Workspace::for_hook(ctx.hook).ok()?;
     packet.copy_to_headers(headers);
     headers.payload_kind = PayloadKind::Ports;
     headers.tos = packet.tos;

@@ -7,13 +7,13 @@ use crate::{
     forward::{fib, gue, node_veth},
     packet::{
         frame::{Frame, TcIndexFlag},
-        headers::{Headers, PayloadKind},
+        headers::PayloadKind,
     },
     pipeline::stage,
     support::{
         plan::{PacketPlan, SlowPathStep},
-        scratch::Scratch,
         trace,
+        workspace::Workspace,
     },
 };
 
@@ -27,7 +27,10 @@ pub fn execute_plan<F: Frame>(
 ) -> Result<Verdict, Verdict> {
     if F::HOOK == Hook::TcIngress
         && plan.next_step.sends_to_next_hop()
-        && Scratch::for_hook(F::HOOK)?.fragment_mtu != 0
+        && let Workspace { headers, scratch } = Workspace::for_packet(frame.context())?
+        && scratch.fragment_mtu != 0
+        // Fragmentation sends a clone.
+        && !headers.is_dry_run
     {
         stage::fragment_ipv4(frame.context())?;
     }
@@ -38,7 +41,7 @@ pub fn execute_plan<F: Frame>(
         stage::intercept_refusal(frame.context());
     }
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
-    let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
+    let Workspace { headers, scratch } = Workspace::for_packet(frame.context())?;
     let is_error_response = matches!(
         plan.next_step,
         SlowPathStep::Refuse | SlowPathStep::SendPacketTooBig
@@ -57,7 +60,7 @@ pub fn execute_plan<F: Frame>(
             if headers.payload_kind == PayloadKind::IcmpError {
                 stage::build_control_packet(frame, headers, scratch, plan)?;
             } else {
-                trace::trace_tuple_after_nat(&scratch.translated);
+                trace::trace_tuple_after_nat(headers, &scratch.translated);
                 stage::rewrite_packet(frame, headers, scratch, decrement_ttl)?;
                 if F::HOOK == Hook::TcEgress {
                     gue::clamp_mss_for_tunnel(frame, headers);

@@ -32,13 +32,14 @@ use crate::{
     maps::{FLOWS, FRONTEND_CACHE, FRONTENDS, SNAT_ADDRS},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
-        headers::Headers,
         simple::{FastPathPacket, parse_ip_header, parse_l4_header},
         view::PacketView,
     },
     pipeline::classify,
     service::{port_range, slots},
-    support::{addresses::is_absent_from_address_bloom_filter, block, counters, scratch::Scratch},
+    support::{
+        addresses::is_absent_from_address_bloom_filter, block, counters, workspace::Workspace,
+    },
 };
 
 /// A return value of the fast path in place of an XDP or TC action: the packet is for a service. It is
@@ -163,7 +164,7 @@ const fn select_flow_bucket_prefetch(hook: Hook) -> Prefetch {
     }
 }
 
-/// Returns the verdict to count if `HOST_CACHE` says that the packet belongs to one of the host's own
+/// Returns the verdict to count if the host cache says that the packet belongs to one of the host's own
 /// connections and may pass unchanged. Returns `None` otherwise, and always at XDP.
 #[inline(always)]
 fn find_cached_verdict_for_host_flow(hook: Hook, packet: &FastPathPacket) -> Option<Verdict> {
@@ -208,7 +209,7 @@ pub fn apply_pending_rewrite_or_encap<F: Frame>(
     frame: &mut F,
     action: u32,
 ) -> Result<i32, Verdict> {
-    let (headers, scratch) = (Headers::for_hook(F::HOOK)?, Scratch::for_hook(F::HOOK)?);
+    let Workspace { headers, scratch } = Workspace::for_hook(F::HOOK)?;
     if action == ACTION_ENCAP {
         gue::encap(frame, headers, scratch)?;
     } else if F::HOOK != Hook::Xdp {
@@ -299,7 +300,7 @@ fn hand_over_to_slow_path(
 
 /// Chooses the backend from the packet's flow entry and refreshes the entry's timeout. Returns
 /// `None` if there is no live entry or the packet would change the flow's state. In `nat` mode,
-/// stores the translated tuple in [`Scratch::translated`].
+/// stores the translated tuple in `Scratch::translated`.
 #[inline(always)]
 fn choose_backend_by_flow_entry(
     ctx: Context<'_>,
@@ -336,7 +337,7 @@ fn choose_backend_by_flow_entry(
         if backend.mode() != ForwardingMode::Nat || flow.snat_addr_cache_index == 0 {
             return None;
         }
-        let translated = &mut Scratch::for_hook(hook).ok()?.translated;
+        let translated = &mut Workspace::for_hook(hook).ok()?.scratch.translated;
         flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Nat);
         let source = block::read_element(&SNAT_ADDRS, flow.snat_addr_cache_index.into())?;
         translated.src = source.copy_by_words();
@@ -404,7 +405,7 @@ fn reverse_nat_remote_backend_reply(
         reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
         failures::forget_refusal_on_first_reply(&flow, state);
     }
-    let scratch = Scratch::for_hook(ctx.hook).ok()?;
+    let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
     let reply = reply_entry.rev_nat_data;
     scratch.translated = reply.client_tuple.reversed();
     scratch.route_dst = scratch.translated.dst;
@@ -456,8 +457,8 @@ fn forward_to_local_backend<F: Frame>(
         let is_rewritten = packet.rewrite_to_local_backend(ctx.view, client_port, backend);
         return is_rewritten.then_some(F::PASS as u32);
     }
-    packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
-    let translated = &mut Scratch::for_hook(ctx.hook).ok()?.translated;
+    packet.copy_to_headers(&mut Workspace::for_hook(ctx.hook).ok()?.headers);
+    let translated = &mut Workspace::for_hook(ctx.hook).ok()?.scratch.translated;
     flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Local);
     translated.src_port = client_port;
     Some(ACTION_REWRITE_AND_PASS)
@@ -488,8 +489,8 @@ fn forward_by_dsr(
         if from_backend_node {
             return None;
         }
-        packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
-        let scratch = Scratch::for_hook(ctx.hook).ok()?;
+        packet.copy_to_headers(&mut Workspace::for_hook(ctx.hook).ok()?.headers);
+        let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
         (scratch.route_dst, scratch.times_forwarded_to_previous_owner) =
             (backend.dsr_node_addr.copy_by_words(), 0);
         hop.mac &= !next_hop::NEEDS_ENCAP;
@@ -517,7 +518,7 @@ fn forward_by_nat(
     rewrite_and_send(ctx, packet, hop, own_mac)
 }
 
-/// Rewrites the packet to [`Scratch::translated`], decrements its TTL and sends it to `hop`.
+/// Rewrites the packet to `Scratch::translated`, decrements its TTL and sends it to `hop`.
 #[inline(always)]
 fn rewrite_and_send(
     ctx: Context<'_>,
@@ -527,14 +528,14 @@ fn rewrite_and_send(
 ) -> Option<u32> {
     let egress_mac = read_egress_mac(ctx, hop, own_mac)?;
     if ctx.can_rewrite_in_place() {
-        let translated = &Scratch::for_hook(ctx.hook).ok()?.translated;
+        let translated = &Workspace::for_hook(ctx.hook).ok()?.scratch.translated;
         packet
             .rewrite_and_decrement_ttl(ctx.view, translated)
             .then_some(())?;
         return send_frame(ctx, hop, egress_mac);
     }
     store_next_hop(ctx, hop, egress_mac)?;
-    packet.copy_to_headers(Headers::for_hook(ctx.hook).ok()?);
+    packet.copy_to_headers(&mut Workspace::for_hook(ctx.hook).ok()?.headers);
     Some(ACTION_REWRITE_AND_SEND)
 }
 
@@ -563,7 +564,7 @@ fn read_egress_mac(ctx: Context<'_>, hop: NextHop, own_mac: u64) -> Option<u64> 
 /// Stores the egress interface and the MAC addresses for [`apply_pending_rewrite_or_encap`].
 #[inline(always)]
 fn store_next_hop(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<()> {
-    let scratch = Scratch::for_hook(ctx.hook).ok()?;
+    let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
     scratch.fib.ifindex = hop.egress_ifindex;
     scratch.set_macs(hop.mac, src_mac);
     Some(())

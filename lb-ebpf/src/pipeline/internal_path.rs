@@ -19,7 +19,7 @@ use crate::{
     maps::PODLESS_DEVICES,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
-        headers::{Headers, PayloadKind},
+        headers::PayloadKind,
         simple,
         tc::TcFrame,
     },
@@ -31,7 +31,7 @@ use crate::{
     support::{
         counters,
         plan::{PacketPlan, SlowPathStep},
-        scratch::Scratch,
+        workspace::Workspace,
     },
 };
 
@@ -51,7 +51,10 @@ macro_rules! veth_stage {
         #[inline(never)]
         extern "C" fn $function(raw: *mut __sk_buff) -> u32 {
             let $frame = &mut VethFrame::from_ethernet(TcContext::new(mark_as_used(raw)));
-            let (Ok($headers), Ok($scratch)) = (Headers::for_hook(HOOK), Scratch::for_hook(HOOK))
+            let Ok(Workspace {
+                headers: $headers,
+                scratch: $scratch,
+            }) = Workspace::for_hook(HOOK)
             else {
                 return encode_outcome(Err(Verdict::EmitFailed));
             };
@@ -175,22 +178,26 @@ fn plan_and_send_packet(
     origin: FlowOrigin,
     action: &mut i32,
 ) -> Result<(), Verdict> {
-    Scratch::for_hook(HOOK)?.internal_client.origin = origin as u32;
+    Workspace::for_hook(HOOK)?.scratch.internal_client.origin = origin as u32;
     let plan = plan_packet_from_pod_or_node(frame.context())?;
     if matches!(
         plan.next_step,
         SlowPathStep::Refuse | SlowPathStep::SendPacketTooBig
     ) {
-        let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
+        let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
         stage::build_control_packet(frame, headers, scratch, plan)?;
-        counters::count_verdict(HOOK, plan.verdict, Headers::for_hook(HOOK)?.frame_len());
+        counters::count_verdict(
+            HOOK,
+            plan.verdict,
+            Workspace::for_hook(HOOK)?.headers.frame_len(),
+        );
         *action = frame.send_out_of_ingress_interface();
         return Ok(());
     }
     rewrite_packet(frame, plan)?;
     *action = match plan.next_step {
         SlowPathStep::RewriteAndForward => {
-            let egress = Scratch::for_hook(HOOK)?.fib.ifindex;
+            let egress = Workspace::for_hook(HOOK)?.scratch.fib.ifindex;
             frame.send_through_neighbour_subsystem(egress)?
         }
         SlowPathStep::RewriteAndDeliverToNode => node_veth::deliver_to_stack(frame)?,
@@ -226,7 +233,7 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
         resolve_requested_frontend(ctx)?;
         plan = match_frontend(ctx)?;
         if has_retry_backend && plan.next_step == SlowPathStep::SelectSlot {
-            let scratch = Scratch::for_hook(HOOK)?;
+            let scratch = &mut Workspace::for_hook(HOOK)?.scratch;
             if scratch.selection.slot_table_index == scratch.classification.frontend.service_index()
             {
                 plan.next_step = SlowPathStep::NewLocalFlow;
@@ -243,7 +250,7 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
         SlowPathStep::NewLocalFlow | SlowPathStep::NewNatOrDsrFlow
     );
     if is_new_flow {
-        Scratch::for_hook(HOOK)?.port_search.port_count = 0;
+        Workspace::for_hook(HOOK)?.scratch.port_search.port_count = 0;
         if plan.next_step == SlowPathStep::NewLocalFlow {
             plan = prepare_dnat_flow(ctx)?;
         }
@@ -260,7 +267,7 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
     }
     if plan.next_step == SlowPathStep::RewriteAndForward {
         plan = stage::resolve_next_hop(ctx, plan)?;
-        if Scratch::for_hook(HOOK)?.fragment_mtu != 0 {
+        if Workspace::for_hook(HOOK)?.scratch.fragment_mtu != 0 {
             stage::fragment_ipv4(ctx)?;
         }
     }
@@ -335,7 +342,7 @@ fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
     match_packet_for_loopback(frame.context())?;
     pull_and_parse_headers(frame)?;
     if let Ok(plan) = plan_replacing_alias_in_icmp_error(frame.context()) {
-        let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
+        let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
         stage::build_control_packet(frame, headers, scratch, plan)?;
     }
     // This gives the packet an output route. The input route lookup would reject a local source.
@@ -420,11 +427,11 @@ fn pull_and_parse_headers(frame: &mut VethFrame) -> Result<(), Verdict> {
     stage::parse_frame(frame.context())
 }
 
-/// Rewrites the packet to [`Scratch::translated`], and counts it for its service and backend.
+/// Rewrites the packet to `Scratch::translated`, and counts it for its service and backend.
 #[inline(always)]
 fn rewrite_packet(frame: &mut VethFrame, plan: PacketPlan) -> Result<(), Verdict> {
     stage::intercept_refusal(frame.context());
-    let (headers, scratch) = (Headers::for_hook(HOOK)?, Scratch::for_hook(HOOK)?);
+    let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
     if headers.payload_kind == PayloadKind::IcmpError {
         return stage::build_control_packet(frame, headers, scratch, plan);
     }

@@ -13,10 +13,9 @@ use crate::{
     forward::{fib, gue, offload},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
-        headers::Headers,
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
     },
-    support::{addresses::is_absent_from_address_bloom_filter, counters, scratch::Scratch},
+    support::{addresses::is_absent_from_address_bloom_filter, counters, workspace::Workspace},
 };
 
 /// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or
@@ -43,7 +42,7 @@ pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         .decrement_ttl(packet.tuple.family(), packet.ttl)
         .ok()?;
     // A pod's own stack ignores the MAC addresses of a redirected frame, but a guest behind it does not.
-    let scratch = Scratch::for_hook(F::HOOK).ok()?;
+    let scratch = &mut Workspace::for_hook(F::HOOK).ok()?.scratch;
     scratch.set_macs(next_hop.dst_mac, next_hop.src_mac);
     frame.write_bytes_at(0, scratch.dst_and_src_macs).ok()?;
     Some(offload::redirect_to_veth_peer(next_hop.ifindex))
@@ -104,9 +103,10 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     if may_be_reply {
         return None;
     }
-    packet.copy_to_headers(Headers::for_hook(Hook::TcEgress).ok()?);
-    Scratch::for_hook(Hook::TcEgress)
+    packet.copy_to_headers(&mut Workspace::for_hook(Hook::TcEgress).ok()?.headers);
+    Workspace::for_hook(Hook::TcEgress)
         .ok()?
+        .scratch
         .may_be_hosts_own_connection = 1;
     Some(count_non_service_packet(
         packet.ip_packet_end_offset,
@@ -135,7 +135,7 @@ fn reverse_nat_local_backend_reply<F: Frame>(
         return None;
     }
     local_backend::lookup_by_reply_source(&packet.tuple)?;
-    let headers = Headers::for_hook(F::HOOK).ok()?;
+    let headers = &mut Workspace::for_hook(F::HOOK).ok()?.headers;
     packet.copy_to_headers(headers);
     let mut translated = packet.tuple;
     let (_, service, backend) =
@@ -168,7 +168,7 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         return None;
     }
     reverse_nat_local_backend_reply(frame, &packet, true)?;
-    let scratch = Scratch::for_hook(F::HOOK).ok()?;
+    let scratch = &mut Workspace::for_hook(F::HOOK).ok()?.scratch;
     scratch.set_macs(next_hop.dst_mac, next_hop.src_mac);
     frame
         .send_with_macs(next_hop.ifindex, &scratch.dst_and_src_macs)
@@ -190,7 +190,7 @@ pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
         && offload::is_from_attached_interface(ctx)
         && offload::may_pod_bypass_stack(ctx)
     {
-        let headers = Headers::for_hook(Hook::TcEgress).ok()?;
+        let headers = &mut Workspace::for_hook(Hook::TcEgress).ok()?.headers;
         packet.copy_to_headers(headers);
         offload::learn_next_hop_for_stack_bypass(ctx, headers, true)?;
     }

@@ -5,7 +5,7 @@
 //! busy connection that needs no NAT pass after reading a single word of [`host_cache`].
 
 use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
-use lb_common::{Hook, Tuple};
+use lb_common::Hook;
 
 use crate::{
     conntrack::{
@@ -17,14 +17,14 @@ use crate::{
     maps::FAST,
     packet::{
         frame::{Context, Frame},
-        headers::{Headers, PayloadKind},
+        headers::PayloadKind,
         simple::{self, FastPathPacket},
         tc::TcFrame,
     },
     pipeline::stage::mark_as_used,
     support::{
         addresses::{is_absent_from_address_bloom_filter, is_virtual_ip},
-        scratch::Scratch,
+        workspace::Workspace,
     },
 };
 
@@ -133,7 +133,7 @@ fn classify_pod_packet<'a>(
         }
         return PodFastPathOutcome::Untranslated;
     }
-    let Ok(headers) = Headers::for_hook(Hook::TcIngress) else {
+    let Ok(Workspace { headers, .. }) = Workspace::for_hook(Hook::TcIngress) else {
         return PodFastPathOutcome::Unparsed;
     };
     packet.copy_to_headers(headers);
@@ -142,7 +142,7 @@ fn classify_pod_packet<'a>(
 }
 
 /// Invalidates the cache entries that would let the packets of a newly inserted flow skip NAT. Removes
-/// the flow's tuples from `HOST_CACHE`, and stops its replies from bypassing the host stack. This also
+/// the flow's tuples from the host cache, and stops its replies from bypassing the host stack. This also
 /// makes a direct connection to the backend be checked for NAT again, if its tuple equals the flow's
 /// translated tuple.
 #[inline(always)]
@@ -154,14 +154,14 @@ pub fn invalidate_caches_for_new_flow() {
 #[inline(never)]
 extern "C" fn naru_veth_invalidate_caches_for_new_flow() -> u32 {
     let hook = Hook::TcIngress;
-    let (Ok(headers), Ok(scratch)) = (Headers::for_hook(hook), Scratch::for_hook(hook)) else {
+    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(hook) else {
         return 0;
     };
     let now = flow::flow_clock_now();
-    let tuples: [&Tuple; 3] = [&headers.tuple, &scratch.translated, &scratch.reply_tuple];
-    for tuple in tuples {
-        host_cache::update_pass_through_cache(tuple, now, None);
-    }
+    // A loop over the three tuples would make the verifier of recent kernels walk the whole program twice.
+    host_cache::update_pass_through_cache(&headers.tuple, now, None);
+    host_cache::update_pass_through_cache(&scratch.translated, now, None);
+    host_cache::update_pass_through_cache(&scratch.reply_tuple, now, None);
     // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
     offload::clear_bypass_entry(&scratch.reply_tuple);
     core::hint::black_box(1)

@@ -60,10 +60,12 @@ fn plan_source_port_rewrite_to_pod(
         return None;
     }
     if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
-        // The entry of an ended flow would translate the replies to this connection.
-        entry::evict_conflicting_flow(scratch);
-        // The entry of an earlier connection from this port would translate the next packets.
-        entry::remove_flow(&headers.tuple, scratch);
+        if !headers.is_dry_run {
+            // The entry of an ended flow would translate the replies to this connection.
+            entry::evict_conflicting_flow(scratch);
+            // The entry of an earlier connection from this port would translate the next packets.
+            entry::remove_flow(&headers.tuple, scratch);
+        }
         return None;
     }
     // The packet may be that very flow's, translated on a pod's veth or by another node.
@@ -102,6 +104,8 @@ fn lookup_port_translated_pod_connection(
         return false;
     }
     let state = flow::state_after_client_packet(flow.state, headers.tcp_flags, false);
-    flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    if !headers.is_dry_run {
+        flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    }
     true
 }

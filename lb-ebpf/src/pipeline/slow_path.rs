@@ -4,14 +4,12 @@ use lb_common::Verdict;
 
 use crate::{
     conntrack::fragment,
-    packet::{
-        frame::Context,
-        headers::{Headers, PayloadKind},
-    },
+    packet::{frame::Context, headers::PayloadKind},
     pipeline::stage::{self, SlowPathEntry},
     support::{
         plan::{PacketPlan, SlowPathStep},
-        scratch::{Scratch, TrackedDirections},
+        scratch::TrackedDirections,
+        workspace::Workspace,
     },
 };
 
@@ -44,13 +42,14 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     }
     if plan.next_step == SlowPathStep::NewNatOrDsrFlow {
         plan = stage::new_nat_or_dsr_flow(ctx)?;
-        if Scratch::for_hook(ctx.hook)?.port_search.port_count != 0 {
+        if Workspace::for_packet(ctx)?.scratch.port_search.port_count != 0 {
             stage::alloc_snat_port(ctx)?;
         }
         stage::finish_new_flow(ctx)?;
     }
-    if Scratch::for_hook(ctx.hook)?.new_flow.tracked_directions
-        != TrackedDirections::Untracked as u32
+    let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;
+    if scratch.new_flow.tracked_directions != TrackedDirections::Untracked as u32
+        && !headers.is_dry_run
     {
         let inserted = stage::insert_flow_entry(ctx);
         // A packet for the VIP's previous owner is forwarded even if its flow entry could not be
@@ -63,9 +62,12 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         plan = stage::resolve_next_hop(ctx, plan)?;
     }
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
-    let (headers, scratch) = (Headers::for_hook(ctx.hook)?, Scratch::for_hook(ctx.hook)?);
+    let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;
     // A refused packet leaves no fragment entry and is not counted for a service.
-    if headers.payload_kind == PayloadKind::Ports && plan.next_step != SlowPathStep::Refuse {
+    if headers.payload_kind == PayloadKind::Ports
+        && plan.next_step != SlowPathStep::Refuse
+        && !headers.is_dry_run
+    {
         fragment::cache_ports_of_first_fragment(headers, scratch.classification.arrival_time_ticks);
         scratch.pending_stats.add_to_counters(headers);
         stage::sample_attempt(ctx, scratch.new_flow.tracked_directions)?;

@@ -5,8 +5,8 @@
 //! would multiply with those through the next. See Documentation/bpf/verifier.rst in the kernel
 //! (function-by-function verification, since Linux 5.6).
 //!
-//! Arguments and results are integers. All other data is in per-CPU scratch memory ([`Headers`],
-//! [`Scratch`]), which the caller must look up again after each stage.
+//! Arguments and results are integers. All other data is in the per-CPU [`Workspace`],
+//! which the caller must look up again after each stage.
 
 use core::ffi::c_void;
 
@@ -38,6 +38,7 @@ use crate::{
         addresses::is_loopback,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
+        workspace::Workspace,
     },
 };
 
@@ -132,7 +133,7 @@ macro_rules! stage {
         #[inline(never)]
         extern "C" fn $xdp(raw: *mut xdp_md $(, $argument: u32)*) -> u32 {
             let $frame = &mut XdpFrame::new(XdpContext::new(mark_as_used(raw)));
-            let (Ok($headers), Ok($scratch)) = (Headers::for_hook(Hook::Xdp), Scratch::for_hook(Hook::Xdp)) else {
+            let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_hook(Hook::Xdp) else {
                 return $encode(Err(Verdict::EmitFailed));
             };
             $encode($body)
@@ -141,9 +142,8 @@ macro_rules! stage {
         #[unsafe(no_mangle)]
         #[inline(never)]
         extern "C" fn $tc(raw: *mut __sk_buff $(, $argument: u32)*) -> u32 {
-            const HOOK: Hook = Hook::TcIngress;
             let $frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
-            let (Ok($headers), Ok($scratch)) = (Headers::for_hook(HOOK), Scratch::for_hook(HOOK)) else {
+            let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
                 return $encode(Err(Verdict::EmitFailed));
             };
             $encode($body)
@@ -318,7 +318,7 @@ extern "C" fn naru_tc_track_host_flow(raw: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdict> {
     const HOOK: Hook = Hook::TcEgress;
-    let scratch = Scratch::for_hook(HOOK)?;
+    let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
     if core::mem::take(&mut scratch.may_be_hosts_own_connection) == 0
         || frame
             .context()
@@ -326,27 +326,19 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
     {
         return Ok(());
     }
-    let needs_rewrite = match host_flow::track_outbound_host_packet(
-        Headers::for_hook(HOOK)?,
-        flow::flow_clock_now(),
-        scratch,
-    ) {
-        HostPortTranslation::Unchanged => false,
-        HostPortTranslation::Translated => true,
-        HostPortTranslation::NeedsPort => {
-            alloc_snat_port(frame.context())?;
-            host_flow::insert_host_flow_with_allocated_port(
-                Headers::for_hook(HOOK)?,
-                Scratch::for_hook(HOOK)?,
-            )?
-        }
-    };
+    let needs_rewrite =
+        match host_flow::track_outbound_host_packet(headers, flow::flow_clock_now(), scratch) {
+            HostPortTranslation::Unchanged => false,
+            HostPortTranslation::Translated => true,
+            HostPortTranslation::NeedsPort => {
+                alloc_snat_port(frame.context())?;
+                let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+                host_flow::insert_host_flow_with_allocated_port(headers, scratch)?
+            }
+        };
     if needs_rewrite {
-        frame.rewrite_tuple(
-            Headers::for_hook(HOOK)?,
-            &Scratch::for_hook(HOOK)?.translated,
-            false,
-        )?;
+        let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+        frame.rewrite_tuple(headers, &scratch.translated, false)?;
     }
     Ok(())
 }
@@ -356,7 +348,7 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
 #[inline(always)]
 pub fn alloc_snat_port(ctx: Context<'_>) -> Result<(), Verdict> {
     for attempt in 0..snat::MAX_PORT_ATTEMPTS {
-        let is_free = match naru_try_snat_port(ctx.hook as u32, attempt) {
+        let is_free = match naru_try_snat_port(Workspace::select_index(ctx), attempt) {
             PORT_TAKEN => false,
             PORT_FREE_OF_FLOWS if ctx.hook != Hook::TcEgress => {
                 check_port_has_no_socket(ctx).is_ok()
@@ -386,17 +378,12 @@ stage! {
     }
 }
 
-/// Tries one candidate SNAT port, and returns one of the `PORT_*` values. `hook` is the discriminant of
-/// a [`Hook`].
+/// Tries one candidate SNAT port, and returns one of the `PORT_*` values. The search state is in the
+/// workspace `workspace_index`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_try_snat_port(hook: u32, attempt: u32) -> u32 {
-    let hook = match hook {
-        0 => Hook::Xdp,
-        1 => Hook::TcIngress,
-        _ => Hook::TcEgress,
-    };
-    let (Ok(headers), Ok(scratch)) = (Headers::for_hook(hook), Scratch::for_hook(hook)) else {
+extern "C" fn naru_try_snat_port(workspace_index: u32, attempt: u32) -> u32 {
+    let Ok(Workspace { headers, scratch }) = Workspace::at_index(workspace_index) else {
         return PORT_TAKEN;
     };
     match snat::try_snat_port(headers, attempt, scratch) {
@@ -418,7 +405,7 @@ pub fn reroute_by_source(ctx: Context<'_>) -> i32 {
 extern "C" fn naru_tc_reroute_by_source(raw: *mut __sk_buff) -> u32 {
     let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
     let mut action = None;
-    if let Ok(scratch) = Scratch::for_hook(Hook::TcEgress)
+    if let Ok(Workspace { scratch, .. }) = Workspace::for_hook(Hook::TcEgress)
         && scratch.rev_nat_applied != 0
     {
         scratch.rev_nat_applied = 0;
@@ -448,10 +435,9 @@ extern "C" fn naru_tc_reroute_or_learn_next_hop(raw: *mut __sk_buff) -> u32 {
     let action = if fib::has_policy_routing_rules() {
         fib::reroute_reply_by_source_address(frame)
     } else {
-        let headers = Headers::for_hook(Hook::TcEgress).ok();
-        headers.and_then(|headers| {
-            offload::learn_next_hop_for_stack_bypass(frame.context(), headers, false)
-        });
+        if let Ok(Workspace { headers, .. }) = Workspace::for_hook(Hook::TcEgress) {
+            offload::learn_next_hop_for_stack_bypass(frame.context(), headers, false);
+        }
         None
     };
     action.unwrap_or(TcFrame::<true>::PASS) as u32
@@ -490,7 +476,10 @@ stage! {
 /// Prepares a retry if the packet is a backend's refusal. Unlike other stages, it also runs at TC egress.
 #[inline(always)]
 pub fn intercept_refusal(ctx: Context<'_>) {
-    if Headers::for_hook(ctx.hook).is_ok_and(|headers| retry::may_be_refusal(headers)) {
+    if let Ok(Workspace { headers, .. }) = Workspace::for_packet(ctx)
+        && retry::may_be_refusal(headers)
+        && !headers.is_dry_run
+    {
         match ctx.hook {
             Hook::Xdp => naru_xdp_intercept_refusal(ctx.raw.cast()),
             Hook::TcIngress => naru_tc_intercept_refusal(ctx.raw.cast()),
@@ -519,8 +508,7 @@ extern "C" fn naru_tc_intercept_refusal_at_egress(raw: *mut __sk_buff) -> u32 {
 
 #[inline(always)]
 fn intercept_refusal_in_frame<F: Frame>(frame: &mut F) -> u32 {
-    let (Ok(headers), Ok(scratch)) = (Headers::for_hook(F::HOOK), Scratch::for_hook(F::HOOK))
-    else {
+    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(F::HOOK) else {
         return 0;
     };
     retry::intercept_refusal(frame, headers, scratch)

@@ -10,20 +10,17 @@ use aya_ebpf::{
     helpers::generated::bpf_xdp_adjust_head,
     programs::XdpContext,
 };
-use lb_common::{
-    Hook, Verdict,
-    vlan::{ID_MASK, attached_vlan_key},
-};
+use lb_common::{Hook, LinkProperty, Verdict, vlan::ID_MASK};
 
 use crate::{
-    maps::ATTACHED_VLANS,
+    maps::LINK_PROPERTIES,
     packet::{
         frame::{Context, Frame},
         protocol::{ETHERTYPE_QINQ, ETHERTYPE_VLAN, VLAN_TAG_LEN},
         xdp::XdpFrame,
     },
     respond::arp_ndp,
-    support::{counters, scratch::Scratch},
+    support::{counters, workspace::Workspace},
 };
 
 /// Returns whether a frame at XDP is tagged for a VLAN device that Naru is attached to. Such a frame is
@@ -80,8 +77,8 @@ extern "C" fn naru_tc_vlan_tag(raw: *mut __sk_buff, is_egress: u32) -> u32 {
 
 #[inline(always)]
 fn is_vlan_attached(parent: u32, id: u16) -> bool {
-    let key = attached_vlan_key(parent, id);
-    ATTACHED_VLANS.get_ptr(key).is_some()
+    let property = LinkProperty::attached_vlan(parent, id);
+    LINK_PROPERTIES.get_ptr(property).is_some()
 }
 
 /// Removes the priority tag (VLAN ID 0) from an ARP request or neighbour solicitation for a VIP that
@@ -89,7 +86,10 @@ fn is_vlan_attached(parent: u32, id: u16) -> bool {
 /// untagged frames. Returns `None` for any other frame, which stays unchanged.
 #[inline(always)]
 fn untag_arp_ndp_request_for_vip(frame: &mut XdpFrame) -> Option<()> {
-    let (ctx, scratch) = (frame.context(), Scratch::for_hook(Hook::Xdp).ok()?);
+    let (ctx, scratch) = (
+        frame.context(),
+        &mut Workspace::for_hook(Hook::Xdp).ok()?.scratch,
+    );
     if !arp_ndp::is_vlan_tagged_request_for_vip(ctx, scratch) {
         return None;
     }

@@ -6,7 +6,7 @@ use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Ver
 
 use crate::{
     forward::neighbours,
-    maps::{ARP_DEADLINE, CLAIMS, DEVICES, is_dry_run},
+    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
@@ -20,6 +20,7 @@ use crate::{
         counters,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
+        workspace::Workspace,
     },
 };
 
@@ -73,18 +74,24 @@ const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 #[inline(always)]
 pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let ctx = frame.context();
-    let scratch = Scratch::for_hook(F::HOOK)?;
+    let scratch = &mut Workspace::for_packet(frame.context())?.scratch;
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
     let sender_ip: u32 = ctx.view.load(ARP_SENDER_IP_OFFSET).ok_or(Verdict::NotIp)?;
     let is_probe = sender_ip == 0;
     check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp)?;
-    if !is_probe && !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround) {
+    if !is_probe && is_from_neighbour(ctx) {
         neighbours::report_sender_of_request(Addr::from_v4_word(sender_ip), scratch);
     }
     frame.pop_priority_tag()?;
     write_arp_reply(frame, scratch)?;
-    counters::count_arp_ndp_response(&scratch.arp_ndp_target);
+    counters::count_arp_ndp_response(frame.context(), &scratch.arp_ndp_target);
     Ok(())
+}
+
+/// Returns whether a request comes from another machine, and not from this host or a dry run.
+#[inline(always)]
+fn is_from_neighbour(ctx: Context<'_>) -> bool {
+    !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround) && !ctx.is_dry_run()
 }
 
 /// Returns whether a frame with one VLAN tag is an ARP request or neighbour solicitation for a VIP
@@ -170,7 +177,7 @@ pub fn plan_ndp_response(
     let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
     let is_probe = headers.tuple.src.is_unspecified();
     check_target_is_announced_here(ctx, scratch, (multicast_mac, is_probe), Verdict::NotOurs)?;
-    if !is_probe && !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround) {
+    if !is_probe && is_from_neighbour(ctx) {
         neighbours::report_sender_of_request(headers.tuple.src.copy_by_words(), scratch);
     }
     Ok(SlowPathStep::SendNeighbourAdvertisement.into_plan_with_verdict(Verdict::NdpAnswered))
@@ -334,7 +341,7 @@ pub fn write_neighbour_advertisement<F: Frame>(
     frame.write_bytes_at(ETH_HEADER_LEN + 8, scratch.translated.src.words())?;
     frame.write_bytes_at(ETH_HEADER_LEN + 24, scratch.translated.dst.words())?;
     frame.write_bytes_at(ICMPV6_OFFSET, message)?;
-    counters::count_arp_ndp_response(&scratch.arp_ndp_target);
+    counters::count_arp_ndp_response(frame.context(), &scratch.arp_ndp_target);
     Ok(())
 }
 
@@ -373,7 +380,9 @@ fn check_target_is_announced_here(
         return Err(pass_verdict);
     }
     scratch.dst_and_src_macs[1] = device.mac;
-    counters::count_arp_ndp_request(counters);
+    if !ctx.is_dry_run() {
+        counters::count_arp_ndp_request(counters);
+    }
     // SAFETY: the helper takes no arguments.
     let now = unsafe { bpf_ktime_get_boot_ns() };
     let deadline = *ARP_DEADLINE.get(0).ok_or(Verdict::ClaimExpired)?;
@@ -387,7 +396,7 @@ fn check_target_is_announced_here(
     let sole_claim = CLAIMS.get_ptr_mut(&sole_key).ok_or(Verdict::ClaimExpired)?;
     // SAFETY: the pointer is to a map value, and the field is one word.
     let yielded_after = unsafe { &mut (*sole_claim).requests };
-    if is_probe && !is_dry_run() {
+    if is_probe && !ctx.is_dry_run() {
         *yielded_after = deadline;
     }
     match !is_probe && *yielded_after != deadline && now - deadline < SOLE_CLAIM_GRACE_NS {

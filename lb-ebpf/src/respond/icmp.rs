@@ -89,7 +89,7 @@ fn try_relay_pmtu_error_to_peer_node(
     scratch.translated = headers.tuple;
     // A forged error would otherwise cost one packet for each node.
     !scratch.route_dst.is_unspecified()
-        && counters::try_consume_rate_limit(ErrorResponse::TooBig, flow::flow_clock_now())
+        && counters::try_consume_rate_limit(headers, ErrorResponse::TooBig, flow::flow_clock_now())
 }
 
 /// Decides how to translate an ICMP error that quotes a packet from a VIP to a client, or from this

@@ -6,7 +6,7 @@ use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
 use lb_common::{Family, Hook, Protocol, Tuple, hook_probe, peer_probe, tunnel};
 
 use crate::{
-    maps::{HOOK_PROBES, PEERS},
+    maps::{PEERS, access_agent_block},
     packet::{
         frame::Frame,
         protocol::{
@@ -15,6 +15,7 @@ use crate::{
         },
         simple,
     },
+    support::block,
 };
 
 /// Records that one of the agent's test frames for the TC hooks has reached this hook, see
@@ -28,16 +29,26 @@ pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
         return None;
     }
     let token: hook_probe::HookProbeToken = ctx.view.load(ETH_HEADER_LEN + IPV4_HEADER_LEN)?;
-    let seen = HOOK_PROBES.get_ptr_mut(token)?;
+    let probe = find_pending_probe(token)?;
     if F::HOOK == Hook::TcIngress {
-        // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
-        unsafe { *seen |= hook_probe::SEEN_AT_INGRESS };
+        probe.seen |= hook_probe::SEEN_AT_INGRESS;
         return Some(F::DROP);
     }
-    // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
-    unsafe { *seen |= hook_probe::SEEN_AT_EGRESS };
+    probe.seen |= hook_probe::SEEN_AT_EGRESS;
     // SAFETY: the helper takes only integers.
     Some(unsafe { bpf_redirect(ctx.ifindex, BPF_F_INGRESS.into()) } as i32)
+}
+
+#[inline(always)]
+fn find_pending_probe(
+    token: hook_probe::HookProbeToken,
+) -> Option<&'static mut hook_probe::PendingProbe> {
+    let probes = &raw mut access_agent_block()?.pending_probes;
+    // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
+    let probe = unsafe { &mut *block::element_ptr(probes, hook_probe::locate_probe(token))? };
+    let [first, second] = token;
+    let is_match = (probe.token[0] == first) & (probe.token[1] == second) & (first | second != 0);
+    is_match.then_some(probe)
 }
 
 /// Returns whether a datagram has the ports of a peer probe or its reply.
@@ -70,8 +81,7 @@ pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
             true => hook_probe::SEEN_AT_INGRESS,
             false => hook_probe::SEEN_AT_INGRESS | hook_probe::SEEN_WITHOUT_TRAILER,
         };
-        // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
-        unsafe { *HOOK_PROBES.get_ptr_mut(token)? |= seen };
+        find_pending_probe(token)?.seen |= seen;
         return Some(F::DROP);
     }
     // As for DSR itself, the sender is on this link or is a known peer.

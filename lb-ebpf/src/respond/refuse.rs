@@ -74,7 +74,7 @@ fn check_error_response_allowed(headers: &Headers, kind: ErrorResponse) -> Resul
     {
         return Err(Verdict::RefusalSuppressed);
     }
-    if !counters::try_consume_rate_limit(kind, flow::flow_clock_now()) {
+    if !counters::try_consume_rate_limit(headers, kind, flow::flow_clock_now()) {
         return Err(Verdict::RefusalLimited);
     }
     Ok(())

@@ -8,7 +8,7 @@ use lb_common::{
 
 use crate::{
     conntrack::flow,
-    maps::{AFFINITY, AFFINITY_LINKS, AFFINITY_TICKS, SOURCE_RANGES, is_dry_run},
+    maps::{AFFINITY, AFFINITY_LINKS, AFFINITY_TICKS, SOURCE_RANGES},
 };
 
 /// Returns whether a client address is in one of the service's allowed source ranges.
@@ -55,7 +55,7 @@ pub fn lookup_affinity(
 /// shared by several service ports, records the same server's backend for each of those ports.
 #[inline(always)]
 pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: BackendId, now: u32) {
-    if !table.has_affinity() || is_dry_run() {
+    if !table.has_affinity() {
         return;
     }
     let setting = AFFINITY_TICKS.get(service).copied().unwrap_or(0);

@@ -23,13 +23,18 @@ pub fn may_skip_backends(table: SlotTable, now: u32) -> bool {
     failures::is_any_refusal_recent(now) && table.allows_retries()
 }
 
-/// Takes the next turn of the round-robin table at `table_index` whose backend `arrival` does not avoid. The
-/// skipped turns are used up, so that the other backends share them by weight.
+/// Finds the next turn of the round-robin table at `table_index` whose backend `arrival` does not avoid. With
+/// `takes_turn`, it and the skipped turns are used up, so that the other backends share them by weight.
 #[inline(always)]
-pub fn take_next_usable_turn(table_index: u32, table: SlotTable, arrival: Arrival) -> FoundSlot {
-    let first = slots::next_round_robin_slot(table_index, table);
+pub fn find_next_usable_turn(
+    table_index: u32,
+    table: SlotTable,
+    arrival: Arrival,
+    takes_turn: bool,
+) -> FoundSlot {
+    let first = slots::next_round_robin_slot(table_index, table, takes_turn);
     let distance = search_slots(table, first, 1, BackendId::NONE, arrival);
-    slots::skip_round_robin_turns(table_index, distance.unwrap_or(0));
+    slots::skip_round_robin_turns(table_index, distance.unwrap_or(0) * u32::from(takes_turn));
     FoundSlot {
         index: locate_slot(table, first, 1, distance.unwrap_or(0)),
         is_avoided: distance.is_none(),

@@ -50,7 +50,7 @@ pub fn lookup_flow(
         is_dsr_from_peer_node,
         ..
     } = scratch.classification;
-    trace::trace_matched_service(frontend.service_index());
+    trace::trace_matched_service(headers, frontend.service_index());
     scratch.classification.ingress_flags = ctx.read_flags_of_side_network();
     // Leave an expiring packet to the stack, which sends the ICMP error. Check this before any
     // state changes.
@@ -75,7 +75,7 @@ pub fn lookup_flow(
                     if is_dsr_from_peer_node == 0
                         || scratch.forwarding_mode == ForwardingMode::Local as u32 =>
                 {
-                    trace::trace_flow_table_hit(backend.id);
+                    trace::trace_flow_table_hit(headers, backend.id);
                     backend
                 }
                 FlowLookup::BackendFailed => {
@@ -113,10 +113,11 @@ pub fn lookup_flow(
     ))
 }
 
-/// Returns whether the packet is a SYN that the flood defence drops.
+/// Returns whether the packet is a SYN that the flood defence drops. It spares dry runs, so that a flood does not
+/// move the VIP.
 #[inline(always)]
 fn is_syn_dropped_by_flood_defence(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
-    headers.is_initial_syn()
+    headers.is_initial_syn() & !headers.is_dry_run
         && syn_flood::must_drop_syn_until_retransmitted(
             ctx,
             headers.l4_offset(),
@@ -226,7 +227,7 @@ fn prepare_forward_without_flow_entry(
     backend: &'static Backend,
     scratch: &mut Scratch,
 ) -> &'static Backend {
-    trace::trace_selected_slot(hashed.index, backend.id);
+    trace::trace_selected_slot(headers, hashed.index, backend.id);
     counters::count_new_flow_if_syn(
         headers,
         scratch.classification.frontend.service_index(),
@@ -367,7 +368,7 @@ pub fn select_slot(
             return Ok(SlowPathStep::SelectAfterRefusal.into_intermediate_plan());
         }
         None if is_round_robin => {
-            let next = slots::next_round_robin_slot(table_index, table);
+            let next = slots::next_round_robin_slot(table_index, table, !headers.is_dry_run);
             match table.uses_least_connections() {
                 true => least_connections::select_least_loaded_slot(table, next, Arrival::NONE),
                 false => next,
@@ -397,7 +398,7 @@ pub fn new_local_flow(
     // The backend may have been removed after the slot was read.
     let backend = resolve_selected_backend(table, &scratch.with_compiler_barrier().selection)
         .ok_or(Verdict::TupleClash)?;
-    trace::trace_selected_backend(backend.id);
+    trace::trace_selected_backend(headers, backend.id, &scratch.selection);
     if is_guest_on_ingress_bridge(ctx, headers, backend, scratch) {
         let flags = &mut scratch.classification.ingress_flags;
         *flags = flags.with(DeviceFlags::HAIRPIN, true);
@@ -412,13 +413,15 @@ pub fn new_local_flow(
             scratch,
         )
     {
-        affinity::update_affinity(
-            headers.tuple.src,
-            service,
-            table,
-            backend.id,
-            arrival_time_ticks,
-        );
+        if !headers.is_dry_run {
+            affinity::update_affinity(
+                headers.tuple.src,
+                service,
+                table,
+                backend.id,
+                arrival_time_ticks,
+            );
+        }
         return Ok(plan_forward_to_backend(
             backend,
             ForwardingMode::Local as u32,
@@ -464,11 +467,7 @@ pub fn resolve_selected_backend(
             .get(preferred.index())
             .filter(|backend| backend.has_id(preferred));
     }
-    let backend = flow::lookup_backend(
-        slots::read_backend_slot(table, selection.slot_index)?.current_backend(),
-    )?;
-    trace::trace_selected_slot(selection.slot_index, backend.id);
-    Some(backend)
+    flow::lookup_backend(slots::read_backend_slot(table, selection.slot_index)?.current_backend())
 }
 
 /// Creates a flow to a remote backend by NAT or DSR, or to a local backend with a translated source
@@ -555,6 +554,9 @@ pub fn new_nat_or_dsr_flow(
 pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
     if scratch.port_search.port_count != 0 {
         scratch.new_flow.flow.snat_port = scratch.translated.src_port;
+    }
+    if headers.is_dry_run {
+        return;
     }
     let table = slots::lookup_slot_table(scratch.selection.slot_table_index);
     let (service, backend) = (

@@ -11,7 +11,6 @@ use lb_common::{
 
 use crate::{
     conntrack::{attempts, entry, failures, flow, table},
-    maps::is_dry_run,
     packet::{
         frame::{Context, Frame},
         headers::{Headers, PayloadKind},
@@ -52,7 +51,7 @@ pub fn intercept_refusal<F: Frame>(
     let (flow, now) = (Flow::from_entry(found.entry), flow::flow_clock_now());
     let table = slots::lookup_slot_table(read_service_index(tuples));
     let is_refusable = is_icmp || flow.state.precedes_data();
-    if is_dry_run() || !is_refusable || flow.is_expired(now) || !table.allows_retries() {
+    if !is_refusable || flow.is_expired(now) || !table.allows_retries() {
         return None;
     }
     let backend = flow::lookup_backend(flow.backend)?;
@@ -125,7 +124,7 @@ pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut S
         &mut scratch.selection,
     );
     let table = slots::lookup_slot_table(selection.slot_table_index);
-    if headers.is_initial_syn()
+    if headers.is_initial_syn() & !headers.is_dry_run
         && let Some(backend) = select_backend_for_repeated_syn(ctx, headers, table, now)
     {
         counters::count_retry();
@@ -133,7 +132,12 @@ pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut S
         return;
     }
     let arrival = Arrival::new(&headers.tuple.src, now);
-    let turn = avoidance::take_next_usable_turn(selection.slot_table_index, table, arrival);
+    let turn = avoidance::find_next_usable_turn(
+        selection.slot_table_index,
+        table,
+        arrival,
+        !headers.is_dry_run,
+    );
     // If all backends are avoided they take turns, because one that still refuses has the fewest connections.
     selection.slot_index = match table.uses_least_connections() && !turn.is_avoided {
         true => least_connections::select_least_loaded_slot(table, turn.index, arrival),

@@ -8,7 +8,7 @@ use lb_common::{
 
 use crate::{
     conntrack::flow,
-    maps::{FRONTENDS, RR_COUNTERS, SEED, SERVICES, is_dry_run},
+    maps::{FRONTENDS, RR_COUNTERS, SEED, SERVICES},
     packet::headers::Headers,
     service::port_range,
     support::{atomic, block},
@@ -59,19 +59,14 @@ fn flow_hash(tuple: &Tuple, table: SlotTable) -> u64 {
     hash::tuple_hash(&key, SEED.load())
 }
 
-/// Advances the round-robin counter of the table at `table_index` in `SERVICES`, and returns the
-/// slot index to use.
+/// Returns the slot whose turn it is in the round-robin table at `table_index` in `SERVICES`, and ends that turn if
+/// `takes_turn` is set.
 #[inline(always)]
-pub fn next_round_robin_slot(table_index: u32, table: SlotTable) -> u32 {
+pub fn next_round_robin_slot(table_index: u32, table: SlotTable, takes_turn: bool) -> u32 {
     let Some(counter) = RR_COUNTERS.get_ptr_mut(table_index) else {
         return 0;
     };
-    let sequence = if is_dry_run() {
-        // SAFETY: the pointer is to one word of a map value.
-        unsafe { *counter }
-    } else {
-        atomic::fetch_add(counter, 1)
-    };
+    let sequence = atomic::fetch_add(counter, takes_turn.into());
     sequence.checked_rem(table.len().into()).unwrap_or(0) as u32
 }
 
@@ -80,7 +75,6 @@ pub fn next_round_robin_slot(table_index: u32, table: SlotTable) -> u32 {
 pub fn skip_round_robin_turns(table_index: u32, count: u32) {
     if let Some(counter) = RR_COUNTERS.get_ptr_mut(table_index)
         && count != 0
-        && !is_dry_run()
     {
         atomic::fetch_add(counter, count.into());
     }

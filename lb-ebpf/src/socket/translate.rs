@@ -242,9 +242,9 @@ impl SockAddrSyscall {
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())
         } else if avoidance::may_skip_backends(table, now) {
-            avoidance::take_next_usable_turn(service, table, Arrival::new(&client, now)).index
+            avoidance::find_next_usable_turn(service, table, Arrival::new(&client, now), true).index
         } else {
-            slots::next_round_robin_slot(service, table)
+            slots::next_round_robin_slot(service, table, true)
         };
         for _ in 0..MAX_BACKEND_ATTEMPTS {
             let candidate = affinity_backend.take().or_else(|| {

@@ -6,18 +6,14 @@ use lb_common::{
 };
 
 use crate::{
-    maps::{CLAIMS, CPU_STATE, CPU_TRAFFIC, TRAFFIC, TRAFFIC_OWNERS, VERDICTS, is_dry_run},
-    packet::headers::Headers,
-    support::{atomic::fetch_add, block, trace},
+    maps::{CLAIMS, CPU_STATE, CPU_TRAFFIC, TRAFFIC, TRAFFIC_OWNERS, VERDICTS},
+    packet::{frame::Context, headers::Headers},
+    support::{atomic::fetch_add, block},
 };
 
-/// Counts a packet under its hook and verdict. A dry run writes the verdict to the trace instead.
+/// Counts a packet under its hook and verdict.
 #[inline(always)]
 pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
-    if is_dry_run() {
-        trace::trace_verdict(verdict);
-        return;
-    }
     if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter_index(hook)) {
         // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
         unsafe {
@@ -67,7 +63,7 @@ pub fn count_retry() {
 /// other flow cannot be recognised.
 #[inline(always)]
 pub fn count_new_flow_if_syn(headers: &Headers, service: u32, backend: BackendId) {
-    if headers.is_initial_syn() {
+    if headers.is_initial_syn() && !headers.is_dry_run {
         count_new_flow(service, backend);
     }
 }
@@ -75,16 +71,14 @@ pub fn count_new_flow_if_syn(headers: &Headers, service: u32, backend: BackendId
 /// Counts an ARP or NDP request for a VIP that this node announces.
 #[inline(always)]
 pub fn count_arp_ndp_request(counters: *mut ArpNdpCounters) {
-    if !is_dry_run() {
-        // SAFETY: the pointer is to a map value.
-        fetch_add(unsafe { &raw mut (*counters).requests }, 1);
-    }
+    // SAFETY: the pointer is to a map value.
+    fetch_add(unsafe { &raw mut (*counters).requests }, 1);
 }
 
 /// Counts an ARP or NDP response that this node has sent. `claim` names the VIP and the interface.
 #[inline(always)]
-pub fn count_arp_ndp_response(claim: &ArpNdpResponderKey) {
-    if is_dry_run() {
+pub fn count_arp_ndp_response(ctx: Context<'_>, claim: &ArpNdpResponderKey) {
+    if ctx.is_dry_run() {
         return;
     }
     // The entry is missing if the claim was released in the meantime.
@@ -104,10 +98,8 @@ enum TrafficEvent {
 
 #[inline(always)]
 fn count_traffic(service: u32, backend: BackendId, traffic: TrafficEvent) {
-    if !is_dry_run() {
-        update_counter(CounterId::of_service(service), traffic);
-        update_counter(CounterId::of_backend(backend.index()), traffic);
-    }
+    update_counter(CounterId::of_service(service), traffic);
+    update_counter(CounterId::of_backend(backend.index()), traffic);
 }
 
 /// Adds `traffic` to the counter `id` of a service or backend. Uses the per-CPU map if an entry there
@@ -166,8 +158,8 @@ pub enum ErrorResponse {
 /// Counts one error response against this CPU's rate limit for tick `now`. Returns whether the
 /// response may be sent.
 #[inline(always)]
-pub fn try_consume_rate_limit(kind: ErrorResponse, now: u32) -> bool {
-    if is_dry_run() {
+pub fn try_consume_rate_limit(headers: &Headers, kind: ErrorResponse, now: u32) -> bool {
+    if headers.is_dry_run {
         return true;
     }
     let Some(state) = CPU_STATE.get_ptr_mut(0) else {

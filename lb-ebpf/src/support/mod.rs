@@ -8,3 +8,4 @@ pub mod counters;
 pub mod plan;
 pub mod scratch;
 pub mod trace;
+pub mod workspace;

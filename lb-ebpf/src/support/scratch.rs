@@ -7,14 +7,10 @@
 
 use core::mem::offset_of;
 
-use aya_ebpf::{
-    bindings::{bpf_fib_lookup, bpf_redir_neigh},
-    btf_maps::PerCpuArray,
-    macros::btf_map,
-};
+use aya_ebpf::bindings::{bpf_fib_lookup, bpf_redir_neigh};
 use lb_common::{
     Addr, AddressRoles, ArpNdpResponderKey, Backend, BackendId, Flow, ForwardingMode, Frontend,
-    FrontendMapValue, Hook, NodePortState, Port, SnatSource, Tuple, Verdict,
+    FrontendMapValue, NodePortState, Port, SnatSource, Tuple,
     device::DeviceFlags,
     hash,
     neighbour::{MAX_NEXT_HOP_REPORTS_PER_TICK, NeighbourReport},
@@ -26,9 +22,7 @@ use crate::{
     support::counters,
 };
 
-/// The per-packet state that the stages pass to each other. There is one instance per hook and CPU.
-/// Programs of one hook do not nest on a CPU, because they run with softirqs disabled. The agent refuses
-/// the real-time kernels on which that is no protection.
+/// The per-packet state that the stages pass to each other.
 ///
 /// Values that differ between code paths are stored here as integers, so that the verifier checks
 /// the following code once instead of once per path. Packet offsets do not belong here, because the
@@ -235,22 +229,7 @@ pub enum StatsDirection {
     Reply = 2,
 }
 
-#[btf_map]
-static SCRATCH: PerCpuArray<Scratch, { Hook::ALL.len() }> = PerCpuArray::new();
-
 impl Scratch {
-    /// Returns this CPU's scratch memory for `hook`. Fields hold values from an earlier packet
-    /// until they are written.
-    #[inline(always)]
-    pub fn for_hook(hook: Hook) -> Result<&'static mut Self, Verdict> {
-        let scratch = SCRATCH
-            .get_ptr_mut(hook as u32)
-            .ok_or(Verdict::EmitFailed)?;
-        // SAFETY: the value is per-CPU and borrowed once at a time, and programs of one hook do not
-        // nest. All fields consist of integers, so any contents are valid.
-        Ok(unsafe { &mut *scratch })
-    }
-
     /// Stores two MAC addresses, each packed by [`lb_common::device::pack_mac`], in
     /// [`Self::dst_and_src_macs`].
     #[inline(always)]

@@ -1,4 +1,4 @@
-//! Checks that the datapath works for each VIP by a dry run: test packets go through a copy of the
+//! Checks that the datapath works for each VIP by a dry run: test packets go through the loaded
 //! BPF program, and are not sent.
 
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 
 use lb_common::{Family, Verdict, verdict::PacketAction};
-use lb_datapath::{Datapath, TestPacket};
+use lb_datapath::{Datapath, DryRunResult, TestPacket};
 use lb_model::{DesiredState, Frontend, Service};
 
 use crate::{host::links::HostInterfaces, state::apply::AppliedState};
@@ -46,7 +46,7 @@ struct PlannedTest {
     is_left_to_proxy: bool,
 }
 
-/// Builds test packets for VIPs and runs them through a copy of the BPF program, without sending
+/// Builds test packets for VIPs and runs them through the BPF program, without sending
 /// them.
 pub(crate) struct TestPacketRunner<'a> {
     /// The desired state after Services have been assigned their addresses. `None` until a valid
@@ -234,8 +234,9 @@ impl<'a> TestPacketRunner<'a> {
                 };
                 match self.datapath.dry_run_packet(&test_packet) {
                     Ok(explanation)
-                        if explanation.backend.is_some() && is_forwarded(explanation.verdict)
-                            || is_left_to_proxy && explanation.verdict == Verdict::HostPort =>
+                        if has_found_way_to_backend(&explanation)
+                            || is_left_to_proxy && explanation.verdict == Verdict::HostPort
+                            || self.is_reported_as_finding(&test_packet, explanation.verdict) =>
                     {
                         return Ok(());
                     }
@@ -252,11 +253,24 @@ impl<'a> TestPacketRunner<'a> {
         }
         Err(reason)
     }
+
+    /// Returns whether a verdict comes from a routing rule on an interface without forwarding. All nodes may have that
+    /// rule, so it leaves the VIP where it is, and the finding `forwarding-off` gives the remedy.
+    fn is_reported_as_finding(&self, packet: &TestPacket, verdict: Verdict) -> bool {
+        let family = Family::of(packet.frontend.ip());
+        verdict == Verdict::ForwardingOff
+            && self
+                .datapath
+                .services
+                .has_own_routing(packet.ifindex, family)
+    }
 }
 
-/// Returns whether a packet with this verdict is forwarded, either directly or by the TC program.
-fn is_forwarded(verdict: Verdict) -> bool {
-    verdict.fate() == PacketAction::Forward || verdict == Verdict::LeftToTc
+/// Returns whether a test packet gets a backend, and a route if it needs one. A failure after that concerns a single
+/// next hop. It may only be unresolved, because a dry run sends no ARP request.
+fn has_found_way_to_backend(result: &DryRunResult) -> bool {
+    let has_route = result.tuple_after_nat.is_some();
+    result.backend.is_some() && (has_route || result.verdict.fate() == PacketAction::Forward)
 }
 
 /// Returns a client address for a test packet: one from the service's source ranges, or else one

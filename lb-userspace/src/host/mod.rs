@@ -239,7 +239,7 @@ impl HostNetwork {
     ) -> Result<(), NetError> {
         let snapshot = self.snapshot().await?;
         // The ports come first: a veth's programs take a container on an attached bridge for a pod
-        // until its port is in `BRIDGE_PORTS`.
+        // until its port is in `LINK_PROPERTIES`.
         let attached = self.links.list_interfaces_with_programs();
         self.bridge_ports
             .sync_attachments(&snapshot, &attached, &self.netlink, datapath)

@@ -7,9 +7,9 @@ use lb_common::Hook;
 
 use crate::{
     machine::{self, programs},
-    packet::{frame::Frame, headers::Headers, parse, xdp::XdpFrame},
+    packet::{frame::Frame, parse, xdp::XdpFrame},
     respond::arp_ndp,
-    support::scratch::Scratch,
+    support::workspace::Workspace,
 };
 
 /// The MAC address that the program announces in its responses.
@@ -37,7 +37,7 @@ pub(crate) fn check_arp_and_ndp(bytes: &[u8], fix_checksum: bool) {
 fn check_arp_reply(request: &[u8]) {
     let mut mock_frame = machine::MockFrame::new(request);
     let mut frame = XdpFrame::new(programs::XdpContext::new(&mut mock_frame));
-    let Ok(scratch) = Scratch::for_hook(Hook::Xdp) else {
+    let Ok(Workspace { scratch, .. }) = Workspace::for_hook(Hook::Xdp) else {
         return;
     };
     if arp_ndp::parse_arp_request(frame.context().view, scratch).is_none() {
@@ -68,8 +68,7 @@ fn check_arp_reply(request: &[u8]) {
 fn check_neighbour_advertisement(request: &[u8]) {
     let mut mock_frame = machine::MockFrame::new(request);
     let mut frame = XdpFrame::new(programs::XdpContext::new(&mut mock_frame));
-    let (Ok(headers), Ok(scratch)) = (Headers::for_hook(Hook::Xdp), Scratch::for_hook(Hook::Xdp))
-    else {
+    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(Hook::Xdp) else {
         return;
     };
     if parse::parse_frame(frame.context(), headers).is_err()

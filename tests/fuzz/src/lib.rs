@@ -68,6 +68,7 @@ kernel! {
         pub mod plan;
         pub mod scratch;
         pub mod trace;
+        pub mod workspace;
         pub(crate) use crate::atomic;
     }
 }

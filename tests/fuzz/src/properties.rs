@@ -16,7 +16,7 @@ use crate::{
     },
     reference_parser,
     respond::{icmp, refuse},
-    support::scratch::Scratch,
+    support::workspace::Workspace,
     wire::{address_offsets, put_ip},
 };
 
@@ -172,7 +172,7 @@ impl TestPacket {
         let mut quoted = self.new_tuple.reversed();
         quoted.protocol = self.headers.icmp_quoted_tuple.protocol;
         let after = run_stage_or_panic(&self.bytes, |frame: &mut F, headers| {
-            let scratch = Scratch::for_hook(F::HOOK)?;
+            let scratch = &mut Workspace::for_hook(F::HOOK)?.scratch;
             (scratch.translated, scratch.translated_icmp_quote) = (self.new_tuple, quoted);
             icmp::translate_icmp_error(frame, headers, scratch, self.decrement_ttl)
         });
@@ -232,7 +232,7 @@ impl TestPacket {
     fn check_packet_too_big<F: HookFrame>(&self) {
         let mtu = self.new_tuple.src_port.get();
         let outcome = run_stage(&self.bytes, |frame: &mut F, headers| {
-            let scratch = Scratch::for_hook(F::HOOK)?;
+            let scratch = &mut Workspace::for_hook(F::HOOK)?.scratch;
             scratch.fib.__bindgen_anon_1.mtu_result = mtu;
             refuse::write_packet_too_big(frame, headers, scratch)
         });
@@ -329,7 +329,7 @@ fn parse_headers<F: HookFrame>(bytes: &[u8]) -> Result<Headers, Verdict> {
 /// be duplicated in every caller.
 #[inline(never)]
 fn run_parser<F: HookFrame>(frame: &F) -> Result<&'static mut Headers, Verdict> {
-    let headers = Headers::for_hook(F::HOOK)?;
+    let headers = &mut Workspace::for_hook(F::HOOK)?.headers;
     parse::parse_frame(frame.context(), headers)?;
     Ok(headers)
 }

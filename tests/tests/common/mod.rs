@@ -1,6 +1,7 @@
 //! Code shared by the `packet` and `model` test tiers: the network of the node under test, frame
 //! construction and comparison, and access to the loaded BPF program.
 
+pub(crate) mod agent_block;
 pub(crate) mod frame;
 pub(crate) mod node;
 pub(crate) mod program;

@@ -29,7 +29,7 @@ pub(crate) fn programs_stay_below_instruction_limit() -> Result<(), Failed> {
             let maps = program
                 .map_ids()?
                 .ok_or("the kernel does not report the maps")?;
-            // A program and its dry-run copy have the same name; keep the larger counts.
+            // The kernel shortens the names, so two programs may share one. Keep the larger counts.
             let largest = counts.entry(name.to_owned()).or_default();
             *largest = (count.max(largest.0), maps.len().max(largest.1));
         }

@@ -11,7 +11,6 @@ use std::{
 
 use lb_common::{
     Hook, ServiceClient, SessionAffinityEntry, TrafficCounters, Tuple as Key, Verdict,
-    retry::RecentFailures,
 };
 use lb_compile::{compile, image::MapImage};
 use lb_datapath::{Datapath, FlowTables, MapGroup, Options};
@@ -21,6 +20,7 @@ use nix::time::{ClockId, clock_gettime};
 use crate::{
     agent_maps::AgentMaps,
     common::{
+        agent_block::MappedAgentBlock,
         node::{ifindex_of, test_node_facts},
         program::PinDir,
         variant::Variant,
@@ -37,8 +37,8 @@ use crate::{
     scenario::{Entry, Service},
     setup::to_desired_service,
     tables::{
-        MmapArray, PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key,
-        to_model_flow, to_model_state, to_model_tuple,
+        PinnedHashMap, clear_map, open_hash_map, read_all_entries, to_map_key, to_model_flow,
+        to_model_state, to_model_tuple,
     },
     verified_checksum::VerifiedChecksumEntry,
     wire::Tuple,
@@ -59,7 +59,7 @@ pub(crate) struct LoadedProgram {
     fragments: PinnedHashMap<Key, u64>,
     unknown_segments: PinnedHashMap<Key, [u32; 2]>,
     affinity: PinnedHashMap<ServiceClient, SessionAffinityEntry>,
-    recent_failures: MmapArray,
+    agent_block: MappedAgentBlock,
     agent_maps: AgentMaps,
     previous_owners: BTreeMap<IpAddr, IpAddr>,
     /// The index of each interface by name, because a lookup in the kernel is slower than a test run.
@@ -119,11 +119,7 @@ impl LoadedProgram {
             fragments: open_hash_map(&pin_dir, "FRAGMENTS"),
             unknown_segments: RefCell::new(pin_dir.open_agent_map("UNKNOWN_SEGMENTS")),
             affinity: open_hash_map(&pin_dir, "AFFINITY"),
-            recent_failures: MmapArray::open(
-                &pin_dir,
-                &pin_dir.agent_maps_dir().join("RETRIES").to_string_lossy(),
-                size_of::<RecentFailures>() / size_of::<u64>(),
-            ),
+            agent_block: MappedAgentBlock::open(&pin_dir),
             agent_maps: AgentMaps::open(&pin_dir),
             previous_owners: BTreeMap::new(),
             ifindexes: BTreeMap::new(),
@@ -151,7 +147,7 @@ impl LoadedProgram {
         clear_map(&self.fragments);
         clear_map(&self.unknown_segments);
         clear_map(&self.affinity);
-        self.recent_failures.clear();
+        self.agent_block.failure_words_mut().fill(0);
     }
 
     /// Compiles `services`, writes them to the maps and returns the compiled map image.

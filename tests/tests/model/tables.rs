@@ -56,16 +56,6 @@ impl MmapArray {
         self.atomic_word(index).load(Ordering::Acquire)
     }
 
-    pub(crate) fn clear(&self) {
-        // SAFETY: the mapping has `len` words, and no program runs meanwhile.
-        unsafe {
-            self.mapping
-                .as_mut_ptr()
-                .cast::<u64>()
-                .write_bytes(0, self.len)
-        };
-    }
-
     pub(crate) fn set(&self, index: u32, value: u64) {
         self.atomic_word(index).store(value, Ordering::Release);
     }

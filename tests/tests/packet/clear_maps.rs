@@ -1,4 +1,4 @@
-//! Clears BPF maps generically, using only their file descriptors and sizes, so that newly added
+//! Clears and hashes BPF maps generically, using only their file descriptors and sizes, so that newly added
 //! maps are cleared too.
 #![allow(
     unsafe_code,
@@ -7,12 +7,13 @@
 
 use std::{
     cell::RefCell,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     os::fd::{AsFd, AsRawFd, BorrowedFd},
     ptr,
 };
 
 use aya::maps::{MapInfo, MapType};
-use memmap2::MmapOptions;
+use memmap2::{MmapMut, MmapOptions};
 use nix::{errno::Errno, libc};
 
 /// Number of array entries that one batch lookup reads.
@@ -34,7 +35,10 @@ const DENSE_ARRAYS: [&str; 5] = [
 /// memory-mapped.
 const MMAP_CHUNK_BYTES: usize = 1 << 20;
 
+const BPF_F_MMAPABLE: u32 = 1 << 10;
+
 /// Command numbers of bpf(2).
+const BPF_MAP_LOOKUP_ELEM: i64 = 1;
 const BPF_MAP_UPDATE_ELEM: i64 = 2;
 const BPF_MAP_DELETE_ELEM: i64 = 3;
 const BPF_MAP_GET_NEXT_KEY: i64 = 4;
@@ -81,6 +85,9 @@ pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
         // Packet tests have no sockets and no tether.
         MapType::SkStorage | MapType::SockHash | MapType::ArrayOfMaps => {}
         MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),
+        MapType::Array if name == "AGENT_BLOCK" => {
+            map_into_memory(fd, map.value_size() as usize).fill(0);
+        }
         MapType::Array if map.value_size() as usize > MMAP_CHUNK_BYTES => {
             clear_mmapped_array(fd, map.value_size());
         }
@@ -92,6 +99,63 @@ pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
         }
         other => panic!("map {name}: clearing maps of type {other:?} is not implemented"),
     }
+}
+
+/// Returns a hash of the contents of `map`, without what a dry run may write: its own workspace and the cached clock.
+/// It covers only the start of a large array that is allocated from index 0 upwards.
+pub(crate) fn hash_map_contents(map: &MapInfo) -> u64 {
+    const LARGEST_HASHED_BYTES: usize = 4 << 20;
+    let fd = map.fd().unwrap();
+    let (fd, name) = (fd.as_fd(), map.name_as_str().unwrap());
+    let (size, len) = (map.value_size() as usize, map.max_entries() as usize);
+    let mut bytes = Vec::new();
+    match map.map_type().unwrap() {
+        MapType::Hash | MapType::LruHash | MapType::LpmTrie => {
+            let (mut key, mut value) = (vec![0_u8; map.key_size() as usize], vec![0_u8; size]);
+            let mut previous = ptr::null();
+            while run_element_command(BPF_MAP_GET_NEXT_KEY, fd, previous, key.as_mut_ptr()).is_ok()
+            {
+                previous = key.as_ptr();
+                run_element_command(BPF_MAP_LOOKUP_ELEM, fd, previous, value.as_mut_ptr()).unwrap();
+                bytes.extend(key.iter().chain(&value));
+            }
+        }
+        MapType::Array if map.map_flags() & BPF_F_MMAPABLE != 0 => {
+            return hash_bytes(&map_into_memory(fd, LARGEST_HASHED_BYTES.min(size * len)));
+        }
+        MapType::Array => {
+            bytes.resize(size * len.min(BATCH_SIZE as usize), 0);
+            lookup_batch(fd, None, &mut bytes, size);
+        }
+        MapType::PerCpuArray => {
+            let cpus = aya::util::nr_cpus().unwrap();
+            bytes.resize(size * cpus * len.min(BATCH_SIZE as usize), 0);
+            lookup_batch(fd, None, &mut bytes, size * cpus);
+            if name == "CPU_STATE" {
+                bytes.truncate(size * cpus * (len - 1));
+                bytes
+                    .chunks_mut(size)
+                    .take(cpus)
+                    .for_each(|state| state[..8].fill(0));
+            }
+        }
+        _ => {}
+    }
+    hash_bytes(&bytes)
+}
+
+fn hash_bytes(bytes: &[u8]) -> u64 {
+    const PAGE: [u8; 4096] = [0; 4096];
+    let pages = bytes.chunks(PAGE.len()).enumerate();
+    let used: Vec<_> = pages
+        .filter(|(_, page)| **page != PAGE[..page.len()])
+        .collect();
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(used)
+}
+
+fn map_into_memory(map: BorrowedFd<'_>, size: usize) -> MmapMut {
+    // SAFETY: no program runs while a test holds the mapping.
+    unsafe { MmapOptions::new().len(size).map_mut(&map) }.unwrap()
 }
 
 fn clear_hash_map(map: BorrowedFd<'_>, key_size: u32) {
@@ -135,11 +199,7 @@ fn clear_array(map: BorrowedFd<'_>, value_size: u32, len: u32, is_dense: bool) {
 /// Zeroes the single value of an array through mmap, stopping at the first chunk that is all zeros.
 fn clear_mmapped_array(map: BorrowedFd<'_>, size: u32) {
     static ZEROS: [u8; MMAP_CHUNK_BYTES] = [0; MMAP_CHUNK_BYTES];
-    let mut options = MmapOptions::new();
-    options.len(size as usize);
-    // SAFETY: the mapping may be accessed concurrently, as it is while the datapath runs, but
-    // nothing relies on the values read here.
-    let mut value = unsafe { options.map_mut(&map) }.unwrap();
+    let mut value = map_into_memory(map, size as usize);
     for chunk in value.chunks_mut(MMAP_CHUNK_BYTES) {
         if *chunk == ZEROS[..chunk.len()] {
             return;

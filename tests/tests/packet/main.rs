@@ -6,8 +6,8 @@
 //!
 //! Every test runs in each [`Variant`], whose name ends that of the test, as in `[tc/fast]`. It sends
 //! incoming frames to [`variants::first_hook`], and its output frames must be equal in all variants.
-//! In the variant `xdp/fast`, each such frame first goes through the dry-run program, which
-//! must return the same verdict and change no state.
+//! In the variant `tc/fast`, each such frame first goes through a dry run, which
+//! must return the same verdict.
 //!
 //! The process runs in its own network namespace:
 //!
@@ -32,6 +32,7 @@ mod collisions;
 #[path = "../common/mod.rs"]
 mod common;
 mod counters;
+mod dry_runs;
 mod dsr;
 mod failed_updates;
 mod fixtures;
@@ -198,6 +199,7 @@ fn main() -> ExitCode {
     if !helper_tests_only {
         next_hop_cache::register_tests();
         host_flows::register_tests();
+        dry_runs::register_tests();
         dsr::register_tests();
         icmp_errors::register_tests();
         arp_ndp::register_tests();

@@ -17,10 +17,13 @@ use std::{
 };
 
 use aya::maps::{Map, MapError, MapInfo, PerCpuArray, PerCpuValues};
-use lb_common::{CpuState, config::REFUSALS_PER_SECOND};
+use lb_common::{CpuState, Setting, config::REFUSALS_PER_SECOND};
 use lb_datapath::{Datapath, FlowTables, MapGroup, Options};
 
-use crate::{clear_maps, common::program::PinDir};
+use crate::{
+    clear_maps,
+    common::{agent_block::MappedAgentBlock, program::PinDir},
+};
 
 static IDLE_DATAPATHS: Mutex<Vec<LoadedDatapath>> = Mutex::new(Vec::new());
 
@@ -128,7 +131,7 @@ impl LoadedDatapath {
         assert!(flows.is_empty(), "flows remain after the reset");
     }
 
-    /// Returns all maps of the datapath, except those that only the dry-run program uses.
+    /// Returns all maps of the datapath.
     fn all_maps(&self) -> Vec<MapInfo> {
         let entries = fs::read_dir(self.pins.maps_dir()).unwrap();
         let agent_maps = fs::read_dir(self.pins.agent_maps_dir()).unwrap();
@@ -178,6 +181,22 @@ impl PooledDatapath {
     /// Opens the map called `name` among those that each agent creates anew.
     pub(crate) fn open_agent_map<M: TryFrom<Map, Error = MapError>>(&self, name: &str) -> M {
         self.pins().open_agent_map(name)
+    }
+
+    pub(crate) fn write_setting(&self, setting: Setting, word: u64) {
+        MappedAgentBlock::open(self.pins()).words_mut()[setting as usize] = word;
+    }
+
+    /// Returns the name and a hash of the contents of each map.
+    pub(crate) fn snapshot_maps(&self) -> Vec<(String, u64)> {
+        let maps = self.loaded_datapath().all_maps().into_iter();
+        maps.map(|map| {
+            (
+                map.name_as_str().unwrap().to_owned(),
+                clear_maps::hash_map_contents(&map),
+            )
+        })
+        .collect()
     }
 
     /// Sets each CPU's rate limiter so that only `remaining` more refusals may be sent in the

@@ -55,7 +55,7 @@ fn assert_connections_continue(node: &mut TestNode, connections: &Connections) {
         assert_eq!(translated, (WEB_VIP.to_owned(), client_address(client)));
         assert_eq!(send_segment(node, client, ACK), connections[&client]);
     }
-    // This also compares the verdict with that of the dry-run program, which must know the flow.
+    // This also compares the verdict with that of a dry run, which must know the flow.
     let segment = tcp(&client_address(0), WEB_VIP, ACK);
     assert_eq!(
         node.send_and_get_addrs(&segment, ForwardNat),
@@ -132,11 +132,9 @@ fn check_eviction_before_growth() {
     };
     (0..100).for_each(|client| establish(&mut node, client));
     node.age_flows(3_600);
-    let mut settings: Array<_, u64> = node.datapath.open_agent_map("SETTINGS");
     for (may_grow, clients) in [(true, 100..700), (false, 700..750)] {
-        settings
-            .set(Setting::FlowTableMayGrow as u32, u64::from(may_grow), 0)
-            .unwrap();
+        node.datapath
+            .write_setting(Setting::FlowTableMayGrow, may_grow.into());
         clients.for_each(|client| establish(&mut node, client));
         let evictions = node
             .datapath
@@ -197,10 +195,8 @@ pub(crate) fn register_tests() {
     case("resize: during the switch, only new connections are dropped").register(|| {
         let mut node = V4.round_robin_node(&[REMOTE]);
         let translated = send_segment(&mut node, 0, SYN);
-        let mut settings: Array<_, u64> = node.datapath.open_agent_map("SETTINGS");
-        settings
-            .set(Setting::InsertsPausedUntil as u32, u64::from(u32::MAX), 0)
-            .unwrap();
+        node.datapath
+            .write_setting(Setting::InsertsPausedUntil, u32::MAX.into());
         assert_eq!(send_segment(&mut node, 0, ACK), translated);
         send_segment(&mut node, 1, SYN);
         assert_eq!(
@@ -214,9 +210,7 @@ pub(crate) fn register_tests() {
         let client = &client_address(2);
         let source = node.assert_nat_forward(first_hook(), &udp(client, WEB_VIP, b"query"), REMOTE);
         node.assert_nat_reply(udp(REMOTE, &source, b"answer"), WEB_VIP, client);
-        settings
-            .set(Setting::InsertsPausedUntil as u32, 1, 0)
-            .unwrap();
+        node.datapath.write_setting(Setting::InsertsPausedUntil, 1);
         send_segment(&mut node, 1, SYN);
         assert_eq!(node.flow_and_reply_counts(), (3, 3));
     });

@@ -26,7 +26,6 @@ fn run_within_one_tick(services: &[lb_model::Service], limit: u16, test: impl Fn
         for hook in [first_hook(), TcIngress] {
             node.datapath.links.program_fd(hook).unwrap();
         }
-        node.dry_run_backend(&V4.tcp_to_vip(0, SYN));
         wait_for_next_tick();
         let tick = ns_to_ticks(monotonic_now_ns());
         match panic::catch_unwind(panic::AssertUnwindSafe(|| test(&mut node))) {

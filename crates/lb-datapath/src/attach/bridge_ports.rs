@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use imbl::OrdMap;
-use lb_common::BridgePort;
+use lb_common::{BridgePort, LinkProperty, link_property::LinkPropertyKind};
 
 use super::tc::{AttachRole, Direction};
 use crate::{
@@ -24,12 +23,11 @@ impl Datapath {
             AttachRole::BridgePort,
             &ports.keys().copied().collect(),
         )?;
-        let entries: OrdMap<u32, BridgePort> = ports.clone().into();
-        let before = self.services.mirrored_maps.bridge_ports.entries.clone();
-        self.services
-            .mirrored_maps
-            .bridge_ports
-            .apply_diff(&before, &entries)?;
+        let properties = ports
+            .iter()
+            .map(|(&index, &port)| (LinkProperty::bridge_port(index), port));
+        let map = &mut self.services.mirrored_maps.link_properties;
+        map.replace_properties(LinkPropertyKind::BridgePort, properties)?;
         let failures = ports.keys().filter_map(|&index| {
             self.links.attach_to_transient_device(
                 AttachRole::BridgePort,

@@ -2,11 +2,15 @@
 //! programs. A random token identifies each probe, see [`lb_common::hook_probe`].
 
 use lb_common::hook_probe::{
-    HookProbeToken, SEEN_AT_EGRESS, SEEN_AT_INGRESS, SEEN_WITHOUT_TRAILER,
+    HookProbeToken, MAX_PENDING_PROBES, SEEN_AT_EGRESS, SEEN_AT_INGRESS, SEEN_WITHOUT_TRAILER,
 };
 
 use super::tc::Direction;
-use crate::{Datapath, error::Result, maps::flow_tables::random_secret};
+use crate::{
+    Datapath,
+    error::{DatapathError, Result},
+    maps::{flow_tables::random_secret, table},
+};
 
 /// The reply of another node's programs to a peer probe.
 #[derive(Clone, Copy, Debug)]
@@ -19,10 +23,14 @@ impl Datapath {
     /// Registers and returns a random token for the payload of a probe packet. The TC programs record
     /// where they see it, until [`Self::finish_probe_and_find_missed_hook`].
     pub fn register_probe_packet_token(&mut self) -> Result<HookProbeToken> {
-        let random = random_secret();
-        let token = [random as u32, (random >> 32) as u32];
-        self.services.maps.hook_probes.insert(token, 0)?;
-        Ok(token)
+        let token = self
+            .services
+            .maps
+            .agent_block
+            .register_probe(random_secret());
+        token.ok_or_else(|| {
+            describe_probe_error(format!("{MAX_PENDING_PROBES} probes are under way"))
+        })
     }
 
     /// Unregisters a probe's token. Returns the first TC hook, egress before ingress, at which Naru's
@@ -48,10 +56,13 @@ impl Datapath {
         Ok((seen & SEEN_AT_INGRESS != 0).then_some(PeerProbeReply { has_trailer }))
     }
 
-    fn remove_probe_and_read_seen_hooks(&mut self, token: HookProbeToken) -> Result<u32> {
-        let probes = &self.services.maps.hook_probes;
-        let seen = probes.add_map_name_to_error(probes.map.get(&token, 0))?;
-        probes.remove(&token)?;
-        Ok(seen)
+    fn remove_probe_and_read_seen_hooks(&self, token: HookProbeToken) -> Result<u64> {
+        let seen = self.services.maps.agent_block.remove_probe(token);
+        seen.ok_or_else(|| describe_probe_error("the probe is not registered".to_owned()))
     }
+}
+
+const fn describe_probe_error(reason: String) -> DatapathError {
+    let map = table::AGENT_BLOCK.name;
+    DatapathError::Map { map, reason }
 }

@@ -14,8 +14,7 @@ use std::{
     path::Path,
 };
 
-use imbl::OrdMap;
-use lb_common::vlan::attached_vlan_key;
+use lb_common::{BridgePort, LinkProperty, link_property::LinkPropertyKind};
 
 use crate::{
     Links, ServiceMaps,
@@ -38,14 +37,14 @@ impl ServiceMaps {
     /// programs on the VLAN device, or on a device above it, handle them. Each VLAN is given as the
     /// parent's index and the VLAN ID.
     pub fn set_attached_vlans(&mut self, vlans: &BTreeSet<(u32, u16)>) -> Result<()> {
-        let keys = vlans.iter();
-        let keys = keys.map(|&(parent, id)| (attached_vlan_key(parent, id), 1_u32));
-        let desired: OrdMap<u64, u32> = keys.collect();
-        let before = self.mirrored_maps.attached_vlans.entries.clone();
-        self.mirrored_maps
-            .attached_vlans
-            .apply_diff(&before, &desired)?;
-        Ok(())
+        let properties = vlans.iter().map(|&(parent, id)| {
+            (
+                LinkProperty::attached_vlan(parent, id),
+                BridgePort::default(),
+            )
+        });
+        let map = &mut self.mirrored_maps.link_properties;
+        map.replace_properties(LinkPropertyKind::AttachedVlan, properties)
     }
 }
 

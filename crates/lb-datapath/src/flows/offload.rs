@@ -17,7 +17,7 @@ use tokio::io::unix::AsyncFd;
 use crate::{
     Flows,
     error::{DatapathError, Result},
-    maps::{dirs, handles::NamedMap, mmap_array::MmapArray, table},
+    maps::{agent_block::AgentBlockHandle, dirs, handles::NamedMap, table},
     options::StackBypassMode,
 };
 
@@ -26,7 +26,7 @@ use crate::{
 pub struct StackBypassApprover {
     #[allow(deprecated, reason = "the replacement API is unsafe")]
     requests: AsyncFd<RingBuf<MapData>>,
-    bypass_entries: Arc<MmapArray>,
+    agent_block: Arc<AgentBlockHandle>,
     flow_hash_secret: u64,
 }
 
@@ -58,7 +58,7 @@ impl Flows<'_> {
                 map,
                 reason: format_error_chain(error),
             })?,
-            bypass_entries: Arc::clone(&self.services.maps.offloads),
+            agent_block: Arc::clone(&self.services.maps.agent_block),
             flow_hash_secret: self.services.maps.hash_secret.get(0),
         }))
     }
@@ -100,10 +100,8 @@ impl StackBypassApprover {
         for tuple in [*client, client.reversed()] {
             let key = hash::tuple_hash(&tuple, self.flow_hash_secret);
             let entry = StackBypassEntry::new_with_bypass_allowed(key).words();
-            let offset = hash::reduce_to_range(key, offload::LEN as u32) as usize * entry.len();
-            for (word, value) in (offset..).zip(entry) {
-                self.bypass_entries.set(word, value);
-            }
+            let index = hash::reduce_to_range(key, offload::LEN as u32);
+            self.agent_block.write_bypass_entry(index, entry);
         }
         Ok(())
     }

@@ -45,9 +45,7 @@ pub(crate) fn per_agent_run_maps_dir(pin_dir: &Path) -> PathBuf {
 pub(crate) fn pin_path(pin_dir: &Path, map: &MapSpec) -> PathBuf {
     match map.lifetime {
         MapLifetime::Host => maps_dir(pin_dir).join(map.pin_name),
-        MapLifetime::Agent | MapLifetime::AgentAndDryRun => {
-            per_agent_run_maps_dir(pin_dir).join(map.pin_name)
-        }
+        MapLifetime::Agent => per_agent_run_maps_dir(pin_dir).join(map.pin_name),
     }
 }
 

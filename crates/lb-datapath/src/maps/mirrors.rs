@@ -5,9 +5,9 @@ use std::sync::Arc;
 use aya::Pod;
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, BridgePort, Device, Frontend, FrontendMapValue, LocalBackend,
+    Addr, AddressRoles, BridgePort, Device, Frontend, FrontendMapValue, LinkProperty, LocalBackend,
     NodePortState, PacketTooBigRelayTargets, PodVeth, affinity_link::ServiceBackend,
-    port_range::PortRanges,
+    link_property::LinkPropertyKind, port_range::PortRanges,
 };
 
 use super::{
@@ -51,15 +51,13 @@ macro_rules! declare_mirrors {
 declare_mirrors! {
     addresses: Addr => AddressRoles,
     affinity_links: ServiceBackend => ServiceBackend,
-    attached_vlans: u64 => u32,
-    bridge_ports: u32 => BridgePort,
     cluster_ips: Addr => u8,
     devices: u32 => Device,
     frontends: Frontend => FrontendMapValue,
+    link_properties: LinkProperty => BridgePort,
     local_backends: Frontend => LocalBackend,
     node_addresses: Addr => Addr,
     node_ports: Frontend => NodePortState,
-    own_routing: u32 => u8,
     path_mtu_relays: Addr => PacketTooBigRelayTargets,
     peers: Addr => Addr,
     pod_veths: u32 => PodVeth,
@@ -123,5 +121,18 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredMap<K, V> {
             self.entries.remove(key);
         }
         Ok(keys.len())
+    }
+}
+
+impl MirroredMap<LinkProperty, BridgePort> {
+    /// Replaces all properties of one kind with `desired`.
+    pub(crate) fn replace_properties(
+        &mut self,
+        kind: LinkPropertyKind,
+        desired: impl Iterator<Item = (LinkProperty, BridgePort)>,
+    ) -> Result<()> {
+        let entries = self.entries.iter().map(|(key, value)| (*key, *value));
+        let before = entries.filter(|(key, _)| key.is_of_kind(kind)).collect();
+        self.apply_diff(&before, &desired.collect()).map(drop)
     }
 }

@@ -7,7 +7,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use aya::maps::MapData;
+use aya::{Pod, maps::MapData};
 use memmap2::{MmapOptions, MmapRaw};
 
 use crate::error::{DatapathError, Result};
@@ -68,6 +68,14 @@ impl MmapArray {
     pub(crate) fn get(&self, index: usize) -> u64 {
         self.atomic_word(index)
             .map_or(0, |word| word.load(Ordering::Acquire))
+    }
+
+    /// Returns a copy of the value that starts at the word `index`. Only each of its words is read atomically.
+    pub(super) fn read_value<T: Pod>(&self, index: usize) -> T {
+        let indices = (index..).take(size_of::<T>().div_ceil(size_of::<u64>()));
+        let words: Vec<u64> = indices.map(|index| self.get(index)).collect();
+        // SAFETY: the words are at least as large as a `T`, for which any bit pattern is valid.
+        unsafe { words.as_ptr().cast::<T>().read_unaligned() }
     }
 
     /// Atomically replaces the word at `index` with `new` if it equals `old`. Returns false, and

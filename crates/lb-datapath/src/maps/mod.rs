@@ -1,6 +1,7 @@
 //! Access to the BPF maps: the list of all maps, typed handles to them, their capacities, and the
 //! directories in which they are pinned.
 
+pub(crate) mod agent_block;
 pub(super) mod capacity;
 pub(super) mod diff;
 pub(super) mod dirs;

@@ -18,16 +18,13 @@ pub(crate) struct MapSpec {
     pub(crate) is_cache: bool,
 }
 
-/// Whether a BPF map survives a restart of the agent, and whether it is shared with the second copy of
-/// the XDP program that does dry runs of test packets.
+/// Whether a BPF map survives a restart of the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MapLifetime {
     /// The map outlives the agent, and the next agent reuses it with its contents.
     Host,
-    /// Each agent creates the map anew. The dry-run copy of the program has one of its own.
+    /// Each agent creates the map anew.
     Agent,
-    /// Each agent creates the map anew, and the dry-run copy of the program uses it too.
-    AgentAndDryRun,
 }
 
 /// A set of maps that grow together.

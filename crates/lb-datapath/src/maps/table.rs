@@ -7,18 +7,15 @@ use std::{path::PathBuf, sync::Arc};
 
 use lb_common::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedNextHop,
-    CpuState, Device, DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue,
-    HostStackConnection, LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth,
-    ServiceClient, SessionAffinityEntry, Setting, Slot, TrafficCounters, Tuple, VerdictCount,
-    affinity_link::ServiceBackend,
-    attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
-    config, hook_probe,
-    port_range::PortRanges,
-    stats::CounterId,
+    CpuState, Device, DirectToPodConnection, Frontend, FrontendMapValue, HostStackConnection,
+    LinkProperty, LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ServiceClient,
+    SessionAffinityEntry, Setting, Slot, TrafficCounters, Tuple, VerdictCount,
+    affinity_link::ServiceBackend, config, port_range::PortRanges, stats::CounterId,
     syn_flood::DROPPED_SYN_BUCKETS,
 };
 
 use super::{
+    agent_block::AgentBlockHandle,
     handles::{ArrayHandle, HashHandle, LpmTrieHandle, PerCpuHandle},
     mmap_array::MmapArray,
     spec::{MapGroup, MapLifetime, MapSpec},
@@ -73,11 +70,8 @@ declare_maps! {
 
     // Interfaces, and the caches of the fast path
     DEVICES: Host => devices: HashHandle<u32, Device>;
-    ATTACHED_VLANS: Agent => attached_vlans: HashHandle<u64, u32>;
-    OWN_ROUTING: Agent => own_routing: HashHandle<u32, u8>;
-    BRIDGE_PORTS: Agent => bridge_ports: HashHandle<u32, BridgePort>;
-    BRIDGE_SHORTCUTS: AgentAndDryRun;
-    HOOK_PROBES: Agent => hook_probes: HashHandle<hook_probe::HookProbeToken, u32>;
+    LINK_PROPERTIES: Agent => link_properties: HashHandle<LinkProperty, BridgePort>;
+    BRIDGE_SHORTCUTS: Agent;
     DEVICE_CACHE: Host.pinned_as("NEAR") => device_cache: MmapArray;
     FRONTEND_CACHE: Host.pinned_as("NEAR_FRONTENDS") => frontend_cache: MmapArray;
     SNAT_ADDRS: Host.pinned_as("NEAR_SOURCES") => snat_addrs: MmapArray;
@@ -90,16 +84,13 @@ declare_maps! {
     HASH_SECRET: Host.pinned_as("SECRET") => hash_secret: MmapArray;
     PORT_CURSORS: Host.growing_with_group(Services, config::MAX_BACKENDS);
     FRAGMENTS: Host;
-    HALF_OPEN: Agent;
-    RETRIES: AgentAndDryRun => recent_failures: MmapArray;
-    DROPPED_SYNS: AgentAndDryRun.growing_with_group(Flows, DROPPED_SYN_BUCKETS).refilled_by_programs();
+    DROPPED_SYNS: Agent.growing_with_group(Flows, DROPPED_SYN_BUCKETS).refilled_by_programs();
     LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;
     POD_IP_FLOWS: Host.pinned_as("DIRECT").growing_with_group(Connections, config::MAX_POD_IP_CONNECTIONS)
         => pod_ip_flows: HashHandle<Tuple, DirectToPodConnection>;
     HOST_FLOWS: Host.growing_with_group(Connections, config::MAX_HOST_FLOWS) => host_flows: HashHandle<Tuple, HostStackConnection>;
     HOST_PORTS: Host.growing_with_group(Connections, config::MAX_HOST_FLOWS) => host_ports: HashHandle<Tuple, u16>;
-    HOST_CACHE: Agent;
     ADOPTIONS: Host => adoptions: MmapArray;
 
     // Ownership, and the other nodes
@@ -108,59 +99,52 @@ declare_maps! {
     PREVIOUS_OWNERS: Host.pinned_as("FORMERS").growing_with_group(Services, config::MAX_PREVIOUS_OWNERS)
         => previous_owners: HashHandle<Addr, Addr>;
     RESET_HOLDS: Host.growing_with_group(Services, config::MAX_RESET_HOLDS) => reset_holds: HashHandle<Addr, u32>;
-    PATH_MTU_RELAYS: AgentAndDryRun.growing_with_group(Services, config::MAX_ADDRESSES)
+    PATH_MTU_RELAYS: Agent.growing_with_group(Services, config::MAX_ADDRESSES)
         => path_mtu_relays: HashHandle<Addr, PacketTooBigRelayTargets>;
     PEERS: Host => peers: HashHandle<Addr, Addr>;
     TETHER: Agent;
 
     // Next hops and host bypass
-    BACKEND_NEXT_HOPS: AgentAndDryRun.growing_with_group(Services, config::MAX_BACKENDS)
+    BACKEND_NEXT_HOPS: Agent.growing_with_group(Services, config::MAX_BACKENDS)
         .with_elements_in_one_value(size_of::<CachedNextHop>()).refilled_by_programs();
-    CLIENT_NEXT_HOPS: AgentAndDryRun;
-    OFFLOADS: AgentAndDryRun => offloads: MmapArray;
     BYPASS_REQUESTS: Agent;
     NEIGHBOUR_REPORTS: Agent;
 
     // Internal clients
     SOCKET_FRONTENDS: Host.pinned_as("INTERNAL").growing_with_group(Services, config::MAX_SOCKET_FRONTENDS)
         => socket_frontends: HashHandle<Frontend, u32>;
-    CLUSTER_IPS: AgentAndDryRun.growing_with_group(Services, config::MAX_SOCKET_FRONTENDS) => cluster_ips: HashHandle<Addr, u8>;
+    CLUSTER_IPS: Agent.growing_with_group(Services, config::MAX_SOCKET_FRONTENDS) => cluster_ips: HashHandle<Addr, u8>;
     ALIASES: Host => aliases: HashHandle<Addr, Addr>;
     NODE_VETH: Host => node_veth: MmapArray;
     NODE_ADDRESSES: Agent => node_addresses: HashHandle<Addr, Addr>;
     POD_VETHS: Agent => pod_veths: HashHandle<u32, PodVeth>;
     PODLESS_DEVICES: Agent => podless_devices: HashHandle<u32, u8>;
     POD_NETNS: Host;
-    UNKNOWN_SEGMENTS: AgentAndDryRun;
+    UNKNOWN_SEGMENTS: Agent;
     SOCKET_PEERS: Host;
     DATAGRAM_PEERS: Host;
     SOCKETS: Host.growing_with_group(LegacySockets, config::MAX_SOCKETS);
     LISTENERS: Agent;
 
-    // Counters and samples
+    // Counters
     VERDICTS: Host.pinned_as("VERDICTS-2") => verdicts: PerCpuHandle<VerdictCount>;
     TRAFFIC: Host.growing_with_group(Services, CounterId::SHARED_LEN) => traffic: MmapArray;
     CPU_TRAFFIC: Host => cpu_traffic: PerCpuHandle<TrafficCounters>;
     TRAFFIC_OWNERS: Host => traffic_owners: MmapArray;
-    ATTEMPTS: Agent => attempts: ArrayHandle<BackendAttemptSamples>;
-    SAMPLE_SUMMARIES: Agent => sample_summaries: ArrayHandle<[SampleRowSummary; SAMPLE_ROW_COUNT]>;
-    TRACE: AgentAndDryRun => trace: ArrayHandle<DryRunTrace>;
     AYA_LOGS: Agent;
 
     // The programs' own memory and settings
-    SETTINGS: Agent => settings: MmapArray;
+    AGENT_BLOCK: Agent => agent_block: AgentBlockHandle;
     CPU_STATE: Agent => cpu_state: PerCpuHandle<CpuState>;
-    HEADERS: Agent;
-    SCRATCH: Agent;
 }
 
 impl Maps {
     pub(crate) fn read_setting(&self, setting: Setting) -> u64 {
-        self.settings.get(setting as usize)
+        self.agent_block.read_setting(setting)
     }
 
     pub(crate) fn write_setting(&self, setting: Setting, word: u64) {
-        self.settings.set(setting as usize, word);
+        self.agent_block.write_setting(setting, word);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
     Datapath,
     error::{DatapathError, Result},
     heap,
-    load::{decompress_object, find_program, load_live_and_dry_run_objects, load_program},
+    load::{decompress_object, find_program, load_object, load_program},
     maps::dirs,
 };
 
@@ -52,10 +52,9 @@ impl Datapath {
         );
         let load = move || {
             let object = decompress_object(compressed)?;
-            let (mut ebpf, _) =
-                load_live_and_dry_run_objects(&object, &options, &capacities, |map| {
-                    dirs::pin_path(&options.pin_dir, map)
-                })?;
+            let mut ebpf = load_object(&object, &options, &capacities, |map| {
+                dirs::pin_path(&options.pin_dir, map)
+            })?;
             drop(object);
             for name in names {
                 load_program(name, find_program(&mut ebpf, name)?)?;

@@ -279,7 +279,7 @@ impl Datapath {
             .mirrored_maps
             .replace_map_handles(&staged.maps);
         self.services.maps = staged.maps;
-        (self.links.ebpf, self.dry_run_ebpf) = (staged.ebpf, staged.dry_run_ebpf);
+        self.links.ebpf = staged.ebpf;
         self.capacities = staged.capacities;
         dirs::move_committed_maps(pin_dir)?;
         move_max_capacity_maps_to_older_abi_dir(pin_dir, &self.capacities)?;

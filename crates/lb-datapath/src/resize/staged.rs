@@ -9,7 +9,7 @@ use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::{
     error::{DatapathError, Result},
     kernel::clock::current_tick,
-    load::{DryRunObject, decompress_object, load_live_and_dry_run_objects, load_programs},
+    load::{decompress_object, load_object, load_programs},
     maps::{
         capacity::MapCapacities,
         dirs::{self, resize_staging_dir},
@@ -37,7 +37,6 @@ pub(super) struct ResizePlan {
 pub(super) struct StagedDatapath {
     pub(crate) capacities: MapCapacities,
     pub(crate) ebpf: Ebpf,
-    pub(crate) dry_run_ebpf: DryRunObject,
     pub(crate) maps: MapSet,
     pub(super) copies: MapCopiesInProgress,
 }
@@ -59,7 +58,7 @@ impl ResizePlan {
             true => resize_staging_dir.join(map.pin_name),
             false => dirs::pin_path(pin_dir, map),
         };
-        let (mut ebpf, dry_run_ebpf) = load_live_and_dry_run_objects(
+        let mut ebpf = load_object(
             &decompress_object(self.bpf_object_bytes)?,
             &self.options,
             &self.new_capacities,
@@ -84,12 +83,9 @@ impl ResizePlan {
         copies.copy_all_changes(false)?;
         load_programs(
             &mut ebpf,
-            &dry_run_ebpf,
             &self.program_names,
             self.options.max_loader_threads,
         )?;
-        // The event loop must not wait for the verifier after the switch.
-        dry_run_ebpf.load_program()?;
         copies.copy_all_changes(false)?;
         // A flood makes the table grow, and a client whose dropped SYN is forgotten needs a third one.
         let dropped_syns = &table::DROPPED_SYNS;
@@ -99,7 +95,6 @@ impl ResizePlan {
         Ok(StagedDatapath {
             capacities: self.new_capacities,
             ebpf,
-            dry_run_ebpf,
             maps,
             copies,
         })

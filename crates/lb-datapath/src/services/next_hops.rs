@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use imbl::OrdMap;
-use lb_common::{Family, Setting, tunnel};
+use lb_common::{
+    BridgePort, Family, LinkProperty, Setting, link_property::LinkPropertyKind, tunnel,
+};
 
 use crate::{ServiceMaps, error::Result};
 
@@ -41,14 +42,25 @@ impl ServiceMaps {
         &mut self,
         interfaces: &BTreeSet<(u32, Family)>,
     ) -> Result<()> {
-        let mut entries: OrdMap<u32, u8> = OrdMap::new();
-        for &(index, family) in interfaces {
-            *entries.entry(index).or_default() |= 1 << family as u8;
-        }
-        let map = &mut self.mirrored_maps.own_routing;
-        map.apply_diff(&map.entries.clone(), &entries)?;
+        let properties = interfaces.iter().map(|&(index, family)| {
+            (
+                LinkProperty::own_routing(index, family),
+                BridgePort::default(),
+            )
+        });
+        let map = &mut self.mirrored_maps.link_properties;
+        map.replace_properties(LinkPropertyKind::OwnRouting, properties)?;
         self.maps
-            .write_setting(Setting::RulesMatchIngress, entries.len() as u64);
+            .write_setting(Setting::RulesMatchIngress, interfaces.len() as u64);
         Ok(())
+    }
+
+    /// Returns whether [`Self::set_interfaces_with_own_routing`] has named the interface for `family`.
+    pub fn has_own_routing(&self, ifindex: u32, family: Family) -> bool {
+        let property = LinkProperty::own_routing(ifindex, family);
+        self.mirrored_maps
+            .link_properties
+            .entries
+            .contains_key(&property)
     }
 }

@@ -36,17 +36,15 @@ impl Stats<'_> {
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
     pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
-        // The clock is read after each map, because a sample from the future would count as expired.
+        // The clock is read after each table, because a sample from the future would count as expired.
         let read_clock = || monotonic_now_ns().map(|now| (now >> TIME_UNIT_BITS) as u32);
-        let (summaries, now) = (self.services.maps.sample_summaries.get(0)?, read_clock()?);
+        let block = &self.services.maps.agent_block;
+        let (summaries, now) = (block.read_sample_summaries(), read_clock()?);
         let rows = (0..)
             .zip(summaries)
             .filter(|(_, summary)| !summary.have_samples_expired(now))
-            .map(|(row, _)| self.services.maps.attempts.get(row));
-        let (rows, flows) = (
-            rows.collect::<Result<Vec<_>>>()?,
-            self.services.flow_tables(),
-        );
+            .map(|(row, _)| block.read_sample_row(row));
+        let (rows, flows) = (rows.collect::<Vec<_>>(), self.services.flow_tables());
         let now = read_clock()?;
         let time_since = |time: u32| {
             let units = now.wrapping_sub(time);

@@ -1,6 +1,5 @@
-//! Explains what would happen to a packet by running it through the dry-run copy of the BPF
-//! program. That copy shares the live maps but updates no counters, round-robin positions or flow
-//! entries.
+//! Runs packets through the loaded programs: as dry runs, which explain what would happen and change nothing (see
+//! [`lb_common::trace`]), and for real in tests.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,7 +8,7 @@ use aya::{
     programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult},
 };
 use etherparse::{IpNumber, PacketBuilder};
-use lb_common::{Backend, DryRunTrace, Hook, Protocol, Tuple, Verdict};
+use lb_common::{Backend, DryRunTrace, Hook, Protocol, Tuple, Verdict, trace::DRY_RUN_IFINDEX_BIT};
 use lb_model::format_error_chain;
 
 use crate::{
@@ -50,7 +49,7 @@ pub struct DryRunResult {
     /// Whether the backend came from an existing flow table entry instead of being chosen by the
     /// load-balancing algorithm.
     pub matched_existing_flow: bool,
-    /// The packet's tuple after NAT, or `None` if it would not be rewritten.
+    /// The packet's tuple as it would be sent on, or `None` if it is for no backend or client, or has no route there.
     pub tuple_after_nat: Option<Tuple>,
     /// The tuple of the outer GUE header, or `None` if the packet would not be encapsulated.
     pub outer_gue_tuple: Option<Tuple>,
@@ -69,12 +68,12 @@ pub enum VethProgram {
 }
 
 impl Datapath {
-    /// Builds a frame for `packet` and runs the dry-run program on it.
+    /// Builds a frame for `packet` and makes a dry run with it.
     pub fn dry_run_packet(&mut self, packet: &TestPacket) -> Result<DryRunResult> {
         self.dry_run_frame(&build_test_frame(packet)?, packet.ifindex)
     }
 
-    /// Runs the dry-run program on a frame as if it had arrived on interface `ifindex`.
+    /// Makes a dry run with a frame, as if it had arrived on interface `ifindex`.
     pub fn dry_run_frame(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunResult> {
         let trace = self.dry_run_and_read_trace(frame, ifindex)?;
         let verdict =
@@ -102,13 +101,13 @@ impl Datapath {
         })
     }
 
-    /// Runs the dry-run program on a frame and returns the trace that it wrote.
+    /// TC ingress makes every dry run. It also has the last word behind XDP, which runs the same stages and leaves
+    /// it the packets that it cannot send.
     fn dry_run_and_read_trace(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
-        self.services.maps.trace.set(0, DryRunTrace::default())?;
-        let mut object = self.dry_run_ebpf.lock_object();
-        let xdp = load_xdp_program(&mut object, true)?;
-        test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))?;
-        self.services.maps.trace.get(0)
+        let program = load_tc_program(&mut self.links.ebpf, TC_INGRESS)?;
+        let output = test_run(program, frame, &skb_context(ifindex, DRY_RUN_IFINDEX_BIT));
+        let trace = self.services.maps.agent_block.take_trace();
+        output.map(|_| trace)
     }
 }
 

@@ -1,21 +1,13 @@
 //! Reads which backends new flows avoid, see [`lb_common::avoidance`].
 
-use std::mem::offset_of;
-
-use lb_common::{
-    BackendId,
-    avoidance::{AvoidedBy, Refusal},
-    retry::RecentFailures,
-};
+use lb_common::{BackendId, avoidance::AvoidedBy};
 
 use crate::{Stats, error::Result, kernel::clock::current_tick};
 
 impl Stats<'_> {
     /// Returns the clients that avoid `backend` in the services that allow retries.
     pub fn find_avoiding_clients(&self, backend: BackendId) -> Result<Option<AvoidedBy>> {
-        const FIRST_WORD: usize = offset_of!(RecentFailures, refusals) / size_of::<Refusal>();
-        let word = FIRST_WORD + Refusal::record_index(backend);
-        let refusal = Refusal(self.services.maps.recent_failures.get(word));
+        let refusal = self.services.maps.agent_block.read_refusal(backend);
         Ok(match refusal.is_of(backend) {
             true => refusal.find_avoiding_clients(current_tick()?),
             false => None,

@@ -53,20 +53,16 @@ fn explain_command_predicts_the_backend_of_each_request_without_side_effects() {
             );
             assert_eq!(explained["source"], format!("{CLIENT_ADDRESS}:{port}"));
         } else {
-            // If the next hop's MAC address is not resolved yet, XDP passes the packet on to TC.
+            assert_eq!(
+                (verdict, string_field(&explained, "mode")),
+                ("forward_nat", "nat")
+            );
+            let source = format!("{NODE_ADDRESS}:");
             assert!(
-                ["forward_nat", "left_to_tc"].contains(&verdict),
+                string_field(&explained, "source").starts_with(&source),
                 "{explained}"
             );
-            assert_eq!(explained["mode"], "nat");
-            if verdict == "forward_nat" {
-                let source = format!("{NODE_ADDRESS}:");
-                assert!(
-                    string_field(&explained, "source").starts_with(&source),
-                    "{explained}"
-                );
-                assert_eq!(explained["egress"], UPLINK);
-            }
+            assert_eq!(explained["egress"], UPLINK);
         }
         let again = udp(port);
         let known = again["from_flow"] == true && again["slot"].is_null();

@@ -85,6 +85,17 @@ fn clients_behind_an_l3_tunnel_interface_reach_all_pods() {
     let is_l3 = attached.map(|row| row["ip"].as_bool().unwrap());
     assert_eq!(is_l3.collect::<Vec<_>>(), [false, true]);
 
+    let explained = scene.cli_json(&format!(
+        "explain {CLIENT_TUNNEL_IP} {VIP}:80 --interface {TUNNEL}"
+    ));
+    assert!(
+        explained["verdict"]
+            .as_str()
+            .unwrap()
+            .starts_with("forward"),
+        "{explained}"
+    );
+
     assert_round_robin(&scene.udp_responders(20_000..20_010), pods);
     let streams = pods.iter().map(|_| scene.connect());
     assert_same_pods(&probe::assert_echoes(streams, 1_000_000), pods);

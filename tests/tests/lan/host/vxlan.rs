@@ -66,6 +66,7 @@ fn flows_to_pods_behind_vxlan_use_the_tunnel_address_for_snat() {
 
     scene.set_endpoints(&scene.pods_by_locality(false));
     let explained = scene.cli_json("explain 192.168.56.1:40000 192.168.56.11:80");
+    assert_eq!(explained["verdict"], "forward_nat", "{explained}");
     assert_eq!(explained["mode"], "nat", "{explained}");
     assert_eq!(explained["egress"], TUNNEL, "{explained}");
     assert!(string_field(&explained, "source").starts_with(&source));

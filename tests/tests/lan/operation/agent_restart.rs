@@ -1,9 +1,9 @@
 //! The datapath keeps forwarding while the agent is stopped, killed, restarted or upgraded.
 
-use std::{thread::sleep, time::Duration};
+use std::{os::fd::AsFd, thread::sleep, time::Duration};
 
-use aya::maps::{Array, HashMap, Map, MapData};
-use lb_common::{Addr, PodVeth, Setting};
+use aya::maps::{HashMap, Map, MapData};
+use lb_common::{Addr, BridgePort, LinkProperty, PodVeth, Setting};
 use naru_lab::{
     Agent, AgentOptions, LoadGenerator, LoadOptions, LongLivedConnections, Topology, UPLINK,
 };
@@ -195,6 +195,23 @@ fn switching_between_attach_modes_keeps_connections_working() {
     }
 }
 
+#[allow(unsafe_code, reason = "the map's value is too large for the stack")]
+fn read_setting(agent: &Agent, setting: Setting) -> u64 {
+    let block = MapData::from_pin(agent.pin_dir().join("v1/AGENT_BLOCK")).unwrap();
+    let mapping = memmap2::MmapOptions::new()
+        .len(Setting::COUNT * size_of::<u64>())
+        .map_raw(&block.fd().as_fd());
+    let mapping = mapping.unwrap();
+    // SAFETY: the block starts with one word for each setting.
+    unsafe {
+        mapping
+            .as_ptr()
+            .cast::<u64>()
+            .add(setting as usize)
+            .read_volatile()
+    }
+}
+
 /// Returns the sorted keys of a hash map that each agent creates anew.
 fn list_keys<K: aya::Pod + Ord, V: aya::Pod>(agent: &Agent, name: &str) -> Vec<K> {
     let map = Map::HashMap(MapData::from_pin(agent.pin_dir().join("v1").join(name)).unwrap());
@@ -220,23 +237,21 @@ fn the_maps_that_describe_the_host_are_complete_before_the_uplink_is_attached() 
     let rules = format!("ip rule add iif {UPLINK} lookup 100; ip rule add from {VIP} lookup 100");
     lab.netns(NODE).run_shell(&rules).unwrap();
     let read_maps = |agent: &Agent| {
-        let settings = Map::Array(MapData::from_pin(agent.pin_dir().join("v1/SETTINGS")).unwrap());
-        let settings = Array::<_, u64>::try_from(settings).unwrap();
         (
             list_keys::<Addr, Addr>(agent, "NODE_ADDRESSES"),
             list_keys::<u32, PodVeth>(agent, "POD_VETHS"),
-            list_keys::<u32, u8>(agent, "OWN_ROUTING"),
+            list_keys::<LinkProperty, BridgePort>(agent, "LINK_PROPERTIES"),
             [
                 Setting::BypassingVeths,
                 Setting::PolicyRouting,
                 Setting::RulesMatchIngress,
             ]
-            .map(|setting| settings.get(&(setting as u32), 0).unwrap()),
+            .map(|setting| read_setting(agent, setting)),
         )
     };
     let mut agent = lab.start_agent(NODE, options.clone()).unwrap();
     let read_map_id = |agent: &Agent| {
-        aya::maps::MapInfo::from_pin(agent.pin_dir().join("v1/SETTINGS"))
+        aya::maps::MapInfo::from_pin(agent.pin_dir().join("v1/AGENT_BLOCK"))
             .unwrap()
             .id()
     };

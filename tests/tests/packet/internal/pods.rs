@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use aya::maps::HashMap;
-use lb_common::BridgePort;
+use lb_common::{BridgePort, LinkProperty};
 use lb_model::Service;
 use naru_tests::ip;
 use socket2::{Domain, Socket, Type};
@@ -233,10 +233,12 @@ fn check_container_on_attached_bridge() {
     for (addrs, transport) in families_and_transports() {
         let (client, backend) = (addrs.client_pod, addrs.family.remote_backend);
         let mut node = addrs.node(&[backend]);
-        let mut ports: HashMap<_, u32, BridgePort> =
-            node.datapath.pins().open_agent_map("BRIDGE_PORTS");
+        let mut ports: HashMap<_, LinkProperty, BridgePort> =
+            node.datapath.pins().open_agent_map("LINK_PROPERTIES");
         let port = BridgePort::new(ifindex_of("uplink"), [2, 0, 0, 0, 0, 1]);
-        ports.insert(ifindex_of(ROUTED_VETH), port, 0).unwrap();
+        ports
+            .insert(LinkProperty::bridge_port(ifindex_of(ROUTED_VETH)), port, 0)
+            .unwrap();
         node.assert_passes_veth(FROM_POD, &transport.packet(client, addrs.family.vip, SYN));
         node.assert_pod_dnat(&transport.packet(client, addrs.cluster_ip, SYN), backend);
     }

@@ -258,7 +258,6 @@ fn on_one_cpu_the_verifier_has_finished_when_the_agent_is_ready() {
     let lab = GroupBuilder::nodes(1).build_hosts();
     let cpu = nix::sched::sched_getcpu().unwrap().to_string();
     let launcher = ["taskset", "--cpu-list", &cpu].map(String::from);
-    // Without a service, no dry run makes the start wait for its program.
     let config = format!("floating_addresses: [{{addresses: [{VIP}]}}]");
     let options = write_config(&lab, &config).with_launcher(launcher.into());
     let agent = lab.start_agent("nuc01", options).unwrap();
