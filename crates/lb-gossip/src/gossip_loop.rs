@@ -2,12 +2,12 @@
 //! membership changes to the agent. It also renews the announce lease: the deadline until which the
 //! kernel program answers ARP and NDP.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use lb_group::member::{MemberState, MembershipView};
 use tokio::{
     sync::{mpsc, watch},
-    time::{Instant, sleep_until},
+    time::Instant,
 };
 
 use super::{
@@ -37,9 +37,11 @@ pub(super) struct GossipLoop {
 
 impl GossipLoop {
     /// Runs the gossip protocol as the member `identity`, until the agent asks the thread to stop.
+    /// `sleep_until` waits for a deadline, and must be cancel safe.
     pub(super) async fn run_until_stopped(
         mut self,
         identity: BoundSocketAndMemberId,
+        mut sleep_until: impl AsyncFnMut(Instant) -> io::Result<()>,
     ) -> Result<(), MembershipError> {
         let mut readiness = AnnounceReadiness::new(self.options.rejoin_hold_down, Instant::now());
         let mut protocol = self.start_protocol(identity).await?;
@@ -77,7 +79,7 @@ impl GossipLoop {
             let deadline = protocol.next_deadline(now).min(next_check);
             tokio::select! {
                 result = protocol.wait_for_activity() => result?,
-                () = sleep_until(deadline) => {}
+                result = sleep_until(deadline) => result?,
                 Ok(()) = self.agent_heartbeat_and_requests.changed() => {}
                 Ok(()) = self.local_state.changed() => published_overrides = None,
                 Some(message) = self.messages_to_peers.recv() => protocol.send_peer_message(message),

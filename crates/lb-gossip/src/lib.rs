@@ -46,6 +46,7 @@ use lb_group::{
     election::MemberElectionState,
     member::{ForwardingFeatures, MemberState, MembershipView},
 };
+use lb_linux::timer::Timer;
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -93,20 +94,25 @@ impl Membership {
         options: Options,
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<Self, MembershipError> {
-        let (mut membership, gossip_task) = Self::new_handle_and_gossip_task(options, renew_lease)?;
+        let identity = BoundSocketAndMemberId::bind_address(&options, options.gossip_address)?;
+        let (mut membership, gossip_loop) = Self::new_handle_and_loop(options, renew_lease);
         let runtime = runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let thread = thread::Builder::new().name("gossip".to_owned());
         membership.thread = Some(thread.spawn(move || {
             lb_linux::thread_priority::raise_thread_priority();
-            runtime.block_on(gossip_task)
+            runtime.block_on(async {
+                let mut timer = Timer::new()?;
+                let sleep_until = async |deadline| timer.sleep_until(deadline).await;
+                gossip_loop.run_until_stopped(identity, sleep_until).await
+            })
         })?);
         Ok(membership)
     }
 
-    /// Creates a handle, and the task that [`Self::start_thread`] runs in a thread of its own. A simulation
-    /// can run many such tasks in one thread.
+    /// Creates a handle, and a task that gossips by the runtime's clock. A simulation can run many such tasks
+    /// in one thread, with paused time.
     ///
     /// # Errors
     ///
@@ -116,6 +122,21 @@ impl Membership {
         renew_lease: impl FnMut() + Send + 'static,
     ) -> Result<(Self, impl Future<Output = Result<(), MembershipError>>), MembershipError> {
         let identity = BoundSocketAndMemberId::bind_address(&options, options.gossip_address)?;
+        let (membership, gossip_loop) = Self::new_handle_and_loop(options, renew_lease);
+        let sleep_until = async |deadline| {
+            tokio::time::sleep_until(deadline).await;
+            Ok(())
+        };
+        Ok((
+            membership,
+            gossip_loop.run_until_stopped(identity, sleep_until),
+        ))
+    }
+
+    fn new_handle_and_loop(
+        options: Options,
+        renew_lease: impl FnMut() + Send + 'static,
+    ) -> (Self, GossipLoop) {
         let (view_sender, view) = watch::channel(MembershipView::default());
         let (peer_sender, messages_to_peers) = mpsc::channel(PEER_QUEUE_LEN);
         let (messages_from_peers, peer_receiver) = mpsc::channel(PEER_QUEUE_LEN);
@@ -159,7 +180,7 @@ impl Membership {
             messages_to_peers,
             renew_arp_ndp_lease: Box::new(renew_lease),
         };
-        Ok((membership, gossip_loop.run_until_stopped(identity)))
+        (membership, gossip_loop)
     }
 
     /// Returns the sender and the receiver for messages to and from the agents of other nodes, or

@@ -12,3 +12,4 @@ pub mod hook_probe;
 pub mod net;
 pub mod peer_probe;
 pub mod thread_priority;
+pub mod timer;

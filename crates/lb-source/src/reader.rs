@@ -89,26 +89,39 @@ impl FileSourceReloader {
         }
     }
 
-    /// Returns a closure that lists the manifest files with their `stat` data, as input for
-    /// [`Self::find_changes`]. For a configuration file, the listing is empty. The closure blocks on file
-    /// I/O.
-    pub(super) fn build_directory_listing_task(&self) -> impl FnOnce() -> DirectoryListing + use<> {
-        let list_files = match self {
-            Self::Manifests(directory) => Some(directory.build_directory_listing_task()),
-            Self::Config(_) => None,
-        };
-        move || list_files.map(|list| list()).unwrap_or_default()
-    }
-
-    /// Returns the files that may have changed since the last load, if any. Blocks on file I/O.
-    pub(super) fn find_changes(&self, polled: &DirectoryListing) -> Option<ChangedFiles> {
+    /// Returns a closure that reads the `stat` data of the source's files, as input for
+    /// [`Self::find_changes`]. The closure blocks on file I/O.
+    pub(super) fn build_poll_task(&self) -> Box<dyn FnOnce() -> PolledFiles + Send> {
         match self {
-            Self::Manifests(directory) => directory.find_changes(polled),
+            Self::Manifests(directory) => {
+                let list = directory.build_directory_listing_task();
+                Box::new(|| PolledFiles::Manifests(list()))
+            }
             Self::Config(file) => {
-                (stat_file(&file.path) != file.stat_at_last_read).then_some(ChangedFiles::All)
+                let path = file.path.clone();
+                Box::new(move || PolledFiles::Config(stat_file(&path)))
             }
         }
     }
+
+    /// Returns the files that may have changed since the last load, if any. Does no I/O.
+    pub(super) fn find_changes(&self, polled: &PolledFiles) -> Option<ChangedFiles> {
+        match (self, polled) {
+            (Self::Manifests(directory), PolledFiles::Manifests(listing)) => {
+                directory.find_changes(listing)
+            }
+            (Self::Config(file), PolledFiles::Config(stat)) if *stat == file.stat_at_last_read => {
+                None
+            }
+            _ => Some(ChangedFiles::All),
+        }
+    }
+}
+
+/// The `stat` data of a source's files.
+pub(super) enum PolledFiles {
+    Manifests(DirectoryListing),
+    Config(Option<FileStat>),
 }
 
 /// A configuration file and its last valid contents.

@@ -163,7 +163,7 @@ async fn watch_files(
                     return;
                 },
                 () = sleep_until(next_poll), if polls.is_empty() => {
-                    let Some(poll) = reader.as_ref().map(FileSourceReloader::build_directory_listing_task) else {
+                    let Some(poll) = reader.as_ref().map(FileSourceReloader::build_poll_task) else {
                         return;
                     };
                     let start = Instant::now();
@@ -172,11 +172,8 @@ async fn watch_files(
                 Some(polled) = polls.join_next() => {
                     let Ok((listing, cost)) = polled else { return };
                     next_poll = Instant::now() + POLL_INTERVAL.max(cost * MIN_POLL_INTERVAL_TO_DURATION_RATIO);
-                    let compare = move |reader: &mut FileSourceReloader| reader.find_changes(&listing);
-                    match run_reloader_on_blocking_thread(&mut reader, compare).await {
-                        Some(Some(changes)) => break (Instant::now(), changes),
-                        Some(None) => {}
-                        None => return,
+                    if let Some(changes) = reader.as_ref().and_then(|reader| reader.find_changes(&listing)) {
+                        break (Instant::now(), changes);
                     }
                 }
             }

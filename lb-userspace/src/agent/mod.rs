@@ -21,6 +21,7 @@ use lb_health::HealthChecker;
 use lb_linux::{
     announce::Announcer,
     net::{NetError, NetlinkClient},
+    timer::Timer,
 };
 use lb_model::{Service, timers::TICK_INTERVAL};
 use lb_observe::{
@@ -32,7 +33,7 @@ use sd_notify::NotifyState;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{Notify, mpsc},
-    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use self::{
@@ -214,11 +215,10 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
     }
     notify_systemd(NotifyState::Ready);
     let mut is_reloading = false;
-    let mut tick = interval(TICK_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut timer = Timer::new().context("creating a timer")?;
     let mut network_batch_end = None;
     state.datapath.stop_waiting_for_verifier();
-    let mut next_map_check_at = Instant::now();
+    let (mut next_map_check_at, mut next_tick_at) = (Instant::now(), Instant::now());
     let stop_reason = loop {
         let (mut accepted_request, mut has_reloaded) = (None, false);
         let interfaces_with_carrier = state.node.host.links().attached_interfaces_with_carrier();
@@ -275,14 +275,19 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
                 Outdated::NOTHING
             }
-            () = sleep_until(next_map_check_at) => {
+            // Each tick also checks the maps, so that the two share a wake-up.
+            slept = timer.sleep_until(next_map_check_at.min(next_tick_at)) => {
+                slept.context("waiting for the next tick")?;
+                let now = Instant::now();
                 let delay = state.datapath.resize_maps_if_needed();
                 next_map_check_at = Instant::now() + delay;
-                Outdated::NOTHING
-            }
-            _ = tick.tick() => {
-                state.node.peers.check_gossip_thread()?;
-                state.on_tick().await
+                if now < next_tick_at {
+                    Outdated::NOTHING
+                } else {
+                    next_tick_at = now + TICK_INTERVAL;
+                    state.node.peers.check_gossip_thread()?;
+                    state.on_tick().await
+                }
             }
             // A Kubernetes source is watched continuously and needs no reload.
             _ = hangup.recv(), if !is_in_cluster => {

@@ -28,6 +28,7 @@ use lb_common::Addr;
 use lb_datapath::{Datapath, DatapathError, ServiceSnapshot};
 use lb_findings::Finding;
 use lb_gossip::{PeerMessage, PeerSender};
+use lb_linux::timer::Timer;
 use tokio::{
     runtime,
     sync::{mpsc, watch},
@@ -77,11 +78,17 @@ impl FlowReplication {
             flushed_tx,
             stalled_peers_tx,
         );
-        let runtime = runtime::Builder::new_current_thread().enable_time().build();
+        let runtime = runtime::Builder::new_current_thread().enable_io().build();
         let runtime = runtime.context("starting the runtime for flow replication")?;
+        let timer = {
+            let _context = runtime.enter();
+            Timer::new().context("creating the timer for flow replication")?
+        };
         thread::Builder::new()
             .name("replication".to_owned())
-            .spawn(move || runtime.block_on(worker.run_until_stopped(instructions_rx, inbox)))
+            .spawn(move || {
+                runtime.block_on(worker.run_until_stopped(timer, instructions_rx, inbox));
+            })
             .context("starting the thread for flow replication")?;
         Ok(Self {
             inbound,

@@ -11,10 +11,8 @@ use lb_datapath::{
 };
 use lb_findings::Finding;
 use lb_gossip::{PeerMessage, PeerSender};
-use tokio::{
-    sync::{mpsc, watch},
-    time::sleep,
-};
+use lb_linux::timer::Timer;
+use tokio::sync::{mpsc, watch};
 
 use super::{
     inbound::{InboundReplicas, random_id},
@@ -29,7 +27,7 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(350);
 /// Minimum pause after a scan of the flow table, as a multiple of the time that the scan took. This
 /// bounds the share of CPU time spent on scanning a large table.
 const SCAN_PAUSE_FACTOR: u32 = 4;
-/// Maximum time between two rounds of the loop while there are recipients.
+/// Maximum time between two rounds of the loop while a recipient has not acknowledged every change.
 const POLL_INTERVAL: Duration = Duration::from_millis(175);
 /// A gap between two iterations of the replication loop that is at least this long means that the agent
 /// was suspended. Another node may have owned this node's VIPs meanwhile, without this node ever
@@ -111,10 +109,11 @@ impl Worker {
     /// Runs until the agent or gossip has stopped.
     pub(super) async fn run_until_stopped(
         mut self,
+        mut timer: Timer,
         mut instructions: watch::Receiver<WorkerInputs>,
         mut inbox: mpsc::Receiver<PeerMessage>,
     ) {
-        let (mut delay, mut woke_at) = (Duration::ZERO, Instant::now());
+        let (mut next_round_at, mut woke_at) = (Instant::now(), Instant::now());
         let mut last_error = None;
         loop {
             let mut messages = Vec::new();
@@ -127,7 +126,10 @@ impl Worker {
                     0 => return,
                     _ => false,
                 },
-                () = sleep(delay) => false,
+                slept = timer.sleep_until(next_round_at.into()) => match slept {
+                    Ok(()) => false,
+                    Err(error) => return tracing::error!("replicating connections has stopped: {error}"),
+                },
             };
             let previous_wakeup = std::mem::replace(&mut woke_at, Instant::now());
             let held = self.suppress_resets_after_agent_pause(woke_at - previous_wakeup);
@@ -141,7 +143,7 @@ impl Worker {
             let is_importing =
                 lock_inbound(&self.inbound).import_pending_replicas(MAX_IMPORT_LOCK_TIME);
             let result = held
-                .and(self.scan_flow_table_if_due())
+                .and(self.scan_flow_table_if_due(woke_at))
                 .and(self.clean_up_if_due());
             let error = result.err().map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
@@ -150,24 +152,25 @@ impl Worker {
             last_error = error;
             self.send_updates();
             self.report_stalled_peers();
-            delay = match is_importing {
-                true => Duration::ZERO,
-                false => self.time_until_next_round(),
+            next_round_at = match is_importing {
+                true => woke_at,
+                false => self.schedule_next_round(woke_at),
             };
         }
     }
 
-    fn time_until_next_round(&self) -> Duration {
-        if self
-            .streams
-            .values()
-            .any(OutboundStream::has_sendable_changes)
-        {
-            BURST_INTERVAL
+    /// Returns the time of the round after the one that began at `woke_at`.
+    fn schedule_next_round(&self, woke_at: Instant) -> Instant {
+        let mut streams = self.streams.values();
+        if streams.clone().any(OutboundStream::has_sendable_changes) {
+            Instant::now() + BURST_INTERVAL
         } else if self.streams.is_empty() {
-            CLEANUP_INTERVAL
+            woke_at + CLEANUP_INTERVAL
+        } else if streams.all(OutboundStream::is_in_sync) {
+            // The pause after a long scan must not look like a suspension.
+            self.next_scan_at.min(woke_at + SCAN_INTERVAL)
         } else {
-            POLL_INTERVAL.min(self.next_scan_at.saturating_duration_since(Instant::now()))
+            self.next_scan_at.min(woke_at + POLL_INTERVAL)
         }
     }
 
@@ -227,12 +230,12 @@ impl Worker {
         }
     }
 
-    fn scan_flow_table_if_due(&mut self) -> Result<(), DatapathError> {
+    fn scan_flow_table_if_due(&mut self, woke_at: Instant) -> Result<(), DatapathError> {
         let started_at = Instant::now();
         if self.streams.is_empty() || started_at < self.next_scan_at {
             return Ok(());
         }
-        self.next_scan_at = started_at + SCAN_INTERVAL;
+        self.next_scan_at = woke_at + SCAN_INTERVAL;
         let packets = Some(self.exporter.count_forwarded_packets()?);
         if !lock_inbound(&self.inbound).take_maps_changed_flag()
             && packets == self.forwarded_packet_count_at_last_scan
