@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::ops::Deref;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -13,10 +14,13 @@ use crate::manifests::Manifests;
 use crate::naru_cli::NaruCli;
 use crate::netns::NetNs;
 use crate::process::Process;
+use crate::start_slots::StartSlot;
 
 /// Timeout for the agent to become ready. Startup needs several seconds of CPU time, and other
 /// tests may compete for the CPU.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
+/// The name of the control socket in the run directory of every release.
+const CONTROL_SOCKET: &str = "control.sock";
 /// Timeout for the agent to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -121,7 +125,7 @@ impl Agent {
             options,
             process: Process::new(format!("agent on {node}"), log),
         };
-        agent.spawn_and_wait_ready()?;
+        agent.spawn_and_wait_ready(StartSlot::acquire())?;
         Ok(agent)
     }
 
@@ -153,15 +157,18 @@ impl Agent {
 
     /// Stops the agent if it is running, starts it again, and waits until it is ready.
     pub fn restart(&self) -> Result<()> {
+        // The wait for the slot must not prolong the time without an agent.
+        let slot = StartSlot::acquire();
         self.stop()?;
-        self.spawn_and_wait_ready()
+        self.spawn_and_wait_ready(slot)
     }
 
     /// Restarts the agent as `systemctl restart` does, and waits until it is ready.
     pub fn restart_like_systemd(&self) -> Result<()> {
+        let slot = StartSlot::acquire();
         self.terminate_for_restart()?;
         self.wait_for_exit(STOP_TIMEOUT)?;
-        self.spawn_and_wait_ready()
+        self.spawn_and_wait_ready(slot)
     }
 
     /// Restarts the agent with new options, as in an upgrade, and waits until it is ready.
@@ -194,7 +201,7 @@ impl Agent {
     }
 
     /// Spawns the agent and waits until `naru status` succeeds.
-    fn spawn_and_wait_ready(&self) -> Result<()> {
+    fn spawn_and_wait_ready(&self, _slot: StartSlot) -> Result<()> {
         let AgentOptions {
             args, environment, ..
         } = &self.options;
@@ -206,7 +213,12 @@ impl Agent {
         }
         command.args(args).envs(environment.iter().cloned());
         self.process.spawn(&mut command)?;
-        self.wait_ready(START_TIMEOUT, || self.run_cli_json(&["status"]).map(drop))
+        self.wait_ready(START_TIMEOUT, || {
+            // A command would take CPU time from the start, so it runs only once the agent listens.
+            let socket = self.cli.run_dir.join(CONTROL_SOCKET);
+            UnixStream::connect(&socket).map_err(Error::io(socket.display()))?;
+            self.run_cli_json(&["status"]).map(drop)
+        })
     }
 }
 

@@ -46,6 +46,7 @@ mod reach;
 mod registry;
 mod router;
 pub mod scenario;
+mod start_slots;
 pub mod testbed;
 mod timeline;
 mod topology;

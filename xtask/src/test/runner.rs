@@ -19,6 +19,11 @@ use crate::{
 };
 
 const SCENARIOS_VARIABLE: &str = "NARU_SCENARIOS";
+/// The tests of `lan` mostly wait, and the lab limits how many of their agents start at once.
+const LAN_TESTS_PER_TWO_CORES: usize = 8;
+/// Scenarios send traffic all the time. More of them would starve the agents, which then miss the deadlines
+/// of gossip and of `naru status`.
+const SCENARIOS_PER_TWO_CORES: usize = 3;
 
 impl TestTier {
     /// Returns the reason why this machine cannot run the tier even with all prerequisites
@@ -115,7 +120,7 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let bin_dir = host::build_debug_binaries()?;
     let mut test_args = test_args.to_vec();
     test_args.extend(all.then(|| "--include-ignored".to_owned()));
-    run_lab_tests(!all, test_args, |test_args| {
+    run_lab_tests(!all, LAN_TESTS_PER_TWO_CORES, test_args, |test_args| {
         let mut run = CargoTest::for_tier(TestTier::Lan)?
             .with_root_privileges()
             .with_slow_test_cases(all)
@@ -142,6 +147,7 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
     let bin_dir = host::build_debug_binaries()?;
     run_lab_tests(
         runs_scenario_sample(scope),
+        SCENARIOS_PER_TWO_CORES,
         test_args.to_vec(),
         |test_args| {
             let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
@@ -156,6 +162,7 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
 /// ones again one at a time, so that other tests cannot disturb them.
 fn run_lab_tests(
     may_retry: bool,
+    tests_per_two_cores: usize,
     mut test_args: Vec<String>,
     run: impl Fn(&[String]) -> Result<TestResults>,
 ) -> Result<TestResults> {
@@ -163,9 +170,7 @@ fn run_lab_tests(
         .iter()
         .any(|arg| arg.starts_with("--test-threads"))
     {
-        // A test waits for a third to a half of its time. More threads would only starve the agents,
-        // which then miss the deadlines of gossip and of `naru status`.
-        let threads = count_cores() * 3 / 2;
+        let threads = count_cores() * tests_per_two_cores / 2;
         test_args.push(format!("--test-threads={threads}"));
     }
     let first = run(&test_args)?;

@@ -63,22 +63,22 @@ impl TestTier {
     /// The tiers that run if none is named on the command line.
     pub(crate) const DEFAULT: [Self; 3] = [Self::Unit, Self::Packet, Self::Lan];
 
-    /// Returns the time that the tier may take on two cores, excluding the build. The summary
+    /// Returns the time that the tier may take on two cores of an AMD EPYC, excluding the build. The summary
     /// reports a tier that exceeds it, so that slowdowns get fixed before they add up.
     pub(super) const fn time_budget(self) -> Duration {
         Duration::from_secs(match self {
-            Self::Lint => 190,
-            Self::Unit => 60,
-            Self::Packet => 100,
+            Self::Lint => 240,
+            Self::Unit => 120,
+            Self::Packet => 130,
             Self::Model => 80,
-            Self::Lan => 480,
+            Self::Lan => 630,
             Self::Scenarios => 300,
             Self::Browser => 90,
             Self::Cluster => 3600,
             Self::Conformance => 7200,
             Self::Differential => 300,
             Self::Control | Self::Gateway => 900,
-            Self::Upgrade => 900,
+            Self::Upgrade => 1080,
             Self::Fuzz => 300,
             Self::Kernel => 350,
             Self::Vm => 1500,
