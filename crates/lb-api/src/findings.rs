@@ -93,6 +93,7 @@ const fn find_place_in_older_lists(id: FindingId) -> (ProblemKind, bool) {
         | SettingIneffective
         | ExternalIpUnannounced
         | BackendUnhealthy
+        | AgentStopped
         | DuplicateNodeAddress
         | PinsPrivate
         | ConfigsDiffer => (ProblemKind::Other, false),

@@ -542,11 +542,19 @@ pub struct Backend {
     /// The result of the backend's health checks. `None` if the service has no health check.
     pub health: Option<HealthCheckStatus>,
     /// The backend's ID in the BPF maps: its index, and a generation number that distinguishes it
-    /// from earlier backends at that index.
+    /// from earlier backends at that index. Empty if only the source has the backend.
     pub id: String,
     /// The backend's traffic counters, summed over all services that share the endpoint.
     #[serde(flatten)]
     pub traffic: TrafficCounters,
+}
+
+impl Backend {
+    /// Returns whether the maps have the backend. They do not while its Service waits for an address, or if it
+    /// is not ready and its node is down.
+    pub const fn is_in_maps(&self) -> bool {
+        !self.id.is_empty()
+    }
 }
 
 /// The result of an endpoint's health checks.

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use crate::Status;
 use itertools::Itertools;
 use lb_findings::{Cause, group_by_cause};
+use lb_model::label_service;
 
 impl Status {
     /// Returns the findings for people: those that no other one explains, the most severe first.
@@ -20,7 +21,7 @@ impl Status {
         let mut affected = subjects
             .filter(|subject| **subject != cause.finding.subject)
             .unique();
-        if let Some(first) = affected.next() {
+        if let Some(first) = affected.next().map(|subject| label_service(subject)) {
             finding.cause += &match affected.count() {
                 0 => format!(" (affects {first})"),
                 more => format!(" (affects {first} and {more} more)"),

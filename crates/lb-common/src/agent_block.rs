@@ -13,6 +13,8 @@ use crate::{
 };
 
 const CACHE_LINE_BYTES: usize = 64;
+/// The length of [`AgentBlock::refusing_services`]. Services with equal indices modulo this number share a word.
+pub const REFUSING_SERVICES_LEN: usize = 64;
 
 /// The only value of the map `AGENT_BLOCK`, which the agent maps into its memory. It starts as zeros.
 ///
@@ -40,6 +42,9 @@ pub struct AgentBlock {
     pub pending_probes: [PendingProbe; MAX_PENDING_PROBES],
     /// The backends that have recently refused a flow, and the TCP connections that have got another backend.
     pub recent_failures: RecentFailures,
+    /// The services that have refused a client because they have no backend, each as its index plus one. The
+    /// agent takes them every second.
+    pub refusing_services: [u64; REFUSING_SERVICES_LEN],
     /// The result of the last dry run.
     pub trace: DryRunTrace,
 }

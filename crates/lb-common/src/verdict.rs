@@ -104,8 +104,8 @@ verdicts! {
     Returned = "returned", Forward, "The connection started before the VIP moved to this node. The packet is forwarded to the VIP's previous owner.";
     ReplyLocal = "reply_local", Forward, "A local backend's reply, sent to the client from the VIP.";
     ReplyNat = "reply_nat", Forward, "A remote backend's reply, sent to the client from the VIP.";
-    RefusedReset = "refused_reset", Refuse, "A TCP packet was rejected with RST. Either the service has no usable backend, or neither this node nor the VIP's previous owner knows the connection. Check the service's endpoints (`naru backends`).";
-    RefusedUnreachable = "refused_unreachable", Refuse, "A UDP or SCTP packet was rejected with ICMP port unreachable, because the service has no usable backend. Check the service's endpoints (`naru backends`).";
+    RefusedReset = "refused_reset", Refuse, "A TCP packet was rejected with RST. Either the service has no usable backend, or neither this node nor the VIP's previous owner knows the connection. `naru backends` shows the service's backends.";
+    RefusedUnreachable = "refused_unreachable", Refuse, "A UDP or SCTP packet was rejected with ICMP port unreachable, because the service has no usable backend. `naru backends` shows the service's backends.";
     EchoReply = "echo_reply", Refuse, "Naru answered a ping to a VIP that has backends.";
     ArpAnswered = "arp_answered", Refuse, "Naru answered an ARP request for an address that it announces on the interface.";
     NdpAnswered = "ndp_answered", Refuse, "Naru answered a neighbour solicitation for an address that it announces on the interface.";
@@ -119,7 +119,7 @@ verdicts! {
     VipPort = "vip_port", Drop, "The packet is for a VIP, but no service uses its destination port. Check the client's destination port and the service's ports.";
     SourceDenied = "source_denied", Drop, "The source address is outside the service's loadBalancerSourceRanges. Add the client's network there if it should have access. Also counts the packets for a cluster IP from a new pod whose veth has no programs yet.";
     VipProtocol = "vip_protocol", Drop, "The packet is for a VIP, but Naru does not load-balance its protocol (GRE, for example).";
-    VipEcho = "vip_echo", Drop, "A ping to a VIP whose services have no usable backend. Check the endpoints (`naru backends`).";
+    VipEcho = "vip_echo", Drop, "A ping to a VIP whose services have no usable backend. `naru backends` shows why.";
     VipError = "vip_error", Drop, "An ICMP error to a VIP refers to an unknown flow. It arrived late or was forged.";
     VipFragment = "vip_fragment", Drop, "A non-first fragment to a VIP whose first fragment was not seen or not forwarded. The fragments arrived out of order; a smaller MTU at the sender avoids fragmentation.";
     BadTcp = "bad_tcp", Drop, "A packet to a VIP has a TCP header length below 20 bytes or beyond the end of the packet. The cause is a broken sender or a scan.";

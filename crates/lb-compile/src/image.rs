@@ -111,10 +111,10 @@ impl MapEntryShortage {
                 "it is not served until the entries of removed services become free"
             }
             Self::Backends => {
-                "some endpoints are not used until the entries of removed backends become free"
+                "some backends are not used until the entries of removed backends become free"
             }
             Self::LocalBackends => {
-                "some endpoints are not used, because this node has too many local backends; move \
+                "some backends are not used, because this node has too many local backends; move \
                  pods to other nodes, or use fewer ports"
             }
             Self::NodePorts => {

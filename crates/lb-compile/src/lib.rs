@@ -83,7 +83,7 @@ type Result<T, E = CompileError> = std::result::Result<T, E>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CompileError {
     /// Two services have the same frontend.
-    #[error("{frontend} is a frontend of both {first} and {second}; remove it from one of them")]
+    #[error("{frontend} is a frontend of both {} and {}; remove it from one of them", first.label(), second.label())]
     DuplicateFrontend {
         /// The frontend that both services have.
         frontend: lb_model::Frontend,

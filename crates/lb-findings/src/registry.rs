@@ -6,6 +6,7 @@ use std::{
 };
 
 use k8s_openapi::jiff::Timestamp;
+use lb_model::label_service;
 
 use super::{Finding, FindingId, ReportedFinding, Severity, causes::assign_cause_groups};
 
@@ -82,7 +83,7 @@ impl FindingRegistry {
         for identity @ (id, subject) in previous.keys() {
             if !self.entries.contains_key(identity) {
                 let subject = subject.as_ref().unwrap_or(&self.node_name);
-                tracing::info!("resolved for {subject} [{}]", id.name());
+                tracing::info!("resolved for {} [{}]", label_service(subject), id.name());
             }
         }
         has_changed || !unconfirmed.is_empty()

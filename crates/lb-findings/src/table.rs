@@ -81,7 +81,7 @@ findings! {
         "restart the agent if this stays";
     OverLimit = "over-limit", Trouble, "Service",
         "A Service exceeds a limit, and is not served.",
-        "give it fewer ports, addresses or endpoints";
+        "give it fewer ports, addresses or backends";
     MapsFull = "maps-full", Trouble, "service port",
         "The maps of this node have no room for a part of a service.",
         "wait until removed entries are free, or remove Services";
@@ -175,7 +175,7 @@ findings! {
         "add that interface with --interface";
 
     NoBackend = "no-backend", Trouble, "service port",
-        "A service has no backend that takes connections, or none in the IP family of an address.",
+        "A service has no backend that takes connections, or none in the IP family of an address. For a cluster IP without endpoints, it is a warning until a client tries.",
         "bring one back, or add another";
     BackendUnreachable = "backend-unreachable", Warning, "backend",
         "No attached interface leads to a backend.",
@@ -253,7 +253,7 @@ findings! {
         "The host's firewall drops the UDP packets that its processes send to the aliases of services.",
         "let it accept outgoing packets to that network";
     HostFirewallDrops = "host-firewall-drops", Trouble, "address",
-        "This host's rules or routes drop the clients' packets to a backend, or the replies. A warning until a client fails, and for a ban, an allow list or a limit.",
+        "This host's rules or routes drop the clients' packets to a backend, or the replies. It becomes a trouble once a client fails. Bans, allow lists and rate limits remain warnings.",
         "let its firewall accept them";
     DroppedBehindHost = "dropped-behind-host", Warning, "address",
         "A backend answers this host but not its clients, or another node but not this one.",
@@ -265,10 +265,10 @@ findings! {
         "A backend fails its health check, and others take its clients.",
         "start or repair that server, or remove it from the service";
     BackendRefuses = "backend-refuses", Trouble, "service port",
-        "A backend refuses its clients' connections.",
+        "A backend refuses its clients' connections or datagrams. It is a warning while they go to other backends.",
         "check that the server runs and listens on this port (in Kubernetes, the targetPort) and that no firewall rejects them, and give the service a health check";
     BackendSilent = "backend-silent", Trouble, "service port",
-        "A backend does not answer its clients.",
+        "A backend does not answer its clients. It is a warning while retries lead them to other backends.",
         "check that the server runs, and that no firewall drops the packets";
     RepliesLost = "replies-lost", Warning, "service port",
         "A backend answers, but its clients do not get the replies.",
@@ -286,6 +286,9 @@ findings! {
     NodeLost = "node-lost", Warning, "node",
         "The agent of another node has stopped answering.",
         "check its power and its cables";
+    AgentStopped = "agent-stopped", Warning, "node",
+        "The agent of another node has stopped, and none has followed it for 45 s. That node keeps forwarding to the backends of that moment.",
+        "start its agent, or remove the node from the source";
     OwnerUnheard = "owner-unheard", Warning, "node",
         "A node keeps answering for its addresses, but its agent is not heard.",
         "check that it runs, and that no firewall drops gossip between the nodes";

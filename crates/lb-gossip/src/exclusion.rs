@@ -121,6 +121,11 @@ impl ExcludedNodes {
             })
     }
 
+    /// Returns whether `node` is down, and not merely booting.
+    pub fn is_down(&self, node: &str) -> bool {
+        matches!(self.by_name.get(node), Some(Exclusion::DownSince(_)))
+    }
+
     /// Returns whether `node` is excluded.
     pub fn contains(&self, node: &str) -> bool {
         self.by_name.contains_key(node)

@@ -210,7 +210,18 @@ pub struct ServiceName(pub String);
 /// The prefix of the names of services that do not come from Kubernetes, and so have no namespace.
 const NO_NAMESPACE: &str = "-/";
 
+/// Returns a service's name as people read it, without the placeholder for a missing namespace. Any other
+/// text is returned as it is.
+pub fn label_service(name: &str) -> &str {
+    name.strip_prefix(NO_NAMESPACE).unwrap_or(name)
+}
+
 impl ServiceName {
+    /// Returns the name for sentences and tables. JSON, metrics and stored data have the whole name.
+    pub fn label(&self) -> &str {
+        label_service(&self.0)
+    }
+
     /// Returns the `namespace/name` of the Service or Gateway that the port belongs to. For a service
     /// that does not come from Kubernetes, returns the whole name, including the port.
     pub fn service_or_gateway_name(&self) -> &str {

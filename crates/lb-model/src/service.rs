@@ -418,6 +418,12 @@ impl Service {
         self.endpoints.values().any(Endpoint::is_usable)
     }
 
+    /// Returns whether the service has no other frontend than its cluster IPs.
+    pub fn has_only_cluster_ips(&self) -> bool {
+        self.node_port.is_none()
+            && self.frontends_except_node_port().count() == self.cluster_ip_frontends.len()
+    }
+
     /// Whether packets from outside the node can reach the service, through a load balancer
     /// address, an external IP, a node port or a routed cluster IP.
     pub fn is_externally_reachable(&self) -> bool {

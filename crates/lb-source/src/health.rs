@@ -356,7 +356,7 @@ pub(crate) fn require_tcp_port_for_health_check(
         return Ok(());
     }
     Err(ValidationError::new(
-        format!("a health check of {protocol} endpoints needs a TCP port"),
+        format!("a health check of {protocol} backends needs a TCP port"),
         "add port=NUMBER",
     ))
 }

@@ -72,8 +72,8 @@ pub(crate) fn parse_endpoint_ip(text: &str) -> Result<IpAddr, ValidationError> {
         },
     };
     Err(ValidationError::new(
-        format!("endpoint {ip} is {reason}"),
-        "write the address by which this node reaches the endpoint",
+        format!("backend {ip} is {reason}"),
+        "write the address by which this node reaches the backend",
     ))
 }
 
@@ -467,7 +467,7 @@ pub(crate) fn reject_port_rewrite_in_direct_mode(
         return Ok(());
     }
     Err(ValidationError::new(
-        format!("endpoint {addr} is not on port {from}: mode direct changes only the MAC address"),
+        format!("backend {addr} is not on port {from}: mode direct changes only the MAC address"),
         format!("let it listen on port {from}, or use mode dnat or nat"),
     ))
 }
@@ -617,8 +617,8 @@ pub(crate) fn validate_endpoint_for_frontend(
     }
     if endpoint == frontend.addr {
         return Err(ValidationError::new(
-            format!("endpoint {endpoint} is the service's own frontend, so packets would loop"),
-            "give the endpoint another address or port",
+            format!("backend {endpoint} is the service's own frontend, so packets would loop"),
+            "give the backend another address or port",
         ));
     }
     reject_sctp_port_rewrite(endpoint, frontend.addr.port(), frontend.protocol)
@@ -640,8 +640,8 @@ fn validate_endpoint_for_port_range(
     }
     if endpoint.ip() == vip {
         return Err(ValidationError::new(
-            format!("endpoint {vip} is the address of the port range, so packets would loop"),
-            "give the endpoint another address",
+            format!("backend {vip} is the address of the port range, so packets would loop"),
+            "give the backend another address",
         ));
     }
     Ok(())
@@ -659,7 +659,7 @@ pub(crate) fn reject_sctp_port_rewrite(
     }
     Err(ValidationError::new(
         format!(
-            "endpoint {endpoint} is not on port {from}: over SCTP the port cannot be changed, \
+            "backend {endpoint} is not on port {from}: over SCTP the port cannot be changed, \
              because the checksum covers the whole packet"
         ),
         format!("let it listen on port {from}, or make the service's port {to}"),

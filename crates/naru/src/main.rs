@@ -3,10 +3,8 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 fn main() -> ExitCode {
     naru::build_info::register(env!("NARU_COMMIT"), option_env!("NARU_IMAGE_REPOSITORY"));
     naru::cli::print_shell_completions_if_requested();
-    naru::cli::run(naru::cli::Cli::parse(), lb_object::COMPRESSED_OBJECT)
+    naru::cli::run(naru::cli::parse_arguments(), lb_object::COMPRESSED_OBJECT)
 }

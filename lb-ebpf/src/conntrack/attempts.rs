@@ -111,6 +111,16 @@ pub fn record_retry_in_sample(tuple: &Tuple, flow: &Flow) {
     }
 }
 
+/// Notes in the sample of a UDP flow, if it has one, that `backend` has answered "port unreachable".
+#[inline(always)]
+pub fn record_refusal_in_sample(tuple: &Tuple, backend: BackendId) {
+    if let Some(sample) = find_connection_attempt_sample(backend, tuple.src_port)
+        && sample.tuple.eq_branchless(tuple)
+    {
+        sample.state.0 |= FlowState::BACKEND_RST.0;
+    }
+}
+
 /// Returns the monotonic time in units of 2²⁰ ns (about a millisecond), as the sampled connection
 /// attempts store it.
 #[inline(always)]

@@ -3,11 +3,12 @@
 
 use lb_common::{
     Backend, BackendId, Flow, FlowState,
+    agent_block::REFUSING_SERVICES_LEN,
     avoidance::{Arrival, Evidence, MAX_AVOIDANCE_TICKS, Refusal},
     retry::{RecentFailures, Retry, RetryKey, RetryRecord, RetryStage},
 };
 
-use crate::maps::access_agent_block;
+use crate::{maps::access_agent_block, support::block};
 
 #[inline(always)]
 fn access_failures() -> Option<&'static mut RecentFailures> {
@@ -83,6 +84,24 @@ pub fn forget_refusal(backend: BackendId) {
         && refusal.is_of(backend)
     {
         *refusal = Refusal::default();
+    }
+}
+
+/// Tells the agent that a client has tried `service`, which has no backend.
+#[inline(always)]
+pub fn record_service_without_backend(service: u32) {
+    let (index, value) = (
+        service % REFUSING_SERVICES_LEN as u32,
+        u64::from(service) + 1,
+    );
+    let words = access_agent_block().map(|block| &raw mut block.refusing_services);
+    if let Some(word) = words.and_then(|words| block::element_ptr(words, index)) {
+        // SAFETY: the pointer is to one word of a map value. A flood only reads it, which keeps it in all caches.
+        unsafe {
+            if word.read_volatile() != value {
+                word.write_volatile(value);
+            }
+        }
     }
 }
 

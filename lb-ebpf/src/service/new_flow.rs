@@ -8,7 +8,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{
-        entry,
+        entry, failures,
         flow::{self, FlowLookup},
         syn_flood,
     },
@@ -355,6 +355,9 @@ pub fn select_slot(
         }
         if table.has_only_remote_backends() && !is_mid_connection {
             return Err(Verdict::NotHere);
+        }
+        if !is_mid_connection & !headers.is_dry_run {
+            failures::record_service_without_backend(service);
         }
         return Ok(plan_reset_or_port_unreachable(headers));
     }

@@ -49,6 +49,9 @@ pub fn intercept_refusal<F: Frame>(
     }
     let (found, tuples) = entry::find_flow_by_reply(&scratch.with_compiler_barrier().reply_tuple)?;
     let (flow, now) = (Flow::from_entry(found.entry), flow::flow_clock_now());
+    if is_icmp {
+        attempts::record_refusal_in_sample(&tuples.original, flow.backend);
+    }
     let table = slots::lookup_slot_table(read_service_index(tuples));
     let is_refusable = is_icmp || flow.state.precedes_data();
     if !is_refusable || flow.is_expired(now) || !table.allows_retries() {

@@ -27,7 +27,7 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{flow, host_socket},
+    conntrack::{failures, flow, host_socket},
     forward::node_veth,
     internal::{
         datagram_peers,
@@ -238,6 +238,7 @@ impl SockAddrSyscall {
         let mut index = if affinity_backend.is_some() {
             0
         } else if table.is_empty() {
+            failures::record_service_without_backend(service);
             return None;
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())

@@ -18,7 +18,7 @@ use lb_group::{
 };
 use lb_ipam::{AddressAssignment, AllocatorIdentity, DhcpClientConfig};
 use lb_model::{
-    AddressRequest, DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
+    DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
     UnmetAnnounceSettings,
 };
 
@@ -293,22 +293,10 @@ impl AddressAssigner {
         desired_with_network_facts: Option<&DesiredState>,
         services: &mut Vec<Service>,
     ) {
-        let (Some(desired_with_network_facts), Some(assignment)) =
-            (desired_with_network_facts, &self.latest_assignment)
-        else {
+        let Some(desired_with_network_facts) = desired_with_network_facts else {
             return;
         };
-        let ports = |name: &LoadBalancerName| {
-            let balancer: Option<&AddressRequest> =
-                desired_with_network_facts.address_requests.get(name);
-            balancer
-                .into_iter()
-                .flat_map(|balancer| balancer.ports.keys())
-        };
-        let refused = assignment.errors.iter();
-        let refused: BTreeMap<&ServiceName, String> = refused
-            .flat_map(|(name, reason)| ports(name).map(move |port| (port, reason.to_string())))
-            .collect();
+        let refused = self.list_ports_without_address(desired_with_network_facts);
         let mut listed = BTreeSet::new();
         for row in services.iter_mut() {
             if let Some((&name, reason)) = refused.get_key_value(&ServiceName(row.name.clone())) {
@@ -325,5 +313,22 @@ impl AddressAssigner {
                 services.push(Service::new_without_address(name, service, reason));
             }
         }
+    }
+
+    /// Returns the ports of the Services that wait for an address, each with the reason.
+    pub(crate) fn list_ports_without_address<'a>(
+        &self,
+        desired_with_network_facts: &'a DesiredState,
+    ) -> BTreeMap<&'a ServiceName, String> {
+        let errors = self
+            .latest_assignment
+            .iter()
+            .flat_map(|assignment| &assignment.errors);
+        let ports = errors.flat_map(|(name, reason)| {
+            let request = desired_with_network_facts.address_requests.get(name);
+            let ports = request.into_iter().flat_map(|request| request.ports.keys());
+            ports.map(move |port| (port, reason.to_string()))
+        });
+        ports.collect()
     }
 }

@@ -240,7 +240,7 @@ pub(super) struct Args {
     #[arg(
         long,
         value_name = "DURATION",
-        default_value = "60",
+        default_value = "60s",
         value_parser = parse_hold_down,
         requires = "no_preempt"
     )]
@@ -311,7 +311,7 @@ pub(super) struct Args {
     gone_flows: Option<RemovedBackendPolicy>,
     /// Time for which existing Maglev flows keep their backend after a change of backends. A
     /// flow that sends at least one packet in that time keeps its backend until it ends
-    #[arg(long, value_name = "DURATION", default_value = "300", value_parser = parse_drain_window)]
+    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = parse_drain_window)]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     drain_window: Duration,
     /// Seed of the hashes and Maglev tables, which must be identical on all nodes that share

@@ -208,7 +208,8 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
             .collect();
         let n = service.endpoints.len();
         let line = format!(
-            "{name}: {} → {n} endpoint{}, {}",
+            "{}: {} → {n} backend{}, {}",
+            name.label(),
             frontends.join(", "),
             plural_suffix(n),
             service.algorithm
@@ -285,7 +286,7 @@ mod tests {
         let report = validate_config_source(&golden_source("tutorial"));
         assert!(report.is_valid());
         let report = report.to_string();
-        let first = "default/nest-server:80: 192.168.56.11:80/tcp → 5 endpoints, round-robin\n";
+        let first = "default/nest-server:80: 192.168.56.11:80/tcp → 5 backends, round-robin\n";
         assert!(
             report.starts_with(first) && report.ends_with("\nvalid: 1 service\n"),
             "{report}"
@@ -319,7 +320,7 @@ nodes: {db1: 10.0.0.1}
 bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communities: '1:7'}",
         );
         insta::assert_snapshot!(report, @r"
-        -/ftp:2000-2100: 10.1.0.1:2000-2100/tcp → 2 endpoints, round-robin
+        ftp:2000-2100: 10.1.0.1:2000-2100/tcp → 2 backends, round-robin
           mode: direct
           session affinity: 600s
           source ranges: 10.0.0.0/8

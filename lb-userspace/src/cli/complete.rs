@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use clap::{CommandFactory, Parser};
+use clap::Parser;
 use clap_complete::{
     CompletionCandidate, Shell,
     env::{CompleteEnv, Shells},
@@ -28,7 +28,7 @@ const BASH_COMP_TYPE_LIST: &str = "63";
 
 /// Prints completions and exits if a shell has requested them. Otherwise does nothing.
 pub fn print_shell_completions_if_requested() {
-    CompleteEnv::with_factory(Cli::command)
+    CompleteEnv::with_factory(super::build_command)
         .var(COMPLETE_ENV_VAR)
         .complete();
 }

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 
 use lb_api::ElectionReport;
+use lb_group::election::NoVipOwnerReason;
+use lb_model::label_service;
 
 use super::table::{self, new_table};
 
@@ -18,21 +20,27 @@ fn format_election_outcome(report: &ElectionReport) -> String {
             format!("{}: {node} announces it", report.ip)
         }
         (Some(node), _) => format!("{}: {node} would announce it", report.ip),
+        (None, Some(reason)) if reason.needs_no_owner() => format!("{}: {reason}", report.ip),
         (None, Some(reason)) => format!("{}: no node announces it: {reason}", report.ip),
         (None, None) => format!("{}: no node announces it", report.ip),
     }
 }
 
-/// Returns the phrase that follows "announced:" in `naru explain`: `by NODE`, or the reason why no
-/// node announces the VIP.
+/// Returns the phrase that follows "announced:" in `naru explain`.
 pub(super) fn format_announcing_node(report: &ElectionReport) -> String {
-    match (&report.owner_node, &report.no_owner_reason) {
+    match (&report.owner_node, report.no_owner_reason) {
         (Some(node), _) => format!("by {node}"),
-        (None, reason) => {
-            let reason = reason.as_ref().map(|reason| format!(": {reason}"));
-            let reason = reason.unwrap_or_default();
-            format!("by no node, so clients on the LAN get no answer{reason}")
+        (None, Some(NoVipOwnerReason::BgpOnly)) => {
+            "only by BGP; `naru bgp` shows this node's sessions".to_owned()
         }
+        (None, Some(NoVipOwnerReason::NodeAddress)) => {
+            "by the kernel of the node whose own address it is".to_owned()
+        }
+        (None, Some(reason @ NoVipOwnerReason::NeverAnnounced)) => format!("not by Naru: {reason}"),
+        (None, _) => format!(
+            "by no node, so clients on the LAN get no answer; `naru owner {}` says why",
+            report.ip
+        ),
     }
 }
 
@@ -65,9 +73,16 @@ pub(super) fn print_election_report(report: &ElectionReport) {
         println!("stay together: {}", addresses.join(", "));
     }
     if !report.services.is_empty() {
-        println!("services: {}", report.services.join(", "));
+        let labels = report.services.iter().map(|name| label_service(name));
+        println!("services: {}", Vec::from_iter(labels).join(", "));
     } else if !report.is_floating {
         println!("no known service has this address");
+    }
+    if report
+        .no_owner_reason
+        .is_some_and(NoVipOwnerReason::needs_no_owner)
+    {
+        return;
     }
     let preference = match report.is_floating {
         true => "PRIORITY",

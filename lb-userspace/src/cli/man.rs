@@ -3,12 +3,11 @@
 use std::{fs, path::Path, process::ExitCode};
 
 use anyhow::Context;
-use clap::CommandFactory;
 use clap_mangen::Man;
 
 /// Writes a manual page for `naru` and for each visible subcommand into `dir`.
 pub(super) fn write_man_pages(dir: &Path) -> anyhow::Result<ExitCode> {
-    let naru = super::Cli::command().disable_help_subcommand(true);
+    let naru = super::build_command().disable_help_subcommand(true);
     // clap_mangen leaves out the description of an option that `-h` hides.
     let mut naru =
         naru.mut_subcommands(|command| command.mut_args(|arg| arg.hide_short_help(false)));

@@ -13,6 +13,7 @@ mod drain;
 mod election_report;
 mod events;
 mod heading;
+mod help;
 mod in_cluster;
 mod install;
 mod maintenance;
@@ -28,6 +29,7 @@ mod status;
 mod status_report;
 mod table;
 mod top;
+mod traffic;
 
 use std::{
     ffi::OsString,
@@ -45,8 +47,11 @@ use lb_common::Protocol;
 use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
-pub use self::complete::print_shell_completions_if_requested;
 use self::remote::Scope;
+pub use self::{
+    complete::print_shell_completions_if_requested,
+    help::{build_command, parse_arguments},
+};
 use crate::{
     build_info,
     runtime::log_writer::{self, LogWriter},
@@ -146,9 +151,9 @@ Examples:
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show whether clients are served: problems with their remedies, services and nodes
+    /// Show whether clients are served, and what to do if they are not
     Status(status::Args),
-    /// Show this node's BGP sessions, and how many routes it advertises to each peer
+    /// Show this node's BGP sessions, and how many routes each one carries
     Bgp(OutputArgs),
     /// List the services, with their traffic counters
     Services(OutputArgs),
@@ -185,7 +190,7 @@ Examples:
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show what happens to a client's packet, by running the loaded program on it
+    /// Show what the loaded program does with a client's packet
     #[command(after_help = "\
 The answer ends where the packet leaves Naru. It does not test whether the backend answers.
 
@@ -209,7 +214,7 @@ Examples:
     Drain(drain::Args),
     /// Move all addresses off this node, or let them return
     Maintenance(maintenance::Args),
-    /// List the latest moves of addresses, and the changes of nodes' and backends' health
+    /// List the latest moves of addresses, and changes of nodes and backends
     Events(events::Args),
     /// List the address pools and the Services that use their addresses
     #[command(after_help = "\
@@ -224,7 +229,7 @@ Examples:
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Show which node announces a virtual IP, and the election order of the other nodes
+    /// Show which node announces a virtual IP, and which would follow it
     Owner(owner::Args),
     /// Convert the ConfigMap of MetalLB 0.12 and older into custom resources
     #[command(after_help = "\
@@ -239,11 +244,10 @@ Examples:
         /// A file with the ConfigMap, or only with its `config` text; - for standard input
         file: PathBuf,
     },
-    /// Print the CustomResourceDefinitions of pools and advertisements, for clusters without
-    /// MetalLB
+    /// Print MetalLB's CustomResourceDefinitions, for clusters without MetalLB
     #[command(after_help = "Example:\n  naru crds | kubectl apply -f -")]
     Crds,
-    /// Print a static pod for kubeadm, or a manifest for k3s, that serves the API server's address
+    /// Print a manifest for kubeadm or k3s that serves the API server's address
     ApiServerManifest(api_server::Args),
     /// Remove Naru's programs and maps from the kernel; stop the agent first
     #[command(after_help = "\
@@ -265,6 +269,8 @@ Without a directory option, the command also removes what the host's other agent
         /// The shell to generate completions for
         shell: Shell,
     },
+    /// Print the version
+    Version,
     /// Generate the manual pages, for packaging
     #[command(hide = true)]
     Man {
@@ -293,6 +299,7 @@ impl Command {
             | Self::Crds
             | Self::ApiServerManifest(_)
             | Self::Completions { .. }
+            | Self::Version
             | Self::Man { .. } => Scope::Files,
             Self::Owner(args) if args.offline || args.manifests.is_some() => Scope::Files,
             Self::Maintenance(_) => Scope::OneNode,
@@ -367,14 +374,16 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::PrepareNode { namespace } => prepare_node::run(&namespace, cli.dirs.pin_dir()),
         Command::TestConnection(args) => connection_test::run(&args),
         Command::Completions { shell } => complete::print_completion_setup_script(shell),
+        Command::Version => {
+            print!("{}", Cli::command().render_version());
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Man { dir } => man::write_man_pages(&dir),
         Command::Status(args) => status::run(&args, &cli.dirs),
         Command::Bgp(output) => run_bgp_command(run_dir, output.output),
-        Command::Services(output) => {
-            query_agent_and_print_reply(run_dir, &Request::Services, output.output)
-        }
+        Command::Services(output) => traffic::print_services(run_dir, output.output),
         Command::Backends { service, output } => {
-            run_backends_command(run_dir, service.as_deref(), output.output)
+            traffic::print_backends(run_dir, service.as_deref(), output.output)
         }
         Command::Top(args) => top::run(&args, run_dir),
         Command::Flows { limit, output } => {
@@ -446,20 +455,6 @@ fn query_agent_and_print_reply(
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
     let reply = lb_api::client::send_request(run_dir, request)?;
-    show::print_reply(&reply, format)?;
-    Ok(ExitCode::SUCCESS)
-}
-
-fn run_backends_command(
-    run_dir: &Path,
-    service: Option<&str>,
-    format: OutputFormat,
-) -> anyhow::Result<ExitCode> {
-    let mut reply = lb_api::client::send_request(run_dir, &Request::Backends)?;
-    if let (Some(typed), Reply::Backends(backends)) = (service, &mut reply) {
-        service_names::fetch_named_services(run_dir, typed)?;
-        backends.retain(|backend| service_names::matches_service_port(typed, &backend.service));
-    }
     show::print_reply(&reply, format)?;
     Ok(ExitCode::SUCCESS)
 }

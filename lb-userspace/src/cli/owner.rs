@@ -151,9 +151,10 @@ fn simulate_election(
         ignore_exclude_from_lb_label: ignore_exclude_label,
     };
     let group = election::vip_groups(desired).remove(&ip);
-    let outcome = match &group {
+    let mut outcome = match &group {
         Some(group) => election::elect_vip_owner(group, &context),
         None => election::elect_vip_owner(&VipGroup::from_address(ip), &context),
     };
+    outcome.exempt_unelected_address(ip, desired);
     ElectionReport::new(ip, group.as_ref(), &outcome)
 }

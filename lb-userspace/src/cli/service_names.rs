@@ -15,11 +15,16 @@ pub(super) fn matches_service_port(typed: &str, port_name: &str) -> bool {
         .any(|rest| rest.is_empty() || rest.starts_with(':'))
 }
 
+pub(super) fn fetch_services(run_dir: &Path) -> anyhow::Result<Vec<Service>> {
+    match client::send_request(run_dir, &Request::Services)? {
+        Reply::Services(services) => Ok(services),
+        _ => bail!(UNEXPECTED_REPLY),
+    }
+}
+
 /// Asks the agent for the ports of the services that `typed` names. Fails if there is none.
 pub(super) fn fetch_named_services(run_dir: &Path, typed: &str) -> anyhow::Result<Vec<Service>> {
-    let Reply::Services(mut services) = client::send_request(run_dir, &Request::Services)? else {
-        bail!(UNEXPECTED_REPLY);
-    };
+    let mut services = fetch_services(run_dir)?;
     services.retain(|service| matches_service_port(typed, &service.name));
     ensure!(
         !services.is_empty(),

@@ -5,7 +5,7 @@ use lb_api::{
     MaintenanceStatus, PacketTrace, Reply, Service, TrafficCounters,
 };
 use lb_ipam::{AddressCount, PoolUsage};
-use lb_model::SessionStatus;
+use lb_model::{SessionStatus, label_service};
 use lb_observe::dashboard::format::{format_count, format_duration};
 
 use super::{
@@ -151,7 +151,7 @@ fn print_services(services: &[Service]) {
     let mut table = new_table(&header, 3);
     for service in services {
         let row = [
-            service.name.clone(),
+            label_service(&service.name).to_owned(),
             format_frontends(service),
             service.algorithm.clone(),
             service.backend_table_size.to_string(),
@@ -201,7 +201,7 @@ fn print_backends(backends: &[Backend]) {
     let mut table = new_table(&[leading_columns, &TRAFFIC_COLUMNS].concat(), 7);
     for backend in backends {
         let row = [
-            backend.service.clone(),
+            label_service(&backend.service).to_owned(),
             backend.address.to_string(),
             backend.name.clone().unwrap_or_else(|| "-".to_owned()),
             backend.node.clone().unwrap_or_else(|| "-".to_owned()),
@@ -369,6 +369,7 @@ pub(super) fn print_drain_wait(result: &DrainResult) {
     }));
     awaited.extend((result.unconfirmed_nodes.iter()).map(|node| format!("node {node}")));
     for service in &result.services_without_backend {
+        let service = label_service(service);
         eprintln!("WARNING: {service} has no backend left that takes new flows");
     }
     eprintln!("waiting for {}", awaited.join(", "));
@@ -419,6 +420,7 @@ fn print_drained_backends(result: &DrainResult) {
         );
     }
     for service in &result.services_without_backend {
+        let service = label_service(service);
         println!("WARNING: {service} has no backend left that takes new flows");
     }
 }
@@ -432,7 +434,7 @@ fn print_packet_trace(explanation: &PacketTrace) {
     println!("comes in:  {}", explanation.interface);
     println!(
         "service:   {}",
-        explanation.service.clone().unwrap_or_else(dash)
+        explanation.service.as_deref().map_or("-", label_service)
     );
     let chosen = match (
         explanation.matched_flow_entry,

@@ -9,6 +9,7 @@ use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
 use lb_api::{Backend, FloatingAddressStatus, GossipStatus, Service, Status};
 use lb_findings::ReportedFinding;
+use lb_model::label_service;
 use lb_observe::dashboard::format::{
     format_config_source_state, format_count, format_duration, format_verdict,
 };
@@ -88,7 +89,7 @@ pub(super) fn print_services(
                 .filter(|backend| matches!(backend.condition.as_str(), "ready" | "backup"));
             let counts = format!("{}/{}", ready.count(), all.count());
             rows.insert([
-                service.name.clone(),
+                label_service(&service.name).to_owned(),
                 address.to_owned(),
                 owner.to_owned(),
                 counts,

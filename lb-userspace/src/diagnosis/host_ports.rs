@@ -119,7 +119,8 @@ impl HostPorts {
                     .find(|listener| !listener.ip().is_loopback())
                 {
                     let cause = format!(
-                        "a program of this host listens on {listener}, so {name} gets no clients there"
+                        "a program of this host listens on {listener}, so {} gets no clients there",
+                        name.label()
                     );
                     self.findings
                         .push(Finding::new(FindingId::PortInUse, name, cause));

@@ -349,8 +349,9 @@ fn check_dsr_fallback_to_nat(
                 // BGP only prefers `dsr`, and plain servers are on no node.
                 None if service.set_by_user.forwarding_mode_is_set => {
                     let cause = format!(
-                        "{name} is in mode dsr, but the source does not say on which node each endpoint is, so \
-                         those are reached by nat"
+                        "{} is in mode dsr, but the source does not say on which node each backend is, so \
+                         those are reached by nat",
+                        name.label()
                     );
                     findings.insert(
                         Finding::new(FindingId::DsrUnavailable, name, cause)
@@ -385,7 +386,7 @@ fn explain_dsr_fallback(
         ("this agent does not gossip".to_owned(), join_remedy)
     } else if facts.is_some_and(|facts| facts.endpoints_unknown_to_their_node.contains(endpoint)) {
         (
-            format!("endpoints on node {peer} have changed while its agent was away"),
+            format!("backends on node {peer} have changed while its agent was away"),
             "start naru there",
         )
     } else if let Some(client) = peers.return_obstacles().unrouted_client_by_peer.get(peer) {
@@ -417,7 +418,7 @@ fn explain_dsr_fallback(
         )
     };
     let cause =
-        format!("{reason}, so the endpoints on node {peer} are reached by nat instead of dsr");
+        format!("{reason}, so the backends on node {peer} are reached by nat instead of dsr");
     Some(Finding::new(FindingId::DsrUnavailable, peer, cause).with_remedy(remedy))
 }
 
@@ -464,8 +465,9 @@ fn report_services_broken_by_ecmp(applied_desired: &DesiredState) -> impl Iterat
     advertised.filter_map(|(name, service)| {
         let choice = describe_choice_that_ecmp_breaks(service)?;
         let cause = format!(
-            "{name} has {choice}, and its address is advertised by BGP: its connections break when a \
-             router sends them to another node"
+            "{} has {choice}, and its address is advertised by BGP: its connections break when a \
+             router sends them to another node",
+            name.label()
         );
         Some(Finding::new(FindingId::EcmpBreaksConnections, name, cause))
     })
@@ -495,8 +497,8 @@ fn report_direct_mode_backends_behind_routers<'a>(
     direct.filter_map(move |(name, service)| {
         let backend = service.endpoints.keys().find(is_behind_router)?.ip();
         let cause = format!(
-            "{name} has mode direct, but backend {backend} is behind a router, so it is reached by nat and \
-             does not see the client's address"
+            "{} has mode direct, but backend {backend} is behind a router, so it is reached by nat and \
+             does not see the client's address", name.label()
         );
         Some(Finding::new(FindingId::DirectBackendRouted, name, cause))
     })
@@ -562,7 +564,7 @@ fn check_backend_routes(
             findings.insert(match (link, node) {
                 (Some(Link { name, .. }), Some(node)) => {
                     let cause = format!(
-                        "endpoint {subject_and_verb} on this host according to the route ({name}), but on node \
+                        "backend {subject_and_verb} on this host according to the route ({name}), but on node \
                          {node} according to the source, and this node is {}",
                         options.node_name
                     );

@@ -1,6 +1,6 @@
 //! Explains the state of each backend, and why a service has none that takes connections.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use lb_common::Family;
 use lb_findings::{Finding, FindingId, Symptom};
@@ -87,7 +87,7 @@ impl LocalNode {
         let (desired, hosts) = (&self.applied.desired, self.infer_endpoint_nodes());
         let unserved = desired.services.iter().filter_map(|(name, service)| {
             service.protocol()?;
-            match service.has_usable_endpoint() {
+            match self.has_backend_on_running_node(service, &hosts) {
                 true => report_family_without_backend(name, service),
                 false => Some(self.report_no_usable_backend(name, service, &hosts)),
             }
@@ -138,11 +138,42 @@ impl LocalNode {
             };
             let error = self.backend_health.tracker().get(&(name.clone(), address))?.last_error.as_ref()?;
             let label = endpoint.name.as_ref().map(|label| format!(" ({label})")).unwrap_or_default();
-            let cause = format!("backend {address}{label} of {name} fails its health check, so the others take its clients");
+            let cause = format!("backend {address}{label} of {} fails its health check, so the others take its clients", name.label());
             let finding = Finding::new(FindingId::BackendUnhealthy, name, cause).with_failed_backends([address]);
             Some(finding.with_evidence(error.to_string()).with_symptoms([Symptom::BackendFails(address)]))
         });
         findings.take(MAX_LISTED_BACKENDS).collect()
+    }
+
+    /// Returns whether `service` has a usable endpoint on a node that is not down. The maps keep a service's last
+    /// endpoints even if it is.
+    fn has_backend_on_running_node(
+        &self,
+        service: &Service,
+        hosts: &NodeNamesByEndpointIp,
+    ) -> bool {
+        service.endpoints.iter().any(|(&address, endpoint)| {
+            let node = hosts.node_of(address, endpoint);
+            endpoint.is_usable()
+                && !node.is_some_and(|node| self.peers.excluded_nodes().is_down(node))
+        })
+    }
+
+    /// Returns the endpoints of the applied `service`, and those that only the source has, because they are
+    /// not ready and their node is down.
+    pub(crate) fn list_endpoints_with_those_of_source<'a>(
+        &'a self,
+        name: &ServiceName,
+        service: &'a Service,
+    ) -> BTreeMap<SocketAddr, &'a Endpoint> {
+        let in_source = self
+            .addresses
+            .desired()
+            .and_then(|desired| desired.services.get(name));
+        let in_source = in_source.into_iter().flat_map(|service| &service.endpoints);
+        let all = in_source.chain(&service.endpoints);
+        all.map(|(address, endpoint)| (*address, endpoint))
+            .collect()
     }
 
     fn report_no_usable_backend(
@@ -153,7 +184,8 @@ impl LocalNode {
     ) -> Finding {
         let report = |reason: &str| {
             let cause = format!(
-                "{name} has no backend that takes connections, so clients cannot connect: {reason}"
+                "{} has no backend that takes connections, so clients cannot connect: {reason}",
+                name.label()
             );
             let addresses = service.frontends.iter().map(|frontend| frontend.addr.ip());
             Finding::new(FindingId::NoBackend, name, cause)
@@ -164,8 +196,8 @@ impl LocalNode {
                 .with_remedy(&fault.remedy)
                 .with_symptoms([Symptom::Error(fault.cause.clone())]);
         }
-        if service
-            .endpoints
+        let endpoints = self.list_endpoints_with_those_of_source(name, service);
+        if endpoints
             .keys()
             .all(|address| self.finishing_endpoints.contains(name, *address))
         {
@@ -173,9 +205,12 @@ impl LocalNode {
                 Some((target, _)) => {
                     format!("its route leads to Service {target}, which has no endpoints")
                 }
+                None if self.options.config_source.is_plain() => "it has none at all".to_owned(),
                 None => "it has no endpoints".to_owned(),
             };
-            return report(&reason).with_remedy(match self.options.config_source {
+            // A workload that is scaled to zero keeps its cluster IP.
+            let is_idle = service.has_only_cluster_ips() && !self.refused_clients.has_recent(name);
+            return report(&reason).demote_unless(!is_idle).with_remedy(match self.options.config_source {
                 ConfigSource::Cluster(_) => {
                     "start its pods, or compare its selector and targetPort with their labels and ports"
                 }
@@ -183,23 +218,28 @@ impl LocalNode {
                 ConfigSource::Config(_) | ConfigSource::Flags(_) => "add a backend",
             });
         }
-        let listed = service.endpoints.iter().take(MAX_LISTED_BACKENDS);
+        let listed = endpoints.iter().take(MAX_LISTED_BACKENDS);
         let mut reasons: Vec<String> = listed
             .map(|(&address, endpoint)| {
                 self.explain_unusable_backend(name, (address, endpoint), hosts)
             })
             .collect();
-        let omitted = service.endpoints.len() - reasons.len();
+        let omitted = endpoints.len() - reasons.len();
         reasons.extend((omitted > 0).then(|| format!("and {omitted} more")));
-        let finding = report(&reasons.join(", "));
-        for (&address, endpoint) in &service.endpoints {
-            if let BackendState::Drained(target) =
-                self.find_backend_state(name, (address, endpoint), hosts)
-            {
-                return advise_to_undo_drain(finding, target);
+        let (finding, mut lost_node) = (report(&reasons.join(", ")), None);
+        for (&address, endpoint) in &endpoints {
+            match self.find_backend_state(name, (address, endpoint), hosts) {
+                BackendState::Drained(target) => return advise_to_undo_drain(finding, target),
+                BackendState::Lost => lost_node = lost_node.or(hosts.node_of(address, endpoint)),
+                _ => {}
             }
         }
-        finding.with_failed_backends(service.endpoints.keys().copied().take(MAX_LISTED_BACKENDS))
+        match lost_node {
+            Some(node) => finding.with_remedy(format!(
+                "bring node {node} back, or start a backend on another node"
+            )),
+            None => finding.with_failed_backends(endpoints.into_keys().take(MAX_LISTED_BACKENDS)),
+        }
     }
 
     fn explain_unusable_backend(
@@ -224,7 +264,10 @@ impl LocalNode {
             (BackendState::Unhealthy, None) if is_unready_in_source() => {
                 format!("{address} is not ready in its EndpointSlice")
             }
-            (BackendState::Lost, _) => format!("{address} is on a node that does not answer"),
+            (BackendState::Lost, _) => {
+                let node = hosts.node_of(address, endpoint).map_or("", String::as_str);
+                format!("{address} is on node {node}, which does not answer")
+            }
             (BackendState::Ready, _) => format!("{address} has weight 0"),
             (state, _) => format!("{address} is {}", state.name()),
         }
@@ -253,7 +296,8 @@ fn report_family_without_backend(name: &ServiceName, service: &Service) -> Optio
     let ip = addresses.find(|ip| !has_backend(Family::of(*ip)))?;
     let family = Family::of(ip).name();
     let cause = format!(
-        "{name} has no {family} backend that takes connections, so clients cannot connect to {ip}"
+        "{} has no {family} backend that takes connections, so clients cannot connect to {ip}",
+        name.label()
     );
     Some(Finding::new(FindingId::NoBackend, name, cause).with_symptoms([Symptom::NoBackendAt(ip)]).with_remedy(
         "add one, in Kubernetes with ipFamilyPolicy: PreferDualStack on the pods' Service, or remove that address",

@@ -127,13 +127,13 @@ impl BackendHealth {
             changed |= health.healthy != was_healthy;
             // A first result is news only if it is a failure.
             if health.healthy != (was_healthy || !was_checked) {
-                let (service, endpoint) = &key;
+                let (service, endpoint) = (key.0.label(), key.1);
                 match &health.last_error {
                     None => tracing::info!("{service}: {endpoint} is healthy again"),
                     Some(error) => tracing::warn!("{service}: {endpoint} is unhealthy: {error}"),
                 }
                 let (kind, text) = match &health.last_error {
-                    None => (EventKind::Healthy, service.to_string()),
+                    None => (EventKind::Healthy, service.to_owned()),
                     Some(error) => (EventKind::Unhealthy, format!("{service}: {error}")),
                 };
                 events.record_event(kind, endpoint.to_string(), text);

@@ -16,6 +16,7 @@ pub(crate) mod finishing;
 pub(crate) mod health;
 mod maps;
 mod node_facts;
+mod refused_clients;
 mod shared_addresses;
 mod slow_start;
 mod table_size;
@@ -32,7 +33,7 @@ use lb_source::ConfigSource;
 pub(crate) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
 use self::{
     drain_progress::DrainProgressCounter, finishing::FinishingEndpoints, health::BackendHealth,
-    slow_start::SlowStarts, table_size::TableSizePeak,
+    refused_clients::RefusedClients, slow_start::SlowStarts, table_size::TableSizePeak,
 };
 use crate::{
     addresses::{ServiceAddresses, TimerInputs},
@@ -52,6 +53,7 @@ pub(crate) struct LocalNode {
     pub(crate) peers: Peers,
     pub(crate) addresses: ServiceAddresses,
     pub(crate) backend_health: BackendHealth,
+    refused_clients: RefusedClients,
     slow_starts: SlowStarts,
     table_size_peak: TableSizePeak,
     pub(crate) finishing_endpoints: FinishingEndpoints,
@@ -74,6 +76,7 @@ impl LocalNode {
             peers: Peers::new(&options, store.state()),
             addresses: ServiceAddresses::new(&options, store.state()),
             backend_health,
+            refused_clients: RefusedClients::default(),
             slow_starts: SlowStarts::default(),
             table_size_peak: TableSizePeak(Instant::now()),
             finishing_endpoints: FinishingEndpoints::new(&store, &options),
@@ -158,6 +161,11 @@ impl LocalNode {
             self.store
                 .edit_and_save(|state| state.flow_table_size = size);
         }
+        self.refused_clients.record_refusals(
+            datapath.stats().take_refusing_services(),
+            &self.applied.bpf_map_contents,
+            &self.applied.desired,
+        );
         self.applied.trim_heap_if_idle();
         self.host
             .on_tick(HostConfig::new(&self.options, &self.source), datapath)

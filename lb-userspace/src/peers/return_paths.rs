@@ -210,7 +210,7 @@ impl ReturnPathMonitor {
 
     pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> {
         self.obstacles.filtered_vips.iter().map(|vip| {
-            let cause = format!("the switch drops this node's frames from {vip}, so its endpoints are reached by nat instead of dsr");
+            let cause = format!("the switch drops this node's frames from {vip}, so its backends are reached by nat instead of dsr");
             Finding::new(FindingId::DsrUnavailable, vip, cause).with_remedy("let every node send from that address")
         })
     }

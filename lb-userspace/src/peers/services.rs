@@ -191,14 +191,15 @@ fn report_difference(
     let member = gossip.membership_view.members.get(peer);
     let is_owner =
         member.is_some_and(|member| member.state.vip_election_state.announced_vips.contains(&ip));
+    let label = name.label();
     let cause = match difference {
         Difference::Missing if is_owner => format!(
-            "{name} is missing on node {peer}, which has the address {ip}, so clients cannot connect"
+            "{label} is missing on node {peer}, which has the address {ip}, so clients cannot connect"
         ),
-        Difference::Missing => format!("{name} is missing on node {peer} at the address {ip}"),
-        Difference::Backends => format!("{name} has other backends or weights on node {peer}"),
+        Difference::Missing => format!("{label} is missing on node {peer} at the address {ip}"),
+        Difference::Backends => format!("{label} has other backends or weights on node {peer}"),
         Difference::Settings => {
-            format!("{name} has another algorithm, mode, affinity or source range on node {peer}")
+            format!("{label} has another algorithm, mode, affinity or source range on node {peer}")
         }
     };
     Finding::new(FindingId::ConfigsDiffer, name, cause)

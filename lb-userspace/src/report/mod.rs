@@ -234,7 +234,7 @@ impl Monitor {
         let lacks_backends = do_clients_fail
             || findings
                 .iter()
-                .any(|finding| finding.id() == FindingId::NoBackend);
+                .any(|finding| finding.id() == FindingId::NoBackend && finding.is_trouble());
         let weigh = |finding: Finding| match finding.id() {
             FindingId::LinkDown => finding.demote_unless(lacks_backends),
             _ => finding,

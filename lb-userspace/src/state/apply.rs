@@ -147,8 +147,8 @@ impl AppliedState {
         let findings = by_kind.filter_map(|services| {
             let (shortage, name) = services.first()?;
             let message = match services.len() - 1 {
-                0 => format!("{name}: {}", shortage.describe()),
-                more => format!("{name} and {more} more: {}", shortage.describe()),
+                0 => format!("{}: {}", name.label(), shortage.describe()),
+                more => format!("{} and {more} more: {}", name.label(), shortage.describe()),
             };
             let finding = Finding::from_error(FindingId::MapsFull, name, message);
             Some(finding.demote_unless(*shortage != MapEntryShortage::TableSize))

@@ -161,6 +161,7 @@ impl Vips {
                 // Without a configuration, this node's elections may differ from those of the others.
                 in_rejoin_hold_down: desired.is_none(),
                 in_maintenance: node.store.state().in_maintenance,
+                announces_nothing: !node.options.announce_vips,
                 unservable_vips,
                 vips_failing_self_test: failing,
                 lingering_vips: lingering,

@@ -1,6 +1,9 @@
 //! Answers the CLI's questions about the owners of addresses.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use lb_api::{AnnouncedVip, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus};
 use lb_common::AddressRoles;
@@ -52,33 +55,30 @@ impl Vips {
             .ownership
             .settings
             .build_election_context(&members, desired);
-        let mut owner = match &group {
-            Some(group) => {
-                let mut outcome = election::elect_vip_owner(group, &context);
-                let mut bgp_advertisements = desired
-                    .iter()
-                    .flat_map(|desired| desired.bgp_advertisements_for(ip));
-                if outcome.winner == Err(NoVipOwnerReason::NotAdvertised)
-                    && bgp_advertisements.next().is_some()
-                {
-                    outcome.winner = Err(NoVipOwnerReason::BgpOnly);
-                }
-                if node
-                    .source
-                    .nodes()
-                    .any(|(_, object)| object.addresses.contains(&ip))
-                {
-                    outcome.winner = Err(NoVipOwnerReason::NodeAddress);
-                    outcome.candidates.clear();
-                }
-                ElectionReport::new(ip, Some(group), &outcome)
-            }
-            None => ElectionReport::new(
-                ip,
-                None,
-                &election::elect_vip_owner(&election::VipGroup::from_address(ip), &context),
-            ),
+        let mut outcome = match &group {
+            Some(group) => election::elect_vip_owner(group, &context),
+            None => election::elect_vip_owner(&election::VipGroup::from_address(ip), &context),
         };
+        let services_in_maps = list_services_in_maps_at(&node.applied, ip);
+        if group.is_none() && !services_in_maps.is_empty() {
+            outcome.exempt_for(NoVipOwnerReason::NeverAnnounced);
+        }
+        if let Some(desired) = desired {
+            outcome.exempt_unelected_address(ip, desired);
+        }
+        let is_announced = members
+            .values()
+            .any(|member| member.announced_vips.contains(&ip));
+        if !is_announced
+            && !group.as_ref().is_some_and(election::VipGroup::is_floating)
+            && is_address_of_a_node(node, ip)
+        {
+            outcome.exempt_for(NoVipOwnerReason::NodeAddress);
+        }
+        let mut owner = ElectionReport::new(ip, group.as_ref(), &outcome);
+        owner.services = BTreeSet::from_iter(owner.services.into_iter().chain(services_in_maps))
+            .into_iter()
+            .collect();
         if nodes.is_none() {
             owner.clear_owner_unless_announcing();
             if let Some((_, reason, _)) = self
@@ -87,7 +87,10 @@ impl Vips {
             {
                 owner.set_not_announcing_reason(&node.options.node_name, reason.to_string());
             }
-            let is_elected = owner.no_owner_reason != Some(NoVipOwnerReason::NodeAddress);
+            let is_elected = !matches!(
+                owner.no_owner_reason,
+                Some(NoVipOwnerReason::NodeAddress | NoVipOwnerReason::NeverAnnounced)
+            );
             owner.add_offline_nodes_as_ineligible(
                 context.nodes.keys().filter(|_| is_elected),
                 group
@@ -195,6 +198,33 @@ impl Vips {
         });
         Ok(announced.collect())
     }
+}
+
+/// Returns the names of the services that have a frontend at `ip`, such as a wildcard or a node port.
+fn list_services_in_maps_at(applied: &AppliedState, ip: IpAddr) -> Vec<String> {
+    let maps = &applied.bpf_map_contents;
+    let for_packets = maps
+        .frontends
+        .iter()
+        .map(|(key, entry)| (key, entry.service_index()));
+    let for_sockets = maps
+        .socket_lb_frontends
+        .iter()
+        .map(|(key, index)| (key, *index));
+    let at_address = for_packets
+        .chain(for_sockets)
+        .filter(|(key, _)| key.addr.to_ip() == ip);
+    let names = at_address.filter_map(|(_, index)| maps.service_names.get(&index));
+    names.map(ToString::to_string).collect()
+}
+
+/// Returns whether a node's kernel answers for `ip`: this host has it towards clients, or a peer gossips from it.
+fn is_address_of_a_node(node: &LocalNode, ip: IpAddr) -> bool {
+    let facts = node.applied.last_compile_inputs().map(|(_, facts)| facts);
+    let mut peers = node.peers.gossip().known_peers.values();
+    ip.is_loopback()
+        || facts.is_some_and(|facts| facts.client_facing_addresses.contains(&ip))
+        || peers.any(|address| address.ip() == ip)
 }
 
 /// Returns why a VIP is not announced if the reason is that this host has it on an interface.

@@ -16,8 +16,8 @@ use crate::{
     promises::{
         Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
         find_cause, find_promise, find_refusal_limit, find_takeover_time, find_unsupported,
-        is_blind_spot, is_confirmable, is_cut_off_but_heard, is_cut_off_with_client,
-        knows_neighbour, outlives_owner, refuses_vip_as_source,
+        has_spare_server, is_blind_spot, is_confirmable, is_cut_off_but_heard,
+        is_cut_off_with_client, knows_neighbour, outlives_owner, refuses_vip_as_source,
     },
 };
 
@@ -180,10 +180,17 @@ impl Observations {
         Some(outage.to_finding(Kind::StatusSilent, &text))
     }
 
-    /// Finds each status that complains although no client has failed lately, on a node without a fault.
+    /// Finds each status that complains although no client has failed lately, on a node without a fault. The few
+    /// clients that a refusing server costs before it is avoided are no reason for a trouble.
     fn judge_status_while_served(&self) -> Vec<Finding> {
-        let requests = self.clients.iter().flat_map(|log| &log.requests);
-        let failures: Vec<&Request> = requests.filter(|request| !is_served(request)).collect();
+        let failures = self.clients.iter().flat_map(|log| {
+            log.requests.iter().filter(|request| {
+                let has_spare =
+                    find_refusal_limit(self.scenario, log.client, request.protocol).is_some();
+                !is_served(request) && (!has_spare || request.started_at < self.ready_at)
+            })
+        });
+        let failures: Vec<&Request> = failures.collect();
         let is_after_failure = |status: &Status| {
             let mut periods = failures
                 .iter()
@@ -194,6 +201,7 @@ impl Observations {
             self.faults.iter().any(|(fault, period)| {
                 let hits_node = match fault {
                     Fault::Node(_, NodeFault::Edited) => false,
+                    Fault::ServerDies if has_spare_server(self.scenario) => false,
                     Fault::Node(node, _) => *node == status.node,
                     Fault::Loss(_) => !self.scenario.has(GossipBlocked),
                     _ => true,
@@ -552,7 +560,11 @@ impl Outage<'_> {
 
 impl Status {
     pub fn to_finding(&self) -> Finding {
-        let texts: BTreeSet<&String> = self.problems.iter().chain(&self.warnings).collect();
+        let texts: BTreeSet<&String> = self
+            .problems
+            .iter()
+            .chain(&self.unexpected_warnings)
+            .collect();
         let (at, node) = (format_time(self.asked_at), node_name(self.node));
         let verb = if self.has_passed { "warns" } else { "fails" };
         let kind = if self.is_late {

@@ -56,6 +56,8 @@ pub struct Status {
     /// The troubles with their ids, or the error if no agent has replied.
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
+    /// All warnings that the scenario's settings do not explain, also those that `warnings` leaves out.
+    pub unexpected_warnings: Vec<String>,
     pub is_owner: bool,
 }
 
@@ -163,6 +165,9 @@ impl Status {
             expected.any(|finding| finding.to_string() == *warning)
         };
         let warnings = list("warnings").map(text);
+        let unexpected = findings.iter().filter(|finding| {
+            finding.severity == Severity::Warning && !expects_warning(scenario, &finding.id)
+        });
         Self {
             node,
             asked_at,
@@ -172,6 +177,7 @@ impl Status {
             has_no_agent: output.status.code() == Some(EXIT_NO_AGENT),
             problems,
             warnings: warnings.filter(|warning| !is_expected(warning)).collect(),
+            unexpected_warnings: unexpected.map(ToString::to_string).collect(),
             is_owner: scenario.serves_node_address() && status.is_object()
                 || list("announced")
                     .any(|address| address["vip"] == *vip && address["state"] == "answering"),

@@ -212,13 +212,18 @@ pub fn find_promise(scenario: Scenario) -> Promise {
     }
 }
 
+/// Returns whether the event stops one server of several, in a service with retries.
+pub fn has_spare_server(scenario: Scenario) -> bool {
+    scenario.backends().len() > 1
+        && !scenario.has_any(&[Floating, Maglev, Affinity, PortRange, Direct])
+        && scenario.has_any(&[ServerDies, ServerRestarts])
+}
+
 /// Returns how many requests of `client` with `protocol` may fail while one server of several refuses, if
 /// retries limit that. One may be under way when the server exits.
 pub fn find_refusal_limit(scenario: Scenario, client: Value, protocol: Value) -> Option<usize> {
-    let has_retries = scenario.backends().len() > 1
-        && !scenario.has_any(&[Floating, Maglev, Affinity, PortRange, Direct]);
     match protocol {
-        _ if !has_retries || !scenario.has_any(&[ServerDies, ServerRestarts]) => None,
+        _ if !has_spare_server(scenario) => None,
         Udp if scenario.has(Dsr) => None,
         Udp => Some(REFUSED_QUERIES),
         _ if client == NodeClient => Some(REFUSED_SOCKETS + 1),
@@ -341,6 +346,8 @@ pub fn render_tables() -> String {
 
 In a service with [retries](failures.md#retries) and no port range, a server that exits for 9 s refuses no TCP client, except for {REFUSED_SOCKETS} connections
 of the node's own processes. Outside mode `dsr`, it refuses at most {REFUSED_QUERIES} UDP queries of a client.
+
+`naru status` shows no trouble while every client is served, unless the event has hit the node itself. After the event, all its troubles and warnings end.
 
 | not supported | reason and remedy |
 |---|---|

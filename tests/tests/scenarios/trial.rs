@@ -344,7 +344,8 @@ impl Trial<'_> {
             return Some(Finding::new(Kind::StatusWrong, "a node gives no status"));
         };
         let mut statuses = statuses.iter();
-        let complaint = statuses.find(|status| !status.has_passed || !status.warnings.is_empty());
+        let complaint =
+            statuses.find(|status| !status.has_passed || !status.unexpected_warnings.is_empty());
         complaint.map(Status::to_finding)
     }
 

@@ -21,6 +21,8 @@ use crate::{
 /// `--gone-flows` resets no connection of a pod that is still ready, unless it is given.
 const CHANGED_DEFAULTS: [&str; 4] = ["--gone-flows", "--snat-ports", "--image", "--max-flows"];
 
+const DIRECTORY_FLAGS: [&str; 3] = ["--state-dir", "--run-dir", "--pin-dir"];
+
 /// The exit code for a command-line usage error.
 const USAGE_EXIT_CODE: i32 = 2;
 
@@ -89,6 +91,17 @@ pub fn assert_cli_is_compatible(release: Release) {
         let new = parse_flags(&new_help);
         for (flag, mut properties) in parse_flags(&stdout_text(&old)) {
             compared += 1;
+            // A command that does not use a directory accepts its flag without listing it.
+            if DIRECTORY_FLAGS.contains(&flag.as_str()) && !new.contains_key(&flag) {
+                let [_, accepted] = run_both(&format!("{subcommand} {flag} unused --help"));
+                assert!(accepted.status.success(), "{accepted:?}");
+                continue;
+            }
+            // The help gives a duration its unit.
+            properties.retain(|property| {
+                !new.get(&flag)
+                    .is_some_and(|new| new.contains(&format!("{property}s")))
+            });
             // The new help may describe a flag's values in prose instead of listing them.
             let lists_values = |properties: &BTreeSet<String>| {
                 properties

@@ -4,6 +4,7 @@ use std::{mem::offset_of, path::Path};
 
 use lb_common::{
     AgentBlock, BackendId, DryRunTrace, Setting, StackBypassEntry,
+    agent_block::REFUSING_SERVICES_LEN,
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
     avoidance::Refusal,
     hook_probe::{HookProbeToken, MAX_PENDING_PROBES, PendingProbe, locate_probe},
@@ -40,6 +41,16 @@ impl AgentBlockHandle {
         let offset = offset_of!(AgentBlock, recent_failures.refusals);
         let word = locate_element::<Refusal>(offset, Refusal::record_index(backend));
         Refusal(self.0.get(word))
+    }
+
+    pub(crate) fn take_refusing_services(&self) -> Vec<u32> {
+        let first = offset_of!(AgentBlock, refusing_services) / WORD_BYTES;
+        let services = (first..first + REFUSING_SERVICES_LEN).filter_map(|word| {
+            let service = self.0.get(word).checked_sub(1)?;
+            self.0.set(word, 0);
+            Some(service as u32)
+        });
+        services.collect()
     }
 
     pub(crate) fn read_sample_summaries(&self) -> [SampleRowSummary; SAMPLE_ROW_COUNT] {

@@ -33,6 +33,12 @@ pub struct ConnectionAttempt {
 }
 
 impl Stats<'_> {
+    /// Returns the indices of the services that have refused a client since the last call, because they have no
+    /// backend.
+    pub fn take_refusing_services(&self) -> Vec<u32> {
+        self.services.maps.agent_block.take_refusing_services()
+    }
+
     /// Returns the clients' connection attempts that the BPF program has sampled in the last few
     /// seconds.
     pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
@@ -67,12 +73,14 @@ impl Stats<'_> {
                     && backend.is_some_and(Backend::is_external_server_without_snat);
             let of_backend = stored
                 .filter(|stored| !sample.was_retried() || stored.flow.backend == sample.backend);
+            // Without retries, only the sample knows that a UDP server has refused the flow.
+            let refusal = sample.state.0 & FlowState::BACKEND_RST.0;
             ConnectionAttempt {
                 sample: *sample,
                 age: time_since(sample.started_at),
                 time_since_last_transmission: time_since(sample.last_sent_at),
                 state: of_backend
-                    .map(|stored| stored.flow.state)
+                    .map(|stored| FlowState(stored.flow.state.0 | refusal))
                     .or(has_own_state.then_some(sample.state)),
                 reply_tuple: of_backend.and_then(|stored| stored.reply_tuple),
                 is_internal: sample.is_from_socket_lb != 0

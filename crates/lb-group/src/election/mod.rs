@@ -47,6 +47,8 @@ pub struct MemberElectionState {
     pub in_rejoin_hold_down: bool,
     /// Whether an operator has taken the member out of the elections (`naru maintenance on`).
     pub in_maintenance: bool,
+    /// Whether the member runs with `--no-announce`.
+    pub announces_nothing: bool,
     /// The VIPs that the member currently cannot serve.
     pub unservable_vips: BTreeSet<IpAddr>,
     /// The VIPs that fail the member's self-test (its probes of the backends), so that
@@ -91,6 +93,8 @@ pub enum NoVipOwnerReason {
     BgpOnly,
     /// The VIP is a node's own address, for which that node's kernel answers.
     NodeAddress,
+    /// The address is an external IP or a cluster IP, which something else must route to the nodes.
+    NeverAnnounced,
     /// No node announces the VIP, because every live gossip member is ineligible for it.
     NoCandidate,
     /// No node announces the address, because no service uses it.
@@ -113,6 +117,8 @@ pub enum IneligibleReason {
     Leaving,
     /// The node is in maintenance.
     Maintenance,
+    /// The node's agent runs with `--no-announce`, and another one does not.
+    AnnouncesNothing,
     /// The Node object has the condition `NetworkUnavailable`.
     NetworkUnavailable,
     /// The Node object has the label [`EXCLUDE_LB_LABEL`].
@@ -243,6 +249,7 @@ impl MemberElectionState {
             leaving,
             in_rejoin_hold_down,
             in_maintenance,
+            announces_nothing,
             unservable_vips,
             vips_failing_self_test,
             lingering_vips,
@@ -254,6 +261,7 @@ impl MemberElectionState {
         if (*starting, *leaving) != (other.starting, other.leaving)
             || (*in_rejoin_hold_down, *in_maintenance)
                 != (other.in_rejoin_hold_down, other.in_maintenance)
+            || *announces_nothing != other.announces_nothing
             || *subnets != other.subnets
         {
             return None;
@@ -320,15 +328,50 @@ pub fn rank_nodes_by_hash(
     nodes.into_iter().map(|(digest, node)| (node, digest))
 }
 
+impl ElectionOutcome {
+    /// Replaces the outcome for `ip` if `desired` says that no election decides who answers for it.
+    pub fn exempt_unelected_address(&mut self, ip: IpAddr, desired: &lb_model::DesiredState) {
+        if desired
+            .nodes
+            .values()
+            .any(|node| node.addresses.contains(&ip))
+        {
+            self.exempt_for(NoVipOwnerReason::NodeAddress);
+        } else if self.winner == Err(NoVipOwnerReason::NotAdvertised)
+            && desired.bgp_advertisements_for(ip).next().is_some()
+        {
+            self.winner = Err(NoVipOwnerReason::BgpOnly);
+        }
+    }
+
+    /// Replaces the outcome with the `reason` for which no election applies.
+    pub fn exempt_for(&mut self, reason: NoVipOwnerReason) {
+        self.winner = Err(reason);
+        self.candidates.clear();
+    }
+}
+
 impl NoVipOwnerReason {
+    /// Returns whether the address reaches its clients without an owner.
+    pub const fn needs_no_owner(self) -> bool {
+        matches!(
+            self,
+            Self::BgpOnly | Self::NodeAddress | Self::NeverAnnounced
+        )
+    }
+
     fn diagnose(self) -> CauseAndRemedy {
         let (cause, remedy) = match self {
-            Self::NoEndpoint => ("no endpoint of its services is ready or serving", ""),
+            Self::NoEndpoint => ("no backend of its services is ready or serving", ""),
             Self::NotAdvertised => (
                 "no L2Advertisement selects both its pool and its service",
                 "add one",
             ),
-            Self::BgpOnly => ("every node that serves it advertises it by BGP", ""),
+            Self::BgpOnly => ("it is advertised only by BGP, so no election applies", ""),
+            Self::NeverAnnounced => (
+                "it is an external IP or a cluster IP, so a route must lead its clients to a node",
+                "",
+            ),
             Self::NodeAddress => (
                 "it is a node's own address, so that node serves it and no election applies",
                 "",
@@ -360,6 +403,7 @@ impl IneligibleReason {
                 "it is in maintenance",
                 "`naru maintenance off` there ends that",
             ),
+            Self::AnnouncesNothing => ("its agent runs with --no-announce", ""),
             Self::NetworkUnavailable => ("its Node has the condition NetworkUnavailable", ""),
             Self::ExcludedByLabel => (
                 "its Node has the label node.kubernetes.io/exclude-from-external-load-balancers",
@@ -373,7 +417,7 @@ impl IneligibleReason {
                  nodes the same entry",
             ),
             Self::NoLocalEndpoint => (
-                "externalTrafficPolicy is Local, and it has no serving endpoint",
+                "externalTrafficPolicy is Local, and it has no serving backend",
                 "",
             ),
             Self::VipUnavailable => ("it cannot serve the address", ""),
@@ -486,6 +530,14 @@ fn find_ineligible_reason(
         Some(IneligibleReason::Leaving)
     } else if member.in_maintenance {
         Some(IneligibleReason::Maintenance)
+    // If no member announces, routes lead the clients to them, and the lack of an owner is no fault.
+    } else if member.announces_nothing
+        && context
+            .members
+            .values()
+            .any(|other| !other.announces_nothing)
+    {
+        Some(IneligibleReason::AnnouncesNothing)
     } else if node.is_some_and(|node| node.network_unavailable) {
         Some(IneligibleReason::NetworkUnavailable)
     } else if excluded && !context.ignore_exclude_from_lb_label {

@@ -26,6 +26,8 @@ const REJOIN_HOLD_DOWN_KEY: &str = "held";
 /// The gossip key that marks a member as being in maintenance. Older releases ignore this key, so the
 /// member also gossips that it can serve none of its VIPs.
 const MAINTENANCE_KEY: &str = "maintenance";
+/// The gossip key of a member that runs with `--no-announce`. Older releases ignore it, and may elect that member.
+const NO_ANNOUNCE_KEY: &str = "no-announce";
 /// The legacy gossip key for forwarding features. It is the only such key that an older release
 /// (commit dfde454) writes and reads.
 const LEGACY_GUE_SUPPORT_KEY: &str = "tunnels";
@@ -160,6 +162,9 @@ impl MemberState {
         }
         if self.vip_election_state.in_rejoin_hold_down {
             pairs.insert(REJOIN_HOLD_DOWN_KEY.to_owned(), String::new());
+        }
+        if self.vip_election_state.announces_nothing {
+            pairs.insert(NO_ANNOUNCE_KEY.to_owned(), String::new());
         }
         if self.vip_election_state.in_maintenance {
             pairs.insert(MAINTENANCE_KEY.to_owned(), String::new());
@@ -304,6 +309,7 @@ impl MemberState {
                 READY_KEY => election.starting = false,
                 LEAVING_KEY => election.leaving = true,
                 REJOIN_HOLD_DOWN_KEY => election.in_rejoin_hold_down = true,
+                NO_ANNOUNCE_KEY => election.announces_nothing = true,
                 MAINTENANCE_KEY => election.in_maintenance = true,
                 SHARES_FINDINGS_KEY => state.shares_findings = true,
                 ANSWERS_PINGS_KEY => state.answers_pings = true,
@@ -477,7 +483,7 @@ mod tests {
         ) {
             let floating_entries = priority_by_floating_address.keys().copied().zip(claims.clone()).collect();
             let floating_standings = claims.iter().copied().zip(0..).collect();
-            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
+            let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, announces_nothing: held_down != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
             let state = MemberState { gain_count_by_address: election.announced_vips.iter().copied().zip(1..).collect(), interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, ..MemberState::default() };

@@ -10,6 +10,7 @@ use lb_api::{
     server::PendingRequest,
 };
 use lb_common::Verdict;
+use lb_findings::FindingId;
 use lb_ipam::{AddressCount, PoolUsage};
 use prometheus_client::{
     collector::Collector,
@@ -64,13 +65,15 @@ impl AgentMetrics {
         let Reply::Services(services) = send_request(&requests, Request::Services).await? else {
             return None;
         };
-        let Reply::Backends(backends) = send_request(&requests, Request::Backends).await? else {
+        let Reply::Backends(mut backends) = send_request(&requests, Request::Backends).await?
+        else {
             return None;
         };
         let pools = match include_pools {
             true => send_request(&requests, Request::Pools).await?,
             false => Reply::Failed(String::new()),
         };
+        backends.retain(Backend::is_in_maps);
         Some(Self {
             status,
             services,
@@ -291,10 +294,11 @@ impl Collector for AgentMetrics {
             .iter()
             .map(|service| (service.name.clone(), service.ready_backends as u64));
         let usable: BTreeMap<String, u64> = usable.collect();
-        let unserved = status.findings.problems.iter();
-        let unserved = unserved.filter(|problem| problem.kind == ProblemKind::NoBackend);
-        let unserved: BTreeSet<&String> =
-            unserved.map(|problem| &problem.affected_object).collect();
+        let findings = status.list_findings();
+        let unserved = findings.iter().filter(|finding| {
+            finding.node == status.node_name && finding.id == FindingId::NoBackend.name()
+        });
+        let unserved: BTreeSet<&String> = unserved.map(|finding| &finding.subject).collect();
         let without_backend = usable.keys().map(|name| {
             let is_unserved = u64::from(unserved.contains(name));
             (vec![("service", name.clone())], is_unserved)

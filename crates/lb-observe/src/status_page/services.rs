@@ -336,7 +336,7 @@ fn render_row(
     html! {
         tr role="row" data-key=(name) {
             th role="rowheader" scope="row" {
-                @if row.has_problem { (render_icon("fails")) } (name)
+                @if row.has_problem { (render_icon("fails")) } (lb_model::label_service(name))
                 @for reason in row.service_entries.iter().filter_map(|service| service.no_address_reason.as_ref()) {
                     " " small { "has no address: " (reason) }
                 }

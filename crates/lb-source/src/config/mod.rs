@@ -280,9 +280,9 @@ services:
         naru.yaml:7: service 192.168.56.11:80: 10.0.0.11: the port is missing; write 10.0.0.11:8080
         naru.yaml:8: service 192.168.56.11:80: `2000` is not a weight; use a number from 0 (takes no new flows) to 1000
         naru.yaml:10: service 192.168.56.11:53/udp: 100 is not a valid size of a Maglev table; use one of 1021, 4093, 16381, 65537
-        naru.yaml:12: service 192.168.56.11:53/udp: a health check of udp endpoints needs a TCP port; add port=NUMBER
+        naru.yaml:12: service 192.168.56.11:53/udp: a health check of udp backends needs a TCP port; add port=NUMBER
         naru.yaml:13: service 192.168.56.11:53/udp: `0` is not a number of checks; use a number from 1 to 100
-        naru.yaml:14: service 192.168.56.11:53/udp: endpoint 192.168.56.11:53 is the service's own frontend, so packets would loop; give the endpoint another address or port
+        naru.yaml:14: service 192.168.56.11:53/udp: backend 192.168.56.11:53 is the service's own frontend, so packets would loop; give the backend another address or port
         naru.yaml:15: service 192.168.56.11:80/tcp: this frontend is already taken at naru.yaml:2; give one of the two another address or port
         ");
     }

@@ -34,6 +34,7 @@ impl AgentState {
     pub(super) fn ensure_services_survive_drain(&self, backend: &str) -> anyhow::Result<()> {
         let target = self.resolve_drain_target(backend, false)?;
         if let Some(service) = drain::find_service_relying_on(&self.node.applied.desired, &target) {
+            let service = service.label();
             bail!(
                 "no other backend of {service} takes new flows, so nothing has changed; `naru backends` shows \
                  why; to drain {target} anyway, leave out --wait"

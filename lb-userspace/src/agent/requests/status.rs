@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lb_api::{Backend, HealthCheckStatus, Service, Status, VerdictCount};
+use lb_api::{Backend, HealthCheckStatus, Service, Status, TrafficCounters, VerdictCount};
 use lb_common::avoidance::AvoidedBy;
 use lb_datapath::DatapathError;
 
@@ -195,15 +195,22 @@ impl AgentState {
             .filter(|(_, table)| table.allows_retries())
             .filter_map(|(index, _)| maps.service_names.get(index))
             .collect();
+        let configured = self.node.source.desired_with_network_facts.as_ref();
+        let assigner = self.node.addresses.assigner();
+        let waiting = configured.map(|configured| assigner.list_ports_without_address(configured));
+        let (waiting, served) = (
+            waiting.unwrap_or_default(),
+            BTreeSet::from_iter(maps.service_names.values()),
+        );
         let mut backends = Vec::new();
-        for (name, service) in self.node.applied.desired.services.iter() {
-            let Some(protocol) = service.protocol() else {
-                continue;
-            };
-            for (&address, endpoint) in &service.endpoints {
-                // An endpoint has no entry if the service has no frontend in its address family.
-                let entries = entries_by_address
-                    .get(&(address, protocol as u8))
+        let applied = &self.node.applied.desired.services;
+        let unapplied = waiting.keys().filter(|name| applied.get(name).is_none());
+        let unapplied = unapplied.filter_map(|name| Some((*name, configured?.services.get(name)?)));
+        for (name, service) in applied.iter().chain(unapplied) {
+            for (address, endpoint) in self.node.list_endpoints_with_those_of_source(name, service)
+            {
+                let entries = (service.protocol())
+                    .and_then(|protocol| entries_by_address.get(&(address, protocol as u8)))
                     .into_iter()
                     .flatten();
                 let mode = self
@@ -212,18 +219,26 @@ impl AgentState {
                     .forwarding()
                     .nat_or_dsr_for_remote_endpoint(service, endpoint);
                 let is_plain = service.is_external_server_without_snat(endpoint);
-                let Some(&(index, entry)) = entries.max_by_key(|(_, entry)| {
+                let entry = entries.max_by_key(|(_, entry)| {
                     (
                         entry.is_external_server_without_snat() == is_plain,
                         entry.mode() == mode,
                     )
-                }) else {
+                });
+                // Any other endpoint without an entry is of an IP family or a service that Naru does not serve.
+                let is_withheld = waiting.contains_key(name)
+                    || served.contains(name) && !service.endpoints.contains_key(&address);
+                if entry.is_none() && !is_withheld {
                     continue;
-                };
-                let avoided_by =
-                    (self.datapath.stats().find_avoiding_clients(entry.id)?).filter(|_| {
-                        entry.accepts_new_flows != 0 && services_with_retries.contains(name)
-                    });
+                }
+                let (mut avoided_by, mut traffic) = (None, TrafficCounters::default());
+                if let Some(&(index, entry)) = entry {
+                    avoided_by =
+                        (self.datapath.stats().find_avoiding_clients(entry.id)?).filter(|_| {
+                            entry.accepts_new_flows != 0 && services_with_retries.contains(name)
+                        });
+                    traffic = self.datapath.stats().backend_stats(index)?.into();
+                }
                 backends.push(Backend {
                     service: name.to_string(),
                     address,
@@ -231,7 +246,9 @@ impl AgentState {
                     node: hosts.node_of(address, endpoint).cloned(),
                     forwarding_mode: match service.is_announced_only {
                         true => "announce".to_owned(),
-                        false => entry.mode_name().to_owned(),
+                        false => entry
+                            .map_or("none", |(_, entry)| entry.mode_name())
+                            .to_owned(),
                     },
                     weight: endpoint.weight,
                     condition: self
@@ -258,8 +275,10 @@ impl AgentState {
                             state_age_secs: health.changed_at.elapsed().as_secs(),
                             error: health.last_error.clone(),
                         }),
-                    id: entry.id.to_string(),
-                    traffic: self.datapath.stats().backend_stats(index)?.into(),
+                    id: entry
+                        .map(|(_, entry)| entry.id.to_string())
+                        .unwrap_or_default(),
+                    traffic,
                 });
             }
         }

@@ -58,7 +58,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "VIEW", default_value = "services")]
     view: View,
     /// Time between updates, over which the rates are averaged
-    #[arg(long, value_name = "DURATION", default_value = "1", value_parser = parse_interval)]
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_interval)]
     interval: Duration,
     /// Print one interval as plain text and exit
     #[arg(long)]

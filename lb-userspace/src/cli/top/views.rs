@@ -8,6 +8,7 @@ use std::{
 use clap::ValueEnum;
 use lb_api::{Backend, ElectionReport, Service};
 use lb_common::verdict::PacketAction;
+use lb_model::label_service;
 use lb_observe::dashboard::{
     Dashboard, TrafficRates, VipOwnership, service_key, service_vips, verdict_by_name,
 };
@@ -149,7 +150,7 @@ fn service_rows(dashboard: &Dashboard) -> Vec<Row> {
         Row {
             key: service_key(service),
             cells: vec![
-                Cell::Text(service.name.clone()),
+                Cell::Text(label_service(&service.name).to_owned()),
                 Cell::Text(format_frontend_summary(service)),
                 Cell::Text(format_vip_owner_nodes(service, dashboard)),
                 Cell::Text(service.algorithm.clone()),
@@ -237,7 +238,7 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
         Row {
             key: format!("{} {address}", backend.service),
             cells: vec![
-                Cell::Text(backend.service.clone()),
+                Cell::Text(label_service(&backend.service).to_owned()),
                 Cell::Text(backend.name.clone().unwrap_or_else(|| address.clone())),
                 Cell::Text(address.clone()),
                 Cell::Text(or_dash(&backend.node)),
@@ -258,7 +259,9 @@ fn backend_rows(dashboard: &Dashboard, service: Option<&str>) -> Vec<Row> {
             },
             detail_text_when_selected: format!(
                 "{} at {address} by {}, weight {}{health}",
-                backend.service, backend.forwarding_mode, backend.weight
+                label_service(&backend.service),
+                backend.forwarding_mode,
+                backend.weight
             ),
         }
     };
@@ -274,7 +277,10 @@ fn vip_owner_rows(dashboard: &Dashboard, election: Option<&ElectionReport>) -> V
     let mut names: HashMap<IpAddr, Vec<&str>> = HashMap::new();
     for service in &dashboard.latest_sample.services.value {
         for ip in service_vips(service) {
-            names.entry(ip).or_default().push(&service.name);
+            names
+                .entry(ip)
+                .or_default()
+                .push(label_service(&service.name));
         }
     }
     let status = &dashboard.latest_sample.status;

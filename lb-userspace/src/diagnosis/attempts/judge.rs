@@ -1,6 +1,6 @@
 //! Decides from the sampled connection attempts to a backend whether its clients fail. Does no I/O.
 
-use std::time::Duration;
+use std::{convert::identity, time::Duration};
 
 use lb_common::{FlowState, Protocol};
 use lb_datapath::ConnectionAttempt;
@@ -27,7 +27,7 @@ const MAX_ATTEMPTS_PER_FAILURE: usize = 4;
 /// The way in which an attempt has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// The backend or a firewall has refused the SYN.
+    /// The backend or a firewall has refused the SYN or the datagram.
     Refused,
     /// No reply has passed this node.
     NoReply,
@@ -175,6 +175,32 @@ impl Judge<'_> {
             && !later.any(|other| self.is_served(other))
     }
 
+    /// Returns whether the clients that this backend fails get another one, provided that the service has
+    /// retries. `is_avoided` says whether new flows avoid the backend after a refusal.
+    pub(super) fn do_failed_clients_move_on(
+        &self,
+        attempts: &[ConnectionAttempt],
+        is_avoided: impl Fn(&ConnectionAttempt) -> bool,
+    ) -> bool {
+        let moves_on = |attempt: &ConnectionAttempt| {
+            let kind = self.classify_outcome(attempt)?.err()?;
+            let can_be_retried = is_tcp(attempt) && attempt.sample.is_from_socket_lb == 0;
+            // A silent backend is left only at a retransmission.
+            let awaits_retry = can_be_retried
+                && kind == FailureKind::NoReply
+                && attempt.sample.syn_retransmissions == 1
+                && attempt.age < 2 * ANSWER_TIMEOUT;
+            if attempt.sample.was_retried() {
+                Some(true)
+            } else if has_flag(attempt, FlowState::BACKEND_RST) {
+                Some(can_be_retried || is_avoided(attempt))
+            } else {
+                (!awaits_retry).then_some(false)
+            }
+        };
+        attempts.iter().filter_map(moves_on).all(identity)
+    }
+
     /// Returns whether the client of `attempt` was served. Without a flow entry, a SYN that is not
     /// repeated is all that this node sees of that.
     pub(super) fn is_served(&self, attempt: &ConnectionAttempt) -> bool {
@@ -191,6 +217,10 @@ impl Judge<'_> {
         if !is_tcp(attempt) {
             return match has(FlowState::REPLIED) {
                 true => Some(Ok(())),
+                false if has(FlowState::BACKEND_RST) => Some(Err(FailureKind::Refused)),
+                false if self.is_backend_refusing => {
+                    is_overdue.then_some(Err(FailureKind::Refused))
+                }
                 false => {
                     (is_overdue && attempt.state.is_some()).then_some(Err(FailureKind::NoReply))
                 }
@@ -283,6 +313,22 @@ mod tests {
             reply_tuple: None,
             is_internal: false,
         }
+    }
+
+    #[test]
+    fn failed_clients_move_on_by_a_retry_or_by_avoidance_but_not_if_they_give_up() {
+        let moves_on = |attempt, is_avoided| {
+            JUDGE_AFTER_REFUSAL.do_failed_clients_move_on(&[attempt], |_| is_avoided)
+        };
+        let refused = attempt(2000, 0, Some(FlowState::BACKEND_RST));
+        let (mut of_socket, mut retried) = (refused, attempt(3000, 1, Some(FlowState::NEW)));
+        of_socket.sample.is_from_socket_lb = 1;
+        assert!(moves_on(refused, false));
+        assert!(moves_on(of_socket, true) && !moves_on(of_socket, false));
+        assert!(!moves_on(retried, true));
+        retried.sample.record_retry(FlowState::NEW, 0);
+        assert!(moves_on(retried, false));
+        assert!(!moves_on(attempt(2000, 0, Some(FlowState::NEW)), true));
     }
 
     fn failure_of(attempts: &[ConnectionAttempt]) -> Option<FailureKind> {

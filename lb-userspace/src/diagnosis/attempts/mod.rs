@@ -2,10 +2,12 @@
 //! attempts.
 //!
 //! Anybody can repeat a SYN, withhold an ACK or send garbage. A failure is therefore a trouble only if the
-//! host's rules explain it, or if the backend fails this node's own probe too.
+//! host's rules explain it, or if the backend fails this node's own probe too. It is none while retries or
+//! avoidance lead the clients to a backend that works.
 
 mod judge;
 mod report;
+mod spares;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,6 +70,8 @@ struct BackendAttempts<'a> {
     attempts: &'a [ConnectionAttempt],
     /// The failure of all attempts to the service, if the latest was to this backend.
     failure_of_service: Option<BackendFailure>,
+    /// Whether a client that leaves this backend reaches one that works.
+    has_spare: bool,
     read_at: Instant,
 }
 
@@ -95,6 +99,7 @@ impl ConnectionAttemptMonitor {
             do_replies_bypass_router: around.do_replies_bypass_router,
         };
         let failing_services = find_services_with_only_failed_attempts(&by_backend, judge);
+        let with_spares = spares::find_backends_with_spares(&by_backend, judge, image);
         let by_backend = by_backend
             .iter()
             .filter_map(|(&key @ (index, id), attempts)| {
@@ -110,6 +115,7 @@ impl ConnectionAttemptMonitor {
                     attempts,
                     failure_of_service: failure
                         .filter(|failure| failure.last_failed_attempt.sample.backend == id),
+                    has_spare: with_spares.contains(&key),
                     read_at: now,
                 })
             });
@@ -149,12 +155,14 @@ impl ConnectionAttemptMonitor {
             read_at,
             ..
         } = of_backend;
-        let Some((_, suspect)) = judge.assume_confirmation().find_latest_failure(attempts) else {
+        let Some((kind, suspect)) = judge.assume_confirmation().find_latest_failure(attempts)
+        else {
             return Ok(None);
         };
         let probe = of_backend.build_probe(suspect);
         // Syslog and similar protocols have no replies.
         let expects_reply = is_tcp(suspect)
+            || kind == FailureKind::Refused
             || probe.is_some()
             || around
                 .datapath
@@ -190,10 +198,16 @@ impl ConnectionAttemptMonitor {
         let proxy = around.options.kube_proxy_detector.as_ref();
         let is_beside_kube_proxy = !of_backend.service.is_gateway_listener
             && proxy.is_some_and(|proxy| !proxy.status.borrow().is_served_by_naru());
-        let mut findings = Vec::from_iter(
-            expects_reply.then(|| failure.build_finding(name, backend, is_beside_kube_proxy)),
-        );
+        let do_others_take_clients = of_backend.has_spare
+            && judge.do_failed_clients_move_on(attempts, |attempt| {
+                of_backend.is_avoided_after(attempt)
+            });
+        let mut findings = Vec::from_iter(expects_reply.then(|| {
+            failure.build_finding(name, backend, is_beside_kube_proxy, do_others_take_clients)
+        }));
         if judge.is_failure_confirmed {
+            let of_host = confirmed_fault.map(|fault| fault.finding.clone());
+            findings.extend(of_host.map(|finding| finding.demote_unless(!do_others_take_clients)));
             self.findings.extend(findings);
             self.host_faults.extend(confirmed_fault.cloned());
             if let Some(external) = attempts
@@ -360,14 +374,20 @@ impl ConnectionAttemptMonitor {
 
     /// Returns the findings about the backends whose clients fail.
     pub(crate) fn list_findings(&self) -> impl Iterator<Item = Finding> {
-        let of_host = self.host_faults.iter().map(|fault| &fault.finding);
-        self.findings.iter().chain(of_host).cloned()
+        self.findings.iter().cloned()
     }
 }
 
 impl BackendAttempts<'_> {
     fn backend_address(&self) -> SocketAddr {
         SocketAddr::new(self.backend.addr.to_ip(), self.backend.port.get())
+    }
+
+    /// Returns whether new flows avoid the backend once it has refused `attempt`. In mode `dsr`, the node that
+    /// selects the backends does not see an ICMP error.
+    fn is_avoided_after(&self, attempt: &ConnectionAttempt) -> bool {
+        let is_dsr = self.service.remote_forwarding_mode == ForwardingMode::Dsr;
+        !self.backend.keeps_requested_port() && (attempt.is_internal || !is_dsr)
     }
 
     /// Returns the probe that can confirm the failure of `attempt`. There is none if the replies take another

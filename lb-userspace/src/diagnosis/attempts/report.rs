@@ -6,7 +6,7 @@ use lb_common::{Backend, ForwardingMode};
 use lb_findings::{Finding, FindingId, Symptom};
 use lb_model::ServiceName;
 
-use super::judge::{BackendFailure, FailureKind};
+use super::judge::{BackendFailure, FailureKind, is_tcp};
 
 impl BackendFailure {
     /// Returns the finding for a backend that answers this node's probe, but not its clients.
@@ -38,12 +38,13 @@ impl BackendFailure {
         SocketAddr::new(backend.addr.to_ip(), port.get())
     }
 
-    /// Returns the finding for the backend of the service `name`.
+    /// Returns the finding for the backend of the service `name`. It is a warning if other backends take the clients.
     pub(super) fn build_finding(
         &self,
         name: &ServiceName,
         backend: &Backend,
         is_beside_kube_proxy: bool,
+        do_others_take_clients: bool,
     ) -> Finding {
         let (tuple, reply) = (
             self.last_failed_attempt.sample.tuple,
@@ -67,13 +68,22 @@ impl BackendFailure {
             && !was_retried
             && self.last_failed_attempt.sample.is_from_socket_lb == 0;
         let report = |id, symptom: &str| {
-            Finding::new(
-                id,
-                name,
-                format!("clients of {name} fail: backend {server} {symptom}"),
-            )
+            let label = name.label();
+            let cause = match do_others_take_clients {
+                true => format!(
+                    "backend {server} of {label} {symptom}, so its clients go to the others"
+                ),
+                false => format!("clients of {label} fail: backend {server} {symptom}"),
+            };
+            Finding::new(id, name, cause).demote_unless(!do_others_take_clients)
         };
         let finding = match self.kind {
+            FailureKind::Refused if !is_tcp(&self.last_failed_attempt) => {
+                report(FindingId::BackendRefuses, "answers with \"port unreachable\"").with_remedy(
+                    "check that the server runs and listens on this UDP port (in Kubernetes, the targetPort), \
+                     and give the service a health check",
+                )
+            }
             FailureKind::Refused => report(FindingId::BackendRefuses, "refuses connections"),
             FailureKind::HandshakeIncomplete => {
                 let symptom = "answers them directly on this LAN, but their next packet does not pass the router";

@@ -168,7 +168,8 @@ impl ForwardedFrontend {
                 {
                     let interface = host.name_interface(ingress).name;
                     let cause = format!(
-                        "{rule} drops clients of {frontend} ({service}) on {interface}, {effect}"
+                        "{rule} drops clients of {frontend} ({}) on {interface}, {effect}",
+                        service.label()
                     );
                     let finding = Finding::new(FindingId::FilterBypassed, rule.chain, cause);
                     return Ok(Some((finding, without_naru.clone())));

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
+    time::Instant,
 };
 
 use lb_group::member::{ForwardingFeature, Member};
@@ -194,7 +195,29 @@ impl GossipState {
         }
         self.peer_features
             .retain(|name, _| self.known_peers.contains_key(name));
+        let stopped = self.list_stopped_peers().map(|name| {
+            let since = self.stopped_since.get(name).copied();
+            (name.clone(), since.unwrap_or_else(Instant::now))
+        });
+        self.stopped_since = stopped.collect();
         self.update_seeds(source_state);
+    }
+
+    /// Returns whether the known peer `name` should run an agent, because the source or `--join` names it.
+    pub(super) fn is_agent_expected(&self, name: &str, source_state: &ConfigSourceState) -> bool {
+        let ip = self.known_peers.get(name).map(SocketAddr::ip);
+        let is_listed = source_state.nodes().any(|(listed, node)| {
+            listed == name || ip.is_some_and(|ip| node.addresses.contains(&ip))
+        });
+        let mut seeds = self
+            .options
+            .iter()
+            .flat_map(|options| &options.seed_addresses);
+        match self.kubernetes_assigns_addresses {
+            // A DaemonSet need not select every Node, so an agent's restart must be able to end this.
+            true => is_listed && self.membership_view.absent_member_states.contains_key(name),
+            false => is_listed || seeds.any(|seed| Some(seed.ip()) == ip),
+        }
     }
 
     /// Returns whether the peer `node` has advertised support for `feature`.

@@ -11,6 +11,8 @@ use crate::state::source::ConfigSourceState;
 /// Time after this agent's start from which a node that was never heard is reported. The hosts of a
 /// group rarely start at the same moment.
 const UNHEARD_NODE_REPORT_DELAY: Duration = Duration::from_secs(20);
+/// Time for which a node may be without an agent before that is reported. An upgrade takes less.
+const STOPPED_AGENT_REPORT_DELAY: Duration = Duration::from_secs(45);
 
 impl GossipState {
     /// Logs how the other nodes' gossip membership has changed since `previous_view`. Returns the node
@@ -72,6 +74,11 @@ impl GossipState {
                 .with_remedy("check that agent, and that UDP on the gossip port passes between the nodes"),
             });
         }
+        let overdue = self.stopped_since.iter().filter(|(name, since)| {
+            since.elapsed() >= STOPPED_AGENT_REPORT_DELAY
+                && self.is_agent_expected(name, source_state)
+        });
+        findings.extend(overdue.map(|(name, _)| self.report_stopped_agent(name)));
         if self.agent_started_at.elapsed() >= UNHEARD_NODE_REPORT_DELAY {
             for node in self.list_nodes_never_heard_from(source_state) {
                 let cause = format!("node {node} has never been heard");
@@ -104,6 +111,28 @@ impl GossipState {
         }
         findings
     }
+
+    fn report_stopped_agent(&self, name: &str) -> Finding {
+        let (cause, repair) = match (self.is_node_down(name), self.kubernetes_assigns_addresses) {
+            (true, _) => (format!("node {name} has been shut down"), "start it"),
+            (false, is_in_cluster) => (
+                format!(
+                    "the agent on node {name} has stopped, so that node follows no change of the services"
+                ),
+                match is_in_cluster {
+                    true => "ask `kubectl describe pod` why Naru's pod does not start there",
+                    false => "start the agent there",
+                },
+            ),
+        };
+        let removal = match self.kubernetes_assigns_addresses {
+            true => "delete its Node or restart the other agents",
+            false => "remove it from the configuration and from --join",
+        };
+        Finding::new(FindingId::AgentStopped, name, cause).with_remedy(format!(
+            "{repair}; if the node is to run no agent, {removal}"
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -132,6 +161,7 @@ mod tests {
             view_fetched_at: Instant::now(),
             known_peers: Default::default(),
             other_heard_addresses: Default::default(),
+            stopped_since: Default::default(),
             peer_features: Default::default(),
             gossip_address_at_start: None,
             key_file_metadata: Default::default(),
@@ -140,6 +170,35 @@ mod tests {
             is_restarting: false,
             is_shutting_down: false,
         }
+    }
+
+    #[test]
+    fn a_stopped_agent_is_reported_after_a_delay_while_the_source_has_its_node() {
+        let build_source = |names: &[&str]| {
+            let mut source = ConfigSourceState::new(&ConfigSource::Config("naru.yaml".into()));
+            let nodes = names
+                .iter()
+                .map(|name| ((*name).to_owned(), Node::default()));
+            source.desired_with_network_facts = Some(DesiredState {
+                nodes: nodes.collect(),
+                ..DesiredState::default()
+            });
+            source
+        };
+        let (both, alone) = (build_source(&["nuc01", "nuc02"]), build_source(&["nuc01"]));
+        let mut gossip = build_isolated_state();
+        let address = ([192, 168, 56, 102], 7947).into();
+        gossip.known_peers.insert("nuc02".to_owned(), address);
+        gossip.update_known_peers(&both);
+        assert_eq!(gossip.list_findings(&both), []);
+
+        for since in gossip.stopped_since.values_mut() {
+            *since -= STOPPED_AGENT_REPORT_DELAY;
+        }
+        gossip.update_known_peers(&both);
+        let ids = Vec::from_iter(gossip.list_findings(&both).iter().map(Finding::id));
+        assert_eq!(ids, [FindingId::AgentStopped]);
+        assert_eq!(gossip.list_findings(&alone), []);
     }
 
     #[test]

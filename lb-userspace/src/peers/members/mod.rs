@@ -49,6 +49,8 @@ pub(crate) struct GossipState {
     /// The gossip addresses that peers have given up while this agent ran, and the `--join` addresses that
     /// a member has had beside its gossip address.
     other_heard_addresses: BTreeSet<IpAddr>,
+    /// The time since which each known peer has had no agent, after an orderly stop.
+    stopped_since: BTreeMap<String, Instant>,
     /// The features that each peer last advertised. A node's BPF program keeps forwarding while its
     /// agent is down, so an entry outlives the peer's membership.
     peer_features: BTreeMap<String, ForwardingFeatures>,
@@ -84,6 +86,7 @@ impl GossipState {
             view_fetched_at: Instant::now(),
             known_peers: persisted.known_peers.clone(),
             other_heard_addresses: BTreeSet::new(),
+            stopped_since: BTreeMap::new(),
             peer_features: implied.chain(persisted.peer_features.clone()).collect(),
             gossip_address_at_start: None,
             key_file_metadata: KeyFileMetadata::default(),

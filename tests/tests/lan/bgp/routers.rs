@@ -161,7 +161,7 @@ fn bird_has_a_route_to_a_vip_only_while_the_node_can_serve_it() {
             .agent
             .run_cli(&["owner", "10.99.7.0"])
             .unwrap()
-            .contains("advertises it by BGP")
+            .contains("it is advertised only by BGP")
     );
     assert_eq!(scene.status()["troubles"], serde_json::json!([]));
     add_ipv6_service(&scene);

@@ -103,6 +103,7 @@ fn a_service_without_an_address_fails_the_check_and_a_rejected_pool_is_called_in
     let finding = wait_for_finding(&scene.agent, "no-address", "trouble");
     assert_eq!(finding["subject"], "default/web");
     assert_eq!(run_check(&scene.agent, &[]), 4);
+    assert_contains_all(&scene.cli_text("status"), &[" 1/1"]);
     write_other_pool("192.168.56.19-192.168.56.11");
     wait_for_finding(&scene.agent, "config-rejected", "warning");
     let finding = wait_for_finding(&scene.agent, "no-address", "trouble");

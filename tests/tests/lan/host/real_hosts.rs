@@ -20,6 +20,7 @@ use crate::support::{
 mod guests;
 mod localhost;
 mod names;
+mod reports;
 mod retries;
 mod return_paths;
 mod wildcards;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     cgroup::CgroupScene,
+    finding_queries::wait_for_own_finding,
     probe,
     scene::{
         CLIENT_ADDRESS, NODE_ADDRESS, NetNs, Scene, TCP_SERVICE, URL, VIP, assert_round_robin,
@@ -98,6 +99,26 @@ fn a_cluster_ip_is_reachable_from_the_node_and_its_pods_but_not_from_the_lan() {
     // The cluster IP still works after an agent restart.
     scene.agent.restart().unwrap();
     assert_round_robin(&fixture.curl_ten_times(scene.node(), &url), scene.pods());
+}
+
+#[test]
+fn a_cluster_ip_without_endpoints_is_a_warning_until_a_client_tries_it() {
+    let fixture = CgroupScene::new();
+    let (agent, manifests) = (&fixture.scene.agent, &fixture.scene.manifests);
+    let manifest = format!(
+        "{{apiVersion: v1, kind: Service, metadata: {{name: idle}},
+          spec: {{clusterIP: {CLUSTER_IP}, ports: [{{name: tcp, port: 80}}, {{name: udp, port: 80, protocol: UDP}}]}}}}"
+    );
+    manifests.write_file("idle.yaml", &manifest).unwrap();
+    let ports = ["default/idle:tcp", "default/idle:udp"];
+    for port in ports {
+        wait_for_own_finding(agent, "no-backend", "warning", port);
+    }
+    agent.run_cli(&["status", "--check"]).unwrap();
+    assert_refused(&fixture, fixture.scene.node(), CLUSTER_IP);
+    for port in ports {
+        wait_for_own_finding(agent, "no-backend", "trouble", port);
+    }
 }
 
 #[test]

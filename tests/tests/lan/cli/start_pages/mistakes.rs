@@ -46,10 +46,7 @@ fn a_forgotten_drain_and_a_backend_that_does_not_exist_lose_no_request() {
     hosts[0].run_script("naru drain 192.168.56.101").unwrap();
     let refusal = hosts[1].run_script("naru drain 192.168.56.102 --wait");
     let refusal = refusal.unwrap_err().to_string();
-    assert!(
-        refusal.contains("no other backend of -/web:80"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("no other backend of web:80"), "{refusal}");
     traffic.assert_no_failure_after("the second drain");
 
     edit_config(&hosts[1], "s/102:8080/&, 192.168.56.3:8080/");
