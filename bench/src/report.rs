@@ -335,8 +335,7 @@ pub(crate) fn read_docs_page(
     common: &CommonArgs,
 ) -> Result<(std::path::PathBuf, String)> {
     let file = match name {
-        "takeover" => "failover.md",
-        "failover" | "busy" | "routed" | "gossip" => "../bench/failover.md",
+        "takeover" | "failover" | "busy" | "routed" | "gossip" => "../bench/failover.md",
         _ => "../bench/measurements.md",
     };
     let path = common.docs.join(file);

@@ -97,13 +97,14 @@ fn run_parser(command: &DocumentedCommand) -> Result<(), clap::Error> {
     matches.map(drop)
 }
 
-/// Returns the Markdown files in the workspace root, in `bench/` and in `docs/`.
+/// Returns the Markdown files in the workspace root, in `bench/`, `docs/` and `docs/design/`.
 pub(super) fn markdown_pages() -> Vec<std::path::PathBuf> {
     let list = |dir: &Path| files::list_dir(dir).expect("the directory is readable");
     let paths = list(host::workspace_root())
         .into_iter()
         .chain(list(&host::workspace_root().join("bench")))
-        .chain(list(&host::workspace_root().join("docs")));
+        .chain(list(&host::workspace_root().join("docs")))
+        .chain(list(&host::workspace_root().join("docs/design")));
     paths
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect()

@@ -36,7 +36,7 @@ pub const ANNOTATIONS: [(&str, &str); 15] = [
         "naru.dev/maglev-slots",
         "size of the Maglev table: 1021, 4093, 16381 or 65537 (the default). \
          At most 4093 where Maglev is only the default of [BGP](bgp.md), and smaller \
-         [if slots are short](allocation.md#maglev-tables)",
+         [if slots are short](limits.md#all-services-together)",
     ),
     (
         "naru.dev/mode",
@@ -58,7 +58,7 @@ pub const ANNOTATIONS: [(&str, &str); 15] = [
     (
         "naru.dev/snat-source",
         "the source address that pods see in mode `nat`: `node`, or `vip`, with which connections \
-         [survive the loss of a node](ownership.md#connections-when-an-address-moves). The default \
+         [survive the loss of a node](failures.md#open-connections). The default \
          is that of `--default-snat-source`",
     ),
     (
