@@ -213,7 +213,7 @@ pub fn upgrade_and_downgrade(release: Release) {
             let arpings: Vec<_> = moving_vips.map(|vip| start_arping(vip).unwrap()).collect();
 
             if release.may_mistake_restart_for_failure {
-                // docs/upgrading-0.1.md asks for this pause.
+                // CHANGELOG.md asks for this pause.
                 group.agents[node].stop().unwrap();
                 std::thread::sleep(Duration::from_secs(1));
             }

@@ -107,7 +107,7 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
         testbed.wait_for_targets(&agent, &services);
         traffic.push(Traffic::start(client, &targets));
         // Such a release breaks connections to a pod's own address that are in use or being opened
-        // while it starts. See docs/upgrading-0.1.md.
+        // while it starts. See CHANGELOG.md.
         let may_break: &[&str] = match !is_upgrade && release.translates_unknown_replies {
             true => &["pod address"],
             false => &[],
