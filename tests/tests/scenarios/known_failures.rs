@@ -26,7 +26,36 @@ pub struct KnownFailure {
     pub example: Option<&'static str>,
 }
 
-pub const KNOWN_FAILURES: &[KnownFailure] = &[];
+pub const KNOWN_FAILURES: &[KnownFailure] = &[
+    KnownFailure {
+        description: "A guest on a host that is cut off misses the gratuitous ARP of the next owner. After the outage \
+                      it still sends to its own host, until that has the address again, and no status shows it",
+        values: &[
+            &[Floating],
+            &[HeartbeatCable],
+            &[ClientsOnOwner],
+            &[BridgedGuest],
+            &[OwnerCutOff],
+        ],
+        kinds: &[StatusSilent],
+        victims: &[BridgedGuest],
+        example: None,
+    },
+    KnownFailure {
+        description: "After a boot, the backends pass their first checks one by one, so the first one counts as the \
+                      previous backend of every Maglev slot. It gets the UDP flows that have no entry",
+        values: &[
+            &[Maglev],
+            &[Direct],
+            &[HealthCheck],
+            &[UdpFlow],
+            &[PoweredOff],
+        ],
+        kinds: &[UdpMoved],
+        victims: &[UdpFlow],
+        example: None,
+    },
+];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
