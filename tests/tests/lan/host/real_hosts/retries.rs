@@ -292,6 +292,10 @@ fn lwip_is_served_while_one_backend_works_and_refused_if_none_does() {
             json_rows(&backends).iter().any(|row| row["mode"] == "dsr")
         })
     });
+    // The election prefers the host that starts last, and a retry does not outlive a move of the address.
+    wait_until("the address has moved", || {
+        cli_json(&agents[1], "status")["announced"][0]["state"] == "answering"
+    });
     hosts.wait_until_served(FAR, &format!("tcp {VIP} 80 9"));
     hosts.run(
         CLIENT,
