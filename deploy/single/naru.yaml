@@ -170,7 +170,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: agent
-          image: naru.invalid/naru:0.4.0
+          image: naru.invalid/naru:0.5.0
           args:
             - agent
             - --kubernetes
@@ -223,7 +223,7 @@ spec:
       # the node leaves the cluster (docs/hooks.md).
       initContainers:
         - name: prepare-node
-          image: naru.invalid/naru:0.4.0
+          image: naru.invalid/naru:0.5.0
           args: [prepare-node, /host/proc/1/ns/mnt]
           securityContext:
             allowPrivilegeEscalation: false
@@ -398,7 +398,7 @@ spec:
                   matchLabels: {app: naru-controller}
       containers:
         - name: controller
-          image: naru.invalid/naru:0.4.0
+          image: naru.invalid/naru:0.5.0
           args:
             - controller
             - --identity=$(POD_NAME)
