@@ -13,6 +13,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod cards;
+mod change_over;
 mod floating;
 mod guest;
 mod hub;
@@ -35,7 +36,7 @@ use crate::{
 /// A test case: its name and its function.
 type Case = (&'static str, fn() -> Result<(), Failed>);
 
-const CASES: [Case; 16] = [
+const CASES: [Case; 17] = [
     (
         "1 the Vagrant scripts provision three nodes and a client",
         scripts_provision_all_machines,
@@ -99,6 +100,10 @@ const CASES: [Case; 16] = [
     (
         "16 the manual's line for Docker works as written",
         start_page::line_for_docker_works_as_written,
+    ),
+    (
+        "17 the steps from keepalived and HAProxy work as written",
+        change_over::steps_from_keepalived_work_as_written,
     ),
 ];
 

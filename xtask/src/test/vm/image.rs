@@ -12,11 +12,12 @@ use crate::{files, host, setup::run_with_progress};
 
 /// The packages to preinstall. The first line is the part of a Vagrant box that the provisioning
 /// scripts need; the guests have no internet access to install it. The second line is for the tests of
-/// IPIP, IPVS, drivers and Docker.
+/// IPIP, IPVS, drivers and Docker, and the third for the move from keepalived.
 const PACKAGES: &str = "systemd,systemd-sysv,udev,kmod,iproute2,procps,python3,curl,\
-                        busybox,iptables,iputils-arping,ipvsadm,ethtool,docker.io,apparmor";
+                        busybox,iptables,iputils-arping,ipvsadm,ethtool,docker.io,apparmor,\
+                        keepalived,haproxy";
 /// The options for mmdebstrap, which uses a user namespace unless it runs as root.
-const MMDEBSTRAP_OPTIONS: [&str; 6] = [
+const MMDEBSTRAP_OPTIONS: [&str; 7] = [
     "--variant=apt",
     "--format=ext2",
     "--aptopt=APT::Install-Recommends \"false\"",
@@ -24,6 +25,8 @@ const MMDEBSTRAP_OPTIONS: [&str; 6] = [
     "--dpkgopt=path-exclude=/usr/share/locale/*",
     // Each machine gets its own resolv.conf and hostname.
     "--customize-hook=rm -f \"$1/etc/resolv.conf\" \"$1/etc/hostname\"",
+    // Only one test needs these two, and every boot would start them.
+    "--customize-hook=chroot \"$1\" systemctl disable keepalived haproxy",
 ];
 const SUITE: &str = "bookworm";
 /// The size of the disk. The image is sparse, so unused space takes no room on the host.
