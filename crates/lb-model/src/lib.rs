@@ -122,6 +122,8 @@ pub struct DesiredState {
     pub bgp_advertisements: BTreeMap<String, BgpAdvertisementConfig>,
     /// The floating addresses, in groups that move together.
     pub floating_address_groups: Vec<FloatingAddressGroup>,
+    /// Whether [`Self::services`] leaves cluster IPs and node ports to another service proxy.
+    pub coexists_with_kube_proxy: bool,
 }
 
 impl DesiredState {
@@ -173,6 +175,7 @@ impl DesiredState {
             bgp_peers,
             bgp_advertisements,
             floating_address_groups,
+            coexists_with_kube_proxy,
         } = self;
         let rest_is_equal = *nodes == other.nodes
             && *refused_services == other.refused_services
@@ -186,7 +189,8 @@ impl DesiredState {
             && *l2_advertisements == other.l2_advertisements
             && *bgp_peers == other.bgp_peers
             && *bgp_advertisements == other.bgp_advertisements
-            && *floating_address_groups == other.floating_address_groups;
+            && *floating_address_groups == other.floating_address_groups
+            && *coexists_with_kube_proxy == other.coexists_with_kube_proxy;
         let changes = services
             .diff_if_same_keys(&other.services)
             .filter(|_| rest_is_equal)?;

@@ -87,12 +87,9 @@ pub(super) async fn run_agent(
         agent_listen_ports: bound.map(SocketAddr::port).collect(),
         naru_bpf_programs_attached: lb_datapath::has_pinned_links(&pin_dir),
     };
-    let status =
-        kube_proxy::start_service_proxy_selection(args.replace_kube_proxy, node, cluster).await;
-    options.kube_proxy_detector = Some(kube_proxy::ServiceProxyHandle {
-        status,
-        healthz_addresses: healthz,
-    });
+    let mode = args.replace_kube_proxy;
+    options.kube_proxy_detector =
+        Some(kube_proxy::start_service_proxy_selection(mode, node, healthz, cluster).await);
     agent::run(options, bpf_object).await?;
     match removal {
         Some(removal) => removal.clean_up_if_uninstalled(&pin_dir, &run_dir).await,

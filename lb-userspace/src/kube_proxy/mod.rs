@@ -21,7 +21,7 @@ use lb_api::{ReplaceKubeProxyMode, ServiceProxyStatus};
 use lb_datapath::has_legacy_rules;
 use lb_findings::{Finding, FindingId};
 use lb_linux::net::nftables;
-use lb_model::ServiceName;
+use lb_model::{DesiredState, ServiceName};
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
     state_file,
@@ -82,13 +82,30 @@ type ChainQuery = fn(&str, &str) -> io::Result<bool>;
 /// The agent's channels to the task that decides whether Naru replaces kube-proxy on this node.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceProxyHandle {
-    /// The currently active service proxy, updated whenever the detection runs.
+    /// The selected service proxy, updated whenever the detection runs.
     pub status: watch::Receiver<ServiceProxyStatus>,
+    /// The last selected proxy other than Naru.
+    other_proxy: watch::Receiver<ServiceProxy>,
     /// The addresses on which `/healthz` is served while Naru replaces kube-proxy.
     pub healthz_addresses: Vec<SocketAddr>,
 }
 
 impl ServiceProxyHandle {
+    /// Returns the proxy that serves clients while the maps hold `applied`. After Naru has been selected,
+    /// that is still the other proxy until the maps have grown, and its rules must not be removed yet.
+    pub(crate) fn describe_serving_proxy(&self, applied: &DesiredState) -> ServiceProxyStatus {
+        let selected = self.status.borrow().clone();
+        if !(selected.is_served_by_naru() && applied.coexists_with_kube_proxy) {
+            return selected;
+        }
+        ServiceProxyStatus {
+            active_proxy_name: self.other_proxy.borrow().name().to_owned(),
+            selection_reason: "it does not run; Naru is taking over".to_owned(),
+            is_absent: true,
+            ..selected
+        }
+    }
+
     /// Returns a finding if no other proxy runs on this node to serve `service`, which asks for mode
     /// `announce`.
     pub(crate) fn report_missing_proxy(&self, service: &ServiceName) -> Option<Finding> {
@@ -110,8 +127,11 @@ impl ServiceProxyHandle {
     /// Returns a finding if Naru has replaced kube-proxy on this node, but kube-proxy's netfilter rules
     /// are still installed. These rules are no longer updated, yet they still apply to packets that
     /// Naru has not already translated, and may send them to pods that are gone.
-    pub(crate) fn report_leftover_kube_proxy_rules(&self) -> Option<Finding> {
-        if !self.status.borrow().is_served_by_naru() {
+    pub(crate) fn report_leftover_kube_proxy_rules(
+        &self,
+        applied: &DesiredState,
+    ) -> Option<Finding> {
+        if !self.describe_serving_proxy(applied).is_served_by_naru() {
             return None;
         }
         let remedy = KUBE_PROXY_CHAINS
@@ -158,9 +178,16 @@ struct PersistedServiceProxy {
 pub(crate) async fn start_service_proxy_selection(
     mode: ReplaceKubeProxyMode,
     node: ProxyDetectionContext,
+    healthz_addresses: Vec<SocketAddr>,
     cluster: &mut KubeSource,
-) -> watch::Receiver<ServiceProxyStatus> {
+) -> ServiceProxyHandle {
     let file = node.state_dir.join(STATE_FILE);
+    let (last_other_proxy, other_proxy) = watch::channel(ServiceProxy::KubeProxy);
+    let create_handle = |status| ServiceProxyHandle {
+        status,
+        other_proxy,
+        healthz_addresses,
+    };
     let describe = move |active_proxy: ServiceProxy, reason| ServiceProxyStatus {
         replace_kube_proxy: mode,
         active_proxy_name: active_proxy.name().to_owned(),
@@ -185,7 +212,7 @@ pub(crate) async fn start_service_proxy_selection(
             );
             tokio::spawn(watch_for_absent_proxy(detector, status));
         }
-        return receiver;
+        return create_handle(receiver);
     }
     let stored = state_file::load::<PersistedServiceProxy>(&file).map(|stored| stored.active_proxy);
     let resumes = node.naru_bpf_programs_attached && stored == Some(ServiceProxy::Naru);
@@ -216,6 +243,9 @@ pub(crate) async fn start_service_proxy_selection(
                 let current = status.borrow().clone();
                 let (proxy_name, reason) = (current.active_proxy_name, current.selection_reason);
                 tracing::info!("{proxy_name} serves cluster IPs and node ports: {reason}");
+                if role.active_proxy != ServiceProxy::Naru {
+                    last_other_proxy.send_replace(role.active_proxy);
+                }
                 other_proxy_active.send_replace(role.active_proxy != ServiceProxy::Naru);
                 persist_active_proxy(file.clone(), role.active_proxy).await;
             }
@@ -237,7 +267,7 @@ pub(crate) async fn start_service_proxy_selection(
             }
         }
     });
-    receiver
+    create_handle(receiver)
 }
 
 /// Keeps [`ServiceProxyStatus::is_absent`] up to date on a node where Naru never replaces the proxy.
@@ -376,6 +406,32 @@ impl ServiceProxyObserver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn naru_is_reported_as_the_service_proxy_only_once_the_maps_have_the_cluster_ips() {
+        let report = |selected: ServiceProxy, coexists_with_kube_proxy| {
+            let status = ServiceProxyStatus {
+                replace_kube_proxy: ReplaceKubeProxyMode::Auto,
+                active_proxy_name: selected.name().to_owned(),
+                selection_reason: String::new(),
+                is_absent: false,
+            };
+            let handle = ServiceProxyHandle {
+                status: watch::channel(status).1,
+                other_proxy: watch::channel(ServiceProxy::Cilium).1,
+                healthz_addresses: Vec::new(),
+            };
+            let applied = DesiredState {
+                coexists_with_kube_proxy,
+                ..DesiredState::default()
+            };
+            handle.describe_serving_proxy(&applied).active_proxy_name
+        };
+        assert_eq!(report(ServiceProxy::Naru, true), "cilium");
+        assert_eq!(report(ServiceProxy::Naru, false), "naru");
+        // A returning proxy is selected only when it serves, whatever the maps still hold.
+        assert_eq!(report(ServiceProxy::Cilium, false), "cilium");
+    }
 
     #[test]
     fn service_proxy_state_file_round_trips_to_the_same_json_as_the_golden_file() {

@@ -31,7 +31,6 @@ use crate::{
     },
     forwarding::{LocalNode, MapChange},
     host::links::HostInterfaces,
-    kube_proxy::ServiceProxyHandle,
     options::Options,
     peers::members::GossipState,
     runtime::{log_writer, outdated::Outdated},
@@ -240,6 +239,8 @@ impl Monitor {
             _ => finding,
         };
         let proxy = node.options.kube_proxy_detector.as_ref();
+        let leftover_rules =
+            proxy.and_then(|proxy| proxy.report_leftover_kube_proxy_rules(&node.applied.desired));
         let findings = findings
             .into_iter()
             .map(weigh)
@@ -262,7 +263,7 @@ impl Monitor {
             ))
             .chain(unreached::report_unused_routes(vips, attempts))
             .chain((self.pin_lifetime == PinLifetime::MountNamespace).then(report_private_pins))
-            .chain(proxy.and_then(ServiceProxyHandle::report_leftover_kube_proxy_rules))
+            .chain(leftover_rules)
             .chain(
                 proxy
                     .zip(node.addresses.assigner().find_service_asking_for_proxy())

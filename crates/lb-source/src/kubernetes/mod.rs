@@ -336,6 +336,7 @@ fn translate_all(
     let plan = evaluate_gateways(objects, &services, &metallb_config, &mut diagnostics);
     let mut desired = DesiredState {
         nodes,
+        coexists_with_kube_proxy: options.coexists_with_kube_proxy,
         ..DesiredState::default()
     };
     // Entries that are still valid are moved back from the old cache one by one.

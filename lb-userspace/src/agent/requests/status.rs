@@ -58,7 +58,7 @@ impl AgentState {
             missing_interfaces: self.node.host.links().plan().missing_interfaces.clone(),
             socket_lb_cgroup: self.node.options.socket_lb_cgroup.clone(),
             service_proxy: (self.node.options.kube_proxy_detector.as_ref())
-                .map(|handle| handle.status.borrow().clone()),
+                .map(|handle| handle.describe_serving_proxy(&self.node.applied.desired)),
             config_source: source,
             service_count: self.node.applied.bpf_map_contents.service_count(),
             backend_count: self.node.applied.bpf_map_contents.backends.len(),

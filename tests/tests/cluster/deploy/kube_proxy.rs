@@ -255,6 +255,7 @@ fn commands_of_the_manual_remove_kube_proxy_and_bring_it_back_without_a_failed_r
 
     run_on_workstation(kube, find_code_block(page, "delete daemonset"));
     wait_served_by(kube, "naru");
+    assert!(has_node_ports(kube));
     wait_until("the old rules answer", || is_dns_answered(kube));
     let flush = find_code_block(page, "KUBE-SERVICES").lines();
     for command in flush.filter(|command| !command.contains("in nftables mode")) {
