@@ -231,8 +231,12 @@ fn the_rule_that_the_status_prints_opens_a_firewall_that_drops_the_backends_port
     let addresses = ["192.168.56.101", "192.168.56.102"];
     let agents = group::start_members(&lab, options, addresses);
     let _traffic = probe::keep_requesting(&lab, URL);
-    for (agent, address) in agents.iter().zip(addresses) {
-        let finding = wait_for_own_finding(agent, "host-firewall-drops", "trouble", VIP);
+    // Once one host serves the clients, the other's finding is only a warning.
+    let findings: Vec<_> = agents
+        .iter()
+        .map(|agent| wait_for_own_finding(agent, "host-firewall-drops", "trouble", VIP))
+        .collect();
+    for ((agent, address), finding) in agents.iter().zip(addresses).zip(findings) {
         let command = extract_quoted_remedy(&finding);
         let rule = format!("-d {address} -p tcp --dport 8080 -j ACCEPT");
         assert!(command.ends_with(&rule), "{finding}");

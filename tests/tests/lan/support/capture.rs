@@ -41,6 +41,10 @@ impl Capture {
                 link.filter(|_| interface.interface_name == device)
             });
             bind(socket.as_raw_fd(), &link.expect("an uplink")).unwrap();
+            // Until it was bound, the socket has received the frames of all devices.
+            socket.set_nonblocking(true).unwrap();
+            while (&socket).read(&mut [0]).is_ok() {}
+            socket.set_nonblocking(false).unwrap();
             socket.set_recv_buffer_size(8 << 20).unwrap();
             let read_timeout = Some(Duration::from_millis(20));
             socket.set_read_timeout(read_timeout).unwrap();
