@@ -242,7 +242,7 @@ pub(crate) async fn start_service_proxy_selection(
             if published.replace(role.active_proxy) != Some(role.active_proxy) {
                 let current = status.borrow().clone();
                 let (proxy_name, reason) = (current.active_proxy_name, current.selection_reason);
-                tracing::info!("{proxy_name} serves cluster IPs and node ports: {reason}");
+                tracing::info!("selected {proxy_name} for cluster IPs and node ports: {reason}");
                 if role.active_proxy != ServiceProxy::Naru {
                     last_other_proxy.send_replace(role.active_proxy);
                 }
