@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_common::{AddressRoles, FlowState, Frontend, HostStackConnection, Port, Protocol, Tuple};
 use lb_compile::image::MapImage;
-use lb_linux::net::{self, Connection};
+use lb_linux::net::{self, Connection, ConnectionPhase};
 
 use crate::{
     Datapath, Flows,
@@ -55,22 +55,22 @@ impl HostFlowHandle {
 
 impl MapSet {
     /// Adds entries for existing connections of the host, each given by its inbound tuple and
-    /// whether it is established. Returns whether any of them goes to a frontend of `image`.
+    /// its phase. Returns whether any of them goes to a frontend of `image`.
     fn import_existing_connections(
         &self,
-        found: Vec<(Tuple, bool)>,
+        found: Vec<(Tuple, ConnectionPhase)>,
         image: &MapImage,
     ) -> Result<bool> {
         let now = current_tick()?;
         let mut to_frontends = false;
-        for (inbound, established) in found {
+        for (inbound, phase) in found {
             // Conntrack keeps entries of dead connections, whose tuple may belong to one of Naru's
             // flows by now.
             if self.flow_tables.get(&inbound).is_none() {
                 to_frontends |= image
                     .lookup_frontend(&destination_as_frontend(&inbound))
                     .is_some();
-                self.insert_host_flow_if_untracked(inbound, established, now)?;
+                self.insert_host_flow_if_untracked(inbound, phase, now)?;
             }
         }
         if to_frontends {
@@ -82,16 +82,26 @@ impl MapSet {
     fn insert_host_flow_if_untracked(
         &self,
         inbound: Tuple,
-        established: bool,
+        phase: ConnectionPhase,
         now: u32,
     ) -> Result<()> {
         let translated = self.host_ports.map.get(&inbound.reversed(), 0).is_ok();
-        if translated || self.find_unexpired_host_flow(&inbound, now).is_some() {
+        // A closed entry does not stand for an open connection, which may have reused the tuple since the
+        // last import without the programs seeing its SYN.
+        let is_tracked = self
+            .find_unexpired_host_flow(&inbound, now)
+            .is_some_and(|flow| phase == ConnectionPhase::Closed || !flow.state().is_closed());
+        if translated || is_tracked {
             return Ok(());
         }
-        let state = match established {
-            true => FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0),
-            false => FlowState::NEW,
+        let state = match phase {
+            ConnectionPhase::Transient => FlowState::NEW,
+            ConnectionPhase::Established => {
+                FlowState(FlowState::REPLIED.0 | FlowState::CONFIRMED.0)
+            }
+            ConnectionPhase::Closed => {
+                FlowState(FlowState::CLIENT_FIN.0 | FlowState::BACKEND_FIN.0)
+            }
         };
         let tcp = inbound.protocol == Protocol::Tcp as u8;
         let flow = HostStackConnection::new(inbound.dst_port, state, tcp, now);
@@ -173,7 +183,7 @@ impl Datapath {
         let mut found = Vec::new();
         let mut collect = |connection: Connection| {
             let tuples = inbound_tuples_to_exempt_from_load_balancing(&connection, image);
-            found.extend(tuples.map(|inbound| (inbound, connection.established)));
+            found.extend(tuples.map(|inbound| (inbound, connection.phase)));
         };
         let listed = net::for_each_conntrack_entry(&mut collect)
             .and(net::for_each_socket_connection(&mut collect));
@@ -214,7 +224,8 @@ fn inbound_tuples_to_exempt_from_load_balancing(
     let is_dnat = destination_as_frontend(&original) != destination_as_frontend(&reply.reversed());
     // The host masquerades a client of a side interface on its way to the node that owns the address.
     // A UDP flow would keep that way for as long as it sends, even if nothing answers there.
-    let is_masqueraded = connection.established && original.src != reply.dst;
+    let is_masqueraded =
+        connection.phase == ConnectionPhase::Established && original.src != reply.dst;
     let to_frontend = (is_dnat || is_masqueraded)
         && image
             .lookup_frontend(&destination_as_frontend(&original))

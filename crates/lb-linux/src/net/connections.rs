@@ -31,6 +31,7 @@ const MAX_UNESTABLISHED_TIMEOUT_SECS: u32 = 300;
 // From linux/netfilter/nfnetlink_conntrack.h.
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMEOUT: u16 = 7;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
@@ -41,6 +42,13 @@ const CTA_IP_DST: [u16; 2] = [2, 4];
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
+
+// From linux/netfilter/nf_conntrack_tcp.h.
+const TCP_CONNTRACK_LAST_ACK: u8 = 6;
+const TCP_CONNTRACK_TIME_WAIT: u8 = 7;
+const TCP_CONNTRACK_CLOSE: u8 = 8;
 
 /// A connection of the kernel's network stack, identified by the tuple of each direction before any
 /// NAT.
@@ -51,8 +59,19 @@ pub struct Connection {
     pub original: Tuple,
     /// The tuple of packets in the reply direction.
     pub reply: Tuple,
-    /// Whether this is an established TCP or SCTP connection, which may stay idle for a long time.
-    pub established: bool,
+    /// How far the connection has come.
+    pub phase: ConnectionPhase,
+}
+
+/// The phase of a [`Connection`], which tells how long it may still send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionPhase {
+    /// A UDP flow, or a connection that is opening or closing.
+    Transient,
+    /// An established TCP or SCTP connection, which may stay idle for a long time.
+    Established,
+    /// A TCP connection that has been reset, or whose two sides have sent FIN.
+    Closed,
 }
 
 /// Calls `visit` for each conntrack entry of this network namespace that has ports.
@@ -151,7 +170,10 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
                 visit(Connection {
                     original,
                     reply: original.reversed(),
-                    established: protocol == Protocol::Tcp,
+                    phase: match protocol {
+                        Protocol::Tcp => ConnectionPhase::Established,
+                        _ => ConnectionPhase::Transient,
+                    },
                 });
             }
         }
@@ -205,13 +227,26 @@ fn dump_sockets(
 }
 
 fn parse_conntrack_entry(entry: Attributes<'_>) -> Option<Connection> {
-    let timeout = entry.get_u32(CTA_TIMEOUT);
     Some(Connection {
         original: parse_tuple(entry.get_nested(CTA_TUPLE_ORIG))?,
         reply: parse_tuple(entry.get_nested(CTA_TUPLE_REPLY))?,
-        // An entry that is offloaded to a flowtable has no timeout.
-        established: timeout.is_none_or(|seconds| seconds > MAX_UNESTABLISHED_TIMEOUT_SECS),
+        phase: parse_phase(entry),
     })
+}
+
+fn parse_phase(entry: Attributes<'_>) -> ConnectionPhase {
+    let tcp = entry
+        .get_nested(CTA_PROTOINFO)
+        .get_nested(CTA_PROTOINFO_TCP);
+    let tcp_state = tcp.get_bytes(CTA_PROTOINFO_TCP_STATE);
+    match (tcp_state, entry.get_u32(CTA_TIMEOUT)) {
+        (Some([TCP_CONNTRACK_LAST_ACK | TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE]), _) => {
+            ConnectionPhase::Closed
+        }
+        (_, Some(..=MAX_UNESTABLISHED_TIMEOUT_SECS)) => ConnectionPhase::Transient,
+        // An entry that is offloaded to a flowtable has no timeout.
+        (_, Some(_) | None) => ConnectionPhase::Established,
+    }
 }
 
 fn parse_tuple(tuple: Attributes<'_>) -> Option<Tuple> {

@@ -63,8 +63,9 @@ pub use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour};
 pub use self::{
     abort::abort_sockets,
     connections::{
-        Connection, for_each_conntrack_entry, for_each_socket_connection, list_listeners,
-        relax_conntrack_for_bridged_connections, remove_udp_entries_of_moved_addresses,
+        Connection, ConnectionPhase, for_each_conntrack_entry, for_each_socket_connection,
+        list_listeners, relax_conntrack_for_bridged_connections,
+        remove_udp_entries_of_moved_addresses,
     },
     conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},

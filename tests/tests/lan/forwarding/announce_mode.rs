@@ -1,6 +1,11 @@
 //! Mode `announce`, with DNAT rules in place of kube-proxy. The tier `cluster` has the real one, and MetalLB.
 
-use std::{net::SocketAddr, thread::sleep, time::Duration};
+use std::{
+    io::{Read, Write},
+    net::SocketAddr,
+    thread::sleep,
+    time::Duration,
+};
 
 use naru_lab::{
     Algorithm, LoadOptions, LongLivedConnections, NetNs, ServiceSpec, Topology, UPLINK,
@@ -95,20 +100,31 @@ fn connections_survive_when_clients_turn_to_a_node_that_is_not_the_owner() {
         .start();
     let (lab, client) = (cluster.lab(), cluster.lab().netns("client"));
     let pod = &lab.topology().pods[0];
-    for node in group::other_nodes(&cluster, "") {
-        imitate_proxy(lab.netns(&node), (pod.address, pod.port).into());
-    }
-    let (manifests, service) = (cluster.manifests(), ServiceSpec::nest_server());
-    manifests.write_endpoints(&service, [pod]).unwrap();
-    manifests.write_service(&service).unwrap();
-    let owner = group::wait_for_stable_owner(&cluster);
-    let held = LongLivedConnections::open(client, probe::socket_addr(VIP, 80), 5).unwrap();
+    let frontend = probe::socket_addr(VIP, 80);
     let turn_client_to = |node: &str| {
         let mac = lab.netns(node).mac_address(UPLINK).unwrap();
         let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
         let line = format!("neigh replace {VIP} lladdr {mac} dev {UPLINK} nud permanent");
         client.run_ip_batch(&line).unwrap();
     };
+    // Before Naru knows the service, each proxy has had a connection that ended with FINs, and one with a reset.
+    for node in group::other_nodes(&cluster, "") {
+        imitate_proxy(lab.netns(&node), (pod.address, pod.port).into());
+        turn_client_to(&node);
+        let mut stream = probe::connect(client, 20_001, frontend).unwrap();
+        let request = "GET / HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        stream.read_to_end(&mut Vec::new()).unwrap();
+        drop(stream);
+        probe::tcp_responders(client, 20_002..20_003, frontend);
+    }
+    let forget_neighbour = format!("neigh del {VIP} dev {UPLINK}");
+    client.run_ip_batch(&forget_neighbour).unwrap();
+    let (manifests, service) = (cluster.manifests(), ServiceSpec::nest_server());
+    manifests.write_endpoints(&service, [pod]).unwrap();
+    manifests.write_service(&service).unwrap();
+    let owner = group::wait_for_stable_owner(&cluster);
+    let held = LongLivedConnections::open(client, frontend, 5).unwrap();
     for node in group::other_nodes(&cluster, &owner) {
         turn_client_to(&node);
         // The first data may have been on its way already, and its acknowledgement goes to the other node.
@@ -124,12 +140,14 @@ fn connections_survive_when_clients_turn_to_a_node_that_is_not_the_owner() {
         .run_shell("iptables -I FORWARD -m conntrack --ctstate INVALID -j DROP")
         .unwrap();
     turn_client_to(other);
-    probe::tcp_responders(client, 20_000..20_001, probe::socket_addr(VIP, 80));
+    probe::tcp_responders(client, 20_000..20_001, frontend);
     turn_client_to(&owner);
-    let mut reusing_port = probe::connect(client, 20_000, probe::socket_addr(VIP, 80)).unwrap();
+    let reusing_ports =
+        [20_000, 20_001, 20_002].map(|port| probe::connect(client, port, frontend).unwrap());
     sleep(Duration::from_millis(2200));
     turn_client_to(other);
-    assert_eq!(probe::query_pod_name(&mut reusing_port).unwrap(), pod.name);
+    let answers = reusing_ports.map(|mut stream| probe::query_pod_name(&mut stream).ok());
+    assert_eq!(answers, [(); 3].map(|()| Some(pod.name.clone())));
 
     // The agent beside the speaker may also have started first, and have handed the address over.
     turn_client_to(&owner);
