@@ -55,6 +55,15 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         victims: &[UdpFlow],
         example: None,
     },
+    KnownFailure {
+        description: "When the switch returns, a datagram can reach a node that has taken the address over and has not \
+                      heard the owner yet. It gives the flow a new backend, because waiting for an owner that seems \
+                      dead would pause the UDP flows in each failover between two hosts",
+        values: &[&[FastHeartbeat], &[UdpFlow], &[SwitchOutage]],
+        kinds: &[UdpMoved],
+        victims: &[UdpFlow],
+        example: None,
+    },
 ];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
