@@ -300,6 +300,9 @@ pub static LEAVE_GONE: Global<u8> = Global::new(0);
 /// 1 if the CPU may reorder memory reads, as arm64 does and x86 does not.
 #[unsafe(no_mangle)]
 pub static WEAK_ORDER: Global<u8> = Global::new(1);
+/// 1 in a test whose clock is [`Setting::SimulatedTime`].
+#[unsafe(no_mangle)]
+pub static SIMULATED_CLOCK: Global<u8> = Global::new(0);
 /// The threshold of the SYN flood defence. Once a service's half-open flows have grown by this number
 /// within a tick (about a second), only retransmitted SYNs are accepted. 0 disables the defence.
 #[unsafe(no_mangle)]

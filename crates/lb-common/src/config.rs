@@ -18,6 +18,9 @@ pub const SERVES_API_SERVER: &str = "SERVES_API_SERVER";
 /// Name of the `u8` global that is 1 if TCP flows keep being forwarded to a removed backend instead
 /// of being reset.
 pub const FORWARD_TO_REMOVED_BACKENDS: &str = "LEAVE_GONE";
+/// Name of the `u8` global that is 1 if the programs read [`crate::Setting::SimulatedTime`] in place of the
+/// kernel's clocks.
+pub const SIMULATED_CLOCK: &str = "SIMULATED_CLOCK";
 /// Name of the `u32` global that holds the number of buckets in the `FLOWS` table.
 pub const BUCKETS: &str = "BUCKETS";
 /// Name of the `u64` global that holds the number of slots in the `SLOTS` map.

@@ -42,9 +42,11 @@ pub enum Setting {
     /// The destination of a new flow that was dropped at a VIP, from [`crate::Frontend::pack_for_sample`]. The
     /// program writes it only while it is zero, so that a port scan does not keep invalidating the cache line.
     DroppedDestination,
+    /// The time in nanoseconds, in a test that has loaded the programs with a simulated clock.
+    SimulatedTime,
 }
 
 impl Setting {
     /// The number of settings.
-    pub const COUNT: usize = Self::DroppedDestination as usize + 1;
+    pub const COUNT: usize = Self::SimulatedTime as usize + 1;
 }

@@ -141,6 +141,7 @@ pub(super) fn load_object(
     let buckets = capacities.flow_table_bucket_count();
     let node_netns = netns_cookie();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
+    let simulated_clock = u8::from(options.simulated_start_time.is_some());
     // The programs access no kernel type, so nothing is relocated against it.
     let mut loader = EbpfLoader::new();
     loader
@@ -166,6 +167,7 @@ pub(super) fn load_object(
         .override_global(config::SEED, &options.flow_hash_seed, true)
         .override_global(config::NODE_NETNS_COOKIE, &node_netns, true)
         .override_global(config::WEAK_MEMORY_ORDER, &weak_order, true)
+        .override_global(config::SIMULATED_CLOCK, &simulated_clock, true)
         .override_global("AYA_LOG_LEVEL", &log_level, true);
     for map in table::ALL {
         loader.map_pin_path(map.name, find_pin(map));

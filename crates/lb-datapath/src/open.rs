@@ -156,7 +156,10 @@ impl Datapath {
         if options.preloaded_programs != PreloadedPrograms::None {
             load_programs(&mut ebpf, &programs, options.max_loader_threads)?;
         }
-        let maps = MapSet::open(find_pin)?;
+        let maps = MapSet::open(&options, find_pin)?;
+        if let Some(time) = options.simulated_start_time {
+            maps.set_simulated_time(time);
+        }
         // The secret keeps clients from predicting their flows' buckets.
         maps.hash_secret.compare_and_swap(0, 0, random_secret());
         let mirrors = Mirrors::read_from(&maps)?;
@@ -207,6 +210,11 @@ impl Datapath {
             datapath.services.mirrored_maps.node_ports.entries.values(),
         );
         Ok(datapath)
+    }
+
+    /// Sets the clock of the programs and of all timers, in a test with [`Options::simulated_start_time`].
+    pub fn set_simulated_time(&self, time: std::time::Duration) {
+        self.services.maps.set_simulated_time(time);
     }
 
     /// Returns the part that opens the flow tables.

@@ -58,6 +58,8 @@ pub struct Options {
     pub max_loader_threads: usize,
     /// Whether the programs have their fast path. Tests turn it off to compare the two paths.
     pub has_fast_path: bool,
+    /// The time at which a test's simulated clock starts, or `None` for the kernel's clocks.
+    pub simulated_start_time: Option<Duration>,
     /// The programs that are verified at the start, in parallel. Any other is verified when it is first
     /// needed.
     pub preloaded_programs: PreloadedPrograms,
@@ -116,6 +118,7 @@ impl Default for Options {
             // More would not help, because only this many programs take long to verify.
             max_loader_threads: 6,
             has_fast_path: true,
+            simulated_start_time: None,
             preloaded_programs: PreloadedPrograms::WithXdp,
         }
     }

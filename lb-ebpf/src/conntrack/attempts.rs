@@ -2,7 +2,6 @@
 //! that clients get no answer. [`lb_common::attempt`] describes the method. Only the slow path writes
 //! samples; the fast path checks which packets must take the slow path for that.
 
-use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{
     Backend, BackendId, Flow, FlowState, Port, Tuple,
     attempt::{self, ConnectionAttemptSample, SampleRowSummary, TIME_UNIT_BITS},
@@ -12,7 +11,7 @@ use crate::{
     maps::access_agent_block,
     packet::{frame::Context, headers::Headers, protocol, simple::FastPathPacket},
     support::{
-        block,
+        block, clock,
         scratch::{PacketStatsAttribution, StatsDirection},
     },
 };
@@ -125,8 +124,7 @@ pub fn record_refusal_in_sample(tuple: &Tuple, backend: BackendId) {
 /// attempts store it.
 #[inline(always)]
 pub fn read_clock_for_attempt_samples() -> u32 {
-    // SAFETY: the helper takes no arguments.
-    (unsafe { bpf_ktime_get_coarse_ns() } >> TIME_UNIT_BITS) as u32
+    (clock::read_coarse_ns() >> TIME_UNIT_BITS) as u32
 }
 
 /// Returns the sample that a new connection attempt may overwrite, if there is one, and notes the attempt

@@ -1,7 +1,6 @@
 //! Connection tracking: looks up the backend of an existing flow, prepares new flows, and matches
 //! replies to their flows.
 
-use aya_ebpf::helpers::generated::{bpf_jiffies64, bpf_ktime_get_boot_ns, bpf_ktime_get_coarse_ns};
 use lb_common::{
     Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode,
     NodePortState, Port, Protocol, SlotTable, SnatSource, Tuple,
@@ -24,7 +23,7 @@ use crate::{
         view::hide_from_optimiser,
     },
     support::{
-        block, counters,
+        block, clock, counters,
         scratch::{Scratch, TrackedDirections},
     },
 };
@@ -33,10 +32,8 @@ use crate::{
 /// jiffy, because reading jiffies needs no helper call, so the result can lag by up to a jiffy.
 #[inline(always)]
 pub fn flow_clock_now() -> u32 {
-    // SAFETY: the helper takes no arguments.
-    let jiffies = unsafe { bpf_jiffies64() } << 32;
-    // SAFETY: the helper takes no arguments.
-    let read_clock = || ns_to_ticks(unsafe { bpf_ktime_get_coarse_ns() });
+    let jiffies = clock::read_jiffies() << 32;
+    let read_clock = || ns_to_ticks(clock::read_coarse_ns());
     let Some(state) = CPU_STATE.get_ptr_mut(0) else {
         return read_clock();
     };
@@ -91,8 +88,7 @@ pub fn are_tcp_resets_suppressed(vip: &Addr, now: u32) -> bool {
 #[inline(always)]
 fn has_agent_just_stopped() -> bool {
     const HOLD_NS: u64 = 30_000_000_000;
-    // SAFETY: the helper takes no arguments.
-    let now = unsafe { bpf_ktime_get_boot_ns() };
+    let now = clock::read_boot_ns();
     ARP_DEADLINE
         .get(0)
         .is_some_and(|&deadline| deadline != 0 && now.wrapping_sub(deadline) < HOLD_NS)

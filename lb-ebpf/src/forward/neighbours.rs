@@ -1,13 +1,12 @@
 //! Reports to the agent the neighbours that the host's stack does not see in use, see
 //! [`lb_common::neighbour`].
 
-use aya_ebpf::helpers::generated::bpf_ktime_get_coarse_ns;
 use lb_common::{Addr, flow::ns_to_ticks, hash, neighbour::MAX_NEXT_HOP_REPORTS_PER_TICK};
 
 use crate::{
     maps::NEIGHBOUR_REPORTS,
     packet::{headers::Headers, view::hide_from_optimiser},
-    support::scratch::Scratch,
+    support::{clock, scratch::Scratch},
 };
 
 /// `AF_INET`, as a FIB lookup gives the family of the next hop.
@@ -25,8 +24,7 @@ pub fn report_next_hop(headers: &Headers, scratch: &mut Scratch) {
         _ => Addr::from_words([a, b, c, d]),
     };
     (report.ifindex, report.claimed_mac) = (fib.ifindex, [0; 6]);
-    // SAFETY: the helper takes no arguments.
-    let tick = ns_to_ticks(unsafe { bpf_ktime_get_coarse_ns() });
+    let tick = ns_to_ticks(clock::read_coarse_ns());
     let scratch = scratch.with_compiler_barrier();
     let report = &scratch.neighbour_report;
     // The hash covers the tick, so that two next hops do not collide again in the next one.

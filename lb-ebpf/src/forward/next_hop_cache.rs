@@ -2,7 +2,6 @@
 //!
 //! Two FIB lookups would be most of the cost of a packet in mode `dsr`.
 
-use aya_ebpf::helpers::generated::bpf_jiffies64;
 use lb_common::{
     BackendId, CachedNextHop, ClientNextHop, ForwardingMode, Hook, Setting, Verdict,
     device::{pack_mac, unpack_mac},
@@ -17,7 +16,7 @@ use crate::{
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     support::{
         addresses::is_translated_for_loopback_backend,
-        block,
+        block, clock,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         trace,
@@ -32,8 +31,7 @@ use crate::{
 /// 2.6 s, depending on `HZ`). Jiffies are used because reading them needs no helper call.
 #[inline(always)]
 pub fn next_hop_cache_generation() -> u32 {
-    // SAFETY: the helper takes no arguments.
-    let jiffies = unsafe { bpf_jiffies64() };
+    let jiffies = clock::read_jiffies();
     let epoch = read_setting(Setting::NextHopEpoch);
     next_hop::next_hop_cache_generation((jiffies >> 8) as u32, epoch)
 }

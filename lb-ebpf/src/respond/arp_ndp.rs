@@ -1,7 +1,6 @@
 //! The ARP and NDP responder. Answers ARP requests (RFC 826) and neighbour solicitations (RFC 4861)
 //! for the VIPs that this node announces. It stops answering if the agent fails to renew a deadline.
 
-use aya_ebpf::helpers::generated::bpf_ktime_get_boot_ns;
 use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum};
 
 use crate::{
@@ -17,7 +16,7 @@ use crate::{
         view::PacketView,
     },
     support::{
-        counters,
+        clock, counters,
         plan::{PacketPlan, SlowPathStep},
         scratch::Scratch,
         workspace::Workspace,
@@ -383,8 +382,7 @@ fn check_target_is_announced_here(
     if !ctx.is_dry_run() {
         counters::count_arp_ndp_request(counters);
     }
-    // SAFETY: the helper takes no arguments.
-    let now = unsafe { bpf_ktime_get_boot_ns() };
+    let now = clock::read_boot_ns();
     let deadline = *ARP_DEADLINE.get(0).ok_or(Verdict::ClaimExpired)?;
     if now < deadline {
         return Ok(());

@@ -87,8 +87,8 @@ impl FlowTableMonitor {
             .scan
             .is_due(Duration::from_secs(seconds.into()).min(MAX_SCAN_INTERVAL))
         {
-            let tables = datapath.services.flow_tables();
-            self.scan.start(move || FlowTableUsage::measure(&tables));
+            let flows = datapath.flows().open_flow_reader();
+            self.scan.start(move || flows.measure_usage());
         }
     }
 

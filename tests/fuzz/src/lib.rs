@@ -64,6 +64,7 @@ kernel! {
     mod support {
         pub mod addresses;
         pub mod block;
+        pub mod clock;
         pub mod counters;
         pub mod plan;
         pub mod scratch;

@@ -1,9 +1,9 @@
 //! Reads and writes the map `AGENT_BLOCK` through the memory that the program uses.
 #![allow(unsafe_code, reason = "memory shared with the kernel")]
 
-use std::{mem::offset_of, os::fd::AsFd as _};
+use std::os::fd::AsFd as _;
 
-use lb_common::{AgentBlock, retry::RecentFailures};
+use lb_common::AgentBlock;
 use memmap2::{MmapMut, MmapOptions};
 
 use super::program::PinDir;
@@ -27,11 +27,5 @@ impl MappedAgentBlock {
     pub(crate) fn words_mut(&mut self) -> &mut [u64] {
         // SAFETY: any bit pattern is a valid word, and the mapping starts at a page.
         unsafe { self.0.align_to_mut() }.1
-    }
-
-    /// Returns the words of [`AgentBlock::recent_failures`].
-    pub(crate) fn failure_words_mut(&mut self) -> &mut [u64] {
-        let first = offset_of!(AgentBlock, recent_failures) / size_of::<u64>();
-        &mut self.words_mut()[first..][..size_of::<RecentFailures>() / size_of::<u64>()]
     }
 }

@@ -2,6 +2,8 @@
 //! construction and comparison, and access to the loaded BPF program.
 
 pub(crate) mod agent_block;
+#[allow(dead_code, reason = "only the tier `packet` hashes maps")]
+pub(crate) mod clear_maps;
 pub(crate) mod frame;
 pub(crate) mod node;
 pub(crate) mod program;

@@ -1,7 +1,7 @@
 //! Helpers for the BPF program under test: decoding its return values, opening its pinned maps and
 //! comparing frames.
 
-use std::{fmt::Write, path::PathBuf};
+use std::{fmt::Write, path::PathBuf, time::Duration};
 
 use aya::maps::{Map, MapData, MapError};
 use lb_common::Hook;
@@ -34,6 +34,15 @@ impl HookAction {
 pub(crate) struct PinDir(pub(crate) PathBuf);
 
 impl PinDir {
+    /// Returns all maps of the datapath.
+    pub(crate) fn list_maps(&self) -> Vec<aya::maps::MapInfo> {
+        let dirs = [self.maps_dir(), self.agent_maps_dir()].into_iter();
+        let entries = dirs.flat_map(|dir| std::fs::read_dir(dir).unwrap());
+        entries
+            .map(|entry| aya::maps::MapInfo::from_pin(entry.unwrap().path()).unwrap())
+            .collect()
+    }
+
     /// Chooses a unique pin directory for a test tier and checks that the kernel can load the
     /// datapath.
     pub(crate) fn new(tier: &str, number: u32) -> Self {
@@ -93,3 +102,6 @@ pub(crate) fn describe_frame_difference(expected: &[u8], actual: &[u8]) -> Strin
     let offsets: Vec<_> = offsets.take(24).collect();
     text + &format!("the frames differ at offsets {offsets:?}\n")
 }
+
+/// The time at which the simulated clock of each test starts. It is the beginning of a tick.
+pub(crate) const START_TIME: Duration = Duration::from_nanos(1000 << 30);

@@ -17,7 +17,7 @@ use crate::{
     loaded_program::LoadedProgram,
     reference::state::{COVERAGE_POINTS, INTERNAL_COVERAGE_POINTS, RETRY_COVERAGE_POINTS},
     rng::Rng,
-    run::{self, Difference, RefusalThrottle, ScenarioError, ScenarioRun},
+    run::{self, Difference, ScenarioRun},
     scenario::{self, Step},
     shrink::shrink_scenario,
 };
@@ -51,11 +51,9 @@ const UNREACHABLE_VERDICTS: [Verdict; 6] = [
     Verdict::EmitFailed,
 ];
 
-/// The state shared by all model tests: the loaded program and the count of refusals in the current
-/// tick.
+/// The state shared by all model tests: the loaded program.
 pub(crate) struct Harness {
     program: LoadedProgram,
-    refusals: RefusalThrottle,
 }
 
 /// Counts how often each verdict and coverage point occurred during a random run.
@@ -76,28 +74,24 @@ impl Harness {
         create_veths();
         Self {
             program: LoadedProgram::load(variant),
-            refusals: RefusalThrottle::default(),
         }
     }
 
-    /// Returns the harness for `variant`. It is a new one if that variant needs another program.
+    /// Returns the harness for `variant`, with empty maps. It is a new one if that variant needs another program.
     pub(crate) fn into_variant(mut self, variant: Variant) -> Self {
         if self.program.variant.has_fast_path != variant.has_fast_path {
             drop(self);
             return Self::new(variant);
         }
         self.program.variant = variant;
+        self.program.reset();
         self
     }
 
     /// Parses and runs one regression scenario.
     pub(crate) fn run_regression_scenario(&mut self, steps: &str) -> Result<(), String> {
-        run::run_scenario(
-            &mut self.program,
-            &mut self.refusals,
-            &scenario::parse_scenario(steps),
-        )
-        .map_err(|difference| describe_difference(&difference))
+        run::run_scenario(&mut self.program, &scenario::parse_scenario(steps))
+            .map_err(|difference| describe_difference(&difference))
     }
 
     /// Runs random scenarios until at least `run.packets` packets have been sent.
@@ -124,8 +118,8 @@ impl Harness {
                 .filter(|step| matches!(step, Step::Packet { .. }))
                 .count() as u64;
             match result {
-                Ok(()) | Err(ScenarioError::ClockTicked) => {}
-                Err(ScenarioError::Mismatch(difference)) => {
+                Ok(()) => {}
+                Err(difference) => {
                     println!(
                         "scenario {number} differs after {sent} packets: {}",
                         difference.summary
@@ -174,8 +168,8 @@ impl Harness {
         &mut self,
         generator: &mut ScenarioGenerator,
         coverage: &mut Coverage,
-    ) -> (Vec<Step>, Result<(), ScenarioError>) {
-        let mut run = ScenarioRun::new(&mut self.program, &mut self.refusals, false);
+    ) -> (Vec<Step>, Result<(), Difference>) {
+        let mut run = ScenarioRun::new(&mut self.program, false);
         let length = generator.choose_step_count();
         let mut steps = vec![generator.set_services()];
         loop {
@@ -206,11 +200,9 @@ impl Harness {
         steps: Vec<Step>,
         original_difference: Difference,
     ) -> String {
-        let shrunk = shrink_scenario(&mut self.program, &mut self.refusals, steps.clone());
+        let shrunk = shrink_scenario(&mut self.program, steps.clone());
         let (steps, difference) = shrunk.unwrap_or_else(|| {
-            println!(
-                "the failure did not reproduce; it depends on timing or on an earlier scenario"
-            );
+            println!("the failure did not reproduce; it depends on an earlier scenario");
             (steps, original_difference)
         });
         let steps: Vec<_> = steps.iter().map(Step::to_string).collect();

@@ -4,25 +4,27 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    mem,
+    mem::{self, offset_of},
     net::IpAddr,
     time::Duration,
 };
 
+use aya::maps::Array;
 use lb_common::{
-    Hook, ServiceClient, SessionAffinityEntry, TrafficCounters, Tuple as Key, Verdict,
+    AgentBlock, Hook, ServiceClient, SessionAffinityEntry, TrafficCounters, Tuple as Key, Verdict,
+    retry::RecentFailures,
 };
 use lb_compile::{compile, image::MapImage};
 use lb_datapath::{Datapath, FlowTables, MapGroup, Options};
 use lb_model::{DesiredState, NodeFacts, ServiceName};
-use nix::time::{ClockId, clock_gettime};
 
 use crate::{
     agent_maps::AgentMaps,
     common::{
         agent_block::MappedAgentBlock,
+        clear_maps,
         node::{ifindex_of, test_node_facts},
-        program::PinDir,
+        program::{PinDir, START_TIME},
         variant::Variant,
         veths,
     },
@@ -44,6 +46,9 @@ use crate::{
     wire::Tuple,
 };
 
+/// The key of the flow tables' hash, which an agent takes at random.
+const HASH_SECRET: u64 = 0x9e37_79b9_7f4a_7c15;
+
 /// Packet and byte counts, keyed by hook and verdict.
 pub(crate) type VerdictCounters = BTreeMap<(Hook, Verdict), (u64, u64)>;
 
@@ -51,6 +56,8 @@ pub(crate) type VerdictCounters = BTreeMap<(Hook, Verdict), (u64, u64)>;
 pub(crate) struct LoadedProgram {
     /// The variant of the next scenario. Only its first hook may change after the load.
     pub(crate) variant: Variant,
+    /// The time of the simulated clock.
+    pub(crate) now: Duration,
     datapath: Datapath,
     verified_checksum_entry: VerifiedChecksumEntry,
     flow_table: FlowTables,
@@ -64,7 +71,7 @@ pub(crate) struct LoadedProgram {
     previous_owners: BTreeMap<IpAddr, IpAddr>,
     /// The index of each interface by name, because a lookup in the kernel is slower than a test run.
     ifindexes: BTreeMap<&'static str, u32>,
-    _pin_dir: PinDir,
+    pin_dir: PinDir,
 }
 
 /// The action and output frame of one run of the program.
@@ -93,25 +100,19 @@ impl LoadedProgram {
                 flow_hash_seed: FLOW_HASH_SEED,
                 // With a zero window, the drain window ends exactly when a scenario step ends it.
                 connection_drain_period: Duration::ZERO,
+                simulated_start_time: Some(START_TIME),
                 ..Options::default()
             },
         )
         .expect("cannot load the program");
-        let lease = datapath.services.open_arp_deadline_handle();
-        lease
-            .renew(Duration::from_secs(86_400))
-            .expect("cannot renew the deadline");
         let tc_ingress = datapath
             .links
             .program_fd(Hook::TcIngress)
             .expect("cannot load TC ingress");
-        veths::register_veths(&pin_dir);
-        for (alias, addr) in [false, true].into_iter().flat_map(node::aliases) {
-            veths::assign_alias(&pin_dir, alias, addr);
-        }
         // No scenario is large enough to resize the maps, which these handles would not follow.
-        Self {
+        let mut program = Self {
             variant,
+            now: START_TIME,
             verified_checksum_entry: VerifiedChecksumEntry::load(&tc_ingress),
             flow_table: FlowTables::open(&pin_dir.0).expect("cannot open the flow tables"),
             pod_ip_connections: open_hash_map(&pin_dir, "DIRECT"),
@@ -124,8 +125,37 @@ impl LoadedProgram {
             previous_owners: BTreeMap::new(),
             ifindexes: BTreeMap::new(),
             datapath,
-            _pin_dir: pin_dir,
+            pin_dir,
+        };
+        program.reset();
+        program
+    }
+
+    /// Empties all maps and sets the clock back, so that no test depends on an earlier one.
+    pub(crate) fn reset(&mut self) {
+        for map in self.pin_dir.list_maps() {
+            clear_maps::clear_map(&map, false);
         }
+        let services = &mut self.datapath.services;
+        services.reset_cached_state().expect("cannot read the maps");
+        self.now = START_TIME;
+        self.datapath.set_simulated_time(self.now);
+        let mut secret: Array<_, u64> = self.pin_dir.open_map("SECRET");
+        secret.set(0, HASH_SECRET, 0).expect("cannot write SECRET");
+        let lease = self.datapath.services.open_arp_deadline_handle();
+        lease
+            .renew(Duration::MAX)
+            .expect("cannot renew the deadline");
+        veths::register_veths(&self.pin_dir);
+        for (alias, addr) in [false, true].into_iter().flat_map(node::aliases) {
+            veths::assign_alias(&self.pin_dir, alias, addr);
+        }
+    }
+
+    /// Advances the simulated clock.
+    pub(crate) fn wait(&mut self, time: Duration) {
+        self.now += time;
+        self.datapath.set_simulated_time(self.now);
     }
 
     /// Removes all services, flow entries and related state.
@@ -147,7 +177,11 @@ impl LoadedProgram {
         clear_map(&self.fragments);
         clear_map(&self.unknown_segments);
         clear_map(&self.affinity);
-        self.agent_block.failure_words_mut().fill(0);
+        let first = offset_of!(AgentBlock, recent_failures) / size_of::<u64>();
+        let words = &mut self.agent_block.words_mut()[first..];
+        words[..size_of::<RecentFailures>() / size_of::<u64>()].fill(0);
+        // The model has no rate limit for refusals, and one scenario does not reach it.
+        self.wait(Duration::from_secs(3));
     }
 
     /// Compiles `services`, writes them to the maps and returns the compiled map image.
@@ -207,8 +241,7 @@ impl LoadedProgram {
     /// Ends the drain window. Slots forget their previous backends, and services drop their
     /// previous tables.
     pub(crate) fn end_drain_window(&mut self) {
-        // Update the slots directly, so that the result does not depend on how long the scenario
-        // took.
+        // Update the slots directly, so that the window ends although no time has passed.
         self.agent_maps.end_drain_windows();
         self.datapath
             .services
@@ -357,10 +390,4 @@ impl LoadedProgram {
             .backend_stats(index)
             .expect("cannot read the backend's counters")
     }
-}
-
-/// Returns the time in nanoseconds of `CLOCK_MONOTONIC_COARSE`, the clock that the program reads.
-pub(crate) fn coarse_clock_ns() -> u64 {
-    let time = clock_gettime(ClockId::CLOCK_MONOTONIC_COARSE).expect("cannot read the clock");
-    time.tv_sec() as u64 * 1_000_000_000 + time.tv_nsec() as u64
 }

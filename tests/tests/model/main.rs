@@ -15,7 +15,7 @@
 //!
 //! A failing scenario is minimised, printed in the format of [`cases`], and written to the build
 //! directory. Every run prints its seed. `NARU_MODEL_SEED` (decimal, or hexadecimal with `0x`)
-//! repeats a run, and `NARU_MODEL_PACKETS` sets the number of packets.
+//! selects another, and `NARU_MODEL_PACKETS` sets the number of packets.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
 
 mod agent_maps;
@@ -39,7 +39,6 @@ use std::{
     env,
     process::ExitCode,
     sync::{Arc, Mutex, PoisonError},
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -50,10 +49,13 @@ use crate::{
     harness::{Harness, RandomRun},
 };
 
-/// The seed of the deterministic random runs.
-const FIXED_SEED: u64 = 0x6e61_7275;
-/// The number of packets in each variant of the runs with the fixed seed and with a seed from the
-/// clock, first without internal clients and then with them.
+/// The seeds of the random runs. They are fixed, so that a commit passes either always or never.
+const SEEDS: [(&str, u64); 2] = [
+    ("the first seed", 0x6e61_7275),
+    ("the second seed", 0x6665_7272),
+];
+/// The number of packets in each variant for each of the seeds, first without internal clients and then
+/// with them.
 const PACKET_COUNTS: [[u64; 2]; 2] = [[25_000, 10_000], [20_000, 5_000]];
 /// The numbers of packets under `cargo xtask test --all`.
 const FULL_RUN_PACKET_COUNTS: [[u64; 2]; 2] = [[400_000, 100_000], [200_000, 50_000]];
@@ -102,11 +104,9 @@ fn random_runs() -> Vec<(String, RandomRun)> {
         };
         Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is not a number")))
     };
-    let time = SystemTime::now().duration_since(UNIX_EPOCH);
-    let fresh_seed = time.map_or(0, |time| time.as_nanos() as u64);
     let seeds = match env_number("NARU_MODEL_SEED") {
         Some(seed) => vec![("NARU_MODEL_SEED", seed)],
-        None => vec![("a fixed seed", FIXED_SEED), ("a fresh seed", fresh_seed)],
+        None => SEEDS.into(),
     };
     let packet_counts = match naru_tests::runs_all_cases() {
         true => FULL_RUN_PACKET_COUNTS,

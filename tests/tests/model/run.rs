@@ -4,15 +4,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
-    thread,
-    time::{Duration, Instant},
 };
 
-use lb_common::{Hook, Verdict, config::REFUSALS_PER_SECOND, verdict::PacketAction};
+use lb_common::{Hook, Verdict};
 
 use crate::{
     common::program::describe_frame_difference,
-    loaded_program::{self, LoadedProgram, ProgramOutput, VerdictCounters},
+    loaded_program::{LoadedProgram, ProgramOutput, VerdictCounters},
     node,
     reference::{self, Input, ModelState, Outcome, entries, internal::process_veth_frame},
     scenario::{Entry, Step},
@@ -21,9 +19,6 @@ use crate::{
 
 /// The right shift that converts nanoseconds into ticks of the flow clock (about 1.07 s each).
 const TICK_SHIFT: u32 = 30;
-/// No packet is sent during this many nanoseconds before the end of a tick, so that the program and
-/// the model read the same tick. The coarse clock advances only every 1 to 10 ms.
-const TICK_MARGIN_NS: u64 = 12_000_000;
 
 /// A mismatch between the program and the reference model.
 #[derive(Clone, Debug)]
@@ -36,15 +31,6 @@ pub(crate) struct Difference {
     pub(crate) detail: String,
 }
 
-/// The reason why a scenario stopped before its last step.
-#[derive(Debug)]
-pub(crate) enum ScenarioError {
-    Mismatch(Difference),
-    /// The clock advanced to the next tick while a packet was being processed, so the results
-    /// cannot be compared.
-    ClockTicked,
-}
-
 /// A scenario in progress: the loaded program and the model state that must match it.
 pub(crate) struct ScenarioRun<'a> {
     pub(crate) program: &'a mut LoadedProgram,
@@ -54,50 +40,11 @@ pub(crate) struct ScenarioRun<'a> {
     steps_run: usize,
     /// Whether verdict counters are compared after every packet instead of only at the end.
     check_every_packet: bool,
-    refusals: &'a mut RefusalThrottle,
-}
-
-/// Counts the packets refused with a TCP RST or an ICMP error in the current tick. The program
-/// rate-limits refusals and the model does not, so the test pauses before it reaches the limit.
-#[derive(Debug, Default)]
-pub(crate) struct RefusalThrottle {
-    tick: u32,
-    count: u32,
-}
-
-impl RefusalThrottle {
-    fn count_refusal(&mut self, tick: u32) {
-        if self.tick != tick {
-            *self = Self { tick, count: 0 };
-        }
-        self.count += 1;
-        if self.count > REFUSALS_PER_SECOND - 100 {
-            wait_for_next_tick(loaded_program::coarse_clock_ns());
-        }
-    }
-}
-
-fn wait_for_next_tick(now: u64) {
-    let next = ((now >> TICK_SHIFT) + 1) << TICK_SHIFT;
-    thread::sleep(Duration::from_nanos(next - now + TICK_MARGIN_NS));
-}
-
-/// Returns the current tick. If that tick is about to end, waits for the next one first.
-fn stable_tick() -> u32 {
-    let now = loaded_program::coarse_clock_ns();
-    if (now + TICK_MARGIN_NS) >> TICK_SHIFT != now >> TICK_SHIFT {
-        wait_for_next_tick(now);
-    }
-    (loaded_program::coarse_clock_ns() >> TICK_SHIFT) as u32
 }
 
 impl<'a> ScenarioRun<'a> {
     /// Starts a scenario with no services and empty flow tables.
-    pub(crate) fn new(
-        program: &'a mut LoadedProgram,
-        refusals: &'a mut RefusalThrottle,
-        check_every_packet: bool,
-    ) -> Self {
+    pub(crate) fn new(program: &'a mut LoadedProgram, check_every_packet: bool) -> Self {
         program.clear_services_and_flows();
         let mut state = ModelState::default();
         // Load the agent's maps now, because their leftover contents also affect scenarios that
@@ -110,16 +57,12 @@ impl<'a> ScenarioRun<'a> {
             expected_verdicts: VerdictCounters::new(),
             steps_run: 0,
             check_every_packet,
-            refusals,
         }
     }
 
     /// Applies one step to the program and to the model. Returns the counted verdict and its
     /// hook, if any.
-    pub(crate) fn run_step(
-        &mut self,
-        step: &Step,
-    ) -> Result<Option<(Verdict, Hook)>, ScenarioError> {
+    pub(crate) fn run_step(&mut self, step: &Step) -> Result<Option<(Verdict, Hook)>, Difference> {
         self.steps_run += 1;
         match step {
             Step::Packet { entry, frame } => {
@@ -129,6 +72,10 @@ impl<'a> ScenarioRun<'a> {
                 let image = self.program.apply_services(services);
                 self.model
                     .apply_services(services, &image, self.program.agent_map_snapshot());
+                return Ok(None);
+            }
+            Step::Wait(time) => {
+                self.program.wait(*time);
                 return Ok(None);
             }
             Step::EndDrainWindow => self.program.end_drain_window(),
@@ -144,7 +91,7 @@ impl<'a> ScenarioRun<'a> {
         &mut self,
         entry: Entry,
         frame: &[u8],
-    ) -> Result<Option<(Verdict, Hook)>, ScenarioError> {
+    ) -> Result<Option<(Verdict, Hook)>, Difference> {
         let hook = entry.hook();
         let input = Input {
             variant: self.program.variant,
@@ -154,12 +101,9 @@ impl<'a> ScenarioRun<'a> {
                 Entry::Veth(..) => "pods",
             }),
             frame,
-            now: stable_tick(),
+            now: (self.program.now.as_nanos() >> TICK_SHIFT) as u32,
         };
         let output = self.program.run_on_frame(entry, frame);
-        if (loaded_program::coarse_clock_ns() >> TICK_SHIFT) as u32 != input.now {
-            return Err(ScenarioError::ClockTicked);
-        }
         let program_flow = |tuple: &Tuple| self.program.flow_entry(tuple);
         let model = &mut self.model;
         let outcome = match entry {
@@ -184,9 +128,6 @@ impl<'a> ScenarioRun<'a> {
             counts.0 += 1;
             counts.1 += bytes as u64;
         }
-        if outcome.verdict.fate() == PacketAction::Refuse {
-            self.refusals.count_refusal(input.now);
-        }
         if let Some(summary) = find_output_mismatch(&outcome, &output) {
             let actual =
                 self.describe_unexpected_verdicts(&self.initial_verdicts, &self.expected_verdicts);
@@ -194,25 +135,25 @@ impl<'a> ScenarioRun<'a> {
             return Err(self.mismatch_error(&summary, detail));
         }
         if self.check_every_packet
-            && let Err(ScenarioError::Mismatch(mut difference)) = self.compare_verdict_counters()
+            && let Err(mut difference) = self.compare_verdict_counters()
         {
             let detail = describe_outcomes(entry, &outcome, &output, "");
             difference.detail = format!("{}\n{detail}", difference.detail);
-            return Err(ScenarioError::Mismatch(difference));
+            return Err(difference);
         }
         Ok(outcome.counted_bytes.map(|_| (outcome.verdict, hook)))
     }
 
-    fn mismatch_error(&self, summary: &str, detail: String) -> ScenarioError {
-        ScenarioError::Mismatch(Difference {
+    fn mismatch_error(&self, summary: &str, detail: String) -> Difference {
+        Difference {
             step_index: self.steps_run - 1,
             summary: summary.into(),
             detail,
-        })
+        }
     }
 
     /// Compares all tables and counters of the program with those of the model.
-    pub(crate) fn compare_final_state(self) -> Result<(), ScenarioError> {
+    pub(crate) fn compare_final_state(self) -> Result<(), Difference> {
         self.compare_verdict_counters()?;
         // A flow table entry stores only the low 24 bits of the expiry tick.
         let flows = self.model.flows.iter().map(|(tuple, flow)| {
@@ -264,7 +205,7 @@ impl<'a> ScenarioRun<'a> {
         )
     }
 
-    fn compare_verdict_counters(&self) -> Result<(), ScenarioError> {
+    fn compare_verdict_counters(&self) -> Result<(), Difference> {
         let actual = verdict_deltas(&self.initial_verdicts, &self.program.verdict_counters());
         self.compare_maps("verdict counters", &self.expected_verdicts, &actual)
     }
@@ -287,7 +228,7 @@ impl<'a> ScenarioRun<'a> {
         label: &str,
         expected: &BTreeMap<K, V>,
         actual: &BTreeMap<K, V>,
-    ) -> Result<(), ScenarioError> {
+    ) -> Result<(), Difference> {
         if expected == actual {
             return Ok(());
         }
@@ -356,29 +297,11 @@ fn describe_outcomes(
     )
 }
 
-/// Runs a complete scenario. Restarts it whenever the clock ticks while a packet is being
-/// processed.
-pub(crate) fn run_scenario(
-    program: &mut LoadedProgram,
-    refusals: &mut RefusalThrottle,
-    steps: &[Step],
-) -> Result<(), Difference> {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let mut run = ScenarioRun::new(program, refusals, true);
-        let mut result = Ok(());
-        for step in steps {
-            result = run.run_step(step).map(drop);
-            if result.is_err() {
-                break;
-            }
-        }
-        match result.and_then(|()| run.compare_final_state()) {
-            Ok(()) => return Ok(()),
-            Err(ScenarioError::Mismatch(difference)) => return Err(difference),
-            Err(ScenarioError::ClockTicked) => {
-                assert!(Instant::now() < deadline, "the machine is too slow");
-            }
-        }
+/// Runs a complete scenario.
+pub(crate) fn run_scenario(program: &mut LoadedProgram, steps: &[Step]) -> Result<(), Difference> {
+    let mut run = ScenarioRun::new(program, true);
+    for step in steps {
+        run.run_step(step)?;
     }
+    run.compare_final_state()
 }

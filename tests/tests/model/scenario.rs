@@ -3,6 +3,7 @@
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
 use lb_common::{Algorithm, Hook};
@@ -29,6 +30,8 @@ pub(crate) enum Step {
     ScanFlowTable,
     /// Takes over every VIP that has a previous owner.
     TakeOverVips,
+    /// Advances the simulated clock.
+    Wait(Duration),
     /// Runs a program on a frame.
     Packet { entry: Entry, frame: Vec<u8> },
 }
@@ -214,7 +217,7 @@ impl fmt::Display for Service {
 }
 
 /// Parses the text form of a scenario. `services` is followed by one line per service. `window`,
-/// `scan` and `take-over` are steps without arguments. A packet is a line with its
+/// `scan` and `take-over` are steps without arguments, and `wait` has milliseconds. A packet is a line with its
 /// [`Entry`], followed by the frame in hexadecimal.
 pub(crate) fn parse_scenario(text: &str) -> Vec<Step> {
     let mut steps = Vec::new();
@@ -226,6 +229,11 @@ pub(crate) fn parse_scenario(text: &str) -> Vec<Step> {
             ("window", _) => steps.push(Step::EndDrainWindow),
             ("scan", _) => steps.push(Step::ScanFlowTable),
             ("take-over", _) => steps.push(Step::TakeOverVips),
+            _ if let Some(millis) = line.strip_prefix("wait ") => {
+                steps.push(Step::Wait(Duration::from_millis(
+                    millis.parse().expect("a number"),
+                )));
+            }
             _ if packet.is_some() => steps.extend(packet),
             (_, Some(Step::SetServices(services))) => services.push(Service::parse(line)),
             (_, Some(Step::Packet { frame, .. })) => frame.extend(from_hex(line)),
@@ -247,6 +255,7 @@ impl fmt::Display for Step {
             Self::EndDrainWindow => f.write_str("window"),
             Self::ScanFlowTable => f.write_str("scan"),
             Self::TakeOverVips => f.write_str("take-over"),
+            Self::Wait(time) => write!(f, "wait {}", time.as_millis()),
             Self::Packet { entry, frame } => {
                 write!(f, "{entry}")?;
                 // Split the hex dump into lines of readable length.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::{
     common::variant::test_run_accepts,
     loaded_program::LoadedProgram,
-    run::{self, Difference, RefusalThrottle},
+    run::{self, Difference},
     scenario::{Service, Step},
 };
 
@@ -16,23 +16,20 @@ const SHRINK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state of a minimisation: the smallest failing scenario so far and its mismatch.
 pub(crate) struct Shrinker<'a> {
     program: &'a mut LoadedProgram,
-    refusals: &'a mut RefusalThrottle,
     steps: Vec<Step>,
     difference: Difference,
     deadline: Instant,
 }
 
 /// Minimises a failing scenario and returns it with its mismatch. Returns `None` if the scenario
-/// does not fail again, which means that the failure depended on timing.
+/// does not fail again, which means that the failure depended on an earlier scenario.
 pub(crate) fn shrink_scenario(
     program: &mut LoadedProgram,
-    refusals: &mut RefusalThrottle,
     steps: Vec<Step>,
 ) -> Option<(Vec<Step>, Difference)> {
-    let difference = run::run_scenario(program, refusals, &steps).err()?;
+    let difference = run::run_scenario(program, &steps).err()?;
     let mut shrinker = Shrinker {
         program,
-        refusals,
         steps,
         difference,
         deadline: Instant::now() + SHRINK_TIMEOUT,
@@ -52,7 +49,7 @@ impl Shrinker<'_> {
         if steps == self.steps || Instant::now() > self.deadline {
             return false;
         }
-        match run::run_scenario(self.program, self.refusals, &steps) {
+        match run::run_scenario(self.program, &steps) {
             Ok(()) => false,
             Err(difference) => {
                 self.steps = steps;

@@ -1,6 +1,6 @@
 //! Tests the ARP (RFC 826) and neighbour discovery (RFC 4861) responder for claimed VIPs.
 
-use std::{collections::BTreeSet, net::IpAddr, thread::sleep, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use lb_datapath::ArpResponderDeadline;
 use lb_model::InterfacesByVip;
@@ -375,7 +375,7 @@ pub(crate) fn register_tests() {
         node.assert_output(first_hook(), &arp_request().to_bytes(), ArpAnswered, &out);
         // A renewal replaces the deadline, even if the new one is earlier.
         lease.renew(Duration::from_millis(50)).unwrap();
-        sleep(Duration::from_millis(60));
+        node.wait(Duration::from_millis(60));
         assert_unanswered(&mut node);
         assert_eq!(arp_ndp_counters(&node), [(3, 1), (2, 0)]);
     });
@@ -395,6 +395,7 @@ pub(crate) fn register_tests() {
         let requests = [arp_request().to_bytes(), valid_solicitation().to_packet().to_bytes()];
         // A renewal undoes the effect of the probes.
         for _ in 0..2 {
+            node.wait(TICK);
             lease.renew(Duration::ZERO).unwrap();
             node.assert_output(first_hook(), &requests[0], ArpAnswered, &arp_reply(&arp_request(), NODE_MAC));
             node.assert_output(first_hook(), &requests[1], NdpAnswered, &neighbour_advertisement(CLIENT_MAC, CLIENT6, 0x40));

@@ -1,6 +1,6 @@
 //! Tests the samples of clients' attempts: which packets start one, and which count as repeats.
 
-use std::{net::SocketAddr, thread::sleep, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use crate::prelude::*;
 
@@ -32,7 +32,7 @@ pub(crate) fn register_tests() {
             for client in clients {
                 node.send_unchecked(&V4.tcp_to_vip(client, SYN));
             }
-            sleep(SAMPLE_INTERVAL);
+            node.wait(SAMPLE_INTERVAL);
             node.datapath
                 .stats()
                 .read_sampled_connection_attempts()
@@ -55,12 +55,12 @@ pub(crate) fn register_tests() {
         let (unanswered, stalled, served) = (0, 2, 4);
         node.send_unchecked(&segment(unanswered, SYN, 1000));
         for client in [stalled, served] {
-            sleep(SAMPLE_INTERVAL);
+            node.wait(SAMPLE_INTERVAL);
             node.send_unchecked(&segment(client, SYN, 1000));
             node.send_unchecked(&data(client, 1001));
             assert_eq!(read_repeats(&node, client), Some((0, 0)));
         }
-        sleep(RETRANSMISSION_TIMEOUT);
+        node.wait(RETRANSMISSION_TIMEOUT);
         node.send_unchecked(&segment(unanswered, SYN, 1000));
         node.send_unchecked(&data(stalled, 1001));
         node.send_unchecked(&segment(served, ACK, 1001));

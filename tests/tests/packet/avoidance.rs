@@ -43,8 +43,6 @@ impl<'a> Site<'a> {
     fn send_syn(&mut self, host: u8, sequence_number: u32) -> Attempt {
         let client = self.allocate_client(host);
         let syn = tcp(&client, &self.frontend, 0).with_tcp_header(SYN, sequence_number, 0);
-        // The hash that selects the backend of a retry includes the time.
-        self.node.stop_recording_outputs();
         let backend = self.node.send_unchecked(&syn);
         Attempt {
             client,
@@ -154,16 +152,16 @@ fn check_duration(family: &FamilyAddrs) {
     let (mut site, [first, second]) = start_with_two_pods(family);
     for ticks in [1, 2, 4, 7, 7] {
         site.refuse(1, first);
-        site.node.age_failures(ticks);
+        site.node.wait(TICK * ticks);
         assert_eq!(site.list_backends(1, 2), [second; 2], "after {ticks}");
-        site.node.age_failures(1);
+        site.node.wait(TICK);
     }
     assert_eq!(site.list_avoiding_clients(), [None, None]);
     site.refuse(1, first);
     let attempt = site.connect_to(2, first);
     assert!(site.answer(&attempt, SYN | ACK));
     site.refuse(1, first);
-    site.node.age_failures(2);
+    site.node.wait(TICK * 2);
     site.connect_to(1, first);
 }
 
@@ -198,7 +196,7 @@ fn check_all_refusing(family: &FamilyAddrs) {
         for delay in [0, 0, 0, 3] {
             let first = site.connect(1);
             assert!(!site.answer(&first, RST | ACK));
-            site.node.age_failures(delay);
+            site.node.wait(TICK * delay);
             let repeat = site.send_syn(1, first.sequence_number);
             assert!(repeat.backend != first.backend && site.answer(&repeat, RST | ACK));
         }
@@ -208,7 +206,7 @@ fn check_all_refusing(family: &FamilyAddrs) {
 fn check_changed_sequence_numbers(family: &FamilyAddrs) {
     let (mut site, [first, second]) = start_with_two_pods(family);
     assert!(!site.refuse(1, first) && !site.refuse(1, second));
-    site.node.age_failures(2);
+    site.node.wait(TICK * 2);
     assert!(!site.refuse(1, first) && site.refuse(1, second));
     let mut backends = site.list_backends(1, 4);
     backends.sort();
@@ -218,7 +216,7 @@ fn check_changed_sequence_numbers(family: &FamilyAddrs) {
 fn check_rolling_restart(family: &FamilyAddrs) {
     let (mut site, [first, second]) = start_with_two_pods(family);
     for _ in 0..4 {
-        site.node.age_failures(8);
+        site.node.wait(TICK * 8);
         site.refuse(1, first);
     }
     let attempt = site.connect(1);

@@ -1,6 +1,6 @@
 //! Tests source ranges and session affinity.
 
-use std::{collections::BTreeSet, thread::sleep, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use lb_common::Algorithm::{self, Maglev, RoundRobin};
 use lb_model::Service;
@@ -116,8 +116,7 @@ pub(crate) fn register_tests() {
         let mut node = TestNode::new(&[affinity_service(&V4.local_pods, RoundRobin, 1)]);
         assert_eq!(connect_from(&mut node, 1, 1000), PODS[0]);
         assert_eq!(connect_from(&mut node, 1, 1001), PODS[0]);
-        // The datapath's clock advances in ticks of 1.07 s.
-        sleep(Duration::from_millis(2 * 1074 + 200));
+        node.wait(2 * TICK);
         assert_eq!(
             connect_from(&mut node, 1, 1002),
             PODS[1],
@@ -135,7 +134,7 @@ pub(crate) fn register_tests() {
         let other_service = rr_service(&[V4.second_frontend], &V4.local_pods);
         node.set_services(std::slice::from_ref(&other_service));
         // A freed service index is quarantined for two seconds.
-        sleep(Duration::from_millis(2_100));
+        node.wait(Duration::from_millis(2_100));
         node.set_services(&[web, other_service]);
         let first = connect_from(&mut node, 2, 1001);
         assert_eq!(

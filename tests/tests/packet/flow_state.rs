@@ -1,7 +1,7 @@
 //! Tests the datapath's state: round-robin counters, flow entries, and backends that are added or
 //! removed.
 
-use std::{collections::BTreeMap, thread, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use lb_common::Algorithm;
 use lb_model::Service;
@@ -127,7 +127,7 @@ pub(crate) fn register_tests() {
             node.set_services(&[web_service(&[])]);
             // During the quarantine the pod gets a new backend index; afterwards it gets the old
             // one again.
-            thread::sleep(Duration::from_secs(wait_secs));
+            node.wait(Duration::from_secs(wait_secs));
             node.set_services(&[web_service(&[POD])]);
             node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), RefusedReset);
         }
@@ -198,7 +198,7 @@ pub(crate) fn register_tests() {
                     true => node.assert_dnat_to_pod(&V4.tcp_to_vip(0, RST), first),
                     false => node.assert_reverse_nat(&reply_from_pod(first, RST), WEB_VIP),
                 }
-                node.age_flows(idle_ticks);
+                node.wait(TICK * idle_ticks);
                 if idle_ticks > 86_400 {
                     assert_eq!(node.sweep_flows().expired_flows, 1);
                     continue;
@@ -247,7 +247,7 @@ pub(crate) fn register_tests() {
             open_connections(&mut node, 0..1);
             node.set_services(&[]);
             node.assert_unchanged(first_hook(), &V4.tcp_to_vip(0, ACK), NotOurs);
-            thread::sleep(Duration::from_secs(3));
+            node.wait(Duration::from_secs(3));
             node.set_services(&[rr_service(&["192.168.56.12:80"], &PODS)]);
             assert_eq!(
                 node.datapath

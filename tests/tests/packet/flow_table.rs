@@ -15,13 +15,13 @@ use lb_common::{
     flow::{DATAGRAM_ACTIVE_TICKS, TCP_ACTIVE_TICKS},
     flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
-use lb_datapath::{FlowTableUsage, FlowTables};
+use lb_datapath::FlowTables;
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     unistd::Pid,
 };
 
-use crate::{clear_maps::bpf_syscall, prelude::*};
+use crate::{common::clear_maps::bpf_syscall, prelude::*};
 
 /// The `max_flows` setting of these tests, small enough to fill the tables quickly.
 const MAX_FLOWS: u32 = 200;
@@ -226,7 +226,12 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     let services = frontends.map(|frontend| rr_service(&[frontend], &[REMOTE]));
     let mut node = TestNode::with_max_flows(&services, MAX_FLOWS);
     let flows = fill_with_established_flows(&mut node, is_tcp);
-    let usage = FlowTableUsage::measure(&node.datapath.services.flow_tables()).unwrap();
+    let usage = node
+        .datapath
+        .flows()
+        .open_flow_reader()
+        .measure_usage()
+        .unwrap();
     let capacity = TABLE_CAPACITY as u32;
     assert_eq!(
         (usage.unexpired_flow_count, usage.established_flow_count),
@@ -247,7 +252,7 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     };
 
     assert_forwarded(&mut node, &flows);
-    node.age_flows(active_ticks / 2);
+    node.wait(TICK * (active_ticks / 2));
     let drops = |node: &TestNode| {
         node.datapath
             .stats()
@@ -262,7 +267,7 @@ fn assert_only_idle_flows_are_evicted(is_tcp: bool, active_ticks: u32, state: &s
     // A tenth of the flows send again, and the others become idle.
     let active = &flows[..flows.len() / 10];
     assert_forwarded(&mut node, active);
-    node.age_flows(active_ticks / 2);
+    node.wait(TICK * (active_ticks / 2));
     assert!(!is_syn_dropped(&mut node, 0));
     assert_eq!(evictions(&node), [(state, 1)].into());
     (1..500).for_each(|n| _ = is_syn_dropped(&mut node, n));

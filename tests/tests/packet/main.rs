@@ -2,7 +2,8 @@
 //!
 //! A test sends packets through a [`test_node::TestNode`], and states the expected verdict and
 //! output frame for each. [`frames`] builds the frames and computes their lengths and checksums
-//! independently. Tests share loaded programs, but each starts with empty maps.
+//! independently. Tests share loaded programs, but each starts with empty maps, and with a simulated
+//! clock that only [`test_node::TestNode::wait`] advances.
 //!
 //! Every test runs in each [`Variant`], whose name ends that of the test, as in `[tc/fast]`. It sends
 //! incoming frames to [`variants::first_hook`], and its output frames must be equal in all variants.
@@ -26,7 +27,6 @@
 mod arp_ndp;
 mod attempts;
 mod avoidance;
-mod clear_maps;
 mod clients;
 mod collisions;
 #[path = "../common/mod.rs"]
@@ -167,11 +167,11 @@ fn take_trials(variants: &[Variant]) -> Vec<Trial> {
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // Use three threads per core, because the tests sleep more than half of the time. A single-core VM uses
+    // Use two threads per core, because the tests wait for the kernel's grace periods. A single-core VM uses
     // one thread, because each additional datapath is slow to load there.
     let cores = thread::available_parallelism().map_or(1, |cores| cores.get());
     if cores > 1 {
-        arguments.test_threads.get_or_insert(3 * cores);
+        arguments.test_threads.get_or_insert(2 * cores);
     }
     // The pooled datapaths hold more file descriptors than the usual soft limit of 1,024.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();

@@ -4,12 +4,7 @@
 use std::{mem::offset_of, net::IpAddr};
 
 use aya::maps::Array;
-use lb_common::{
-    FlowTuples, PackedTableEntry, ReplyBucket,
-    config::DEFAULT_SNAT_PORTS,
-    flow,
-    flow_table::{BucketLayout, WAYS},
-};
+use lb_common::{FlowTuples, config::DEFAULT_SNAT_PORTS, flow};
 use lb_model::Snat;
 
 use crate::prelude::*;
@@ -107,37 +102,25 @@ pub(crate) fn register_tests() {
                 records.iter().next().expect("a flow").flow.expires_at_tick
             };
             let initial_expiry = expires(&node);
-            node.age_flows(80_000);
+            node.wait(TICK * 64);
             for _ in 0..2 {
                 send_backend_segment(&mut node, &source, 0, ACK);
                 assert_eq!(
                     expires(&node),
-                    initial_expiry - 80_000,
+                    initial_expiry,
                     "the flow entry must not be refreshed yet"
                 );
             }
-            edit_nonzero_values::<{ ReplyBucket::WORDS }>(&node, "REPLIES", |bucket| {
-                let fingerprints = bucket.iter_mut().take(WAYS as usize);
-                for fingerprint in fingerprints.filter(|fingerprint| **fingerprint != 0) {
-                    // The subtraction wraps on a machine that has just booted.
-                    let until = (*fingerprint as u32).wrapping_sub(100) & flow::TICK_MASK;
-                    *fingerprint =
-                        *fingerprint & PackedTableEntry::FINGERPRINT_MASK | u64::from(until);
-                }
-            });
+            node.wait(TICK);
             send_backend_segment(&mut node, &source, 0, ACK);
-            let after = expires(&node);
-            assert!(
-                (initial_expiry..initial_expiry + 60).contains(&after),
-                "{initial_expiry}, then {after}"
-            );
+            assert_eq!(expires(&node), initial_expiry + 65);
         },
     );
     case("a half-open flow expires after one minute").register(|| {
         for (idle_ticks, verdict) in [(55, ForwardLocal), (62, RefusedReset)] {
             let mut node = V4.round_robin_node(&[POD]);
             node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
-            node.age_flows(idle_ticks);
+            node.wait(TICK * idle_ticks);
             node.assert_verdict(first_hook(), &V4.tcp_to_vip(0, ACK), verdict);
         }
     });

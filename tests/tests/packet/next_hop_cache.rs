@@ -1,6 +1,6 @@
 //! Tests the invalidation of the next-hop cache, which avoids a FIB lookup for every packet.
 
-use std::{thread::sleep, time::Duration};
+use std::time::Duration;
 
 use crate::{common::node::set_static_neighbour, nat_fast_path::establish_nat_flow, prelude::*};
 
@@ -23,7 +23,7 @@ fn assert_follows_mac_change(
     node.datapath.services.invalidate_next_hops();
     assert_sent_to(&mut node, new_mac);
     set_neighbour_mac(mac);
-    sleep(CACHE_EXPIRY);
+    node.wait(CACHE_EXPIRY);
     assert_sent_to(&mut node, mac);
 }
 

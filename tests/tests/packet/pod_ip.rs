@@ -78,7 +78,7 @@ pub(crate) fn register_tests() {
                 assert_inbound_passes(&mut node, first_hook(), &family, 0, ACK);
                 assert_inbound_passes(&mut node, first_hook(), &family, 0, RST);
                 assert_eq!(node.pod_ip_flow_count(), 1);
-                node.age_pod_ip_flows(20);
+                node.wait(TICK * 20);
                 assert_port_translated_flow(&mut node, &family.tcp_to_vip(0, ACK));
                 node.send_and_get_backend(&family.tcp_to_vip(0, RST));
                 node.assert_backend(&family.tcp_to_vip(0, SYN), pod);
@@ -126,13 +126,13 @@ pub(crate) fn register_tests() {
             (200, 2, "the half-closed flow has expired"),
             (80_000, 2, "established flows last a day"),
         ] {
-            node.age_pod_ip_flows(idle_ticks);
+            node.wait(TICK * idle_ticks);
             node.sweep_flows();
             assert_eq!(node.pod_ip_flow_count(), remaining, "{reason}");
         }
         assert_outbound_passes(&mut node, &V4, 0, ACK);
         assert_inbound_passes(&mut node, first_hook(), &V4, 0, ACK);
-        node.age_pod_ip_flows(30_000);
+        node.wait(TICK * 30_000);
         node.sweep_flows();
         assert_eq!(
             node.pod_ip_flow_count(),

@@ -5,7 +5,6 @@
 //! the next test uses it. The datapath of a failed test is discarded.
 
 use std::{
-    fs,
     ops::{Deref, DerefMut},
     path::Path,
     sync::{
@@ -16,13 +15,14 @@ use std::{
     time::Duration,
 };
 
-use aya::maps::{Map, MapError, MapInfo, PerCpuArray, PerCpuValues};
+use aya::maps::{Map, MapError, PerCpuArray, PerCpuValues};
 use lb_common::{CpuState, Setting, config::REFUSALS_PER_SECOND};
 use lb_datapath::{Datapath, FlowTables, MapGroup, Options};
 
-use crate::{
+use crate::common::{
+    agent_block::MappedAgentBlock,
     clear_maps,
-    common::{agent_block::MappedAgentBlock, program::PinDir},
+    program::{PinDir, START_TIME},
 };
 
 static IDLE_DATAPATHS: Mutex<Vec<LoadedDatapath>> = Mutex::new(Vec::new());
@@ -51,6 +51,7 @@ pub(crate) fn acquire_datapath(configure: impl FnOnce(&mut Options)) -> PooledDa
         max_half_open_flow_growth_per_tick: 0,
         // Tests end the drain window explicitly.
         connection_drain_period: Duration::ZERO,
+        simulated_start_time: Some(START_TIME),
         preloaded_programs: lb_datapath::PreloadedPrograms::None,
         ..Options::default()
     };
@@ -113,9 +114,10 @@ impl LoadedDatapath {
 
     /// Resets the datapath to its freshly loaded state by clearing all maps.
     fn reset(&mut self) {
-        for map in self.all_maps() {
+        for map in self.pins.list_maps() {
             clear_maps::clear_map(&map, self.options.max_half_open_flow_growth_per_tick != 0);
         }
+        self.datapath.set_simulated_time(START_TIME);
         self.datapath.services.reset_cached_state().unwrap();
         assert_eq!(
             self.datapath.stats().verdict_counts().unwrap(),
@@ -129,14 +131,6 @@ impl LoadedDatapath {
             .list_flows(1)
             .unwrap();
         assert!(flows.is_empty(), "flows remain after the reset");
-    }
-
-    /// Returns all maps of the datapath.
-    fn all_maps(&self) -> Vec<MapInfo> {
-        let entries = fs::read_dir(self.pins.maps_dir()).unwrap();
-        let agent_maps = fs::read_dir(self.pins.agent_maps_dir()).unwrap();
-        let pins = entries.chain(agent_maps).map(|entry| entry.unwrap().path());
-        pins.map(|pin| MapInfo::from_pin(pin).unwrap()).collect()
     }
 }
 
@@ -189,7 +183,7 @@ impl PooledDatapath {
 
     /// Returns the name and a hash of the contents of each map.
     pub(crate) fn snapshot_maps(&self) -> Vec<(String, u64)> {
-        let maps = self.loaded_datapath().all_maps().into_iter();
+        let maps = self.pins().list_maps().into_iter();
         maps.map(|map| {
             (
                 map.name_as_str().unwrap().to_owned(),

@@ -2,7 +2,6 @@
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    thread::sleep,
     time::Duration,
 };
 
@@ -347,8 +346,7 @@ fn check_affinity_of_open_connection() {
     // The first client never completes its handshake, and the third closes its connection.
     node.assert_dnat_to_pod(&tcp(&clients[1], WEB_VIP, ACK), b);
     node.assert_dnat_to_pod(&tcp(&clients[2], WEB_VIP, FIN | ACK), V4.local_pods[2]);
-    // The datapath's clock advances in ticks of 1.07 s.
-    sleep(Duration::from_millis(3 * 1074 + 200));
+    node.wait(3 * TICK);
     let affinities = node.datapath.flows().open_session_affinity_handle();
     affinities.renew().unwrap();
     assert_eq!(open_data_connection(&mut node, 1, 41_000), b);

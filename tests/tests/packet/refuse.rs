@@ -132,20 +132,13 @@ pub(crate) fn register_tests() {
         let mut node = V4.round_robin_node(&[]);
         let packet = V4.tcp_to_vip(0, SYN).to_bytes();
         let is_refusal_sent = |node: &mut TestNode| node.send_unchecked(&packet) != packet;
-        // Allow each CPU ten more refusals. Retry if the limiter resets because a new second
-        // begins.
+        assert!(is_refusal_sent(&mut node));
         let remaining = 10;
+        node.datapath.set_remaining_refusals(remaining);
         let attempts = remaining * aya::util::nr_cpus().unwrap() as u32 + 1;
-        let mut refused = 0;
-        let limited = (0..10).find_map(|_| {
-            refused += u32::from(is_refusal_sent(&mut node));
-            node.datapath.set_remaining_refusals(remaining);
-            let sent = (0..attempts).filter(|_| is_refusal_sent(&mut node)).count() as u32;
-            refused += sent;
-            assert!(sent >= remaining, "{sent} of {remaining} were sent");
-            (sent < attempts).then(|| attempts - sent)
-        });
-        let limited = limited.expect("the rate limit is reached");
+        let sent = (0..attempts).filter(|_| is_refusal_sent(&mut node)).count() as u32;
+        assert!((remaining..attempts).contains(&sent), "{sent} were sent");
+        let (limited, refused) = (attempts - sent, 1 + sent);
         let verdicts = node.verdict_counts();
         assert_eq!(
             verdicts[&(first_hook(), RefusalLimited)],

@@ -1,6 +1,6 @@
 //! Tests `--gone-flows leave`, which lets connections continue after their backend is removed.
 
-use std::{thread::sleep, time::Duration};
+use std::time::Duration;
 
 use lb_model::Service;
 
@@ -87,7 +87,7 @@ pub(crate) fn register_tests() {
         node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
         node.set_services(&web_service(&[]));
         // Wait longer than the quarantine of freed indices.
-        sleep(Duration::from_secs(3));
+        node.wait(Duration::from_secs(3));
         node.set_services(&after);
         node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
         // The flow also keeps its backend after an agent restart.

@@ -1,7 +1,7 @@
 //! Tests what keeps connections alive when their VIP moves: replicas of flow entries, the VIP as the
 //! SNAT source, and resets that are held back.
 
-use std::{net::SocketAddr, thread::sleep, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use lb_common::{Addr, Algorithm, FlowState};
 use lb_compile::flow_failures::FlowFailures;
@@ -422,7 +422,7 @@ fn check_reset_holds() {
         node.assert_verdict(TcEgress, &tcp(pod, &client, RST), RefusalSuppressed);
         hold_resets(&node, &family, Duration::ZERO);
         // The hold lasts until the end of the current tick.
-        sleep(Duration::from_millis(1100));
+        node.wait(Duration::from_millis(1100));
         node.assert_verdict(first_hook(), &unknown, RefusedReset);
         // A node whose agent has just stopped holds the resets of all VIPs by itself.
         let lease = node.datapath.services.open_arp_deadline_handle();

@@ -131,7 +131,7 @@ fn check_eviction_before_growth() {
         send_segment(node, client, ACK);
     };
     (0..100).for_each(|client| establish(&mut node, client));
-    node.age_flows(3_600);
+    node.wait(TICK * 3_600);
     for (may_grow, clients) in [(true, 100..700), (false, 700..750)] {
         node.datapath
             .write_setting(Setting::FlowTableMayGrow, may_grow.into());

@@ -23,7 +23,7 @@ impl TestNode {
     /// Asserts that the first client's SYN goes to `backend` when it is repeated a second later.
     #[track_caller]
     fn assert_repeated_syn_reaches(&mut self, family: &FamilyAddrs, backend: &str) {
-        self.age_flows(1);
+        self.wait(TICK);
         self.assert_backend(&family.tcp_to_vip(0, SYN), backend);
     }
 }

@@ -1,6 +1,6 @@
 //! Tests SNAT port allocation, and the eviction of flows when no port is free.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use lb_model::Snat;
 
@@ -38,11 +38,6 @@ pub(crate) fn register_tests() {
                     TestNode::with_max_flows(&[rr_service(&[frontend], &[REMOTE])], 1 << 16);
                 let mut used = BTreeSet::new();
                 for n in 0..FLOW_COUNT {
-                    // In an emulator this loop takes longer than the idle timeout of a UDP flow,
-                    // and an expired flow gives up its port.
-                    if n % 10_000 == 5_000 {
-                        node.restart_flow_timeouts(protocol == "tcp");
-                    }
                     let client = format!("192.168.56.{}:{}", 60 + n / 10_000, 1024 + n % 10_000);
                     let (first, reply, next) = match protocol {
                         "tcp" => (
@@ -159,7 +154,7 @@ pub(crate) fn register_tests() {
             let taken = clients.map(|n| send_client_segment(&mut node, n, SYN));
             assert_eq!(taken.collect::<BTreeSet<_>>().len(), 4, "round {round}");
             // Wait for more than two clock ticks.
-            thread::sleep(Duration::from_secs(4));
+            node.wait(Duration::from_secs(4));
         }
     });
     case("SNAT: a UDP flow with one exchange is evicted, an ongoing one is not").register(|| {

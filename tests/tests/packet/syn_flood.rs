@@ -1,43 +1,9 @@
 //! Tests the SYN flood defence: when it starts and ends, and which SYNs it lets through.
 
-use std::{panic, thread::sleep, time::Duration};
+use crate::{nat_fast_path::establish_nat_flow, prelude::*};
 
-use lb_common::flow::ns_to_ticks;
-
-use crate::{nat_fast_path::establish_nat_flow, prelude::*, test_node::monotonic_now_ns};
-
-/// The `--half-open-limit` of these tests, small enough to be reached early in a tick.
+/// The `--half-open-limit` of these tests.
 const LIMIT: u16 = 4;
-/// The longest time by which the clock of the program lags, with a margin.
-const CLOCK_LAG: Duration = Duration::from_millis(30);
-const TICK: Duration = Duration::from_nanos(1 << 30);
-
-fn wait_for_next_tick() {
-    let elapsed = Duration::from_nanos(monotonic_now_ns() % TICK.as_nanos() as u64);
-    sleep(TICK - elapsed + CLOCK_LAG);
-}
-
-/// Runs `test` on a new node at the start of a tick. The defence counts per tick, so a run that
-/// fails after its tick has ended is repeated.
-fn run_within_one_tick(services: &[lb_model::Service], limit: u16, test: impl Fn(&mut TestNode)) {
-    for _ in 0..5 {
-        let mut node = TestNode::with_half_open_limit(services, limit.into());
-        // Verifying the programs would take most of the tick.
-        for hook in [first_hook(), TcIngress] {
-            node.datapath.links.program_fd(hook).unwrap();
-        }
-        wait_for_next_tick();
-        let tick = ns_to_ticks(monotonic_now_ns());
-        match panic::catch_unwind(panic::AssertUnwindSafe(|| test(&mut node))) {
-            Ok(()) => return,
-            Err(failure) if ns_to_ticks(monotonic_now_ns()) == tick => {
-                panic::resume_unwind(failure)
-            }
-            Err(_) => println!("the tick ended during the test"),
-        }
-    }
-    panic!("no run ended within its tick");
-}
 
 /// Sends a frame through `hook`, and returns whether the flood defence dropped it. The dry run is
 /// left out, because the defence does not apply to it.
@@ -72,67 +38,64 @@ fn reach_limit(node: &mut TestNode, family: &FamilyAddrs) {
 pub(crate) fn register_tests() {
     case("SYN flood: beyond the limit, only a retransmitted SYN starts a flow").register(|| {
         let services = FAMILIES.map(|family| rr_service(&[family.vip], &[family.remote_backend]));
-        run_within_one_tick(&services, LIMIT, |node| {
-            for family in FAMILIES {
-                reach_limit(node, &family);
-                let syn = |client| family.tcp_to_vip(client, SYN);
-                let in_slow_path = syn(1).with_extension_headers().with_ipv4_options(&[1; 4]);
-                for (hook, syn) in [
-                    (first_hook(), syn(0)),
-                    (first_hook(), in_slow_path),
-                    (TcIngress, syn(2)),
-                ] {
-                    let other_connection = syn.clone().with_tcp_header(SYN, 1, 0);
-                    let (flows, _) = node.flow_and_reply_counts();
-                    assert!(is_held_back(node, hook, &other_connection));
-                    assert!(is_held_back(node, hook, &syn));
-                    assert_eq!(node.flow_and_reply_counts().0, flows);
-                    assert!(!is_held_back(node, hook, &syn));
-                    assert_eq!(node.flow_and_reply_counts().0, flows + 1);
-                }
+        let node = &mut TestNode::with_half_open_limit(&services, LIMIT.into());
+        for family in FAMILIES {
+            reach_limit(node, &family);
+            let syn = |client| family.tcp_to_vip(client, SYN);
+            let in_slow_path = syn(1).with_extension_headers().with_ipv4_options(&[1; 4]);
+            for (hook, syn) in [
+                (first_hook(), syn(0)),
+                (first_hook(), in_slow_path),
+                (TcIngress, syn(2)),
+            ] {
+                let other_connection = syn.clone().with_tcp_header(SYN, 1, 0);
+                let (flows, _) = node.flow_and_reply_counts();
+                assert!(is_held_back(node, hook, &other_connection));
+                assert!(is_held_back(node, hook, &syn));
+                assert_eq!(node.flow_and_reply_counts().0, flows);
+                assert!(!is_held_back(node, hook, &syn));
+                assert_eq!(node.flow_and_reply_counts().0, flows + 1);
             }
-            node.assert_verdict(TcIngress, &V4.tcp_to_vip(3, SYN), SynFlood);
-        });
+        }
+        node.assert_verdict(TcIngress, &V4.tcp_to_vip(3, SYN), SynFlood);
     });
     case("SYN flood: other services, connections and dry runs are not affected").register(|| {
         let (other_vip, udp_vip) = ("192.168.56.12:80", format!("{WEB_VIP}/udp"));
         let services = [WEB_VIP, other_vip, &udp_vip].map(|vip| rr_service(&[vip], &[REMOTE]));
-        run_within_one_tick(&services, LIMIT, |node| {
-            let source = establish_nat_flow(node, 0);
-            reach_limit(node, &V4);
-            let client = V4.client_addr(1);
-            assert!(is_held_back(
-                node,
-                first_hook(),
-                &tcp(&client, WEB_VIP, SYN)
-            ));
-            node.assert_nat_forward(first_hook(), &tcp(&client, other_vip, SYN), REMOTE);
-            node.assert_nat_forward(first_hook(), &udp(&client, WEB_VIP, b"query"), REMOTE);
-            let segment = V4.tcp_to_vip(0, ACK);
-            assert_eq!(
-                node.assert_nat_forward(first_hook(), &segment, REMOTE),
-                source
-            );
-            assert_eq!(node.dry_run_backend(&V4.tcp_to_vip(2, SYN)), REMOTE);
-        });
+        let node = &mut TestNode::with_half_open_limit(&services, LIMIT.into());
+        let source = establish_nat_flow(node, 0);
+        reach_limit(node, &V4);
+        let client = V4.client_addr(1);
+        assert!(is_held_back(
+            node,
+            first_hook(),
+            &tcp(&client, WEB_VIP, SYN)
+        ));
+        node.assert_nat_forward(first_hook(), &tcp(&client, other_vip, SYN), REMOTE);
+        node.assert_nat_forward(first_hook(), &udp(&client, WEB_VIP, b"query"), REMOTE);
+        let segment = V4.tcp_to_vip(0, ACK);
+        assert_eq!(
+            node.assert_nat_forward(first_hook(), &segment, REMOTE),
+            source
+        );
+        assert_eq!(node.dry_run_backend(&V4.tcp_to_vip(2, SYN)), REMOTE);
     });
     case("SYN flood: completed handshakes do not count, and the defence ends by itself").register(
         || {
             let services = [rr_service(&[WEB_VIP], &[REMOTE, POD])];
-            run_within_one_tick(&services, LIMIT, |node| {
-                for (clients, hook) in [
-                    (0..2 * LIMIT, first_hook()),
-                    (20..20 + 2 * LIMIT, TcIngress),
-                ] {
-                    for (client, flags) in clients.flat_map(|n| [(n, SYN), (n, ACK), (n, ACK)]) {
-                        assert!(!is_held_back(node, hook, &V4.tcp_to_vip(client, flags)));
-                    }
+            let node = &mut TestNode::with_half_open_limit(&services, LIMIT.into());
+            for (clients, hook) in [
+                (0..2 * LIMIT, first_hook()),
+                (20..20 + 2 * LIMIT, TcIngress),
+            ] {
+                for (client, flags) in clients.flat_map(|n| [(n, SYN), (n, ACK), (n, ACK)]) {
+                    assert!(!is_held_back(node, hook, &V4.tcp_to_vip(client, flags)));
                 }
-                reach_limit(node, &V4);
-                assert!(is_held_back(node, first_hook(), &V4.tcp_to_vip(50, SYN)));
-                wait_for_next_tick();
-                assert!(!is_held_back(node, first_hook(), &V4.tcp_to_vip(51, SYN)));
-            });
+            }
+            reach_limit(node, &V4);
+            assert!(is_held_back(node, first_hook(), &V4.tcp_to_vip(50, SYN)));
+            node.wait(TICK);
+            assert!(!is_held_back(node, first_hook(), &V4.tcp_to_vip(51, SYN)));
         },
     );
     case("SYN flood: there is no defence with the limit 0, or for flows without entries").register(

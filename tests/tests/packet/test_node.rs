@@ -8,15 +8,14 @@ use std::{
     panic::resume_unwind,
     path::Path,
     sync::{Arc, PoisonError},
-    thread::{self, sleep},
+    thread,
     time::Duration,
 };
 
 use aya::maps::{Array, HashMap};
 use lb_common::{
-    Algorithm, DirectToPodConnection, Flow, FlowBucket, FlowState, Hook, PackedTableEntry,
-    Protocol, Tuple, Verdict, avoidance::REFUSAL_RECORDS, config::DEFAULT_SNAT_PORTS,
-    flow::ns_to_ticks, flow_table::BucketLayout, maglev,
+    Algorithm, DirectToPodConnection, Hook, Protocol, Tuple, Verdict, config::DEFAULT_SNAT_PORTS,
+    maglev,
 };
 use lb_compile::{compile, flow_failures::FlowFailures};
 use lb_datapath::{DatapathError, FlowGcResult, MapWriteCounts, Options, RemovedBackendPolicy};
@@ -24,16 +23,14 @@ use lb_model::{
     DesiredState, Endpoint, EndpointCondition, Frontend, NodeFacts, Service, ServiceName, Snat,
 };
 use naru_tests::ip;
-use nix::{
-    sched::{CloneFlags, unshare},
-    time::{ClockId, clock_gettime},
-};
+use nix::sched::{CloneFlags, unshare};
 
 pub(crate) use crate::common::{node::ifindex_of, program::HookAction};
 use crate::{
     COVERED_VERDICTS,
     common::{
-        agent_block::MappedAgentBlock, node, program::describe_frame_difference,
+        node,
+        program::{START_TIME, describe_frame_difference},
         variant::test_run_accepts,
     },
     fixtures::{FAMILIES, V4, V6},
@@ -43,10 +40,8 @@ use crate::{
     verdict_counters::VerdictSnapshot,
 };
 
-/// Returns the time of the clock from which the eBPF program derives its ticks.
-pub(crate) fn monotonic_now_ns() -> u64 {
-    Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC).unwrap()).as_nanos() as u64
-}
+/// The unit of flow timeouts.
+pub(crate) const TICK: Duration = Duration::from_nanos(1 << 30);
 
 /// Creates the interfaces and routes of the test network shown in the crate documentation.
 pub(crate) fn build_network() {
@@ -156,8 +151,8 @@ pub(crate) struct TestNode {
     /// The position of this node among those that the test has created, or `None` if its outputs are
     /// not compared between variants.
     number: Option<u32>,
-    /// The time at which the last frame was sent.
-    last_sent_at_ns: Cell<u64>,
+    /// The time of the simulated clock.
+    now: Cell<Duration>,
 }
 
 impl TestNode {
@@ -235,7 +230,7 @@ impl TestNode {
     /// Ends the drain window of all changes made so far.
     pub(crate) fn end_drain_window(&mut self) {
         // The datapath timestamps changes with a resolution of 100 ms.
-        sleep(Duration::from_millis(200));
+        self.wait(Duration::from_millis(200));
         self.datapath.services.apply_expired_drain_timers().unwrap();
     }
 
@@ -267,7 +262,7 @@ impl TestNode {
             ingress_ifindex: ifindex_of("uplink"),
             run,
             number: Some(number),
-            last_sent_at_ns: Cell::new(monotonic_now_ns()),
+            now: Cell::new(START_TIME),
         };
         node.set_services(services);
         node
@@ -321,8 +316,12 @@ impl TestNode {
 
     /// Simulates an agent restart, before which `modify` may change the pinned maps or options.
     pub(crate) fn restart_agent_after(self, modify: impl FnOnce(&Path, &mut Options)) -> Self {
+        let now = self.now.get();
         Self {
-            datapath: self.datapath.reopen_after(modify),
+            datapath: self.datapath.reopen_after(|maps, options| {
+                options.simulated_start_time = Some(now);
+                modify(maps, options);
+            }),
             ..self
         }
     }
@@ -513,7 +512,6 @@ impl TestNode {
         let has_dry_run =
             hook == first_hook() && !self.run.variant.uses_xdp() && self.run.variant.has_fast_path;
         let predicted = has_dry_run.then(|| self.predict_verdict(frame));
-        self.hide_ticks_from_retries();
         let output = self
             .datapath
             .links
@@ -561,7 +559,6 @@ impl TestNode {
 
     /// Runs a frame through the first hook and returns the output. Skips all checks, for speed.
     pub(crate) fn send_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
-        self.hide_ticks_from_retries();
         let output =
             self.datapath
                 .links
@@ -663,95 +660,16 @@ impl TestNode {
         (records.iter().count(), records.reply_tuples().count())
     }
 
-    /// Ages all flows, as if they had been idle for `ticks` more clock ticks.
-    pub(crate) fn age_flows(&self, ticks: u32) {
-        self.edit_flows(|flow| Flow {
-            expires_at_tick: flow.expires_at_tick.wrapping_sub(ticks),
-            ..flow
-        });
-    }
-
-    /// Keeps unanswered flows and recent failures from ageing between two frames, unless the test has slept for a
-    /// second. The backend of a SYN would otherwise depend on when the clock ticks.
-    pub(crate) fn hide_ticks_from_retries(&self) {
-        // The program's clock lags by up to a jiffy.
-        const MARGIN_NS: i64 = 20_000_000;
-        let read_tick = |offset| ns_to_ticks(monotonic_now_ns().wrapping_add_signed(offset));
-        loop {
-            while read_tick(-MARGIN_NS) != read_tick(MARGIN_NS) {
-                sleep(Duration::from_millis(5));
-            }
-            let now = monotonic_now_ns();
-            let last = self.last_sent_at_ns.replace(now);
-            if ns_to_ticks(now) == ns_to_ticks(last) || now - last >= 1_000_000_000 {
-                return;
-            }
-            self.age_failures(-1);
-            self.edit_flows(|flow| match flow.state.contains(FlowState::REPLIED) {
-                true => flow,
-                false => Flow {
-                    expires_at_tick: flow.expires_at_tick.wrapping_add(1),
-                    ..flow
-                },
-            });
-        }
-    }
-
-    /// Makes the refusals of backends and the retries of connections older by `ticks`.
-    pub(crate) fn age_failures(&self, ticks: i32) {
-        let mut block = MappedAgentBlock::open(self.datapath.pins());
-        let words = block.failure_words_mut();
-        for (index, word) in words.iter_mut().enumerate().filter(|(_, word)| **word != 0) {
-            let tick_mask: u64 = match index {
-                0 => u32::MAX.into(),
-                1..=REFUSAL_RECORDS => (1 << 22) - 1,
-                _ => 0xfff << 32,
-            };
-            let aged = word.wrapping_add_signed(-i64::from(ticks) << tick_mask.trailing_zeros());
-            *word = *word & !tick_mask | aged & tick_mask;
-        }
-    }
-
-    /// Restarts the idle timeout of all flows, as if each had just had a packet.
-    pub(crate) fn restart_flow_timeouts(&self, is_tcp: bool) {
-        let now = ns_to_ticks(monotonic_now_ns());
-        self.edit_flows(|flow| Flow {
-            expires_at_tick: now.wrapping_add(flow.state.idle_timeout_ticks(is_tcp)),
-            ..flow
-        });
-    }
-
-    /// Replaces each flow in the `FLOWS` table with the result of `edit`.
-    fn edit_flows(&self, edit: impl Fn(Flow) -> Flow) {
-        let mut table: Array<_, [u64; FlowBucket::WORDS]> = self.datapath.open_map("FLOWS");
-        for index in 0..table.len() {
-            let original = table.get(&index, 0).unwrap();
-            let mut bucket = original;
-            let entries = bucket.as_chunks_mut::<2>().0.iter_mut();
-            for words in entries.filter(|words| words[0] != 0) {
-                let flow = Flow::from_entry(PackedTableEntry(*words));
-                *words = edit(flow).to_entry(words[0]).0;
-            }
-            if bucket != original {
-                table.set(index, bucket, 0).unwrap();
-            }
-        }
+    /// Advances the simulated clock.
+    pub(crate) fn wait(&self, time: Duration) {
+        self.now.set(self.now.get() + time);
+        self.datapath.set_simulated_time(self.now.get());
     }
 
     /// Returns the number of tracked connections that use a pod IP instead of a frontend.
     pub(crate) fn pod_ip_flow_count(&self) -> usize {
         let table: HashMap<_, Tuple, DirectToPodConnection> = self.datapath.open_map("DIRECT");
         table.keys().count()
-    }
-
-    /// Ages all pod IP flows, as if they had been idle for `ticks` more clock ticks.
-    pub(crate) fn age_pod_ip_flows(&self, ticks: u32) {
-        let mut table: HashMap<_, Tuple, DirectToPodConnection> = self.datapath.open_map("DIRECT");
-        let entries: Vec<_> = table.iter().map(Result::unwrap).collect();
-        for (reply, mut flow) in entries {
-            flow.expires_at_tick = flow.expires_at_tick.wrapping_sub(ticks);
-            table.insert(reply, flow, 0).unwrap();
-        }
     }
 
     pub(crate) fn verdict_counts(&self) -> BTreeMap<(Hook, Verdict), u64> {

@@ -89,7 +89,7 @@ pub(crate) fn run_in_variant(name: &'static str, variant: Variant, test: fn()) {
 }
 
 /// Compares the outputs for the frames that both runs have sent. A test that repeats a step until a
-/// clock tick has passed sends more frames in one run than in another.
+/// resize has ended sends more frames in one run than in another.
 fn assert_same_outputs(other_variant: Variant, expected: &OutputFrames, actual: &OutputFrames) {
     for (key, actual_frames) in actual {
         let expected_frames = expected.get(key).into_iter().flatten();

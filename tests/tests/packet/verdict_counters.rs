@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use aya::maps::MapData;
 use lb_common::{Hook, Verdict, VerdictCount};
 
-use crate::{clear_maps::lookup_batch, common::program::PinDir};
+use crate::common::{clear_maps::lookup_batch, program::PinDir};
 
 /// The verdict counters of all CPUs at one moment.
 pub(crate) struct VerdictSnapshot {

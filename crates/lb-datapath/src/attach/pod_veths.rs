@@ -21,7 +21,6 @@ use super::tc::{AttachRole, Direction};
 use crate::{
     Datapath, Links, ServiceMaps,
     error::{DatapathError, Result},
-    kernel::clock::monotonic_now_ns,
     options::Options,
 };
 
@@ -167,7 +166,7 @@ impl ServiceMaps {
         &self,
         attach_delay: Option<Duration>,
     ) -> Result<()> {
-        let now = Duration::from_nanos(monotonic_now_ns()?);
+        let now = Duration::from_nanos(self.maps.clock.read_monotonic_ns()?);
         let coverage = attach_delay.map_or(PodsWithTcPrograms::NONE, |delay| {
             PodsWithTcPrograms::new(now.saturating_sub(delay).as_nanos() as u64, delay.is_zero())
         });

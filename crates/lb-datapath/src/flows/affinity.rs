@@ -20,7 +20,6 @@ use lb_compile::image::MapImage;
 use crate::{
     Flows,
     error::Result,
-    kernel::clock::current_tick,
     maps::{flow_tables::StoredFlow, shared::MapSet},
 };
 
@@ -74,7 +73,7 @@ impl SessionAffinities {
     ///
     /// Fails if the clock or the map cannot be read, or an affinity cannot be written.
     pub fn renew(&self) -> Result<()> {
-        let now = current_tick()?;
+        let now = self.maps.clock.read_tick()?;
         let mut ticks_left_by_client = HashMap::new();
         for stored in self.maps.flow_tables.iter() {
             if let Some((client, ticks_left)) = self.find_affinity_of_flow(&stored, now) {
@@ -106,7 +105,7 @@ impl SessionAffinities {
         if drained.is_empty() {
             return Ok(0);
         }
-        let (now, mut clients) = (current_tick()?, HashSet::new());
+        let (now, mut clients) = (self.maps.clock.read_tick()?, HashSet::new());
         // The iteration starts again whenever its current key is evicted.
         for entry in self.maps.affinity.map.iter().take(2 * MAX_AFFINITY_CLIENTS) {
             let (client, affinity) = self.maps.affinity.add_map_name_to_error(entry)?;

@@ -21,7 +21,6 @@ use lb_linux::net::{self, Connection, ConnectionPhase};
 use crate::{
     Datapath, Flows,
     error::{DatapathError, Result},
-    kernel::clock::current_tick,
     maps::{
         shared::{CurrentMaps, MapSet},
         table,
@@ -61,7 +60,7 @@ impl MapSet {
         found: Vec<(Tuple, ConnectionPhase)>,
         image: &MapImage,
     ) -> Result<bool> {
-        let now = current_tick()?;
+        let now = self.clock.read_tick()?;
         let mut to_frontends = false;
         for (inbound, phase) in found {
             // Conntrack keeps entries of dead connections, whose tuple may belong to one of Naru's

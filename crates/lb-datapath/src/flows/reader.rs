@@ -10,7 +10,9 @@ use lb_common::{Addr, Backend, Flow, FlowOrigin, Port, Protocol, Tuple};
 use lb_compile::image::BackendTable;
 
 use crate::{
-    Flows, ServiceMaps, error::Result, kernel::clock::current_tick, maps::flow_tables::FlowTables,
+    Flows, ServiceMaps,
+    error::Result,
+    maps::{clock::Clock, flow_tables::FlowTables},
     options::RemovedBackendPolicy,
 };
 
@@ -33,6 +35,7 @@ pub struct FlowEntry {
 /// A handle for scanning the flow table on another thread, because a scan of a large table takes long.
 pub struct FlowReader {
     pub(crate) flow_tables: Arc<FlowTables>,
+    pub(crate) clock: Clock,
     pub(crate) backends: BackendTable,
     pub(crate) removed_backend_policy: RemovedBackendPolicy,
 }
@@ -42,6 +45,7 @@ impl Flows<'_> {
     pub fn open_flow_reader(&self) -> FlowReader {
         FlowReader {
             flow_tables: self.services.flow_tables(),
+            clock: self.services.maps.clock.clone(),
             backends: self.services.cached_map_state.backends.clone(),
             removed_backend_policy: self.services.options.removed_backend_policy,
         }
@@ -63,7 +67,7 @@ impl FlowReader {
         &self,
         counting_nodes: &BTreeSet<IpAddr>,
     ) -> Result<BTreeMap<SocketAddr, u64>> {
-        let (now, mut connections) = (current_tick()?, BTreeMap::new());
+        let (now, mut connections) = (self.clock.read_tick()?, BTreeMap::new());
         let flows = self.flow_tables.iter();
         for stored in flows.filter(|stored| stored.is_established_client_flow(now)) {
             let id = stored.flow.backend;
@@ -85,7 +89,7 @@ impl FlowReader {
         &self,
         mut vips: BTreeSet<IpAddr>,
     ) -> Result<BTreeSet<IpAddr>> {
-        let now = current_tick()?;
+        let now = self.clock.read_tick()?;
         for stored in self.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
             let backend = self.backends.get(flow.backend.index());
@@ -111,7 +115,7 @@ impl FlowReader {
 
     /// Returns up to `limit` unexpired flows from the flow table, and whether there are more.
     pub fn list_flows(&self, limit: usize) -> Result<(Vec<FlowEntry>, bool)> {
-        let now = current_tick()?;
+        let now = self.clock.read_tick()?;
         let mut flows = Vec::new();
         for stored in self.flow_tables.iter() {
             let (tuple, flow) = (stored.tuple, stored.flow);

@@ -6,7 +6,6 @@ use lb_compile::flow_failures::DeadNode;
 use super::reader::FlowReader;
 use crate::{
     error::Result,
-    kernel::clock::current_tick,
     maps::flow_tables::{NewFlow, StoredFlow},
     options::RemovedBackendPolicy,
 };
@@ -18,7 +17,7 @@ impl FlowReader {
         node: &DeadNode,
         limit: usize,
     ) -> Result<Vec<Tuple>> {
-        let now = current_tick()?;
+        let now = self.clock.read_tick()?;
         let connections = self.flow_tables.iter().filter(|stored| {
             let id = stored.flow.backend;
             let backend = self

@@ -22,7 +22,6 @@ use super::reader::FlowReader;
 use crate::{
     Flows,
     error::Result,
-    kernel::clock::current_tick,
     maps::{flow_tables::StoredFlow, shared::MapSet},
     options::RemovedBackendPolicy,
 };
@@ -82,7 +81,7 @@ impl FlowAuditor {
     ///
     /// Fails if the clock or the aliases cannot be read.
     pub fn find_stray_flows(&self) -> Result<FlowAudit> {
-        let now = current_tick()?;
+        let now = self.maps.clock.read_tick()?;
         // A flow with an alias that is assigned during the search is too young to be a stray.
         let aliases = self.maps.aliases.map.iter().collect();
         let aliases: BTreeMap<Addr, Addr> = self.maps.aliases.add_map_name_to_error(aliases)?;
@@ -116,7 +115,7 @@ impl FlowAuditor {
     ///
     /// Fails if the clock cannot be read.
     pub fn correct_stray_flows(&self, audit: FlowAudit) -> Result<BTreeMap<String, Vec<Tuple>>> {
-        let (now, tables) = (current_tick()?, &self.flows.flow_tables);
+        let (now, tables) = (self.maps.clock.read_tick()?, &self.flows.flow_tables);
         let mut reset: BTreeMap<String, Vec<Tuple>> = BTreeMap::new();
         for (tuple, flow) in audit.strays {
             let stored = tables.get(&tuple);

@@ -18,7 +18,6 @@ use super::open_flows::BackendFlowRecount;
 use crate::{
     Flows,
     error::Result,
-    kernel::clock::current_tick,
     maps::{
         flow_tables::{LockedFlowTableEntry, StoredFlow},
         shared::{CurrentMaps, MapSet},
@@ -92,7 +91,7 @@ impl FlowGarbageCollector {
             self.maps = maps.clone();
             self.entries_locked_at_last_pass.clear();
         }
-        let now = current_tick()?;
+        let now = maps.clock.read_tick()?;
         let mut result = FlowGcResult::default();
         result.drained_slots.slot_update_count_at_scan =
             self.slot_update_counter.load(Ordering::Acquire);

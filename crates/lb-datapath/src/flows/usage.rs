@@ -10,11 +10,7 @@ use lb_common::{
     flow_table::{WAYS, flow_capacity_for_bucket_count},
 };
 
-use crate::{
-    error::Result,
-    kernel::clock::current_tick,
-    maps::flow_tables::{FlowTables, StoredFlow},
-};
+use crate::{FlowReader, error::Result, maps::flow_tables::StoredFlow};
 
 /// The number of flow table entries and SNAT ports that are in use, as counted by one scan of the flow
 /// table.
@@ -44,13 +40,13 @@ pub struct SnatPortPool {
     pub protocol: u8,
 }
 
-impl FlowTableUsage {
+impl FlowReader {
     /// Scans the flow table. The time that this takes grows with the table's capacity.
-    pub fn measure(tables: &FlowTables) -> Result<Self> {
-        let now = current_tick()?;
-        let mut usage = Self {
+    pub fn measure_usage(&self) -> Result<FlowTableUsage> {
+        let (now, tables) = (self.clock.read_tick()?, &self.flow_tables);
+        let mut usage = FlowTableUsage {
             max_flows: flow_capacity_for_bucket_count(tables.capacity() / WAYS),
-            ..Self::default()
+            ..FlowTableUsage::default()
         };
         for stored in tables.iter().filter(|stored| !stored.flow.is_expired(now)) {
             let is_tcp = stored.tuple.protocol == Protocol::Tcp as u8;

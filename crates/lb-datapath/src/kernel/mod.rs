@@ -1,7 +1,6 @@
-//! The running kernel: its features, its clock, and the system calls that aya does not offer.
+//! The running kernel: its features, and the system calls that aya does not offer.
 
 pub(super) mod btf;
-pub(super) mod clock;
 pub(super) mod drivers;
 pub(super) mod ethtool;
 pub(super) mod features;

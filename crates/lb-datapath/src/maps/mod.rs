@@ -3,6 +3,7 @@
 
 pub(crate) mod agent_block;
 pub(super) mod capacity;
+pub(super) mod clock;
 pub(super) mod diff;
 pub(super) mod dirs;
 pub(super) mod flow_tables;

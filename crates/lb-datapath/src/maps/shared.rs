@@ -4,16 +4,20 @@ use std::{
     ops::Deref,
     path::PathBuf,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError},
+    time::Duration,
 };
 
-use super::{flow_tables::FlowTables, spec::MapSpec, table::Maps};
-use crate::error::Result;
+use lb_common::Setting;
+
+use super::{clock::Clock, flow_tables::FlowTables, spec::MapSpec, table::Maps};
+use crate::{error::Result, options::Options};
 
 /// The handles to all maps of one loaded object. A clone is cheap, and keeps the maps' memory in use.
 #[derive(Clone)]
 pub(crate) struct MapSet {
     maps: Arc<Maps>,
     pub(crate) flow_tables: Arc<FlowTables>,
+    pub(crate) clock: Clock,
 }
 
 /// The handles to the BPF maps that the attached programs use. Threads share them behind a lock, because
@@ -23,11 +27,21 @@ pub(crate) struct CurrentMaps(Arc<RwLock<MapSet>>);
 
 impl MapSet {
     /// Opens each map at the path that `find_pin` returns for it.
-    pub(crate) fn open(find_pin: impl Fn(&MapSpec) -> PathBuf) -> Result<Self> {
+    pub(crate) fn open(options: &Options, find_pin: impl Fn(&MapSpec) -> PathBuf) -> Result<Self> {
+        let maps = Arc::new(Maps::open(&find_pin)?);
         Ok(Self {
             flow_tables: Arc::new(FlowTables::open_pins(&find_pin)?),
-            maps: Arc::new(Maps::open(&find_pin)?),
+            clock: match options.simulated_start_time {
+                Some(_) => Clock::Simulated(Arc::clone(&maps.agent_block)),
+                None => Clock::Kernel,
+            },
+            maps,
         })
+    }
+
+    /// Sets the clock of a datapath with [`Options::simulated_start_time`].
+    pub(crate) fn set_simulated_time(&self, time: Duration) {
+        self.write_setting(Setting::SimulatedTime, time.as_nanos() as u64);
     }
 
     /// Returns whether `self` and `other` are clones of the same set of map handles.

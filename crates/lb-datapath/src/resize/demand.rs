@@ -13,7 +13,6 @@ use super::raw_map::RawMap;
 use crate::{
     Datapath, ServiceMaps,
     error::{DatapathError, Result},
-    kernel::clock::current_tick,
     maps::{
         dirs,
         spec::{MapGroup, MapSpec},
@@ -151,7 +150,7 @@ impl Datapath {
             .services
             .maps
             .flow_tables
-            .estimate_flow_count(current_tick()?);
+            .estimate_flow_count(self.services.maps.clock.read_tick()?);
         let count = flows as usize + replicas;
         let increase = count.saturating_sub(std::mem::replace(
             &mut self.map_resize_state.latest_flow_count,

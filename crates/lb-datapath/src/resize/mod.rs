@@ -37,7 +37,6 @@ use super::{
     Datapath,
     error::{DatapathError, Result},
     heap,
-    kernel::clock::current_tick,
     load::SK_LOOKUP_PROGRAM,
     maps::{dirs, flow_tables::FlowTableCopy, spec::MapGroup},
     upgrade::abi::move_max_capacity_maps_to_older_abi_dir,
@@ -117,7 +116,7 @@ impl Datapath {
     /// before and after replacing those programs.
     pub fn copy_flows_of_interrupted_resize(&mut self) -> Result<()> {
         if let Some(copy) = &mut self.map_resize_state.interrupted_flow_copy {
-            copy.copy_all_changes(current_tick()?);
+            copy.copy_all_changes(self.services.maps.clock.read_tick()?);
         }
         Ok(())
     }
@@ -252,7 +251,7 @@ impl Datapath {
         if paused_at.is_some() {
             self.services.maps.write_setting(
                 Setting::InsertsPausedUntil,
-                u64::from(current_tick()?) + MAX_PAUSE_TICKS,
+                u64::from(self.services.maps.clock.read_tick()?) + MAX_PAUSE_TICKS,
             );
         }
         let committed = copies

@@ -8,10 +8,10 @@ use aya::Ebpf;
 use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::{
     error::{DatapathError, Result},
-    kernel::clock::current_tick,
     load::{decompress_object, load_object, load_programs},
     maps::{
         capacity::MapCapacities,
+        clock::Clock,
         dirs::{self, resize_staging_dir},
         flow_tables::{FlowTableCopy, FlowTables},
         shared::MapSet,
@@ -45,6 +45,7 @@ pub(super) struct StagedDatapath {
 pub(super) struct MapCopiesInProgress {
     pub(crate) flows: Option<FlowTableCopy>,
     maps: Vec<MapCopy>,
+    clock: Clock,
 }
 
 impl ResizePlan {
@@ -64,11 +65,12 @@ impl ResizePlan {
             &self.new_capacities,
             find_pin,
         )?;
-        let maps = MapSet::open(find_pin)?;
+        let maps = MapSet::open(&self.options, find_pin)?;
         let copy_flows = || FlowTableCopy::new(self.flow_tables, Arc::clone(&maps.flow_tables));
         let mut copies = MapCopiesInProgress {
             flows: is_staged(&table::FLOWS).then(copy_flows),
             maps: Vec::new(),
+            clock: maps.clock.clone(),
         };
         let open_source = |map: &MapSpec| RawMap::open(map.name, &dirs::pin_path(pin_dir, map));
         let open_target = |map: &MapSpec| RawMap::open(map.name, &find_pin(map));
@@ -106,7 +108,7 @@ impl MapCopiesInProgress {
     /// now is left to a later pass.
     pub(crate) fn copy_all_changes(&mut self, is_target_in_use: bool) -> Result<()> {
         if let Some(flows) = &mut self.flows {
-            flows.copy_all_changes(current_tick()?);
+            flows.copy_all_changes(self.clock.read_tick()?);
         }
         let mut maps = self.maps.iter_mut();
         maps.try_for_each(|map| map.copy_changes(is_target_in_use))
@@ -115,7 +117,7 @@ impl MapCopiesInProgress {
     /// Copies the changed flows to the resized flow tables, except those whose timeout has only been
     /// restarted. Returns the indices of the flows that could not be copied.
     pub(super) fn copy_flow_changes_except_timeout_refreshes(&mut self) -> Result<BTreeSet<u32>> {
-        let now = current_tick()?;
+        let now = self.clock.read_tick()?;
         let flows = self.flows.as_mut();
         let failures = flows.map(|flows| flows.copy_changes_except_timeout_refreshes(now));
         Ok(failures.unwrap_or_default())

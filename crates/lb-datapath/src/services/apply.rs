@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use imbl::{OrdMap, OrdSet};
@@ -30,7 +30,7 @@ use crate::{
     maps::{
         diff::{MapContentsChange, MapWriteCounts, changed_entries, removed_keys},
         mirrors::Mirrors,
-        table::Maps,
+        shared::MapSet,
     },
     options::RemovedBackendPolicy,
 };
@@ -57,13 +57,13 @@ pub(crate) struct CachedMapState {
     last_applied_map_contents: Option<MapImage>,
     /// Whether the address filter may still have bits set for addresses that are no longer in use.
     pub(super) address_filter_needs_rebuild: bool,
-    backend_indices_freed_at: BTreeMap<u32, Instant>,
-    service_indices_freed_at: BTreeMap<u32, Instant>,
-    slot_ranges_freed_at: Vec<(SlotTable, Instant)>,
+    backend_indices_freed_at: BTreeMap<u32, Duration>,
+    service_indices_freed_at: BTreeMap<u32, Duration>,
+    slot_ranges_freed_at: Vec<(SlotTable, Duration)>,
 }
 
 impl CachedMapState {
-    pub(crate) fn read_from_maps(maps: &Maps, mirrors: &Mirrors) -> Result<Self> {
+    pub(crate) fn read_from_maps(maps: &MapSet, mirrors: &Mirrors) -> Result<Self> {
         let (arp_ndp_responder_keys, sole_claims) = claims::read_claims(maps)?;
         let mut live = Self {
             address_filter_needs_rebuild: true,
@@ -104,8 +104,8 @@ impl CachedMapState {
         Ok(live)
     }
 
-    fn release_indices_after_reuse_delay(&mut self) {
-        let is_quarantined = |since: &Instant| since.elapsed() < QUARANTINE;
+    fn release_indices_after_reuse_delay(&mut self, now: Duration) {
+        let is_quarantined = |since: &Duration| now < *since + QUARANTINE;
         self.backend_indices_freed_at
             .retain(|_, since| is_quarantined(since));
         self.service_indices_freed_at
@@ -133,7 +133,8 @@ impl ServiceMaps {
     /// too recently to be reused. `compile` takes them as input, so that existing services and
     /// backends keep their indices.
     pub fn snapshot_live_map_state(&mut self) -> LiveMapState {
-        self.cached_map_state.release_indices_after_reuse_delay();
+        self.cached_map_state
+            .release_indices_after_reuse_delay(self.maps.clock.read_timer());
         let live = &self.cached_map_state;
         let reserved = live.slot_ranges_freed_at.iter().map(|(table, _)| table);
         let reserved = reserved.chain(live.drain_timers.replaced_lookup_tables());
@@ -348,7 +349,7 @@ impl ServiceMaps {
             self.cached_map_state.drain_timers.cancel_slot_timers(old);
             self.cached_map_state
                 .slot_ranges_freed_at
-                .push((old, Instant::now()));
+                .push((old, self.maps.clock.read_timer()));
         }
     }
 
@@ -411,7 +412,7 @@ impl ServiceMaps {
             }
             self.cached_map_state
                 .service_indices_freed_at
-                .insert(index, Instant::now());
+                .insert(index, self.maps.clock.read_timer());
         }
         removed.len()
     }
@@ -430,7 +431,7 @@ impl ServiceMaps {
             self.set_backend(dead)?;
             self.cached_map_state
                 .backend_indices_freed_at
-                .insert(index, Instant::now());
+                .insert(index, self.maps.clock.read_timer());
             count += 1;
         }
         Ok(count)

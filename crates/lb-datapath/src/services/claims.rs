@@ -14,15 +14,16 @@ use lb_common::{
 };
 use lb_linux::announce::ArpNdpCountersByVip;
 use lb_model::InterfacesByVip;
-use nix::time::{ClockId, clock_gettime};
 
 use crate::{
     Datapath, ServiceMaps,
-    error::{DatapathError, Result},
+    error::Result,
     maps::{
+        clock::Clock,
         diff::{changed_entries, removed_keys},
         mmap_array::MmapArray,
-        table::{self, Maps},
+        shared::MapSet,
+        table,
     },
 };
 
@@ -33,12 +34,15 @@ const MAX_SOLE_CLAIMS: usize = MAX_CLAIMS / 4;
 /// moved to another thread. If several handles exist, the most recent write wins.
 pub struct ArpResponderDeadline {
     map: Arc<MmapArray>,
+    clock: Clock,
 }
 
 /// Reads from the `CLAIMS` map the (address, interface) pairs for which the BPF program answers ARP
 /// and NDP, and the addresses that no other node can take. Removes the marks of sole claims that the
 /// program has given up, because the next renewal of the deadline would revive them.
-pub(super) fn read_claims(maps: &Maps) -> Result<(BTreeSet<ArpNdpResponderKey>, BTreeSet<IpAddr>)> {
+pub(super) fn read_claims(
+    maps: &MapSet,
+) -> Result<(BTreeSet<ArpNdpResponderKey>, BTreeSet<IpAddr>)> {
     let mut keys: BTreeSet<ArpNdpResponderKey> = maps
         .claims
         .add_map_name_to_error(maps.claims.map.keys().collect())?;
@@ -46,7 +50,10 @@ pub(super) fn read_claims(maps: &Maps) -> Result<(BTreeSet<ArpNdpResponderKey>, 
         key.ifindex == ArpNdpResponderKey::SOLE_CLAIM_IFINDEX
     });
     let deadline = maps.arp_deadline.get(0);
-    let overdue = Duration::from(read_boot_time()?).saturating_sub(Duration::from_nanos(deadline));
+    let overdue = maps
+        .clock
+        .read_boot_time()?
+        .saturating_sub(Duration::from_nanos(deadline));
     let mut sole_claims = BTreeSet::new();
     for key in marks {
         let mark: ArpNdpCounters =
@@ -241,8 +248,10 @@ impl ServiceMaps {
     /// Returns a handle for reading and renewing the deadline until which the BPF program answers ARP and
     /// NDP for this node's VIPs.
     pub fn open_arp_deadline_handle(&self) -> ArpResponderDeadline {
-        let map = Arc::clone(&self.maps.arp_deadline);
-        ArpResponderDeadline { map }
+        ArpResponderDeadline {
+            map: Arc::clone(&self.maps.arp_deadline),
+            clock: self.maps.clock.clone(),
+        }
     }
 }
 
@@ -256,7 +265,7 @@ impl ArpResponderDeadline {
     ///
     /// Fails if the clock cannot be read.
     pub fn renew(&self, duration: Duration) -> Result<()> {
-        let until = Duration::from(read_boot_time()?).saturating_add(duration);
+        let until = self.clock.read_boot_time()?.saturating_add(duration);
         let until = u64::try_from(until.as_nanos()).unwrap_or(u64::MAX);
         self.map.set(0, until);
         Ok(())
@@ -275,7 +284,7 @@ impl ArpResponderDeadline {
     /// Fails if the clock cannot be read.
     pub fn remaining(&self) -> Result<Duration> {
         let until = Duration::from_nanos(self.map.get(0));
-        Ok(until.saturating_sub(Duration::from(read_boot_time()?)))
+        Ok(until.saturating_sub(self.clock.read_boot_time()?))
     }
 
     /// Returns the time since the BPF program stopped answering ARP and NDP because its deadline passed.
@@ -287,14 +296,10 @@ impl ArpResponderDeadline {
     pub fn time_since_expiry(&self) -> Result<Duration> {
         match self.map.get(0) {
             0 => Ok(Duration::ZERO),
-            until => {
-                Ok(Duration::from(read_boot_time()?).saturating_sub(Duration::from_nanos(until)))
-            }
+            until => Ok(self
+                .clock
+                .read_boot_time()?
+                .saturating_sub(Duration::from_nanos(until))),
         }
     }
-}
-
-/// Reads `CLOCK_BOOTTIME`, the clock of the ARP deadline: the time since boot, including suspend.
-fn read_boot_time() -> Result<nix::sys::time::TimeSpec> {
-    clock_gettime(ClockId::CLOCK_BOOTTIME).map_err(DatapathError::Clock)
 }

@@ -15,7 +15,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use imbl::OrdMap;
@@ -31,7 +31,7 @@ use crate::{
     error::Result,
     maps::{
         diff::{MapContentsChange, changed_entries, removed_keys},
-        table::Maps,
+        shared::MapSet,
     },
 };
 
@@ -43,15 +43,14 @@ const REV_NAT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(crate) struct DrainTimers {
     /// The time at which each lookup table slot began to drain its previous backend, by slot index.
-    /// Times are in deciseconds since `clock` started, to save memory when there are many slots.
+    /// Times are in deciseconds, to save memory when there are many slots.
     drain_start_decisecond_by_slot: BTreeMap<u32, u32>,
-    clock: DecisecondClock,
     /// The previous slot table of each service, by service index, and the time when it was
     /// replaced.
-    replaced_lookup_tables: BTreeMap<u32, (SlotTable, Instant)>,
+    replaced_lookup_tables: BTreeMap<u32, (SlotTable, Duration)>,
     /// The time at which each local backend was removed, by backend address. The backend's reverse NAT
     /// entry stays for a grace period from then.
-    removal_time_by_local_backend: BTreeMap<Frontend, Instant>,
+    removal_time_by_local_backend: BTreeMap<Frontend, Duration>,
     /// Counter of updates to the backend lookup tables, which lets the flow garbage collector
     /// detect that slots changed while it ran.
     slot_update_counter: Arc<AtomicU64>,
@@ -72,21 +71,6 @@ impl DrainedSlots {
     }
 }
 
-/// A clock that counts deciseconds since the agent started.
-struct DecisecondClock(Instant);
-
-impl Default for DecisecondClock {
-    fn default() -> Self {
-        Self(Instant::now())
-    }
-}
-
-impl DecisecondClock {
-    fn elapsed_deciseconds(&self) -> u32 {
-        to_deciseconds(self.0.elapsed())
-    }
-}
-
 fn to_deciseconds(time: Duration) -> u32 {
     u32::try_from(time.as_millis() / 100).unwrap_or(u32::MAX - 1)
 }
@@ -94,8 +78,8 @@ fn to_deciseconds(time: Duration) -> u32 {
 impl DrainTimers {
     /// Recovers the draining slots and previous tables that a previous agent left in the maps.
     /// Their drain windows restart now.
-    pub(crate) fn read_from_maps(maps: &Maps, services: &OrdMap<u32, SlotTable>) -> Self {
-        let now = Instant::now();
+    pub(crate) fn read_from_maps(maps: &MapSet, services: &OrdMap<u32, SlotTable>) -> Self {
+        let now = maps.clock.read_timer();
         let mut timers = Self::default();
         for (&index, table) in services.range(..MAX_SERVICES as u32) {
             let previous_table = SlotTable(
@@ -113,7 +97,7 @@ impl DrainTimers {
                     .filter(|slot_index| slot(slot_index).is_draining_after_backend_or_vip_move());
                 timers
                     .drain_start_decisecond_by_slot
-                    .extend(draining.map(|slot| (slot, 0)));
+                    .extend(draining.map(|slot| (slot, to_deciseconds(now))));
             }
         }
         timers
@@ -154,11 +138,7 @@ impl ServiceMaps {
             before,
             desired: image,
         } = change;
-        let now = self
-            .cached_map_state
-            .drain_timers
-            .clock
-            .elapsed_deciseconds();
+        let now = to_deciseconds(self.maps.clock.read_timer());
         let mut written = 0;
         let previous_owners = &self.mirrored_maps.previous_owners.entries;
         let entries = (!previous_owners.is_empty()).then(|| image.frontends.iter());
@@ -286,11 +266,7 @@ impl ServiceMaps {
     /// drain window, their flows without a flow entry are then forwarded to the node that had the VIP
     /// before.
     pub(super) fn start_forwarding_to_previous_vip_owners(&mut self, gained: &BTreeSet<Addr>) {
-        let now = self
-            .cached_map_state
-            .drain_timers
-            .clock
-            .elapsed_deciseconds();
+        let now = to_deciseconds(self.maps.clock.read_timer());
         let slots = self.update_slots_of_vips(gained, Slot::with_vip_takeover_flag);
         let draining_slots = &mut self
             .cached_map_state
@@ -388,7 +364,7 @@ impl ServiceMaps {
         }
         timers
             .replaced_lookup_tables
-            .insert(index, (old, Instant::now()));
+            .insert(index, (old, self.maps.clock.read_timer()));
         let previous_index = previous_maglev_table_index(index) as usize;
         self.maps.services.set(previous_index, old.0);
         true
@@ -426,7 +402,9 @@ impl ServiceMaps {
             .removal_time_by_local_backend;
         expiring.retain(|addr, _| !image.local_backends.contains_key(addr));
         for addr in removed_keys(&before.local_backends, &image.local_backends) {
-            expiring.entry(addr).or_insert_with(Instant::now);
+            expiring
+                .entry(addr)
+                .or_insert_with(|| self.maps.clock.read_timer());
         }
     }
 
@@ -437,6 +415,7 @@ impl ServiceMaps {
                 .drain_timers
                 .removal_time_by_local_backend,
             REV_NAT_GRACE_PERIOD,
+            self.maps.clock.read_timer(),
         ) {
             self.mirrored_maps.local_backends.remove_keys(vec![addr])?;
             self.cached_map_state
@@ -453,13 +432,13 @@ impl ServiceMaps {
     pub fn apply_expired_drain_timers(&mut self) -> Result<()> {
         self.remove_expired_rev_nat()?;
         self.rebuild_address_filter_if_stale();
-        let window = self.options.connection_drain_period;
+        let (now, window) = (
+            self.maps.clock.read_timer(),
+            self.options.connection_drain_period,
+        );
         let timers = &mut self.cached_map_state.drain_timers;
         // Add one decisecond, because start times are rounded down.
-        let cutoff = timers
-            .clock
-            .elapsed_deciseconds()
-            .checked_sub(to_deciseconds(window) + 1);
+        let cutoff = to_deciseconds(now).checked_sub(to_deciseconds(window) + 1);
         let slots = &self.maps.slots;
         timers
             .drain_start_decisecond_by_slot
@@ -474,7 +453,7 @@ impl ServiceMaps {
                 !has_ended
             });
         let expired = timers.replaced_lookup_tables.iter();
-        let expired = expired.filter(|(_, (_, since))| since.elapsed() >= window);
+        let expired = expired.filter(|(_, (_, since))| now.saturating_sub(*since) >= window);
         let expired: Vec<u32> = expired.map(|(&index, _)| index).collect();
         for index in expired {
             self.finish_draining_old_lookup_table(index);
@@ -591,10 +570,14 @@ fn forget_previous_backend(slot: Slot) -> Slot {
 }
 
 /// Returns the keys of the timers that started at least `duration` ago.
-fn keys_of_expired_timers<K: Copy>(timers: &BTreeMap<K, Instant>, duration: Duration) -> Vec<K> {
+fn keys_of_expired_timers<K: Copy>(
+    timers: &BTreeMap<K, Duration>,
+    duration: Duration,
+    now: Duration,
+) -> Vec<K> {
     let due = timers
         .iter()
-        .filter(|(_, since)| since.elapsed() >= duration);
+        .filter(|(_, since)| now.saturating_sub(**since) >= duration);
     due.map(|(&key, _)| key).collect()
 }
 

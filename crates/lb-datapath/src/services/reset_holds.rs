@@ -12,8 +12,7 @@ use lb_common::{Addr, Setting, flow};
 use crate::{
     Flows,
     error::Result,
-    kernel::clock::{current_tick, duration_to_ticks},
-    maps::shared::CurrentMaps,
+    maps::{clock::duration_to_ticks, shared::CurrentMaps},
 };
 
 /// Handle to the `RESET_HOLDS` map, which lists the VIPs whose unknown TCP connections are dropped
@@ -52,8 +51,11 @@ impl TcpResetSuppression {
         if !self.is_enabled {
             return Ok(());
         }
-        let last_tick = current_tick()?.wrapping_add(duration_to_ticks(duration));
         let maps = self.maps.prevent_replacement();
+        let last_tick = maps
+            .clock
+            .read_tick()?
+            .wrapping_add(duration_to_ticks(duration));
         let last_tick_by_vip = &maps.reset_holds;
         vips.into_iter()
             .try_for_each(|vip| last_tick_by_vip.insert(vip, last_tick))
@@ -81,10 +83,12 @@ impl TcpResetSuppression {
         duration: Duration,
     ) -> Result<()> {
         self.suppress_resets_for_vips(addresses, duration)?;
-        let last_tick = current_tick()?.wrapping_add(duration_to_ticks(duration));
-        self.maps
-            .prevent_replacement()
-            .write_setting(Setting::HostResetHoldEnd, last_tick.into());
+        let maps = self.maps.prevent_replacement();
+        let last_tick = maps
+            .clock
+            .read_tick()?
+            .wrapping_add(duration_to_ticks(duration));
+        maps.write_setting(Setting::HostResetHoldEnd, last_tick.into());
         Ok(())
     }
 
@@ -94,8 +98,8 @@ impl TcpResetSuppression {
     ///
     /// Fails if the map or the clock cannot be read.
     pub fn remove_expired(&mut self) -> Result<()> {
-        let now = current_tick()?;
         let maps = self.maps.prevent_replacement();
+        let now = maps.clock.read_tick()?;
         let last_tick_by_vip = &maps.reset_holds;
         let holds: std::result::Result<Vec<_>, _> = last_tick_by_vip.map.iter().collect();
         let holds = last_tick_by_vip.add_map_name_to_error(holds)?;

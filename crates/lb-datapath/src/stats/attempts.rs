@@ -11,7 +11,7 @@ use lb_common::{
     attempt::{ConnectionAttemptSample, TIME_UNIT_BITS},
 };
 
-use crate::{Stats, error::Result, kernel::clock::monotonic_now_ns};
+use crate::{Stats, error::Result};
 
 /// A sampled recent attempt of a client to open a connection or UDP flow, with the state that the flow
 /// has now.
@@ -43,7 +43,12 @@ impl Stats<'_> {
     /// seconds.
     pub fn read_sampled_connection_attempts(&self) -> Result<Vec<ConnectionAttempt>> {
         // The clock is read after each table, because a sample from the future would count as expired.
-        let read_clock = || monotonic_now_ns().map(|now| (now >> TIME_UNIT_BITS) as u32);
+        let clock = &self.services.maps.clock;
+        let read_clock = || {
+            clock
+                .read_monotonic_ns()
+                .map(|now| (now >> TIME_UNIT_BITS) as u32)
+        };
         let block = &self.services.maps.agent_block;
         let (summaries, now) = (block.read_sample_summaries(), read_clock()?);
         let rows = (0..)

@@ -5,8 +5,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::OnceLock,
-    thread::sleep,
-    time::Duration,
 };
 
 use lb_common::{Algorithm, ForwardingMode, Hook, Protocol, maglev};
@@ -215,8 +213,6 @@ impl Lan {
     }
 
     pub(crate) fn end_drain_window(&mut self) {
-        // Wait for the timers that count in tenths of a second to expire.
-        sleep(Duration::from_millis(250));
         for node in &mut self.nodes {
             node.end_drain_window();
         }

@@ -37,12 +37,11 @@ fn main() -> ExitCode {
     trials::run_trials(&arguments, trials)
 }
 
-/// Returns the random seed: `NARU_CHURN_SEED` if it is set, otherwise the current time.
+/// Returns the random seed: `NARU_CHURN_SEED` if it is set, otherwise a fixed one.
 fn choose_seed() -> u64 {
     let from_env = std::env::var("NARU_CHURN_SEED").ok();
     let from_env = from_env.map(|text| text.parse().expect("NARU_CHURN_SEED is a number"));
-    let time = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    from_env.unwrap_or_else(|| time.map_or(0, |time| time.as_nanos() as u64))
+    from_env.unwrap_or(0x6e61_7275)
 }
 
 fn run_churn_test() -> Result<(), String> {

@@ -22,6 +22,8 @@ pub(crate) struct Node {
     datapath: Option<Datapath>,
     pub(crate) image: MapImage,
     pin_dir: PathBuf,
+    /// The time of the simulated clock.
+    now: Duration,
 }
 
 impl Node {
@@ -34,6 +36,7 @@ impl Node {
             datapath: None,
             image: MapImage::default(),
             pin_dir: pins.into(),
+            now: Duration::from_secs(1000),
         };
         lb_datapath::check_bpf_prerequisites(&node.pin_dir)
             .expect("this kernel cannot load the program");
@@ -48,6 +51,7 @@ impl Node {
             pin_dir: self.pin_dir.clone(),
             max_flows: 1 << 19,
             connection_drain_period: Duration::ZERO,
+            simulated_start_time: Some(self.now),
             ..Options::default()
         };
         self.datapath = Some(
@@ -91,7 +95,11 @@ impl Node {
     /// Does the agent's periodic work at the end of a drain window: ends the windows of changed
     /// slots and sweeps the flow table.
     pub(crate) fn end_drain_window(&mut self) {
+        // The timers count in tenths of a second, and freed indices are reused after two seconds.
+        self.now += Duration::from_millis(750);
+        let now = self.now;
         let datapath = self.datapath();
+        datapath.set_simulated_time(now);
         datapath
             .services
             .apply_expired_drain_timers()

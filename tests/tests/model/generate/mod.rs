@@ -65,6 +65,10 @@ impl ScenarioGenerator {
             5..=7 => return Step::EndDrainWindow,
             8..=11 => return Step::ScanFlowTable,
             12..=13 => return Step::TakeOverVips,
+            14..=19 => {
+                let millis = self.rng.choose(&[20, 110, 110, 450, 1_100, 2_500]);
+                return Step::Wait(std::time::Duration::from_millis(millis));
+            }
             _ => {}
         }
         if self.rng.percent_chance(25)

@@ -94,7 +94,7 @@ fn check_retries() {
         };
         node.assert_passes_as(TO_POD, &refuse(first), &delivered);
         node.assert_pod_dnat(&request, second);
-        node.age_flows(1);
+        node.wait(TICK);
         node.assert_pod_dnat(&request, if is_tcp { first } else { second });
     }
 }

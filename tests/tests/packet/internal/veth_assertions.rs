@@ -49,7 +49,6 @@ impl TestNode {
     ) -> Vec<u8> {
         let (frame, ingress) = (frame.to_bytes(), hook.ingress.map_or(0, ifindex_of));
         let counters = VerdictSnapshot::take(self.datapath.pins());
-        self.hide_ticks_from_retries();
         let output = (self.datapath)
             .links
             .test_run_on_veth(hook.program, &frame, ifindex_of(hook.veth), ingress)

@@ -17,7 +17,6 @@ use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, Se
 use crate::{
     Flows,
     error::Result,
-    kernel::clock::current_tick,
     maps::{
         flow_tables::positions_of_set_bits,
         shared::{CurrentMaps, MapSet},
@@ -182,7 +181,7 @@ impl ReplicaExporter {
         includes_handshakes: impl Fn(Addr) -> bool,
     ) -> Result<Vec<u32>> {
         self.switch_to_current_maps();
-        self.last_scan_tick = current_tick()?;
+        self.last_scan_tick = self.maps.clock.read_tick()?;
         let mut changed = self.scan_affinities()?;
         for (chunk, exported) in self.exported_flow_bitmap.iter_mut().enumerate() {
             let first = chunk as u32 * u64::BITS;

@@ -24,7 +24,6 @@ use super::types::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica, Se
 use crate::{
     Flows,
     error::Result,
-    kernel::clock::current_tick,
     maps::{
         flow_tables::{NewFlow, StoredFlow},
         shared::{CurrentMaps, MapSet},
@@ -127,7 +126,7 @@ impl ReplicaImporter {
         let current_maps = self.current_maps.clone();
         let maps = current_maps.prevent_replacement();
         self.maps.clone_from(&maps);
-        let now = current_tick()?;
+        let now = maps.clock.read_tick()?;
         match replica {
             Replica::Flow(flow) => {
                 let new = self.build_flow(flow, origin, now);

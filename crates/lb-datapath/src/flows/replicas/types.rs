@@ -10,7 +10,7 @@ use lb_common::{
 };
 use lb_compile::image::BackendTable;
 
-use crate::{Flows, kernel::clock::duration_to_ticks};
+use crate::{Flows, maps::clock::duration_to_ticks};
 
 /// An entry of the flow table or of the session affinity map, independent of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
