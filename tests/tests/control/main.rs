@@ -41,6 +41,10 @@ fn main() -> ExitCode {
         "a_name_means_what_it_means_to_glibc",
         names::compare_with_glibc,
     ));
+    trials.push(timed_trial(
+        "a_name_means_the_same_with_lost_late_and_failed_answers",
+        names::compare_with_glibc_under_losses,
+    ));
     trials.extend(seeds.into_iter().map(|seed| {
         timed_trial(
             format!("naru_does_no_worse_than_the_peers::seed_{seed:02}"),

@@ -107,34 +107,42 @@ fn find_in_hosts_file(hosts: &str, name: &str) -> Lookup {
         .ok_or_else(|| "it is not in /etc/hosts".to_owned())
 }
 
-/// Tries `name` as it is and in the search domains, in the order of glibc's `res_search`.
+/// Tries `name` as it is and in the search domains, in the order of glibc's `res_search`. Unlike that, it stops at a
+/// lost answer, because a later candidate may be another host.
 fn search_dns(name: &str, config: &ResolverConfig) -> Lookup {
     // A name server that fails says more than one that lacks the name.
     let mut worst_error = QueryError::NoSuchName;
-    let mut query = |full_name: &str| {
-        query_name_servers(full_name, config).inspect_err(|error| {
-            worst_error = error.clone().max(worst_error.clone());
-        })
-    };
     let dot_count = name.matches('.').count();
     let is_absolute = name.ends_with('.');
     let is_tried_first = is_absolute || dot_count >= config.ndots;
-    if is_tried_first && let Ok(addresses) = query(name) {
-        return Ok(addresses);
-    }
-    for domain in config.search_domains.iter().filter(|_| !is_absolute) {
-        match query(&format!("{name}.{domain}")) {
+    let is_tried_last = !is_tried_first
+        && (dot_count > 0 || config.queries_single_labels || config.search_domains.is_empty());
+    let domains = config
+        .search_domains
+        .iter()
+        .filter(|_| !is_absolute)
+        .map(Some);
+    let candidates = is_tried_first
+        .then_some(None)
+        .into_iter()
+        .chain(domains)
+        .chain(is_tried_last.then_some(None));
+    let mut skips_domains = false;
+    for domain in candidates {
+        let result = match domain {
+            Some(_) if skips_domains => continue,
+            Some(domain) => query_name_servers(&format!("{name}.{domain}"), config),
+            None => query_name_servers(name, config),
+        };
+        let error = match result {
             Ok(addresses) => return Ok(addresses),
-            Err(QueryError::NoSuchName | QueryError::ServerFailure(_)) => {}
-            // A later domain may have another host of this name.
-            Err(QueryError::NoAnswer(_)) => break,
-        }
-    }
-    if !is_tried_first
-        && (dot_count > 0 || config.queries_single_labels || config.search_domains.is_empty())
-        && let Ok(addresses) = query(name)
-    {
-        return Ok(addresses);
+            Err(error @ QueryError::LostAnswer(..)) => return Err(error.to_string()),
+            Err(error) => error,
+        };
+        // A later domain may have another host of this name.
+        skips_domains |= domain.is_some()
+            && !matches!(error, QueryError::NoSuchName | QueryError::ServerFailure(_));
+        worst_error = worst_error.max(error);
     }
     Err(worst_error.to_string())
 }

@@ -24,9 +24,17 @@ pub(super) enum QueryError {
     ServerFailure(IpAddr),
     #[error("{0}")]
     NoAnswer(String),
+    #[error("the name server {0} does not answer")]
+    Timeout(IpAddr),
+    /// The server works, so the name may well have an address in the other family.
+    #[error("the name server {0} does not answer the query for {1}")]
+    LostAnswer(IpAddr, &'static str),
 }
 
-/// The addresses in a response, which are none if the name or the record does not exist.
+/// The number of times that a query is repeated if its server has answered only the other one, as in glibc.
+const MAX_REPEATS: usize = 2;
+
+/// The addresses in a response, which are none if the name has no such record.
 type Response = Result<Vec<IpAddr>, QueryError>;
 
 /// Returns the addresses of `name` from the first server that answers one of the queries for A and AAAA.
@@ -45,20 +53,53 @@ pub(super) fn query_name_servers(
         .ok_or(QueryError::NoSuchName)?;
     let mut last_error = QueryError::NoSuchName;
     for &server in (0..config.attempts).flat_map(|_| &config.name_servers) {
-        let mut addresses: Option<BTreeSet<IpAddr>> = None;
-        for response in ask_in_parallel(&queries, server, config) {
-            match response {
-                Ok(found) => addresses.get_or_insert_default().extend(found),
-                Err(error) => last_error = error,
-            }
+        let responses = ask_in_parallel(&queries, server, config);
+        if responses.iter().any(is_answer) {
+            return combine_responses(queries.iter().zip(responses), server, config);
         }
-        if let Some(addresses) = addresses {
-            return Some(addresses)
-                .filter(|found| !found.is_empty())
-                .ok_or(QueryError::NoSuchName);
-        }
+        let errors = responses.into_iter().filter_map(Result::err);
+        last_error = errors.max().unwrap_or(last_error);
     }
     Err(last_error)
+}
+
+fn is_answer(response: &Response) -> bool {
+    matches!(response, Ok(_) | Err(QueryError::NoSuchName))
+}
+
+/// Returns the addresses in the responses of a `server` that has answered a query. Repeats a lost one to that server,
+/// because the next may have another view of the name.
+///
+/// Some servers and firewalls drop or deny every query for AAAA (RFC 4074). So an address or NXDOMAIN for A, which
+/// comes first, is not held up by a lost answer for AAAA.
+fn combine_responses<'a>(
+    responses: impl Iterator<Item = (&'a Query<'a>, Response)>,
+    server: SocketAddr,
+    config: &ResolverConfig,
+) -> Result<BTreeSet<IpAddr>, QueryError> {
+    let (mut addresses, mut worst_error, mut is_settled) =
+        (BTreeSet::new(), QueryError::NoSuchName, false);
+    for (query, mut response) in responses {
+        for _ in 0..MAX_REPEATS {
+            if !is_settled && matches!(response, Err(QueryError::Timeout(_))) {
+                response = query.ask_server(server, config);
+            }
+        }
+        match response {
+            Ok(found) => addresses.extend(found),
+            Err(QueryError::NoSuchName) => is_settled = true,
+            Err(QueryError::Timeout(ip)) if !is_settled => {
+                let kind = if query.kind == TYPE::A { "A" } else { "AAAA" };
+                worst_error = QueryError::LostAnswer(ip, kind);
+            }
+            Err(error @ QueryError::ServerFailure(_)) => worst_error = worst_error.max(error),
+            Err(_) => {}
+        }
+        is_settled |= !addresses.is_empty();
+    }
+    Some(addresses)
+        .filter(|found| !found.is_empty())
+        .ok_or(worst_error)
 }
 
 /// Sends all `queries` at the same time, so that a dead server costs one timeout.
@@ -116,12 +157,10 @@ impl<'a> Query<'a> {
         };
         exchange().unwrap_or_else(|error| {
             let ip = server.ip();
-            Err(QueryError::NoAnswer(match error.kind() {
-                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                    format!("the name server {ip} does not answer")
-                }
-                _ => format!("asking the name server {ip}: {error}"),
-            }))
+            Err(match error.kind() {
+                io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => QueryError::Timeout(ip),
+                _ => QueryError::NoAnswer(format!("asking the name server {ip}: {error}")),
+            })
         })
     }
 
@@ -189,7 +228,7 @@ impl<'a> Query<'a> {
         let ip = server.ip();
         Some(match packet.rcode() {
             RCODE::NoError if !is_referral => Ok(self.list_addresses(&packet)),
-            RCODE::NameError => Ok(Vec::new()),
+            RCODE::NameError => Err(QueryError::NoSuchName),
             RCODE::ServerFailure => Err(QueryError::ServerFailure(ip)),
             _ => Err(QueryError::NoAnswer(format!(
                 "the name server {ip} refuses the query"

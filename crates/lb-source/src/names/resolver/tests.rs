@@ -3,6 +3,7 @@
 use std::{
     io::{Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
@@ -137,6 +138,42 @@ fn a_failed_query_for_ipv6_keeps_the_ipv4_address() {
             "10.0.0.1"
         );
     }
+}
+
+#[test]
+fn an_empty_answer_beside_a_lost_one_leads_to_no_other_host() {
+    fn answer(name: &str, is_v4: bool) -> Reply {
+        static IS_FIRST_QUERY: AtomicBool = AtomicBool::new(true);
+        match (name.trim_end_matches(".lan"), is_v4) {
+            _ if name.ends_with(".wildcard") => Address(9),
+            ("once.test", true) if !IS_FIRST_QUERY.swap(false, Ordering::Relaxed) => Address(1),
+            ("once.test" | "lost.test" | "lost" | "denied.test", true)
+            | ("only-v6" | "absent", false) => Silence,
+            ("denied.test", false) | ("absent", true) => NXDOMAIN,
+            ("failing", true) => Code(RCODE::ServerFailure),
+            _ => Code(RCODE::NoError),
+        }
+    }
+    let lost = "the name server 127.0.0.1 does not answer the query for A";
+    thread::scope(|scope| {
+        for (name, expected) in [
+            ("once.test", "10.0.0.1"),
+            ("lost.test", lost),
+            ("lost", lost),
+            ("denied.test", lost),
+            (
+                "only-v6",
+                "the name server 127.0.0.1 does not answer the query for AAAA",
+            ),
+            ("absent", "10.0.0.9"),
+            ("failing", "10.0.0.9"),
+        ] {
+            scope.spawn(move || {
+                let found = resolve(name, "search lan wildcard", &[answer, |_, _| Address(2)]);
+                assert_eq!(found, expected, "{name}");
+            });
+        }
+    });
 }
 
 #[test]
