@@ -535,7 +535,7 @@ pub struct Backend {
     /// `draining` (according to the source), `unhealthy` (failed its health checks), `lost` (its
     /// node is down) or `drained` (by `naru drain`).
     pub condition: String,
-    /// The clients whose new flows avoid the backend on this node, because it has just refused a flow:
+    /// The clients whose new flows avoid the backend on this node, because it keeps refusing:
     /// `one-client` or `all-clients`.
     #[serde(default)]
     pub avoided_by: Option<String>,

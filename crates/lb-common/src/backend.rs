@@ -22,6 +22,24 @@ impl BackendId {
     pub const PREVIOUS_OWNER: Self = Self(1 << Self::INDEX_BITS);
     /// Pseudo id for flows that a client opened to a backend's own IP address instead of to a VIP.
     pub const POD_IP: Self = Self(2 << Self::INDEX_BITS);
+
+    /// The number of backends whose recent failures are kept. Backends whose indices are equal modulo this number
+    /// share a record, which belongs to the last that has failed.
+    pub const RECORD_COUNT: usize = 1 << 12;
+    /// The number of bits in [`Self::record_tag`].
+    pub(crate) const RECORD_TAG_BITS: u32 = 18;
+
+    /// Returns the index of the record of this backend's recent failures.
+    #[inline(always)]
+    pub const fn record_index(self) -> usize {
+        self.0 as usize % Self::RECORD_COUNT
+    }
+
+    /// Returns the bits that distinguish this backend from the others with the same record.
+    #[inline(always)]
+    pub(crate) const fn record_tag(self) -> u64 {
+        self.0 as u64 / Self::RECORD_COUNT as u64
+    }
     /// Number of low bits of an id that hold the index into the `BACKENDS` map.
     pub const INDEX_BITS: u32 = 20;
     const INDEX: BitField = BitField::from_low_bits(Self::INDEX_BITS);

@@ -36,11 +36,14 @@ const fn is_not_initial_syn(tcp_flags: u8) -> bool {
     tcp_flags & (tcp_flag::SYN | tcp_flag::ACK) != tcp_flag::SYN
 }
 
+/// The right shift from nanoseconds to ticks.
+pub(crate) const TICK_SHIFT: u32 = 30;
+
 /// Converts `CLOCK_MONOTONIC` nanoseconds to ticks, the time unit of flow entries. A tick is 2³⁰
 /// ns, about 1.07 s, so the conversion is a shift instead of a division for every packet.
 #[inline(always)]
 pub const fn ns_to_ticks(monotonic_ns: u64) -> u32 {
-    (monotonic_ns >> 30) as u32
+    (monotonic_ns >> TICK_SHIFT) as u32
 }
 
 /// Returns whether `now` is later than `expires`, the last valid tick of an entry (see

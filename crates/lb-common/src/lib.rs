@@ -51,6 +51,7 @@ pub mod slot;
 pub mod socket;
 pub mod stats;
 pub mod syn_flood;
+pub mod time_wait;
 pub mod trace;
 pub mod tunnel;
 pub mod verdict;

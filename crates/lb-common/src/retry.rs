@@ -10,10 +10,11 @@
 
 use crate::{
     BackendId, Tuple,
-    avoidance::{MAX_AVOIDANCE_TICKS, REFUSAL_RECORDS, Refusal},
+    avoidance::{MAX_AVOIDANCE_TICKS, Refusals, TABLE_STATES, TableState},
     bits::BitField,
     flow::count_ticks_since,
     hash,
+    time_wait::PortTrials,
 };
 
 /// The number of [`RetryRecord`]s, which are direct-mapped. A connection whose record is overwritten tries
@@ -28,10 +29,22 @@ const RECORD_LIFETIME_TICKS: u32 = 127;
 pub struct RecentFailures {
     /// The last tick in which a refusal may affect a new flow. After it, new flows read only this word.
     pub last_affected_tick: u64,
-    /// The latest refusal of each backend.
-    pub refusals: [Refusal; REFUSAL_RECORDS],
+    /// The records of the backends, by [`BackendId::record_index`].
+    pub backends: [BackendFailures; BackendId::RECORD_COUNT],
+    /// The states of the slot tables.
+    pub tables: [TableState; TABLE_STATES],
     /// The TCP connections whose first backend has failed.
     pub retries: [RetryRecord; RETRY_RECORDS],
+}
+
+/// The recent failures of one backend. The first reply of each flow reads them, so they share a cache line.
+#[repr(C, align(32))]
+#[derive(Clone, Copy)]
+pub struct BackendFailures {
+    /// The refusals, by [`crate::avoidance::Arrival::select_record`].
+    pub refusals: [Refusals; 2],
+    /// The flows that have met a socket in TIME_WAIT.
+    pub port_trials: PortTrials,
 }
 
 /// The progress of a TCP connection whose first backend has failed.
@@ -59,6 +72,13 @@ impl RetryKey {
         let client = hash::addr_and_number_hash(&tuple.src, secret);
         let addresses = hash::addr_and_number_hash(&tuple.dst, client);
         Self(hash::mix_word_and_finalize_hash(addresses, numbers))
+    }
+
+    /// Returns the key of the next connection from the client's address to its frontend. Behind a firewall that
+    /// changes sequence numbers, that is all that the repeated SYN has in common with the first.
+    #[inline(always)]
+    pub fn of_next_connection(tuple: &Tuple, secret: u64) -> Self {
+        Self::new(tuple, 0, !secret)
     }
 
     /// Returns the index of the connection's record.
@@ -141,7 +161,7 @@ mod tests {
             Some((retry.first_backend, retry.is_recent))
         };
         assert_eq!(
-            [7, 8, 127, 128].map(|age| find(build_key(1, 2000, 7), age)),
+            [8, 9, 127, 128].map(|age| find(build_key(1, 2000, 7), age)),
             [
                 Some((backend, true)),
                 Some((backend, false)),

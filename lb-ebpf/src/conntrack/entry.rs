@@ -9,6 +9,7 @@ use lb_common::{
         next_timeout_refresh_tick, overdue_timeout_refresh_tick, ticks_left,
     },
     flow_table::{HashedTuple, WAYS},
+    time_wait::REJECTED_HANDSHAKE,
 };
 
 use crate::{
@@ -196,7 +197,7 @@ fn flow_tuples_at(flow_index: u32) -> Option<&'static FlowTuples> {
 }
 
 /// The flows that may be evicted so that a new flow can use their reply tuple. Expired and reset
-/// flows can always be evicted, and each level includes the levels before it.
+/// flows can always be evicted, except that a [`REJECTED_HANDSHAKE`] counts as idle. Each level includes the levels before it.
 #[derive(Clone, Copy)]
 pub enum EvictPolicy {
     /// Evict only expired and reset flows.
@@ -267,7 +268,11 @@ fn is_evictable_branchless(
     let tcp = hide_from_optimiser(u64::from(protocol ^ Protocol::Tcp as u8)).wrapping_sub(1) >> 63;
     let remaining_ticks = hide_from_optimiser(ticks_left((second >> 40) as u32, now).into());
     let expired = u64::from(MAX_TIMEOUT_TICKS).wrapping_sub(remaining_ticks) >> 63;
-    let reset = state_bit(FlowState::CLIENT_RST) | state_bit(FlowState::BACKEND_RST);
+    // The client of such a flow is about to repeat its SYN, and needs the port that its reset has just cleared.
+    let rejected = u64::from(word as u8 ^ REJECTED_HANDSHAKE.0);
+    let awaits_repeat = hide_from_optimiser(rejected).wrapping_sub(1) >> 63;
+    let reset =
+        (state_bit(FlowState::CLIENT_RST) ^ awaits_repeat) | state_bit(FlowState::BACKEND_RST);
     let closed = state_bit(FlowState::CLIENT_FIN) & state_bit(FlowState::BACKEND_FIN);
     let replied = state_bit(FlowState::REPLIED);
     let assured = replied & state_bit(FlowState::CONFIRMED);
@@ -312,6 +317,20 @@ pub fn evict_conflicting_flow(scratch: &Scratch) {
     {
         table::free_locked_entry(&FLOWS, flow_index);
     }
+}
+
+/// Returns whether a connection that is not for a service can keep its tuple, because no flow has the same one after
+/// NAT. If so, removes the ended flows that would translate its packets.
+#[inline(always)]
+pub fn try_leave_tuple_untranslated(headers: &Headers, now: u32, scratch: &mut Scratch) -> bool {
+    scratch.translated = headers.tuple.copy_by_words();
+    let is_available =
+        is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch);
+    if is_available {
+        evict_conflicting_flow(scratch);
+        remove_flow(&headers.tuple, scratch);
+    }
+    is_available
 }
 
 /// Removes the flow of a client's tuple, together with its reply entry.

@@ -1,11 +1,14 @@
-//! Reads and writes the recent failures of backends and connections, for [`lb_common::avoidance`] and
-//! [`lb_common::retry`]. Each record is one word. If two CPUs race for it, one failure is forgotten.
+//! Reads and writes the recent failures of backends and connections, for [`lb_common::avoidance`],
+//! [`lb_common::retry`] and [`lb_common::time_wait`]. Each record is one word. If two CPUs race for it, one event is
+//! forgotten.
 
 use lb_common::{
     Backend, BackendId, Flow, FlowState,
     agent_block::REFUSING_SERVICES_LEN,
-    avoidance::{Arrival, Evidence, MAX_AVOIDANCE_TICKS, Refusal},
-    retry::{RecentFailures, Retry, RetryKey, RetryRecord, RetryStage},
+    avoidance::{Arrival, Evidence, MAX_AVOIDANCE_TICKS, Refusals, TABLE_STATES, TableState},
+    flow::tcp_flag,
+    retry::{BackendFailures, RecentFailures, Retry, RetryKey, RetryRecord, RetryStage},
+    time_wait::PortTrials,
 };
 
 use crate::{maps::access_agent_block, support::block};
@@ -33,57 +36,137 @@ pub fn announce_refusal(now: u32) {
 }
 
 #[inline(always)]
-fn access_refusal(backend: BackendId) -> Option<&'static mut Refusal> {
-    access_failures()?
-        .refusals
-        .get_mut(Refusal::record_index(backend))
+fn access_backend(backend: BackendId) -> Option<&'static mut BackendFailures> {
+    access_failures()?.backends.get_mut(backend.record_index())
 }
 
-/// Returns the latest refusal of `backend`, which is empty if it has accepted a flow since.
 #[inline(always)]
-pub fn read_refusal(backend: BackendId) -> Refusal {
-    let refusal = access_refusal(backend).map(|refusal| *refusal);
-    refusal
-        .filter(|refusal| refusal.is_of(backend))
-        .unwrap_or_default()
+fn access_refusals(backend: BackendId, arrival: Arrival) -> Option<&'static mut Refusals> {
+    let refusals = &raw mut access_backend(backend)?.refusals;
+    // SAFETY: the pointer is to one word of a map value.
+    block::element_ptr(refusals, arrival.select_record() as u32)
+        .map(|record| unsafe { &mut *record })
 }
 
-/// Records that `backend` has refused `arrival`, unless it serves a port range: one closed port says nothing
-/// about the others.
+/// Returns the refusals of `backend` that concern flows like `arrival`.
 #[inline(always)]
-pub fn record_refusal(backend: &Backend, arrival: Arrival, evidence: Evidence) {
+pub fn read_refusals(backend: BackendId, arrival: Arrival) -> Refusals {
+    access_refusals(backend, arrival).map_or(Refusals::default(), |record| {
+        record.filter_by_backend(backend)
+    })
+}
+
+/// Records that `backend` of the slot table at `table_index` has refused `arrival`, unless it serves a port range: one
+/// closed port says nothing about the others. The caller must [announce](announce_refusal) the refusal.
+#[inline(always)]
+pub fn record_refusal(table_index: u32, backend: &Backend, arrival: Arrival, evidence: Evidence) {
     if !backend.keeps_requested_port() {
-        naru_record_refusal(backend.id.0, arrival.0, evidence as u32);
+        naru_record_refusal(table_index, backend.id.0, arrival.0, evidence as u32);
     }
 }
 
 /// This is a global function, so that its branches do not multiply with those of its callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_record_refusal(backend: u32, arrival: u64, evidence: u32) -> u32 {
+extern "C" fn naru_record_refusal(
+    table_index: u32,
+    backend: u32,
+    arrival: u64,
+    evidence: u32,
+) -> u32 {
     let (backend, arrival) = (BackendId(backend), Arrival(arrival));
-    let refusal =
-        read_refusal(backend).after_refusal(backend, arrival, Evidence::from_number(evidence));
-    announce_refusal(arrival.tick());
-    let record = access_refusal(backend);
-    record.map(|record| *record = refusal).is_some().into()
+    let evidence = match evidence == Evidence::Backend as u32 {
+        true => Evidence::Backend,
+        false => Evidence::Client,
+    };
+    let Some(record) = access_refusals(backend, arrival) else {
+        return 0;
+    };
+    let before = record.filter_by_backend(backend).forget_if_old(arrival);
+    let after = before.after_refusal(backend, arrival, evidence);
+    *record = after;
+    if after.keeps_refusing() && !before.keeps_refusing() {
+        update_table_state(table_index, arrival, true, |state| {
+            state.after_new_failure(arrival)
+        });
+    }
+    1
 }
 
-/// Ends the avoidance of a flow's backend if its first reply, which leads to `state`, accepts the flow.
 #[inline(always)]
-pub fn forget_refusal_on_first_reply(flow: &Flow, state: FlowState) {
-    if !flow.state.contains(FlowState::REPLIED) && !state.contains(FlowState::BACKEND_RST) {
-        forget_refusal(flow.backend);
+fn access_table_state(table_index: u32) -> Option<&'static mut TableState> {
+    let tables = &raw mut access_failures()?.tables;
+    // SAFETY: the pointer is to one word of a map value.
+    block::element_ptr(tables, table_index % TABLE_STATES as u32)
+        .map(|record| unsafe { &mut *record })
+}
+
+/// Returns the state of the slot table at `table_index` after `update`, and stores it if `is_stored`.
+#[inline(always)]
+pub fn update_table_state(
+    table_index: u32,
+    arrival: Arrival,
+    is_stored: bool,
+    update: impl FnOnce(TableState) -> TableState,
+) -> TableState {
+    let Some(record) = access_table_state(table_index) else {
+        return TableState::default();
+    };
+    let before = record.filter_by_table(table_index, arrival);
+    let after = update(before);
+    // A table without failures must not take the record from another.
+    if is_stored && after != before {
+        *record = after;
+    }
+    after
+}
+
+/// Records that a flow's backend works, if a reply with `tcp_flags` at tick `now` is its first and no refusal.
+#[inline(always)]
+pub fn record_first_reply(flow: &Flow, tcp_flags: u8, now: u32) {
+    if flow.state.contains(FlowState::REPLIED) || tcp_flags & tcp_flag::RST != 0 {
+        return;
+    }
+    record_acceptance(flow.backend);
+    if let Some(record) = access_backend(flow.backend) {
+        let trials = record.port_trials.filter_by_backend(flow.backend);
+        if trials.awaits_answer_at(flow.snat_port) && tcp_flags & tcp_flag::SYN != 0 {
+            record.port_trials = trials.after_answer(now);
+        }
     }
 }
 
 /// Ends the avoidance of `backend`, which has accepted a flow.
 #[inline(always)]
-pub fn forget_refusal(backend: BackendId) {
-    if let Some(refusal) = access_refusal(backend)
-        && refusal.is_of(backend)
+pub fn record_acceptance(backend: BackendId) {
+    let Some(failures) = access_backend(backend) else {
+        return;
+    };
+    for record in &mut failures.refusals {
+        let refusals = *record;
+        if refusals.awaits_acceptance() && refusals.filter_by_backend(backend) == refusals {
+            *record = refusals.after_acceptance();
+        }
+    }
+}
+
+/// Returns the trials of `backend` with flows that have met a socket in TIME_WAIT.
+#[inline(always)]
+pub fn read_port_trials(backend: BackendId) -> PortTrials {
+    access_backend(backend).map_or(PortTrials::default(), |record| {
+        record.port_trials.filter_by_backend(backend)
+    })
+}
+
+/// Records that `flow` keeps its SNAT port at tick `now`, after it has met a socket in TIME_WAIT.
+#[inline(always)]
+pub fn record_kept_port(flow: &Flow, now: u32) {
+    let before = read_port_trials(flow.backend);
+    let after = before.after_keeping_port(flow.backend, flow.snat_port, now);
+    if let Some(record) = access_backend(flow.backend)
+        && after != before
     {
-        *refusal = Refusal::default();
+        record.port_trials = after;
     }
 }
 
@@ -112,6 +195,15 @@ pub fn find_retry(key: RetryKey, now: u32) -> Option<Retry> {
         .retries
         .get(key.record_index())?
         .find_retry(key, now)
+}
+
+/// Returns the retry of the connection `key` at tick `now`, and removes it.
+#[inline(always)]
+pub fn take_retry(key: RetryKey, now: u32) -> Option<Retry> {
+    let record = access_failures()?.retries.get_mut(key.record_index())?;
+    let retry = record.find_retry(key, now)?;
+    *record = RetryRecord::default();
+    Some(retry)
 }
 
 /// Records that the connection `key` reaches `stage` at tick `now`.

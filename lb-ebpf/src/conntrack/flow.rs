@@ -13,6 +13,7 @@ use crate::{
         entry::{self, EvictPolicy},
         failures, open_flows, pod_ip, snat, syn_flood,
         table::{self, TableEntrySnapshot},
+        time_wait,
     },
     maps::{
         ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, PREVIOUS_OWNERS, RESET_HOLDS,
@@ -58,7 +59,7 @@ pub enum FlowLookup {
     Live(&'static Backend),
     /// The flow has an entry, but its backend is gone.
     BackendGone,
-    /// The flow's backend has refused it or has not answered, so it may get another.
+    /// The flow's backend has refused it or has not answered, so it may get another try.
     BackendFailed,
     /// The flow started on the node that previously owned the VIP.
     PreviousOwner,
@@ -120,12 +121,16 @@ pub fn backend_for_established_flow(id: BackendId, protocol: u8) -> Option<&'sta
     })
 }
 
-/// Returns whether a client's packet finds that its backend has failed, in a service that allows retries.
+/// Returns whether a client's packet finds that its flow has failed, and may try another backend or its port again.
 #[inline(always)]
 pub fn is_retry_due(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
+    if time_wait::is_repeat_after_rejection(headers, flow) {
+        return !headers.is_dry_run && time_wait::may_keep_port(flow, now);
+    }
     has_backend_failed(headers, flow, tuples, now) && !headers.is_dry_run && {
         let (_, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
         block::read_element(&SERVICES, service).is_some_and(SlotTable::allows_retries)
+            || time_wait::is_unanswered_trial(flow)
     }
 }
 
@@ -245,6 +250,10 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     if headers.is_tcp() {
         if flow.state.awaits_client() && state.contains(FlowState::CONFIRMED) {
             state.0 &= !FlowState::INFERRED.0;
+            // With DSR, only the client shows that the backend has accepted it.
+            if mode == ForwardingMode::Dsr {
+                failures::record_acceptance(flow.backend);
+            }
         }
         let service = scratch.classification.frontend.service_index();
         syn_flood::count_completed_handshake(service, flow.state, state, now);
@@ -526,7 +535,7 @@ pub fn refresh_flow_of_reply(
             return None;
         }
         let state = flow.state.after_backend_packet(flags);
-        failures::forget_refusal_on_first_reply(&flow, state);
+        failures::record_first_reply(&flow, flags, now);
         if update_flow_state_and_timeout(found, state, headers.is_tcp(), now) {
             reply_entry.record_timeout_refresh(now, state, headers.is_tcp());
         } else if !table::is_fingerprint_unchanged(&FLOWS, found) {

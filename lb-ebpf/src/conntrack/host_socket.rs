@@ -3,9 +3,7 @@
 use core::ffi::c_void;
 
 use aya_ebpf::{
-    bindings::{
-        BPF_F_CURRENT_NETNS, BPF_TCP_ESTABLISHED, BPF_TCP_LISTEN, bpf_sock, bpf_sock_tuple,
-    },
+    bindings::{BPF_F_CURRENT_NETNS, BPF_TCP_ESTABLISHED, bpf_sock, bpf_sock_tuple},
     helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release},
 };
 use lb_common::{Family, Protocol, Tuple};
@@ -16,8 +14,6 @@ pub struct ReceivingSocket {
     pub is_wildcard: bool,
     /// Whether the socket has a peer.
     pub is_connected: bool,
-    /// Whether the socket is a TCP listener, which would take only a SYN.
-    pub is_listening: bool,
 }
 
 /// Finds the connected or listening socket in the network namespace of `ctx` that would receive a
@@ -33,7 +29,6 @@ pub fn find_receiving_socket(ctx: *mut c_void, inbound: &Tuple) -> Option<Receiv
         ReceivingSocket {
             is_wildcard: bound_address == 0,
             is_connected: state == BPF_TCP_ESTABLISHED,
-            is_listening: state == BPF_TCP_LISTEN,
         }
     })
 }

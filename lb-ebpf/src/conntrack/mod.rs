@@ -14,3 +14,4 @@ pub mod pod_ip;
 pub mod snat;
 pub mod syn_flood;
 pub mod table;
+pub mod time_wait;

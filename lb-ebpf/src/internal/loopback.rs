@@ -8,7 +8,7 @@
 //!
 //! Two kinds of flow have a loopback address at both ends, like the host's own traffic: those with
 //! `snat_source: localhost` after NAT, and those to a frontend on localhost before it. Only the flow
-//! tables and the sockets tell them apart.
+//! tables tell them apart. The kernel does not know the flows' ports, so a socket that gets one is translated too.
 
 use lb_common::{
     Addr, Family, FlowOrigin, Frontend, NodePortState, Protocol, Setting, Verdict, internal,
@@ -93,8 +93,8 @@ pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         .ok_or(Verdict::NotOurs)
 }
 
-/// Checks whether a packet that the host sends to localhost is a server's reply to a flow, or a request
-/// to a frontend there. An ICMP error counts like a reply to the packet that it quotes. Returns `Err` for
+/// Checks whether a packet that the host sends to localhost is a server's reply to a flow, a request
+/// to a frontend there, or the request of a socket that has got a flow's source port and needs another. An ICMP error counts like a reply to the packet that it quotes. Returns `Err` for
 /// the host's own traffic.
 #[inline(always)]
 pub fn match_packet_to_localhost(
@@ -111,17 +111,13 @@ pub fn match_packet_to_localhost(
     };
     let tuple = &scratch.with_compiler_barrier().reply_tuple;
     let is_translated = if entry::find_reply_entry(tuple).is_some() {
-        // A process may have got the flow's port since, and its data must not go to that flow's client.
-        host_socket::find_receiving_socket(ctx.raw, tuple).is_none_or(|socket| socket.is_listening)
+        tuple.protocol == Protocol::Tcp as u8 || !is_datagram_for_host_socket(ctx, scratch)
     } else if headers.is_initial_syn() || has_ports && !headers.is_tcp() {
         let key = Frontend::new(tuple.dst, tuple.dst_port, tuple.protocol);
         // SAFETY: the value is one word, so it cannot be torn.
         let is_frontend = unsafe { NODE_PORTS.get(&key) } == Some(&NodePortState::LOOPBACK);
-        if !is_frontend {
-            // The entry of an earlier connection from this port would divert the next packets.
-            entry::remove_flow(&headers.tuple, scratch);
-        }
         is_frontend
+            || !entry::try_leave_tuple_untranslated(headers, flow::flow_clock_now(), scratch)
     } else {
         // A connection that is older than the frontend stays with its server.
         entry::find_flow_entry(tuple).is_some()
@@ -130,6 +126,16 @@ pub fn match_packet_to_localhost(
         true => Ok(SlowPathStep::LookupFlow.into_intermediate_plan()),
         false => Err(Verdict::NotOurs),
     }
+}
+
+/// Returns whether a flow's reply, whose tuple is [`Scratch::reply_tuple`], may be meant for a socket that has bound the flow's
+/// port since. Its data must not go to the flow's client. A socket that has sent to the server has another port there.
+#[inline(always)]
+fn is_datagram_for_host_socket(ctx: Context<'_>, scratch: &mut Scratch) -> bool {
+    scratch.translated = scratch.reply_tuple.reversed();
+    let scratch = scratch.with_compiler_barrier();
+    host_socket::find_receiving_socket(ctx.raw, &scratch.reply_tuple).is_some()
+        && entry::find_flow_entry(&scratch.translated).is_none()
 }
 
 /// Checks whether a packet on the loopback interface is a reply or an ICMP error for a flow that one of

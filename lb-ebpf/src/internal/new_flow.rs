@@ -13,10 +13,7 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{
-        entry::{self, EvictPolicy},
-        flow,
-    },
+    conntrack::{entry, flow},
     forward::fib::{self, FibResult},
     internal::{
         delivery, forgotten,
@@ -73,10 +70,15 @@ pub fn match_frontend(
     let Some((service, kind)) =
         frontend::lookup_service_index_and_frontend_kind(&mut scratch.internal_client.frontend)
     else {
-        return Ok(match is_from_pod {
-            true => SlowPathStep::HandlePodIp.into_intermediate_plan(),
-            false => new_flow::plan_reset_or_port_unreachable(headers),
-        });
+        return match (is_from_pod, is_loopback(&tuple.dst)) {
+            // A flow would carry this forged packet to a server on the node's localhost.
+            (true, true) => Err(Verdict::NotOurs),
+            (true, false) => Ok(SlowPathStep::HandlePodIp.into_intermediate_plan()),
+            (false, true) if !ctx.has_tc_index_flag(TcIndexFlag::Forwarded) => {
+                Ok(SlowPathStep::HandlePodIp.into_intermediate_plan())
+            }
+            (false, _) => Ok(new_flow::plan_reset_or_port_unreachable(headers)),
+        };
     };
     // The socket programs have looked for the host's own sockets before replacing a destination.
     let may_be_for_host = scratch
@@ -158,7 +160,7 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
     classification.ingress_flags = DeviceFlags::default();
 }
 
-/// Handles a pod's SYN or datagram that is not addressed to a frontend. The packet passes unchanged,
+/// Handles a SYN or datagram for no frontend, from a pod or within the node's localhost. It passes unchanged,
 /// unless its tuple equals the tuple that a flow to a service has after DNAT. In that case the packet
 /// starts a flow of its own, which translates its source port.
 #[inline(always)]
@@ -166,16 +168,11 @@ pub fn handle_non_service_packet(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
-    // A flow would carry this forged packet to a server on the node's localhost.
-    if is_loopback(&headers.tuple.dst) {
-        return Err(Verdict::NotOurs);
-    }
-    let now = scratch.classification.arrival_time_ticks;
-    scratch.translated = headers.tuple.copy_by_words();
-    if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
-        entry::evict_conflicting_flow(scratch);
-        // The entry of an earlier connection from this port would translate the next packets.
-        entry::remove_flow(&headers.tuple, scratch);
+    if entry::try_leave_tuple_untranslated(
+        headers,
+        scratch.classification.arrival_time_ticks,
+        scratch,
+    ) {
         return Err(Verdict::NotOurs);
     }
     set_matched_frontend(FrontendMapValue::NONE, scratch);

@@ -403,7 +403,7 @@ fn reverse_nat_remote_backend_reply(
             return None;
         }
         reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
-        failures::forget_refusal_on_first_reply(&flow, state);
+        failures::record_first_reply(&flow, packet.tcp_flags, now);
     }
     let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
     let reply = reply_entry.rev_nat_data;

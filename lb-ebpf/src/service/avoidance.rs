@@ -2,25 +2,78 @@
 //! new flow avoids. The table has only those that a new flow could get, so drains, backups and traffic
 //! policies keep their meaning.
 
-use lb_common::{BackendId, SlotTable, Tuple, avoidance::Arrival, hash};
+use core::ffi::c_void;
 
-use crate::{conntrack::failures, packet::view::hide_from_optimiser, service::slots};
+use aya_ebpf::helpers::generated::bpf_loop;
+use lb_common::{
+    BackendId, Protocol, SlotTable, Tuple,
+    avoidance::{Arrival, Exclusion, FlowKind, UNDERCOUNT_TICKS},
+    hash,
+};
 
-/// The number of slots that are searched for another backend.
-const MAX_SEARCHED_SLOTS: u32 = 256;
+use crate::{conntrack::failures, service::slots, support::clock};
 
-/// The result of a search in a slot table.
+/// The result of [`naru_search_slots`] if no slot is usable.
+const NOT_FOUND: u32 = u32::MAX;
+/// The flag in a search's first slot that makes it run towards lower indices.
+const BACKWARDS: u32 = 1 << 31;
+
+/// The turn of a new flow in a round-robin table.
 #[derive(Clone, Copy)]
-pub struct FoundSlot {
+pub struct Turn {
     pub index: u32,
-    /// Whether the slot's backend is avoided, because all that were searched are.
-    pub is_avoided: bool,
+    /// The backends that the flow avoids.
+    pub exclusion: Exclusion,
+}
+
+/// The slot for the retry of a flow.
+#[derive(Clone, Copy)]
+pub struct OtherSlot {
+    pub index: u32,
+    /// Whether the slot's backend keeps refusing, because all others do.
+    pub is_refusing: bool,
 }
 
 /// Returns whether the new flows of the service with this table may have to skip a backend at tick `now`.
 #[inline(always)]
-pub fn may_skip_backends(table: SlotTable, now: u32) -> bool {
-    failures::is_any_refusal_recent(now) && table.allows_retries()
+pub fn may_skip_backends(table: SlotTable, protocol: u8, now: u32) -> bool {
+    let memory = u32::from(compares_udp_flows(table, protocol)) * UNDERCOUNT_TICKS;
+    failures::is_any_refusal_recent(now.saturating_sub(memory)) && table.allows_retries()
+}
+
+#[inline(always)]
+const fn compares_udp_flows(table: SlotTable, protocol: u8) -> bool {
+    table.uses_least_connections() & (protocol == Protocol::Udp as u8)
+}
+
+/// Returns the backends that least connections must not compare for the flow with this `turn`, or `None` if the flow
+/// takes its turn. A backend that refuses has the fewest open flows, and would get all new ones. With UDP that lasts
+/// after it has returned, because a finished exchange still counts for the others.
+#[inline(always)]
+pub fn find_exclusion_from_least_connections(
+    table: SlotTable,
+    protocol: u8,
+    turn: Turn,
+) -> Option<Exclusion> {
+    if !table.uses_least_connections() || turn.exclusion.is_none() {
+        return None;
+    }
+    if !compares_udp_flows(table, protocol) {
+        return Some(turn.exclusion);
+    }
+    let undercounted = Exclusion::of_undercounted(turn.exclusion.arrival());
+    let backend = slots::read_backend_slot(table, turn.index)?.current_backend();
+    (!is_excluded(backend, undercounted)).then_some(undercounted)
+}
+
+/// Describes the flow of the client's `tuple`, which has a flow entry, at the present time.
+#[inline(always)]
+pub fn describe_arrival(tuple: &Tuple) -> Arrival {
+    let kind = match tuple.protocol == Protocol::Tcp as u8 {
+        true => FlowKind::Retried,
+        false => FlowKind::Datagram,
+    };
+    Arrival::new(kind, &tuple.src, clock::read_coarse_ns())
 }
 
 /// Finds the next turn of the round-robin table at `table_index` whose backend `arrival` does not avoid. With
@@ -31,13 +84,23 @@ pub fn find_next_usable_turn(
     table: SlotTable,
     arrival: Arrival,
     takes_turn: bool,
-) -> FoundSlot {
+) -> Turn {
     let first = slots::next_round_robin_slot(table_index, table, takes_turn);
-    let distance = search_slots(table, first, 1, BackendId::NONE, arrival);
-    slots::skip_round_robin_turns(table_index, distance.unwrap_or(0) * u32::from(takes_turn));
-    FoundSlot {
-        index: locate_slot(table, first, 1, distance.unwrap_or(0)),
-        is_avoided: distance.is_none(),
+    let working = search_slots(
+        table,
+        first,
+        BackendId::NONE,
+        Exclusion::of_refusing(arrival),
+    );
+    let state = failures::update_table_state(table_index, arrival, takes_turn, |state| {
+        state.after_search(arrival, working.is_none())
+    });
+    let exclusion = Exclusion::of_held(arrival, state);
+    let distance = search_slots(table, first, BackendId::NONE, exclusion).unwrap_or(0);
+    slots::skip_round_robin_turns(table_index, distance * u32::from(takes_turn));
+    Turn {
+        index: locate_slot(table, first, distance),
+        exclusion,
     }
 }
 
@@ -49,73 +112,84 @@ pub fn find_other_slot(
     failed: BackendId,
     tuple: &Tuple,
     now: u32,
-) -> Option<FoundSlot> {
+) -> Option<OtherSlot> {
     let hash = hash::tuple_hash(tuple, now.into());
-    let first = hash::reduce_to_range(hash, table.len());
     // The search runs in either direction, so that both neighbours of the failed backend share its slots.
-    let stride = 1 + (hash as u32 & 1) * table.len().saturating_sub(2);
-    let usable = search_slots(table, first, stride, failed, Arrival::new(&tuple.src, now));
-    let distance = usable.or_else(|| search_slots(table, first, stride, failed, Arrival::NONE))?;
-    Some(FoundSlot {
-        index: locate_slot(table, first, stride, distance),
-        is_avoided: usable.is_none(),
+    let first = hash::reduce_to_range(hash, table.len()) | ((hash as u32 & 1) * BACKWARDS);
+    let working = search_slots(
+        table,
+        first,
+        failed,
+        Exclusion::of_refusing(describe_arrival(tuple)),
+    );
+    let distance = working.or_else(|| search_slots(table, first, failed, Exclusion::NONE))?;
+    Some(OtherSlot {
+        index: locate_slot(table, first, distance),
+        is_refusing: working.is_none(),
     })
 }
 
-/// Returns whether `arrival` avoids `backend`.
+/// Returns whether `exclusion` covers `backend`.
 #[inline(always)]
-pub fn is_avoided(backend: BackendId, arrival: Arrival) -> bool {
-    arrival != Arrival::NONE && failures::read_refusal(backend).repels(arrival)
+pub fn is_excluded(backend: BackendId, exclusion: Exclusion) -> bool {
+    !exclusion.is_none() && exclusion.covers(failures::read_refusals(backend, exclusion.arrival()))
 }
 
+/// Returns the index of the slot at `distance` from `first`, which may have the flag [`BACKWARDS`].
 #[inline(always)]
-fn locate_slot(table: SlotTable, first: u32, stride: u32, distance: u32) -> u32 {
-    let position = u64::from(first) + u64::from(stride) * u64::from(distance);
+fn locate_slot(table: SlotTable, first: u32, distance: u32) -> u32 {
+    let stride = 1 + u64::from(first / BACKWARDS) * u64::from(table.len().saturating_sub(2));
+    let position = u64::from(first % BACKWARDS) + stride * u64::from(distance);
     position.checked_rem(table.len().into()).unwrap_or(0) as u32
 }
 
-/// Returns the number of strides from `first` to a slot whose backend is neither `failed` nor avoided.
+/// Returns the distance from `first` to a slot whose backend is neither `failed` nor excluded.
 #[inline(always)]
 fn search_slots(
     table: SlotTable,
     first: u32,
-    stride: u32,
     failed: BackendId,
-    arrival: Arrival,
+    exclusion: Exclusion,
 ) -> Option<u32> {
-    let distance = naru_search_slots(table.0, first, stride, failed.0, arrival.0);
-    (distance < MAX_SEARCHED_SLOTS).then_some(distance)
+    let distance = naru_search_slots(table.0, first, failed.0, exclusion.0);
+    (distance != NOT_FOUND).then_some(distance)
 }
 
-/// This is a global function, so that the verifier checks the loop once for all callers.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_search_slots(
-    table: u64,
+/// The arguments and the result of [`check_slot`].
+struct Search {
+    table: SlotTable,
+    exclusion: Exclusion,
     first: u32,
-    stride: u32,
-    failed: u32,
-    arrival: u64,
-) -> u32 {
-    let table = SlotTable(table);
-    for distance in 0..MAX_SEARCHED_SLOTS {
-        // The compiler must not fold this into the loop's bound, which Linux 6.1 then loses.
-        if hide_from_optimiser(distance.into()) >= table.len().into() {
-            break;
-        }
-        let index = locate_slot(table, first, stride, distance);
-        if naru_is_slot_usable(table.0, index, failed, arrival) != 0 {
-            return distance;
-        }
-    }
-    MAX_SEARCHED_SLOTS
+    failed: BackendId,
+    found_distance: u32,
 }
 
-/// This is a global function, so that its branches do not multiply in the loop.
+/// Searches the whole table, because one backend may have all its slots but one. This is a global function, so that
+/// the verifier checks the loop once for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_is_slot_usable(table: u64, index: u32, failed: u32, arrival: u64) -> u32 {
-    let slot = slots::read_backend_slot(SlotTable(table), index);
+extern "C" fn naru_search_slots(table: u64, first: u32, failed: u32, exclusion: u64) -> u32 {
+    let mut search = Search {
+        table: SlotTable(table),
+        exclusion: Exclusion(exclusion),
+        first,
+        failed: BackendId(failed),
+        found_distance: NOT_FOUND,
+    };
+    let (count, callback) = (search.table.len(), check_slot as *mut c_void);
+    // SAFETY: the callback has the signature that the helper expects, and its context outlives the call.
+    unsafe { bpf_loop(count, callback, (&raw mut search).cast(), 0) };
+    search.found_distance
+}
+
+/// Checks the slot at `distance` for `bpf_loop`, which stops at the result 1.
+extern "C" fn check_slot(distance: u32, search: &mut Search) -> u64 {
+    let index = locate_slot(search.table, search.first, distance);
+    let slot = slots::read_backend_slot(search.table, index);
     let backend = slot.unwrap_or_default().current_backend();
-    (backend.0 != failed && !is_avoided(backend, Arrival(arrival))).into()
+    if backend == search.failed || is_excluded(backend, search.exclusion) {
+        return 0;
+    }
+    search.found_distance = distance;
+    1
 }

@@ -1,7 +1,7 @@
 //! The load-balancing algorithm `least-connections`, which picks the backend with the fewest open flows
 //! for its weight.
 
-use lb_common::{SlotTable, avoidance::Arrival};
+use lb_common::{SlotTable, avoidance::Exclusion};
 
 use crate::{
     conntrack::open_flows,
@@ -15,10 +15,10 @@ const MAX_COMPARED_SLOTS: u32 = 32;
 
 /// Returns the index of the slot whose backend has the fewest open flows for its weight, among up to 32
 /// slots starting at `first`. The earliest slot wins a tie, so idle backends take turns as in weighted
-/// round robin. The backends that `arrival` avoids are left out.
+/// round robin. The backends that `exclusion` covers are left out.
 #[inline(always)]
-pub fn select_least_loaded_slot(table: SlotTable, first: u32, arrival: Arrival) -> u32 {
-    naru_select_least_loaded_slot(table.0, first, arrival.0)
+pub fn select_least_loaded_slot(table: SlotTable, first: u32, exclusion: Exclusion) -> u32 {
+    naru_select_least_loaded_slot(table.0, first, exclusion.0)
 }
 
 /// Returns the index of the slot whose backend has the fewest open flows for its weight, for
@@ -26,7 +26,7 @@ pub fn select_least_loaded_slot(table: SlotTable, first: u32, arrival: Arrival) 
 /// for all callers.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32, arrival: u64) -> u32 {
+extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32, exclusion: u64) -> u32 {
     let table = SlotTable(table);
     let (mut best, mut best_load) = (first, u64::MAX);
     for distance in 0..u64::from(MAX_COMPARED_SLOTS) {
@@ -37,7 +37,7 @@ extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32, arrival: u64
         let Some(index) = first.wrapping_add(distance as u32).checked_rem(table.len()) else {
             break;
         };
-        let load = naru_read_load_of_slot(table.0, index, arrival);
+        let load = naru_read_load_of_slot(table.0, index, exclusion);
         if load < best_load {
             (best, best_load) = (index, load);
         }
@@ -49,10 +49,10 @@ extern "C" fn naru_select_least_loaded_slot(table: u64, first: u32, arrival: u64
 /// function, so that its branches do not multiply in the loop.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn naru_read_load_of_slot(table: u64, index: u32, arrival: u64) -> u64 {
+extern "C" fn naru_read_load_of_slot(table: u64, index: u32, exclusion: u64) -> u64 {
     let slot = slots::read_backend_slot(SlotTable(table), index);
     slot.map(|slot| slot.current_backend())
-        .filter(|backend| !avoidance::is_avoided(*backend, Arrival(arrival)))
+        .filter(|backend| !avoidance::is_excluded(*backend, Exclusion(exclusion)))
         .and_then(open_flows::read_weighted_open_flows)
         .unwrap_or(u64::MAX)
 }

@@ -2,7 +2,7 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, Hook, NodePortState,
-    Slot, SlotTable, SnatSource, Tuple, Verdict, avoidance::Arrival, config::MAX_SERVICES,
+    Slot, SlotTable, SnatSource, Tuple, Verdict, avoidance::Exclusion, config::MAX_SERVICES,
     device::DeviceFlags, service::dsr_lookup_table_index,
 };
 
@@ -301,7 +301,8 @@ pub fn select_slot(
         return Err(Verdict::HostPort);
     }
     let is_round_robin = !table.is_hash_based();
-    let may_skip_backends = avoidance::may_skip_backends(table, arrival_time_ticks);
+    let may_skip_backends =
+        avoidance::may_skip_backends(table, headers.tuple.protocol, arrival_time_ticks);
     let is_eligible =
         |backend: &&Backend| is_dsr_from_peer_node == 0 || backend.mode() == ForwardingMode::Local;
     let previous_backend =
@@ -373,7 +374,7 @@ pub fn select_slot(
         None if is_round_robin => {
             let next = slots::next_round_robin_slot(table_index, table, !headers.is_dry_run);
             match table.uses_least_connections() {
-                true => least_connections::select_least_loaded_slot(table, next, Arrival::NONE),
+                true => least_connections::select_least_loaded_slot(table, next, Exclusion::NONE),
                 false => next,
             }
         }

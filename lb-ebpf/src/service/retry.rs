@@ -3,14 +3,14 @@
 
 use lb_common::{
     BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode, Protocol, SlotTable,
-    avoidance::{Arrival, Evidence},
+    avoidance::Evidence,
     flow::tcp_flag,
     retry::{RetryKey, RetryStage},
     service::dsr_lookup_table_index,
 };
 
 use crate::{
-    conntrack::{attempts, entry, failures, flow, table},
+    conntrack::{attempts, entry, failures, flow, syn_flood, table, time_wait},
     packet::{
         frame::{Context, Frame},
         headers::{Headers, PayloadKind},
@@ -52,7 +52,8 @@ pub fn intercept_refusal<F: Frame>(
     if is_icmp {
         attempts::record_refusal_in_sample(&tuples.original, flow.backend);
     }
-    let table = slots::lookup_slot_table(read_service_index(tuples));
+    let service = read_service_index(tuples);
+    let table = slots::lookup_slot_table(service);
     let is_refusable = is_icmp || flow.state.precedes_data();
     if !is_refusable || flow.is_expired(now) || !table.allows_retries() {
         return None;
@@ -62,15 +63,22 @@ pub fn intercept_refusal<F: Frame>(
         let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
         flow::update_flow_state_and_timeout(found, state, false, now);
     }
-    let arrival = Arrival::new(&tuples.original.src, now);
-    failures::record_refusal(backend, arrival, Evidence::BackendPacket);
+    let arrival = avoidance::describe_arrival(&tuples.original);
+    failures::announce_refusal(now);
+    failures::record_refusal(service, backend, arrival, Evidence::Backend);
     if is_icmp {
         return Some(());
     }
     let other = avoidance::find_other_slot(table, flow.backend, &tuples.original, now)?;
+    let state = failures::update_table_state(service, arrival, true, |state| {
+        state.after_search(
+            arrival,
+            other.is_refusing && failures::read_refusals(flow.backend, arrival).keeps_refusing(),
+        )
+    });
     // A firewall that changes sequence numbers makes each repeat a new connection, which only this ends.
-    // During a quick restart, the retry is worth it: the avoided backend may be back already.
-    if other.is_avoided && failures::read_refusal(flow.backend).is_persistent() {
+    // During a quick restart, the retry is worth it: the other backend may be back already.
+    if state.is_lasting_outage(arrival) {
         return None;
     }
     let offset = headers.l4_offset() + TCP_ACKNOWLEDGEMENT_OFFSET;
@@ -84,6 +92,8 @@ pub fn intercept_refusal<F: Frame>(
     if !try_retry_after_refusal(key, flow.backend, now) {
         return None;
     }
+    let next_key = RetryKey::of_next_connection(&tuples.original, table::hash_secret());
+    failures::record_retry(next_key, RetryStage::AfterRefusal, flow.backend, now);
     attempts::record_retry_in_sample(&tuples.original, &flow);
     let flags_and_window = clear_rst_flag(u32::from_be(flags_and_window));
     let words = [initial_sequence_number.to_be(), flags_and_window.to_be()];
@@ -128,24 +138,28 @@ pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut S
     );
     let table = slots::lookup_slot_table(selection.slot_table_index);
     if headers.is_initial_syn() & !headers.is_dry_run
-        && let Some(backend) = select_backend_for_repeated_syn(ctx, headers, table, now)
+        && let Some(backend) =
+            select_backend_for_repeated_syn(ctx, headers, selection.slot_table_index, now)
     {
         counters::count_retry();
         selection.sticky_backend_override = backend;
         return;
     }
-    let arrival = Arrival::new(&headers.tuple.src, now);
+    let arrival = avoidance::describe_arrival(&headers.tuple);
     let turn = avoidance::find_next_usable_turn(
         selection.slot_table_index,
         table,
         arrival,
         !headers.is_dry_run,
     );
-    // If all backends are avoided they take turns, because one that still refuses has the fewest connections.
-    selection.slot_index = match table.uses_least_connections() && !turn.is_avoided {
-        true => least_connections::select_least_loaded_slot(table, turn.index, arrival),
-        false => turn.index,
-    };
+    selection.slot_index =
+        match avoidance::find_exclusion_from_least_connections(table, headers.tuple.protocol, turn)
+        {
+            Some(exclusion) => {
+                least_connections::select_least_loaded_slot(table, turn.index, exclusion)
+            }
+            None => turn.index,
+        };
 }
 
 /// Returns the backend for a SYN that starts a new flow, if the client repeats it after a refusal.
@@ -153,18 +167,24 @@ pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut S
 fn select_backend_for_repeated_syn(
     ctx: Context<'_>,
     headers: &Headers,
-    table: SlotTable,
+    table_index: u32,
     now: u32,
 ) -> Option<BackendId> {
     let key = compute_retry_key(ctx, headers);
-    let retry = failures::find_retry(key, now).filter(|retry| retry.is_recent)?;
+    let next_key = RetryKey::of_next_connection(&headers.tuple, table::hash_secret());
+    let of_address = failures::take_retry(next_key, now).filter(|retry| retry.is_recent);
+    let table = slots::lookup_slot_table(table_index);
+    let Some(retry) = failures::find_retry(key, now).filter(|retry| retry.is_recent) else {
+        // The SYN may as well be of a new connection, so it keeps its own retry.
+        return select_other_backend(table, of_address?.first_backend, headers, now);
+    };
     let first = flow::lookup_healthy_backend(retry.first_backend)?;
     if retry.stage == RetryStage::Exhausted {
         return Some(first.id);
     }
     if retry.stage == RetryStage::AfterRefusal && first.mode() == ForwardingMode::Dsr {
-        let arrival = Arrival::new(&headers.tuple.src, now);
-        failures::record_refusal(first, arrival, Evidence::ClientReset);
+        let arrival = avoidance::describe_arrival(&headers.tuple);
+        failures::record_refusal(table_index, first, arrival, Evidence::Client);
     }
     let other = select_other_backend(table, first.id, headers, now);
     if other.is_none() {
@@ -188,6 +208,23 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
     // The backend may have answered on another CPU since the lookup.
     if !flow::is_retry_due(headers, &flow, tuples, now) {
         return SlowPathStep::LookupFlow;
+    }
+    if time_wait::is_repeat_after_rejection(headers, &flow) {
+        if !flow::update_flow_state_and_timeout(found, FlowState::NAT, true, now) {
+            return SlowPathStep::SelectSlot;
+        }
+        failures::record_kept_port(&flow, now);
+        // The client's reset has counted as the end of its handshake.
+        if tuples.service_index == read_service_index(tuples) {
+            syn_flood::count_half_open_flow(tuples.service_index, now);
+        }
+        return SlowPathStep::LookupFlow;
+    }
+    if time_wait::is_unanswered_trial(&flow) {
+        return match entry::try_remove_unchanged_flow(found, tuples) {
+            true => SlowPathStep::SelectSlot,
+            false => SlowPathStep::LookupFlow,
+        };
     }
     if headers.tcp_flags & tcp_flag::RST != 0 {
         // A reset has the sequence number that it was asked for (RFC 9293 section 3.10.7.3). So only one that
@@ -263,7 +300,7 @@ fn read_service_index(tuples: &FlowTuples) -> u32 {
     FlowOrigin::unpack_origin_and_service_index(tuples.service_index).1
 }
 
-/// Returns a backend of `table` other than `failed`, and if possible one that the client does not avoid.
+/// Returns a backend of `table` other than `failed`, and if possible one that does not keep refusing the client.
 #[inline(always)]
 fn select_other_backend(
     table: SlotTable,

@@ -15,7 +15,7 @@ use aya_ebpf::{
 use lb_common::{
     Addr, Family, FlowState, Frontend, Port, Protocol, SocketTranslation, Tuple,
     attempt::ConnectionAttemptSample,
-    avoidance::{Arrival, Evidence},
+    avoidance::{Arrival, Evidence, FlowKind},
 };
 
 use crate::{
@@ -23,6 +23,7 @@ use crate::{
     internal::frontend,
     service::slots,
     socket::translate,
+    support::clock,
 };
 
 const TCP: u8 = Protocol::Tcp as u8;
@@ -122,14 +123,17 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
     }
     let peer = lookup_connect_translation(ctx)?;
     if outcome == FlowState::CONFIRMED {
-        failures::forget_refusal(peer.backend);
-    } else if slots::lookup_slot_table(lookup_service_index(peer)?).allows_retries() {
+        failures::record_acceptance(peer.backend);
+    } else if let Some(service) = lookup_service_index(peer)
+        && slots::lookup_slot_table(service).allows_retries()
+    {
         // SAFETY: the helper gets this program's context.
         let cookie = unsafe { bpf_get_netns_cookie(ctx.ops.cast()) };
         let client = translate::identify_client_by_netns(cookie);
-        let arrival = Arrival::new(&client, flow::flow_clock_now());
+        let arrival = Arrival::new(FlowKind::Socket, &client, clock::read_coarse_ns());
         let backend = flow::lookup_backend(peer.backend)?;
-        failures::record_refusal(backend, arrival, Evidence::Socket);
+        failures::announce_refusal(flow::flow_clock_now());
+        failures::record_refusal(service, backend, arrival, Evidence::Backend);
     }
     Some(())
 }

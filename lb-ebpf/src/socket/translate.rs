@@ -23,7 +23,10 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, Backend, Family, Frontend, Port, Protocol, Setting, SocketKey, SocketTranslation, Tuple,
-    avoidance::Arrival, hash, internal::PodsWithTcPrograms, socket::DatagramPeer,
+    avoidance::{Arrival, FlowKind},
+    hash,
+    internal::PodsWithTcPrograms,
+    socket::DatagramPeer,
 };
 
 use crate::{
@@ -35,7 +38,7 @@ use crate::{
     },
     maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
     service::{affinity, avoidance, slots},
-    support::{addresses::is_loopback, counters},
+    support::{addresses::is_loopback, clock, counters},
 };
 
 /// For each TCP socket whose `connect()` was rewritten to a backend, the frontend that the application
@@ -242,8 +245,10 @@ impl SockAddrSyscall {
             return None;
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())
-        } else if avoidance::may_skip_backends(table, now) {
-            avoidance::find_next_usable_turn(service, table, Arrival::new(&client, now), true).index
+        } else if avoidance::may_skip_backends(table, self.ip_protocol(), now) {
+            // The refusals of UDP sockets go unnoticed, but those of other flows apply to them too.
+            let arrival = Arrival::new(FlowKind::Socket, &client, clock::read_coarse_ns());
+            avoidance::find_next_usable_turn(service, table, arrival, true).index
         } else {
             slots::next_round_robin_slot(service, table, true)
         };

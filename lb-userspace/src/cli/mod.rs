@@ -160,7 +160,7 @@ Examples:
     /// List the backends, with their health, mode and counters
     #[command(after_help = "\
 CONDITION is what the source says, unless a health check failed or the backend is drained. A removed
-backend is listed while its connections may finish. An avoided backend has just refused a connection,
+backend is listed while its connections may finish. An avoided backend keeps refusing connections,
 so new ones on this node prefer the others. HEALTH is the result of Naru's own health check; - means
 that there is none.
 The counters are those of an address and port. Services with the same backend share them. Replies in

@@ -106,6 +106,7 @@ impl<'a> ScenarioRun<'a> {
         let output = self.program.run_on_frame(entry, frame);
         let program_flow = |tuple: &Tuple| self.program.flow_entry(tuple);
         let model = &mut self.model;
+        (model.failures.avoidance).set_time(self.program.now.as_nanos() as u64);
         let outcome = match entry {
             Entry::Interface(..) => reference::process_frame(model, &input, &program_flow),
             Entry::Veth(program, veth) => {

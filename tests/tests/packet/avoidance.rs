@@ -1,4 +1,4 @@
-//! Tests that new flows avoid a backend that has just refused one, and that this harms nobody.
+//! Tests that new flows avoid a backend that keeps refusing, and that this harms nobody.
 
 use std::time::Duration;
 
@@ -83,12 +83,39 @@ impl<'a> Site<'a> {
         self.answer(&attempt, RST | ACK)
     }
 
-    /// Returns who avoids each backend, as `naru backends` shows it.
+    /// Sends a query from a new port, which the `stopped` backends refuse. Returns the backend that gets it.
+    fn query(&mut self, host: u8, stopped: &[&str]) -> String {
+        let client = self.allocate_client(host);
+        let backend = self
+            .node
+            .send_and_get_pod(&udp(&client, &self.frontend, b"?"));
+        if stopped.contains(&&*backend) {
+            let quote = udp(&client, &backend, b"?").ip_bytes();
+            let error = icmp_error(&backend, &client, IcmpError::PortUnreachable, &quote);
+            self.node.assert_verdict(TcEgress, &error, ErrorReply);
+        } else {
+            (self.node).assert_reverse_nat(&udp(&backend, &client, b"!"), &self.frontend);
+        }
+        backend
+    }
+
+    /// Sends two queries, and returns whether one reaches the `stopped` backend.
+    fn is_tried_by_queries(&mut self, stopped: &str) -> bool {
+        [(); 2]
+            .map(|()| self.query(1, &[stopped]))
+            .contains(&stopped.to_owned())
+    }
+
+    fn wait_millis(&self, millis: u64) {
+        self.node.wait(Duration::from_millis(millis));
+    }
+
+    /// Returns who avoids each of the first two backends, as `naru backends` shows it.
     fn list_avoiding_clients(&mut self) -> Vec<Option<AvoidedBy>> {
         let datapath = &mut self.node.datapath;
         let backends = datapath.services.snapshot_live_map_state().backends;
         let ids = backends.iter().map(|backend| backend.id);
-        let used = ids.filter(|id| !id.is_none());
+        let used = ids.filter(|id| !id.is_none()).take(2);
         used.map(|id| datapath.stats().find_avoiding_clients(id).unwrap())
             .collect()
     }
@@ -97,8 +124,20 @@ impl<'a> Site<'a> {
 pub(crate) fn register_tests() {
     case("avoidance: one refused client avoids the backend, and a second takes it from all")
         .register(|| FAMILIES.iter().for_each(check_scope));
-    case("avoidance: it doubles up to eight seconds, and an accepted flow ends it")
-        .register(|| FAMILIES.iter().for_each(check_duration));
+    case("avoidance: connections try a refusing backend ten times a second")
+        .register(|| FAMILIES.iter().for_each(check_duration_for_connections));
+    case("avoidance: for queries it doubles up to 7.5 s, and an accepted flow ends it")
+        .register(|| FAMILIES.iter().for_each(check_duration_for_queries));
+    case("avoidance: a new failure lets queries try the backend that has failed before")
+        .register(|| FAMILIES.iter().for_each(check_queries_in_rolling_restart));
+    case("avoidance: backends that return together share the clients by weight")
+        .register(|| FAMILIES.iter().for_each(check_return_together));
+    case(
+        "avoidance: a retry skips a second refusing backend, also at the weights 1000, 1000 and 1",
+    )
+    .register(|| FAMILIES.iter().for_each(check_heavy_backends));
+    case("avoidance: a late repeat with another sequence number gets another backend")
+        .register(|| FAMILIES.iter().for_each(check_late_unknown_repeat));
     case("avoidance: the other backends share the turns by weight or by load")
         .register(|| FAMILIES.iter().for_each(check_shares));
     case("avoidance: if all refuse, each connection gets one retry, also from another port")
@@ -123,8 +162,8 @@ pub(crate) fn register_tests() {
 
 fn start_with_two_pods(family: &FamilyAddrs) -> (Site<'_>, [&'static str; 2]) {
     let [first, second, _] = family.local_pods;
-    let service = rr_service(&[family.vip], &[first, second]);
-    (Site::new(family, &[service]), [first, second])
+    let services = family.tcp_and_udp_services(&[first, second]);
+    (Site::new(family, &services), [first, second])
 }
 
 fn check_scope(family: &FamilyAddrs) {
@@ -148,30 +187,104 @@ fn check_scope(family: &FamilyAddrs) {
     }
 }
 
-fn check_duration(family: &FamilyAddrs) {
+fn check_duration_for_connections(family: &FamilyAddrs) {
     let (mut site, [first, second]) = start_with_two_pods(family);
-    for ticks in [1, 2, 4, 7, 7] {
+    for _ in 0..10 {
         site.refuse(1, first);
-        site.node.wait(TICK * ticks);
-        assert_eq!(site.list_backends(1, 2), [second; 2], "after {ticks}");
-        site.node.wait(TICK);
+        site.wait_millis(90);
+        assert_eq!(site.list_backends(1, 3), [second; 3]);
+        site.wait_millis(20);
     }
     assert_eq!(site.list_avoiding_clients(), [None, None]);
-    site.refuse(1, first);
-    let attempt = site.connect_to(2, first);
-    assert!(site.answer(&attempt, SYN | ACK));
-    site.refuse(1, first);
-    site.node.wait(TICK * 2);
-    site.connect_to(1, first);
+}
+
+fn check_duration_for_queries(family: &FamilyAddrs) {
+    let (mut site, [first, _]) = start_with_two_pods(family);
+    for hold in [100, 200, 400, 800, 1_610, 3_220, 7_500, 7_500] {
+        assert!(site.is_tried_by_queries(first), "before {hold}");
+        site.wait_millis(hold - 15);
+        assert!(!site.is_tried_by_queries(first), "within {hold}");
+        site.wait_millis(30);
+    }
+    assert!((0..2).any(|_| site.query(1, &[]) == first));
+    assert!(site.is_tried_by_queries(first));
+    site.wait_millis(115);
+    assert!(site.is_tried_by_queries(first));
+}
+
+fn check_queries_in_rolling_restart(family: &FamilyAddrs) {
+    let [first, second, _] = family.local_pods;
+    let mut site = Site::new(family, &family.tcp_and_udp_services(&family.local_pods));
+    for _ in 0..60 {
+        site.query(1, &[first]);
+        site.wait_millis(40);
+    }
+    assert!((0..3).any(|_| site.query(1, &[second]) == second));
+    assert!((0..2).any(|_| site.query(1, &[second]) == first));
+}
+
+fn check_return_together(family: &FamilyAddrs) {
+    for algorithm in [Algorithm::RoundRobin, Algorithm::LeastConnections] {
+        let service = Service {
+            algorithm,
+            ..build_weighted_service(family, [1, 2, 3])
+        };
+        let mut site = Site::new(family, &[service]);
+        for host in 1..=40 {
+            let attempt = site.connect(host);
+            site.answer(&attempt, RST | ACK);
+            site.wait_millis(20);
+        }
+        let backends = Vec::from_iter((41..=100).map(|host| {
+            let attempt = site.connect(host);
+            assert!(site.answer(&attempt, SYN | ACK));
+            attempt.backend
+        }));
+        let count = |pod| backends.iter().filter(|backend| *backend == pod).count();
+        assert_eq!(family.local_pods.map(count), [10, 20, 30]);
+    }
+}
+
+fn check_heavy_backends(family: &FamilyAddrs) {
+    let [first, second, light] = family.local_pods;
+    let mut site = Site::new(family, &[build_weighted_service(family, [1000, 1000, 1])]);
+    for (host, backend) in (1..).zip([first, second, first, second]) {
+        site.refuse(host, backend);
+    }
+    for host in 5..25 {
+        site.wait_millis(500);
+        let attempt = site.connect(host);
+        if attempt.backend != light {
+            assert!(!site.answer(&attempt, RST | ACK));
+            assert_eq!(site.send_syn(host, attempt.sequence_number).backend, light);
+        }
+    }
+}
+
+fn check_late_unknown_repeat(family: &FamilyAddrs) {
+    let [heavy, ..] = family.local_pods;
+    let mut site = Site::new(family, &[build_weighted_service(family, [1000, 1, 1])]);
+    assert!(!site.refuse(1, heavy));
+    site.wait_millis(3_000);
+    assert_ne!(site.connect(1).backend, heavy);
+    assert_eq!(site.connect(1).backend, heavy);
+}
+
+fn build_weighted_service(family: &FamilyAddrs, weights: [u32; 3]) -> Service {
+    let mut service = rr_service(&[family.vip], &family.local_pods);
+    for (backend, weight) in family.local_pods.into_iter().zip(weights) {
+        service
+            .endpoints
+            .get_mut(&parse_addr(backend))
+            .unwrap()
+            .weight = weight;
+    }
+    service
 }
 
 fn check_shares(family: &FamilyAddrs) {
     let [first, second, third] = family.local_pods;
-    let mut weighted = rr_service(&[family.vip], &family.local_pods);
-    for (backend, weight) in [(first, 5), (third, 2)] {
-        let endpoint = weighted.endpoints.get_mut(&parse_addr(backend));
-        endpoint.unwrap().weight = weight;
-    }
+    let weighted = build_weighted_service(family, [5, 1, 2]);
     let least_connections = Service {
         algorithm: Algorithm::LeastConnections,
         ..weighted.clone()
@@ -179,7 +292,8 @@ fn check_shares(family: &FamilyAddrs) {
     for service in [weighted, least_connections] {
         let mut site = Site::new(family, &[service]);
         site.refuse(1, first);
-        let backends = site.list_backends(1, 12);
+        site.refuse(2, first);
+        let backends = site.list_backends(3, 12);
         let count = |pod| backends.iter().filter(|backend| *backend == pod).count();
         assert_eq!([first, second, third].map(count), [0, 4, 8]);
     }
@@ -206,8 +320,10 @@ fn check_all_refusing(family: &FamilyAddrs) {
 fn check_changed_sequence_numbers(family: &FamilyAddrs) {
     let (mut site, [first, second]) = start_with_two_pods(family);
     assert!(!site.refuse(1, first) && !site.refuse(1, second));
-    site.node.wait(TICK * 2);
-    assert!(!site.refuse(1, first) && site.refuse(1, second));
+    site.wait_millis(2_000);
+    assert!(site.refuse(1, first) && site.refuse(1, second));
+    site.wait_millis(4_000);
+    assert!(!site.refuse(1, first) && !site.refuse(1, second));
     let mut backends = site.list_backends(1, 4);
     backends.sort();
     assert_eq!(backends, [first, first, second, second]);
@@ -219,11 +335,11 @@ fn check_rolling_restart(family: &FamilyAddrs) {
         site.node.wait(TICK * 8);
         site.refuse(1, first);
     }
+    site.connect(1);
     let attempt = site.connect(1);
     assert!(attempt.backend == second && !site.answer(&attempt, RST | ACK));
     let repeat = site.send_syn(1, attempt.sequence_number);
     assert!(repeat.backend == first && site.answer(&repeat, SYN | ACK));
-    assert_eq!(site.list_backends(1, 2), [first; 2]);
 }
 
 fn check_backup(family: &FamilyAddrs) {
@@ -240,7 +356,7 @@ fn check_backup(family: &FamilyAddrs) {
         }
         let attempt = site.connect_to(1, first);
         assert!(site.answer(&attempt, SYN | ACK));
-        assert_eq!(site.list_backends(2, 3), [first; 3]);
+        assert!(!site.list_backends(2, 3).contains(&backup.to_owned()));
     }
 }
 
@@ -345,6 +461,12 @@ fn check_dsr(family: &FamilyAddrs) {
         assert_eq!(send(host, 2, SYN, 200), second);
         assert_eq!(send(host, 3, SYN, 300), second);
     }
-    assert_eq!([1, 2].map(|port| send(2, 10 + port, SYN, 400)), [second; 2]);
+    assert_eq!([1, 2].map(|port| send(3, 10 + port, SYN, 400)), [second; 2]);
     assert_eq!([1, 2].map(|port| send(4, port, SYN, 500)), [first, second]);
+    // A client's ACK shows that the backend works again.
+    assert_eq!(send(4, 1, ACK, 501), first);
+    assert_eq!(
+        [1, 2].map(|port| send(3, 20 + port, SYN, 600)),
+        [first, second]
+    );
 }

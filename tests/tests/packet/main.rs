@@ -50,6 +50,7 @@ mod least_connections;
 mod local_backends;
 mod nat_fast_path;
 mod next_hop_cache;
+mod overload;
 mod pass_or_drop;
 mod plain_servers;
 mod pod_ip;
@@ -70,6 +71,7 @@ mod syn_flood;
 mod table_changes;
 mod takeover;
 mod test_node;
+mod time_wait;
 mod tunnel;
 mod variants;
 mod verdict_counters;
@@ -133,6 +135,11 @@ impl TestName {
         self.add_to_run(body, |variant| {
             variant.has_fast_path || naru_tests::runs_all_cases()
         });
+    }
+
+    /// Registers a test of decisions that all variants share, for the first variant only.
+    fn register_once(self, body: fn()) {
+        self.add_to_run(body, |variant| variant == Variant::ALL[0]);
     }
 
     fn add_to_run(self, body: fn(), runs_in: fn(Variant) -> bool) {
@@ -213,12 +220,14 @@ fn main() -> ExitCode {
         frontend_cache::register_tests();
         side_interfaces::register_tests();
         snat_ports::register_tests();
+        time_wait::register_tests();
         syn_flood::register_tests();
         attempts::register_tests();
         flow_state::register_tests();
         removed_backends::register_tests();
         retries::register_tests();
         avoidance::register_tests();
+        overload::register_tests();
         failed_updates::register_tests();
         stateless_flows::register_tests();
         table_changes::register_tests();

@@ -188,6 +188,12 @@ fn check_dsr_peer(family: &FamilyAddrs) {
     let mut node = TestNode::new(&[with_dsr(service)]);
     node.assert_dnat_to_pod(&syn, pod);
     node.assert_refusal_is_intercepted(family, pod);
+    // The owner sends the repeat elsewhere, so the next SYN here is usually of another connection.
+    let next = family.tcp_to_vip(1, SYN).with_tcp_header(SYN, 7, 0);
+    node.assert_dnat_to_pod(&from_dsr_peer(next), pod);
+    let refusal = tcp(pod, &family.client_addr(1), 0).with_tcp_header(RST | ACK, 0, 8);
+    let output = node.assert_verdict(TcEgress, &refusal, ReplyLocal);
+    assert_ne!(output, refusal.with_src(family.vip).to_bytes());
     node.assert_dnat_to_pod(&syn, pod);
     node.assert_reverse_nat(&build_refusal(pod, &family.client_addr(0)), family.vip);
 }

@@ -559,10 +559,13 @@ impl TestNode {
 
     /// Runs a frame through the first hook and returns the output. Skips all checks, for speed.
     pub(crate) fn send_unchecked(&mut self, frame: &dyn ToFrameBytes) -> Vec<u8> {
-        let output =
-            self.datapath
-                .links
-                .test_run(first_hook(), &frame.to_bytes(), self.ingress_ifindex);
+        self.send_unchecked_at(first_hook(), frame)
+    }
+
+    /// Runs a frame through `hook` and returns the output. Skips all checks, for speed.
+    pub(crate) fn send_unchecked_at(&mut self, hook: Hook, frame: &dyn ToFrameBytes) -> Vec<u8> {
+        let links = &mut self.datapath.links;
+        let output = links.test_run(hook, &frame.to_bytes(), self.ingress_ifindex);
         output.unwrap().output_frame
     }
 

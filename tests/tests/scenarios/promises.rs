@@ -21,9 +21,9 @@ pub const STATUS_DELAY: Duration = Duration::from_secs(5);
 pub const FALLBACK_TIME: Duration = Duration::from_secs(7);
 
 /// The most UDP queries of a client that a server refuses in the 9 s for which it is away.
-const REFUSED_QUERIES: usize = 5;
+const REFUSED_QUERIES: usize = 8;
 /// The most connections of a node's process that a server refuses in that time.
-const REFUSED_SOCKETS: usize = 2;
+const REFUSED_SOCKETS: usize = 5;
 
 /// The way in which a failing `naru status --check` must name the cause of an outage.
 #[derive(Clone, Copy, Debug)]

@@ -6,8 +6,9 @@ use lb_common::{
     AgentBlock, BackendId, DryRunTrace, Setting, StackBypassEntry,
     agent_block::REFUSING_SERVICES_LEN,
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
-    avoidance::Refusal,
+    avoidance::Refusals,
     hook_probe::{HookProbeToken, MAX_PENDING_PROBES, PendingProbe, locate_probe},
+    retry::BackendFailures,
 };
 
 use super::mmap_array::MmapArray;
@@ -36,11 +37,12 @@ impl AgentBlockHandle {
         self.0.set(locate_setting(setting), word);
     }
 
-    /// Returns the record to which `backend` maps. It may be that of another backend.
-    pub(crate) fn read_refusal(&self, backend: BackendId) -> Refusal {
-        let offset = offset_of!(AgentBlock, recent_failures.refusals);
-        let word = locate_element::<Refusal>(offset, Refusal::record_index(backend));
-        Refusal(self.0.get(word))
+    /// Returns the recent refusals of `backend`, for both kinds of flow.
+    pub(crate) fn read_refusals(&self, backend: BackendId) -> [Refusals; 2] {
+        let offset = offset_of!(AgentBlock, recent_failures.backends)
+            + offset_of!(BackendFailures, refusals);
+        let first = locate_element::<BackendFailures>(offset, backend.record_index());
+        [first, first + 1].map(|word| Refusals(self.0.get(word)).filter_by_backend(backend))
     }
 
     pub(crate) fn take_refusing_services(&self) -> Vec<u32> {

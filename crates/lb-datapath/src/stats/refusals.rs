@@ -7,10 +7,14 @@ use crate::{Stats, error::Result};
 impl Stats<'_> {
     /// Returns the clients that avoid `backend` in the services that allow retries.
     pub fn find_avoiding_clients(&self, backend: BackendId) -> Result<Option<AvoidedBy>> {
-        let refusal = self.services.maps.agent_block.read_refusal(backend);
-        Ok(match refusal.is_of(backend) {
-            true => refusal.find_avoiding_clients(self.services.maps.clock.read_tick()?),
-            false => None,
-        })
+        let maps = &self.services.maps;
+        let (records, now) = (
+            maps.agent_block.read_refusals(backend),
+            maps.clock.read_monotonic_ns()?,
+        );
+        let avoiding = records
+            .iter()
+            .filter_map(|refusals| refusals.find_avoiding_clients(now));
+        Ok(avoiding.max())
     }
 }

@@ -50,6 +50,16 @@ pub mod generated {
         JIFFIES.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Runs no iteration. Only the search of a slot table loops, and the empty maps have none.
+    pub unsafe fn bpf_loop(
+        _count: u32,
+        _callback: *mut c_void,
+        _context: *mut c_void,
+        _flags: u64,
+    ) -> i64 {
+        0
+    }
+
     pub unsafe fn bpf_ktime_get_boot_ns() -> u64 {
         1
     }

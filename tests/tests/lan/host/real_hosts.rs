@@ -23,6 +23,7 @@ mod names;
 mod reports;
 mod retries;
 mod return_paths;
+mod time_wait;
 mod wildcards;
 
 const CLIENT: &str = "client";

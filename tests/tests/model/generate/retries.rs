@@ -85,8 +85,12 @@ fn build_answer(rng: &mut Rng, reply: &Tuple, origin: Origin) -> PacketDraft {
         Origin::External => inbound_draft(rng, interface_towards(reply.src), reply.src, reply.dst),
         _ => backend_draft(rng, reply, origin),
     };
-    match (rng.percent_chance(85), reply.protocol) {
-        (false, _) => add_transport_message(rng, &mut draft, reply, SYN | ACK),
+    match (rng.percent_chance(70), reply.protocol) {
+        (false, _) => {
+            // A socket in TIME_WAIT answers with an ACK.
+            let flags = rng.choose(&[SYN | ACK, ACK]);
+            add_transport_message(rng, &mut draft, reply, flags);
+        }
         (true, TCP) => add_transport_message(rng, &mut draft, reply, RST | ACK),
         (true, _) => add_icmp_error(rng, &mut draft, &reply.reversed()),
     }

@@ -48,7 +48,9 @@ impl ModelState {
             return None;
         }
         let is_accepted = !flow.state.replied && flags & RST == 0;
-        let ends_avoidance = is_accepted && self.failures.forget_refusal(flow.backend_id);
+        let ends_avoidance =
+            is_accepted && (self.failures.avoidance).record_acceptance(flow.backend_id);
+        let before = *flow;
         flow.state = flow.state.after_backend_packet(flags);
         flow.expiry_tick = now + flow.state.idle_timeout_ticks(packet.protocol == TCP);
         let skip_refresh_until = match (flow.state.is_closing(), packet.protocol == TCP) {
@@ -61,6 +63,9 @@ impl ModelState {
             ..reply
         };
         self.replies.insert(packet.tuple(), refreshed);
+        if is_accepted && flags & SYN != 0 {
+            self.record_syn_ack(&before, now);
+        }
         if ends_avoidance {
             self.record_coverage("retry: an accepted flow ends the avoidance");
         }
@@ -269,7 +274,11 @@ impl ModelState {
             false => flow.state.after_client_packet(packet.tcp_flags()),
         };
         // The flag also marks a SYN with data, so it ends with the handshake.
-        flow.state.inferred &= !(awaited_client && flow.state.client_confirmed);
+        let ends_handshake = tcp && awaited_client && flow.state.client_confirmed;
+        flow.state.inferred &= !ends_handshake;
+        if ends_handshake && is_dsr(backend, &flow) {
+            self.failures.avoidance.record_acceptance(flow.backend_id);
+        }
         flow.expiry_tick = input.now + flow.state.idle_timeout_ticks(tcp);
         // A lookup refreshes the entry even if the entry is then not used.
         self.flows.insert(tuple, flow);

@@ -7,6 +7,7 @@
 //! maps that the agent writes.
 
 pub(crate) mod arp_ndp;
+mod avoidance;
 mod emit;
 pub(crate) mod entries;
 mod errors;
@@ -22,6 +23,7 @@ mod routing;
 pub(crate) mod slots;
 mod snat;
 pub(crate) mod state;
+mod time_wait;
 
 use lb_common::{Hook, Verdict, verdict::PacketAction};
 

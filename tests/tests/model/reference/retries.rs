@@ -1,13 +1,15 @@
-//! Models retries, and the avoidance of backends that refuse (docs/failures.md).
+//! Models retries, and the selection of backends after a refusal (docs/failures.md).
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::BTreeMap;
 
 use lb_common::{Algorithm, retry::RetryKey};
 
 use super::{
     Input, ModelState,
+    avoidance::Avoidance,
     parse::{FragmentPosition, Packet, Payload},
     slots::{ModelSlotTable, dsr_lookup_table_index, hash_tuple},
+    time_wait::PortTrials,
 };
 use crate::{
     tables::to_map_key,
@@ -15,29 +17,21 @@ use crate::{
 };
 
 /// The ticks for which a refusal affects new flows at most.
-const LONGEST_AVOIDANCE: u32 = 7;
+const LONGEST_AVOIDANCE: u32 = 8;
 
 /// The failures that the model remembers. A scenario is too short for the longer timeouts to matter.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Failures {
     last_affected_tick: u32,
-    refusals: BTreeMap<u32, Refusal>,
+    pub(crate) avoidance: Avoidance,
+    pub(super) port_trials: BTreeMap<u32, PortTrials>,
     /// The retries by their places, from which a later one evicts them.
     retries: BTreeMap<usize, Retry>,
 }
 
-/// The latest refusal of a backend that has accepted no flow since.
-#[derive(Clone, Copy, Debug)]
-struct Refusal {
-    tick: u32,
-    client: IpAddr,
-    /// 1, 2, 4 or 8.
-    hold_ticks: u32,
-    applies_to_all: bool,
-}
-
-/// A client's tuple without its port, and its initial sequence number.
-type Connection = (Tuple, u32);
+/// A client's tuple without its port, and its initial sequence number. Without that number, it is the next connection
+/// from that address.
+type Connection = (Tuple, Option<u32>);
 
 #[derive(Clone, Copy, Debug)]
 struct Retry {
@@ -64,50 +58,8 @@ pub(super) enum RetryOutcome {
     StartAnew,
 }
 
-impl Refusal {
-    fn repels(self, client: IpAddr, now: u32) -> bool {
-        let hold = (self.hold_ticks + u32::from(self.applies_to_all)).min(LONGEST_AVOIDANCE);
-        match client == self.client {
-            true => now <= self.tick + hold,
-            false => self.applies_to_all && now < self.tick + hold,
-        }
-    }
-}
-
 impl Failures {
-    fn is_avoided(&self, backend: u32, client: IpAddr, now: u32) -> bool {
-        let refusal = self.refusals.get(&backend);
-        refusal.is_some_and(|refusal| refusal.repels(client, now))
-    }
-
-    /// Ends the avoidance of a backend that has accepted a flow.
-    pub(super) fn forget_refusal(&mut self, backend: u32) -> bool {
-        self.refusals.remove(&backend).is_some()
-    }
-
-    /// Records a refusal. With `is_hearsay`, only the client has told of it.
-    fn record_refusal(&mut self, backend: u32, client: IpAddr, is_hearsay: bool, now: u32) {
-        self.last_affected_tick = now + LONGEST_AVOIDANCE;
-        let mut refusal = Refusal {
-            tick: now,
-            client,
-            hold_ticks: 1,
-            applies_to_all: false,
-        };
-        if let Some(earlier) = self.refusals.get(&backend) {
-            if earlier.repels(client, now) || is_hearsay && earlier.repels(earlier.client, now) {
-                return;
-            }
-            if !is_hearsay || earlier.client == client {
-                let factor = 1 + u32::from(now > earlier.tick + earlier.hold_ticks);
-                refusal.hold_ticks = (earlier.hold_ticks * factor).min(8);
-                refusal.applies_to_all = earlier.client != client;
-            }
-        }
-        self.refusals.insert(backend, refusal);
-    }
-
-    /// Returns a backend of `table` other than `failed`, which is avoided only if all are.
+    /// Returns a backend of `table` other than `failed`, which keeps refusing only if all do.
     fn select_other(
         &self,
         table: &ModelSlotTable,
@@ -123,7 +75,7 @@ impl Failures {
         });
         let backends = indices.map(|index| table.slots[index as usize].current_backend);
         let others = backends.filter(|backend| *backend != failed);
-        others.min_by_key(|backend| self.is_avoided(*backend, client.src, now))
+        others.min_by_key(|backend| self.avoidance.is_refusing(*backend, client.src))
     }
 }
 
@@ -152,7 +104,11 @@ impl ModelState {
 
     /// The place of a record is the program's choice.
     fn locate_retry(&self, (tuple, sequence_number): Connection) -> usize {
-        RetryKey::new(&to_map_key(&tuple), sequence_number, self.hash_secret).record_index()
+        let key = match sequence_number {
+            Some(number) => RetryKey::new(&to_map_key(&tuple), number, self.hash_secret),
+            None => RetryKey::of_next_connection(&to_map_key(&tuple), self.hash_secret),
+        };
+        key.record_index()
     }
 
     fn find_retry(&self, connection: Connection) -> Option<Retry> {
@@ -209,9 +165,14 @@ impl ModelState {
         let (table, turn) = (&self.slot_tables[&index], self.round_robin_counters[&index]);
         let len = table.slots.len() as u64;
         let find_backend = |turn: u64| table.slots[(turn % len) as usize].current_backend;
-        let is_usable = |turn: &u64| {
-            !may_skip || !(self.failures).is_avoided(find_backend(*turn), packet.src, input.now)
-        };
+        let avoidance = &mut self.failures.avoidance;
+        if may_skip {
+            let do_all_refuse =
+                (0..len).all(|turn| avoidance.is_refusing(find_backend(turn), packet.src));
+            avoidance.record_search(index, do_all_refuse);
+        }
+        let is_usable =
+            |turn: &u64| !may_skip || !avoidance.is_held(index, find_backend(*turn), packet.src);
         let taken = (turn..turn + len).find(is_usable).unwrap_or(turn);
         let backend = find_backend(taken);
         self.round_robin_counters.insert(index, taken + 1);
@@ -230,15 +191,22 @@ impl ModelState {
         let connection = packet
             .is_initial_syn()
             .then(|| identify_connection(input, packet))?;
-        let retry = self.find_retry(connection)?;
-        let first = self
-            .keep_if_healthy(retry.first_backend)
-            .filter(|_| input.now <= retry.tick + LONGEST_AVOIDANCE)?;
+        let of_address = self.find_retry((connection.0, None));
+        if of_address.is_some() {
+            let place = self.locate_retry((connection.0, None));
+            self.failures.retries.remove(&place);
+        }
+        let is_recent = |retry: &Retry| input.now <= retry.tick + LONGEST_AVOIDANCE;
+        let Some(retry) = self.find_retry(connection).filter(is_recent) else {
+            let failed = of_address.filter(is_recent)?.first_backend;
+            return self.select_healthy_other(index, failed, &packet.tuple(), input.now);
+        };
+        let first = self.keep_if_healthy(retry.first_backend)?;
         if retry.stage == Stage::Exhausted {
             return Some(first);
         }
         if retry.stage == Stage::AfterRefusal && self.backends[&first].dsr_peer.is_some() {
-            (self.failures).record_refusal(first, packet.src, true, input.now);
+            (self.failures.avoidance).record_refusal(index, first, &packet.tuple(), true);
         }
         let other = self.select_healthy_other(index, first, &packet.tuple(), input.now);
         if other.is_none() {
@@ -250,6 +218,9 @@ impl ModelState {
     /// Handles a client's packet that has a valid flow entry, if that may show a failure of its backend.
     pub(super) fn retry_flow_if_due(&mut self, input: &Input<'_>, packet: &Packet) -> RetryOutcome {
         let (tuple, now, is_tcp) = (packet.tuple(), input.now, packet.protocol == TCP);
+        if self.try_keep_port(packet, now) {
+            return RetryOutcome::Stay;
+        }
         let (mut flow, service) = (self.flows[&tuple], self.flow_services[&tuple]);
         let (state, is_reset) = (flow.state, packet.tcp_flags() & RST != 0);
         let is_in_handshake = !state.client_confirmed && !state.inferred && !state.is_closing();
@@ -261,6 +232,10 @@ impl ModelState {
             let is_overdue = now + state.idle_timeout_ticks(true) > flow.expiry_tick;
             is_in_handshake && packet.is_initial_syn() && !is_reset && !state.replied && is_overdue
         };
+        if is_due && self.is_unanswered_trial(&flow) {
+            self.remove_flow(&tuple);
+            return RetryOutcome::StartAnew;
+        }
         if !is_due || !self.allows_retries(service.index) {
             return RetryOutcome::Stay;
         }
@@ -355,8 +330,8 @@ impl ModelState {
         }
         let backend = flow.backend_id;
         self.backends.get(&backend)?;
-        self.failures
-            .record_refusal(backend, client.src, false, now);
+        self.failures.last_affected_tick = now + LONGEST_AVOIDANCE;
+        (self.failures.avoidance).record_refusal(service, backend, &client, false);
         if !is_tcp {
             flow.state.backend_rst = true;
             flow.expiry_tick = now + flow.state.idle_timeout_ticks(false);
@@ -365,13 +340,17 @@ impl ModelState {
         }
         let table = &self.slot_tables[&service];
         let other = self.failures.select_other(table, backend, &client, now)?;
-        let is_hopeless = self.failures.is_avoided(other, client.src, now)
-            && self.failures.refusals[&backend].hold_ticks > 1;
+        let avoidance = &mut self.failures.avoidance;
+        let do_all_refuse = [backend, other]
+            .iter()
+            .all(|id| avoidance.is_refusing(*id, client.src));
+        let is_hopeless = avoidance.record_search(service, do_all_refuse);
         let sequence_number = read_be32(frame, l4 + 8).checked_sub(1)?;
-        let connection = (Tuple { sport: 0, ..client }, sequence_number);
+        let connection = (Tuple { sport: 0, ..client }, Some(sequence_number));
         if is_hopeless || !self.retry_after_refusal(connection, backend, now) {
             return None;
         }
+        self.record_retry((connection.0, None), Stage::AfterRefusal, backend, now);
         self.record_coverage("retry: a reset becomes an ACK");
         // The window gains what the flag and the acknowledgement lose, so that the checksum holds.
         let window = u32::from(read_be16(frame, l4 + 14)) + u32::from(RST) + 1;
@@ -387,5 +366,5 @@ fn identify_connection(input: &Input<'_>, packet: &Packet) -> Connection {
         sport: 0,
         ..packet.tuple()
     };
-    (tuple, read_be32(input.frame, packet.l4_offset + 4))
+    (tuple, Some(read_be32(input.frame, packet.l4_offset + 4)))
 }

@@ -98,7 +98,8 @@ pub(crate) const COVERAGE_POINTS: [&str; 13] = [
 ];
 
 /// The labels that every long run must hit, with or without internal clients.
-pub(crate) const RETRY_COVERAGE_POINTS: [&str; 5] = [
+pub(crate) const RETRY_COVERAGE_POINTS: [&str; 6] = [
+    "retry: a SYN keeps its port after TIME_WAIT",
     "retry: a reset becomes an ACK",
     "retry: a repeated SYN gets its backend",
     "retry: a flow moves to another backend",
@@ -146,7 +147,7 @@ pub(crate) struct ModelState {
     pub(crate) flows: BTreeMap<Tuple, Flow>,
     /// The service of the latest flow of each client tuple. It is valid while `flows` has that flow.
     pub(super) flow_services: BTreeMap<Tuple, FlowService>,
-    pub(super) failures: Failures,
+    pub(crate) failures: Failures,
     pub(super) hash_secret: u64,
     /// The latest internal flow of each client tuple. It is valid while `flows` has that flow.
     pub(super) internal_flows: BTreeMap<Tuple, InternalFlow>,
@@ -365,7 +366,7 @@ impl ModelState {
             return false;
         };
         let owner_flow = self.flows[&owner];
-        let closed = owner_flow.state.is_reset()
+        let closed = owner_flow.state.is_reset() && !owner_flow.is_rejected_handshake()
             || policy >= EvictPolicy::Closed && owner_flow.state.is_closed();
         let unassured = policy == EvictPolicy::Unassured && !owner_flow.state.is_assured();
         let is_evictable = owner.protocol == TCP && closed || unassured;

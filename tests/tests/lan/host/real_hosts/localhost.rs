@@ -242,7 +242,7 @@ fn only_a_service_that_asks_for_it_shows_its_clients_as_localhost() {
 }
 
 #[test]
-fn clients_that_appear_as_localhost_take_no_port_of_a_process_and_outlast_the_agent() {
+fn clients_that_appear_as_localhost_share_their_ports_with_processes_and_outlast_the_agent() {
     let hosts = Hosts::build();
     serve_on_loopback(&hosts);
     let config = format!(
@@ -268,18 +268,26 @@ fn clients_that_appear_as_localhost_take_no_port_of_a_process_and_outlast_the_ag
     };
     exchange(&socket);
 
-    // A process of the host binds the port that this flow has as its source.
+    // Sockets of the host get the ports that these flows have as their source.
     let flows = agent.run_cli(&["flows"]).unwrap();
-    let row = flows.lines().find(|row| row.contains("udp")).unwrap();
-    let mut words = row.split_whitespace();
-    let source = words.find(|word| word.starts_with("127.0.0.1:") && !word.ends_with(":8080"));
+    let find_source = |state| {
+        let row = flows.lines().find(|row| row.contains(state)).expect(&flows);
+        let mut words = row.split_whitespace();
+        let source = words.find(|word| word.starts_with("127.0.0.1:") && !word.ends_with(":8080"));
+        source.expect(&flows).parse::<SocketAddr>().unwrap()
+    };
+    let (udp_source, tcp_source) = (find_source("udp"), find_source("established"));
     let own = node
-        .run_inside(|| UdpSocket::bind(source.expect(&flows)))
+        .run_inside(|| UdpSocket::bind(udp_source))
         .unwrap()
         .unwrap();
     own.connect("127.0.0.1:8080").unwrap();
-    exchange(&own);
-    drop(own);
+    for socket in [&own, &socket, &own] {
+        exchange(socket);
+    }
+    let server = "127.0.0.1:8080".parse().unwrap();
+    let mut own_stream = probe::connect(node, tcp_source.port(), server).unwrap();
+    own_stream.write_all(b"?").unwrap();
 
     agent.restart().unwrap();
     exchange(&socket);
@@ -288,6 +296,9 @@ fn clients_that_appear_as_localhost_take_no_port_of_a_process_and_outlast_the_ag
         .unwrap();
     download.write_all(b"download").unwrap();
     assert_eq!(download.read_to_end(&mut Vec::new()).unwrap(), 1 << 20);
+    let mut answer = String::new();
+    own_stream.read_to_string(&mut answer).unwrap();
+    assert_eq!(answer, "localhost 127.0.0.1\n?");
 }
 
 #[test]

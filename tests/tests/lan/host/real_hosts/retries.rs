@@ -349,20 +349,15 @@ fn the_hosts_own_sockets_avoid_a_refusing_backend_and_the_list_of_backends_shows
             answers.filter(Option::is_none).count()
         };
         assert_eq!(count_failures(81, 2), 1);
-        assert_eq!(count_failures(80, 6), 1);
         let refusing = |it: &&String| it.contains(":8081") && it.starts_with('[') == vip.is_ipv6();
-        let avoided = list_avoided();
-        let avoided = Vec::from_iter(avoided.iter().filter(refusing));
-        assert!(
-            matches!(avoided[..], [it] if it.ends_with("one-client")),
-            "{avoided:?}"
-        );
-        assert!(
-            agent
-                .run_cli(&["backends"])
-                .unwrap()
-                .contains("ready, avoided by one client")
-        );
+        // Each failure doubles the time for which the backend is avoided, until that outlasts these commands.
+        wait_until("the backend is avoided", || {
+            count_failures(80, 2);
+            let avoided = list_avoided();
+            matches!(Vec::from_iter(avoided.iter().filter(refusing))[..], [it] if it.ends_with("one-client"))
+                && (agent.run_cli(&["backends"]).unwrap()).contains("ready, avoided by one client")
+                && count_failures(80, 4) == 0
+        });
         assert_eq!(count_failures(81, 2), 1);
     }
 }
