@@ -211,8 +211,7 @@ fn compile_full<'a>(
             service_indices[&variant_key],
             variants[&variant_key].service,
         );
-        // As with kube-proxy, source ranges apply only to load balancer addresses, and only the
-        // ranges of the same family count.
+        // As with kube-proxy, source ranges apply only to load balancer addresses.
         let is_load_balancer_frontend = service.frontends.contains(&frontend)
             || service.has_wildcard()
             || service.external_ip_frontends.contains(&frontend)
@@ -224,7 +223,8 @@ fn compile_full<'a>(
         let is_only_announced = service.is_only_announced_at(&frontend);
         let has_source_ranges = is_load_balancer_frontend
             && !is_only_announced
-            && source_ranges(service, variant_key.family).next().is_some();
+            && (source_ranges(service, variant_key.family).next().is_some()
+                || service.shuts_family_of(frontend.addr.ip()));
         // Only the slow path knows `NODE_PORTS`, and keeps a cluster IP from using DSR. The flag for replies
         // selects it.
         let needs_slow_path = is_only_announced
@@ -377,7 +377,7 @@ fn add_source_ranges_for_node_processes(
     image.source_ranges.extend(keys.take(room));
 }
 
-/// Returns the service's source ranges of one family. An empty result allows all clients.
+/// Returns the service's source ranges of one family.
 fn source_ranges(service: &Service, family: Family) -> impl Iterator<Item = &IpNet> {
     let ranges = service.source_ranges.iter();
     ranges.filter(move |net| Family::of(net.addr()) == family)

@@ -93,6 +93,9 @@ pub struct Service {
     /// The client networks that may use [`Self::frontends`] and
     /// [`Self::ips_of_other_load_balancers`], sorted. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
+    /// Whether a configuration file has given [`Self::source_ranges`]. They then shut the families that they do not
+    /// name, as an allow list of HAProxy does. Those of a Service leave them open, as with kube-proxy.
+    pub has_source_ranges_of_file: bool,
     /// Whether the TCP connections of a removed endpoint continue until they end. `None` leaves that to
     /// the agent's `--gone-flows`.
     pub lets_removed_endpoints_finish: Option<bool>,
@@ -279,6 +282,7 @@ impl Service {
             retries_failed_flows,
             affinity_group,
             source_ranges,
+            has_source_ranges_of_file,
             lets_removed_endpoints_finish,
             has_named_backends,
             keeps_addresses_without_endpoints,
@@ -314,11 +318,23 @@ impl Service {
             && *retries_failed_flows == other.retries_failed_flows
             && *affinity_group == other.affinity_group
             && *source_ranges == other.source_ranges
+            && *has_source_ranges_of_file == other.has_source_ranges_of_file
             && *lets_removed_endpoints_finish == other.lets_removed_endpoints_finish
             && *has_named_backends == other.has_named_backends
             && *keeps_addresses_without_endpoints == other.keeps_addresses_without_endpoints
             && *health_check == other.health_check
             && *health_check_node_port == other.health_check_node_port
+    }
+
+    /// Returns whether the source ranges admit no client of the frontends in the family of `ip`.
+    pub fn shuts_family_of(&self, ip: IpAddr) -> bool {
+        let mut families = self
+            .source_ranges
+            .iter()
+            .map(|range| range.addr().is_ipv4());
+        self.has_source_ranges_of_file
+            && !self.source_ranges.is_empty()
+            && families.all(|is_ipv4| is_ipv4 != ip.is_ipv4())
     }
 
     /// Returns all frontends that have a fixed address, which excludes the node port.
@@ -484,6 +500,7 @@ impl Default for Service {
             retries_failed_flows: None,
             affinity_group: None,
             source_ranges: Vec::new(),
+            has_source_ranges_of_file: false,
             lets_removed_endpoints_finish: None,
             has_named_backends: false,
             keeps_addresses_without_endpoints: false,

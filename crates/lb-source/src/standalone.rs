@@ -172,6 +172,16 @@ impl ServiceDefinition {
         if let Some(warning) = self.describe_unused_setting(&service) {
             reporter.warn(warning);
         }
+        if service.loopback_frontends.is_empty() && service.shuts_family_of(frontend.addr.ip()) {
+            let (family, everybody) = match frontend.addr.is_ipv4() {
+                true => ("IPv4", "0.0.0.0/0"),
+                false => ("IPv6", "::/0"),
+            };
+            reporter.warn(format!(
+                "`source_ranges` names no {family} network, so this frontend admits no client; add the clients' network, \
+                 or \"{everybody}\" for all"
+            ));
+        }
         if !names.is_empty() {
             service.has_named_backends = true;
             if frontend.protocol == Protocol::Tcp {

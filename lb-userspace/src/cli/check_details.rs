@@ -63,6 +63,8 @@ pub(super) fn describe_service(service: &Service) -> Vec<String> {
             "source ranges: {}",
             join_with_commas(&service.source_ranges)
         ));
+    } else if service.has_source_ranges_of_file {
+        lines.push("source ranges: the list is empty, so all clients are admitted".to_owned());
     }
     let unused = service.list_annotations_needing_datapath();
     if service.is_announced_only && !unused.is_empty() {

@@ -44,6 +44,8 @@ struct PlannedTest {
     client: SocketAddr,
     /// Whether the packet must pass to the host's stack, instead of being forwarded to a backend.
     is_left_to_proxy: bool,
+    /// Whether the source ranges shut this family. They do so on every node, so the VIP need not move.
+    admits_no_client: bool,
 }
 
 /// Builds test packets for VIPs and runs them through the BPF program, without sending
@@ -204,6 +206,7 @@ impl<'a> TestPacketRunner<'a> {
                         frontend: destination.unwrap_or(*frontend),
                         client: select_test_client_address(service, ip),
                         is_left_to_proxy: service.is_announced_only,
+                        admits_no_client: service.shuts_family_of(ip),
                     };
                     packets.entry(ip).or_default().push(packet);
                 }
@@ -222,6 +225,7 @@ impl<'a> TestPacketRunner<'a> {
             frontend,
             client,
             is_left_to_proxy,
+            admits_no_client,
         } in packets
         {
             for &(ifindex, mac) in &self.client_interfaces {
@@ -236,6 +240,7 @@ impl<'a> TestPacketRunner<'a> {
                     Ok(explanation)
                         if has_found_way_to_backend(&explanation)
                             || is_left_to_proxy && explanation.verdict == Verdict::HostPort
+                            || admits_no_client && explanation.verdict == Verdict::SourceDenied
                             || self.is_reported_as_finding(&test_packet, explanation.verdict) =>
                     {
                         return Ok(());

@@ -33,6 +33,13 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     Ok(deserialize_spanned(deserializer)?.value)
 }
 
+/// Deserializes a field as [`deserialize`] does, so that an empty list differs from an absent field.
+pub(super) fn deserialize_as_some<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<SpannedElements<T>>, D::Error> {
+    deserialize(deserializer).map(Some)
+}
+
 /// Deserializes a YAML list, or a single value as a list of one, with the position in the file of each
 /// element and of the list itself. An error about an empty list needs the latter.
 pub(super) fn deserialize_spanned<'de, D: Deserializer<'de>, T: Deserialize<'de>>(

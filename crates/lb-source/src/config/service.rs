@@ -28,8 +28,8 @@ pub(super) struct ServiceEntry {
     slow_start: Option<Spanned<String>>,
     maglev_slots: Option<Spanned<u32>>,
     session_affinity: Option<Spanned<String>>,
-    #[serde(default, deserialize_with = "list::deserialize")]
-    source_ranges: Vec<Spanned<String>>,
+    #[serde(default, deserialize_with = "list::deserialize_as_some")]
+    source_ranges: Option<Vec<Spanned<String>>>,
     #[serde(alias = "healthCheck")]
     health_check: Option<HealthCheckEntry>,
     #[serde(rename = "mode")]
@@ -191,7 +191,8 @@ pub(super) fn parse_service(
         parsed.retries_failed_flows = Some(field.value);
         reporter.ok_or_report(field, rules::validate_retry(&parsed));
     }
-    let ranges = service.source_ranges.iter();
+    parsed.has_source_ranges_of_file = service.source_ranges.is_some();
+    let ranges = service.source_ranges.iter().flatten();
     let ranges =
         ranges.filter_map(|range| reporter.ok_or_report(range, rules::parse_cidr(&range.value)));
     parsed.source_ranges = rules::normalize_cidrs(ranges.collect());

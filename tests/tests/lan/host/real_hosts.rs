@@ -214,6 +214,38 @@ s.sendto(bytes([134, 0, 0, 0, 0, 0, 2, 88] + [0] * 8), ('ff02::1', 0, 0, socket.
 }
 
 #[test]
+fn the_source_ranges_of_a_file_shut_the_family_that_they_do_not_name() {
+    let hosts = Hosts::build();
+    let [vips, nodes, servers] = [VIP, [192, 168, 56, 101].into(), [192, 168, 56, 102].into()]
+        .map(|ip| IpFamilies::DualStack.map_address(ip));
+    let lists = [(80, "[192.168.56.0/24]"), (81, "['::/0']"), (82, "[]")];
+    let services = lists.map(|(port, ranges)| {
+        format!(
+            "{{frontends: ['{}:{port}', '[{}]:{port}', ':{port}', '[::]:{port}'], source_ranges: {ranges},
+               backends: ['{}:8080', '[{}]:8080']}}",
+            vips[0], vips[1], servers[0], servers[1]
+        )
+    });
+    let agent = hosts.start_agent(&format!("services: [{}]", services.join(", ")), &[]);
+    for (family, ip) in vips.iter().enumerate().chain(nodes.iter().enumerate()) {
+        let (open, shut) = [(80, 81), (81, 80)][family];
+        for port in [82, open] {
+            hosts.wait_until_served(CLIENT, &format!("tcp {ip} {port} 9"));
+        }
+        assert_eq!(
+            hosts.ask(CLIENT, &format!("tcp {ip} {shut} 9")),
+            None,
+            "{ip}"
+        );
+    }
+    let status = agent.run_cli(&["status"]).unwrap();
+    assert!(
+        status.contains("names no IPv6 network, so this frontend admits no client"),
+        "{status}"
+    );
+}
+
+#[test]
 fn a_client_with_a_new_mac_address_is_served_as_soon_as_it_asks_for_the_vip() {
     let hosts = Hosts::build();
     let (config, vips) = configure_both_families();
