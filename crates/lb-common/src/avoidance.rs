@@ -21,11 +21,13 @@ const TIME_UNIT_BITS: u32 = 23;
 const TIME_BITS: u32 = 22;
 const CLIENT_HASH_BITS: u32 = 14;
 
-/// The first hold of a backend, which doubles with each further try that it refuses.
+/// The first hold of a backend, which doubles as it refuses further tries.
 const FIRST_HOLD: u32 = millis_to_units(101);
 const LONGEST_HOLD: u32 = millis_to_units(7_500);
 /// The number of doublings after which a hold is the longest.
 const MAX_DOUBLINGS: u32 = 6;
+/// The number of refused tries that double the hold for retried flows. Any other try counts as that many.
+const STEPS_PER_DOUBLING: u32 = 4;
 /// The doublings with which the hold for sockets starts. It then costs five connections in the first 9 s.
 const FIRST_DOUBLINGS_FOR_SOCKETS: u32 = 2;
 /// The time for which a backend counts as refusing if it gets no flow.
@@ -59,7 +61,7 @@ const fn measure_time_since(earlier: u64, now: u32) -> u32 {
 /// The kinds of new flow, by what it costs them to try a refusing backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowKind {
-    /// A TCP connection, which a retry protects. A try costs it milliseconds, so its hold never grows.
+    /// A TCP connection, which a retry protects. A try only delays it, so its hold grows slowly.
     Retried = 0,
     /// A UDP flow, which loses a datagram.
     Datagram = 1,
@@ -198,7 +200,7 @@ impl Refusals {
     /// The time and the client of the last refusal.
     const TIME: BitField = Arrival::TIME;
     const CLIENT_HASH: BitField = Arrival::CLIENT_HASH;
-    /// The refusals since the last accepted flow. Beyond the threshold, only those that double the hold count.
+    /// The refusals since the last accepted flow. Beyond the threshold, it counts the steps of the hold's growth.
     const COUNT: BitField = Self::CLIENT_HASH.next_field(7);
     /// The number of times that an accepted flow has ended a series of refusals.
     const RECOVERIES: BitField = Self::COUNT.next_field(2);
@@ -254,21 +256,28 @@ impl Refusals {
         arrival: Arrival,
         evidence: Evidence,
     ) -> Self {
+        if matches!(evidence, Evidence::Client) && self.applies_to_all() {
+            return self;
+        }
         let (count, threshold) = (self.count(), self.threshold());
-        // A flow that meets a hold was under way, or the hold was lifted. It only restarts the hold.
-        let doubles_hold = !arrival.is_of_kind(FlowKind::Retried)
-            & (self.measure_age(arrival.time()) >= self.hold())
-            & (count < threshold + MAX_DOUBLINGS);
-        let count = count + ((count < threshold) | doubles_hold) as u32;
-        let skips_short_holds = arrival.is_of_kind(FlowKind::Socket) & (count == threshold);
-        let count = count + skips_short_holds as u32 * FIRST_DOUBLINGS_FOR_SOCKETS;
+        let steps = if count < threshold {
+            let skips_short_holds = arrival.is_of_kind(FlowKind::Socket) & (count + 1 == threshold);
+            1 + skips_short_holds as u32 * FIRST_DOUBLINGS_FOR_SOCKETS * STEPS_PER_DOUBLING
+        } else if self.measure_age(arrival.time()) < self.hold() || self.hold() == LONGEST_HOLD {
+            // A flow that meets a hold was under way, or the hold was lifted. It only restarts the hold.
+            0
+        } else if arrival.is_of_kind(FlowKind::Retried) {
+            1
+        } else {
+            STEPS_PER_DOUBLING
+        };
         let is_second_client = self.awaits_acceptance()
             & !self.has_client(arrival)
             & matches!(evidence, Evidence::Backend);
 
         let word = Self::TIME.with_value(self.0, arrival.time() as u64);
         let word = Self::CLIENT_HASH.with_value(word, Self::CLIENT_HASH.get(arrival.0));
-        let word = Self::COUNT.with_value(word, count as u64);
+        let word = Self::COUNT.with_value(word, (count + steps) as u64);
         let applies_to_all = self.applies_to_all() | is_second_client;
         let word = Self::APPLIES_TO_ALL.with_value(word, applies_to_all as u64);
         Self(Self::BACKEND.with_value(word, backend.record_tag()))
@@ -293,7 +302,7 @@ impl Refusals {
 
     #[inline(always)]
     const fn hold(self) -> u32 {
-        match self.count().saturating_sub(self.threshold()) {
+        match self.count().saturating_sub(self.threshold()) / STEPS_PER_DOUBLING {
             doublings @ ..MAX_DOUBLINGS => FIRST_HOLD << doublings,
             _ => LONGEST_HOLD,
         }
@@ -462,6 +471,18 @@ mod tests {
     }
 
     #[test]
+    fn retried_flows_try_a_stopped_backend_as_rarely_after_half_a_minute() {
+        let times = list_tries((FlowKind::Retried, 3), (1_000, 10), |_, _| false);
+        for pair in times.windows(2) {
+            let hold = pair[1] - pair[0];
+            assert!(
+                hold <= 130 + pair[0] / 3 && (pair[0] < 30_000 || hold > 7_000),
+                "{times:?}"
+            );
+        }
+    }
+
+    #[test]
     fn a_backend_that_was_away_for_under_a_second_is_tried_within_a_second() {
         for kind in [FlowKind::Retried, FlowKind::Datagram, FlowKind::Socket] {
             for (client_count, end) in (10..1_000).step_by(10).flat_map(|end| [(1, end), (3, end)])
@@ -520,6 +541,13 @@ mod tests {
             refusals = refusals.after_refusal(BACKEND, own, Evidence::Client);
             assert!(is_held(refusals, own) && !is_held(refusals, other));
         }
+        let [first, second, later] = [(1, 1_000), (2, 1_000), (3, 1_050)]
+            .map(|(client, time)| arrive(FlowKind::Retried, client, time));
+        let of_all = refuse(refuse(Refusals::default(), first), second);
+        assert_eq!(
+            of_all.after_refusal(BACKEND, later, Evidence::Client),
+            of_all
+        );
     }
 
     #[test]

@@ -27,9 +27,10 @@ const RETRIAL_TICKS: u32 = 8;
 pub struct PortTrials(pub u64);
 
 impl PortTrials {
-    /// The SNAT port of the unanswered trial, or 0.
+    /// The SNAT port on which the last trial awaits its answer, or 0.
     const PORT: BitField = BitField::from_low_bits(16);
-    const STARTED_AT: BitField = Self::PORT.next_field(TICK_BITS);
+    const IS_UNANSWERED: BitField = Self::PORT.next_field(1);
+    const STARTED_AT: BitField = Self::IS_UNANSWERED.next_field(TICK_BITS);
     /// The tick of the last answer, if `WAS_ANSWERED` is set.
     const ANSWERED_AT: BitField = Self::STARTED_AT.next_field(TICK_BITS);
     const WAS_ANSWERED: BitField = Self::ANSWERED_AT.next_field(1);
@@ -56,7 +57,7 @@ impl PortTrials {
             return self;
         }
         let word = Self::PORT.with_value(self.0, port.network_order() as u64);
-        let word = Self::STARTED_AT.with_value(word, now as u64);
+        let word = Self::STARTED_AT.with_value(Self::IS_UNANSWERED.with_value(word, 1), now as u64);
         let word = Self::WAS_ANSWERED.with_value(word, self.is_trusted(now) as u64);
         Self(Self::BACKEND.with_value(word, backend.record_tag()))
     }
@@ -74,8 +75,18 @@ impl PortTrials {
         if self.count_ticks_since(Self::STARTED_AT, now) > ANSWER_TICKS {
             return self;
         }
-        let word = Self::ANSWERED_AT.with_value(Self::PORT.with_value(self.0, 0), now as u64);
+        let word = Self::ANSWERED_AT.with_value(
+            Self::IS_UNANSWERED.with_value(self.without_port().0, 0),
+            now as u64,
+        );
         Self(Self::WAS_ANSWERED.with_value(word, 1))
+    }
+
+    /// Returns the record after the trial has left its port. A SYN-ACK there is then for another flow.
+    #[inline(always)]
+    #[must_use]
+    pub const fn without_port(self) -> Self {
+        Self(Self::PORT.with_value(self.0, 0))
     }
 
     #[inline(always)]
@@ -88,7 +99,7 @@ impl PortTrials {
     const fn is_trial_due(self, now: u32) -> bool {
         let interval = match self.is_trusted(now) {
             true => ANSWER_TICKS + 1,
-            false => RETRIAL_TICKS * Self::PORT.is_nonzero(self.0) as u32,
+            false => RETRIAL_TICKS * Self::IS_UNANSWERED.is_nonzero(self.0) as u32,
         };
         self.count_ticks_since(Self::STARTED_AT, now) >= interval
     }

@@ -170,6 +170,14 @@ pub fn record_kept_port(flow: &Flow, now: u32) {
     }
 }
 
+/// Records that the trial of `backend` has left its port without an answer.
+#[inline(always)]
+pub fn record_failed_trial(backend: BackendId) {
+    if let Some(record) = access_backend(backend) {
+        record.port_trials = record.port_trials.without_port();
+    }
+}
+
 /// Tells the agent that a client has tried `service`, which has no backend.
 #[inline(always)]
 pub fn record_service_without_backend(service: u32) {

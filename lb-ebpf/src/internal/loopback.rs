@@ -93,9 +93,9 @@ pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
         .ok_or(Verdict::NotOurs)
 }
 
-/// Checks whether a packet that the host sends to localhost is a server's reply to a flow, a request
-/// to a frontend there, or the request of a socket that has got a flow's source port and needs another. An ICMP error counts like a reply to the packet that it quotes. Returns `Err` for
-/// the host's own traffic.
+/// Checks whether a packet that the host sends to localhost needs NAT: a server's reply to a flow, a request to a
+/// frontend there, or a request with the same tuple as a flow after NAT. An ICMP error counts like a reply to the
+/// packet that it quotes. Returns `Err` for the host's other traffic.
 #[inline(always)]
 pub fn match_packet_to_localhost(
     ctx: Context<'_>,
@@ -128,8 +128,9 @@ pub fn match_packet_to_localhost(
     }
 }
 
-/// Returns whether a flow's reply, whose tuple is [`Scratch::reply_tuple`], may be meant for a socket that has bound the flow's
-/// port since. Its data must not go to the flow's client. A socket that has sent to the server has another port there.
+/// Returns whether the datagram in [`Scratch::reply_tuple`] may be meant for a socket that has bound a flow's port
+/// since, and so must not go to that flow's client. That is not so once the socket has sent to the server, because
+/// NAT has then given it another port.
 #[inline(always)]
 fn is_datagram_for_host_socket(ctx: Context<'_>, scratch: &mut Scratch) -> bool {
     scratch.translated = scratch.reply_tuple.reversed();

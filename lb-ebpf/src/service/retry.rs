@@ -195,7 +195,7 @@ fn select_backend_for_repeated_syn(
 
 /// Decides what becomes of a flow for which [`flow::is_retry_due`] holds, and returns the next step:
 /// `NewLocalFlow` with the backend in [`Scratch::selection`], `SelectSlot` to start anew, or `LookupFlow` to
-/// stay with the present backend.
+/// stay with the present backend. A SYN that has met TIME_WAIT stays, and starts anew if that was in vain.
 #[inline(always)]
 pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) -> SlowPathStep {
     let Some((found, tuples)) = entry::find_flow_entry(&headers.tuple) else {
@@ -221,10 +221,11 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
         return SlowPathStep::LookupFlow;
     }
     if time_wait::is_unanswered_trial(&flow) {
-        return match entry::try_remove_unchanged_flow(found, tuples) {
-            true => SlowPathStep::SelectSlot,
-            false => SlowPathStep::LookupFlow,
-        };
+        if !entry::try_remove_unchanged_flow(found, tuples) {
+            return SlowPathStep::LookupFlow;
+        }
+        failures::record_failed_trial(flow.backend);
+        return SlowPathStep::SelectSlot;
     }
     if headers.tcp_flags & tcp_flag::RST != 0 {
         // A reset has the sequence number that it was asked for (RFC 9293 section 3.10.7.3). So only one that

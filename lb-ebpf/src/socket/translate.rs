@@ -246,7 +246,7 @@ impl SockAddrSyscall {
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())
         } else if avoidance::may_skip_backends(table, self.ip_protocol(), now) {
-            // The refusals of UDP sockets go unnoticed, but those of other flows apply to them too.
+            // A UDP socket records no refusal, but heeds those of UDP flows, which have the same record.
             let arrival = Arrival::new(FlowKind::Socket, &client, clock::read_coarse_ns());
             avoidance::find_next_usable_turn(service, table, arrival, true).index
         } else {

@@ -124,7 +124,7 @@ impl<'a> Site<'a> {
 pub(crate) fn register_tests() {
     case("avoidance: one refused client avoids the backend, and a second takes it from all")
         .register(|| FAMILIES.iter().for_each(check_scope));
-    case("avoidance: connections try a refusing backend ten times a second")
+    case("avoidance: for connections it starts at 0.1 s, and doubles after four tries")
         .register(|| FAMILIES.iter().for_each(check_duration_for_connections));
     case("avoidance: for queries it doubles up to 7.5 s, and an accepted flow ends it")
         .register(|| FAMILIES.iter().for_each(check_duration_for_queries));
@@ -189,11 +189,11 @@ fn check_scope(family: &FamilyAddrs) {
 
 fn check_duration_for_connections(family: &FamilyAddrs) {
     let (mut site, [first, second]) = start_with_two_pods(family);
-    for _ in 0..10 {
+    for hold in [[100; 4], [200; 4], [400; 4]].concat() {
         site.refuse(1, first);
-        site.wait_millis(90);
+        site.wait_millis(hold - 10);
         assert_eq!(site.list_backends(1, 3), [second; 3]);
-        site.wait_millis(20);
+        site.wait_millis(25);
     }
     assert_eq!(site.list_avoiding_clients(), [None, None]);
 }

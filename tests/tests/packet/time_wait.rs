@@ -9,6 +9,8 @@ pub(crate) fn register_tests() {
         .register(|| FAMILIES.iter().for_each(check_answered_trial));
     case("TIME_WAIT: if the backend ignores resets, repeated SYNs take other ports")
         .register(|| FAMILIES.iter().for_each(check_unanswered_trial));
+    case("TIME_WAIT: a SYN-ACK to the next user of its port does not answer a trial")
+        .register(check_successor_of_trial);
     case("TIME_WAIT: other flows leave a port to the client that has cleared it")
         .register(check_reserved_port);
     case("TIME_WAIT: a repeated SYN does not return to a drained backend")
@@ -92,4 +94,21 @@ fn check_reserved_port() {
     let cleared = node.send_and_get_addrs(&V4.tcp_to_vip(0, RST), ForwardNat);
     assert!((1..30).all(|client| send_syn(&mut node, &V4, client) != cleared));
     assert_eq!(send_syn(&mut node, &V4, 0), cleared);
+}
+
+fn check_successor_of_trial() {
+    let source = Snat::on_host_address([192, 168, 56, 101].into(), 61_001..=61_003);
+    let mut node = TestNode::with_snat(&[rr_service(&[WEB_VIP], &[REMOTE])], source);
+    assert!(keeps_port(&mut node, &V4, 0));
+    let kept = send_syn(&mut node, &V4, 0);
+    node.wait(TICK);
+    assert_ne!(send_syn(&mut node, &V4, 0), kept);
+    let sources = [1, 2].map(|client| establish_nat_flow(&mut node, client));
+    assert!(sources.contains(&kept.0));
+    node.set_snat_source(Snat::on_host_address(
+        [192, 168, 56, 101].into(),
+        62_001..=62_100,
+    ));
+    node.set_services(&[rr_service(&[WEB_VIP], &[REMOTE])]);
+    assert!(!keeps_port(&mut node, &V4, 3));
 }

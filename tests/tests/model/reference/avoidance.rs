@@ -24,7 +24,8 @@ struct Refusals {
     last_time: u64,
     last_client: IpAddr,
     in_a_row: u32,
-    doublings: usize,
+    /// Four steps double the hold.
+    steps: usize,
     recoveries: usize,
     applies_to_all: bool,
 }
@@ -36,6 +37,10 @@ struct Table {
 }
 
 impl Refusals {
+    fn hold(self) -> u64 {
+        HOLDS[(self.steps / 4).min(HOLDS.len() - 1)]
+    }
+
     fn keeps_refusing(self) -> bool {
         self.in_a_row >= [1, 1, 8, 64][self.recoveries.min(3)]
     }
@@ -66,7 +71,7 @@ impl Avoidance {
             return false;
         }
         let refusals = self.refusals[&backend];
-        let mut hold = HOLDS[refusals.doublings];
+        let mut hold = refusals.hold();
         if refusals.applies_to_all && refusals.last_client == client {
             hold += hold / 8;
         }
@@ -83,11 +88,7 @@ impl Avoidance {
         let Some(refusals) = refusals.filter(|refusals| refusals.in_a_row > 0) else {
             return false;
         };
-        (
-            refusals.in_a_row,
-            refusals.doublings,
-            refusals.applies_to_all,
-        ) = (0, 0, false);
+        (refusals.in_a_row, refusals.steps, refusals.applies_to_all) = (0, 0, false);
         refusals.recoveries += 1;
         true
     }
@@ -105,18 +106,25 @@ impl Avoidance {
             last_time: 0,
             last_client: flow.src,
             in_a_row: 0,
-            doublings: 0,
+            steps: 0,
             recoveries: 0,
             applies_to_all: false,
         });
-        let has_waited = self.now >= before.last_time + HOLDS[before.doublings];
-        let doubles = flow.protocol != TCP && before.keeps_refusing() && has_waited;
+        if is_hearsay && before.applies_to_all {
+            return;
+        }
+        let has_waited = self.now >= before.last_time + before.hold();
+        let steps = match (before.keeps_refusing() && has_waited, flow.protocol) {
+            (false, _) => 0,
+            (true, TCP) => 1,
+            (true, _) => 4,
+        };
         let is_second_client = before.in_a_row > 0 && before.last_client != flow.src && !is_hearsay;
         let after = Refusals {
             last_time: self.now,
             last_client: flow.src,
             in_a_row: before.in_a_row + 1,
-            doublings: (before.doublings + usize::from(doubles)).min(HOLDS.len() - 1),
+            steps: before.steps + steps,
             applies_to_all: before.applies_to_all || is_second_client,
             ..before
         };

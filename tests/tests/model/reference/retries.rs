@@ -233,6 +233,7 @@ impl ModelState {
             is_in_handshake && packet.is_initial_syn() && !is_reset && !state.replied && is_overdue
         };
         if is_due && self.is_unanswered_trial(&flow) {
+            self.end_trial(flow.backend_id);
             self.remove_flow(&tuple);
             return RetryOutcome::StartAnew;
         }

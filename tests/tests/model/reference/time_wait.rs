@@ -11,6 +11,7 @@ use super::{
 pub(super) struct PortTrials {
     started_at: u32,
     unanswered_port: Option<u16>,
+    is_unanswered: bool,
     answered_at: Option<u32>,
 }
 
@@ -46,10 +47,11 @@ impl ModelState {
         let is_trusted = trials.answered_at.is_some_and(|tick| now <= tick + 4);
         let is_trial = match is_trusted {
             true => now >= trials.started_at + 2,
-            false => trials.unanswered_port.is_none() || now >= trials.started_at + 8,
+            false => !trials.is_unanswered || now >= trials.started_at + 8,
         };
         if is_trial {
             (trials.started_at, trials.unanswered_port) = (now, find_snat_port(&flow));
+            trials.is_unanswered = true;
         } else if !is_trusted {
             return false;
         }
@@ -67,6 +69,15 @@ impl ModelState {
         flow.state == ConnectionState::default() && port.is_some() && port == find_snat_port(flow)
     }
 
+    /// Records that the trial of `backend` has left its port.
+    pub(super) fn end_trial(&mut self, backend: u32) {
+        self.failures
+            .port_trials
+            .entry(backend)
+            .or_default()
+            .unanswered_port = None;
+    }
+
     /// Records that the first reply of `flow` is a SYN-ACK.
     pub(super) fn record_syn_ack(&mut self, flow: &Flow, now: u32) {
         if let Some(trials) = self.failures.port_trials.get_mut(&flow.backend_id)
@@ -75,6 +86,7 @@ impl ModelState {
             && now <= trials.started_at + 1
         {
             (trials.unanswered_port, trials.answered_at) = (None, Some(now));
+            trials.is_unanswered = false;
         }
     }
 }

@@ -107,8 +107,8 @@ fn find_in_hosts_file(hosts: &str, name: &str) -> Lookup {
         .ok_or_else(|| "it is not in /etc/hosts".to_owned())
 }
 
-/// Tries `name` as it is and in the search domains, in the order of glibc's `res_search`. Unlike that, it stops at a
-/// lost answer, because a later candidate may be another host.
+/// Tries `name` as it is and in the search domains, in the order of glibc's `res_search`. Unlike that, it stops if a
+/// server has answered only one of the two queries, because a later candidate may be another host.
 fn search_dns(name: &str, config: &ResolverConfig) -> Lookup {
     // A name server that fails says more than one that lacks the name.
     let mut worst_error = QueryError::NoSuchName;

@@ -22,6 +22,8 @@ pub(super) enum QueryError {
     NoSuchName,
     #[error("the name server {0} answers SERVFAIL")]
     ServerFailure(IpAddr),
+    #[error("the name server {0} refuses the query")]
+    Refused(IpAddr),
     #[error("{0}")]
     NoAnswer(String),
     #[error("the name server {0} does not answer")]
@@ -88,9 +90,9 @@ fn combine_responses<'a>(
         match response {
             Ok(found) => addresses.extend(found),
             Err(QueryError::NoSuchName) => is_settled = true,
-            Err(QueryError::Timeout(ip)) if !is_settled => {
+            Err(QueryError::Timeout(_) | QueryError::NoAnswer(_)) if !is_settled => {
                 let kind = if query.kind == TYPE::A { "A" } else { "AAAA" };
-                worst_error = QueryError::LostAnswer(ip, kind);
+                worst_error = QueryError::LostAnswer(server.ip(), kind);
             }
             Err(error @ QueryError::ServerFailure(_)) => worst_error = worst_error.max(error),
             Err(_) => {}
@@ -230,9 +232,7 @@ impl<'a> Query<'a> {
             RCODE::NoError if !is_referral => Ok(self.list_addresses(&packet)),
             RCODE::NameError => Err(QueryError::NoSuchName),
             RCODE::ServerFailure => Err(QueryError::ServerFailure(ip)),
-            _ => Err(QueryError::NoAnswer(format!(
-                "the name server {ip} refuses the query"
-            ))),
+            _ => Err(QueryError::Refused(ip)),
         })
     }
 
