@@ -121,7 +121,7 @@ pub(super) fn offer_source_ranges(
             .map(|range| format!("\"{range}\"")),
     );
     Ok(finding.with_remedy(format!(
-        "to admit the same clients, give the service `source_ranges: [{}]`",
+        "to admit the same clients, give the service `source_ranges: [{}]`; add networks of the other family if it has both",
         ranges.join(", ")
     )))
 }
