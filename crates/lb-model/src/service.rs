@@ -97,7 +97,7 @@ pub struct Service {
     /// name, as an allow list of HAProxy does. Those of a Service leave them open, as with kube-proxy.
     pub has_source_ranges_of_file: bool,
     /// Whether the TCP connections of a removed endpoint continue until they end. `None` leaves that to
-    /// the agent's `--gone-flows`, or to the default of its source.
+    /// the agent's `--gone-flows`.
     pub lets_removed_endpoints_finish: Option<bool>,
     /// Whether some endpoints come from host names, which each node resolves for itself.
     pub has_named_backends: bool,

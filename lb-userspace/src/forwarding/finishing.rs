@@ -4,10 +4,7 @@
 //! The configured endpoints of these services are saved too, so that an agent notices the removals that
 //! happened before it started.
 //!
-//! That is the default for configuration files and flags, as with a reload of HAProxy. It is not with
-//! `close_connections` or `--api-server`, whose clients must reconnect at once.
-//!
-//! A ready pod that a selector or a route drops is kept by default too. In a cluster that is every pod that
+//! A ready pod that a selector or a route drops is kept by default. In a cluster that is every pod that
 //! leaves while it is ready, because one that is deleted terminates first. In manifests, removing an
 //! endpoint from its slice is the way to say that it is gone, so only a route's change counts.
 
@@ -39,8 +36,6 @@ pub(crate) struct FinishingEndpoints {
     min_lifetime: Duration,
     /// Whether the services that have no setting keep the pods that leave while they are ready.
     keeps_ready_pods: bool,
-    /// Whether the services that have no setting keep every endpoint.
-    leaves_by_default: bool,
     is_in_cluster: bool,
 }
 
@@ -66,9 +61,6 @@ impl FinishingEndpoints {
             recorded_services: PersistentMap::default(),
             min_lifetime: options.datapath.connection_drain_period,
             keeps_ready_pods: !options.is_removed_backend_policy_set,
-            leaves_by_default: !options.is_removed_backend_policy_set
-                && options.config_source.is_plain()
-                && !options.datapath.serves_api_server,
             is_in_cluster: matches!(options.config_source, ConfigSource::Cluster(_)),
         }
     }
@@ -80,17 +72,11 @@ impl FinishingEndpoints {
         node_facts: &NodeFacts,
         store: &mut StateStore,
     ) {
-        let keeps_every_endpoint = |service: &Service| {
-            (service.lets_removed_endpoints_finish)
-                .unwrap_or(self.leaves_by_default && !service.closes_connections_when_unhealthy())
-        };
         let find_service = |name: &ServiceName| {
             (configured.services.get(name)).filter(|service| {
                 let can_drop_ready_pods = self.is_in_cluster || service.is_gateway_listener;
-                let keeps_ready_pods = service.lets_removed_endpoints_finish.is_none()
-                    && self.keeps_ready_pods
-                    && can_drop_ready_pods;
-                (keeps_every_endpoint(service) || keeps_ready_pods)
+                (service.lets_removed_endpoints_finish)
+                    .unwrap_or(self.keeps_ready_pods && can_drop_ready_pods)
                     && service.protocol() == Some(Protocol::Tcp)
             })
         };
@@ -108,10 +94,7 @@ impl FinishingEndpoints {
         self.recorded_services = configured.services.clone();
         self.endpoints_by_service.retain(|name, known| {
             find_service(name).is_some_and(|service| {
-                mark_removed_endpoints(known, service);
-                if keeps_every_endpoint(service) {
-                    add_configured_endpoints(known, service, node_facts);
-                }
+                update_known_endpoints(known, service, node_facts);
                 !known.is_empty()
             })
         });
@@ -198,20 +181,20 @@ impl FinishingEndpoints {
     }
 }
 
-fn mark_removed_endpoints(known: &mut BTreeMap<SocketAddr, KnownEndpoint>, service: &Service) {
+fn update_known_endpoints(
+    known: &mut BTreeMap<SocketAddr, KnownEndpoint>,
+    service: &Service,
+    node_facts: &NodeFacts,
+) {
     // Removed endpoints must not use up the backends that new ones need.
     let mut room = 0..MAX_BACKENDS_PER_SERVICE.saturating_sub(service.endpoints.len());
     known.retain(|address, known| {
         known.removed_at.get_or_insert_with(Instant::now);
         !service.endpoints.contains_key(address) && room.next().is_some()
     });
-}
-
-fn add_configured_endpoints(
-    known: &mut BTreeMap<SocketAddr, KnownEndpoint>,
-    service: &Service,
-    node_facts: &NodeFacts,
-) {
+    if !keeps_every_endpoint(service) {
+        return;
+    }
     for (&address, endpoint) in service.endpoints.iter() {
         // The routes are looked up only for the configured endpoints.
         let node = match lb_compile::is_on_this_node(address, endpoint, node_facts) {
@@ -221,6 +204,10 @@ fn add_configured_endpoints(
         let removed_at = None;
         known.insert(address, KnownEndpoint { node, removed_at });
     }
+}
+
+fn keeps_every_endpoint(service: &Service) -> bool {
+    service.lets_removed_endpoints_finish == Some(true)
 }
 
 /// Returns the ready pods of `previous` that `service` lacks. An endpoint without a node is no pod: a dead API
