@@ -156,7 +156,7 @@ impl Datapath {
         if options.preloaded_programs != PreloadedPrograms::None {
             load_programs(&mut ebpf, &programs, options.max_loader_threads)?;
         }
-        let maps = MapSet::open(&options, find_pin)?;
+        let maps = MapSet::open(options.simulated_start_time.is_some(), find_pin)?;
         if let Some(time) = options.simulated_start_time {
             maps.set_simulated_time(time);
         }

@@ -2,8 +2,6 @@
 //! new flow avoids. The table has only those that a new flow could get, so drains, backups and traffic
 //! policies keep their meaning.
 
-use core::ffi::c_void;
-
 use aya_ebpf::helpers::generated::bpf_loop;
 use lb_common::{
     BackendId, Protocol, SlotTable, Tuple,
@@ -176,9 +174,9 @@ extern "C" fn naru_search_slots(table: u64, first: u32, failed: u32, exclusion: 
         failed: BackendId(failed),
         found_distance: NOT_FOUND,
     };
-    let (count, callback) = (search.table.len(), check_slot as *mut c_void);
+    let count = search.table.len();
     // SAFETY: the callback has the signature that the helper expects, and its context outlives the call.
-    unsafe { bpf_loop(count, callback, (&raw mut search).cast(), 0) };
+    unsafe { bpf_loop(count, check_slot as _, (&raw mut search).cast(), 0) };
     search.found_distance
 }
 

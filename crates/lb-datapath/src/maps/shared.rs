@@ -10,7 +10,7 @@ use std::{
 use lb_common::Setting;
 
 use super::{clock::Clock, flow_tables::FlowTables, spec::MapSpec, table::Maps};
-use crate::{error::Result, options::Options};
+use crate::error::Result;
 
 /// The handles to all maps of one loaded object. A clone is cheap, and keeps the maps' memory in use.
 #[derive(Clone)]
@@ -27,19 +27,23 @@ pub(crate) struct CurrentMaps(Arc<RwLock<MapSet>>);
 
 impl MapSet {
     /// Opens each map at the path that `find_pin` returns for it.
-    pub(crate) fn open(options: &Options, find_pin: impl Fn(&MapSpec) -> PathBuf) -> Result<Self> {
+    pub(crate) fn open(
+        is_time_simulated: bool,
+        find_pin: impl Fn(&MapSpec) -> PathBuf,
+    ) -> Result<Self> {
         let maps = Arc::new(Maps::open(&find_pin)?);
         Ok(Self {
             flow_tables: Arc::new(FlowTables::open_pins(&find_pin)?),
-            clock: match options.simulated_start_time {
-                Some(_) => Clock::Simulated(Arc::clone(&maps.agent_block)),
-                None => Clock::Kernel,
+            clock: if is_time_simulated {
+                Clock::Simulated(Arc::clone(&maps.agent_block))
+            } else {
+                Clock::Kernel
             },
             maps,
         })
     }
 
-    /// Sets the clock of a datapath with [`Options::simulated_start_time`].
+    /// Sets the clock of a datapath whose time is simulated.
     pub(crate) fn set_simulated_time(&self, time: Duration) {
         self.write_setting(Setting::SimulatedTime, time.as_nanos() as u64);
     }

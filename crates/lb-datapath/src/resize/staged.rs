@@ -65,7 +65,7 @@ impl ResizePlan {
             &self.new_capacities,
             find_pin,
         )?;
-        let maps = MapSet::open(&self.options, find_pin)?;
+        let maps = MapSet::open(self.options.simulated_start_time.is_some(), find_pin)?;
         let copy_flows = || FlowTableCopy::new(self.flow_tables, Arc::clone(&maps.flow_tables));
         let mut copies = MapCopiesInProgress {
             flows: is_staged(&table::FLOWS).then(copy_flows),
