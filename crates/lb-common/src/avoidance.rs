@@ -537,7 +537,7 @@ mod tests {
     fn the_resets_of_many_clients_hold_a_backend_off_for_no_other() {
         let mut refusals = Refusals::default();
         for client in 1..200 {
-            let [own, other] = [client, 0].map(|it| arrive(FlowKind::Retried, it, 1_000));
+            let [own, other] = [client, 0].map(|source| arrive(FlowKind::Retried, source, 1_000));
             refusals = refusals.after_refusal(BACKEND, own, Evidence::Client);
             assert!(is_held(refusals, own) && !is_held(refusals, other));
         }
