@@ -39,7 +39,7 @@ use crate::{
     },
     pipeline::{
         bridge::{self, IngressHandling},
-        classify, emit, fast_path, internal_path, slow_path,
+        classify, emit, fast_path, firewall, internal_path, slow_path,
         stage::{self, SlowPathEntry},
         vlan,
     },
@@ -100,13 +100,14 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     let role = bridge::select_ingress_handling(frame);
     match role {
         IngressHandling::Pass => return PASS,
+        IngressHandling::PassHandled => {
+            firewall::label_question_again(frame.context());
+            return PASS;
+        }
         IngressHandling::Cross => return bridge::naru_tc_cross_bridge(frame.context().raw.cast()),
         IngressHandling::Handle | IngressHandling::HandleOnPort => {}
     }
-    // Flags survive a veth pair, so the packet may still carry those of the sending node.
-    frame
-        .context()
-        .clear_tc_index_flag(TcIndexFlag::SkipHostTracking);
+    frame.context().clear_flags_of_sender();
     if vlan::should_pass_to_vlan_device_at_tc(frame.context(), Hook::TcIngress) {
         return PASS;
     }
@@ -196,9 +197,7 @@ extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     let frame = TcFrame::from_program_entry(TcContext::new(ctx.as_ptr().cast()));
-    frame
-        .context()
-        .clear_tc_index_flag(TcIndexFlag::SkipHostTracking);
+    frame.context().clear_flags_of_sender();
     if fast_path::can_ignore_packet_on_l3_device(&ctx) {
         return TcFrame::<false>::PASS;
     }
@@ -211,6 +210,9 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
 #[classifier]
 fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
+    if firewall::end_forwarded_question(frame.context()) {
+        return TcFrame::<true>::DROP;
+    }
     let action = match naru_tc_l3_egress_slow_path(frame.context().raw.cast()) {
         TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
         action => action,
@@ -235,6 +237,9 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 fn naru_tc_egress(ctx: TcContext) -> i32 {
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
     bridge::clear_handled_on_bridge_port_flags(frame);
+    if firewall::end_forwarded_question(frame.context()) {
+        return TcFrame::<true>::DROP;
+    }
     if frame
         .context()
         .has_tc_index_flag(TcIndexFlag::FastForwarded)

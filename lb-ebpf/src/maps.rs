@@ -27,7 +27,9 @@ use lb_common::{
         MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
         OFFLOAD_REQUEST_RING_BYTES,
     },
-    filter, flow,
+    filter,
+    firewall::{MAX_TICKETS, Ticket, TicketKey},
+    flow,
     internal::MAX_NODE_ADDRESSES,
     neighbour::{self, NeighbourReport},
     port_range::PortRanges,
@@ -253,6 +255,9 @@ pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
 /// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
 #[btf_map]
 pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED_PACKETS> = LruHashMap::new();
+/// The recent questions to the host's firewall, and their answers.
+#[btf_map]
+pub static TICKETS: LruHashMap<TicketKey, Ticket, MAX_TICKETS> = LruHashMap::new();
 /// The per-CPU counters for each hook and verdict.
 #[btf_map]
 pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();

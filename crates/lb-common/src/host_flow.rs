@@ -109,6 +109,9 @@ impl NodePortState {
     /// The user has written the frontend with a loopback address. The program on `lo` takes its packets
     /// from the processes that no socket program serves.
     pub const LOOPBACK: Self = Self(4);
+    /// The frontend stands for a wildcard on a port that every user may bind, and no system account listens there. Only
+    /// the host's connected sockets take precedence.
+    pub const GUARDED_WILDCARD: Self = Self(5);
 }
 
 #[cfg(test)]

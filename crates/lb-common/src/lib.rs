@@ -24,6 +24,7 @@ pub mod claim;
 pub mod config;
 pub mod device;
 pub mod filter;
+pub mod firewall;
 pub mod flow;
 pub mod flow_table;
 pub mod frontend_cache;

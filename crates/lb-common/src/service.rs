@@ -62,12 +62,11 @@ impl FrontendMapValue {
     /// Flag: the frontend's address is also the source address of SNAT flows or of the host's own
     /// connections.
     const RECEIVES_REPLIES: BitField = Self::SERVICE.next_field(1);
-    /// A flag that only earlier releases of Naru use. It is ignored, and may be set until the agent
-    /// rewrites the value.
-    const RESERVED: BitField = Self::RECEIVES_REPLIES.next_field(1);
+    /// Flag: the host's firewall judges the first packet of each flow, see [`crate::firewall`].
+    const ASKS_FIREWALL: BitField = Self::RECEIVES_REPLIES.next_field(1);
     /// Flag: only clients within the service's source ranges (map `SOURCE_RANGES`) may use this
     /// frontend.
-    const HAS_SOURCE_RANGES: BitField = Self::RESERVED.next_field(1);
+    const HAS_SOURCE_RANGES: BitField = Self::ASKS_FIREWALL.next_field(1);
 
     /// The value that stands for "no frontend", for connections that a client opens directly to a
     /// backend's own IP address. Such flows always have flow entries, and are not counted for any
@@ -98,6 +97,18 @@ impl FrontendMapValue {
     #[must_use]
     pub const fn with_may_receive_replies_flag(self, receives_replies: bool) -> Self {
         self.with_flag(Self::RECEIVES_REPLIES, receives_replies)
+    }
+
+    /// Returns a copy for which [`Self::asks_firewall`] returns `asks`.
+    #[must_use]
+    pub const fn with_asks_firewall_flag(self, asks: bool) -> Self {
+        self.with_flag(Self::ASKS_FIREWALL, asks)
+    }
+
+    /// Returns whether the host's firewall judges the first packet of each flow.
+    #[inline(always)]
+    pub const fn asks_firewall(self) -> bool {
+        Self::ASKS_FIREWALL.is_nonzero(self.0 as u64)
     }
 
     /// Returns whether the frontend has no source ranges and receives no replies, so that packets

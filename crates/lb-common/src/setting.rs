@@ -42,6 +42,11 @@ pub enum Setting {
     /// The destination of a new flow that was dropped at a VIP, from [`crate::Frontend::pack_for_sample`]. The
     /// program writes it only while it is zero, so that a port scan does not keep invalidating the cache line.
     DroppedDestination,
+    /// The [`crate::firewall::QuestionStyle`].
+    QuestionStyle,
+    /// The last tick in which the frontends on the host's own addresses take new clients, or zero. An agent sets it when
+    /// it stops for good.
+    HostFrontendsEnd,
     /// The time in nanoseconds, in a test that has loaded the programs with a simulated clock.
     SimulatedTime,
 }

@@ -137,6 +137,10 @@ verdicts! {
     TableFull = "table_full", Drop, "A new flow was dropped, because its buckets in the flow table hold only active established connections. Raise --max-flows. A few such drops also occur when two CPUs take the same entry. The client will retry.";
     EmitFailed = "emit_failed", Drop, "A BPF helper failed to rewrite or send the packet. This is a bug: please report it.";
     SynFlood = "syn_flood", Drop, "A SYN was dropped, because half-open connections to its service pile up. A real client retransmits it after a second, and is then served. The cause is a SYN flood, or backends that do not answer. See --half-open-limit.";
+    FirewallAsked = "firewall_asked", Pass, "The first packet of a flow was passed to the host's firewall, because a rule may stop its client. A copy follows, and is counted under its own verdict.";
+    FirewallDenied = "firewall_denied", Drop, "The host's firewall has dropped or rejected the first packet of a flow. Allow the frontend's address and port there if the client should have access.";
+    FirewallHeld = "firewall_held", Drop, "A further datagram or fragment arrived while the host's firewall judged its flow. A copy follows, and is counted under its own verdict.";
+    TunnelDenied = "tunnel_denied", Drop, "A process, container or guest of this host sent a datagram to the tunnel port of another node, which would have taken it for a client's packet. Use another UDP port than 6080.";
 }
 
 impl Verdict {

@@ -216,7 +216,12 @@ fn compile_full<'a>(
             || service.has_wildcard()
             || service.external_ip_frontends.contains(&frontend)
                 && (service.ips_of_other_load_balancers).contains(&frontend.addr.ip());
-        let node_port = variants::node_port_state_of_frontend(service, &frontend);
+        let node_port = match node_facts.guarded_wildcard_frontends.contains(&frontend)
+            && service.has_wildcard()
+        {
+            true => NodePortState::GUARDED_WILDCARD,
+            false => variants::node_port_state_of_frontend(service, &frontend),
+        };
         if node_port != NodePortState::NONE {
             image.node_ports.insert(frontend_key(&frontend), node_port);
         }
@@ -230,16 +235,28 @@ fn compile_full<'a>(
         let needs_slow_path = is_only_announced
             || service.remote_forwarding_mode == ForwardingMode::Dsr
                 && service.is_externally_served_cluster_ip(&frontend);
+        // The clients of a frontend that is left to kube-proxy meet the firewall anyway.
+        let asks_firewall = node_port != NodePortState::DRAINING
+            && node_facts.firewall_scope.as_ref().is_some_and(|scope| {
+                !scope.spared_frontends.contains(&frontend_key(&frontend))
+                    && (scope.includes_virtual_ips
+                        || node_facts.host_addresses.contains(&frontend.addr.ip()))
+            });
         image.frontends.insert(
             frontend_key(&frontend),
             FrontendMapValue::new(index, has_source_ranges)
+                .with_asks_firewall_flag(asks_firewall)
                 .with_may_receive_replies_flag(needs_slow_path),
         );
     }
     for (frontend, variant_key) in variant_by_socket_frontend {
         let (key, service) = (frontend_key(&frontend), variants[&variant_key].service);
         if service.has_wildcard() {
-            image.node_ports.insert(key, NodePortState::WILDCARD);
+            let state = match node_facts.guarded_wildcard_frontends.contains(&frontend) {
+                true => NodePortState::GUARDED_WILDCARD,
+                false => NodePortState::WILDCARD,
+            };
+            image.node_ports.insert(key, state);
         } else if service.loopback_frontends.contains(&frontend) {
             image.node_ports.insert(key, NodePortState::LOOPBACK);
         }
@@ -644,7 +661,7 @@ fn duration_to_bpf_clock_ticks(time: std::time::Duration) -> u32 {
 }
 
 /// Returns the BPF map key for a frontend.
-fn frontend_key(frontend: &lb_model::Frontend) -> Frontend {
+pub fn frontend_key(frontend: &lb_model::Frontend) -> Frontend {
     let (addr, port) = (frontend.addr.ip().into(), frontend.addr.port());
     let mut key = Frontend::new(addr, Port::new(port), frontend.protocol as u8);
     if frontend.is_range() {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    attach::{pod_veths, unpin, vlan},
+    attach::{firewall, pod_veths, unpin, vlan},
     error::{DatapathError, Result},
     maps::table,
     pin_dir::{LINKS_DIR, is_maps_dir, lock_pin_dir, remove_tree},
@@ -68,6 +68,7 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
     for pin in fs::read_dir(&links).into_iter().flatten().flatten() {
         unpin::detach_pinned(&pin.path())?;
     }
+    firewall::detach_end_point(pin_dir)?;
     remove_tree(&links, &mut removed)?;
     vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
     remove_multicast_filter_entries(pin_dir)?;

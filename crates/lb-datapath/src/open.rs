@@ -6,7 +6,7 @@ use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
 
 use super::{
-    attach::{socket::SOCKET_PROGRAMS, tc::TcHook},
+    attach::{firewall::EndPoint, socket::SOCKET_PROGRAMS, tc::TcHook},
     error::{DatapathError, Result},
     heap,
     load::{
@@ -62,6 +62,8 @@ pub struct Links {
     pub(super) interfaces_inherited_without_native_xdp: BTreeSet<u32>,
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
+    /// The end point of the firewall's questions, once this agent has attached one.
+    pub(super) firewall_end_point: Option<EndPoint>,
 }
 
 /// The part of the datapath that writes the maps and remembers their contents. It touches no program, and lets no
@@ -176,6 +178,7 @@ impl Datapath {
                 own_tc_hooks: BTreeSet::new(),
                 interfaces_inherited_without_native_xdp: BTreeSet::new(),
                 sk_lookup_link: None,
+                firewall_end_point: None,
             },
             services: ServiceMaps {
                 options: Arc::clone(&options),

@@ -162,7 +162,7 @@ findings! {
         "The agent cannot listen on a Service's `healthCheckNodePort`.",
         "check that no other program, such as kube-proxy, listens there";
     PortInUse = "port-in-use", Warning, "service port",
-        "A program of this host listens on the port of a wildcard, and keeps its clients.",
+        "A program of this host listens on the port of a wildcard. It keeps its clients, unless every user may bind the port and it runs under no system account.",
         "stop that program, after which Naru serves the port at once, or give the service another port";
     HostPortDropped = "host-port-dropped", Hint, "address",
         "In the last 5 min, a client has asked a virtual IP for a port that no service has, but a program of this host.",
@@ -246,8 +246,11 @@ findings! {
         "A service that BGP advertises asks for mode `nat` or an algorithm without a hash.",
         "leave that choice out";
 
+    FrontendShut = "frontend-shut", Trouble, "frontend",
+        "The host's firewall drops all clients of a frontend. In a cluster it is a warning.",
+        "have the firewall accept the wanted clients at the frontend's address and port";
     FilterBypassed = "filter-bypassed", Warning, "chain",
-        "A chain of the host's firewall drops some clients, but Naru forwards their packets past it, or translates them before it.",
+        "A chain of the host's firewall drops some clients, but has another effect with Naru: it is FORWARD in a cluster, sees a backend's address in PREROUTING, or cannot be asked.",
         "put the allowed clients into the service's source ranges, or let that chain accept all clients of the frontend";
     AliasesDropped = "aliases-dropped", Warning, "network",
         "The host's firewall drops the UDP packets that its processes send to the aliases of services.",

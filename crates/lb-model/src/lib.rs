@@ -290,6 +290,19 @@ pub struct NodeFacts {
     pub socket_lb_enabled: bool,
     /// Whether VIPs can fail over between this node and other nodes.
     pub vips_can_move_between_nodes: bool,
+    /// The frontends whose new flows the host's firewall judges, or `None` if no rule can stop a client.
+    pub firewall_scope: Option<FirewallScope>,
+    /// The frontends of wildcards at which no listener of the host may take the clients.
+    pub guarded_wildcard_frontends: BTreeSet<Frontend>,
+}
+
+/// The frontends whose new flows the host's firewall judges. A new frontend is among them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FirewallScope {
+    /// The frontends that are left out.
+    pub spared_frontends: Arc<BTreeSet<lb_common::Frontend>>,
+    /// Whether the frontends on other addresses than the host's are included.
+    pub includes_virtual_ips: bool,
 }
 
 impl NodeFacts {
@@ -340,6 +353,8 @@ impl NodeFacts {
             devices,
             socket_lb_enabled,
             vips_can_move_between_nodes,
+            firewall_scope,
+            guarded_wildcard_frontends,
         } = self;
         *node_name == other.node_name
             && *maglev_seed == other.maglev_seed
@@ -357,6 +372,8 @@ impl NodeFacts {
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
             && *vips_can_move_between_nodes == other.vips_can_move_between_nodes
+            && *firewall_scope == other.firewall_scope
+            && *guarded_wildcard_frontends == other.guarded_wildcard_frontends
     }
 }
 
@@ -381,6 +398,8 @@ impl Default for NodeFacts {
             devices: BTreeMap::new(),
             socket_lb_enabled: false,
             vips_can_move_between_nodes: false,
+            firewall_scope: None,
+            guarded_wildcard_frontends: BTreeSet::new(),
         }
     }
 }

@@ -127,6 +127,8 @@ pub fn record_first_reply(flow: &Flow, tcp_flags: u8, now: u32) {
     if flow.state.contains(FlowState::REPLIED) || tcp_flags & tcp_flag::RST != 0 {
         return;
     }
+    // The fast path inlines this, and must not spill registers for it.
+    core::hint::cold_path();
     record_acceptance(flow.backend);
     if let Some(record) = access_backend(flow.backend) {
         let trials = record.port_trials.filter_by_backend(flow.backend);

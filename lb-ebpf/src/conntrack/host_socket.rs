@@ -3,7 +3,10 @@
 use core::ffi::c_void;
 
 use aya_ebpf::{
-    bindings::{BPF_F_CURRENT_NETNS, BPF_TCP_ESTABLISHED, bpf_sock, bpf_sock_tuple},
+    bindings::{
+        BPF_F_CURRENT_NETNS, BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_LISTEN, bpf_sock,
+        bpf_sock_tuple,
+    },
     helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release},
 };
 use lb_common::{Family, Protocol, Tuple};
@@ -14,6 +17,8 @@ pub struct ReceivingSocket {
     pub is_wildcard: bool,
     /// Whether the socket has a peer.
     pub is_connected: bool,
+    /// Whether the socket takes any client: it listens, or is a UDP socket without a peer.
+    pub is_listener: bool,
 }
 
 /// Finds the connected or listening socket in the network namespace of `ctx` that would receive a
@@ -29,6 +34,7 @@ pub fn find_receiving_socket(ctx: *mut c_void, inbound: &Tuple) -> Option<Receiv
         ReceivingSocket {
             is_wildcard: bound_address == 0,
             is_connected: state == BPF_TCP_ESTABLISHED,
+            is_listener: (state == BPF_TCP_LISTEN) | (state == BPF_TCP_CLOSE),
         }
     })
 }

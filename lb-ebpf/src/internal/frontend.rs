@@ -12,7 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::host_socket,
     maps::{ADDRESSES, ALIASES, CLUSTER_IPS, FRONTENDS, NODE_PORTS, SOCKET_FRONTENDS},
-    service::port_range,
+    service::port_range::{self, HostPrecedence},
     support::addresses::is_loopback,
 };
 
@@ -40,22 +40,24 @@ pub fn lookup_service_index(key: &mut Frontend) -> Option<u32> {
     }
 }
 
-/// Returns whether the host's own sockets take precedence over the frontend `key`: a wildcard, or a port range on
-/// one of the host's addresses.
+/// Returns the host's own sockets that take precedence over the frontend `key`. Only a wildcard has some, and a port
+/// range on one of the host's addresses.
 #[inline(always)]
-pub fn yields_to_host_sockets(key: &Frontend, kind: FrontendKind) -> bool {
+pub fn find_host_precedence(key: &Frontend, kind: FrontendKind) -> HostPrecedence {
     // SAFETY: the values are one word, so they cannot be torn.
-    unsafe {
+    let state = unsafe {
         match key.is_range() {
             true => ADDRESSES
                 .get(&key.addr)
-                .is_some_and(|roles| roles.contains(AddressRoles::HOST)),
-            false => {
-                !matches!(kind, FrontendKind::ClusterIp)
-                    && NODE_PORTS.get(key) == Some(&NodePortState::WILDCARD)
-            }
+                .filter(|roles| roles.contains(AddressRoles::HOST))
+                .map(|_| NodePortState::NONE),
+            false if matches!(kind, FrontendKind::ClusterIp) => None,
+            false => NODE_PORTS.get(key).copied(),
         }
-    }
+    };
+    state.map_or(HostPrecedence::None, |state| {
+        HostPrecedence::of_frontend(key, state)
+    })
 }
 
 /// Returns the index of the service that pods and the node's own processes reach at `frontend`, and the

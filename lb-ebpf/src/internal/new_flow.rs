@@ -88,10 +88,10 @@ pub fn match_frontend(
         .nonzero_if_different(&tuple.dst)
         == 0;
     if may_be_for_host
-        && frontend::yields_to_host_sockets(&scratch.internal_client.frontend, kind)
         && port_range::is_packet_for_host_stack(
             ctx.raw,
             headers,
+            frontend::find_host_precedence(&scratch.internal_client.frontend, kind),
             scratch.classification.arrival_time_ticks,
         )
     {

@@ -11,6 +11,7 @@ use aya_ebpf::{
 use lb_common::{
     Family, Hook, Tuple, Verdict,
     checksum::{self, ChecksumDelta},
+    firewall,
     trace::DRY_RUN_IFINDEX_BIT,
     vlan,
 };
@@ -62,6 +63,8 @@ pub enum TcIndexFlag {
     /// A second copy of the programs, which serves the VIP of a Kubernetes API server, has already
     /// handled this packet on a bridge port. That copy must let it pass unchanged on the bridge device.
     HandledOnBridgePortForApiServer = 1 << 11,
+    /// The packet is a question to the host's firewall, or its held copy.
+    Question = firewall::TC_INDEX_FLAG as isize,
     /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
     FastForwarded = 1 << 9,
     /// TC ingress has already translated this packet's destination to a local backend. While the
@@ -350,6 +353,14 @@ impl Context<'_> {
     pub fn mark_as_fast_forwarded(&self) {
         let flags = TcIndexFlag::FastForwarded as u32 | TcIndexFlag::SkipHostTracking as u32;
         self.update_tc_index(0, flags);
+    }
+
+    /// Clears the flags that exempt a packet from the checks of TC egress. They survive a veth pair, so an incoming
+    /// packet may carry those of another node, or those that a container has set.
+    #[inline(always)]
+    pub fn clear_flags_of_sender(&self) {
+        let flags = TcIndexFlag::FastForwarded as u32 | TcIndexFlag::SkipHostTracking as u32;
+        self.update_tc_index(flags, 0);
     }
 
     /// Clears a flag in the packet's `tc_index`. Does nothing at XDP.

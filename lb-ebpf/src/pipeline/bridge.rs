@@ -35,9 +35,10 @@ const PASS: i32 = TcFrame::<false>::PASS;
 /// whom it is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum IngressHandling {
-    /// Pass the frame on: it has already been handled on its bridge port, or it is on a bridge port and
-    /// has a VLAN tag.
+    /// Pass the frame on: it is on a bridge port and has a VLAN tag.
     Pass,
+    /// Pass the frame on: it has already been handled on its bridge port.
+    PassHandled,
     /// The frame is on a bridge port and is for another machine. It is passed on, or redirected
     /// straight to its egress port.
     Cross,
@@ -69,7 +70,7 @@ pub fn select_ingress_handling(frame: &mut TcFrame<false>) -> IngressHandling {
     }
     if ctx.has_tc_index_flag(select_handled_on_bridge_port_flag()) {
         ctx.clear_tc_index_flag(select_handled_on_bridge_port_flag());
-        return IngressHandling::Pass;
+        return IngressHandling::PassHandled;
     }
     IngressHandling::Handle
 }

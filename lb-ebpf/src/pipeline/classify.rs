@@ -14,7 +14,7 @@ use crate::{
         host_cache::{self, PassThroughDirection},
         host_flow, local_backend, pod_ip,
     },
-    forward::next_hop_cache,
+    forward::{gue, next_hop_cache},
     maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS, access_agent_block, read_setting},
     packet::{
         frame::{Context, TcIndexFlag},
@@ -23,7 +23,10 @@ use crate::{
         simple::FastPathPacket,
     },
     respond::{arp_ndp, icmp, probe},
-    service::{affinity, new_flow, port_range},
+    service::{
+        affinity, new_flow,
+        port_range::{self, HostPrecedence},
+    },
     support::{
         counters,
         plan::{PacketPlan, SlowPathStep, plan_return_to_client, verdict_when_no_service_matches},
@@ -260,7 +263,7 @@ fn select_host_flow_cache_direction(
 }
 
 /// Returns whether the host gets a packet that matches `frontend`, because a wildcard or a port range takes no
-/// port from its sockets. Also stores the frontend's [`NodePortState`].
+/// port from its sockets, or the agent has stopped. Also stores the frontend's [`NodePortState`].
 #[inline(always)]
 fn yields_to_host(
     ctx: Context<'_>,
@@ -277,9 +280,31 @@ fn yields_to_host(
     classification.node_port = unsafe { NODE_PORTS.get(frontend) }
         .copied()
         .unwrap_or_default();
-    roles.contains(AddressRoles::HOST)
-        && (frontend.is_range() || classification.node_port == NodePortState::WILDCARD)
-        && port_range::is_packet_for_host_stack(ctx.raw, headers, classification.arrival_time_ticks)
+    if !roles.contains(AddressRoles::HOST) {
+        return false;
+    }
+    let now = classification.arrival_time_ticks;
+    let precedence = HostPrecedence::of_frontend(frontend, classification.node_port);
+    is_new_client_after_stop(ctx, headers, roles, now)
+        || port_range::is_packet_for_host_stack(ctx.raw, headers, precedence, now)
+}
+
+/// Returns whether a packet to one of the host's addresses would start a flow although the agent has stopped for good.
+/// The port is then the host's again, as after a proxy's exit.
+#[inline(always)]
+fn is_new_client_after_stop(
+    ctx: Context<'_>,
+    headers: &Headers,
+    roles: AddressRoles,
+    now: u32,
+) -> bool {
+    let last_tick = read_setting(Setting::HostFrontendsEnd);
+    last_tick != 0
+        && u64::from(now) > last_tick
+        && !roles.contains(AddressRoles::FLOATING)
+        && !ctx.is_forwarded_by_peer()
+        && (headers.is_initial_syn()
+            || !headers.is_tcp() && !port_range::has_open_flow(&headers.tuple, now))
 }
 
 /// Fills in the per-CPU headers and classification for a packet that the fast path has matched to
@@ -355,7 +380,8 @@ pub fn classify_egress(
         {
             // The backend may be the host itself.
             scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later
-                && local_backend::serves_port_range(source))
+                && (local_backend::serves_port_range(source)
+                    || gue::has_tunnel_port(&headers.tuple)))
             .into();
             return Err(Verdict::NotOurs);
         }

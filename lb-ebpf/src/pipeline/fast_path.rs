@@ -249,6 +249,10 @@ fn choose_backend_by_maglev_hash(
     if !slot.is_stateless() || host_flow::may_be_imported_from_conntrack(hook, &packet.tuple) {
         return None;
     }
+    // Only a flow entry shows that the firewall has admitted a datagram's flow.
+    if frontend.asks_firewall() && (!packet.is_tcp() || packet.is_initial_syn()) {
+        return None;
+    }
     let backend_id = slot.current_backend();
     let backend = flow::lookup_backend(backend_id)?;
     let mode = backend.mode();

@@ -92,6 +92,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
         }
     }
     if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
+        && !gue::has_tunnel_port(&packet.tuple)
         && PassThroughCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
             .is_some_and(|slot| slot.is_pass_through_cached(PassThroughDirection::Outbound))
     {

@@ -5,6 +5,7 @@ pub mod classify;
 pub mod early_reply;
 pub mod emit;
 pub mod fast_path;
+pub mod firewall;
 pub mod host_reset;
 pub mod internal_path;
 pub mod local_fast_path;

@@ -4,7 +4,10 @@ use lb_common::Verdict;
 
 use crate::{
     conntrack::fragment,
-    packet::{frame::Context, headers::PayloadKind},
+    packet::{
+        frame::Context,
+        headers::{Headers, PayloadKind},
+    },
     pipeline::stage::{self, SlowPathEntry},
     support::{
         plan::{PacketPlan, SlowPathStep},
@@ -22,6 +25,8 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         SlowPathEntry::LookupFlow => SlowPathStep::LookupFlow.into_intermediate_plan(),
     };
     if plan.next_step == SlowPathStep::LookupFlow {
+        // A flow entry does not admit a SYN, because any segment of a banned client may have created one.
+        ask_firewall_if(ctx, Headers::is_initial_syn)?;
         plan = stage::lookup_flow(ctx)?;
         if plan.next_step == SlowPathStep::RetryFlow {
             plan = retry_flow(ctx, stage::lookup_flow)?;
@@ -35,6 +40,7 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         plan = stage::forward_to_previous_owner(ctx)?;
     }
     if plan.next_step == SlowPathStep::SelectSlot {
+        ask_firewall_if(ctx, |headers| !headers.is_tcp())?;
         plan = select_backend(ctx)?;
     }
     if plan.next_step == SlowPathStep::NewLocalFlow {
@@ -73,6 +79,19 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         stage::sample_attempt(ctx, scratch.new_flow.tracked_directions)?;
     }
     Ok(plan)
+}
+
+/// Lets the host's firewall judge a packet that `starts_flow`, if a rule may stop the clients of its frontend.
+#[inline(always)]
+fn ask_firewall_if(
+    ctx: Context<'_>,
+    starts_flow: impl FnOnce(&Headers) -> bool,
+) -> Result<(), Verdict> {
+    let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;
+    match scratch.classification.frontend.asks_firewall() && starts_flow(headers) {
+        true => stage::ask_firewall(ctx),
+        false => Ok(()),
+    }
 }
 
 /// Runs the stages that choose the backend of a new flow.

@@ -31,7 +31,7 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
-    pipeline::{classify, fast_path, local_fast_path, pod_ip_ingress},
+    pipeline::{classify, fast_path, firewall, local_fast_path, pod_ip_ingress},
     respond::{arp_ndp, icmp, refuse},
     service::{new_flow, retry},
     support::{
@@ -326,6 +326,7 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
     {
         return Ok(());
     }
+    gue::check_host_datagram(frame.context(), headers)?;
     let needs_rewrite =
         match host_flow::track_outbound_host_packet(headers, flow::flow_clock_now(), scratch) {
             HostPortTranslation::Unchanged => false,
@@ -459,6 +460,12 @@ stage! {
     /// Handles a packet addressed directly to a local backend's pod IP.
     handle_pod_ip_packet = naru_xdp_handle_pod_ip_packet, naru_tc_handle_pod_ip_packet,
     |_frame, headers, scratch| pod_ip_ingress::handle_pod_ip_packet(headers, scratch)
+}
+
+stage! {
+    /// Fails unless the host's firewall has admitted the flow that the packet starts.
+    ask_firewall -> () = naru_xdp_ask_firewall, naru_tc_ask_firewall,
+    |frame, headers, scratch| firewall::ask_firewall(frame, headers, scratch)
 }
 
 stage! {

@@ -1,11 +1,14 @@
 //! The ARP and NDP responder. Answers ARP requests (RFC 826) and neighbour solicitations (RFC 4861)
 //! for the VIPs that this node announces. It stops answering if the agent fails to renew a deadline.
 
-use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum};
+use aya_ebpf::helpers::generated::bpf_skb_change_type;
+use lb_common::{
+    Addr, AddressRoles, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum,
+};
 
 use crate::{
     forward::neighbours,
-    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
+    maps::{ADDRESSES, ARP_DEADLINE, CLAIMS, DEVICES},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
@@ -77,7 +80,12 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
     let sender_ip: u32 = ctx.view.load(ARP_SENDER_IP_OFFSET).ok_or(Verdict::NotIp)?;
     let is_probe = sender_ip == 0;
-    check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp)?;
+    let checked =
+        check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp);
+    if checked.is_err() && is_probe {
+        hide_probe_for_vip_from_kernel(ctx, &scratch.arp_ndp_target.addr);
+    }
+    checked?;
     if !is_probe && is_from_neighbour(ctx) {
         neighbours::report_sender_of_request(Addr::from_v4_word(sender_ip), scratch);
     }
@@ -85,6 +93,22 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     write_arp_reply(frame, scratch)?;
     counters::count_arp_ndp_response(frame.context(), &scratch.arp_ndp_target);
     Ok(())
+}
+
+/// Keeps the kernel from answering an ARP probe for a virtual IP. It answers one for each address that has a local
+/// route, which the firewall's questions may need, and the prober would take that for a conflict.
+#[inline(always)]
+fn hide_probe_for_vip_from_kernel(ctx: Context<'_>, target: &Addr) {
+    const PACKET_OTHERHOST: u32 = 3;
+    // SAFETY: the value is one word, so it cannot be torn.
+    let is_virtual = unsafe { ADDRESSES.get(target) }.is_some_and(|roles| {
+        roles.contains(AddressRoles::VIP)
+            && !roles.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP))
+    });
+    if is_virtual && ctx.hook == Hook::TcIngress && ctx.vlan_id_in_skb() == 0 {
+        // SAFETY: the helper gets this program's context. It fails only for types that do not occur at ingress.
+        unsafe { bpf_skb_change_type(ctx.raw.cast(), PACKET_OTHERHOST) };
+    }
 }
 
 /// Returns whether a request comes from another machine, and not from this host or a dry run.

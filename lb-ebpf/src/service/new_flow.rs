@@ -206,7 +206,10 @@ fn find_backend_without_flow_entry(
     hashed: BackendSlotWithIndex,
     scratch: &mut Scratch,
 ) -> Result<Option<&'static Backend>, Verdict> {
-    if !hashed.slot.is_stateless() || scratch.classification.is_dsr_from_peer_node != 0 {
+    if !hashed.slot.is_stateless()
+        || scratch.classification.is_dsr_from_peer_node != 0
+        || is_admitted_by_flow_entry(headers, scratch.classification.frontend)
+    {
         return Ok(None);
     }
     let Some(backend) = flow::lookup_backend(hashed.slot.current_backend()) else {
@@ -216,6 +219,12 @@ fn find_backend_without_flow_entry(
         == ForwardingMode::Dsr
         && may_use_dsr(ctx, headers, backend, scratch)?;
     Ok(is_stateless.then_some(backend))
+}
+
+/// Returns whether only a flow entry shows that the firewall has admitted the packet's flow, which has no handshake.
+#[inline(always)]
+const fn is_admitted_by_flow_entry(headers: &Headers, frontend: FrontendMapValue) -> bool {
+    frontend.asks_firewall() & !headers.is_tcp()
 }
 
 /// Prepares to forward a packet to the backend that its Maglev hash selects, without a flow entry.
@@ -322,6 +331,7 @@ pub fn select_slot(
         hashed.slot.creates_flow_entries() || is_round_robin || table.is_empty();
     // Later fragments cannot select a backend, so they need the entry of the first one.
     needs_flow_entry |= headers.fragment_kind == FragmentKind::First;
+    needs_flow_entry |= is_admitted_by_flow_entry(headers, frontend);
     // Also overwrite an earlier flow's entry, which may name another backend.
     needs_flow_entry |= hashed.slot.may_have_old_backend_flows()
         && entry::find_flow_entry(&headers.tuple).is_some();

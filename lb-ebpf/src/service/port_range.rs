@@ -3,7 +3,7 @@
 
 use core::ffi::c_void;
 
-use lb_common::{Flow, Frontend, FrontendMapValue};
+use lb_common::{Flow, Frontend, FrontendMapValue, NodePortState, Tuple};
 
 use crate::{
     conntrack::{entry, host_flow, host_socket},
@@ -32,23 +32,58 @@ pub fn lookup_range(key: &mut Frontend) -> Option<FrontendMapValue> {
     unsafe { FRONTENDS.get(resolve_range_key(key)?) }.copied()
 }
 
+/// The sockets of the host that take precedence over a frontend on one of its addresses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HostPrecedence {
+    None,
+    ConnectedSockets,
+    AllSockets,
+}
+
+impl HostPrecedence {
+    #[inline(always)]
+    pub fn of_frontend(frontend: &Frontend, state: NodePortState) -> Self {
+        if frontend.is_range() || state == NodePortState::WILDCARD {
+            Self::AllSockets
+        } else if state == NodePortState::GUARDED_WILDCARD {
+            Self::ConnectedSockets
+        } else {
+            Self::None
+        }
+    }
+}
+
 /// Returns whether a packet is for the host itself, although its destination, a host address, matches a
-/// port range or a wildcard. That is so if a socket of the host would receive it, or if it answers a
+/// frontend. That is so if a socket with `precedence` would receive it, or if it answers a
 /// connection that netfilter has masqueraded. An existing flow to the service stays with the service,
 /// even if a socket is bound to its port later.
 #[inline(always)]
-pub fn is_packet_for_host_stack(ctx: *mut c_void, headers: &Headers, now: u32) -> bool {
+pub fn is_packet_for_host_stack(
+    ctx: *mut c_void,
+    headers: &Headers,
+    precedence: HostPrecedence,
+    now: u32,
+) -> bool {
+    if precedence == HostPrecedence::None {
+        return false;
+    }
     if !headers.is_initial_syn() {
         if host_flow::has_host_flow(&headers.tuple, now) {
             return true;
         }
-        if let Some((found, _)) = entry::find_flow_entry(&headers.tuple)
-            && let flow = Flow::from_entry(found.entry)
-            && !flow.is_expired(now)
-            && !flow.state.is_closed()
-        {
+        if has_open_flow(&headers.tuple, now) {
             return false;
         }
     }
-    host_socket::find_receiving_socket(ctx, &headers.tuple).is_some()
+    host_socket::find_receiving_socket(ctx, &headers.tuple)
+        .is_some_and(|socket| precedence == HostPrecedence::AllSockets || !socket.is_listener)
+}
+
+/// Returns whether the client's `tuple` has a flow that has not ended.
+#[inline(always)]
+pub fn has_open_flow(tuple: &Tuple, now: u32) -> bool {
+    entry::find_flow_entry(tuple).is_some_and(|(found, _)| {
+        let flow = Flow::from_entry(found.entry);
+        !flow.is_expired(now) && !flow.state.is_closed()
+    })
 }

@@ -37,6 +37,7 @@ use crate::{
         frontend::{self, FrontendKind},
     },
     maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
+    service::port_range::HostPrecedence,
     service::{affinity, avoidance, slots},
     support::{addresses::is_loopback, clock, counters},
 };
@@ -300,7 +301,8 @@ impl SockAddrSyscall {
         let Some((service, kind)) = frontend::lookup_service_index_and_frontend_kind(key) else {
             return ALLOW;
         };
-        if frontend::yields_to_host_sockets(key, kind) && self.may_reach_socket_of_host(&addr, port)
+        if frontend::find_host_precedence(key, kind) == HostPrecedence::AllSockets
+            && self.may_reach_socket_of_host(&addr, port)
         {
             return ALLOW;
         }

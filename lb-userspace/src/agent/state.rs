@@ -25,6 +25,9 @@ use crate::{
 /// Time for which reconciles must keep failing before that is a trouble.
 const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// Time for which the frontends on the host's addresses take new clients after a stop, which bridges a stop and a start.
+const SERVICE_AFTER_STOP: Duration = Duration::from_secs(60);
+
 /// All state of the agent. Each component reads only those before it.
 pub(super) struct AgentState {
     pub(super) datapath: Datapath,
@@ -395,6 +398,15 @@ impl AgentState {
     /// sessions and finishes pending work.
     pub(super) async fn shut_down(&mut self, reason: StopReason) {
         self.datapath.services.enable_socket_lb_for_new_pods();
+        let options = &self.node.options;
+        if reason == StopReason::Shutdown
+            && options.config_source.is_plain()
+            && !options.datapath.serves_api_server
+            && let Err(error) =
+                (self.datapath.services).close_host_frontends_after(SERVICE_AFTER_STOP)
+        {
+            tracing::warn!("the frontends on this host's addresses stay open: {error}");
+        }
         // Only the probes of the other nodes keep them from taking an address that stays here.
         let is_restarting =
             reason == StopReason::Restart && self.node.options.detect_address_conflicts;

@@ -323,6 +323,9 @@ pub(super) struct Args {
     #[arg(long)]
     #[arg(help_heading = heading::MONITORING, hide_short_help = true)]
     log_packets: bool,
+    /// Only print the frontends that the host's firewall shuts, and exit with 3 if there is one, for the package
+    #[arg(long, hide = true)]
+    check_firewall: bool,
 }
 
 /// The values of `--default-mode`.
@@ -374,8 +377,11 @@ pub(super) fn run(
         super::DEFAULT_LOG_FILTER
     })?;
     lb_linux::descriptors::raise_open_files_soft_limit();
-    let in_cluster = args.in_cluster.clone();
+    let (in_cluster, is_only_check) = (args.in_cluster.clone(), args.check_firewall);
     let options = args.into_options(dirs)?;
+    if is_only_check {
+        return Ok(check_firewall(&options));
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -386,6 +392,19 @@ pub(super) fn run(
     // needed.
     runtime.shutdown_background();
     result.map(|()| ExitCode::SUCCESS)
+}
+
+fn check_firewall(options: &Options) -> ExitCode {
+    const EXIT_SHUT: u8 = 3;
+    if !options.config_source.is_plain() || options.datapath.serves_api_server {
+        return ExitCode::SUCCESS;
+    }
+    let mut report = super::check::validate_config_source(&options.config_source);
+    let is_any_shut = report.add_firewall_advice();
+    for advice in &report.firewall_advice {
+        println!("{}", lb_model::escape_control_characters(advice));
+    }
+    ExitCode::from(if is_any_shut { EXIT_SHUT } else { 0 })
 }
 
 impl Args {

@@ -13,7 +13,7 @@ use super::check_details::{
     join_with_commas,
 };
 use crate::{
-    diagnosis::host_rules::preview::preview_bypassed_rules, host::own_name::describe_own_host,
+    diagnosis::host_rules::preview::preview_shut_frontends, host::own_name::describe_own_host,
 };
 
 /// The result of validating a configuration source with `naru check`.
@@ -26,7 +26,7 @@ pub(crate) struct CheckReport {
     pub address_assignment: Option<AddressAssignment>,
     /// The Services that would be served. Empty if the source is invalid.
     pub service_admission: Admission,
-    /// The rules of this host that the services would pass by. They change no exit status, because the file may be
+    /// The frontends that this host's firewall shuts. They change no exit status, because the file may be
     /// meant for another host.
     pub firewall_advice: Vec<String>,
 }
@@ -61,24 +61,26 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
 }
 
 impl CheckReport {
-    /// Compares the services with the rules of this host's firewall.
-    pub(crate) fn add_firewall_advice(&mut self) {
+    /// Compares the services with the rules of this host's firewall. Returns whether that shuts a frontend.
+    pub(crate) fn add_firewall_advice(&mut self) -> bool {
         let desired = &self.service_admission.admitted;
         if desired.services.is_empty() {
-            return;
+            return false;
         }
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
         let findings = runtime
             .map_err(anyhow::Error::from)
-            .and_then(|runtime| runtime.block_on(preview_bypassed_rules(desired)));
+            .and_then(|runtime| runtime.block_on(preview_shut_frontends(desired)));
+        let is_any_shut = findings.as_ref().is_ok_and(|findings| !findings.is_empty());
         self.firewall_advice = match findings {
             Ok(findings) => findings.iter().map(ToString::to_string).collect(),
             Err(error) => vec![format!(
                 "this host's rules were not compared with the services: {error:#}"
             )],
         };
+        is_any_shut
     }
 
     /// Returns the report as JSON, with the keys `valid`, `services`, `problems` and `notes`. The

@@ -2,7 +2,7 @@
 //!
 //! An owner yields only if real clients fail, its own rules or probes confirm that, and another node has
 //! found that it would do better. A fault of the service is the same on every node, and no single client
-//! can fake one of the node.
+//! can fake one of the node. A firewall that shuts the whole VIP needs no further proof.
 
 use std::time::Instant;
 
@@ -30,6 +30,8 @@ pub(crate) struct Evidence {
     pub(crate) is_owner: bool,
     /// Whether the host's rules or routes would keep an ordinary client from a local backend.
     pub(crate) has_host_fault: bool,
+    /// Whether the host's firewall shuts every frontend of the VIP to all clients.
+    pub(crate) is_shut: bool,
     /// Whether the replies of all backends would miss reverse NAT.
     pub(crate) do_all_replies_bypass: bool,
     pub(crate) client_failures: ClientFailures,
@@ -92,6 +94,7 @@ impl Fitness {
             || fails_remotely && does_peer_pass && all_probed_at > peer_passed_at;
         let fails_locally = is_owner && has_host_fault && client_failures.on_this_host;
         let would_serve = !has_host_fault
+            && !evidence.is_shut
             && witnesses().all(|witness| witness.is_reached() || witness.is_on_failing_peer)
             && (evidence.witnesses.is_empty() || witnesses().any(Witness::is_reached));
         let is_degraded = match is_owner {
@@ -99,7 +102,7 @@ impl Fitness {
             false => has_host_fault || does_peer_fail && !would_serve,
         };
         Self {
-            is_degraded: is_degraded || is_cut_off,
+            is_degraded: is_degraded || is_cut_off || evidence.is_shut,
             is_unfit: evidence.do_all_replies_bypass
                 && (self.is_unfit || client_failures.on_this_host),
             is_cut_off,

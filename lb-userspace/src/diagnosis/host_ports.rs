@@ -10,8 +10,8 @@ use std::{
 
 use lb_common::{Family, Protocol};
 use lb_findings::{Finding, FindingId};
-use lb_linux::net::list_listeners;
-use lb_model::{DesiredState, Frontend, ServiceName};
+use lb_linux::net::{Listener, list_listeners};
+use lb_model::{DesiredState, Frontend, NodeFacts, ServiceName};
 
 const REPORT_PERIOD: Duration = Duration::from_secs(300);
 
@@ -24,24 +24,27 @@ pub(crate) struct HostPorts {
 
 /// The host's listeners, of which each protocol's are read when they are first needed.
 #[derive(Default)]
-struct Listeners(BTreeMap<Protocol, Vec<SocketAddr>>);
+struct Listeners(BTreeMap<Protocol, Vec<Listener>>);
 
 impl Listeners {
     /// Returns the listeners on the port of `frontend` that get clients of its family.
-    fn list_at(&mut self, frontend: Frontend) -> io::Result<impl Iterator<Item = SocketAddr>> {
+    fn list_at(&mut self, frontend: Frontend) -> io::Result<impl Iterator<Item = Listener>> {
         let all = match self.0.entry(frontend.protocol) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(list_listeners(frontend.protocol)?),
         };
         Ok(all.iter().copied().filter(move |listener| {
-            listener.port() == frontend.addr.port() && listener.is_ipv4() == frontend.addr.is_ipv4()
+            listener.addr.port() == frontend.addr.port()
+                && listener.addr.is_ipv4() == frontend.addr.is_ipv4()
         }))
     }
 
     /// Returns the listener that gets the clients of `frontend`, if there is one.
     fn find_for(&mut self, frontend: Frontend) -> io::Result<Option<SocketAddr>> {
         let mut listeners = self.list_at(frontend)?;
-        Ok(listeners.find(|listener| listener.ip().is_unspecified() || *listener == frontend.addr))
+        Ok(listeners
+            .find(|listener| listener.receives(frontend.addr))
+            .map(|listener| listener.addr))
     }
 
     /// Returns the listener on the other family's localhost, if there is none at `server` itself.
@@ -83,13 +86,36 @@ pub(crate) fn advise_on_servers_in_other_family(
     findings.collect()
 }
 
+fn report_listener(
+    service: &ServiceName,
+    Listener { addr, uid }: Listener,
+    is_guarded: bool,
+) -> Finding {
+    let label = service.label();
+    if !is_guarded {
+        let cause =
+            format!("a program of this host listens on {addr}, so {label} gets no clients there");
+        return Finding::new(FindingId::PortInUse, service, cause);
+    }
+    let cause = format!(
+        "a program of the user {uid} listens on {addr}, but {label} keeps its clients: that is no system account"
+    );
+    Finding::new(FindingId::PortInUse, service, cause)
+        .with_remedy("give that program or the service another port")
+}
+
 impl HostPorts {
     /// `dropped` is a port of a VIP at which a client has just been dropped.
-    pub(crate) fn poll(&mut self, applied: &DesiredState, dropped: Option<Frontend>) {
+    pub(crate) fn poll(
+        &mut self,
+        applied: &DesiredState,
+        facts: Option<&NodeFacts>,
+        dropped: Option<Frontend>,
+    ) {
         self.findings.clear();
         self.dropped_at
             .retain(|_, time| time.elapsed() < REPORT_PERIOD);
-        if let Err(error) = self.compare_with_listeners(applied, dropped) {
+        if let Err(error) = self.compare_with_listeners(applied, facts, dropped) {
             // The programs find the listeners without the modules of sock_diag.
             tracing::debug!("listing the host's listeners: {error}");
         }
@@ -108,22 +134,27 @@ impl HostPorts {
     fn compare_with_listeners(
         &mut self,
         applied: &DesiredState,
+        facts: Option<&NodeFacts>,
         dropped: Option<Frontend>,
     ) -> io::Result<()> {
+        let guarded = Vec::from_iter(
+            facts
+                .iter()
+                .flat_map(|facts| &facts.guarded_wildcard_frontends),
+        );
         let mut listeners = Listeners::default();
         for (name, service) in applied.services.iter() {
             for wildcard in service.list_wildcards() {
                 // No client from outside reaches a loopback address, such as that of systemd-resolved.
                 if let Some(listener) = listeners
                     .list_at(wildcard)?
-                    .find(|listener| !listener.ip().is_loopback())
+                    .find(|listener| !listener.addr.ip().is_loopback())
                 {
-                    let cause = format!(
-                        "a program of this host listens on {listener}, so {} gets no clients there",
-                        name.label()
-                    );
+                    let is_guarded = guarded.iter().any(|frontend| {
+                        frontend.protocol == wildcard.protocol && listener.receives(frontend.addr)
+                    });
                     self.findings
-                        .push(Finding::new(FindingId::PortInUse, name, cause));
+                        .push(report_listener(name, listener, is_guarded));
                 }
             }
         }

@@ -255,6 +255,9 @@ impl Diagnosis {
         for (ip, _) in self.list_predicted_faults() {
             by_vip.entry(ip).or_default().has_host_fault = true;
         }
+        for &ip in self.host_rules.list_shut_vips() {
+            by_vip.entry(ip).or_default().is_shut = true;
+        }
         for (&ip, &failures) in self.attempts.failures_by_vip() {
             by_vip.entry(ip).or_default().client_failures = failures;
         }

@@ -11,7 +11,7 @@ use lb_findings::{Finding, FindingId};
 use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_source::ConfigSource;
 
-use super::LocalNode;
+use super::{LocalNode, wildcards};
 use crate::host::{HostConfig, HostNetwork, SelectionInputs};
 
 /// The effects of a write of the maps that concern later stages.
@@ -85,6 +85,7 @@ impl LocalNode {
             .await?;
         datapath.copy_flows_of_interrupted_resize()?;
         datapath.attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
+        self.firewall.record_first_attach();
         Ok(datapath.remove_maps_of_other_abi_versions()?)
     }
 
@@ -145,6 +146,11 @@ impl LocalNode {
         self.host
             .prepare_route_lookups(&node_facts, datapath)
             .await?;
+        self.firewall
+            .follow_network(&self.options, snapshot, self.host.links());
+        node_facts.firewall_scope = self
+            .firewall
+            .prepare_host(&self.applied.bpf_map_contents, datapath);
         if let Some(configured) = self.addresses.desired() {
             (self.finishing_endpoints).record_endpoints(configured, &node_facts, &mut self.store);
         }
@@ -153,6 +159,10 @@ impl LocalNode {
                 .update_interface_map_entries(&node_facts, datapath)?;
             return Ok(None);
         };
+        if self.options.config_source.is_plain() {
+            node_facts.guarded_wildcard_frontends =
+                wildcards::list_guarded_frontends(&effective_desired, &node_facts);
+        }
         self.peers
             .record_missed_changes(&effective_desired, &mut node_facts);
         let (applied, mut change) = (&mut self.applied, MapChange::default());
@@ -166,6 +176,7 @@ impl LocalNode {
             let dsr_frontends =
                 lb_compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
             applied.compile_and_apply(effective_desired, node_facts, datapath)?;
+            self.firewall.sync_host(&applied.bpf_map_contents, datapath);
             self.peers
                 .record_dsr_services(&applied.desired, dsr_frontends);
         }

@@ -13,6 +13,7 @@ mod backends;
 mod desired;
 pub(crate) mod drain_progress;
 pub(crate) mod finishing;
+pub(crate) mod firewall;
 pub(crate) mod health;
 mod maps;
 mod node_facts;
@@ -20,6 +21,7 @@ mod refused_clients;
 mod shared_addresses;
 mod slow_start;
 mod table_size;
+mod wildcards;
 
 use std::{collections::BTreeSet, net::IpAddr, time::Instant};
 
@@ -32,8 +34,9 @@ use lb_source::ConfigSource;
 
 pub(crate) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
 use self::{
-    drain_progress::DrainProgressCounter, finishing::FinishingEndpoints, health::BackendHealth,
-    refused_clients::RefusedClients, slow_start::SlowStarts, table_size::TableSizePeak,
+    drain_progress::DrainProgressCounter, finishing::FinishingEndpoints,
+    firewall::FirewallQuestions, health::BackendHealth, refused_clients::RefusedClients,
+    slow_start::SlowStarts, table_size::TableSizePeak,
 };
 use crate::{
     addresses::{ServiceAddresses, TimerInputs},
@@ -57,6 +60,7 @@ pub(crate) struct LocalNode {
     slow_starts: SlowStarts,
     table_size_peak: TableSizePeak,
     pub(crate) finishing_endpoints: FinishingEndpoints,
+    pub(crate) firewall: FirewallQuestions,
     pub(crate) applied: AppliedState,
     pub(crate) drain_progress: DrainProgressCounter,
 }
@@ -80,6 +84,7 @@ impl LocalNode {
             slow_starts: SlowStarts::default(),
             table_size_peak: TableSizePeak(Instant::now()),
             finishing_endpoints: FinishingEndpoints::new(&store, &options),
+            firewall: FirewallQuestions::new(&options),
             applied: AppliedState::from_pinned_maps(inherited_maps),
             drain_progress: DrainProgressCounter::default(),
             store,
@@ -174,8 +179,21 @@ impl LocalNode {
                 .peers
                 .on_tick(&self.source, &mut self.host, &mut self.store, datapath)
                 .await
+            | self
+                .firewall
+                .on_tick(&self.applied.bpf_map_contents, datapath)
+            | Outdated::MAPS.when(self.have_wildcards_new_listeners())
             | Outdated::MAPS.when(self.applied.force_recompile_if_shortage_retry_due())
             | Outdated::MAPS.when(self.slow_starts.is_step_due(Instant::now()))
+    }
+
+    fn have_wildcards_new_listeners(&self) -> bool {
+        let inputs = self.applied.last_compile_inputs();
+        self.options.config_source.is_plain()
+            && inputs.is_some_and(|(desired, facts)| {
+                wildcards::list_guarded_frontends(desired, facts)
+                    != facts.guarded_wildcard_frontends
+            })
     }
 
     /// Returns a finding if this host cannot be one of the `nodes` of its configuration file, because it has

@@ -13,6 +13,7 @@ mod netlink_cache;
 pub(crate) mod own_name;
 mod plan;
 mod pods;
+pub(crate) mod rule_job;
 mod selection;
 mod side_interfaces;
 mod silence;

@@ -98,7 +98,9 @@ impl ServiceProxyDetector {
 
     fn find_kube_proxy(&mut self, check_sync: bool) -> Option<DetectedProxy> {
         // `/proc` needs no kernel module, but takes milliseconds to walk the hash table of all connections.
-        let listeners = list_listeners(Protocol::Tcp).or_else(|_| tcp_table::listening_addresses());
+        let listeners = list_listeners(Protocol::Tcp)
+            .map(|listeners| listeners.iter().map(|listener| listener.addr).collect())
+            .or_else(|_| tcp_table::listening_addresses());
         let listeners = listeners.unwrap_or_else(|error| {
             if !std::mem::replace(&mut self.warned_tcp_sockets_unreadable, true) {
                 tracing::warn!("cannot look for kube-proxy's ports in /proc/net/tcp: {error}");

@@ -192,6 +192,7 @@ impl Monitor {
         if node.options.config_source.is_plain() {
             self.host_ports.poll(
                 &node.applied.desired,
+                node.applied.last_compile_inputs().map(|(_, facts)| facts),
                 datapath.stats().take_dropped_destination(),
             );
         }

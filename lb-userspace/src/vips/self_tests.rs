@@ -26,6 +26,7 @@ impl Vips {
             options: &node.options,
             links: node.host.links(),
             applied: &node.applied,
+            firewall: &node.firewall,
             datapath,
             host_rules: &mut diagnosis.host_rules,
             probes: &mut diagnosis.probes,

@@ -28,7 +28,7 @@ use aya_obj::{
 
 use crate::{
     error::{DatapathError, Result, pin_error_converter},
-    kernel::syscall::{self, XdpProgramSpec, encode_instruction, opcode},
+    kernel::syscall::{self, ProgramSpec, encode_instruction, opcode},
     pin_dir::create_private_dir,
 };
 
@@ -110,7 +110,7 @@ impl DispatcherPins {
         let definition = aya_obj::Map::new_from_params(map_type, 4, 4, 1, 0);
         let array = MapData::create(definition, "XDP_PROGRAM", None)
             .map_err(DatapathError::from_map_error("XDP_PROGRAM"))?;
-        let spec = XdpProgramSpec {
+        let spec = ProgramSpec {
             name: "naru_dispatch",
             instructions: &assemble_dispatcher(array.fd().as_fd().as_raw_fd()),
             // The kernel requires the same value of the dispatcher and the programs in its array.

@@ -4,6 +4,7 @@ pub(super) mod bridge_ports;
 pub(super) mod cgroup;
 pub(super) mod clsact;
 pub(super) mod dispatcher;
+pub(super) mod firewall;
 pub(super) mod hook_probes;
 pub(super) mod interfaces;
 pub(super) mod pins;

@@ -26,7 +26,7 @@ use crate::{
     maps::{dirs, handles::NamedMap, table},
 };
 
-const NAMESPACE: &str = "/proc/thread-self/ns/net";
+pub(super) const NAMESPACE: &str = "/proc/thread-self/ns/net";
 
 /// Opens TCP listeners that receive a port's connections through an `sk_lookup` program, so that
 /// other processes can still bind the port.

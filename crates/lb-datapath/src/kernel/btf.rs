@@ -1,5 +1,5 @@
 //! Patches the object's BTF so that the programs load on kernels built without BTF, such as that of
-//! Raspberry Pi OS.
+//! Raspberry Pi OS, and finds the fields of a structure in a kernel that has it.
 //!
 //! The verifier must know which argument of a global function is the context. It either compares
 //! the argument's type with the kernel's BTF or, since Linux 6.8, accepts a `void *` with the tag
@@ -127,6 +127,61 @@ pub(super) fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
     }
     type_words.append(&mut tags);
     Some(encode_btf(&type_words, &[names, CONTEXT_TAG].concat()))
+}
+
+/// Returns the offsets in bytes of `members` in the structure `name`, also within its anonymous members.
+pub(crate) fn find_member_offsets<const N: usize>(
+    btf: &[u8],
+    name: &str,
+    members: [&str; N],
+) -> Option<[i16; N]> {
+    let words = Vec::from_iter(
+        btf.as_chunks()
+            .0
+            .iter()
+            .map(|bytes| u32::from_ne_bytes(*bytes)),
+    );
+    let [_, header_len, types_offset, types_len, names_offset, _] =
+        words.first_chunk()?.map(|word| word as usize);
+    let names = btf.get(header_len + names_offset..)?;
+    let types = split_btf_types(
+        words
+            .get((header_len + types_offset) / 4..)?
+            .get(..types_len / 4)?,
+    )?;
+    let read_name = |offset: u32| {
+        names
+            .get(offset as usize..)?
+            .split(|byte| *byte == 0)
+            .next()
+    };
+    let root = (types.iter()).find(|btf_type| {
+        btf_kind(btf_type) == BTF_KIND_STRUCT && read_name(btf_type[0]) == Some(name.as_bytes())
+    })?;
+    let (mut pending, mut offsets) = (vec![(*root, 0)], [None; N]);
+    while let Some((parent, base)) = pending.pop() {
+        for &[name, type_id, bits] in parent[3..].as_chunks().0 {
+            // The top byte is the size of a bit field.
+            let offset = base + (bits & 0xff_ffff) / 8;
+            if name == 0 {
+                pending.extend(
+                    types
+                        .get(type_id.checked_sub(1)? as usize)
+                        .map(|inner| (*inner, offset)),
+                );
+            } else if let Some(index) = members
+                .iter()
+                .position(|member| read_name(name) == Some(member.as_bytes()))
+            {
+                offsets[index] = i16::try_from(offset).ok();
+            }
+        }
+    }
+    offsets
+        .into_iter()
+        .collect::<Option<Vec<_>>>()?
+        .try_into()
+        .ok()
 }
 
 /// Joins a type section and a string section under a BTF header.

@@ -17,7 +17,7 @@ use nix::errno::Errno;
 
 use super::{
     btf,
-    syscall::{self, XdpProgramSpec, encode_instruction, opcode, repeat_interrupted_call},
+    syscall::{self, ProgramSpec, encode_instruction, opcode, repeat_interrupted_call},
 };
 use crate::error::Result;
 
@@ -169,18 +169,18 @@ pub(crate) fn verifier_accepts_arg_ctx_tag() -> bool {
 }
 
 fn probe_xdp_frags() -> io::Result<bool> {
-    interpret_load_result(syscall::load_xdp_instructions(&XdpProgramSpec {
+    interpret_load_result(syscall::load_xdp_instructions(&ProgramSpec {
         instructions: &[
             encode_instruction(opcode::MOVE_IMM, 0, 0, 0, 0),
             encode_instruction(opcode::EXIT, 0, 0, 0, 0),
         ],
         has_frags: true,
-        ..XdpProgramSpec::default()
+        ..ProgramSpec::default()
     }))
 }
 
 fn probe_compare_and_swap() -> io::Result<bool> {
-    interpret_load_result(syscall::load_xdp_instructions(&XdpProgramSpec {
+    interpret_load_result(syscall::load_xdp_instructions(&ProgramSpec {
         instructions: &[
             encode_instruction(opcode::MOVE_IMM, 0, 0, 0, 0),
             encode_instruction(opcode::MOVE_IMM, 1, 0, 0, 0),
@@ -188,7 +188,7 @@ fn probe_compare_and_swap() -> io::Result<bool> {
             encode_instruction(opcode::ATOMIC_U64, 10, 1, -8, BPF_CMPXCHG as i32),
             encode_instruction(opcode::EXIT, 0, 0, 0, 0),
         ],
-        ..XdpProgramSpec::default()
+        ..ProgramSpec::default()
     }))
 }
 
@@ -199,7 +199,7 @@ fn probe_context_argument(btf: &[u8]) -> io::Result<bool> {
     let functions = [(0, entry), (2, callee)];
     let functions = functions.map(|(insn_off, type_id)| bpf_func_info { insn_off, type_id });
     interpret_load_result(syscall::load_btf(btf).and_then(|btf| {
-        syscall::load_xdp_instructions(&XdpProgramSpec {
+        syscall::load_xdp_instructions(&ProgramSpec {
             instructions: &[
                 encode_instruction(opcode::CALL, 0, BPF_PSEUDO_CALL as u8, 0, 1),
                 encode_instruction(opcode::EXIT, 0, 0, 0, 0),
@@ -207,7 +207,7 @@ fn probe_context_argument(btf: &[u8]) -> io::Result<bool> {
                 encode_instruction(opcode::EXIT, 0, 0, 0, 0),
             ],
             btf_fd_and_func_info: Some((btf.as_fd(), &functions)),
-            ..XdpProgramSpec::default()
+            ..ProgramSpec::default()
         })
     }))
 }

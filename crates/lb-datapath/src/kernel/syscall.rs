@@ -24,18 +24,34 @@ use nix::libc;
 /// The time after its first interruption for which a call is repeated.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The opcodes of RFC 9669 that the dispatcher and the feature probes use.
+/// The opcodes of RFC 9669 that the dispatcher, the netfilter program and the feature probes use.
 pub(crate) mod opcode {
     /// `dst = imm64`. The next instruction, which has the opcode 0, holds the upper 32 bits.
     pub(crate) const LOAD_IMM64: u8 = 0x18;
     /// `dst = *(u32 *)(src + offset)`
     pub(crate) const LOAD_U32: u8 = 0x61;
+    /// `dst = *(u16 *)(src + offset)`
+    pub(crate) const LOAD_U16: u8 = 0x69;
+    /// `dst = *(u64 *)(src + offset)`
+    pub(crate) const LOAD_U64: u8 = 0x79;
+    /// `*(u32 *)(dst + offset) = imm`
+    pub(crate) const STORE_IMM_U32: u8 = 0x62;
+    /// `*(u32 *)(dst + offset) = src`
+    pub(crate) const STORE_U32: u8 = 0x63;
     /// `*(u64 *)(dst + offset) = src`
     pub(crate) const STORE_U64: u8 = 0x7b;
     /// The atomic operation `imm` on `*(u64 *)(dst + offset)`.
     pub(crate) const ATOMIC_U64: u8 = 0xdb;
     /// `dst = imm`
     pub(crate) const MOVE_IMM: u8 = 0xb7;
+    /// `dst = src`
+    pub(crate) const MOVE: u8 = 0xbf;
+    /// `dst += imm`
+    pub(crate) const ADD_IMM: u8 = 0x07;
+    /// `dst &= imm`
+    pub(crate) const AND_IMM: u8 = 0x57;
+    /// Skips `offset` instructions if `dst == imm`.
+    pub(crate) const JUMP_IF_EQUAL_IMM: u8 = 0x15;
     pub(crate) const CALL: u8 = 0x85;
     pub(crate) const EXIT: u8 = 0x95;
 }
@@ -51,13 +67,13 @@ pub(crate) fn encode_instruction(code: u8, dst: u8, src: u8, offset: i16, imm: i
     }
 }
 
-/// An XDP program to load from its instructions.
+/// A program to load from its instructions.
 #[derive(Default)]
-pub(crate) struct XdpProgramSpec<'a> {
+pub(crate) struct ProgramSpec<'a> {
     /// The name that bpftool shows. The kernel keeps 15 bytes.
     pub(crate) name: &'a str,
     pub(crate) instructions: &'a [bpf_insn],
-    /// Whether the program accepts packets of several buffers.
+    /// Whether an XDP program accepts packets of several buffers.
     pub(crate) has_frags: bool,
     /// The file descriptor of the program's BTF, and the instruction offset and BTF type of each of its
     /// functions.
@@ -65,12 +81,58 @@ pub(crate) struct XdpProgramSpec<'a> {
 }
 
 /// Loads an XDP program.
-pub(crate) fn load_xdp_instructions(spec: &XdpProgramSpec<'_>) -> io::Result<OwnedFd> {
+pub(crate) fn load_xdp_instructions(spec: &ProgramSpec<'_>) -> io::Result<OwnedFd> {
+    load_instructions(
+        bpf_prog_type::BPF_PROG_TYPE_XDP,
+        bpf_attach_type::BPF_XDP,
+        spec,
+    )
+}
+
+/// Loads a netfilter program (Linux 6.4).
+pub(crate) fn load_netfilter_instructions(
+    name: &str,
+    instructions: &[bpf_insn],
+) -> io::Result<OwnedFd> {
+    let spec = ProgramSpec {
+        name,
+        instructions,
+        ..ProgramSpec::default()
+    };
+    load_instructions(
+        bpf_prog_type::BPF_PROG_TYPE_NETFILTER,
+        bpf_attach_type::BPF_NETFILTER,
+        &spec,
+    )
+}
+
+/// Attaches a netfilter program to a hook of this network namespace.
+pub(crate) fn create_netfilter_link(
+    program: BorrowedFd<'_>,
+    family: u32,
+    hook: u32,
+    priority: i32,
+) -> io::Result<OwnedFd> {
+    let mut attr = create_zeroed_attr();
+    attr.link_create.__bindgen_anon_1.prog_fd = program.as_raw_fd() as u32;
+    attr.link_create.attach_type = bpf_attach_type::BPF_NETFILTER as u32;
+    attr.link_create.__bindgen_anon_3.netfilter.pf = family;
+    attr.link_create.__bindgen_anon_3.netfilter.hooknum = hook;
+    attr.link_create.__bindgen_anon_3.netfilter.priority = priority;
+    // SAFETY: the attribute holds no pointer, and the call returns a new file descriptor.
+    unsafe { call_bpf(bpf_cmd::BPF_LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
+fn load_instructions(
+    kind: bpf_prog_type,
+    attach_type: bpf_attach_type,
+    spec: &ProgramSpec<'_>,
+) -> io::Result<OwnedFd> {
     let mut attr = create_zeroed_attr();
     // SAFETY: every bit pattern is valid for this member of the union.
     let load = unsafe { &mut attr.__bindgen_anon_3 };
-    load.prog_type = bpf_prog_type::BPF_PROG_TYPE_XDP as u32;
-    load.expected_attach_type = bpf_attach_type::BPF_XDP as u32;
+    load.prog_type = kind as u32;
+    load.expected_attach_type = attach_type as u32;
     load.insns = spec.instructions.as_ptr() as u64;
     load.insn_cnt = spec.instructions.len() as u32;
     load.license = c"Dual MIT/GPL".as_ptr() as u64;

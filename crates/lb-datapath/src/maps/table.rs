@@ -84,6 +84,7 @@ declare_maps! {
     HASH_SECRET: Host.pinned_as("SECRET") => hash_secret: MmapArray;
     PORT_CURSORS: Host.growing_with_group(Services, config::MAX_BACKENDS);
     FRAGMENTS: Host;
+    TICKETS: Host;
     DROPPED_SYNS: Agent.growing_with_group(Flows, DROPPED_SYN_BUCKETS).refilled_by_programs();
     LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;

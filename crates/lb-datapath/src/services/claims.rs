@@ -202,6 +202,15 @@ impl Datapath {
 }
 
 impl ServiceMaps {
+    /// Makes the frontends on the host's own addresses take no new clients after `delay`. The programs of the next agent
+    /// take them again.
+    pub fn close_host_frontends_after(&self, delay: Duration) -> Result<()> {
+        let last_tick = self.maps.clock.read_tick()? + crate::maps::clock::duration_to_ticks(delay);
+        self.maps
+            .write_setting(lb_common::Setting::HostFrontendsEnd, last_tick.into());
+        Ok(())
+    }
+
     /// Returns the addresses that are marked as ones that no other node can take.
     pub const fn sole_claims(&self) -> &BTreeSet<IpAddr> {
         &self.cached_map_state.sole_claims

@@ -4,8 +4,8 @@ use std::{io, ops::ControlFlow};
 
 use rtnetlink::{
     packet_core::{
-        ErrorBuffer, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
-        NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+        ErrorBuffer, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
+        NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
     },
     sys::{Socket, SocketAddr},
 };
@@ -20,8 +20,25 @@ pub(super) fn send_blocking_request<M>(
 where
     M: NetlinkSerializable + NetlinkDeserializable + Into<NetlinkPayload<M>>,
 {
+    collect_answers(&Socket::new(protocol)?, flags, message)
+}
+
+/// Dumps only the objects that match the fields of `message`, which the kernel otherwise ignores.
+pub(super) fn send_filtered_dump<M>(protocol: isize, message: M) -> io::Result<Vec<M>>
+where
+    M: NetlinkSerializable + NetlinkDeserializable + Into<NetlinkPayload<M>>,
+{
+    let socket = Socket::new(protocol)?;
+    socket.set_netlink_get_strict_chk(true)?;
+    collect_answers(&socket, NLM_F_REQUEST | NLM_F_DUMP, message)
+}
+
+fn collect_answers<M>(socket: &Socket, flags: u16, message: M) -> io::Result<Vec<M>>
+where
+    M: NetlinkSerializable + NetlinkDeserializable + Into<NetlinkPayload<M>>,
+{
     let mut answers = Vec::new();
-    for_each_answer(protocol, flags, message, |answer| {
+    for_each_answer(socket, flags, message, |answer| {
         let answer = NetlinkMessage::deserialize(answer.into_inner()).map_err(io::Error::other)?;
         if let NetlinkPayload::InnerMessage(answer) = answer.payload {
             answers.push(answer);
@@ -31,15 +48,14 @@ where
     Ok(answers)
 }
 
-/// Sends `message` as [`send_blocking_request`] does, and calls `visit` with each undecoded response
+/// Sends `message` on a new `socket`, and calls `visit` with each undecoded response
 /// until it breaks.
 pub(super) fn for_each_answer<M: NetlinkSerializable + Into<NetlinkPayload<M>>>(
-    protocol: isize,
+    socket: &Socket,
     flags: u16,
     message: M,
     mut visit: impl FnMut(NetlinkBuffer<&[u8]>) -> io::Result<ControlFlow<()>>,
 ) -> io::Result<()> {
-    let socket = Socket::new(protocol)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     let mut header = NetlinkHeader::default();
     header.flags = flags;

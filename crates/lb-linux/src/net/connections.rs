@@ -187,7 +187,7 @@ pub fn for_each_socket_connection(mut visit: impl FnMut(Connection)) -> io::Resu
 /// # Errors
 ///
 /// Fails if the kernel refuses the dump, as it does without the module `tcp_diag`.
-pub fn list_listeners(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
+pub fn list_listeners(protocol: Protocol) -> io::Result<Vec<Listener>> {
     let state = match protocol {
         Protocol::Udp => StateFlags::CLOSE,
         _ => StateFlags::LISTEN,
@@ -196,12 +196,34 @@ pub fn list_listeners(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
     let mut listeners = Vec::new();
     for socket in dump(AF_INET)?.chain(dump(AF_INET6)?) {
         let id = &socket.header.socket_id;
-        listeners.push((id.source_address.to_canonical(), id.source_port).into());
+        let listen_at = |ip: IpAddr| Listener {
+            addr: (ip, id.source_port).into(),
+            uid: socket.header.uid,
+        };
+        listeners.push(listen_at(id.source_address.to_canonical()));
         if id.source_address.is_unspecified() && socket.nlas.contains(&Nla::SkV6Only(false)) {
-            listeners.push((Ipv4Addr::UNSPECIFIED, id.source_port).into());
+            listeners.push(listen_at(Ipv4Addr::UNSPECIFIED.into()));
         }
     }
     Ok(listeners)
+}
+
+/// A socket that takes any client.
+#[derive(Clone, Copy, Debug)]
+pub struct Listener {
+    /// The address to which the socket is bound.
+    pub addr: SocketAddr,
+    /// The user who has created the socket.
+    pub uid: u32,
+}
+
+impl Listener {
+    /// Returns whether the socket is bound to `destination`, or to its port on all addresses of its family.
+    pub fn receives(&self, destination: SocketAddr) -> bool {
+        let (own, ip) = (self.addr.ip(), destination.ip());
+        self.addr.port() == destination.port()
+            && (own == ip || own.is_unspecified() && own.is_ipv4() == ip.is_ipv4())
+    }
 }
 
 fn dump_sockets(
@@ -281,7 +303,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let client = std::net::TcpStream::connect(address).unwrap();
         let listeners = list_listeners(Protocol::Tcp).unwrap();
-        assert!(listeners.contains(&address));
-        assert!(!listeners.contains(&client.local_addr().unwrap()));
+        let is_listed = |addr| listeners.iter().any(|listener| listener.addr == addr);
+        assert!(is_listed(address) && !is_listed(client.local_addr().unwrap()));
     }
 }

@@ -24,9 +24,9 @@ use super::{
     ipv4_settings::{Ipv4Setting, write_ipv4_setting},
 };
 
-/// Naru's value of `IFA_PROTO` (Linux 5.18), which names the creator of an address. The kernel's own values
+/// Naru's value of `IFA_PROTO` (Linux 5.18), which names the creator of an address, and of its routes. The kernel's own values
 /// end at 3.
-const NARU_PROTOCOL: u8 = 78;
+pub(super) const NARU_PROTOCOL: u8 = 78;
 /// The longest lifetime of a floating address, in seconds. A DHCP lease is renewed before so little is left.
 const MAX_LIFETIME_SECS: u32 = 60;
 

@@ -27,6 +27,7 @@ mod neighbour;
 mod netfilter;
 pub mod nftables;
 mod node_veth;
+mod question_routes;
 mod request;
 mod route;
 mod route_cache;
@@ -63,8 +64,8 @@ pub use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour};
 pub use self::{
     abort::abort_sockets,
     connections::{
-        Connection, ConnectionPhase, for_each_conntrack_entry, for_each_socket_connection,
-        list_listeners, relax_conntrack_for_bridged_connections,
+        Connection, ConnectionPhase, Listener, for_each_conntrack_entry,
+        for_each_socket_connection, list_listeners, relax_conntrack_for_bridged_connections,
         remove_udp_entries_of_moved_addresses,
     },
     conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},
@@ -80,6 +81,7 @@ pub use self::{
         FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
         find_node_veth, install_frontend_alias_and_hairpin_routes,
     },
+    question_routes::sync_question_routes,
     route::{Route, RouteKind, is_local_endpoint},
     route_cache::RouteCache,
     route_lookup::{lacks_route_to, look_up_packet_route},

@@ -10,7 +10,7 @@ use netlink_packet_netfilter::{
 };
 use rtnetlink::{
     packet_core::{Emitable, NLM_F_REQUEST, NlasIterator},
-    sys::protocols::NETLINK_NETFILTER,
+    sys::{Socket, protocols::NETLINK_NETFILTER},
 };
 
 use super::blocking_request::for_each_answer;
@@ -25,7 +25,7 @@ pub(super) fn send_netfilter_request(
 ) -> io::Result<()> {
     let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), request);
     let flags = NLM_F_REQUEST | flags;
-    for_each_answer(NETLINK_NETFILTER, flags, message, |answer| {
+    for_each_answer(&Socket::new(NETLINK_NETFILTER)?, flags, message, |answer| {
         let payload = answer.payload();
         let header = NetfilterHeader::parse(payload).map_err(io::Error::other)?;
         let attributes = payload.get(header.buffer_len()..).unwrap_or_default();

@@ -27,7 +27,10 @@ use super::{
     host_rules::{ClientPath, FaultKind, HostFault, HostRules, ServiceBackend, list_entrances},
     probes::{Occasion, Probe, ProbeOutcome, ProbeQueue, ProbeResult, resolve_server},
 };
-use crate::{host::links::HostInterfaces, options::Options, state::apply::AppliedState};
+use crate::{
+    forwarding::firewall::FirewallQuestions, host::links::HostInterfaces, options::Options,
+    state::apply::AppliedState,
+};
 
 type AttemptsByBackend = BTreeMap<ServiceBackend, Vec<ConnectionAttempt>>;
 
@@ -36,6 +39,7 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) options: &'a Options,
     pub(crate) links: &'a HostInterfaces,
     pub(crate) applied: &'a AppliedState,
+    pub(crate) firewall: &'a FirewallQuestions,
     pub(crate) datapath: &'a Datapath,
     pub(crate) host_rules: &'a mut HostRules,
     pub(crate) probes: &'a mut ProbeQueue,
@@ -130,7 +134,7 @@ impl ConnectionAttemptMonitor {
         around.host_rules.start_checks(
             around.options,
             around.links,
-            around.applied,
+            (around.applied, around.firewall),
             failed_clients,
         );
         self.visited_vips

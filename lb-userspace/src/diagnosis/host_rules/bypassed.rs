@@ -1,7 +1,7 @@
 //! Finds the host's filter rules that do not work as they would without Naru.
 //!
-//! Naru translates a client's packet before netfilter, and sends it to another machine past netfilter. No rule
-//! therefore sees the frontend, and none sees the clients of other machines.
+//! The firewall judges a new flow as it would for a proxy, or before kube-proxy's DNAT. FORWARD never sees the clients
+//! of other machines, and those of a local backend pass PREROUTING again with the backend's address.
 
 use std::{
     io,
@@ -20,11 +20,8 @@ use lb_linux::net::nftables::{
 };
 use lb_model::{DesiredState, Frontend, NodeFacts, ServiceName, TrafficPolicy};
 
-use super::paths::{Host, lacks_forwarding};
+use super::paths::Host;
 use crate::diagnosis::probes::resolve_server;
-
-/// The number of networks that are traced to find the accepted ones. Halving them never decides a set or a rate limit.
-const MAX_TRACES_PER_OFFER: usize = 1024;
 
 /// A frontend that Naru forwards, with one backend that it reaches through the host's stack and one that it
 /// reaches past it.
@@ -32,6 +29,11 @@ const MAX_TRACES_PER_OFFER: usize = 1024;
 pub(super) struct ForwardedFrontend {
     pub(super) service: ServiceName,
     pub(super) frontend: Frontend,
+    pub(super) is_of_wildcard: bool,
+    /// Whether the address is one of the host's, or a floating one.
+    pub(super) is_on_host: bool,
+    /// The reason for which the firewall cannot be asked about the clients.
+    pub(super) obstacle: Option<String>,
     pub(super) source_ranges: Vec<IpNet>,
     pub(super) local_backend: Option<SocketAddr>,
     pub(super) remote_backend: Option<SocketAddr>,
@@ -75,6 +77,9 @@ pub(super) fn list_forwarded_frontends(
             frontends.push(ForwardedFrontend {
                 service: name.clone(),
                 frontend,
+                is_of_wildcard: service.has_wildcard(),
+                is_on_host: facts.host_addresses.contains(&frontend.addr.ip()),
+                obstacle: None,
                 source_ranges: service.source_ranges.clone(),
                 local_backend: find_backend(true),
                 remote_backend: find_backend(false)
@@ -85,95 +90,48 @@ pub(super) fn list_forwarded_frontends(
     frontends
 }
 
-/// Gives `finding` the source ranges that admit the same clients as the host's rules do for `packet`.
-pub(super) fn offer_source_ranges(
-    finding: Finding,
-    packet: &TracedPacket,
-    tracer: &mut FilterTracer,
-) -> io::Result<Finding> {
-    let (mut undecided, mut accepted) =
-        (vec![cover_family_of(packet.destination.ip())], Vec::new());
-    for _ in 0..MAX_TRACES_PER_OFFER {
-        let Some(sources) = undecided.pop() else {
-            break;
-        };
-        let trace = tracer.trace_packet(&TracedPacket {
-            sources,
-            ..packet.clone()
-        })?;
-        match (trace.possible_drop, trace.certain_drop) {
-            (None, _) => accepted.push(sources),
-            (Some(_), None) => undecided.extend(
-                sources
-                    .subnets(sources.prefix_len() + 1)
-                    .into_iter()
-                    .flatten(),
-            ),
-            (Some(_), Some(_)) => {}
-        }
-    }
-    if !undecided.is_empty() || accepted.is_empty() {
-        return Ok(finding);
-    }
-    let ranges = Vec::from_iter(
-        IpNet::aggregate(&accepted)
-            .iter()
-            .map(|range| format!("\"{range}\"")),
-    );
-    Ok(finding.with_remedy(format!(
-        "to admit the same clients, give the service `source_ranges: [{}]`; add networks of the other family if it has both",
-        ranges.join(", ")
-    )))
-}
-
 impl ForwardedFrontend {
-    /// Returns a finding if a chain would filter the clients on an interface differently without Naru, and
-    /// the packet that it would see then.
+    /// Returns the networks from which the source ranges admit clients.
+    pub(super) fn list_sources(&self) -> impl Iterator<Item = IpNet> {
+        let anywhere = cover_family_of(self.frontend.addr.ip());
+        let ranges = self.source_ranges.iter().copied();
+        let ranges = ranges.filter(move |range| anywhere.contains(range));
+        ranges.chain(self.source_ranges.is_empty().then_some(anywhere))
+    }
+
+    /// Returns a finding if a chain would filter the clients on an interface differently without Naru.
     pub(super) fn report_bypassed_chain(
         &self,
         host: &Host,
         ingress: u32,
         faces_clients: bool,
         tracer: &mut FilterTracer,
-    ) -> io::Result<Option<(Finding, TracedPacket)>> {
+    ) -> io::Result<Option<Finding>> {
         let Self {
             service, frontend, ..
         } = self;
-        let anywhere = cover_family_of(frontend.addr.ip());
-        let ranges = self
-            .source_ranges
-            .iter()
-            .copied()
-            .filter(|range| anywhere.contains(range));
-        for sources in ranges.chain(self.source_ranges.is_empty().then_some(anywhere)) {
+        // The rules of FORWARD for a VPN or a guest bridge mostly check that the source is one of its own.
+        let backend = self.remote_backend.or(self.local_backend);
+        let backend = backend.filter(|backend| faces_clients && !backend.ip().is_loopback());
+        for sources in self.list_sources() {
             let to_listener = host.build_packet_to_listener(ingress, sources, frontend);
-            // The rules of FORWARD for a VPN or a guest bridge mostly check that the source is one of its own.
-            let backend = self
-                .remote_backend
-                .or(self.local_backend)
-                .filter(|backend| faces_clients && !backend.ip().is_loopback());
-            let translated =
-                backend.map(|backend| host.translate_like_kube_proxy(&to_listener, backend));
-            let translated = translated
-                .transpose()?
-                .filter(|packet| !(host.is_plain && lacks_forwarding(packet)));
-            for without_naru in host
-                .is_plain
-                .then_some(to_listener)
-                .iter()
-                .chain(&translated)
+            let without_naru = match backend {
+                _ if host.is_plain => to_listener,
+                Some(backend) => host.translate_like_kube_proxy(&to_listener, backend)?,
+                None => continue,
+            };
+            if let Some((rule, effect)) =
+                self.compare_with_real_path(&without_naru, host, tracer)?
             {
-                if let Some((rule, effect)) =
-                    self.compare_with_real_path(without_naru, host, tracer)?
-                {
-                    let interface = host.name_interface(ingress).name;
-                    let cause = format!(
-                        "{rule} drops clients of {frontend} ({}) on {interface}, {effect}",
-                        service.label()
-                    );
-                    let finding = Finding::new(FindingId::FilterBypassed, rule.chain, cause);
-                    return Ok(Some((finding, without_naru.clone())));
-                }
+                let (interface, service) = (host.name_interface(ingress).name, service.label());
+                let cause = format!(
+                    "{rule} drops clients of {frontend} ({service}) on {interface}, {effect}"
+                );
+                return Ok(Some(Finding::new(
+                    FindingId::FilterBypassed,
+                    rule.chain,
+                    cause,
+                )));
             }
         }
         Ok(None)
@@ -185,12 +143,14 @@ impl ForwardedFrontend {
         without_naru: &TracedPacket,
         host: &Host,
         tracer: &mut FilterTracer,
-    ) -> io::Result<Option<(DroppingRule, &'static str)>> {
+    ) -> io::Result<Option<(DroppingRule, String)>> {
         let expected = tracer.trace_packet(without_naru)?;
-        let mut passed_by = expected
-            .possible_drop
-            .as_ref()
-            .filter(|_| self.remote_backend.is_some());
+        let mut passed_by = match self.obstacle {
+            Some(_) => expected.possible_drop.as_ref(),
+            None if host.is_plain => None,
+            None => expected.find_drop_behind(FilterStage::BeforeDnat),
+        };
+        passed_by = passed_by.filter(|_| self.remote_backend.is_some());
         if let Some(destination) = self.local_backend {
             let egress = host.look_up_egress(destination.ip())?;
             let real = tracer.trace_packet(&TracedPacket {
@@ -206,10 +166,11 @@ impl ForwardedFrontend {
             {
                 let effect = "and the rules for that address do not apply: in PREROUTING, Naru has already \
                               translated it to a backend's";
-                return Ok(Some((rule.clone(), effect)));
+                return Ok(Some((rule.clone(), effect.to_owned())));
             }
             // A rule for the backend alone may mirror one for the frontend. After DNAT, all see the same packet.
             passed_by = passed_by.or(match without_naru.dnat_to {
+                _ if self.obstacle.is_none() => None,
                 None => expected
                     .find_drop_missing_in(&real)
                     .filter(|_| real.find_drop_missing_in(&expected).is_none()),
@@ -220,10 +181,11 @@ impl ForwardedFrontend {
             });
         }
         Ok(passed_by.map(|rule| {
-            let effect = match rule.stage {
-                FilterStage::BeforeDnat => "but Naru forwards them before netfilter's PREROUTING, so they get in",
-                FilterStage::Input => "but Naru forwards them before netfilter's INPUT, so they get in",
-                _ => "but Naru forwards them to other machines past netfilter's FORWARD, so they get in",
+            let effect = match &self.obstacle {
+                Some(obstacle) if rule.stage < FilterStage::Forward => {
+                    format!("but they get in, because Naru cannot ask the firewall: {obstacle}")
+                }
+                _ => "but Naru forwards them to other machines past netfilter's FORWARD, so they get in".to_owned(),
             };
             (rule.clone(), effect)
         }))

@@ -234,7 +234,7 @@ impl ClientPath {
             }
             request = wider;
         }
-        let advice = match rule.suggest_accept_command(&request) {
+        let advice = match rule.suggest_accept_command(&request, None) {
             Some(command) => format!("as with `{command}`"),
             None => "and look for a NetworkPolicy".to_owned(),
         };

@@ -3,9 +3,9 @@
 
 mod bypassed;
 mod faults;
-mod job;
 mod paths;
 pub(crate) mod preview;
+mod shut;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,12 +21,16 @@ use lb_model::ServiceName;
 use lb_source::ConfigSource;
 
 pub(crate) use self::faults::{ClientPath, FaultKind, HostFault, list_entrances};
-use self::{
-    bypassed::ForwardedFrontend,
-    job::{CheckJob, RuleCheck},
-    paths::Host,
+use self::{bypassed::ForwardedFrontend, paths::Host};
+use crate::{
+    forwarding::firewall::FirewallQuestions,
+    host::{
+        links::HostInterfaces,
+        rule_job::{CheckJob, RuleCheck},
+    },
+    options::Options,
+    state::apply::AppliedState,
 };
-use crate::{host::links::HostInterfaces, options::Options, state::apply::AppliedState};
 
 const FRONTEND_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const REMEDY_IN_CLUSTER: &str = "leave the packets to kube-proxy, with the annotation naru.dev/mode: announce or \
@@ -62,6 +66,8 @@ struct FrontendReport {
     faults: BTreeMap<(IpAddr, ServiceName), (HostFault, Instant)>,
     /// Whether the replies of all backends of a VIP miss reverse NAT.
     do_replies_bypass: BTreeMap<IpAddr, bool>,
+    /// The virtual IPs of which the firewall shuts every frontend.
+    shut_vips: BTreeSet<IpAddr>,
 }
 
 #[derive(PartialEq)]
@@ -88,7 +94,7 @@ impl HostRules {
         &mut self,
         options: &Options,
         links: &HostInterfaces,
-        applied: &AppliedState,
+        (applied, firewall): (&AppliedState, &FirewallQuestions),
         failed_clients: BTreeMap<ServiceBackend, ClientPath>,
     ) {
         self.faults_of_failed_clients
@@ -106,7 +112,7 @@ impl HostRules {
         }
         let interval = FRONTEND_CHECK_INTERVAL.max(applied.scale_interval_to_services());
         self.frontend_job.start_if_due(interval, || {
-            FrontendCheck::collect_inputs(options, links, applied)
+            FrontendCheck::collect_inputs(options, links, applied, firewall)
         });
     }
 
@@ -133,7 +139,13 @@ impl HostRules {
         self.frontend_report.do_replies_bypass.get(&vip) == Some(&true)
     }
 
-    /// Returns the findings about rules that do not work as they would without Naru.
+    /// Returns the virtual IPs of which the firewall shuts every frontend. Floating addresses are not among them,
+    /// because the host's own programs may serve other ports there.
+    pub(crate) const fn list_shut_vips(&self) -> &BTreeSet<IpAddr> {
+        &self.frontend_report.shut_vips
+    }
+
+    /// Returns the findings about rules that shut a frontend, or do not work as they would without Naru.
     pub(crate) fn list_findings(&self) -> impl Iterator<Item = Finding> {
         self.frontend_report.findings.iter().cloned()
     }
@@ -160,7 +172,7 @@ impl RuleCheck for FrontendCheck {
             for &(ingress, faces_clients) in &self.entrances {
                 let finding =
                     forwarded.report_bypassed_chain(host, ingress, faces_clients, tracer)?;
-                findings.extend(finding.map(|(finding, _)| match self.is_in_cluster {
+                findings.extend(finding.map(|finding| match self.is_in_cluster {
                     true => finding.with_remedy(REMEDY_IN_CLUSTER),
                     false => finding,
                 }));
@@ -183,6 +195,20 @@ impl RuleCheck for FrontendCheck {
                 fault.map(|fault| ((vip, forwarded.service.clone()), (fault, Instant::now()))),
             );
         }
+        let frontends = || self.frontends.iter().map(|(forwarded, _)| forwarded);
+        let entrances = Vec::from_iter(self.entrances.iter().map(|(index, _)| *index));
+        let shut = shut::report_shut_frontends(frontends(), &entrances, host, tracer)?;
+        let mut open = BTreeSet::from_iter(frontends().map(|forwarded| forwarded.frontend));
+        for (forwarded, finding) in shut {
+            open.remove(&forwarded.frontend);
+            report
+                .shut_vips
+                .extend((!forwarded.is_on_host).then_some(forwarded.frontend.addr.ip()));
+            findings.push(finding);
+        }
+        for frontend in open {
+            report.shut_vips.remove(&frontend.addr.ip());
+        }
         for &alias in &self.aliases {
             findings.extend(bypassed::report_dropped_alias(alias, host, tracer)?);
         }
@@ -193,7 +219,12 @@ impl RuleCheck for FrontendCheck {
 }
 
 impl FrontendCheck {
-    fn collect_inputs(options: &Options, links: &HostInterfaces, applied: &AppliedState) -> Self {
+    fn collect_inputs(
+        options: &Options,
+        links: &HostInterfaces,
+        applied: &AppliedState,
+        firewall: &FirewallQuestions,
+    ) -> Self {
         let of_sockets = applied.bpf_map_contents.socket_lb_frontends.keys();
         let udp = of_sockets.filter(|frontend| frontend.protocol == Protocol::Udp as u8);
         let aliases = udp.map(|frontend| {
@@ -204,7 +235,11 @@ impl FrontendCheck {
         let inputs = applied.last_compile_inputs().into_iter();
         let frontends = inputs
             .flat_map(|(desired, facts)| bypassed::list_forwarded_frontends(desired, facts))
-            .map(|forwarded| {
+            .map(|mut forwarded| {
+                let key = lb_compile::frontend_key(&forwarded.frontend);
+                forwarded.obstacle = firewall
+                    .find_obstacle(&key, &applied.bpf_map_contents)
+                    .map(str::to_owned);
                 let path = build_path_of_ordinary_client(&forwarded, links, applied);
                 (forwarded, path)
             });

@@ -23,6 +23,8 @@ use crate::{
 #[derive(PartialEq)]
 pub(super) struct Host {
     names_by_index: BTreeMap<u32, String>,
+    /// The subnets of the interfaces, each with its interface's index.
+    subnets: Vec<(u32, IpNet)>,
     /// The interfaces whose packets pass the programs, if only on a device below them.
     pub(super) served_interfaces: BTreeSet<u32>,
     pub(super) selectors: Vec<InterfaceSelector>,
@@ -46,6 +48,14 @@ impl Host {
             .map(|link| (link.index, link.name.clone()));
         Self {
             names_by_index: names.collect(),
+            subnets: attached
+                .iter()
+                .flat_map(|&index| {
+                    links
+                        .list_subnets_of(index)
+                        .map(move |subnet| (index, subnet))
+                })
+                .collect(),
             served_interfaces: &upper.collect() | &attached,
             selectors: options.interfaces.clone(),
             is_plain: options.config_source.is_plain(),
@@ -61,10 +71,24 @@ impl Host {
                 .values()
                 .map(|link| (link.index, link.name.clone()))
                 .collect(),
+            subnets: addresses
+                .clone()
+                .filter_map(|address| {
+                    Some((
+                        address.interface,
+                        IpNet::new(address.addr, address.prefix_len).ok()?,
+                    ))
+                })
+                .collect(),
             served_interfaces: addresses.map(|address| address.interface).collect(),
             selectors: Vec::new(),
             is_plain: true,
         }
+    }
+
+    pub(super) fn is_on_link(&self, interface: u32, ip: IpAddr) -> bool {
+        let mut subnets = self.subnets.iter();
+        subnets.any(|(index, subnet)| *index == interface && subnet.contains(&ip))
     }
 
     pub(super) fn name_interface(&self, index: u32) -> Interface {

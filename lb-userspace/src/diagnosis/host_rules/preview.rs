@@ -1,6 +1,4 @@
-//! Finds the rules that a plain configuration would pass by, before an agent runs it.
-
-use std::collections::BTreeSet;
+//! Finds the frontends of a plain configuration that this host's firewall shuts, before an agent runs it.
 
 use lb_datapath::read_legacy_tables;
 use lb_findings::Finding;
@@ -10,10 +8,10 @@ use lb_linux::net::{
 };
 use lb_model::{DesiredState, NodeFacts};
 
-use super::{bypassed, paths::Host};
+use super::{bypassed, paths::Host, shut};
 
-/// Returns a finding for each service and chain of this host that would no longer filter its clients.
-pub(crate) async fn preview_bypassed_rules(desired: &DesiredState) -> anyhow::Result<Vec<Finding>> {
+/// Returns a finding for each frontend whose clients would all be kept out.
+pub(crate) async fn preview_shut_frontends(desired: &DesiredState) -> anyhow::Result<Vec<Finding>> {
     let generation = nftables::read_generation();
     if let Err(error) = &generation {
         anyhow::ensure!(
@@ -29,25 +27,8 @@ pub(crate) async fn preview_bypassed_rules(desired: &DesiredState) -> anyhow::Re
         ..NodeFacts::default()
     };
     let host = Host::describe_plain_host(&snapshot);
-    let (mut findings, mut reported) = (Vec::new(), BTreeSet::new());
-    for forwarded in bypassed::list_forwarded_frontends(desired, &facts) {
-        let ip = forwarded.frontend.addr.ip();
-        let mut entrances = Vec::from_iter(host.served_interfaces.iter().copied());
-        entrances.sort_by_key(|index| !snapshot.is_on_link(*index, ip));
-        for ingress in entrances {
-            if let Some((finding, packet)) = forwarded.report_bypassed_chain(
-                &host,
-                ingress,
-                snapshot.is_on_link(ingress, ip),
-                tracer,
-            )? && reported.insert((
-                forwarded.service.clone(),
-                ip.is_ipv4(),
-                finding.subject().map(str::to_owned),
-            )) {
-                findings.push(bypassed::offer_source_ranges(finding, &packet, tracer)?);
-            }
-        }
-    }
-    Ok(findings)
+    let frontends = bypassed::list_forwarded_frontends(desired, &facts);
+    let entrances = Vec::from_iter(host.served_interfaces.iter().copied());
+    let shut = shut::report_shut_frontends(&frontends, &entrances, &host, tracer)?;
+    Ok(shut.into_iter().map(|(_, finding)| finding).collect())
 }

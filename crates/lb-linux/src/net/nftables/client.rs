@@ -39,17 +39,23 @@ pub fn read_generation() -> io::Result<u32> {
 ///
 /// Fails on a kernel without nftables.
 pub fn has_rules(table: &str, chain: &str) -> io::Result<bool> {
-    let mut has_rule = false;
     // A dump of all families ends after the first table of that name.
-    for family in [NetfilterProtoFamily::IPv4, NetfilterProtoFamily::IPv6] {
-        let attributes = build_chain_selector(table, chain);
-        let request = NfTablesMessage::GetRule(RuleMessage { attributes });
-        // The chain may have many thousands of rules, so only the first is read.
-        send_netfilter_request(request, NLM_F_DUMP, family, |_, _| {
-            has_rule = true;
-            ControlFlow::Break(())
-        })?;
-    }
+    Ok(has_rules_in_family(TableFamily::Ip, table, chain)?
+        || has_rules_in_family(TableFamily::Ip6, table, chain)?)
+}
+
+pub(super) fn has_rules_in_family(
+    family: TableFamily,
+    table: &str,
+    chain: &str,
+) -> io::Result<bool> {
+    let (attributes, mut has_rule) = (build_chain_selector(table, chain), false);
+    let request = NfTablesMessage::GetRule(RuleMessage { attributes });
+    // The chain may have many thousands of rules, so only the first is read.
+    send_netfilter_request(request, NLM_F_DUMP, (family as u8).into(), |_, _| {
+        has_rule = true;
+        ControlFlow::Break(())
+    })?;
     Ok(has_rule)
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     names::{ChainName, TableFamily},
-    ruleset::{BaseChain, Expression, Rule, Verdict},
+    ruleset::{BaseChain, Expression, Rule, Verdict, convert_xt_target},
 };
 use crate::net::netfilter::parse_string;
 
@@ -106,17 +106,12 @@ impl LegacyTable {
                 let mut expressions = self
                     .convert_conditions(entry)
                     .unwrap_or_else(|| vec![Expression::Unknown]);
-                expressions.extend(
-                    entry
-                        .target
-                        .name
-                        .ends_with("MARK")
-                        .then_some(Expression::SetMark),
-                );
-                expressions.extend(
-                    self.convert_target(entry, find_chain)
+                expressions.extend(match entry.target.name.as_str() {
+                    "" => self
+                        .convert_target(entry, find_chain)
                         .map(Expression::Verdict),
-                );
+                    name => Some(convert_xt_target(name)),
+                });
                 Rule {
                     handle,
                     expressions,
@@ -241,7 +236,7 @@ impl LegacyTable {
         Some(of_header.chain(of_matches).collect())
     }
 
-    /// Returns the verdict of an entry's target. `find_chain` names the chain at an offset.
+    /// Returns the verdict of an entry's standard target. `find_chain` names the chain at an offset.
     fn convert_target(
         &self,
         entry: &Entry<'_>,
@@ -253,7 +248,7 @@ impl LegacyTable {
             entry.target.name.as_str(),
             i32::from_ne_bytes(*entry.target.data.first_chunk()?),
         ) {
-            ("REJECT", _) | ("", -1) => Some(Verdict::Drop),
+            ("", -1) => Some(Verdict::Drop),
             ("", -2) => Some(Verdict::Accept),
             ("", -5) => Some(Verdict::Return),
             ("", offset) => {

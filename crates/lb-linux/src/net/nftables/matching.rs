@@ -109,8 +109,12 @@ impl PacketView<'_> {
                     Some(Share::All)
                 }
                 Expression::Limit => Some(Share::Some),
-                Expression::SetMark | Expression::SideEffect => Some(Share::All),
-                Expression::Unknown => {
+                Expression::SetMark | Expression::SetTos | Expression::SideEffect => {
+                    Some(Share::All)
+                }
+                Expression::LoadDestinationType { .. }
+                | Expression::Defer
+                | Expression::Unknown => {
                     operand = None;
                     None
                 }

@@ -4,6 +4,9 @@ use std::fmt;
 
 use super::packet::FilterStage;
 
+/// The name of Naru's own table, in the family `inet`.
+pub(super) const QUESTION_TABLE: &str = "naru_questions";
+
 /// The families of tables that can drop IP packets, with the kernel's `NFPROTO_*` numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TableFamily {

@@ -25,6 +25,22 @@ pub enum FilterStage {
     Postrouting,
 }
 
+impl FilterStage {
+    /// Returns the hook, as in `enum nf_inet_hooks`, and the priority behind all chains of this stage. The highest
+    /// priority is that at which conntrack confirms an entry.
+    pub const fn locate_end(self) -> (u32, i32) {
+        const LAST: i32 = i32::MAX - 1;
+        match self {
+            Self::BeforeDnat => (0, -101),
+            Self::AfterDnat => (0, LAST),
+            Self::Input => (1, LAST),
+            Self::Forward => (2, LAST),
+            Self::Output => (3, LAST),
+            Self::Postrouting => (4, LAST),
+        }
+    }
+}
+
 /// A network interface, which rules name in either way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {

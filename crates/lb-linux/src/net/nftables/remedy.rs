@@ -8,8 +8,12 @@ use super::{
 impl DroppingRule {
     /// Returns the command that accepts `packet` from all its sources just before this rule, so that earlier
     /// bans and limits still apply. Returns `None` for a chain of a pod network, which would remove the
-    /// new rule, and if a shell would not take the names as they are.
-    pub fn suggest_accept_command(&self, packet: &TracedPacket) -> Option<String> {
+    /// new rule, and if a shell would not take the names as they are. `last_port` extends the packet's port to a range.
+    pub fn suggest_accept_command(
+        &self,
+        packet: &TracedPacket,
+        last_port: Option<u16>,
+    ) -> Option<String> {
         let (family, table, chain) = (self.chain.family, &self.chain.table, &self.chain.name);
         let interface = &packet.ingress.as_ref()?.name;
         if ![table, chain, interface]
@@ -21,7 +25,11 @@ impl DroppingRule {
             return None;
         }
         let (sources, protocol) = (packet.sources.trunc(), packet.protocol);
-        let (ip, port) = (packet.destination.ip(), packet.destination.port());
+        let (ip, first_port) = (packet.destination.ip(), packet.destination.port());
+        let [port, dashed_port] = [':', '-'].map(|separator| match last_port {
+            Some(last_port) => format!("{first_port}{separator}{last_port}"),
+            None => first_port.to_string(),
+        });
         let header = if ip.is_ipv6() { "ip6" } else { "ip" };
         let is_policy = self.handle_and_number.is_none();
         let is_of_ufw = |chain: &String| chain.starts_with("ufw");
@@ -33,7 +41,7 @@ impl DroppingRule {
             && ["filter", "mangle", "raw"].contains(&xtable)
             && self.entered_chains.first()?.contains(char::is_uppercase);
         if table == "firewalld" {
-            self.suggest_firewalld_command(packet)
+            self.suggest_firewalld_command(packet, &dashed_port)
         } else if is_of_ufw(chain) || is_policy && self.entered_chains.iter().any(is_of_ufw) {
             let route = if self.stage == FilterStage::Forward {
                 " route"
@@ -64,7 +72,7 @@ impl DroppingRule {
             };
             Some(format!(
                 "nft {place} iifname {interface} {header} saddr {sources} {header} daddr {ip} {protocol} \
-                 dport {port} accept"
+                 dport {dashed_port} accept"
             ))
         }
     }
@@ -75,7 +83,7 @@ impl DroppingRule {
     }
 
     /// Adds a rich rule to the zone of the packet. Only a policy can accept a forwarded one.
-    fn suggest_firewalld_command(&self, packet: &TracedPacket) -> Option<String> {
+    fn suggest_firewalld_command(&self, packet: &TracedPacket, port: &str) -> Option<String> {
         const COMMAND: &str = "firewall-cmd --permanent";
         let zones = self.entered_chains.iter();
         let mut zones = zones.filter_map(|chain| {
@@ -87,7 +95,7 @@ impl DroppingRule {
             .find(|zone| !zone.starts_with("policy_"))
             .filter(|zone| is_plain(zone))?;
         let (sources, protocol) = (packet.sources.trunc(), packet.protocol);
-        let (ip, port) = (packet.destination.ip(), packet.destination.port());
+        let ip = packet.destination.ip();
         let family = if ip.is_ipv6() { "ipv6" } else { "ipv4" };
         let target = match self.stage {
             FilterStage::Input => format!("{COMMAND} --zone={zone}"),

@@ -37,6 +37,10 @@ pub(super) enum Expression {
     LoadConntrack {
         key: u32,
     },
+    /// A FIB lookup of the destination's type.
+    LoadDestinationType {
+        is_by_interface: bool,
+    },
     Bitwise {
         mask: Vec<u8>,
         xor: Vec<u8>,
@@ -68,6 +72,10 @@ pub(super) enum Expression {
     Limit,
     /// A statement that may change the packet's mark.
     SetMark,
+    /// A statement that may change the type of service or the traffic class.
+    SetTos,
+    /// A statement whose verdict comes later: a queue, or SYNPROXY.
+    Defer,
     Verdict(Verdict),
     /// A statement that does not decide the packet's way, such as `log`.
     SideEffect,
@@ -181,16 +189,36 @@ fn parse_expression(expression: Attributes<'_>) -> Option<Expression> {
         },
         "limit" | "quota" | "connlimit" | "dynset" => Expression::Limit,
         "meta" => Expression::SetMark,
-        "target" if data.get_string(1)?.ends_with("MARK") => Expression::SetMark,
+        // The result 3 is NFT_FIB_RESULT_ADDRTYPE. The flags 2 and 8 select the destination and the ingress interface.
+        "fib" if data.get_u32(2)? == 3 && data.get_u32(3)? & 2 != 0 => {
+            Expression::LoadDestinationType {
+                is_by_interface: data.get_u32(3)? & 8 != 0,
+            }
+        }
+        "payload" if data.get_u32(2)? == 1 && data.get_u32(3)? <= 1 => Expression::SetTos,
+        "queue" | "synproxy" => Expression::Defer,
         "reject" => Expression::Verdict(Verdict::Drop),
-        "target" if data.get_string(1)? == "REJECT" => Expression::Verdict(Verdict::Drop),
+        "target" => convert_xt_target(&data.get_string(1)?),
         "immediate" => parse_verdict(data.get_nested(2).get_nested(2))
             .map_or(Expression::SideEffect, Expression::Verdict),
-        "payload" | "counter" | "ct" | "target" | "log" | "notrack" | "objref" | "last" => {
+        "payload" | "counter" | "ct" | "log" | "notrack" | "objref" | "last" => {
             Expression::SideEffect
         }
         _ => return None,
     })
+}
+
+/// Returns the expression for a target of iptables that is an extension.
+pub(super) fn convert_xt_target(name: &str) -> Expression {
+    match name {
+        "REJECT" => Expression::Verdict(Verdict::Drop),
+        "NFQUEUE" | "SYNPROXY" => Expression::Defer,
+        "DSCP" | "TOS" => Expression::SetTos,
+        "LOG" | "NFLOG" | "TRACE" | "AUDIT" | "CT" | "NOTRACK" | "TCPMSS" | "CHECKSUM" | "SET"
+        | "TTL" | "HL" => Expression::SideEffect,
+        _ if name.ends_with("MARK") => Expression::SetMark,
+        _ => Expression::Unknown,
+    }
 }
 
 pub(super) fn parse_verdict(verdict: Attributes<'_>) -> Option<Verdict> {

@@ -13,7 +13,7 @@ use super::{
     client::{self, SetElement},
     legacy::LegacyTable,
     matching::Share,
-    names::{ChainName, DroppingRule, TableFamily},
+    names::{ChainName, DroppingRule, QUESTION_TABLE, TableFamily},
     packet::{FilterStage, PacketView, TracedPacket},
     ruleset::{BaseChain, Expression, Rule, Verdict},
 };
@@ -42,6 +42,11 @@ impl FilterTrace {
         drops.find_map(|(key, rule)| (!other.drops.contains_key(key)).then_some(rule))
     }
 
+    /// Returns a rule behind `stage` that may drop this packet.
+    pub fn find_drop_behind(&self, stage: FilterStage) -> Option<&DroppingRule> {
+        self.drops.values().find(|rule| rule.stage > stage)
+    }
+
     /// Returns whether each rule that may drop this packet still applies to `other` once the suggested command
     /// has let that past `opened`.
     pub fn keeps_drops_in(&self, other: &Self, opened: &DroppingRule) -> bool {
@@ -63,7 +68,7 @@ impl FilterTrace {
 /// kube-proxy may have written a hundred thousand others.
 #[derive(Default)]
 pub struct FilterTracer {
-    base_chains: Vec<BaseChain>,
+    pub(super) base_chains: Vec<BaseChain>,
     rules_by_chain: BTreeMap<ChainName, Rc<[Rule]>>,
     elements_by_set_and_key: BTreeMap<(ChainName, String, Vec<u8>), Option<SetElement>>,
 }
@@ -97,7 +102,9 @@ impl FilterTracer {
         let mut tracer = Self::default();
         if has_nftables {
             tracer.base_chains = client::list_base_chains()?;
-            tracer.base_chains.retain(|chain| !chain.is_nat);
+            tracer
+                .base_chains
+                .retain(|chain| !chain.is_nat && chain.name.table != QUESTION_TABLE);
         }
         for (base_chains, rules_by_chain) in legacy_tables.iter().map(LegacyTable::convert) {
             tracer.base_chains.extend(base_chains);
@@ -266,7 +273,7 @@ impl FilterTracer {
         (share, verdict, share != of_any_source)
     }
 
-    fn find_set_element(
+    pub(super) fn find_set_element(
         &mut self,
         chain: &ChainName,
         set: &str,
@@ -284,7 +291,7 @@ impl FilterTracer {
         }
     }
 
-    fn read_rules(&mut self, chain: &ChainName) -> io::Result<Rc<[Rule]>> {
+    pub(super) fn read_rules(&mut self, chain: &ChainName) -> io::Result<Rc<[Rule]>> {
         if let Some(rules) = self.rules_by_chain.get(chain) {
             return Ok(Rc::clone(rules));
         }
@@ -319,7 +326,7 @@ impl Walk<'_> {
 }
 
 /// Returns the stage of a chain. The hooks are numbered as in `enum nf_inet_hooks` and `enum nf_dev_hooks`.
-const fn find_stage(chain: &BaseChain) -> Option<FilterStage> {
+pub(super) const fn find_stage(chain: &BaseChain) -> Option<FilterStage> {
     const NF_IP_PRI_NAT_DST: i32 = -100;
     Some(match (chain.name.family, chain.hook) {
         (TableFamily::Netdev, 0) | (TableFamily::Inet, 5) if !chain.devices.is_empty() => {
@@ -336,7 +343,7 @@ const fn find_stage(chain: &BaseChain) -> Option<FilterStage> {
 }
 
 /// Returns whether `chain` is for the family and the ingress interface of `packet`.
-fn is_called_for(chain: &BaseChain, packet: &TracedPacket) -> bool {
+pub(super) fn is_called_for(chain: &BaseChain, packet: &TracedPacket) -> bool {
     let mut ingress = packet.ingress.iter();
     (chain.devices.is_empty() || ingress.any(|interface| chain.devices.contains(&interface.name)))
         && chain

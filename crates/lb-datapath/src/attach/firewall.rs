@@ -1,0 +1,233 @@
+//! The end point of the questions to the host's firewall, see [`lb_common::firewall`]. It is pinned, so the filtering
+//! goes on without the agent, and exists only while a frontend asks.
+//!
+//! The netfilter program is assembled here, because it reads two fields of the kernel's own `struct sk_buff`. A kernel
+//! before Linux 6.4 or without BTF cannot load it, and gets the table.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io,
+    os::fd::{AsFd, AsRawFd, OwnedFd, RawFd},
+    path::{Path, PathBuf},
+};
+
+use aya::programs::{SkLookup, links::FdLink};
+use aya_obj::generated::{BPF_PSEUDO_MAP_FD, bpf_func_id, bpf_insn};
+use lb_common::{
+    Setting,
+    firewall::{QuestionStyle, TC_INDEX_FLAG, Ticket},
+};
+use lb_linux::net::{
+    nftables::{self, FilterStage},
+    sync_question_routes,
+};
+use lb_model::format_error_chain;
+use nix::libc::{NFPROTO_IPV4, NFPROTO_IPV6};
+
+use super::{steer::NAMESPACE, unpin};
+use crate::{
+    Datapath,
+    error::{DatapathError, Result},
+    kernel::{
+        btf::find_member_offsets,
+        syscall::{self, encode_instruction, opcode},
+    },
+    load::{find_program, load_error},
+    maps::{dirs, table},
+    pin_dir::{LINKS_DIR, list_pins},
+};
+
+const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
+/// The `sk_lookup` program that hears the table, and the pin of its link.
+const TABLE_PROGRAM: &str = "naru_answers";
+const NETFILTER_PIN_PREFIX: &str = "netfilter-";
+/// The number of priorities that a link tries. Each can have only one, and the previous agent's link is still there.
+const PRIORITIES_TO_TRY: i32 = 8;
+
+/// The kinds of end point.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EndPoint {
+    NetfilterLinks,
+    Table,
+}
+
+impl Datapath {
+    /// Makes the firewall's questions end behind `last_stage`, which must not change. A repeated call restores the
+    /// table if somebody has flushed it. Call this before a frontend asks.
+    pub fn attach_firewall_end_point(&mut self, last_stage: FilterStage) -> Result<()> {
+        let table_error = |error| DatapathError::Load {
+            program: "of Naru's table in nftables".to_owned(),
+            reason: format_error_chain(error),
+        };
+        match self.links.firewall_end_point {
+            Some(EndPoint::Table) if !nftables::has_question_table().map_err(table_error)? => {
+                return nftables::install_question_table(last_stage).map_err(table_error);
+            }
+            Some(_) => return Ok(()),
+            None => {}
+        }
+        let pin_dir = self.options.pin_dir.clone();
+        let (end_point, mut style, pins) = match attach_netfilter_links(&pin_dir, last_stage) {
+            Ok(pins) => (EndPoint::NetfilterLinks, QuestionStyle::default(), pins),
+            Err(error) => {
+                tracing::debug!("using nftables in place of netfilter links: {error}");
+                nftables::install_question_table(last_stage).map_err(table_error)?;
+                let pin = self.attach_table_program()?;
+                (EndPoint::Table, QuestionStyle::ENDS_IN_TABLE, [pin].into())
+            }
+        };
+        if last_stage == FilterStage::Input {
+            style.0 |= QuestionStyle::REACHES_INPUT.0;
+        }
+        (self.services.maps).write_setting(Setting::QuestionStyle, style.0);
+        self.links.firewall_end_point = Some(end_point);
+        detach_pins(list_end_point_pins(&pin_dir)?.difference(&pins))
+    }
+
+    /// Removes the end point of the firewall's questions, and their routes. Call it once no frontend asks.
+    pub fn detach_firewall_end_point(&mut self) -> Result<()> {
+        self.links.firewall_end_point = None;
+        detach_end_point(&self.options.pin_dir)
+    }
+
+    fn attach_table_program(&mut self) -> Result<PathBuf> {
+        let path = Path::new(NAMESPACE);
+        let namespace = File::open(path).map_err(DatapathError::from_io_error(path))?;
+        let program: &mut SkLookup = find_program(&mut self.links.ebpf, TABLE_PROGRAM)?;
+        if program.fd().is_err() {
+            syscall::repeat_interrupted_call(|| program.load())
+                .map_err(load_error(TABLE_PROGRAM))?;
+        }
+        let link = program
+            .attach(&namespace)
+            .and_then(|id| program.take_link(id));
+        let link = FdLink::from(link.map_err(load_error(TABLE_PROGRAM))?);
+        let pin = self.options.pin_dir.join(LINKS_DIR).join(TABLE_PROGRAM);
+        replace_pin(&pin, |path| {
+            link.pin(path).map(drop).map_err(io::Error::other)
+        })
+        .map_err(DatapathError::from_io_error(&pin))?;
+        Ok(pin)
+    }
+}
+
+/// Removes the end point that is pinned below `pin_dir`. The routes and the table go only with it, because they may
+/// otherwise be those of another agent.
+pub(crate) fn detach_end_point(pin_dir: &Path) -> Result<()> {
+    let pins = list_end_point_pins(pin_dir)?;
+    // Only the questions that reach INPUT have routes.
+    let may_have_routes =
+        |pin: &PathBuf| pin.ends_with(TABLE_PROGRAM) || pin.to_string_lossy().ends_with("-1");
+    if pins.iter().any(may_have_routes) {
+        sync_question_routes(&BTreeSet::new()).map_err(DatapathError::from_io_error(pin_dir))?;
+    }
+    detach_pins(&pins)
+}
+
+fn detach_pins<'a>(pins: impl IntoIterator<Item = &'a PathBuf>) -> Result<()> {
+    for pin in pins {
+        if pin.ends_with(TABLE_PROGRAM) {
+            nftables::delete_question_table().map_err(DatapathError::from_io_error(pin))?;
+        }
+        unpin::detach_and_remove(pin)?;
+    }
+    Ok(())
+}
+
+fn list_end_point_pins(pin_dir: &Path) -> Result<BTreeSet<PathBuf>> {
+    let dir = pin_dir.join(LINKS_DIR);
+    let mut names = list_pins(&dir)?;
+    names.retain(|name| name == TABLE_PROGRAM || name.starts_with(NETFILTER_PIN_PREFIX));
+    Ok(names.into_iter().map(|name| dir.join(name)).collect())
+}
+
+/// Attaches the netfilter program in place of the previous agent's, and returns the pins of its links.
+fn attach_netfilter_links(
+    pin_dir: &Path,
+    last_stage: FilterStage,
+) -> io::Result<BTreeSet<PathBuf>> {
+    let offsets = find_member_offsets(&fs::read(KERNEL_BTF)?, "sk_buff", ["tc_index", "hash"]);
+    let offsets = offsets.ok_or(io::ErrorKind::InvalidData)?;
+    let tickets = unpin::open_pinned_object(&dirs::pin_path(pin_dir, &table::TICKETS))?;
+    let program = syscall::load_netfilter_instructions(
+        "naru_firewall",
+        &assemble_program(tickets.as_raw_fd(), offsets),
+    )?;
+    // A question for INPUT is forwarded instead if a DNAT rule matches it, as for a port that Docker publishes too.
+    let forward = (last_stage == FilterStage::Input).then_some(FilterStage::Forward);
+    let mut pins = BTreeSet::new();
+    for (hook, priority) in forward
+        .into_iter()
+        .chain([last_stage])
+        .map(FilterStage::locate_end)
+    {
+        for family in [NFPROTO_IPV4, NFPROTO_IPV6] {
+            let link = attach_at_free_priority(&program, family as u32, hook, priority)?;
+            let name = format!("{NETFILTER_PIN_PREFIX}{family}-{hook}");
+            let pin = pin_dir.join(LINKS_DIR).join(name);
+            replace_pin(&pin, |path| syscall::pin_object(link.as_fd(), path))?;
+            pins.insert(pin);
+        }
+    }
+    Ok(pins)
+}
+
+fn attach_at_free_priority(
+    program: &OwnedFd,
+    family: u32,
+    hook: u32,
+    last: i32,
+) -> io::Result<OwnedFd> {
+    for priority in (last - PRIORITIES_TO_TRY..=last).rev() {
+        match syscall::create_netfilter_link(program.as_fd(), family, hook, priority) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
+            link => return link,
+        }
+    }
+    Err(io::ErrorKind::ResourceBusy.into())
+}
+
+/// Pins a link over its predecessor, which the kernel then detaches. Both work meanwhile, with the same map.
+fn replace_pin(pin: &Path, create_pin: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    let temporary = pin.with_file_name(format!("{NETFILTER_PIN_PREFIX}new"));
+    if temporary.exists() {
+        fs::remove_file(&temporary)?;
+    }
+    create_pin(&temporary)?;
+    fs::rename(&temporary, pin)
+}
+
+/// Returns the instructions of this program. A packet without a ticket is not a question of this agent.
+///
+/// ```text
+/// if (!(ctx->skb->tc_index & TC_INDEX_FLAG)) return NF_ACCEPT;
+/// if (!(ticket = bpf_map_lookup_elem(tickets, &ctx->skb->hash))) return NF_ACCEPT;
+/// ticket->state = ADMITTED;
+/// return NF_DROP;
+/// ```
+fn assemble_program(tickets: RawFd, [tc_index, hash]: [i16; 2]) -> [bpf_insn; 17] {
+    const SKB_IN_CONTEXT: i16 = 8;
+    const NF_DROP: i32 = 0;
+    const NF_ACCEPT: i32 = 1;
+    let lookup = bpf_func_id::BPF_FUNC_map_lookup_elem as i32;
+    [
+        encode_instruction(opcode::LOAD_U64, 1, 1, SKB_IN_CONTEXT, 0),
+        encode_instruction(opcode::LOAD_U16, 2, 1, tc_index, 0),
+        encode_instruction(opcode::AND_IMM, 2, 0, 0, TC_INDEX_FLAG.into()),
+        encode_instruction(opcode::JUMP_IF_EQUAL_IMM, 2, 0, 11, 0),
+        encode_instruction(opcode::LOAD_U32, 2, 1, hash, 0),
+        encode_instruction(opcode::STORE_U32, 10, 2, -4, 0),
+        encode_instruction(opcode::MOVE, 2, 10, 0, 0),
+        encode_instruction(opcode::ADD_IMM, 2, 0, 0, -4),
+        encode_instruction(opcode::LOAD_IMM64, 1, BPF_PSEUDO_MAP_FD as u8, 0, tickets),
+        encode_instruction(0, 0, 0, 0, 0),
+        encode_instruction(opcode::CALL, 0, 0, 0, lookup),
+        encode_instruction(opcode::JUMP_IF_EQUAL_IMM, 0, 0, 3, 0),
+        encode_instruction(opcode::STORE_IMM_U32, 0, 0, 0, Ticket::ADMITTED as i32),
+        encode_instruction(opcode::MOVE_IMM, 0, 0, 0, NF_DROP),
+        encode_instruction(opcode::EXIT, 0, 0, 0, 0),
+        encode_instruction(opcode::MOVE_IMM, 0, 0, 0, NF_ACCEPT),
+        encode_instruction(opcode::EXIT, 0, 0, 0, 0),
+    ]
+}

@@ -1,0 +1,215 @@
+//! Lets the host's firewall judge the first packet of a flow. [`lb_common::firewall`] describes the method.
+
+use aya_ebpf::{
+    bindings::__sk_buff,
+    helpers::generated::{bpf_set_hash, bpf_skb_change_type},
+};
+use lb_common::{
+    AddressRoles, Family, Hook, Protocol, Setting, Verdict,
+    checksum::ChecksumDelta,
+    firewall::{Admission, QUESTION_PRIORITY, QUESTION_TOS, QuestionStyle, Ticket, TicketKey},
+};
+
+use crate::{
+    conntrack::{fragment, syn_flood, table},
+    maps::{TICKETS, read_setting},
+    packet::{
+        frame::{Context, Frame, TcIndexFlag},
+        headers::{FragmentKind, Headers},
+        protocol::{
+            IPV4_CHECKSUM_OFFSET, IPV4_MORE_FRAGMENTS, TCP_SEQUENCE_NUMBER_OFFSET, next_header,
+        },
+    },
+    support::scratch::Scratch,
+};
+
+const PACKET_MULTICAST: u32 = 2;
+const IPV4_FRAGMENT_FIELD_OFFSET: usize = 6;
+const IPV6_FRAGMENT_HEADER_LEN: usize = 8;
+const UDP_LENGTH_OFFSET: usize = 4;
+
+/// Succeeds if the firewall has admitted the flow that the packet starts. Otherwise the packet becomes a question or
+/// is dropped, as the verdict says.
+#[inline(always)]
+pub fn ask_firewall<F: Frame>(
+    frame: &mut F,
+    headers: &Headers,
+    scratch: &Scratch,
+) -> Result<(), Verdict> {
+    let ctx = frame.context();
+    // The node that has received the packet from its client has asked already.
+    if headers.is_dry_run || ctx.is_forwarded_by_peer() {
+        return Ok(());
+    }
+    let service = scratch.classification.frontend.service_index();
+    let now = scratch.classification.arrival_time_ticks;
+    let (l4, tuple) = (headers.l4_offset(), &headers.tuple);
+    if headers.is_tcp()
+        && syn_flood::must_drop_syn_until_retransmitted(ctx, l4, tuple, service, now)
+    {
+        return Err(Verdict::SynFlood);
+    }
+    if F::HOOK == Hook::Xdp {
+        return Err(Verdict::LeftToTc);
+    }
+    let sequence_number = match headers.is_tcp() {
+        true => ctx.view.load(l4 + TCP_SEQUENCE_NUMBER_OFFSET),
+        false => None,
+    };
+    let sequence_number = sequence_number.unwrap_or_default();
+    let (key, mut ticket) = Ticket::new(tuple, sequence_number, table::hash_secret(), now);
+    let is_held_copy = ctx.has_tc_index_flag(TcIndexFlag::Question);
+    // A packet meets this program twice if a device and its upper device both have it.
+    if is_held_copy && read_key(ctx) == key {
+        label_question(ctx);
+        return Err(Verdict::FirewallAsked);
+    }
+    ctx.clear_tc_index_flag(TcIndexFlag::Question);
+    // SAFETY: a map value outlives the program run, and the end point changes only one word of it.
+    let admission = ticket.decide_admission(unsafe { TICKETS.get(key) }, is_held_copy);
+    match admission {
+        Admission::Forward if is_held_copy || headers.is_tcp() => return Ok(()),
+        Admission::Clash => return Err(Verdict::TupleClash),
+        Admission::Refuse => {
+            // A flood of banned SYNs thus starts the flood defence, whose drops are cheaper than questions.
+            if headers.is_tcp() {
+                syn_flood::count_half_open_flow(service, now);
+            }
+            return Err(Verdict::FirewallDenied);
+        }
+        Admission::Forward | Admission::Ask => {}
+    }
+    ctx.add_tc_index_flag(TcIndexFlag::Question);
+    frame.reinject_clone()?;
+    // A later datagram or fragment must not overtake the first, which is still in the backlog.
+    if admission == Admission::Forward || headers.fragment_kind == FragmentKind::Later {
+        return Err(Verdict::FirewallHeld);
+    }
+    let style = QuestionStyle(read_setting(Setting::QuestionStyle));
+    if style.contains(QuestionStyle::ENDS_IN_TABLE) {
+        ticket.state = Ticket::UNSEEN;
+    }
+    // The clone is still in this CPU's backlog. It finds no ticket if the insert fails, and is dropped.
+    TICKETS
+        .insert(key, ticket, 0)
+        .map_err(|_| Verdict::EmitFailed)?;
+    if headers.fragment_kind == FragmentKind::First {
+        fragment::cache_ports_of_first_fragment(headers, now);
+        turn_first_fragment_into_datagram(frame, headers)?;
+    }
+    let roles = scratch.classification.dst_address_roles;
+    if style.contains(QuestionStyle::REACHES_INPUT) && !roles.contains(AddressRoles::HOST) {
+        write_question_tos(frame, headers)?;
+    }
+    // SAFETY: the helper gets this program's context.
+    unsafe { bpf_set_hash(frame.context().raw.cast(), key.0) };
+    label_question(frame.context());
+    Err(Verdict::FirewallAsked)
+}
+
+#[inline(always)]
+fn read_key(ctx: Context<'_>) -> TicketKey {
+    // SAFETY: only TC handles questions, where the context is an `__sk_buff`.
+    TicketKey(unsafe { (&raw const (*ctx.raw.cast::<__sk_buff>()).hash).read_volatile() })
+}
+
+/// Labels a packet that is a question once more, because a bridge or a VLAN device has overwritten its fields.
+#[inline(always)]
+pub fn label_question_again(ctx: Context<'_>) {
+    if ctx.has_tc_index_flag(TcIndexFlag::Question) && TICKETS.get_ptr(read_key(ctx)).is_some() {
+        label_question(ctx);
+    }
+}
+
+/// Gives a question the fields that the table reads.
+#[inline(always)]
+fn label_question(ctx: Context<'_>) {
+    if QuestionStyle(read_setting(Setting::QuestionStyle)).contains(QuestionStyle::ENDS_IN_TABLE) {
+        let skb = ctx.raw.cast::<__sk_buff>();
+        // SAFETY: the pointer is this program's context. The helper fails only for types that do not occur at ingress.
+        unsafe {
+            (&raw mut (*skb).priority).write_volatile(QUESTION_PRIORITY);
+            bpf_skb_change_type(skb, PACKET_MULTICAST);
+        }
+    }
+}
+
+/// Admits an outgoing packet that is a question, and returns whether it is one. The host forwards a question if a DNAT
+/// rule matches it, as for a port that Docker publishes too, and FORWARD has then accepted it.
+#[inline(always)]
+pub fn end_forwarded_question(ctx: Context<'_>) -> bool {
+    if !ctx.has_tc_index_flag(TcIndexFlag::Question) {
+        return false;
+    }
+    // A held copy that the fast path has forwarded still has the flag, which a veth would carry to the next node.
+    ctx.clear_tc_index_flag(TcIndexFlag::Question);
+    let Some(ticket) = TICKETS.get_ptr_mut(read_key(ctx)) else {
+        return false;
+    };
+    // SAFETY: the pointer is to a map value, and the field is one word.
+    unsafe { (*ticket).state = Ticket::ADMITTED };
+    true
+}
+
+/// Makes a first fragment a whole, shorter packet, because netfilter would otherwise wait for the others.
+#[inline(always)]
+fn turn_first_fragment_into_datagram<F: Frame>(
+    frame: &mut F,
+    headers: &Headers,
+) -> Result<(), Verdict> {
+    let l4 = headers.l4_offset();
+    if headers.tuple.protocol == Protocol::Udp as u8 {
+        // Conntrack accepts the checksum zero in both families.
+        let length = (headers.end_offset().wrapping_sub(l4) as u16).to_be();
+        frame.write_and_update_skb_csum(l4 + UDP_LENGTH_OFFSET, [length, 0])?;
+    }
+    if headers.tuple.family() == Family::V4 {
+        return edit_ipv4_word(frame, headers, IPV4_FRAGMENT_FIELD_OFFSET, |field| {
+            field & !IPV4_MORE_FRAGMENTS
+        });
+    }
+    // Only a fragment header directly before the transport header is found. Any other question gets no answer.
+    let offset = l4.wrapping_sub(IPV6_FRAGMENT_HEADER_LEN) & 0x1ff;
+    match frame.context().view.load::<[u8; 4]>(offset) {
+        Some([next, 0, 0, 1]) if next != next_header::DESTINATION => {
+            frame.write_and_update_skb_csum(offset, [next, 0, 0, 0])
+        }
+        _ => Err(Verdict::VipFragment),
+    }
+}
+
+#[inline(always)]
+fn write_question_tos<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Verdict> {
+    if headers.tuple.family() == Family::V4 {
+        return edit_ipv4_word(frame, headers, 0, |word| {
+            u16::from_ne_bytes([word.to_ne_bytes()[0], QUESTION_TOS])
+        });
+    }
+    let (view, l3) = (frame.context().view, headers.l3_offset());
+    let [_, flow_label]: [u8; 2] = view.load(l3).ok_or(Verdict::EmitFailed)?;
+    let start = [
+        0x60 | QUESTION_TOS >> 4,
+        QUESTION_TOS << 4 | flow_label & 0xf,
+    ];
+    frame.write_and_update_skb_csum(l3, start)
+}
+
+/// Replaces the word at `offset` in the IPv4 header, and updates the header's checksum.
+#[inline(always)]
+fn edit_ipv4_word<F: Frame>(
+    frame: &mut F,
+    headers: &Headers,
+    offset: usize,
+    edit: impl FnOnce(u16) -> u16,
+) -> Result<(), Verdict> {
+    let (view, l3) = (frame.context().view, headers.l3_offset());
+    let before: u16 = view.load(l3 + offset).ok_or(Verdict::EmitFailed)?;
+    let checksum = view.load(l3 + IPV4_CHECKSUM_OFFSET);
+    let checksum: u16 = checksum.ok_or(Verdict::EmitFailed)?;
+    let after = edit(before);
+    let checksum = ChecksumDelta::NONE
+        .replace_u16(before, after)
+        .apply(checksum);
+    frame.write_bytes_at(l3 + offset, after)?;
+    frame.write_bytes_at(l3 + IPV4_CHECKSUM_OFFSET, checksum)
+}

@@ -1,0 +1,32 @@
+//! Hears the reports of the table that ends the firewall's questions on a kernel without netfilter links. See
+//! [`lb_common::firewall`].
+
+use aya_ebpf::{bindings::sk_action::SK_PASS, macros::sk_lookup, programs::SkLookupContext};
+use lb_common::{
+    Tuple,
+    firewall::{Ticket, decode_end_report, decode_start_report},
+};
+
+use crate::{conntrack::table, maps::TICKETS, socket::lookup_context::read_tuple};
+
+#[sk_lookup]
+fn naru_answers(ctx: SkLookupContext) -> u32 {
+    let reported = read_tuple(&ctx);
+    advance_ticket(&decode_start_report(&reported), Ticket::ASKED);
+    advance_ticket(&decode_end_report(&reported), Ticket::ADMITTED);
+    SK_PASS
+}
+
+#[inline(always)]
+fn advance_ticket(tuple: &Tuple, state: u32) {
+    let (key, reported) = Ticket::new(tuple, 0, table::hash_secret(), 0);
+    // SAFETY: the pointer is to a map value, of which only one word changes.
+    if let Some(ticket) = TICKETS
+        .get_ptr_mut(key)
+        .map(|ticket| unsafe { &mut *ticket })
+        && ticket.tuple_check == reported.tuple_check
+    {
+        // A later question about the same flow must not take an admission back.
+        ticket.state = state.max(ticket.state);
+    }
+}
