@@ -127,9 +127,7 @@ impl AppliedServices {
             {
                 FlowFate::Ends
             }
-            Some(_) if is_tcp && is_unhealthy && endpoint.weight == 0 => {
-                FlowFate::Finishes(name, address)
-            }
+            Some(_) if is_tcp && endpoint.is_finishing() => FlowFate::Finishes(name, address),
             _ => FlowFate::Stays,
         }
     }

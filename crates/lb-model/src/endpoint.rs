@@ -33,6 +33,11 @@ impl Endpoint {
     pub fn is_usable(&self) -> bool {
         self.weight > 0 && self.condition != EndpointCondition::Unhealthy
     }
+
+    /// Returns whether the endpoint only finishes its connections, as one that has been removed does.
+    pub fn is_finishing(&self) -> bool {
+        self.weight == 0 && self.condition == EndpointCondition::Unhealthy
+    }
 }
 
 impl Default for Endpoint {

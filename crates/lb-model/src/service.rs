@@ -97,8 +97,11 @@ pub struct Service {
     /// name, as an allow list of HAProxy does. Those of a Service leave them open, as with kube-proxy.
     pub has_source_ranges_of_file: bool,
     /// Whether the TCP connections of a removed endpoint continue until they end. `None` leaves that to
-    /// the agent's `--gone-flows`.
+    /// the agent's `--gone-flows`, or to the default of its source.
     pub lets_removed_endpoints_finish: Option<bool>,
+    /// Whether this is a Service without a selector, other than `default/kubernetes`, from which an API server is removed
+    /// only when it is dead.
+    pub has_endpoints_set_by_hand: bool,
     /// Whether some endpoints come from host names, which each node resolves for itself.
     pub has_named_backends: bool,
     /// Whether a flow that its endpoint refuses or does not answer gets another. `None` retries where the
@@ -284,6 +287,7 @@ impl Service {
             source_ranges,
             has_source_ranges_of_file,
             lets_removed_endpoints_finish,
+            has_endpoints_set_by_hand,
             has_named_backends,
             keeps_addresses_without_endpoints,
             health_check,
@@ -320,6 +324,7 @@ impl Service {
             && *source_ranges == other.source_ranges
             && *has_source_ranges_of_file == other.has_source_ranges_of_file
             && *lets_removed_endpoints_finish == other.lets_removed_endpoints_finish
+            && *has_endpoints_set_by_hand == other.has_endpoints_set_by_hand
             && *has_named_backends == other.has_named_backends
             && *keeps_addresses_without_endpoints == other.keeps_addresses_without_endpoints
             && *health_check == other.health_check
@@ -502,6 +507,7 @@ impl Default for Service {
             source_ranges: Vec::new(),
             has_source_ranges_of_file: false,
             lets_removed_endpoints_finish: None,
+            has_endpoints_set_by_hand: false,
             has_named_backends: false,
             keeps_addresses_without_endpoints: false,
             health_check: None,

@@ -12,7 +12,7 @@ services:
       - 10.0.0.11:8080
       # Gets twice as many connections as the first backend. Weight 0 means no new connections.
       - {address: "10.0.0.12:8080", weight: 2}
-    # The connections of a backend that you remove from the list may finish. The default resets them.
+    # The connections of a backend that you remove from the list may finish (default), or are reset.
     gone_flows: leave
     # round-robin (default), least-connections, or maglev: consistent hashing of addresses and ports.
     algorithm: maglev

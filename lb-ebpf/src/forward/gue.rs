@@ -1,11 +1,9 @@
 //! Generic UDP Encapsulation (GUE) for packets exchanged with Naru nodes behind routers.
 
-use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use lb_common::{
     Addr, AddressRoles, Family, Port, Protocol, Setting, Tuple, Verdict,
     device::node_to_node_source_mac,
     flow::tcp_flag,
-    peer_probe,
     tunnel::{
         PORT, mss_limit_for_family, outer_udp_source_port, previous_vip_owner_hops_from_outer_port,
     },
@@ -14,7 +12,7 @@ use lb_common::{
 use crate::{
     maps::{ADDRESSES, PEERS, read_setting},
     packet::{
-        frame::{Context, Frame},
+        frame::Frame,
         headers::Headers,
         protocol::{
             ETH_HEADER_LEN, TCP_HEADER_LEN, UDP_HEADER_LEN, address_offsets, ethertype_for,
@@ -60,34 +58,6 @@ pub fn clamp_mss_for_tunnel<F: Frame>(frame: &mut F, headers: &Headers) {
         // it.
         let _ = frame.clamp_mss(headers.l4_offset(), max_mss);
     }
-}
-
-/// Fails for a datagram of the host's stack that a peer would decapsulate. The peer trusts the source address, which
-/// this host's processes and masqueraded containers share. Only the agent's probes may pass.
-#[inline(always)]
-pub fn check_host_datagram(ctx: Context<'_>, headers: &Headers) -> Result<(), Verdict> {
-    let tuple = &headers.tuple;
-    let is_for_peer = has_tunnel_port(tuple)
-        && PEERS.get_ptr(&tuple.dst).is_some()
-        // This host may be the router between two peers.
-        && PEERS.get_ptr(&tuple.src).is_none();
-    if !is_for_peer {
-        return Ok(());
-    }
-    let (mut kind, offset) = ([0_u8; 4], (headers.l4_offset() + UDP_HEADER_LEN) as u32);
-    // SAFETY: the helper gets this program's context and a buffer of that length, which stays zero if it fails. A
-    // socket's payload is often outside the linear area.
-    unsafe { bpf_skb_load_bytes(ctx.raw, offset, kind.as_mut_ptr().cast(), 4) };
-    match kind {
-        peer_probe::REQUEST | peer_probe::REPLY => Ok(()),
-        _ => Err(Verdict::TunnelDenied),
-    }
-}
-
-/// Returns whether a packet is a datagram to the tunnel port.
-#[inline(always)]
-pub fn has_tunnel_port(tuple: &Tuple) -> bool {
-    tuple.dst_port == PORT && tuple.protocol == Protocol::Udp as u8
 }
 
 /// Decapsulates a GUE packet from another Naru node. Writes a marker into the source MAC address,

@@ -7,3 +7,4 @@ pub mod neighbours;
 pub mod next_hop_cache;
 pub mod node_veth;
 pub mod offload;
+pub mod tunnel_port;

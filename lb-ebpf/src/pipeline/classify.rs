@@ -14,7 +14,7 @@ use crate::{
         host_cache::{self, PassThroughDirection},
         host_flow, local_backend, pod_ip,
     },
-    forward::{gue, next_hop_cache},
+    forward::{next_hop_cache, tunnel_port},
     maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS, access_agent_block, read_setting},
     packet::{
         frame::{Context, TcIndexFlag},
@@ -381,7 +381,7 @@ pub fn classify_egress(
             // The backend may be the host itself.
             scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later
                 && (local_backend::serves_port_range(source)
-                    || gue::has_tunnel_port(&headers.tuple)))
+                    || tunnel_port::has_tunnel_port(&headers.tuple)))
             .into();
             return Err(Verdict::NotOurs);
         }

@@ -10,7 +10,7 @@ use crate::{
         host_cache::{self, PassThroughCacheSlot, PassThroughDirection},
         local_backend,
     },
-    forward::{fib, gue, offload},
+    forward::{fib, gue, offload, tunnel_port},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
@@ -92,7 +92,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
         }
     }
     if host_cache::is_cacheable_packet(packet.tuple.protocol, packet.tcp_flags)
-        && !gue::has_tunnel_port(&packet.tuple)
+        && !tunnel_port::has_tunnel_port(&packet.tuple)
         && PassThroughCacheSlot::locate(&packet.tuple.reversed(), flow::flow_clock_now())
             .is_some_and(|slot| slot.is_pass_through_cached(PassThroughDirection::Outbound))
     {

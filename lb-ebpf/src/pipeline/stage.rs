@@ -22,7 +22,7 @@ use crate::{
         host_flow::{self, HostPortTranslation},
         host_socket, snat,
     },
-    forward::{fib, gue, ipv4_fragments, next_hop_cache, offload},
+    forward::{fib, gue, ipv4_fragments, next_hop_cache, offload, tunnel_port},
     maps::FAST,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -326,7 +326,7 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
     {
         return Ok(());
     }
-    gue::check_host_datagram(frame.context(), headers)?;
+    tunnel_port::check_host_datagram(frame.context(), headers)?;
     let needs_rewrite =
         match host_flow::track_outbound_host_packet(headers, flow::flow_clock_now(), scratch) {
             HostPortTranslation::Unchanged => false,

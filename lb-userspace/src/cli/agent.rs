@@ -305,7 +305,8 @@ pub(super) struct Args {
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_ports: RangeInclusive<u16>,
     /// The action for TCP flows whose backend was removed: reset them, or keep forwarding them
-    /// until they end. By default they are reset, unless a pod of a cluster was still ready
+    /// until they end. By default they finish in the services of a file or flags, and for a pod of a cluster
+    /// that was still ready
     #[arg(long, value_name = "WHAT")]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     gone_flows: Option<RemovedBackendPolicy>,

@@ -14,7 +14,7 @@ use lb_compile::image::MapImage;
 use lb_findings::{Finding, FindingId, Symptom};
 use lb_group::member::ForwardingFeature;
 use lb_linux::net::{Link, NetworkSnapshot, is_local_endpoint, locate_forwarding_sysctl};
-use lb_model::{DesiredState, Service};
+use lb_model::{DesiredState, Endpoint, Service};
 use lb_source::ConfigSource;
 
 use crate::{
@@ -141,6 +141,12 @@ fn find_misconfigurations(
     findings
 }
 
+/// Leaves out the removed endpoints, because removing a backend is the remedy for a finding about it.
+fn list_configured_endpoints(service: &Service) -> impl Iterator<Item = &SocketAddr> {
+    let endpoints = service.endpoints.iter();
+    endpoints.filter_map(|(address, endpoint)| (!endpoint.is_finishing()).then_some(address))
+}
+
 /// Returns a reduced copy of the BPF map contents, with the interfaces and only those backends that
 /// receive forwarded packets. Backends reached only by socket-level load balancing do not depend on
 /// IP forwarding.
@@ -150,13 +156,12 @@ fn keep_only_backends_needing_forwarding(
 ) -> MapImage {
     let services = applied_desired.services.values();
     let mut backends = image.backends.clone();
-    if !services
-        .clone()
-        .all(|service| service.is_externally_reachable())
-    {
+    if !services.clone().all(|service| {
+        service.is_externally_reachable() && !service.endpoints.values().any(Endpoint::is_finishing)
+    }) {
         let reached: BTreeSet<IpAddr> = services
             .filter(|service| service.is_externally_reachable())
-            .flat_map(|service| service.endpoints.keys().map(SocketAddr::ip))
+            .flat_map(|service| list_configured_endpoints(service).map(SocketAddr::ip))
             .collect();
         let all_backends = backends.into_iter();
         backends = all_backends
@@ -495,7 +500,7 @@ fn report_direct_mode_backends_behind_routers<'a>(
     let services = applied_desired.services.iter();
     let direct = services.filter(|(_, service)| service.uses_direct_routing());
     direct.filter_map(move |(name, service)| {
-        let backend = service.endpoints.keys().find(is_behind_router)?.ip();
+        let backend = list_configured_endpoints(service).find(is_behind_router)?.ip();
         let cause = format!(
             "{} has mode direct, but backend {backend} is behind a router, so it is reached by nat and \
              does not see the client's address", name.label()

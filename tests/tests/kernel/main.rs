@@ -25,6 +25,7 @@
 
 mod conntrack;
 mod devices;
+mod firewall;
 mod memory;
 mod network;
 mod nic;
@@ -52,7 +53,7 @@ const GUEST_ENV_VAR: &str = "NARU_KERNEL_GUEST";
 type TestCase = (&'static str, fn() -> Result<(), Failed>);
 
 /// The default tests, ordered so that tests which share an agent run consecutively.
-const TEST_CASES: [TestCase; 18] = [
+const TEST_CASES: [TestCase; 19] = [
     (
         "native XDP on a NIC balances TCP and UDP round robin",
         nic::native_xdp_balances_round_robin,
@@ -124,6 +125,10 @@ const TEST_CASES: [TestCase; 18] = [
     (
         "a VLAN that is created after the agent has started balances round robin",
         vlans::vlan_created_later_balances_round_robin,
+    ),
+    (
+        "the rules of INPUT judge clients behind native XDP, a VLAN on a bridge and a tunnel",
+        firewall::input_rules_judge_clients,
     ),
 ];
 

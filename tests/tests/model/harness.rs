@@ -40,9 +40,14 @@ pub(crate) struct RandomRun {
 }
 
 /// Verdicts that this test cannot produce: it stays below the refusal rate limit, the SYN flood
-/// defence is off, the tables never fill up, no two CPUs race, BPF helpers do not fail, and the
+/// defence is off, the tables never fill up, no two CPUs race, BPF helpers do not fail, no packet
+/// passes netfilter or comes from a socket, and the
 /// ARP/NDP responder's deadline never expires.
-const UNREACHABLE_VERDICTS: [Verdict; 6] = [
+const UNREACHABLE_VERDICTS: [Verdict; 10] = [
+    Verdict::FirewallAsked,
+    Verdict::FirewallDenied,
+    Verdict::FirewallHeld,
+    Verdict::TunnelDenied,
     Verdict::ClaimExpired,
     Verdict::RefusalLimited,
     Verdict::SynFlood,

@@ -47,6 +47,35 @@ fn assert_src_port_translated(node: &mut TestNode, packet: &Packet) -> String {
 }
 
 pub(crate) fn register_tests() {
+    case("after a stop, only the frontends on the host's addresses end, and only for new clients")
+        .register(|| {
+            let own = "192.168.56.101:80";
+            let frontends = [own, &format!("{own}/udp"), WEB_VIP];
+            let mut node =
+                TestNode::new(&frontends.map(|frontend| rr_service(&[frontend], &[REMOTE])));
+            let list_first_packets = |client| {
+                let client = V4.client_addr(client);
+                [tcp(&client, own, SYN), udp(&client, own, b"?")]
+            };
+            let minute = std::time::Duration::from_secs(60);
+            node.datapath
+                .services
+                .close_host_frontends_after(minute)
+                .unwrap();
+            node.wait(minute * 9 / 10);
+            for packet in list_first_packets(0) {
+                node.assert_verdict(TcIngress, &packet, ForwardNat);
+            }
+            node.wait(minute / 5);
+            for packet in list_first_packets(1) {
+                node.assert_verdict(TcIngress, &packet, HostPort);
+            }
+            node.assert_verdict(TcIngress, &tcp(&V4.client_addr(0), own, ACK), ForwardNat);
+            node.assert_verdict(TcIngress, &list_first_packets(0)[1], ForwardNat);
+            node.assert_verdict(TcIngress, &V4.tcp_to_vip(2, SYN), ForwardNat);
+            let mut node = node.restart_agent();
+            node.assert_verdict(TcIngress, &list_first_packets(3)[0], ForwardNat);
+        });
     case("replies to a host connection whose source port is a node port reach the stack").register(
         || {
             for family in FAMILIES {

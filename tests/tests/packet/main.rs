@@ -98,9 +98,16 @@ use crate::common::variant::Variant;
 static COVERED_VERDICTS: Mutex<BTreeSet<Verdict>> = Mutex::new(BTreeSet::new());
 
 /// Verdicts that are exempt from the coverage check, because only a kernel failure or a race
-/// between two CPUs can produce them.
-const UNTESTABLE_VERDICTS: [Verdict; 3] =
-    [Verdict::TableFull, Verdict::EmitFailed, Verdict::TupleClash];
+/// between two CPUs can produce them, or they need the host's stack, with which the tier `lan` tests them.
+const UNTESTABLE_VERDICTS: [Verdict; 7] = [
+    Verdict::TableFull,
+    Verdict::EmitFailed,
+    Verdict::TupleClash,
+    Verdict::FirewallAsked,
+    Verdict::FirewallDenied,
+    Verdict::FirewallHeld,
+    Verdict::TunnelDenied,
+];
 
 #[derive(Clone, Copy)]
 struct Test {

@@ -18,7 +18,7 @@ use crate::{
 
 /// Flags whose default was changed on purpose. The old value must still be accepted. The tag of
 /// `--image` follows the version. `--max-flows` is lower only under a memory limit.
-/// `--gone-flows` resets no connection of a pod that is still ready, unless it is given.
+/// `--gone-flows` resets no connection of a file's backend or of a pod that is still ready, unless it is given.
 const CHANGED_DEFAULTS: [&str; 4] = ["--gone-flows", "--snat-ports", "--image", "--max-flows"];
 
 const DIRECTORY_FLAGS: [&str; 3] = ["--state-dir", "--run-dir", "--pin-dir"];

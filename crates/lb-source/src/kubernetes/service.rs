@@ -43,6 +43,8 @@ pub(super) fn translate_service(
     // The settings shared by all ports of the Service.
     let mut template = lb_model::Service {
         created_at: object::creation_time(&object.metadata),
+        has_endpoints_set_by_hand: spec.selector.iter().flatten().next().is_none()
+            && key.to_string() != "default/kubernetes",
         ..lb_model::Service::default()
     };
     let weights = annotations::apply_annotations(

@@ -199,6 +199,10 @@ pub mod generated {
         EINVAL
     }
 
+    pub unsafe fn bpf_skb_load_bytes(_: *const c_void, _: u32, _: *mut c_void, _: u32) -> c_long {
+        EINVAL
+    }
+
     pub unsafe fn bpf_skb_change_type(_: *mut __sk_buff, _: u32) -> c_long {
         EINVAL
     }

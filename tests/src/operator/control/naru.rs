@@ -87,7 +87,6 @@ fn render_config(host: usize, config: &Config, servers: &ServerAddresses) -> Str
         "name": "web",
         "frontends": Value::from_iter(config.list_ports().iter().map(|port| format!(":{port}"))),
         "algorithm": if config.uses_maglev { "least-connections" } else { "round-robin" },
-        "gone_flows": "leave",
         "health_check": {"check": "http:/", "interval": "1s", "timeout": "1s", "fall": 2, "rise": 2},
         "backends": Value::from_iter(backends),
     });

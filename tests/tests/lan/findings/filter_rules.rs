@@ -1,9 +1,11 @@
-//! The host's filter rules that Naru's forwarding passes by, written with iptables and with nft.
+//! The filter rules of a cluster's node that Naru asks or passes by, written with iptables and with nft.
+
+use std::time::Duration;
 
 use crate::support::{
     cgroup::CgroupScene,
     finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
-    scene::{Scene, assert_contains_all, cli_json, json_rows, string_field, wait_until},
+    scene::{Scene, URL, assert_contains_all, cli_json, json_rows, string_field, wait_until},
 };
 
 /// Rules of the kinds that Docker, Calico, Flannel, kube-proxy and firewalld install by themselves.
@@ -75,16 +77,16 @@ fn list_bypassed_chains(scene: &Scene) -> Vec<String> {
 }
 
 #[test]
-fn each_chain_that_filters_clients_is_named_and_stock_rules_are_not() {
-    assert_only_users_chains_are_named(false);
+fn each_chain_that_filters_clients_is_asked_or_named_and_stock_rules_are_not() {
+    assert_only_users_chains_count(false);
 }
 
 #[test]
-fn the_chains_of_iptables_legacy_are_named_too() {
-    assert_only_users_chains_are_named(true);
+fn the_chains_of_iptables_legacy_are_asked_or_named_too() {
+    assert_only_users_chains_count(true);
 }
 
-fn assert_only_users_chains_are_named(is_legacy: bool) {
+fn assert_only_users_chains_count(is_legacy: bool) {
     let scene = Scene::new();
     let (program, prefix) = if is_legacy {
         ("iptables-legacy ", "ip legacy-")
@@ -97,6 +99,15 @@ fn assert_only_users_chains_are_named(is_legacy: bool) {
             .node()
             .run_shell(&format!("set -e\n{script}"))
             .unwrap()
+    };
+    let is_client_asked_about = || {
+        let before = scene.verdict_count("tc-ingress", "firewall_asked");
+        // Some of the rules shut this client out.
+        let _ = scene
+            .client()
+            .with_timeout(Duration::from_millis(200))
+            .get(URL);
+        scene.verdict_count("tc-ingress", "firewall_asked") > before
     };
     run(STOCK_RULES);
     run("nft add table inet mine");
@@ -119,9 +130,14 @@ fn assert_only_users_chains_are_named(is_legacy: bool) {
         };
         // The first rule on a packet's path hides the others, so each is tried alone.
         run(&rule.replace("users", &chain));
-        let expected = [format!("{table} {chain}").replace("ip ", prefix)];
-        wait_until(rule, || list_bypassed_chains(&scene) == expected);
+        if table == "ip filter" {
+            let expected = [format!("{table} {chain}").replace("ip ", prefix)];
+            wait_until(rule, || list_bypassed_chains(&scene) == expected);
+        } else {
+            wait_until(rule, is_client_asked_about);
+        }
         run(&removal);
+        wait_until("nothing is asked", || !is_client_asked_about());
     }
     wait_until("no chain is named", || {
         list_bypassed_chains(&scene).is_empty()

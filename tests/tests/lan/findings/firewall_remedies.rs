@@ -99,7 +99,7 @@ fn format_config(backend: &str, options: &str) -> String {
 
 #[test]
 #[ignore = "needs ufw, which Debian cannot install beside iptables-persistent"]
-fn ufw_gets_its_own_commands_and_its_allow_list_is_named_where_naru_passes_it_by() {
+fn ufw_gets_its_own_commands_and_its_allow_list_applies_to_every_backend() {
     let host = Host::start_serving(HOST_SERVER);
     host.run_ufw(&format!(
         "ufw logging off; ufw allow from {ALLOWED} to any port 80 proto tcp; ufw --force enable"
@@ -111,18 +111,16 @@ fn ufw_gets_its_own_commands_and_its_allow_list_is_named_where_naru_passes_it_by
     host.assert_remedy_keeps_allow_list("ufw route allow", Host::run_ufw);
 
     group::write_config(&host.lab, &format_config(OTHER_MACHINE, ""));
-    let finding = wait_for_finding(&host.agent, "filter-bypassed", "warning");
-    assert_eq!(finding["subject"], "ip filter INPUT");
-    assert!(host.serves(OUTSIDER));
-    group::write_config(
-        &host.lab,
-        &format_config(OTHER_MACHINE, &format!("source_ranges: [{ALLOWED}]")),
-    );
-    wait_until_cleared(&host.agent, "filter-bypassed");
+    wait_until("the other machine serves", || host.serves(INSIDERS[1]));
     assert!(!host.serves(OUTSIDER));
     host.run_ufw(&format!("ufw prepend deny from {}", INSIDERS[1]));
-    let finding = wait_for_finding(&host.agent, "filter-bypassed", "warning");
-    assert_eq!(finding["subject"], "ip filter ufw-user-input");
+    assert!(host.serves(INSIDERS[0]) && !host.serves(INSIDERS[1]));
+    host.run_ufw(&format!(
+        "ufw delete allow from {ALLOWED} to any port 80 proto tcp"
+    ));
+    let finding = wait_for_finding(&host.agent, "frontend-shut", "trouble");
+    host.run_ufw(extract_quoted_remedy(&finding));
+    assert!(host.serves(OUTSIDER) && !host.serves(INSIDERS[1]));
 }
 
 #[test]
@@ -144,13 +142,9 @@ fn the_remedies_for_nft_and_both_kinds_of_iptables_admit_only_the_frontends_clie
     ));
     host.assert_remedy_keeps_allow_list("nft ", Host::run_script);
 
-    // A ban on all ports still applies, and does not hide that the allow list no longer does.
-    host.run_script(&format!(
-        "nft insert rule inet mine input tcp dport 8080 accept
-         nft insert rule inet mine input ip saddr {BANNED} drop"
-    ));
-    wait_for_finding(&host.agent, "filter-bypassed", "warning");
-    assert!(host.serves(OUTSIDER));
+    // The allow list of the frontend holds without one for the backend.
+    host.run_script("nft insert rule inet mine input tcp dport 8080 accept");
+    assert!(host.serves(INSIDERS[0]) && !host.serves(OUTSIDER));
 }
 
 #[test]

@@ -198,9 +198,9 @@ fn the_hosts_firewall_sees_every_packet_and_settings_without_effect_are_named() 
 
     set_mode(&scene, weighted, "nat");
     wait_until_cleared(&scene.agent, "annotation-needs-forwarding");
-    wait_for_finding(&scene.agent, "filter-bypassed", "warning");
+    assert!((0..5).all(|_| impatient.get(URL).is_err()));
+    assert!(scene.verdict_count("tc-ingress", "firewall_denied") >= 5);
     set_mode(&scene, ServiceSpec::nest_server(), "announce");
-    wait_until_cleared(&scene.agent, "filter-bypassed");
 
     let without_services = [
         "agent",

@@ -17,6 +17,7 @@ use crate::support::{
     scene::{NATIVE_XDP_ARGS, NODE, VIP, cli_json, json_rows, string_field, wait_until},
 };
 
+mod firewall;
 mod guests;
 mod localhost;
 mod names;

@@ -229,8 +229,7 @@ fn backups_take_over_in_their_order() {
 #[test]
 fn the_connections_of_a_removed_server_finish_across_a_restart_and_then_it_is_forgotten() {
     let lab = build_hosts(1, 2);
-    let service =
-        |index| format_service(80, "gone_flows: leave", &[format_backend(&lab, index, "")]);
+    let service = |index| format_service(80, "", &[format_backend(&lab, index, "")]);
     let options = group::agent_options_with_file(&write_own_file(&lab, NODE, &service(0)));
     let agent = lab
         .start_agent(NODE, options.args(["--drain-window", "1"]))
@@ -257,12 +256,32 @@ fn the_connections_of_a_removed_server_finish_across_a_restart_and_then_it_is_fo
 }
 
 #[test]
+fn a_removed_server_is_reset_with_close_connections_or_by_the_flag() {
+    let lab = build_hosts(1, 2);
+    let closes = "health_check: {check: tcp, close_connections: true}";
+    for (fields, args) in [(closes, &[][..]), ("", &["--gone-flows", "reset"])] {
+        let service = |index| format_service(80, fields, &[format_backend(&lab, index, "")]);
+        let options = group::agent_options_with_file(&write_own_file(&lab, NODE, &service(0)));
+        let agent = lab.start_agent(NODE, options.args(args)).unwrap();
+        wait_until("the old server serves", || is_served_by(&lab, URL, &[0]));
+        let mut connection = open_connection(&lab);
+        write_own_file(&lab, NODE, &service(1));
+        wait_until("the connection is reset", || {
+            probe::query_pod_name(&mut connection).is_err()
+        });
+        agent.detach().unwrap();
+    }
+}
+
+#[test]
 fn flows_leave_a_server_that_only_another_service_still_has() {
     let lab = build_hosts(1, 2);
     let services = |index| {
         let [own, shared] = [index, 0].map(|index| [format_backend(&lab, index, "")]);
-        let tcp = format_service(80, "", &own) + &format_service(81, "", &shared);
-        tcp.clone() + &tcp.replace("', backends", "/udp', backends")
+        let format_both =
+            |fields| format_service(80, fields, &own) + &format_service(81, "", &shared);
+        format_both("gone_flows: reset")
+            + &format_both("").replace("', backends", "/udp', backends")
     };
     let _agent = start_single_host(&lab, &services(0));
     wait_until("the old server serves", || is_served_by(&lab, URL, &[0]));
@@ -339,7 +358,8 @@ fn the_address_goes_to_a_host_whose_file_has_backends_and_stays_on_the_lan_witho
     wait_until("the server serves", || is_served_by(&lab, URL, &[0]));
     write_own_file(&lab, standby.node_name(), &format_service(80, "", &[]));
     wait_until("no backend is left", || {
-        json_rows(&cli_json(&standby, "backends")).is_empty()
+        let backends = cli_json(&standby, "backends");
+        json_rows(&backends).iter().all(|row| row["weight"] == 0)
     });
     sleep(Duration::from_secs(1));
     wait_until("one host keeps the address", || list_owners().len() == 1);

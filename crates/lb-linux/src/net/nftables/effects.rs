@@ -179,7 +179,8 @@ fn generalise(expression: &Expression, is_ipv6: bool) -> Expression {
         &Expression::LoadPayload { base, offset, len } => {
             let is_of_frontend = match base {
                 1 => (offset, len) == (protocol, 1) || destination.contains(&offset),
-                2 => (offset, len) == (2, 2),
+                // The destination port, and the flags of a SYN.
+                2 => [(2, 2), (13, 1)].contains(&(offset, len)),
                 _ => false,
             };
             if is_of_frontend {

@@ -7,8 +7,8 @@ use naru_lab::IpFamilies;
 use super::{CLIENT, FAR, Hosts, SERVER, start_server};
 use crate::support::{
     finding_queries::{wait_for_finding, wait_until_cleared},
-    group::{write_config, write_file},
-    scene::{NODE, VIP, string_field},
+    group::write_config,
+    scene::{NODE, VIP, string_field, wait_until},
 };
 
 #[test]
@@ -38,8 +38,7 @@ fn a_wildcard_serves_present_later_and_floating_addresses_in_both_families() {
 }
 
 #[test]
-fn a_listener_keeps_its_port_from_a_wildcard_even_without_the_agent_and_outside_the_source_ranges()
-{
+fn a_listener_keeps_its_port_from_a_wildcard_also_outside_the_source_ranges() {
     let hosts = Hosts::build();
     let cgroup = hosts.lab.create_cgroup(NODE).unwrap();
     let config = "services: [{frontends: [':8080', ':8080/udp'], backends: [192.168.56.102], source_ranges: [192.168.56.103/32]}]";
@@ -68,10 +67,13 @@ fn a_listener_keeps_its_port_from_a_wildcard_even_without_the_agent_and_outside_
     };
     assert_server(SERVER);
     assert_eq!(hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9"), None);
-    agent.stop().unwrap();
     let listener = start_server(&hosts.lab, NODE);
+    wait_for_finding(&agent, "port-in-use", "warning");
+    wait_until("the listener has the port", || {
+        hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9").is_some()
+    });
+    agent.stop().unwrap();
     assert_server(NODE);
-    assert!(hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9").is_some());
     agent.restart().unwrap();
     wait_for_finding(&agent, "port-in-use", "warning");
     listener.kill().unwrap();
@@ -101,35 +103,38 @@ fn the_status_names_a_port_of_the_host_that_clients_ask_a_virtual_ip_for() {
 }
 
 #[test]
-fn naru_check_offers_the_source_ranges_that_do_what_the_firewall_did() {
+fn a_listener_of_a_persons_account_takes_no_clients_from_a_wildcard() {
     let hosts = Hosts::build();
-    hosts.run(
+    let cgroup = hosts.lab.create_cgroup(NODE).unwrap();
+    let config = "services: [{frontends: [':8080', ':8080/udp'], backends: [192.168.56.102]}]";
+    let agent = hosts.start_agent(config, &["--cgroup", cgroup.path().to_str().unwrap()]);
+    let program = include_str!("../../real_hosts.py");
+    let arguments = [
+        "--reuid=1000",
+        "/usr/bin/python3",
+        "-Sc",
+        program,
+        "serve",
         NODE,
-        "nft 'add table inet host; add chain inet host input { type filter hook input priority 0; }
-              add rule inet host input ip saddr 192.168.56.103 tcp dport 80 accept
-              add rule inet host input ip saddr 10.8.0.0/16 accept
-              add rule inet host input tcp dport 80 drop'",
-    );
-    let check = |setting: &str| {
-        let config =
-            format!("services: [{{frontend: ':80', backends: [localhost:8080], {setting}}}]");
-        let file = write_file(&hosts.lab, "checked.yaml", &config);
-        hosts.run(
-            NODE,
-            &format!(
-                "{} check --strict {}",
-                naru_tests::naru_binary().display(),
-                file.display()
-            ),
-        )
-    };
-    let (offer, report) = (
-        r#"source_ranges: ["10.8.0.0/16", "192.168.56.103/32"]"#,
-        check(""),
-    );
+    ];
+    let log = hosts.lab.dir().join("listener.log");
+    let _listener = hosts
+        .lab
+        .netns(NODE)
+        .spawn_process("setpriv", &arguments, &log)
+        .unwrap();
+    let finding = wait_for_finding(&agent, "port-in-use", "warning");
     assert!(
-        report.starts_with("firewall: ") && report.contains(offer),
-        "{report}"
+        string_field(&finding, "cause").contains("user 1000"),
+        "{finding}"
     );
-    assert!(!check(offer).contains("firewall"));
+    for protocol in ["tcp", "udp"] {
+        let answers = [
+            hosts.ask(CLIENT, &format!("{protocol} 192.168.56.101 8080 9")),
+            hosts.ask_in_cgroup(&cgroup, &format!("{protocol} 127.0.0.1 8080 9")),
+        ];
+        for answer in answers {
+            assert!(answer.unwrap().starts_with(SERVER), "{protocol}");
+        }
+    }
 }
