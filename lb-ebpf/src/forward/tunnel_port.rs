@@ -24,8 +24,9 @@ pub fn check_host_datagram(ctx: Context<'_>, headers: &Headers) -> Result<(), Ve
     // SAFETY: the helper gets this program's context and a buffer of that length, which stays zero if it fails. A
     // socket's payload is often outside the linear area.
     unsafe { bpf_skb_load_bytes(ctx.raw, offset, kind.as_mut_ptr().cast(), 4) };
+    // The other datagrams of a GSO packet could have any content.
     match kind {
-        peer_probe::REQUEST | peer_probe::REPLY => Ok(()),
+        peer_probe::REQUEST | peer_probe::REPLY if ctx.is_non_gso_skb() => Ok(()),
         _ => Err(Verdict::TunnelDenied),
     }
 }

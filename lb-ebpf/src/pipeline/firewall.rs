@@ -8,6 +8,7 @@ use lb_common::{
     AddressRoles, Family, Hook, Protocol, Setting, Verdict,
     checksum::ChecksumDelta,
     firewall::{Admission, QUESTION_PRIORITY, QUESTION_TOS, QuestionStyle, Ticket, TicketKey},
+    service::dsr_lookup_table_index,
 };
 
 use crate::{
@@ -20,6 +21,7 @@ use crate::{
             IPV4_CHECKSUM_OFFSET, IPV4_MORE_FRAGMENTS, TCP_SEQUENCE_NUMBER_OFFSET, next_header,
         },
     },
+    service::slots,
     support::scratch::Scratch,
 };
 
@@ -37,11 +39,13 @@ pub fn ask_firewall<F: Frame>(
     scratch: &Scratch,
 ) -> Result<(), Verdict> {
     let ctx = frame.context();
-    // The node that has received the packet from its client has asked already.
-    if headers.is_dry_run || ctx.is_forwarded_by_peer() {
+    let service = scratch.classification.frontend.service_index();
+    // The peer has asked its own firewall. Any machine on the link can pose as one, so that counts only for `dsr`.
+    let is_from_peer = ctx.is_dsr_from_peer()
+        && !slots::lookup_slot_table(dsr_lookup_table_index(service)).is_empty();
+    if headers.is_dry_run || is_from_peer {
         return Ok(());
     }
-    let service = scratch.classification.frontend.service_index();
     let now = scratch.classification.arrival_time_ticks;
     let (l4, tuple) = (headers.l4_offset(), &headers.tuple);
     if headers.is_tcp()

@@ -3,11 +3,11 @@
 
 use core::ffi::c_void;
 
-use lb_common::{Flow, Frontend, FrontendMapValue, NodePortState, Tuple};
+use lb_common::{Flow, Frontend, FrontendMapValue, NodePortState, Setting, Tuple};
 
 use crate::{
     conntrack::{entry, host_flow, host_socket},
-    maps::{FRONTENDS, PORT_RANGES},
+    maps::{FRONTENDS, PORT_RANGES, read_setting},
     packet::{headers::Headers, view::hide_from_optimiser},
 };
 
@@ -43,9 +43,12 @@ pub enum HostPrecedence {
 impl HostPrecedence {
     #[inline(always)]
     pub fn of_frontend(frontend: &Frontend, state: NodePortState) -> Self {
-        if frontend.is_range() || state == NodePortState::WILDCARD {
+        let is_guarded = state == NodePortState::GUARDED_WILDCARD;
+        // Only the agent knows who owns a listener. After its stop the port is free, as after a proxy's.
+        let has_stopped = || read_setting(Setting::HostFrontendsEnd) != 0;
+        if frontend.is_range() || state == NodePortState::WILDCARD || is_guarded && has_stopped() {
             Self::AllSockets
-        } else if state == NodePortState::GUARDED_WILDCARD {
+        } else if is_guarded {
             Self::ConnectedSockets
         } else {
             Self::None

@@ -311,10 +311,13 @@ pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::
         }
     };
     notify_systemd(NotifyState::Stopping);
+    let closes_host_frontends = state.close_host_frontends_after_stop(stop_reason);
     state.shut_down(stop_reason).await;
     tracing::info!(
         "stopping; {}",
         match pin_lifetime {
+            lb_datapath::PinLifetime::Host if closes_host_frontends =>
+                "the kernel keeps balancing until `naru detach`, but frontends on this host's own addresses take new clients only for a minute",
             lb_datapath::PinLifetime::Host => "the kernel keeps balancing until `naru detach`",
             lb_datapath::PinLifetime::MountNamespace =>
                 "balancing ends with this container or mount namespace",

@@ -394,19 +394,27 @@ impl AgentState {
         self.vips.publish_gossip_state(&self.node, findings);
     }
 
+    /// Lets the frontends of a file or flags on the host's addresses end soon, unless another agent follows. Returns
+    /// whether they will.
+    pub(super) fn close_host_frontends_after_stop(&self, reason: StopReason) -> bool {
+        let options = &self.node.options;
+        reason == StopReason::Shutdown
+            && options.config_source.is_plain()
+            && !options.datapath.serves_api_server
+            && (self
+                .datapath
+                .services
+                .close_host_frontends_after(SERVICE_AFTER_STOP))
+            .inspect_err(|error| {
+                tracing::warn!("the frontends on this host's addresses stay open: {error}");
+            })
+            .is_ok()
+    }
+
     /// Waits briefly for other nodes to take over this node's VIPs, then leaves gossip, closes the BGP
     /// sessions and finishes pending work.
     pub(super) async fn shut_down(&mut self, reason: StopReason) {
         self.datapath.services.enable_socket_lb_for_new_pods();
-        let options = &self.node.options;
-        if reason == StopReason::Shutdown
-            && options.config_source.is_plain()
-            && !options.datapath.serves_api_server
-            && let Err(error) =
-                (self.datapath.services).close_host_frontends_after(SERVICE_AFTER_STOP)
-        {
-            tracing::warn!("the frontends on this host's addresses stay open: {error}");
-        }
         // Only the probes of the other nodes keep them from taking an address that stays here.
         let is_restarting =
             reason == StopReason::Restart && self.node.options.detect_address_conflicts;

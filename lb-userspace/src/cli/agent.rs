@@ -49,7 +49,8 @@ Examples:
 
 Without a source, the agent uses /etc/naru/naru.yaml or /etc/naru/manifests,
 and the key /etc/naru/gossip.key if that exists.
-If the agent stops, the kernel keeps balancing. `naru detach` ends that.
+If the agent stops, the kernel keeps balancing. `naru detach` ends that. After a minute, a file's
+frontends on the host's own addresses take no new clients.
 SIGHUP reloads the files, and RUST_LOG=debug gives a more detailed log.";
 
 /// The flags of `naru agent`. `-h` shows only those without `hide_short_help`, and only the first
@@ -305,8 +306,8 @@ pub(super) struct Args {
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_ports: RangeInclusive<u16>,
     /// The action for TCP flows whose backend was removed: reset them, or keep forwarding them
-    /// until they end. By default they finish in the services of a file or flags, and for a pod of a cluster
-    /// that was still ready
+    /// until they end. By default they finish in the services of a file or flags, for a pod of a cluster
+    /// that was still ready, and for an endpoint without a node in a Service without a selector
     #[arg(long, value_name = "WHAT")]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     gone_flows: Option<RemovedBackendPolicy>,

@@ -459,7 +459,7 @@ impl Observations {
         let mut requests = self.outsider.iter().flat_map(|log| &log.requests);
         let served = requests.find(|request| request.result.is_ok())?;
         let at = format_time(served.ended_at);
-        let text = format!("{at} a client outside the source ranges is served");
+        let text = format!("{at} a client that is banned or outside the source ranges is served");
         Some(Finding::new(Kind::SettingIgnored, text))
     }
 

@@ -25,7 +25,7 @@ const EXIT_AGENT_SILENT: i32 = 5;
 pub struct Observations {
     pub scenario: Scenario,
     pub clients: Vec<ClientLog>,
-    /// The log of the client that the source ranges do not admit.
+    /// The log of the client that the source ranges or the firewall do not admit.
     pub outsider: Option<ClientLog>,
     pub statuses: Vec<Status>,
     /// The time from which the promises hold, because the group has formed.

@@ -161,7 +161,7 @@ impl Trial<'_> {
             let process = running.start_client(&scenario.client_machine(client), node);
             self.clients.push((client, process.unwrap()));
         }
-        let has_outsider = scenario.has(Value::SourceRanges);
+        let has_outsider = scenario.has_any(&[Value::SourceRanges, Value::Firewall]);
         self.outsider = has_outsider.then(|| running.start_client(ROUTER, None).unwrap());
         // A client that is not served fails for long enough to judge the status too.
         let timeout = STATUS_DELAY + REQUEST_TIMEOUT + Duration::from_secs(1);

@@ -180,7 +180,8 @@ fn render_rate_limit(scenario: Scenario, backend: &Backend) -> String {
     )
 }
 
-/// Returns a firewall like ufw's, with the openings that the docs and the node's other jobs need.
+/// Returns a firewall like ufw's, with the openings that the docs and the node's other jobs need. It bans
+/// the router as a client, in a chain that also counts for Kubernetes objects.
 fn render_firewall_chains(scenario: Scenario) -> String {
     if !scenario.has(Value::Firewall) {
         return String::new();
@@ -199,12 +200,16 @@ fn render_firewall_chains(scenario: Scenario) -> String {
     let clients = clients
         .map(|network| scenario.net(network).to_string())
         .join(", ");
-    let vip = scenario.vip();
+    let (vip, port) = (scenario.vip(), scenario.frontend().port());
+    let router = scenario.ip(host_in(LAN, 1));
     let common = "ct state established,related accept
         meta l4proto { icmp, ipv6-icmp } accept
         ct state invalid drop";
     format!(
-        "chain input {{ type filter hook input priority 0; policy drop;
+        "chain bans {{ type filter hook prerouting priority raw;
+            {ip} saddr {router} meta l4proto {{ tcp, udp }} th dport {port} drop
+        }}
+        chain input {{ type filter hook input priority 0; policy drop;
             iifname lo accept
             {common}
             udp dport {GOSSIP_PORT} accept

@@ -51,7 +51,7 @@ pub enum Value {
     Masquerade,
     /// `br_netfilter` shows bridged packets to netfilter
     BrNetfilter,
-    /// A firewall drops all that the docs do not ask to admit
+    /// A firewall drops all that the docs do not ask to admit, and bans one client
     Firewall,
     /// The switch lets each port send only from its machine's MAC addresses
     MacFilter,

@@ -38,7 +38,8 @@ fn a_wildcard_serves_present_later_and_floating_addresses_in_both_families() {
 }
 
 #[test]
-fn a_listener_keeps_its_port_from_a_wildcard_also_outside_the_source_ranges() {
+fn a_listener_keeps_its_port_from_a_wildcard_even_without_the_agent_and_outside_the_source_ranges()
+{
     let hosts = Hosts::build();
     let cgroup = hosts.lab.create_cgroup(NODE).unwrap();
     let config = "services: [{frontends: [':8080', ':8080/udp'], backends: [192.168.56.102], source_ranges: [192.168.56.103/32]}]";
@@ -67,13 +68,10 @@ fn a_listener_keeps_its_port_from_a_wildcard_also_outside_the_source_ranges() {
     };
     assert_server(SERVER);
     assert_eq!(hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9"), None);
-    let listener = start_server(&hosts.lab, NODE);
-    wait_for_finding(&agent, "port-in-use", "warning");
-    wait_until("the listener has the port", || {
-        hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9").is_some()
-    });
     agent.stop().unwrap();
+    let listener = start_server(&hosts.lab, NODE);
     assert_server(NODE);
+    assert!(hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9").is_some());
     agent.restart().unwrap();
     wait_for_finding(&agent, "port-in-use", "warning");
     listener.kill().unwrap();
@@ -118,7 +116,7 @@ fn a_listener_of_a_persons_account_takes_no_clients_from_a_wildcard() {
         NODE,
     ];
     let log = hosts.lab.dir().join("listener.log");
-    let _listener = hosts
+    let listener = hosts
         .lab
         .netns(NODE)
         .spawn_process("setpriv", &arguments, &log)
@@ -137,4 +135,10 @@ fn a_listener_of_a_persons_account_takes_no_clients_from_a_wildcard() {
             assert!(answer.unwrap().starts_with(SERVER), "{protocol}");
         }
     }
+    listener.kill().unwrap();
+    let _of_root = start_server(&hosts.lab, NODE);
+    wait_until("root's listener has the port", || {
+        let answer = hosts.ask(CLIENT, "tcp 192.168.56.101 8080 9");
+        answer.is_some_and(|answer| answer.starts_with(NODE))
+    });
 }
