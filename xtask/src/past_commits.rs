@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// The commits of the released versions. `tests/tests/upgrade/main.rs` has the same list.
-const RELEASE_COMMITS: [&str; 6] = [
-    "4b4955e", "dfde454", "93d2f48", "925797c", "38a2209", "6483342",
+const RELEASE_COMMITS: [&str; 7] = [
+    "4b4955e", "dfde454", "93d2f48", "925797c", "38a2209", "6483342", "683da25c",
 ];
 
 /// The workspace's current `dev` profile settings. Earlier commits are built with them, because cargo

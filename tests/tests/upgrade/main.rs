@@ -163,6 +163,10 @@ const RELEASE_6483342: Release = Release {
     commit: "6483342",
     ..RELEASE_38A2209
 };
+const RELEASE_683DA25C: Release = Release {
+    commit: "683da25c",
+    ..RELEASE_6483342
+};
 
 test_against!(release_4b4955e, RELEASE_4B4955E);
 test_against!(release_dfde454, RELEASE_DFDE454);
@@ -170,6 +174,7 @@ test_against!(release_93d2f48, RELEASE_93D2F48);
 test_against!(release_925797c, RELEASE_925797C);
 test_against!(release_38a2209, RELEASE_38A2209);
 test_against!(release_6483342, RELEASE_6483342);
+test_against!(release_683da25c, RELEASE_683DA25C);
 test_against_abi_10!(abi_10_of_4b4955e, RELEASE_4B4955E);
 test_against_abi_10!(abi_10_of_dfde454, RELEASE_DFDE454);
 
