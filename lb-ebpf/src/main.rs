@@ -101,7 +101,9 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     match role {
         IngressHandling::Pass => return PASS,
         IngressHandling::PassHandled => {
+            // The bridge has overwritten the packet's type, which both of these have set on the port.
             firewall::label_question_again(frame.context());
+            arp_ndp::hide_probe_for_vip_from_kernel(frame.context());
             return PASS;
         }
         IngressHandling::Cross => return bridge::naru_tc_cross_bridge(frame.context().raw.cast()),

@@ -82,8 +82,8 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     let is_probe = sender_ip == 0;
     let checked =
         check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp);
-    if checked.is_err() && is_probe {
-        hide_probe_for_vip_from_kernel(ctx, &scratch.arp_ndp_target.addr);
+    if checked.is_err() {
+        hide_probe_for_vip_from_kernel(ctx);
     }
     checked?;
     if !is_probe && is_from_neighbour(ctx) {
@@ -98,8 +98,14 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
 /// Keeps the kernel from answering an ARP probe for a virtual IP. It answers one for each address that has a local
 /// route, which the firewall's questions may need, and the prober would take that for a conflict.
 #[inline(always)]
-fn hide_probe_for_vip_from_kernel(ctx: Context<'_>, target: &Addr) {
+pub fn hide_probe_for_vip_from_kernel(ctx: Context<'_>) {
     const PACKET_OTHERHOST: u32 = 3;
+    let is_probe = ctx.view.load(12) == Some(ETHERTYPE_ARP)
+        && ctx.view.load(ARP_SENDER_IP_OFFSET) == Some(0_u32);
+    let Some(target) = ctx.view.load(ARP_TARGET_IP_OFFSET).filter(|_| is_probe) else {
+        return;
+    };
+    let target = Addr::from_v4_word(target);
     // SAFETY: the value is one word, so it cannot be torn.
     let is_virtual = unsafe { ADDRESSES.get(target) }.is_some_and(|roles| {
         roles.contains(AddressRoles::VIP)

@@ -15,6 +15,24 @@ const ETH_P_ALL: u16 = 3;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
+/// Sends `frame` out of the machine's uplink.
+pub fn send_frame(machine: &NetNs, frame: &[u8]) {
+    let socket = machine.run_inside(|| open_packet_socket(UPLINK));
+    socket.unwrap().send(frame).unwrap();
+}
+
+fn open_packet_socket(device: &str) -> Socket {
+    let protocol = Protocol::from(i32::from(ETH_P_ALL.to_be()));
+    let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
+    let mut links = getifaddrs().unwrap();
+    let link = links.find_map(|interface| {
+        let link = interface.address?.as_link_addr().copied();
+        link.filter(|_| interface.interface_name == device)
+    });
+    bind(socket.as_raw_fd(), &link.expect("an uplink")).unwrap();
+    socket
+}
+
 /// A running capture of the frames that an interface sends and receives.
 pub struct Capture(BackgroundTask<Vec<Vec<u8>>>);
 
@@ -33,14 +51,7 @@ impl Capture {
     /// see them.
     pub fn start_on_device(machine: &NetNs, device: &str) -> Self {
         let open = || {
-            let protocol = Protocol::from(i32::from(ETH_P_ALL.to_be()));
-            let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
-            let mut links = getifaddrs().unwrap();
-            let link = links.find_map(|interface| {
-                let link = interface.address?.as_link_addr().copied();
-                link.filter(|_| interface.interface_name == device)
-            });
-            bind(socket.as_raw_fd(), &link.expect("an uplink")).unwrap();
+            let socket = open_packet_socket(device);
             // Until it was bound, the socket has received the frames of all devices.
             socket.set_nonblocking(true).unwrap();
             while (&socket).read(&mut [0]).is_ok() {}

@@ -6,6 +6,7 @@ use naru_lab::{Agent, Topology};
 
 use super::{CLIENT, FAR, Hosts, NODES, SERVER, configure_both_families, start_server};
 use crate::support::{
+    capture::{Capture, send_frame},
     finding_queries::{extract_quoted_remedy, wait_for_own_finding, wait_until_cleared},
     group::{join_group, write_config, write_file},
     probe,
@@ -234,6 +235,40 @@ fn a_node_that_does_not_own_the_address_reaches_it_and_filters_its_own_clients_a
         answers.contains("reply") && !answers.contains(own_mac.split_whitespace().nth(2).unwrap()),
         "{answers}"
     );
+}
+
+#[test]
+fn a_node_on_a_bridge_answers_no_unicast_probe_for_an_address_that_it_has_given_up() {
+    let hosts = Hosts::build();
+    hosts.run(
+        NODE,
+        "ip link add br0 up address 02:00:00:00:00:01 type bridge forward_delay 0; ip link set eth0 master br0
+         ip address flush dev eth0; ip address add 192.168.56.101/24 dev br0; ip route add default via 192.168.56.1",
+    );
+    hosts.set_firewall(NODE, "tcp dport 80 accept");
+    let service = format!("{{frontend: '{VIP}:80', backends: [192.168.56.102:8080]}}");
+    let [agent, _peer] = hosts.start_pair(&service);
+    hosts.wait_until_served(CLIENT, &format!("tcp {VIP} 80 9"));
+    assert!(hosts.list_routing_rules().contains("local 192.168.56."));
+    let [node_mac, prober_mac] = [1, 2].map(|last| [2, 0, 0, 0, 0, last]);
+    let request = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
+    let probe: [&[u8]; 6] = [
+        &node_mac,
+        &prober_mac,
+        &request,
+        &prober_mac,
+        &[0; 10],
+        &VIP.octets(),
+    ];
+    let is_answered = || {
+        let capture = Capture::start(hosts.lab.netns(CLIENT));
+        send_frame(hosts.lab.netns(CLIENT), &probe.concat());
+        std::thread::sleep(Duration::from_millis(300));
+        (capture.arp_frames().iter()).any(|frame| frame.destination_mac == prober_mac)
+    };
+    assert!(is_answered());
+    agent.kill().unwrap();
+    wait_until("the node is silent", || !is_answered());
 }
 
 #[test]
