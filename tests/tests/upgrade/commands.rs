@@ -180,8 +180,8 @@ fn stdout_text(output: &Output) -> String {
 }
 
 fn parse_subcommands(help: &str) -> Vec<String> {
-    let section = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let entries = section.take_while(|line| !line.is_empty());
+    // The commands stand under one heading or several, all before the options.
+    let entries = help.lines().take_while(|line| *line != "Options:");
     // Continuation lines are indented further, so they yield an empty name.
     let names = entries.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     let names = names.filter(|name| !["", "help"].contains(name));
