@@ -14,8 +14,8 @@ use lb_common::{
     CachedDevice, CachedFrontend, CachedNextHop, CpuState, Device, DirectToPodConnection,
     FlowBucket, FlowTuples, Frontend, FrontendMapValue, Hook, HostStackConnection, LinkProperty,
     LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ReplyBucket, ServiceClient,
-    SessionAffinityEntry, Setting, Slot, SlotTable, SocketKey, SocketTranslation, TrafficCounters,
-    Tuple, Verdict, VerdictCount,
+    SessionAffinityEntry, Setting, Slot, SlotTable, SocketTranslation, TrafficCounters, Tuple,
+    Verdict, VerdictCount,
     affinity_link::ServiceBackend,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,
@@ -24,7 +24,7 @@ use lb_common::{
         MAX_FRAGMENTED_PACKETS, MAX_FRONTENDS, MAX_HOST_FLOWS, MAX_LINK_PROPERTIES,
         MAX_LOCAL_BACKEND_ENTRIES, MAX_PEERS, MAX_POD_IP_CONNECTIONS, MAX_PODS,
         MAX_PREVIOUS_OWNERS, MAX_RESET_HOLDS, MAX_ROUND_ROBIN_COUNTERS, MAX_SERVICES, MAX_SLOTS,
-        MAX_SOCKET_FRONTENDS, MAX_SOCKETS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
+        MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES, MAX_TABLES, MAX_UNKNOWN_SEGMENTS,
         OFFLOAD_REQUEST_RING_BYTES,
     },
     filter,
@@ -132,11 +132,6 @@ pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
 #[btf_map]
 pub static AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINITY_CLIENTS> =
     LruHashMap::new();
-/// For each socket that an earlier release of Naru has redirected to a backend, the frontend address
-/// that the application asked for. The key is the socket's cookie and the backend's address. The
-/// program only reads it.
-#[btf_map]
-pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
 /// The allowed client networks of services that have source ranges. The value is unused.
 #[btf_map]
 pub static SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES> = LpmTrie::new();

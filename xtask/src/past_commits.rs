@@ -1,25 +1,17 @@
 //! Builds programs of earlier commits from the git history, for the tier `upgrade` and for `bench compare`.
 
 use std::{
-    env,
-    ffi::OsString,
     fs::File,
     path::{Path, PathBuf},
     process::Command,
 };
 
 use anyhow::{Context, Result, ensure};
-use ebpf_toolchain::{LIBRARY_SOURCE_DIR, Linker, Toolchain};
 
-use crate::{
-    files,
-    host::{self, shell_quote},
-};
+use crate::{files, host};
 
-/// The commits of the released versions. `tests/tests/upgrade/main.rs` has the same list.
-const RELEASE_COMMITS: [&str; 7] = [
-    "4b4955e", "dfde454", "93d2f48", "925797c", "38a2209", "6483342", "683da25c",
-];
+/// The commit of the latest release.
+const LATEST_RELEASE: &str = "683da25c";
 
 /// The workspace's current `dev` profile settings. Earlier commits are built with them, because cargo
 /// reuses a compiled dependency only if the settings match.
@@ -32,24 +24,15 @@ const DEV_PROFILE_SETTINGS: [&str; 3] = [
 /// The name prefixes of this workspace's packages.
 const WORKSPACE_PACKAGE_PREFIXES: [&str; 4] = ["naru", "lb-", "ebpf-toolchain", "xtask"];
 
-/// Returns a directory that contains `COMMIT/naru` for each release. Builds the releases that are
-/// not cached.
-pub(crate) fn ensure_past_release_binaries() -> Result<PathBuf> {
-    ensure_program_of_commits(&RELEASE_COMMITS, "naru")?;
-    find_cache_dir()
-}
-
 /// Returns a directory with the latest release's `naru`, and its manifests as `naru.yaml`.
 pub(crate) fn ensure_latest_release() -> Result<PathBuf> {
-    let [.., commit] = RELEASE_COMMITS;
-    ensure_program_of_commits(&[commit], "naru")?;
-    let dir = find_cache_dir()?.join(commit);
+    let dir = ensure_program_of_commit(LATEST_RELEASE, "naru")?;
     let manifests = dir.join("naru.yaml");
     let file = File::create(&manifests)
         .with_context(|| format!("cannot create {}", manifests.display()))?;
     let mut git = Command::new("git");
     git.current_dir(host::workspace_root()).stdout(file);
-    host::run_command(git.args(["show", &format!("{commit}:deploy/single/naru.yaml")]))?;
+    host::run_command(git.args(["show", &format!("{LATEST_RELEASE}:deploy/single/naru.yaml")]))?;
     Ok(dir)
 }
 
@@ -65,38 +48,29 @@ pub(crate) fn ensure_program_of_revision(revision: &str, program: &str) -> Resul
         "{revision} is no commit of this repository; a shallow clone needs `git fetch --unshallow`"
     );
     let commit = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    ensure_program_of_commits(&[&commit], program)?;
-    Ok(find_cache_dir()?.join(commit).join(program))
+    Ok(ensure_program_of_commit(&commit, program)?.join(program))
 }
 
-fn find_cache_dir() -> Result<PathBuf> {
-    Ok(host::cache_dir()?.join("releases"))
-}
-
-/// Builds `COMMIT/program` in the cache for each of `commits` that lacks it. The oldest commit comes first.
-fn ensure_program_of_commits(commits: &[&str], program: &str) -> Result<()> {
-    let cache = find_cache_dir()?;
+/// Returns the directory of `commit` in the cache. Builds `program` there, unless it exists.
+fn ensure_program_of_commit(commit: &str, program: &str) -> Result<PathBuf> {
+    let cache = host::cache_dir()?.join("releases");
+    let dir = cache.join(commit);
+    if dir.join(program).is_file() {
+        return Ok(dir);
+    }
+    println!("building {program} of commit {commit}, once");
     // Builds outside the workspace, so that its Cargo.toml and .cargo do not apply to the commit.
-    let scratch = cache.join(format!("build-{}", std::process::id()));
-    // Each build takes the dependencies of the next newer one, whose versions differ least from its own.
-    let mut newer_target = host::target_dir();
-    let built = commits.iter().rev().try_for_each(|commit| {
-        let binary = cache.join(commit).join(program);
-        if binary.is_file() {
-            return Ok(());
-        }
-        println!("building {program} of commit {commit}, once");
-        let checkout = scratch.join(commit);
-        let target = checkout.join("target");
-        copy_dependencies(&newer_target, &target)?;
+    let checkout = cache.join(format!("build-{}", std::process::id()));
+    let target = checkout.join("target");
+    let build = || {
+        copy_dependencies(&host::target_dir(), &target)?;
         build_commit(commit, program, &checkout, &target)
             .with_context(|| format!("cannot build {program} of commit {commit}"))?;
-        files::create_dir_all(&cache.join(commit))?;
-        files::rename(&target.join("debug").join(program), &binary)?;
-        newer_target = target;
-        Ok(())
-    });
-    built.and(files::remove_dir_all(&scratch))
+        files::create_dir_all(&dir)?;
+        files::rename(&target.join("debug").join(program), &dir.join(program))
+    };
+    build().and(files::remove_dir_all(&checkout))?;
+    Ok(dir)
 }
 
 fn build_commit(commit: &str, program: &str, checkout: &Path, target: &Path) -> Result<()> {
@@ -121,46 +95,7 @@ fn build_commit(commit: &str, program: &str, checkout: &Path, target: &Path) -> 
             .iter()
             .flat_map(|setting| ["--config", setting]),
     );
-    cargo.env("NARU_EBPF_TOOLCHAIN", "nightly");
-    cargo.env(
-        "PATH",
-        imitate_nightly_toolchain(&checkout.join("nightly"))?,
-    );
     host::run_command(&mut cargo)
-}
-
-/// Presents the pinned toolchain in `dir` as the nightly that the releases up to 925797c ask rustup
-/// for. Returns the `PATH` in which they find it, and the linker.
-fn imitate_nightly_toolchain(dir: &Path) -> Result<OsString> {
-    let toolchain = Toolchain::find()?;
-    let variables = toolchain
-        .build_std_env()?
-        .map(|(name, value)| format!("{name}={} ", shell_quote(value)));
-    for program in ["bin/cargo", "bin/rustc"] {
-        let pinned = shell_quote(toolchain.sysroot.join(program));
-        let script = format!(
-            "#!/bin/sh\nexec env {}{pinned} \"$@\"\n",
-            variables.concat()
-        );
-        files::write_executable(&dir.join(program), script)?;
-    }
-    files::write_executable(
-        &dir.join("rustup"),
-        format!("#!/bin/sh\necho {}\n", shell_quote(dir)),
-    )?;
-    // Later commits ask the same `rustup`, and compile `core` from the directory that it names.
-    let library = dir.join(LIBRARY_SOURCE_DIR);
-    files::create_dir_all(&library.with_file_name(""))?;
-    std::os::unix::fs::symlink(toolchain.find_library_source()?, &library)
-        .with_context(|| format!("cannot create {}", library.display()))?;
-    let first = [
-        dir.to_owned(),
-        Linker::in_cache()?.path().with_file_name(""),
-    ];
-    let path = env::var_os("PATH").unwrap_or_default();
-    Ok(env::join_paths(
-        first.into_iter().chain(env::split_paths(&path)),
-    )?)
 }
 
 /// Copies the compiled third-party dependencies into a new target directory.

@@ -136,8 +136,7 @@ fn start_members(
         };
         let (membership, gossip) = Membership::new_handle_and_gossip_task(options, || {})?;
         membership.publish_state(MemberState {
-            forwarding_features: ForwardingFeatures::supported_by_this_release(),
-            answers_pings: true,
+            forwarding_features: ForwardingFeatures::of_this_release(),
             ..MemberState::default()
         });
         membership.update_setting(|settings| &mut settings.seeds, seeds.clone());

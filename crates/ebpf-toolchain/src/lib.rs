@@ -36,7 +36,7 @@ pub const GENERATOR_OBJECT: &str = "naru-bench-ebpf";
 pub const RUST_VERSION: &str = "1.95.0";
 
 /// The place of the standard library's source below the prefix of a `rust-src` package.
-pub const LIBRARY_SOURCE_DIR: &str = "lib/rustlib/src/rust/library";
+const LIBRARY_SOURCE_DIR: &str = "lib/rustlib/src/rust/library";
 
 /// rustup's toolchain of [`RUST_VERSION`].
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ impl Toolchain {
 
     /// Returns the environment variables with which this stable cargo accepts `-Zbuild-std`, and
     /// finds the source also outside the sysroot.
-    pub fn build_std_env(&self) -> Result<[(&'static str, OsString); 2]> {
+    fn build_std_env(&self) -> Result<[(&'static str, OsString); 2]> {
         let source = self.find_library_source()?;
         Ok([
             ("RUSTC_BOOTSTRAP", "1".into()),

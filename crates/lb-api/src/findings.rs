@@ -1,6 +1,6 @@
 //! The findings in the status, and the older lists `warnings` and `troubles` as views of them.
 
-use std::{borrow::Cow, collections::BTreeSet};
+use std::collections::BTreeSet;
 
 use lb_findings::{FindingId, ReportedFinding, Severity};
 use serde::{Deserialize, Serialize};
@@ -8,10 +8,8 @@ use serde::{Deserialize, Serialize};
 /// The findings of a node and of its group.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StatusFindings {
-    /// The node's own findings, and those of other nodes that add to them. Troubles come first. `None`
-    /// from version 0.2.0 and earlier.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    findings: Option<Vec<ReportedFinding>>,
+    /// The node's own findings, and those of other nodes that add to them. Troubles come first.
+    pub(super) findings: Vec<ReportedFinding>,
     /// The texts of the node's own warnings, and of some troubles.
     pub warnings: Vec<String>,
     /// The node's own troubles.
@@ -138,39 +136,10 @@ impl StatusFindings {
         );
         findings.sort_by_key(|finding| finding.severity);
         Self {
-            findings: Some(findings),
+            findings,
             warnings,
             problems,
         }
-    }
-
-    /// Returns the findings of the group. For an agent that has only the older lists, as during an
-    /// upgrade, they are made from those, without ids.
-    pub(super) fn list_findings(&self, node_name: &str) -> Cow<'_, [ReportedFinding]> {
-        if let Some(findings) = &self.findings {
-            return findings.into();
-        }
-        let convert = |severity, subject: &str, text: &str| ReportedFinding {
-            id: String::new(),
-            subject: subject.to_owned(),
-            severity,
-            node: node_name.to_owned(),
-            since: String::new(),
-            cause: text.to_owned(),
-            remedy: String::new(),
-            command: None,
-            cause_group: None,
-        };
-        let troubles = self.problems.iter().map(|problem| {
-            convert(
-                Severity::Trouble,
-                &problem.affected_object,
-                &problem.message,
-            )
-        });
-        let warnings = self.warnings.iter();
-        let warnings = warnings.map(|warning| convert(Severity::Warning, "", warning));
-        troubles.chain(warnings).collect()
     }
 }
 
@@ -205,7 +174,7 @@ mod tests {
         ];
         let status = StatusFindings::new(own.clone(), of_peers.iter());
         assert_eq!(
-            *status.list_findings("nuc01"),
+            status.findings,
             [own[0].clone(), of_peers[1].clone(), own[1].clone()]
         );
         assert_eq!(status.warnings, ["host-firewall-drops; remedy"]);

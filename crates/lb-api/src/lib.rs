@@ -16,7 +16,6 @@ mod service_proxy;
 mod summary;
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     path::PathBuf,
@@ -148,7 +147,7 @@ pub struct ExplainQuery {
 pub struct Status {
     /// The agent's release version.
     pub version: String,
-    /// The commit that the agent was built from. Empty for version 0.1.0.
+    /// The commit that the agent was built from.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub commit: String,
     /// The agent's process ID.
@@ -241,8 +240,8 @@ pub struct Status {
 
 impl Status {
     /// Returns the findings of this node and of its group, troubles first.
-    pub fn list_findings(&self) -> Cow<'_, [ReportedFinding]> {
-        self.findings.list_findings(&self.node_name)
+    pub fn list_findings(&self) -> &[ReportedFinding] {
+        &self.findings.findings
     }
 }
 
@@ -318,7 +317,7 @@ pub struct DrainResult {
     /// The other nodes that have not confirmed the request yet. Their connections are not counted.
     #[serde(default)]
     pub unconfirmed_nodes: Vec<String>,
-    /// The other nodes that run a release without group drains, and so need the same command.
+    /// The other nodes whose version is too old for this group. They may need the same command.
     #[serde(default)]
     pub older_nodes: Vec<String>,
 }

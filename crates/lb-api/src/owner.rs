@@ -131,7 +131,7 @@ pub struct MemberStatus {
     /// The member's state: `ready`, `starting`, `held down` (recently rejoined, so it takes only
     /// VIPs that no other node can announce), `maintenance` or `leaving`.
     pub state: String,
-    /// The member's version and commit. `None` if the reporting agent has version 0.1.0.
+    /// The member's version and commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// The VIPs that the member announces.

@@ -146,13 +146,11 @@ pub struct Backend {
     /// 1 while the backend appears in a service's backend lookup table, so that it receives new
     /// flows; otherwise 0.
     pub accepts_new_flows: u32,
-    /// 1 if an earlier release of Naru has forwarded connections to this local backend without creating
-    /// flow entries. Their replies still need reverse NAT after an upgrade, see
-    /// [`crate::LocalBackend`].
-    pub had_stateless_flows: u32,
+    /// Unused. It keeps the layout of the pinned map.
+    reserved: u32,
     /// In `dsr` mode, the IP address to which packets are forwarded: that of the node that hosts the
     /// backend, or the backend's own if it is a server that runs no Naru. In the other modes, it is
-    /// unspecified or holds [`Self::own_snat_addr`], which earlier releases ignore.
+    /// unspecified or holds [`Self::own_snat_addr`].
     pub dsr_node_addr: Addr,
     /// 1 if the backend is another machine that runs no Naru and sees the client's address. In mode
     /// `dsr`, that machine has the VIP configured on an interface. In mode `local`, it uses this node
@@ -195,7 +193,7 @@ impl Backend {
             id,
             liveness: Self::ALIVE,
             accepts_new_flows: 0,
-            had_stateless_flows: 0,
+            reserved: 0,
             dsr_node_addr: Addr::UNSPECIFIED,
             is_external_server_without_snat: 0,
             is_draining_with_affinity: 0,

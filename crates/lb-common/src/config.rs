@@ -121,9 +121,6 @@ pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
 /// Capacity of the `SOCKET_FRONTENDS` map, which holds the frontends that are translated at the
 /// socket level: all external frontends plus the cluster IPs.
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;
-/// Capacity of the `SOCKETS` map. For each socket that an earlier release of Naru has redirected to a
-/// backend, it holds the frontend address that the application asked for.
-pub const MAX_SOCKETS: usize = 1 << 16;
 /// Capacity of the LRU map `BRIDGE_SHORTCUTS`, which holds the flows that are redirected straight from
 /// one bridge port to another. It can be small, because the client's next packet restores an evicted
 /// entry.

@@ -28,7 +28,7 @@ pub struct Device {
     pub flags: DeviceFlags,
 }
 
-/// The exceptions that apply to an attached interface. Earlier releases write none, and ignore them.
+/// The exceptions that apply to an attached interface.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceFlags(u8);

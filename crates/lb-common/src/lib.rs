@@ -81,7 +81,7 @@ pub use service::{
 };
 pub use setting::Setting;
 pub use slot::Slot;
-pub use socket::{SocketKey, SocketTranslation};
+pub use socket::SocketTranslation;
 pub use stats::{CpuState, EvictionCounters, TrafficCounters, VerdictCount};
 pub use trace::DryRunTrace;
 pub use verdict::{Hook, Verdict};
@@ -91,8 +91,3 @@ pub use verdict::{Hook, Verdict};
 /// Changing this number discards all maps, and with them all connections. To change the layout of one
 /// map, keep this number and give only that map's pin a new version.
 pub const ABI_VERSION: u32 = 11;
-/// The older version number of the pinned maps. It has the same map layouts as [`ABI_VERSION`], but
-/// releases that use it expect every map except the flow tables to have its maximum capacity. Once the
-/// maps have grown that far, they are pinned under this number, so that a downgrade to such a release
-/// can reuse them.
-pub const FULL_CAPACITY_ABI_VERSION: u32 = 10;

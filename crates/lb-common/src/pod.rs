@@ -4,7 +4,7 @@ use crate::{
     Addr, AddressRoles, ArpNdpCounters, ArpNdpResponderKey, Backend, BridgePort, CachedNextHop,
     CpuState, Device, DirectToPodConnection, DryRunTrace, Frontend, FrontendMapValue,
     HostStackConnection, LocalBackend, NodePortState, PodVeth, ServiceClient, SessionAffinityEntry,
-    Slot, SlotTable, SocketKey, SocketTranslation, TrafficCounters, Tuple, VerdictCount,
+    Slot, SlotTable, SocketTranslation, TrafficCounters, Tuple, VerdictCount,
 };
 
 macro_rules! pod {
@@ -48,7 +48,6 @@ pod!(
     LocalBackend,
     Slot,
     SlotTable,
-    SocketKey,
     TrafficCounters,
     DryRunTrace,
     CpuState,

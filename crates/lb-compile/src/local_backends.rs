@@ -41,16 +41,7 @@ pub(super) fn compile_local_backends(
     // Insert one at a time, because a bulk build would briefly need twice the memory.
     let mut entries = OrdMap::new();
     for (key, id) in reorder_to_fill_btree_nodes(backends) {
-        let live = live_state
-            .local_backends
-            .get(&key)
-            .copied()
-            .unwrap_or_default();
-        let live_backend = live_state.backends.get(live.backend.index());
-        entries.insert(
-            key,
-            live.with_backend_id_and_legacy_nat_if_needed(id, live_backend),
-        );
+        entries.insert(key, LocalBackend::new(id));
     }
     if live_state.keeps_removed_backend_flows {
         for (&key, &entry) in &live_state.local_backends {

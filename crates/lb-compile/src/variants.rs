@@ -506,10 +506,6 @@ fn select_forwarding_path(
             false => ForwardingPath::Dnat,
         };
     }
-    let accepts_dsr = |node: &&String| {
-        service.set_by_user.forwarding_mode_is_set
-            || !node_facts.peers_without_dsr_for_bgp_vips.contains(*node)
-    };
     let has_applied_service = |node: &&String| {
         let applied = node_facts.dsr_frontends_by_peer.get(*node);
         applied.is_none_or(|applied| {
@@ -520,7 +516,6 @@ fn select_forwarding_path(
         .node
         .as_ref()
         .filter(|_| uses_dsr && !node_facts.endpoints_unknown_to_their_node.contains(&addr))
-        .filter(accepts_dsr)
         .filter(has_applied_service)
         .filter(|node| !node_facts.peers_unreachable_by_dsr.contains(*node));
     let peer = node.and_then(|node| {

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use lb_model::format_error_chain;
+use lb_model::{OLDEST_SUPPORTED_VERSION, format_error_chain};
 
 /// A failure to set up, read or update the datapath. The messages tell the operator how to fix the
 /// problem.
@@ -70,6 +70,11 @@ pub enum DatapathError {
         found: String,
         expected: String,
     },
+    #[error(
+        "the maps in {path} are those of a version before {OLDEST_SUPPORTED_VERSION}; run \
+         {OLDEST_SUPPORTED_VERSION} first, or remove them and their connections with `naru detach`"
+    )]
+    PinsTooOld { path: PathBuf },
     #[error("map {map}: {reason}")]
     Map { map: &'static str, reason: String },
     #[error(

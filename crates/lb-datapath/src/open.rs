@@ -28,7 +28,7 @@ use super::{
     services::apply::CachedMapState,
     stats::traffic::TrafficSamples,
     tether,
-    upgrade::{abi::move_max_capacity_maps_to_older_abi_dir, conversions::PendingConversions},
+    upgrade::adopt_pinned_maps,
 };
 
 /// The loaded BPF programs and their maps. Its own methods are those that may replace both, because a map grows, and
@@ -75,7 +75,6 @@ pub struct ServiceMaps {
     pub(super) maps: MapSet,
     pub(super) mirrored_maps: Mirrors,
     pub(super) cached_map_state: CachedMapState,
-    pub(super) pending_map_conversions: PendingConversions,
 }
 
 /// The part of the datapath that gives other threads their handles to the flow tables. Its methods are in `flows/`.
@@ -103,6 +102,7 @@ impl Datapath {
         let find_pin = |map: &MapSpec| dirs::pin_path(pin_dir, map);
         tether::detach_if_node_left_cluster(pin_dir)?;
         let lock = lock_pin_dir(pin_dir)?;
+        adopt_pinned_maps(pin_dir)?;
         // The pins are moved only after all links have been switched.
         let is_unmoved = |map: &MapSpec| {
             dirs::committed_resize_dir(pin_dir)
@@ -119,8 +119,6 @@ impl Datapath {
         create_private_dir(&pin_dir.join(LINKS_DIR))?;
         let elf = decompress_object(object)?;
         check_pinned_maps(&elf, pin_dir)?;
-        let pending_map_conversions =
-            PendingConversions::find_and_unpin_stale_new_layout_maps(pin_dir)?;
         let maps_are_new = !find_pin(&table::BACKENDS).exists();
         let flow_tables_are_new = !find_pin(&table::FLOWS).exists();
         let unpin_flow_tables =
@@ -142,7 +140,6 @@ impl Datapath {
             unpin_flow_tables()?;
         }
         let mut ebpf = loaded?;
-        move_max_capacity_maps_to_older_abi_dir(pin_dir, &capacities)?;
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
         // The verifier needs its memory next.
         heap::trim_heap();
@@ -185,7 +182,6 @@ impl Datapath {
                 maps,
                 mirrored_maps: mirrors,
                 cached_map_state,
-                pending_map_conversions,
             },
             groups_to_grow: options.preallocated_map_groups.clone(),
             options,

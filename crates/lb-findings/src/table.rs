@@ -298,6 +298,9 @@ findings! {
     NodeNeverHeard = "node-never-heard", Warning, "node",
         "20 s after the start, an expected node has never been heard.",
         "check that its agent runs with the same gossip key, and that UDP on the gossip port passes between the nodes";
+    NodeTooOld = "node-too-old", Trouble, "node",
+        "Another node's version is too old to work with this one, so both may answer for the same address.",
+        "upgrade all nodes to the release before this one first";
     DuplicateNodeName = "duplicate-node-name", Warning, "node",
         "Another host has this node's name.",
         "start one of the two with --node-name";

@@ -83,9 +83,6 @@ pub(super) enum PingReason {
 /// are identified by their gossip addresses.
 pub(super) struct FailureDetector {
     heartbeat_interval: Duration,
-    /// Whether a member runs an older release that does not answer pings. The longer [`AGENT_TIMEOUT`]
-    /// then applies before any peer counts as down.
-    pub(super) has_peer_without_ping_support: bool,
     peers: BTreeMap<SocketAddr, Peer>,
     last_datagram_at: Instant,
     has_status_changed: bool,
@@ -119,7 +116,6 @@ impl FailureDetector {
     pub(super) fn new(heartbeat_interval: Duration, now: Instant) -> Self {
         Self {
             heartbeat_interval,
-            has_peer_without_ping_support: false,
             peers: BTreeMap::new(),
             last_datagram_at: now,
             has_status_changed: false,
@@ -309,9 +305,6 @@ impl FailureDetector {
         for (&address, peer) in &mut self.peers {
             let heartbeat_timeout = MISSED_HEARTBEATS * self.heartbeat_interval;
             let (retry_interval, node_timeout) = match peer.ping_reason {
-                _ if self.has_peer_without_ping_support => {
-                    (PEER_PROBE_RETRY_INTERVAL, AGENT_TIMEOUT)
-                }
                 Some(PingReason::Owner) => (self.heartbeat_interval, heartbeat_timeout),
                 _ => {
                     // A longer timeout must not cost more probes.

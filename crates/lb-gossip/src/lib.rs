@@ -149,10 +149,8 @@ impl Membership {
                     starting: true,
                     ..MemberElectionState::default()
                 },
-                // Advertise the features in the very first datagram, so that no peer mistakes this
-                // node for an older release.
-                forwarding_features: ForwardingFeatures::supported_by_this_release(),
-                answers_pings: true,
+                // Peers decide by the features and the version whether they can work with this node.
+                forwarding_features: ForwardingFeatures::of_this_release(),
                 version: Some(options.version.clone()),
                 ..MemberState::default()
             }),
@@ -185,8 +183,7 @@ impl Membership {
 
     /// Returns the sender and the receiver for messages to and from the agents of other nodes, or
     /// `None` after the first call. Messages are authenticated and never duplicated or reordered, but
-    /// they can be lost. They reach only live members, and none that runs an older release without
-    /// pings.
+    /// they can be lost. They reach only live members.
     pub fn take_peer_message_channel(
         &mut self,
     ) -> Option<(PeerSender, mpsc::Receiver<PeerMessage>)> {

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Interval between gossip rounds just after a member's state has changed. Older releases need this
-/// interval all the time, because they derive liveness from the gossiped heartbeats.
+/// Interval between gossip rounds just after a member's state has changed.
 pub(super) const FAST_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of peers with which this node exchanges state in each of the fast gossip rounds that follow a
 /// change. In other rounds it contacts one peer.
@@ -20,16 +19,12 @@ const SLOW_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(10);
 /// Number of gossip rounds at the slow (idle) interval after which the heartbeat of every live member has
 /// almost certainly been relayed to this node.
 const SLOW_ROUNDS_PER_HEARTBEAT: u32 = 12;
-/// Number of gossip rounds at `FAST_INTERVAL` after which the heartbeat of every live member should have
-/// been relayed to this node.
-const FAST_ROUNDS_PER_HEARTBEAT: u32 = 4;
 
 /// The schedule of the gossip rounds.
 pub(super) struct GossipRoundSchedule {
     last_round_at: Instant,
     fast_rounds_left: u8,
     pub(super) member_count: usize,
-    pub(super) always_uses_fast_interval: bool,
 }
 
 impl GossipRoundSchedule {
@@ -38,7 +33,6 @@ impl GossipRoundSchedule {
             last_round_at: now,
             fast_rounds_left: 0,
             member_count: 1,
-            always_uses_fast_interval: false,
         }
     }
 
@@ -74,10 +68,7 @@ impl GossipRoundSchedule {
 
     /// Returns the time after which a member whose heartbeat has not advanced should be pinged.
     pub(super) fn max_heartbeat_age(&self) -> Duration {
-        match self.always_uses_fast_interval {
-            true => FAST_ROUNDS_PER_HEARTBEAT * FAST_INTERVAL,
-            false => SLOW_ROUNDS_PER_HEARTBEAT * self.slow_interval(),
-        }
+        SLOW_ROUNDS_PER_HEARTBEAT * self.slow_interval()
     }
 
     pub(super) fn slow_interval(&self) -> Duration {
@@ -85,6 +76,6 @@ impl GossipRoundSchedule {
     }
 
     fn uses_fast_interval(&self) -> bool {
-        self.always_uses_fast_interval || self.fast_rounds_left > 0
+        self.fast_rounds_left > 0
     }
 }

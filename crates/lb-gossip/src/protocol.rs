@@ -21,7 +21,7 @@ use super::{
     pace::GossipRoundSchedule,
     replica::{self, ChitchatInstance},
     roster::{Roster, RosterChange},
-    socket::{self, AuthenticatedMessage, Freshness, GossipCounters, GossipSocket},
+    socket::{self, AuthenticatedMessage, GossipCounters, GossipSocket},
     wire::{FailureDetectorMessage, Message, PingResponder},
 };
 
@@ -69,11 +69,6 @@ pub(super) struct Protocol {
     members: BTreeMap<String, Member>,
     messages_from_peers: mpsc::Sender<PeerMessage>,
     seeds_contacted_at: Option<Instant>,
-    /// The last two samples of this node's chitchat heartbeat counter, older first, and the time of the
-    /// newer one. A sample is taken every half [`MAX_ANSWER_AGE`]. Older releases have no replay
-    /// protection, so their gossip replies count as recent only if they echo a heartbeat that is at least
-    /// the older sample.
-    own_heartbeat_samples_and_time: ([u64; 2], Instant),
     /// Whether the last read of the socket stopped at [`MAX_DATAGRAMS_PER_BATCH`], so that more
     /// datagrams may be queued.
     has_queued_datagrams: bool,
@@ -111,7 +106,12 @@ impl Protocol {
             .await
             .map_err(io::Error::other)?;
         let mut protocol = Self {
-            socket: GossipSocket::new(socket, id.clone(), settings.keys.clone(), counters)?,
+            socket: GossipSocket::new(
+                socket,
+                id.gossip_advertise_addr,
+                settings.keys.clone(),
+                counters,
+            )?,
             chitchat_instance: replica,
             roster: Roster::new(id),
             detector: FailureDetector::new(options.heartbeat_interval, now),
@@ -122,7 +122,6 @@ impl Protocol {
             members: BTreeMap::new(),
             messages_from_peers,
             seeds_contacted_at: None,
-            own_heartbeat_samples_and_time: ([0; 2], now),
             has_queued_datagrams: false,
             has_unread_chitchat_changes: true,
             has_view_changed: true,
@@ -233,29 +232,20 @@ impl Protocol {
         AuthenticatedMessage {
             sender,
             message,
-            freshness,
+            echo_age,
         }: AuthenticatedMessage,
         now: Instant,
     ) -> Result<(), MembershipError> {
         self.detector.record_datagram(sender, now);
         match message {
             Message::Gossip(_) if self.is_unknown_sender_and_group_full(sender) => {
-                if matches!(freshness, Freshness::EchoAge(_)) {
-                    self.socket
-                        .send_failure_detector_message(sender, FailureDetectorMessage::GroupFull);
-                }
+                self.socket
+                    .send_failure_detector_message(sender, FailureDetectorMessage::GroupFull);
             }
             Message::Gossip(gossip) => {
                 self.chitchat_instance.process_message(sender, gossip).await;
                 self.send_queued_gossip();
                 self.has_unread_chitchat_changes = true;
-                if let Freshness::OlderRelease {
-                    echoed_heartbeat: Some(heartbeat),
-                } = freshness
-                {
-                    self.record_gossip_reply_as_ping_answer(sender, heartbeat, now)
-                        .await;
-                }
             }
             Message::Challenge => {
                 if !self.socket.resend_last_failure_detector_message(sender) {
@@ -263,12 +253,10 @@ impl Protocol {
                 }
             }
             Message::Control(control) => {
-                if let (FailureDetectorMessage::Ping { requester: None }, Freshness::EchoAge(age)) =
-                    (control, freshness)
-                {
-                    self.detector.record_ping_from_peer(sender, age, now);
+                if control == (FailureDetectorMessage::Ping { requester: None }) {
+                    self.detector.record_ping_from_peer(sender, echo_age, now);
                 }
-                if matches!(freshness, Freshness::EchoAge(age) if age < MAX_ANSWER_AGE)
+                if echo_age < MAX_ANSWER_AGE
                     || !matches!(
                         control,
                         FailureDetectorMessage::Ack { .. }
@@ -366,47 +354,16 @@ impl Protocol {
         }
     }
 
-    /// Treats a gossip reply as the answer to a ping, for a peer of an older release that has no pings.
-    /// This requires that the reply echoes a recent `heartbeat` of this node, which shows that it is
-    /// not a replay.
-    async fn record_gossip_reply_as_ping_answer(
-        &mut self,
-        peer: SocketAddr,
-        heartbeat: u64,
-        now: Instant,
-    ) {
-        self.import_chitchat_state(now).await;
-        let ([oldest_recent_heartbeat, _], _) = self.own_heartbeat_samples_and_time;
-        if heartbeat >= oldest_recent_heartbeat
-            && let Some(responder) = self
-                .roster
-                .find_identity_of_agent_lacking_ping_support(peer)
-        {
-            self.record_ping_answer(peer, responder, peer, now);
-        }
-    }
-
     /// Returns whether the gossip group has reached its maximum size and `sender` is not a known peer.
     /// The caller then ignores the sender's gossip, which would otherwise add the sender to every
     /// member's gossip digest.
     fn is_unknown_sender_and_group_full(&self, sender: SocketAddr) -> bool {
-        self.members.len() >= self.max_members
-            && !self
-                .roster
-                .peer_addresses()
-                .any(|address| address == sender)
+        self.members.len() >= self.max_members && !self.roster.has_agent_at(sender)
     }
 
     async fn import_chitchat_state(&mut self, now: Instant) {
         if !std::mem::take(&mut self.has_unread_chitchat_changes) {
             return;
-        }
-        let ([_, latest_heartbeat], sampled_at) = self.own_heartbeat_samples_and_time;
-        let heartbeat = self.roster.local_heartbeat();
-        if now - sampled_at >= MAX_ANSWER_AGE {
-            self.own_heartbeat_samples_and_time = ([heartbeat; 2], now);
-        } else if now - sampled_at >= MAX_ANSWER_AGE / 2 {
-            self.own_heartbeat_samples_and_time = ([latest_heartbeat, heartbeat], now);
         }
         let roster = &mut self.roster;
         let change = self
@@ -438,16 +395,11 @@ impl Protocol {
         }
     }
 
-    /// Rebuilds the list of live members. Then updates the failure detector's timeouts, the interval of the
-    /// gossip rounds and the set of regularly pinged peers to match it.
+    /// Rebuilds the list of live members. Then updates the interval of the gossip rounds and the
+    /// set of regularly pinged peers to match it.
     fn update_members(&mut self, now: Instant) {
         self.has_view_changed = true;
         self.members = self.roster.list_live_members();
-        let local_name = &*self.roster.local_id.node_id;
-        let peers = || self.members.iter().filter(|(name, _)| *name != local_name);
-        let has_older_release = peers().any(|(_, member)| !member.state.answers_pings);
-        self.detector.has_peer_without_ping_support = has_older_release;
-        self.round_schedule.always_uses_fast_interval = has_older_release;
         self.round_schedule.member_count = self.members.len();
         let watches = self
             .roster
@@ -457,30 +409,22 @@ impl Protocol {
 
     fn send_probe(&mut self, probe: ProbeOrFailureReport) {
         let local_address = self.local_address();
-        let members = self
-            .members
-            .values()
-            .filter(|member| member.state.answers_pings);
-        let members = members.map(|member| member.address);
+        let members = self.members.values().map(|member| member.address);
         let others = |target| members.filter(move |peer| ![target, local_address].contains(peer));
         match probe {
-            ProbeOrFailureReport::Agent(peer) => match self.roster.does_peer_answer_pings(peer) {
-                Some(true) => self.socket.send_failure_detector_message(
-                    peer,
-                    FailureDetectorMessage::Ping { requester: None },
-                ),
-                Some(false) => self.chitchat_instance.start_exchange(peer),
-                // The peer is contacted as a seed.
-                None => {}
-            },
+            // A peer at whose address no agent is known is contacted as a seed.
+            ProbeOrFailureReport::Agent(peer) | ProbeOrFailureReport::Indirect(peer)
+                if !self.roster.has_agent_at(peer) => {}
+            ProbeOrFailureReport::Agent(peer) => self.socket.send_failure_detector_message(
+                peer,
+                FailureDetectorMessage::Ping { requester: None },
+            ),
             ProbeOrFailureReport::Indirect(target) => {
-                if self.roster.does_peer_answer_pings(target) == Some(true) {
-                    for relay in others(target).sample(&mut rand::rng(), INDIRECT_PINGS) {
-                        self.socket.send_failure_detector_message(
-                            relay,
-                            FailureDetectorMessage::PingRequest { target },
-                        );
-                    }
+                for relay in others(target).sample(&mut rand::rng(), INDIRECT_PINGS) {
+                    self.socket.send_failure_detector_message(
+                        relay,
+                        FailureDetectorMessage::PingRequest { target },
+                    );
                 }
             }
             ProbeOrFailureReport::Kernel(peer) => {
@@ -550,11 +494,9 @@ impl Protocol {
     }
 
     /// Sends a message from this agent to another node's agent. Drops it if that node is not a live
-    /// member, or runs an older release without pings.
+    /// member.
     pub(super) fn send_peer_message(&mut self, PeerMessage { peer, payload }: PeerMessage) {
-        if let Some(member) = self.members.get(&peer)
-            && member.state.answers_pings
-        {
+        if let Some(member) = self.members.get(&peer) {
             self.socket
                 .send_message(member.address, &Message::Payload(payload));
         }

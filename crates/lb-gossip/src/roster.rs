@@ -133,22 +133,15 @@ impl Roster {
             .map(AgentIncarnation::identity_for_ping_answer)
     }
 
-    pub(super) fn local_heartbeat(&self) -> u64 {
-        self.incarnations
-            .get(&self.local_id)
-            .map_or(0, |run| run.heartbeat)
-    }
-
     /// Returns the gossip addresses of all known agents, live or dead, except this node's own address.
     pub(super) fn peer_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let addresses = self.incarnations.keys().map(|id| id.gossip_advertise_addr);
         addresses.filter(|address| *address != self.local_id.gossip_advertise_addr)
     }
 
-    /// Returns whether the agent at `address` understands pings, or `None` if no agent is known there.
-    pub(super) fn does_peer_answer_pings(&self, address: SocketAddr) -> Option<bool> {
-        let run = self.find_latest_agent_at(address)?;
-        Some(run.state.answers_pings)
+    /// Returns whether another agent, live or dead, is known at `address`.
+    pub(super) fn has_agent_at(&self, address: SocketAddr) -> bool {
+        self.peer_addresses().any(|known| known == address)
     }
 
     /// Returns the MAC addresses that the agent at `address` has published.
@@ -164,16 +157,6 @@ impl Roster {
         let runs = runs.filter(|(id, _)| id.gossip_advertise_addr == address);
         let latest = runs.max_by_key(|(id, run)| (run.heard_at, id.generation_id));
         latest.map(|(_, run)| run)
-    }
-
-    /// Returns the identity and state version of the agent at `address`, if it runs an older release
-    /// without pings. The replies of such a release do not name their sender.
-    pub(super) fn find_identity_of_agent_lacking_ping_support(
-        &self,
-        address: SocketAddr,
-    ) -> Option<PingResponder> {
-        let run = self.find_latest_agent_at(address)?;
-        (!run.state.answers_pings).then(|| run.identity_for_ping_answer())
     }
 
     /// Records the answer to a ping. Returns whether this node already has the responder's current

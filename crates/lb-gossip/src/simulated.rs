@@ -206,7 +206,9 @@ impl SimulatedMember {
             self.roster.update_live_peers(&self.detector);
             self.has_view_changed = true;
         }
-        self.round_schedule.always_uses_fast_interval = self.readiness.is_discovering_peers();
+        if self.readiness.is_discovering_peers() {
+            self.round_schedule.schedule_fast_rounds();
+        }
         if self.round_schedule.start_round_if_due(now).is_some() {
             self.gossip_round_count += 1;
             self.send_gossip(self.seeds[self.gossip_round_count % self.seeds.len()], true);

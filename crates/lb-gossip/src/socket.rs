@@ -2,17 +2,16 @@
 //! replay check.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use chitchat::{ChitchatId, ChitchatMessage};
 use nix::sys::socket::{
     setsockopt,
     sockopt::{RcvBuf, RcvBufForce, SndBuf, SndBufForce},
@@ -21,9 +20,13 @@ use tokio::io::unix::AsyncFd;
 
 use super::{
     key::{GossipKeys, TAG_LEN},
+    options::MAX_MEMBERS,
     replay::ReplayGuard,
     segments::{self, MAX_BODY_LEN, Reassembly},
-    wire::{self, AntiReplayTrailer, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message},
+    wire::{
+        self, AntiReplayTrailer, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message,
+        MissingTrailer,
+    },
 };
 
 /// Size of the socket's send buffer. Datagrams for a powered-off node stay in the buffer until ARP
@@ -32,6 +35,8 @@ use super::{
 const SEND_BUFFER_BYTES: usize = 32 << 20;
 /// Size of the socket's receive buffer, which must hold the answers of all members at once.
 const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
+/// Time for which a sender counts as too old after its last datagram without a trailer.
+const TOO_OLD_SENDER_MEMORY: Duration = Duration::from_secs(30);
 
 /// Counters of received, sent and dropped gossip messages.
 #[derive(Debug, Default)]
@@ -41,6 +46,8 @@ pub struct GossipCounters {
     sent_bytes: AtomicU64,
     rejected: AtomicU64,
     oversized: AtomicU64,
+    /// The time of the last authentic datagram without a trailer, by source.
+    too_old_senders: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 /// A received gossip message whose HMAC tag has been verified, with its sender.
@@ -48,33 +55,16 @@ pub(super) struct AuthenticatedMessage {
     /// The sender's gossip address.
     pub(super) sender: SocketAddr,
     pub(super) message: Message,
-    pub(super) freshness: Freshness,
-}
-
-/// The evidence of how recently a received gossip message was sent, which tells a fresh message from a
-/// replay.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Freshness {
-    /// The message echoes a timestamp that this agent sent this long ago, so the message cannot be older.
-    EchoAge(Duration),
-    /// The sender runs an older release, so the message may be a replay. A reply to gossip contains
-    /// this agent's chitchat heartbeat as the sender knew it.
-    OlderRelease { echoed_heartbeat: Option<u64> },
+    /// The age of this agent's timestamp that the message echoes. The message cannot be older.
+    pub(super) echo_age: Duration,
 }
 
 /// The gossip UDP socket, with the state for authentication, replay protection and reassembly.
 pub(super) struct GossipSocket {
     socket: AsyncFd<UdpSocket>,
-    local_id: ChitchatId,
     pub(super) keys: GossipKeys,
     replay_guard: ReplayGuard,
     counters: Arc<GossipCounters>,
-    /// The peers that can read compressed gossip. They are recognized by the anti-replay trailer in
-    /// their last datagram, which older releases do not send.
-    peers_reading_compressed_gossip: BTreeSet<SocketAddr>,
-    /// The peers that can reassemble a gossip message from several datagrams. The others get long
-    /// messages in IP fragments.
-    peers_reassembling_segments: BTreeSet<SocketAddr>,
     reassembly: Reassembly,
     /// The last failure detector message that was sent to each peer. It is sent again if the peer
     /// rejects it as a possible replay and replies with a timestamp to echo (a challenge). Sending
@@ -112,6 +102,25 @@ impl GossipCounters {
         self.oversized.load(Ordering::Relaxed)
     }
 
+    /// Returns the hosts that have the gossip key, but whose version is too old to become a member.
+    pub fn list_too_old_senders(&self) -> Vec<IpAddr> {
+        self.lock_too_old_senders().keys().copied().collect()
+    }
+
+    fn record_too_old_sender(&self, source: IpAddr) {
+        let mut senders = self.lock_too_old_senders();
+        // Such a datagram can be replayed from any address.
+        if senders.len() < MAX_MEMBERS {
+            senders.insert(source, Instant::now());
+        }
+    }
+
+    fn lock_too_old_senders(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
+        let mut senders = (self.too_old_senders.lock()).unwrap_or_else(PoisonError::into_inner);
+        senders.retain(|_, heard_at| heard_at.elapsed() < TOO_OLD_SENDER_MEMORY);
+        senders
+    }
+
     fn increment_counter(counter: &AtomicU64) {
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -135,7 +144,7 @@ impl GossipSocket {
     /// Wraps a socket from [`bind_udp_socket`]. Must be called inside a tokio runtime.
     pub(super) fn new(
         socket: UdpSocket,
-        local_id: ChitchatId,
+        local_address: SocketAddr,
         keys: GossipKeys,
         counters: Arc<GossipCounters>,
     ) -> io::Result<Self> {
@@ -143,12 +152,9 @@ impl GossipSocket {
         let socket = AsyncFd::with_interest(socket, tokio::io::Interest::READABLE)?;
         Ok(Self {
             socket,
-            replay_guard: ReplayGuard::new(local_id.gossip_advertise_addr),
-            local_id,
+            replay_guard: ReplayGuard::new(local_address),
             keys,
             counters,
-            peers_reading_compressed_gossip: BTreeSet::new(),
-            peers_reassembling_segments: BTreeSet::new(),
             reassembly: Reassembly::default(),
             last_failure_detector_message_by_peer: BTreeMap::new(),
             buffer: vec![0; MAX_DATAGRAM_LEN].into(),
@@ -197,13 +203,9 @@ impl GossipSocket {
         trailer: AntiReplayTrailer,
     ) {
         let mut datagram = vec![0; TAG_LEN];
-        let may_compress = self.peers_reading_compressed_gossip.contains(&peer);
-        let kind = wire::encode_body(message, may_compress, &mut datagram);
+        let kind = wire::encode_body(message, &mut datagram);
         let body = &datagram[TAG_LEN..];
-        if matches!(message, Message::Gossip(_))
-            && body.len() > MAX_BODY_LEN
-            && self.peers_reassembling_segments.contains(&peer)
-        {
+        if matches!(message, Message::Gossip(_)) && body.len() > MAX_BODY_LEN {
             for segment in segments::split_body(trailer.sent_at, kind, body) {
                 self.send_message(peer, &Message::Segment(segment));
             }
@@ -238,11 +240,14 @@ impl GossipSocket {
     pub(super) fn receive_message(&mut self) -> io::Result<Option<AuthenticatedMessage>> {
         let (length, source) = self.socket.get_ref().recv_from(&mut self.buffer)?;
         let buffer = std::mem::take(&mut self.buffer);
-        let opened = self.verify_and_decode_datagram(&buffer[..length], source);
+        let opened = self.verify_and_decode_datagram(&buffer[..length]);
         self.buffer = buffer;
         Ok(opened.unwrap_or_else(|error| {
             tracing::debug!(%source, "ignoring a datagram: {error:#}");
             GossipCounters::increment_counter(&self.counters.rejected);
+            if error.is::<MissingTrailer>() {
+                self.counters.record_too_old_sender(source.ip());
+            }
             None
         }))
     }
@@ -250,39 +255,20 @@ impl GossipSocket {
     fn verify_and_decode_datagram(
         &mut self,
         datagram: &[u8],
-        source: SocketAddr,
     ) -> anyhow::Result<Option<AuthenticatedMessage>> {
         let authentic = self.keys.verify_datagram(datagram);
         let envelope =
             Envelope::split_datagram(authentic.ok_or_else(|| anyhow::anyhow!("wrong tag"))?)?;
-        let (sender, acceptance) = match envelope.trailer {
-            Some(trailer) => {
-                let Some(acceptance) = self.replay_guard.accept_trailer(trailer) else {
-                    if !envelope.is_anti_replay_challenge() {
-                        self.send_anti_replay_challenge(trailer);
-                    }
-                    return Ok(None);
-                };
-                self.peers_reading_compressed_gossip.insert(trailer.sender);
-                (trailer.sender, Some(acceptance))
+        let sender = envelope.trailer.sender;
+        let Some(acceptance) = self.replay_guard.accept_trailer(envelope.trailer) else {
+            if !envelope.is_anti_replay_challenge() {
+                self.send_anti_replay_challenge(envelope.trailer);
             }
-            None => {
-                self.peers_reading_compressed_gossip.remove(&source);
-                (source, None)
-            }
+            return Ok(None);
         };
-        match envelope.can_sender_reassemble_segments {
-            Some(true) => drop(self.peers_reassembling_segments.insert(sender)),
-            Some(false) => drop(self.peers_reassembling_segments.remove(&sender)),
-            None => {}
-        }
         let message = match envelope.decode_message()? {
             // The agents rely on the order of their messages.
-            Some(Message::Payload(_))
-                if acceptance.is_some_and(|accepted| accepted.is_out_of_order) =>
-            {
-                None
-            }
+            Some(Message::Payload(_)) if acceptance.is_out_of_order => None,
             Some(Message::Segment(segment)) => {
                 let kind = segment.kind;
                 match self.reassembly.add_segment(sender, segment) {
@@ -296,19 +282,10 @@ impl GossipSocket {
             return Ok(None);
         };
         GossipCounters::increment_counter(&self.counters.received);
-        let is_reply = matches!(message, Message::Gossip(ChitchatMessage::SynAck { .. }));
-        let freshness = match acceptance {
-            Some(accepted) => Freshness::EchoAge(accepted.echoed_timestamp_age),
-            None => Freshness::OlderRelease {
-                echoed_heartbeat: is_reply
-                    .then(|| envelope.find_heartbeat_in_digest(&self.local_id))
-                    .flatten(),
-            },
-        };
         Ok(Some(AuthenticatedMessage {
             sender,
             message,
-            freshness,
+            echo_age: acceptance.echoed_timestamp_age,
         }))
     }
 

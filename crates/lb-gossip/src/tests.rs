@@ -1,16 +1,11 @@
 use std::{
     net::{SocketAddr, UdpSocket},
     path::Path,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
-use async_trait::async_trait;
-use chitchat::{
-    ChitchatConfig, ChitchatId, ChitchatMessage, Deserializable, FailureDetectorConfig,
-    Serializable, spawn_chitchat,
-    transport::{Socket, Transport},
-};
+use chitchat::{ChitchatMessage, Serializable};
 use lb_group::election::MemberElectionState;
 
 use super::*;
@@ -70,7 +65,7 @@ impl TestNode {
     }
 
     fn publish_election_state(&self, change: impl FnOnce(&mut MemberElectionState)) {
-        let mut state = state_of_this_release();
+        let mut state = MemberState::default();
         change(&mut state.vip_election_state);
         self.membership.publish_state(state);
     }
@@ -96,13 +91,6 @@ impl TestNode {
         self.wait_until(&format!("members are {names:?}"), |view| {
             view.members.keys().eq(names)
         })
-    }
-}
-
-fn state_of_this_release() -> MemberState {
-    MemberState {
-        answers_pings: true,
-        ..MemberState::default()
     }
 }
 
@@ -232,7 +220,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
 
     let old_view = a.membership.current_view().sequence;
     let b = TestNode::new("b", SECRET, &[a.address]);
-    b.membership.publish_state(state_of_this_release());
+    b.membership.publish_state(MemberState::default());
     a.wait_until("b is ready", |view| {
         let b = view.members.get("b");
         b.is_some_and(|member| !member.state.vip_election_state.starting)
@@ -253,7 +241,7 @@ fn permission_to_answer_arp_is_renewed_only_while_the_agent_acknowledges_members
 #[test]
 fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
     let a = TestNode::new("a", SECRET, &[]);
-    a.membership.publish_state(state_of_this_release());
+    a.membership.publish_state(MemberState::default());
     a.wait_until("converged", |view| view.is_isolated());
     a.membership.request_peer_rediscovery();
     assert!(!a.membership.current_view().converged);
@@ -276,7 +264,7 @@ fn gossip_is_not_converged_while_the_agent_waits_for_peers_to_reappear() {
 fn formerly_isolated_member_is_seen_as_starting_until_its_agent_acknowledges_the_new_peers() {
     let a = TestNode::new("a", SECRET, &[]);
     let b = TestNode::new("b", SECRET, &[]);
-    a.membership.publish_state(state_of_this_release());
+    a.membership.publish_state(MemberState::default());
     a.wait_until("converged", |view| view.is_isolated());
     b.wait_until("converged", |view| view.is_isolated());
     let starting =
@@ -394,111 +382,26 @@ async fn agents_exchange_messages_by_node_name() {
     assert_eq!(receiver.recv().await, Some(message_naming("a")));
 }
 
-/// The transport of the releases 4b4955e and dfde454: a tag and a chitchat message. It records what
-/// it sends, and drops what it receives while `drop_incoming` is set.
-#[derive(Clone, Default)]
-struct OlderReleaseTransport {
-    sent: Arc<std::sync::Mutex<Vec<Vec<u8>>>>,
-    drop_incoming: Arc<AtomicBool>,
-}
-
-struct OlderReleaseSocket(tokio::net::UdpSocket, OlderReleaseTransport);
-
-#[async_trait]
-impl Transport for OlderReleaseTransport {
-    async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
-        let socket = tokio::net::UdpSocket::bind(address).await?;
-        Ok(Box::new(OlderReleaseSocket(socket, self.clone())))
-    }
-}
-
-#[async_trait]
-impl Socket for OlderReleaseSocket {
-    async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        let message = message.serialize_to_vec();
-        let datagram = [&keys_of(SECRET, None).compute_tag(&message)[..], &message].concat();
-        self.0.send_to(&datagram, to).await?;
-        self.1.sent.lock().unwrap().push(datagram);
-        Ok(())
-    }
-
-    async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        let mut buffer = vec![0; 65_536];
-        loop {
-            let (length, from) = self.0.recv_from(&mut buffer).await?;
-            if !self.1.drop_incoming.load(Ordering::Relaxed) {
-                let mut message = keys_of(SECRET, None)
-                    .verify_datagram(&buffer[..length])
-                    .unwrap();
-                // A message that the older release cannot read ends its gossip, and fails the test.
-                return Ok((from, ChitchatMessage::deserialize(&mut message)?));
-            }
-        }
-    }
-}
-
 #[test]
-fn an_older_release_is_a_member_only_while_it_replies_and_its_recorded_gossip_does_not_revive_it() {
+fn a_host_that_has_the_key_but_sends_no_trailer_is_named_as_too_old() {
     let a = TestNode::new("a", SECRET, &[]);
-    let transport = OlderReleaseTransport::default();
-    transport.drop_incoming.store(true, Ordering::Relaxed);
-    let address = free_address();
-    let config = ChitchatConfig {
-        chitchat_id: ChitchatId::new("b".to_owned(), 1, address),
-        cluster_id: "naru".to_owned(),
-        gossip_interval: Duration::from_millis(50),
-        seed_nodes: vec![a.address.to_string()],
-        failure_detector_config: FailureDetectorConfig::default(),
-        marked_for_deletion_grace_period: Duration::from_secs(60),
-        catchup_callback: None,
-        extra_liveness_predicate: None,
-        listen_addr: address,
-    };
-    let runtime = runtime::Runtime::new().unwrap();
-    let state = vec![("ready".to_owned(), String::new())];
-    let b = runtime
-        .block_on(spawn_chitchat(config, state, &transport))
-        .unwrap();
-    a.wait_until("b sends but does not reply", |view| {
-        view.failed_members.contains("b")
-    });
-    transport.drop_incoming.store(false, Ordering::Relaxed);
-    a.wait_for_members(&["a", "b"]);
-    assert!(
-        !a.membership.current_view().members["b"]
-            .state
-            .vip_election_state
-            .starting
-    );
-    // The older release needs the old pace.
-    let before = a.membership.gossip_counters().sent_messages();
-    thread::sleep(Duration::from_secs(1));
-    assert!(a.membership.gossip_counters().sent_messages() > before + 30);
-    assert_eq!(a.member_names(), ["a", "b"]);
-
-    runtime.block_on(b.shutdown()).unwrap();
-    let TestNode {
-        membership,
-        address: a_address,
-        state_dir,
-        ..
-    } = a;
-    membership.stop_gossip().unwrap();
-    let a = TestNode::start_at("a", SECRET, &[], a_address, state_dir);
-    a.wait_for_members(&["a"]);
-    let replayer = UdpSocket::bind(address).unwrap();
-    for datagram in transport.sent.lock().unwrap().iter() {
-        replayer.send_to(datagram, a_address).unwrap();
-        thread::sleep(Duration::from_millis(2));
-        assert_eq!(a.member_names(), ["a"]);
+    let message = ChitchatMessage::BadCluster.serialize_to_vec();
+    let counters = a.membership.gossip_counters();
+    for (rejected, source, key) in [(1, "127.0.0.2", &[7; 32][..]), (2, "127.0.0.3", SECRET)] {
+        let datagram = [&keys_of(key, None).compute_tag(&message)[..], &message].concat();
+        let socket = UdpSocket::bind((source, 0)).unwrap();
+        socket.send_to(&datagram, a.address).unwrap();
+        a.wait_until("rejection", |_| counters.rejected_datagrams() == rejected);
     }
-    assert!(a.membership.gossip_counters().received_messages() > 30);
+    a.wait_until("only the host with the key is named", |_| {
+        counters.list_too_old_senders() == [std::net::IpAddr::from([127, 0, 0, 3])]
+    });
 }
 
 #[test]
 fn two_thousand_address_allocations_reach_a_peer_without_oversized_gossip_messages() {
     let a = TestNode::new("a", SECRET, &[]);
-    let mut state = state_of_this_release();
+    let mut state = MemberState::default();
     for n in 0..2000 {
         let value = format!(
             "{{\"pool\":\"lan\",\"ips\":[\"10.{}.{}.{}\"],\"stamp\":{n}}}",

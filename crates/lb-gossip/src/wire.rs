@@ -4,11 +4,8 @@
 //! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ [flags (1)] │ trailer length (1) │ magic (4)
 //! ```
 //!
-//! Gossip, challenges and segments have the flags, which say that the sender can reassemble segments.
-//! An older release (commit 93d2f48) ignores the flags.
-//!
-//! The releases 4b4955e and dfde454 send only the tag and a chitchat message. They ignore the bytes
-//! after that message, so they also understand a datagram whose body is uncompressed gossip.
+//! Gossip, challenges and segments have the flags. They say that the sender can reassemble segments, and
+//! 0.5.0 sends segments only to a peer that sets them.
 
 use std::net::SocketAddr;
 
@@ -121,15 +118,16 @@ pub struct AntiReplayTrailer {
 
 /// An authenticated datagram whose body has not been decoded yet.
 pub struct Envelope<'a> {
-    /// The sender's address and anti-replay timestamps. `None` if the datagram is from an older release,
-    /// which sends no trailer.
-    pub trailer: Option<AntiReplayTrailer>,
-    /// Whether the sender can reassemble a message from several datagrams. `None` if this kind of
-    /// datagram has no flags.
-    pub(super) can_sender_reassemble_segments: Option<bool>,
+    /// The sender's address and anti-replay timestamps.
+    pub trailer: AntiReplayTrailer,
     kind: u8,
     body: &'a [u8],
 }
+
+/// The error for a datagram without a trailer, as versions before 0.2.0 send it.
+#[derive(Debug, thiserror::Error)]
+#[error("no trailer")]
+pub(super) struct MissingTrailer;
 
 impl IncarnationHash {
     pub(super) fn for_member(id: &ChitchatId) -> Self {
@@ -139,24 +137,18 @@ impl IncarnationHash {
     }
 }
 
-/// Appends `message` and `trailer` to `datagram`. `may_compress` must be false for the older releases
-/// (commits 4b4955e and dfde454), which cannot read compressed gossip.
-pub fn encode_message(
-    message: &Message,
-    trailer: AntiReplayTrailer,
-    may_compress: bool,
-    datagram: &mut Vec<u8>,
-) {
-    let kind = encode_body(message, may_compress, datagram);
+/// Appends `message` and `trailer` to `datagram`.
+pub fn encode_message(message: &Message, trailer: AntiReplayTrailer, datagram: &mut Vec<u8>) {
+    let kind = encode_body(message, datagram);
     encode_trailer(kind, trailer, datagram);
 }
 
 /// Appends the encoded body of `message` to `datagram`, and returns the type code for the trailer.
-pub(super) fn encode_body(message: &Message, may_compress: bool, datagram: &mut Vec<u8>) -> u8 {
+pub(super) fn encode_body(message: &Message, datagram: &mut Vec<u8>) -> u8 {
     match message {
         Message::Gossip(gossip) => {
             let plain = gossip.serialize_to_vec();
-            let compressed = (may_compress && plain.len() >= MIN_COMPRESSED_LEN)
+            let compressed = (plain.len() >= MIN_COMPRESSED_LEN)
                 .then(|| zstd::bulk::compress(&plain, COMPRESSION_LEVEL).ok())
                 .flatten();
             let (kind, body) = match compressed {
@@ -231,14 +223,7 @@ impl<'a> Envelope<'a> {
     /// Splits the bytes that follow a datagram's HMAC tag into the message body and the anti-replay
     /// trailer.
     pub fn split_datagram(bytes: &'a [u8]) -> anyhow::Result<Self> {
-        let Some(rest) = bytes.strip_suffix(&MAGIC) else {
-            return Ok(Self {
-                trailer: None,
-                can_sender_reassemble_segments: Some(false),
-                kind: kind::GOSSIP,
-                body: bytes,
-            });
-        };
+        let rest = bytes.strip_suffix(&MAGIC).ok_or(MissingTrailer)?;
         let (&trailer_len, rest) = rest.split_last().context("no trailer length")?;
         let body_len = rest.len().checked_sub(trailer_len.into());
         let (body, trailer) = rest.split_at(body_len.context("truncated trailer")?);
@@ -249,12 +234,7 @@ impl<'a> Envelope<'a> {
             echoed_timestamp: u64::deserialize(&mut fields)?,
         };
         Ok(Self {
-            trailer: Some(trailer),
-            can_sender_reassemble_segments: has_trailer_flags(kind).then(|| {
-                fields
-                    .first()
-                    .is_some_and(|flags| flags & REASSEMBLES_SEGMENTS != 0)
-            }),
+            trailer,
             kind,
             body,
         })
@@ -265,7 +245,6 @@ impl<'a> Envelope<'a> {
     pub(super) const fn with_body<'b>(&self, kind: u8, body: &'b [u8]) -> Envelope<'b> {
         Envelope {
             trailer: self.trailer,
-            can_sender_reassemble_segments: self.can_sender_reassemble_segments,
             kind,
             body,
         }
@@ -330,14 +309,6 @@ impl<'a> Envelope<'a> {
         };
         Ok(Some(Message::Control(control)))
     }
-
-    /// Returns the heartbeat of `member` in the digest of an uncompressed gossip message. chitchat
-    /// keeps the entries of a digest private, so the member is searched in the encoded form.
-    pub(super) fn find_heartbeat_in_digest(&self, member: &ChitchatId) -> Option<u64> {
-        let id = member.serialize_to_vec();
-        let start = self.body.windows(id.len()).position(|bytes| bytes == id)?;
-        u64::deserialize(&mut self.body.get(start + id.len()..)?).ok()
-    }
 }
 
 fn decode_gossip(mut bytes: &[u8]) -> anyhow::Result<Message> {
@@ -361,7 +332,7 @@ mod tests {
             echoed_timestamp: 0x0304,
         };
         let mut datagram = Vec::new();
-        encode_message(message, trailer, true, &mut datagram);
+        encode_message(message, trailer, &mut datagram);
         (datagram, trailer)
     }
 
@@ -427,16 +398,9 @@ mod tests {
                 format!("{body_and_kind}{fields}{flags_and_length}6e727502")
             );
             let envelope = Envelope::split_datagram(&datagram).unwrap();
-            assert_eq!(envelope.trailer, Some(trailer));
+            assert_eq!(envelope.trailer, trailer);
             assert_eq!(envelope.decode_message().unwrap(), Some(message));
         }
-    }
-
-    #[test]
-    fn the_decoder_of_older_releases_reads_gossip_that_has_a_trailer() {
-        let (datagram, _) = encode_with_test_trailer(&Message::Gossip(ChitchatMessage::BadCluster));
-        let decoded = ChitchatMessage::deserialize(&mut &datagram[..]).unwrap();
-        assert_eq!(decoded, ChitchatMessage::BadCluster);
     }
 
     proptest! {
@@ -448,7 +412,8 @@ mod tests {
         ) {
             let header = gossip_type.into_iter().flat_map(|code| [0x53, 0xb0, 0, code]);
             let body: Vec<u8> = header.chain(bytes).collect();
-            let _ = Envelope { trailer: None, can_sender_reassemble_segments: None, kind, body: &body }.decode_message();
+            let (_, trailer) = encode_with_test_trailer(&Message::Challenge);
+            let _ = Envelope { trailer, kind, body: &body }.decode_message();
             let _ = Envelope::split_datagram(&[&body[..], &MAGIC].concat());
         }
     }

@@ -79,6 +79,9 @@ pub use self::{
     snat_source::describe_unusable_snat_source,
 };
 
+/// The oldest version from which a node can be upgraded in place, and with which it can be in a group.
+pub const OLDEST_SUPPORTED_VERSION: &str = "0.5.0";
+
 /// The services, nodes, address pools and advertisements that Naru should serve.
 ///
 /// The agent keeps one value for each stage: as read from the source, with network facts added,
@@ -270,10 +273,6 @@ pub struct NodeFacts {
     /// The other nodes that accept GUE-encapsulated packets, by name. Each entry maps that node's
     /// addresses to the local address to use as the tunnel's source.
     pub tunnel_addresses_by_peer: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
-    /// The names of the nodes that do not support using direct server return (DSR) by default for VIPs
-    /// that are advertised by BGP. Their endpoints are reached by NAT, unless the service sets mode
-    /// `dsr` explicitly.
-    pub peers_without_dsr_for_bgp_vips: BTreeSet<String>,
     /// The names of the nodes that do not answer the probes that test the DSR path to them. Their
     /// endpoints are reached by NAT.
     pub peers_unreachable_by_dsr: BTreeSet<String>,
@@ -281,8 +280,8 @@ pub struct NodeFacts {
     /// maps may not have them. They are reached by NAT instead of DSR.
     pub endpoints_unknown_to_their_node: BTreeSet<SocketAddr>,
     /// The frontends whose packets each peer delivers to a healthy backend of its own, by node name. A
-    /// peer's endpoints of any other frontend are reached by NAT. A peer that does not publish its
-    /// frontends has no entry, and is assumed to have all.
+    /// peer's endpoints of any other frontend are reached by NAT. A peer that this agent has
+    /// not heard has no entry, and is assumed to have all.
     pub dsr_frontends_by_peer: BTreeMap<String, Arc<BTreeSet<Frontend>>>,
     /// The interfaces that Naru is attached to, by index.
     pub devices: BTreeMap<u32, DeviceFacts>,
@@ -346,7 +345,6 @@ impl NodeFacts {
             guest_subnets,
             on_link_peer_addresses,
             tunnel_addresses_by_peer,
-            peers_without_dsr_for_bgp_vips,
             peers_unreachable_by_dsr: peers_without_dsr_path,
             endpoints_unknown_to_their_node,
             dsr_frontends_by_peer,
@@ -365,7 +363,6 @@ impl NodeFacts {
             && *guest_subnets == other.guest_subnets
             && *on_link_peer_addresses == other.on_link_peer_addresses
             && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
-            && *peers_without_dsr_for_bgp_vips == other.peers_without_dsr_for_bgp_vips
             && *peers_without_dsr_path == other.peers_unreachable_by_dsr
             && *endpoints_unknown_to_their_node == other.endpoints_unknown_to_their_node
             && (dsr_frontends_by_peer.keys()).eq(other.dsr_frontends_by_peer.keys())
@@ -391,7 +388,6 @@ impl Default for NodeFacts {
             guest_subnets: BTreeSet::new(),
             on_link_peer_addresses: BTreeMap::new(),
             tunnel_addresses_by_peer: BTreeMap::new(),
-            peers_without_dsr_for_bgp_vips: BTreeSet::new(),
             peers_unreachable_by_dsr: BTreeSet::new(),
             endpoints_unknown_to_their_node: BTreeSet::new(),
             dsr_frontends_by_peer: BTreeMap::new(),

@@ -26,7 +26,6 @@ add_file $debian/naru.env usr/share/naru/naru.env
 add_file $debian/manifests-README etc/naru/manifests/README
 add_file $debian/copyright $doc/copyright
 add_file $debian/naru.yaml $doc/examples/naru.yaml
-add_file $debian/sockets.conf $doc/examples/sockets.conf
 add_file deploy/prometheus/rules.yaml $doc/examples/prometheus-rules.yaml
 add_file deploy/grafana/naru.json $doc/examples/grafana-dashboard.json
 for file in README.md CHANGELOG.md ARCHITECTURE.md LICENSE-* docs/*.md docs/design/*.md docs/*.png docs/*.svg bench/*.md; do

@@ -347,8 +347,8 @@ impl Context<'_> {
     }
 
     /// Sets the `tc_index` flag which tells TC egress that the fast path has forwarded the packet. It
-    /// also sets [`TcIndexFlag::SkipHostTracking`], because during an upgrade the packet may meet the
-    /// egress program of an earlier release, which knows only that flag.
+    /// also sets [`TcIndexFlag::SkipHostTracking`], because the programs on other kinds of
+    /// device know only that flag.
     #[inline(always)]
     pub fn mark_as_fast_forwarded(&self) {
         let flags = TcIndexFlag::FastForwarded as u32 | TcIndexFlag::SkipHostTracking as u32;

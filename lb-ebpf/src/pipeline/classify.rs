@@ -369,26 +369,17 @@ pub fn classify_egress(
         scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later).into();
         return Err(Verdict::NotOurs);
     };
-    if let Some((_, service, backend)) =
+    let Some((_, service, backend)) =
         flow::lookup_reply_flow(headers, now, &mut scratch.translated)
-    {
-        counters::count_packet_to_client(service, backend, headers.frame_len());
-    } else {
-        // An inherited connection is already established.
-        if headers.tcp_flags & tcp_flag::SYN != 0
-            || !local_backend::may_connection_predate_naru_upgrade(source, &headers.tuple)
-        {
-            // The backend may be the host itself.
-            scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later
-                && (local_backend::serves_port_range(source)
-                    || tunnel_port::has_tunnel_port(&headers.tuple)))
-            .into();
-            return Err(Verdict::NotOurs);
-        }
-        scratch.translated = headers.tuple;
-        scratch.translated.src = source.legacy_reverse_nat_addr;
-        scratch.translated.src_port = source.legacy_reverse_nat_port;
-    }
+    else {
+        // The backend may be the host itself.
+        scratch.may_be_hosts_own_connection = (headers.fragment_kind != FragmentKind::Later
+            && (local_backend::serves_port_range(source)
+                || tunnel_port::has_tunnel_port(&headers.tuple)))
+        .into();
+        return Err(Verdict::NotOurs);
+    };
+    counters::count_packet_to_client(service, backend, headers.frame_len());
     // While a VIP moves, a hash may send a connection to the wrong backend for a moment.
     if tcp_flag::is_rst_without_ack(headers.tcp_flags)
         && flow::are_tcp_resets_suppressed(&scratch.translated.src, now)

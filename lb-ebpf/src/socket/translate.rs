@@ -22,7 +22,7 @@ use aya_ebpf::{
     programs::SockAddrContext,
 };
 use lb_common::{
-    Addr, Backend, Family, Frontend, Port, Protocol, Setting, SocketKey, SocketTranslation, Tuple,
+    Addr, Backend, Family, Frontend, Port, Protocol, Setting, SocketTranslation, Tuple,
     avoidance::{Arrival, FlowKind},
     hash,
     internal::PodsWithTcPrograms,
@@ -36,7 +36,7 @@ use crate::{
         datagram_peers,
         frontend::{self, FrontendKind},
     },
-    maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
+    maps::{NODE, POD_NETNS, has_node_left_cluster, read_setting},
     service::port_range::HostPrecedence,
     service::{affinity, avoidance, slots},
     support::{addresses::is_loopback, clock, counters},
@@ -179,13 +179,6 @@ impl SockAddrSyscall {
             }
             (&raw mut (*sock_addr).user_port).write_volatile(port.network_order().into());
         }
-    }
-
-    #[inline(always)]
-    fn socket_map_key(&self, addr: Addr, port: Port) -> SocketKey {
-        // SAFETY: the helper gets this program's context.
-        let cookie = unsafe { bpf_get_socket_cookie(self.ctx.as_ptr()) };
-        SocketKey::new(cookie, addr, port)
     }
 
     #[inline(always)]
@@ -472,13 +465,10 @@ impl SockAddrSyscall {
         let (addr, port) = self.peer_address();
         if let Some(frontend_addr) = frontend::resolve_alias_to_frontend_address(&addr) {
             self.set_peer_address(frontend_addr, port);
-        } else if let Some(peers) = datagram_peers::find_udp_socket_backends(self.socket()) {
-            if let Some(DatagramPeer { frontend, .. }) = peers.find_by_backend(&addr, port) {
-                self.set_peer_address(&frontend.addr, frontend.port);
-            }
-        // SAFETY: no program writes the entries.
-        } else if let Some(peer) = unsafe { SOCKETS.get(&self.socket_map_key(addr, port)) } {
-            self.set_peer_address(&peer.addr, peer.port);
+        } else if let Some(peers) = datagram_peers::find_udp_socket_backends(self.socket())
+            && let Some(DatagramPeer { frontend, .. }) = peers.find_by_backend(&addr, port)
+        {
+            self.set_peer_address(&frontend.addr, frontend.port);
         }
         ALLOW
     }

@@ -12,10 +12,7 @@ use lb_api::{AddressPoolReport, Service};
 use lb_common::ForwardingMode;
 use lb_compile::admission::Admission;
 use lb_findings::{Finding, FindingId, Symptom};
-use lb_group::{
-    election::{self, VipGroup},
-    member::ForwardingFeature,
-};
+use lb_group::election::{self, VipGroup};
 use lb_ipam::{AddressAssignment, AllocatorIdentity, DhcpClientConfig};
 use lb_model::{
     DesiredState, LoadBalancerName, ServiceDefaults, ServiceName, ServiceSubset,
@@ -186,7 +183,7 @@ impl AddressAssigner {
         gossip: &GossipState,
     ) -> ServiceDefaults {
         self.peer_without_dsr_as_default_mode = gossip
-            .first_peer_lacking_feature(ForwardingFeature::DefaultDsr)
+            .find_peer_without_default_dsr()
             .filter(|_| defaults.forwarding_mode == ForwardingMode::Dsr)
             .cloned();
         if self.peer_without_dsr_as_default_mode.is_some() {

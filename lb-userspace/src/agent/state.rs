@@ -126,8 +126,6 @@ impl AgentState {
         // Netlink's change events are not being processed yet.
         self.node.host.invalidate_cache();
         self.reconcile(Outdated::MAPS).await;
-        // The reconcile has replaced the last programs of the previous agent, those on pod veths.
-        self.datapath.services.convert_maps_of_earlier_releases()?;
         self.update_findings();
         let maps = &self.node.applied.bpf_map_contents;
         let attached = self.node.host.links().bpf_attachments.values();

@@ -381,7 +381,7 @@ fn print_drain_result(result: &DrainResult) {
         println!("WARNING: node {node} has not confirmed this yet; see `naru status` there");
     }
     for node in &result.older_nodes {
-        println!("WARNING: node {node} runs an older version; run this command there too");
+        println!("WARNING: node {node} runs a version that is too old; run this command there too");
     }
 }
 

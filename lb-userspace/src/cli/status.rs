@@ -107,7 +107,7 @@ fn report_readiness(status: &Status) -> ExitCode {
     ]
     .map(FindingId::name);
     let mut exit_code = ExitCode::SUCCESS;
-    for finding in status.list_findings().iter() {
+    for finding in status.list_findings() {
         if finding.node == status.node_name && blocking.contains(&finding.id.as_str()) {
             output::print_error(&anyhow::anyhow!("{finding}"));
             exit_code = ExitCode::from(EXIT_PROBLEM);

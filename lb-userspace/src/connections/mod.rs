@@ -321,10 +321,7 @@ fn plan_replication(
     is_served: impl Fn(IpAddr) -> bool,
 ) -> ReplicationPlan {
     let members = node.peers.gossip().other_members();
-    let peers: BTreeSet<&String> = members
-        .filter(|(_, member)| member.state.answers_pings)
-        .map(|(name, _)| name)
-        .collect();
+    let peers: BTreeSet<&String> = members.map(|(name, _)| name).collect();
     let histories = vips.ownership().list_owner_histories();
     let histories = histories.filter(|(vip, _)| is_served(*vip));
     let mut plan = ReplicationPlan::from_histories(histories, &peers, Instant::now());

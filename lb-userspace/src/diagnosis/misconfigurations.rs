@@ -12,7 +12,6 @@ use std::{
 use lb_common::{Backend, Family, ForwardingMode, device::DeviceFlags};
 use lb_compile::image::MapImage;
 use lb_findings::{Finding, FindingId, Symptom};
-use lb_group::member::ForwardingFeature;
 use lb_linux::net::{Link, NetworkSnapshot, is_local_endpoint, locate_forwarding_sysctl};
 use lb_model::{DesiredState, Endpoint, Service};
 use lb_source::ConfigSource;
@@ -413,13 +412,13 @@ fn explain_dsr_fallback(
     } else if (peers.forwarding())
         .peer_address_for_forwarding(peer, endpoint.ip())
         .is_some()
-        && gossip.peer_supports(peer, ForwardingFeature::BgpDsr)
+        && gossip.has_heard_peer(peer)
     {
         return None;
     } else {
         (
             format!("node {peer} has no address that DSR can forward packets to"),
-            "give both nodes an address of each IP family, and run the same version of naru there",
+            "give both nodes an address of each IP family",
         )
     };
     let cause =

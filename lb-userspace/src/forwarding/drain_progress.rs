@@ -101,9 +101,7 @@ impl LocalNode {
         datapath: &Datapath,
     ) -> impl FnOnce() -> Result<Vec<DrainedBackendUse>, DatapathError> + use<> {
         let gossip = self.peers.gossip();
-        let peers = gossip
-            .list_members_sharing_services()
-            .filter(|_| is_for_group);
+        let peers = gossip.other_members().filter(|_| is_for_group);
         let peers: BTreeSet<&String> = peers.map(|(name, _)| name).collect();
         let counting_nodes: BTreeSet<IpAddr> = (self.list_node_addresses())
             .filter_map(|(ip, name)| peers.contains(name).then_some(ip))

@@ -62,15 +62,7 @@ impl LocalNode {
         if let Err(error) = self.host.write_maps_at_startup(config, datapath).await {
             tracing::warn!("{error:#}; trying again");
         }
-        let selected: Vec<u32> = self
-            .host
-            .links()
-            .interfaces_selected_for_attachment()
-            .collect();
         datapath.copy_flows_of_interrupted_resize()?;
-        for error in datapath.links.replace_inherited_ingress_programs(&selected) {
-            tracing::warn!("{error}; trying again");
-        }
         let failures = self
             .host
             .attach_to_interfaces(snapshot, config, datapath)

@@ -22,7 +22,6 @@ use lb_common::ForwardingMode;
 use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_findings::Finding;
 use lb_gossip::{ExcludedNodes, MembershipError, PeerMessage, PeerSender};
-use lb_group::member::ForwardingFeature;
 use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_model::{DesiredState, Frontend, NodeFacts};
 use tokio::sync::mpsc;
@@ -372,10 +371,7 @@ impl Peers {
         if let Err(error) = probed.await {
             tracing::warn!("probing the paths to the other nodes: {error:#}");
         }
-        self.dsr_paths.forget_failures_of_unprobeable_peers(|name| {
-            self.gossip
-                .peer_supports(name, ForwardingFeature::PeerProbes)
-        });
+        (self.dsr_paths).forget_failures_of_unknown_peers(|name| self.gossip.has_heard_peer(name));
         self.dsr_paths.save_results(store)
     }
 

@@ -175,14 +175,9 @@ impl DsrPathMonitor {
         })
     }
 
-    /// Forgets the failures of the peers for which `answers_probes` is false, such as one that was
-    /// downgraded to a release without probes. No reply could ever clear them.
-    pub(crate) fn forget_failures_of_unprobeable_peers(
-        &mut self,
-        answers_probes: impl Fn(&str) -> bool,
-    ) {
-        self.peers_unreachable_by_dsr
-            .retain(|name| answers_probes(name));
+    /// Forgets the failures of the peers that have left the group. No reply could ever clear them.
+    pub(super) fn forget_failures_of_unknown_peers(&mut self, is_known: impl Fn(&str) -> bool) {
+        self.peers_unreachable_by_dsr.retain(|name| is_known(name));
     }
 
     /// Collects the replies to the last probes, and sends the next. Call it on every tick.
@@ -216,7 +211,7 @@ impl DsrPathMonitor {
                 false => self.peers_unreachable_by_dsr.remove(name),
             };
         }
-        // A peer without a path is down or of an older release. Its misses prove nothing.
+        // A peer without a path is down. Its misses prove nothing.
         self.peers.retain(|name, _| paths.contains_key(name));
         for (name, path) in &paths {
             let peer = self.peers.entry(name.clone()).or_default();

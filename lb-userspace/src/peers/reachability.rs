@@ -13,9 +13,8 @@ use std::{
 };
 
 use lb_common::ForwardingMode;
-use lb_group::member::ForwardingFeature;
 use lb_linux::net::{NetError, RouteKind};
-use lb_model::{DesiredState, Endpoint, NodeFacts, Service};
+use lb_model::{DesiredState, NodeFacts};
 
 use super::{members::GossipState, paths::DsrPathToPeer};
 use crate::host::{HostNetwork, links::HostInterfaces};
@@ -26,9 +25,6 @@ use crate::host::{HostNetwork, links::HostInterfaces};
 pub(crate) struct ForwardingPeers {
     /// The peers that are reachable without a router, by node name.
     on_link_peers: BTreeMap<String, OnLinkPeer>,
-    /// The names of the peers that have not advertised support for DSR of VIPs that are advertised
-    /// by BGP.
-    peers_lacking_dsr_for_bgp_vips: BTreeSet<String>,
     /// The GUE tunnel endpoints of each peer, by node name: a map from the peer's address to the
     /// local source address.
     pub(crate) gue_tunnels: BTreeMap<String, BTreeMap<IpAddr, IpAddr>>,
@@ -49,7 +45,7 @@ impl ForwardingPeers {
             .map(|(name, peer)| (name, peer.addr))
     }
 
-    /// Stores in `node_facts` how each peer is reached, and which features it does not support.
+    /// Stores in `node_facts` how each peer is reached.
     pub(crate) fn copy_peer_reachability_into(&self, node_facts: &mut NodeFacts) {
         let peers = self
             .on_link_addresses()
@@ -58,40 +54,16 @@ impl ForwardingPeers {
         node_facts
             .tunnel_addresses_by_peer
             .clone_from(&self.gue_tunnels);
-        node_facts
-            .peers_without_dsr_for_bgp_vips
-            .clone_from(&self.peers_lacking_dsr_for_bgp_vips);
-    }
-
-    /// Returns the forwarding mode for an endpoint of `service` on another node. Falls back to NAT
-    /// if it has no node, or if the mode was not chosen explicitly and that node does not support DSR for BGP.
-    pub(crate) fn nat_or_dsr_for_remote_endpoint(
-        &self,
-        service: &Service,
-        endpoint: &Endpoint,
-    ) -> ForwardingMode {
-        let lacks_feature = |node| self.peers_lacking_dsr_for_bgp_vips.contains(node);
-        let has_no_node =
-            endpoint.node.is_none() && !service.is_external_server_without_snat(endpoint);
-        match has_no_node
-            || !service.set_by_user.forwarding_mode_is_set
-                && endpoint.node.as_ref().is_some_and(lacks_feature)
-        {
-            true => ForwardingMode::Nat,
-            false => service.remote_forwarding_mode,
-        }
     }
 
     /// Returns the addresses and the interface with which to probe DSR forwarding to each peer, by node
-    /// name. Leaves out the peers that are down or cannot answer such probes.
+    /// name. Leaves out the peers that are down.
     pub(crate) fn list_paths_to_probe(
         &self,
         gossip: &GossipState,
         links: &HostInterfaces,
     ) -> BTreeMap<String, DsrPathToPeer> {
-        let peers = self.gue_tunnels.iter().filter(|(name, _)| {
-            gossip.peer_supports(name, ForwardingFeature::PeerProbes) && !gossip.is_node_down(name)
-        });
+        let peers = (self.gue_tunnels.iter()).filter(|(name, _)| !gossip.is_node_down(name));
         // Only the programs on Ethernet interfaces answer.
         let has_l3_interface = links
             .bpf_attachments
@@ -154,7 +126,6 @@ impl ForwardingPeers {
     ) -> Result<(), NetError> {
         let mut on_link_peers = BTreeMap::new();
         let mut tunnels = BTreeMap::new();
-        let mut without_bgp_dsr = BTreeSet::new();
         let nodes = desired_with_network_facts.map(|desired| &desired.nodes);
         let this_node = nodes
             .into_iter()
@@ -166,16 +137,7 @@ impl ForwardingPeers {
             .chain(gossip.find_local_address().map(|(address, _)| address))
             .collect();
         for (name, addresses) in list_peer_addresses(desired_with_network_facts, gossip) {
-            // Without gossip no features are advertised, and the operator must run the same version
-            // on all nodes.
-            if !gossip.is_standalone() && !gossip.peer_supports(name, ForwardingFeature::BgpDsr) {
-                without_bgp_dsr.insert(name.clone());
-            }
-            let tunnel_feature = match nodes.is_some_and(|nodes| nodes.contains_key(name)) {
-                true => ForwardingFeature::Gue,
-                false => ForwardingFeature::GueFromMembers,
-            };
-            if gossip.peer_supports(name, tunnel_feature) {
+            if gossip.has_heard_peer(name) {
                 let local_address_for = |peer: &IpAddr| {
                     local_addresses
                         .iter()
@@ -199,7 +161,6 @@ impl ForwardingPeers {
             }
         }
         (self.on_link_peers, self.gue_tunnels) = (on_link_peers, tunnels);
-        self.peers_lacking_dsr_for_bgp_vips = without_bgp_dsr;
         Ok(())
     }
 

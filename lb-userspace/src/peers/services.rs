@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_findings::{Finding, FindingId};
-use lb_group::member::{ForwardingFeature, ServiceDigest, ServiceDigests, digest_services};
+use lb_group::member::{ServiceDigest, ServiceDigests, digest_services};
 use lb_model::{DesiredState, Frontend, PersistentMap, Service, ServiceName};
 
 use super::members::GossipState;
@@ -72,7 +72,6 @@ impl GroupServices {
         );
         by_peer.retain(|name, _| gossip.is_known_peer(name));
         for (name, member) in gossip.other_members() {
-            let features = &member.state.forwarding_features;
             // A new agent joins before it publishes anything, and its programs forward meanwhile.
             if member.state.vip_election_state.starting
                 && member.state.dsr_frontends.is_empty()
@@ -80,14 +79,7 @@ impl GroupServices {
             {
                 continue;
             }
-            if features.contains(ForwardingFeature::SharedServices) {
-                by_peer.insert(name.clone(), Arc::clone(&member.state.dsr_frontends));
-            } else if !gossip.has_peer_features(name) {
-                // A new member has published nothing yet.
-                by_peer.insert(name.clone(), Arc::default());
-            } else if !gossip.peer_supports(name, ForwardingFeature::SharedServices) {
-                by_peer.remove(name);
-            }
+            by_peer.insert(name.clone(), Arc::clone(&member.state.dsr_frontends));
         }
         self.dsr_frontends_by_peer != previous
     }

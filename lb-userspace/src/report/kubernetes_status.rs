@@ -81,7 +81,7 @@ impl KubernetesReporter {
     }
 
     /// Derives the problems of the Services from the findings of the whole group. Only one node reports
-    /// them. During an upgrade, older agents also write their own Events.
+    /// them.
     pub(super) fn derive_problems(
         &mut self,
         own: &FindingRegistry,
@@ -90,7 +90,7 @@ impl KubernetesReporter {
         vips: &Vips,
     ) {
         let assignment = addresses.assigner().latest_assignment.as_ref();
-        let is_writer = gossip.is_this_node_ranked_first_by(|state| !state.shares_findings);
+        let is_writer = gossip.is_this_node_ranked_first_by(|_| ());
         self.problems = assignment.filter(|_| is_writer).map(|assignment| {
             let own = own.list_stable_findings();
             let findings = own.iter().chain(gossip.list_findings_of_peers());

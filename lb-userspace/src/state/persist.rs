@@ -48,11 +48,10 @@ pub(crate) struct PersistedState {
     /// The gossip address of each known peer, by node name.
     #[serde(rename = "met")]
     pub(crate) known_peers: BTreeMap<String, SocketAddr>,
-    /// The names of the known peers that accept GUE-encapsulated packets.
-    #[serde(rename = "tunnels")]
+    /// The names of the known peers that accept GUE. Only files without `features` depend on it.
+    #[serde(rename = "tunnels", skip_serializing)]
     pub(crate) gue_capable_peers: BTreeSet<String>,
-    /// The optional features that each peer node supports, by node name. Agents that predate this
-    /// field ignore it and read only the list of GUE-capable peers (JSON key `tunnels`).
+    /// The optional features that each peer node supports, by node name.
     #[serde(rename = "features")]
     pub(crate) peer_features: BTreeMap<String, ForwardingFeatures>,
     /// The peers that do not answer DSR probes, saved so that a restarted agent does not forward to
@@ -219,12 +218,8 @@ mod tests {
                 "nuc02".to_owned(),
                 "192.168.56.102:7947".parse().expect("address"),
             )]),
-            gue_capable_peers: ["nuc02".to_owned()].into(),
-            peer_features: [(
-                "nuc02".to_owned(),
-                ForwardingFeatures::supported_by_this_release(),
-            )]
-            .into(),
+            gue_capable_peers: BTreeSet::new(),
+            peer_features: [("nuc02".to_owned(), ForwardingFeatures::of_this_release())].into(),
             address_allocations: serde_json::from_str(
                 r#"{"clock": 2, "entries": {"default/web": {"generation": 1, "stamp": 2,
                     "addresses": ["10.0.0.9"], "pool": "first", "released": false}}}"#,

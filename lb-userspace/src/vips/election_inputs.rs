@@ -165,7 +165,7 @@ impl Vips {
                 unservable_vips,
                 vips_failing_self_test: failing,
                 lingering_vips: lingering,
-                subnets: Some(node.host.links().attached_subnets()),
+                subnets: node.host.links().attached_subnets(),
                 ..state
             },
             desired,

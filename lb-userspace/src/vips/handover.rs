@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use lb_common::{AddressRoles, SOLE_CLAIM_GRACE_NS};
 use lb_datapath::Datapath;
-use lb_group::{member::ForwardingFeature, ownership::LocalOwnership};
+use lb_group::ownership::LocalOwnership;
 use lb_model::{
     InterfacesByVip,
     timers::{STANDALONE_ARP_GRACE_PERIOD, UNPROBED_ARP_GRACE_PERIOD},
@@ -56,7 +56,7 @@ impl Vips {
         claims: &mut InterfacesByVip,
     ) -> BTreeSet<IpAddr> {
         // A standalone node's deadline is long enough for all addresses.
-        if gossip.is_standalone() || !do_peers_probe_before_claiming(options, gossip) {
+        if gossip.is_standalone() || !options.detect_address_conflicts {
             return BTreeSet::new();
         }
         if !self.ownership.has_begun_announcing() && options.announce_vips {
@@ -158,7 +158,7 @@ impl Vips {
             .count();
         let successors = match gossip.is_standalone() {
             true => Successors::None,
-            false if do_peers_probe_before_claiming(options, gossip) => Successors::Probing,
+            false if options.detect_address_conflicts => Successors::Probing,
             false => Successors::Silent,
         };
         let Some(grace_period) = successors.select_lease_at_exit(remaining_vips > 0) else {
@@ -176,13 +176,6 @@ impl Vips {
             Err(error) => tracing::error!("{error}; this node does not answer for its addresses"),
         }
     }
-}
-
-/// Returns whether another node would probe for an address that this node's agent has left behind, which
-/// ends a sole claim. Older releases do not.
-fn do_peers_probe_before_claiming(options: &Options, gossip: &GossipState) -> bool {
-    let older = (gossip).first_peer_lacking_feature(ForwardingFeature::SharedServices);
-    options.detect_address_conflicts && older.is_none()
 }
 
 /// Keeps the cards listening for the solicitations of this node's IPv6 addresses, also without the agent.

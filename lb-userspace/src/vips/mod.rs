@@ -31,7 +31,7 @@ use lb_common::{AddressRoles, ForwardingMode};
 use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_findings::ReportedFinding;
 use lb_group::{
-    member::{ForwardingFeature, ForwardingFeatures, MemberState},
+    member::{ForwardingFeatures, MemberState},
     ownership::{self, Actions, ConflictProbe, Ownership},
 };
 use lb_health::CheckResult;
@@ -499,8 +499,6 @@ impl Vips {
         let fitness = self.diagnosis.list_fitness();
         membership.publish_state(MemberState {
             vip_election_state: election_state,
-            answers_pings: true,
-            shares_findings: true,
             version: Some(crate::build_info::version_with_commit().to_owned()),
             conflicting_host_mac_by_vip: foreign_users
                 .map(|(ip, mac)| (ip, mac.to_string()))
@@ -508,8 +506,7 @@ impl Vips {
             forwarding_self_test_passed_by_vip: fitness
                 .filter_map(|(ip, fitness)| Some((ip, fitness.has_passed?)))
                 .collect(),
-            forwarding_features: ForwardingFeatures::supported_by_this_release().with_feature(
-                ForwardingFeature::DefaultDsr,
+            forwarding_features: ForwardingFeatures::of_this_release().with_default_dsr(
                 node.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,
             ),
             interface_macs: macs.collect(),

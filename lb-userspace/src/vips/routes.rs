@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use lb_datapath::{Datapath, DatapathError};
 use lb_findings::{Finding, FindingId};
-use lb_group::{member::ForwardingFeature, ownership::Actions};
+use lb_group::ownership::Actions;
 
 use super::{Vips, advertisers::Advertisers};
 use crate::{
@@ -33,7 +33,6 @@ impl Vips {
         for ip in self.bgp.record_newly_advertised_vips(bgp_vips) {
             let established_peer = gossip
                 .peers_neither_starting_nor_leaving()
-                .filter(|name| gossip.peer_supports(name, ForwardingFeature::BgpDsr))
                 .find(|name| forwarding.peer_address_for_forwarding(name, ip).is_some());
             if let Some(established_peer) = established_peer.filter(|_| gained.insert(ip)) {
                 self.ownership

@@ -431,7 +431,6 @@ fn seed_member_states() -> Vec<(&'static str, Vec<u8>)> {
     let state = |lines: &[&str]| format!("ready\n{}\n", lines.join("\n")).into_bytes();
     let host = [
         "pings",
-        "tunnels",
         "feature/gue",
         "mac/02:00:00:00:00:01",
         "address/192.0.2.1",

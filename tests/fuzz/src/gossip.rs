@@ -19,7 +19,7 @@ fn check_gossip_datagram(bytes: &[u8]) {
     let Ok(envelope) = Envelope::split_datagram(bytes) else {
         return;
     };
-    assert_eq!(envelope.trailer.is_some(), bytes.ends_with(b"nru\x02"));
+    assert!(bytes.ends_with(b"nru\x02"));
     let Ok(Some(message)) = envelope.decode_message() else {
         return;
     };
@@ -27,15 +27,13 @@ fn check_gossip_datagram(bytes: &[u8]) {
     if matches!(message, Message::Gossip(_)) {
         return;
     }
-    let trailer = envelope
-        .trailer
-        .expect("only gossip may bypass the replay check");
+    let trailer = envelope.trailer;
     let mut encoded = Vec::new();
-    encode_message(&message, trailer, true, &mut encoded);
-    // The trailers of older releases lack the byte of flags.
+    encode_message(&message, trailer, &mut encoded);
+    // The decoder does not need the byte of flags.
     assert!(encoded.len() <= bytes.len() + 1);
     let reopened = Envelope::split_datagram(&encoded).expect("a valid trailer");
-    assert_eq!(reopened.trailer, Some(trailer));
+    assert_eq!(reopened.trailer, trailer);
     if let Message::Payload(payload) = &message {
         check_replication_datagram(payload);
     }

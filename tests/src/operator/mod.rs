@@ -94,7 +94,7 @@ impl Sequence {
 
     /// Returns the sequence without the steps after the first `count`.
     #[must_use]
-    pub fn keep_first_steps(mut self, count: usize) -> Self {
+    fn keep_first_steps(mut self, count: usize) -> Self {
         self.steps.truncate(count);
         self
     }

@@ -32,7 +32,7 @@ use super::{
 pub enum Gossip {
     /// Each host publishes its services, as agents do.
     WithServices,
-    /// Each host assumes that its peers have all services, as it does for a peer of an earlier release.
+    /// Each host assumes that its peers have all services. The tests must find the faults of that.
     WithoutServices,
 }
 

@@ -1,18 +1,9 @@
-//! Tests the traffic counters of more services than have per-CPU entries, and their takeover from a
-//! release with one per-CPU entry for every service.
+//! Tests the traffic counters of more services than have per-CPU entries.
 
-use std::{
-    path::Path,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use aya::maps::{Array, MapData, MapInfo, PerCpuArray, PerCpuValues};
-use lb_common::{
-    TrafficCounters,
-    config::{MAX_BACKENDS, MAX_SERVICES},
-    stats::CounterId,
-};
+use aya::maps::{Array, MapData};
+use lb_common::{TrafficCounters, stats::CounterId};
 use lb_datapath::MapGroup;
 
 use crate::prelude::*;
@@ -107,23 +98,6 @@ fn run_rounds(
     }
 }
 
-/// Pins a counter map as the releases create it, in which every CPU has counted `packets` for the
-/// first indices. Returns the map's ID.
-fn pin_legacy_map(pin: &Path, capacity: usize, packets: u64) -> u32 {
-    let mut map = PerCpuArray::<MapData, TrafficCounters>::create(capacity as u32, 0).unwrap();
-    let counters = TrafficCounters {
-        packets_from_clients: packets,
-        ..TrafficCounters::default()
-    };
-    for index in 0..4 {
-        let values = vec![counters; aya::util::nr_cpus().unwrap()];
-        map.set(index, PerCpuValues::try_from(values).unwrap(), 0)
-            .unwrap();
-    }
-    map.pin(pin).unwrap();
-    MapInfo::from_pin(pin).unwrap().id()
-}
-
 pub(crate) fn register_tests() {
     case("counters: a busy service takes over a per-CPU entry, and all totals stay exact")
         .register_expensive(|| {
@@ -157,41 +131,5 @@ pub(crate) fn register_tests() {
             run_rounds(&mut node, clock, 3, [(low, BUSY), (high, 10)]);
             assert!(!low.uses_shared_counter(&mut node));
             assert!(high.uses_shared_counter(&mut node));
-        });
-    case("counters: an upgrade takes over the counts of a release and frees its maps")
-        .register_expensive(|| {
-            let first = rr_service(&[WEB_VIP], &[POD]);
-            let mut node = TestNode::new(std::slice::from_ref(&first));
-            // This packet is counted before a downgrade, whose agent starts from zero.
-            node.assert_dnat_to_pod(&V4.tcp_to_vip(0, SYN), POD);
-            let mut legacy_ids = Vec::new();
-            let mut node = node.restart_agent_after(|dir, _| {
-                legacy_ids.push(pin_legacy_map(
-                    &dir.join("SERVICE_STATS"),
-                    MAX_SERVICES,
-                    100,
-                ));
-                legacy_ids.push(pin_legacy_map(&dir.join("BACKEND_STATS"), MAX_BACKENDS, 10));
-            });
-            // The new service and backend get indices that the release has used for others.
-            node.set_services(&[first, rr_service(&[V4.third_frontend], &[PODS[1]])]);
-            node.assert_dnat_to_pod(&V4.tcp_to_vip(0, ACK), POD);
-            node.datapath
-                .services
-                .convert_maps_of_earlier_releases()
-                .unwrap();
-
-            let node = node.restart_agent();
-            let cpus = aya::util::nr_cpus().unwrap() as u64;
-            let services = [0, 1].map(|index| node.datapath.stats().service_stats(index).unwrap());
-            let backends = [1, 2].map(|index| node.datapath.stats().backend_stats(index).unwrap());
-            let packets = |counters: TrafficCounters| counters.packets_from_clients;
-            assert_eq!(services.map(packets), [100 * cpus + 1, 0]);
-            assert_eq!(backends.map(packets), [10 * cpus + 1, 0]);
-            let deadline = Instant::now() + Duration::from_secs(30);
-            while legacy_ids.iter().any(|id| MapInfo::from_id(*id).is_ok()) {
-                assert!(Instant::now() < deadline, "the release's maps still exist");
-                sleep(Duration::from_millis(10));
-            }
         });
 }

@@ -1,5 +1,4 @@
-//! Tests Maglev flows to local backends: their entries, collisions between frontends, and the
-//! connections that an earlier release forwarded without an entry.
+//! Tests Maglev flows to local backends: their entries, and collisions between frontends.
 
 use crate::prelude::*;
 

@@ -11,8 +11,8 @@ use std::{
 use naru_tests::naru_binary;
 
 use crate::{
-    Release,
     formats::json_schema,
+    release_binary,
     testbed::{UpgradeTestbed, pool_service},
 };
 
@@ -67,13 +67,13 @@ const COMMAND_LINES: [&str; 19] = [
     "completions bash",
 ];
 
-/// Asserts that the current build keeps every flag, default, exit code and JSON field of `release`.
-pub fn assert_cli_is_compatible(release: Release) {
+#[test]
+fn every_flag_default_exit_code_and_json_field_of_the_release_is_kept() {
     let testbed = UpgradeTestbed::new(&[pool_service("web")]);
     let dir = testbed.lab.dir();
     fs::write(dir.join("valid.yaml"), CONFIG).unwrap();
     fs::write(dir.join("invalid.yaml"), CONFIG.replace(":443", "")).unwrap();
-    let programs = [release.binary_path(), naru_binary()];
+    let programs = [release_binary(), naru_binary()];
     let run_both = |line: &str| {
         programs
             .each_ref()

@@ -14,7 +14,7 @@ use naru_lab::{Agent, AgentOptions, Algorithm, ArpProber, ServiceSpec};
 use naru_tests::naru_binary;
 
 use crate::{
-    Release,
+    release_binary,
     testbed::{
         UpgradeTestbed, assigned_addresses, json_rows, pool_service, wait_for, wait_until_equal,
     },
@@ -24,8 +24,8 @@ use crate::{
 const NODES: [&str; 3] = ["nuc01", "nuc02", "nuc03"];
 const ARP_PERIOD: Duration = Duration::from_millis(50);
 
-/// A pool that is announced on the LAN and advertised by BGP. No router is needed: in versions that
-/// support BGP, these objects alone put the pool's Services into `dsr` mode.
+/// A pool that is announced on the LAN and advertised by BGP. No router is needed:
+/// these objects alone put the pool's Services into `dsr` mode.
 const BGP_POOL: &str = "\
 apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
@@ -140,20 +140,25 @@ impl AgentGroup {
             .collect()
     }
 
-    /// Asserts that upgraded nodes use DSR towards exactly the peers that accept DSR.
-    fn assert_forwarding_modes(&self, upgraded: &BTreeSet<&str>, release: Release) {
-        for node in upgraded {
-            for peer in NODES.iter().filter(|peer| *peer != node) {
-                let accepts = release.accepts_bgp_dsr || upgraded.contains(peer);
-                let for_bgp = if accepts { "dsr" } else { "nat" };
-                for (service, mode) in [("dsr", "dsr"), ("bgp-1", for_bgp)] {
+    /// Asserts that all nodes use DSR towards each other, whatever their versions.
+    fn assert_dsr_is_used(&self) {
+        for node in NODES {
+            for peer in NODES.iter().filter(|peer| **peer != node) {
+                for service in ["dsr", "bgp-1"] {
                     let description = format!("mode of {service} from {node} to {peer}");
-                    let expected = BTreeSet::from([mode.to_owned()]);
-                    wait_until_equal(&description, &expected, || {
+                    wait_until_equal(&description, &BTreeSet::from(["dsr".to_owned()]), || {
                         self.forwarding_modes(node, peer, service)
                     });
                 }
             }
+        }
+    }
+
+    /// Asserts that no node takes another one for too old.
+    fn assert_versions_are_accepted(&self) {
+        for agent in self.agents.values() {
+            let findings = agent.run_cli_json(&["status"]).unwrap()["findings"].to_string();
+            assert!(!findings.contains("node-too-old"), "{findings}");
         }
     }
 
@@ -187,22 +192,18 @@ fn elected_owner(vip: Ipv4Addr, nodes: &[&str]) -> String {
     ranking.next().unwrap().0
 }
 
-pub fn upgrade_and_downgrade(release: Release) {
-    let old = release.binary_path();
+#[test]
+fn rolling_upgrade_and_downgrade_of_three_nodes_keep_all_vips_served() {
+    let old = release_binary();
     let mut group = AgentGroup::start([&old; 3]);
     let client = group.testbed.lab.netns("client").clone();
     let targets = group.wait_for_convergence();
     let mut assigned = assigned_addresses(&group.agents[NODES[0]]);
     let mut traffic = vec![Traffic::start(&client, &targets)];
-    let mut upgraded = BTreeSet::new();
     for (direction, program) in [("upgrade", naru_binary()), ("downgrade", old)] {
-        let is_upgrade = program == naru_binary();
         for node in NODES {
             let step = format!("{direction}-{node}");
             println!("{step}");
-            if !is_upgrade && !release.connections_survive_downgrade {
-                traffic.clear();
-            }
             let began = Instant::now();
             let start_arping =
                 |vip| ArpProber::start(&group.testbed.lab, "client", vip, ARP_PERIOD, began);
@@ -212,18 +213,10 @@ pub fn upgrade_and_downgrade(release: Release) {
                 .filter(|vip| elected_owner(*vip, &NODES) == node);
             let arpings: Vec<_> = moving_vips.map(|vip| start_arping(vip).unwrap()).collect();
 
-            if release.may_mistake_restart_for_failure {
-                // CHANGELOG.md asks for this pause.
-                group.agents[node].stop().unwrap();
-                std::thread::sleep(Duration::from_secs(1));
-            }
             group.restart_agent(node, &program);
-            match is_upgrade {
-                true => upgraded.insert(node),
-                false => upgraded.remove(node),
-            };
             group.wait_for_convergence();
-            group.assert_forwarding_modes(&upgraded, release);
+            group.assert_dsr_is_used();
+            group.assert_versions_are_accepted();
             for arping in arpings {
                 let replies = arping.stop().unwrap();
                 // Count probes instead of measuring time, so that stalls of the probing thread are
@@ -246,13 +239,8 @@ pub fn upgrade_and_downgrade(release: Release) {
             group.assert_new_service_is_served(&step, &mut assigned);
 
             traffic.push(Traffic::start(&client, &targets));
-            // Mode `nat` reaches a pod of another node at the pod's own address.
-            let may_break: &[&str] = match !is_upgrade && release.translates_unknown_replies {
-                true => &["nat", "nat-maglev"],
-                false => &[],
-            };
             for traffic in &mut traffic {
-                traffic.assert_no_broken_connections(&step, may_break);
+                traffic.assert_no_broken_connections(&step);
             }
             // Keep only the oldest connections and those opened in this step.
             if traffic.len() > 2 {
@@ -262,8 +250,9 @@ pub fn upgrade_and_downgrade(release: Release) {
     }
 }
 
-pub fn assert_mixed_version_failover(release: Release) {
-    let (old, new) = (release.binary_path(), naru_binary());
+#[test]
+fn each_version_takes_over_the_vip_when_the_other_versions_agent_is_killed() {
+    let (old, new) = (release_binary(), naru_binary());
     let mut group = AgentGroup::start([&old, &new, &new]);
     // In the first round the two surviving nodes run the current build. In the second round they
     // run the release.

@@ -1,19 +1,17 @@
-//! Tests the upgrades that change the hooks of an interface, with datagrams that nobody repeats.
+//! Tests the replacement of the programs on an interface, with datagrams that nobody repeats.
 
 use std::{
-    fs,
     net::{SocketAddr, UdpSocket},
-    path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
 
-use naru_lab::{AgentOptions, Lab, Protocol, UPLINK};
+use naru_lab::{Lab, Protocol};
 use naru_tests::naru_binary;
 
 use crate::{
-    Release,
+    release_binary,
     testbed::{UpgradeTestbed, pool_service, wait_for},
 };
 
@@ -61,56 +59,21 @@ fn assert_no_datagram_is_lost(lab: &Lab, vip: SocketAddr, change: impl FnOnce())
     });
 }
 
-pub fn assert_generic_xdp_removed_without_loss(release: Release) {
+#[test]
+fn an_upgrade_loses_no_packet() {
     let services = [pool_service("udp").with_protocol(Protocol::Udp)];
     let testbed = UpgradeTestbed::new(&services);
     let lab = &testbed.lab;
-    let has_generic_xdp = || {
-        let link = lab.netns(NODE).run("ip", &["link", "show", UPLINK]);
-        link.unwrap().contains("xdpgeneric")
-    };
-    let old = testbed.agent_options(&release.binary_path());
+    let old = testbed.agent_options(&release_binary());
     let mut agent = lab.start_agent(NODE, old).unwrap();
     let vip = testbed.wait_for_targets(&agent, &services)[0].address;
-    assert_eq!(has_generic_xdp(), release.uses_generic_xdp);
     assert_no_datagram_is_lost(lab, vip, || {
         agent
             .restart_with(testbed.agent_options(&naru_binary()))
             .unwrap();
     });
-    assert!(!has_generic_xdp());
     lab.netns("client").run_ip_batch("neigh flush all").unwrap();
     testbed.wait_for_targets(&agent, &services);
-}
-
-pub fn assert_api_server_filters_replaced_without_loss(release: Release) {
-    let lab = &UpgradeTestbed::new(&[]).lab;
-    let (vip, pods) = ("192.168.56.10:6443", lab.topology().pods.iter());
-    let backends: Vec<String> = pods
-        .map(|pod| format!("{}:{}", pod.address, pod.port))
-        .collect();
-    let file = lab.dir().join("api.yaml");
-    let service = format!("{{frontend: '{vip}/udp', backends: {backends:?}}}");
-    fs::write(&file, format!("services: [{service}]")).unwrap();
-    let options = |program: &Path| {
-        let options = AgentOptions::new(program).args(["--node-name", NODE, "--api-server"]);
-        options.arg("--config").arg(&file)
-    };
-    let has_filters = || {
-        let show =
-            format!("tc filter show dev {UPLINK} ingress; tc filter show dev {UPLINK} egress");
-        lab.netns(NODE).run_shell(&show).unwrap().contains("naru")
-    };
-    let mut agent = lab
-        .start_agent(NODE, options(&release.binary_path()))
-        .unwrap();
-    assert!(has_filters());
-    assert_no_datagram_is_lost(lab, vip.parse().unwrap(), || {
-        agent.restart_with(options(&naru_binary())).unwrap();
-    });
-    assert!(!has_filters());
-    let status = agent.run_cli_json(&["status"]).unwrap();
-    assert_eq!(status["attachments"][0]["tc"], "tcx");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests changes of version together with maps whose size the releases do not expect.
+//! Tests changes of version together with maps of other sizes than the default.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use naru_lab::{Agent, Algorithm, ServiceSpec};
 use naru_tests::naru_binary;
 
 use crate::{
-    Release,
+    release_binary,
     testbed::{UpgradeTestbed, pool_service, wait_until_equal},
     traffic::Traffic,
 };
@@ -27,15 +27,15 @@ fn wait_for_status(agent: &Agent, pointer: &str, expected: u64) {
     });
 }
 
-/// Upgrades to an agent with another `--max-flows`, which resizes the release's flow tables.
-pub fn upgrade_with_another_max_flows(release: Release) {
+#[test]
+fn an_upgrade_with_another_max_flows_keeps_all_connections() {
     let services = test_services();
     let testbed = UpgradeTestbed::new(&services);
     let options = |program: &Path, max_flows: &str| {
         let options = testbed.agent_options(program);
         options.args(["--max-flows", max_flows])
     };
-    let old = options(&release.binary_path(), "16384");
+    let old = options(&release_binary(), "16384");
     let mut agent = testbed.lab.start_agent(NODE, old.clone()).unwrap();
     let targets = testbed.wait_for_targets(&agent, &services);
     let mut traffic = Traffic::start(testbed.lab.netns("client"), &targets);
@@ -44,41 +44,31 @@ pub fn upgrade_with_another_max_flows(release: Release) {
     wait_until_equal("the flow table is resized", &true, || {
         agent.read_log().contains("resized the flow table")
     });
-    traffic.assert_no_broken_connections("upgrade", &[]);
+    traffic.assert_no_broken_connections("upgrade");
     agent.restart_with(old).unwrap();
     testbed.wait_for_targets(&agent, &services);
-    if release.connections_survive_downgrade {
-        traffic.assert_no_broken_connections("downgrade", &[]);
-    }
+    traffic.assert_no_broken_connections("downgrade");
 }
 
-/// Downgrades a node that started with small maps: first directly, which loses the connections, and
-/// then after a restart with `--preallocate-maps`, which keeps them.
-pub fn downgrade_from_small_maps(release: Release) {
+/// 0.5.0 pins preallocated maps under another number.
+#[test]
+fn an_upgrade_and_a_downgrade_with_preallocated_maps_keep_all_connections() {
     let services = test_services();
     let testbed = UpgradeTestbed::new(&services);
-    let (old, new) = (
-        testbed.agent_options(&release.binary_path()),
-        testbed.agent_options(&naru_binary()),
-    );
-    let mut agent = testbed.lab.start_agent(NODE, new.clone()).unwrap();
-    wait_for_status(&agent, "/abi", 11);
-    agent.restart_with(old.clone()).unwrap();
+    let [old, new] = [release_binary(), naru_binary()]
+        .map(|program| testbed.agent_options(&program).arg("--preallocate-maps"));
+    let mut agent = testbed.lab.start_agent(NODE, old.clone()).unwrap();
     let targets = testbed.wait_for_targets(&agent, &services);
-    assert!(!agent.pin_dir().join("v11").exists());
-    Traffic::start(testbed.lab.netns("client"), &targets)
-        .assert_no_broken_connections("direct downgrade", &[]);
-
-    agent.detach().unwrap();
-    agent.restart_with(new.clone()).unwrap();
-    let targets = testbed.wait_for_targets(&agent, &services);
-    let mut traffic = Traffic::start(testbed.lab.netns("client"), &targets);
-    agent.restart_with(new.arg("--preallocate-maps")).unwrap();
     wait_for_status(&agent, "/abi", 10);
-    traffic.assert_no_broken_connections("preallocation", &[]);
-    agent.restart_with(old).unwrap();
-    testbed.wait_for_targets(&agent, &services);
-    if release.connections_survive_downgrade {
-        traffic.assert_no_broken_connections("prepared downgrade", &[]);
+    let mut traffic = Traffic::start(testbed.lab.netns("client"), &targets);
+    for (step, options, abi) in [
+        ("upgrade", &new, 11),
+        ("downgrade", &old, 10),
+        ("second upgrade", &new, 11),
+    ] {
+        agent.restart_with(options.clone()).unwrap();
+        wait_for_status(&agent, "/abi", abi);
+        assert_eq!(agent.pin_dir().join("v10").exists(), abi == 10, "{step}");
+        traffic.assert_no_broken_connections(step);
     }
 }

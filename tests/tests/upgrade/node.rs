@@ -1,4 +1,4 @@
-//! Tests replacing a single agent under load, alternating between a release and the current build.
+//! Tests replacing a single agent under load, alternating between the release and the current build.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +9,10 @@ use naru_lab::{Agent, Algorithm, Protocol, ServiceSpec};
 use naru_tests::naru_binary;
 
 use crate::{
-    Release,
     formats::{
         METRICS_ADDRESS, contains_state, json_schema, metrics_schema, pinned_map_ids, read_state,
     },
+    release_binary,
     testbed::{
         UpgradeTestbed, assigned_addresses, json_rows, pool_service, wait_for, wait_until_equal,
     },
@@ -42,7 +42,17 @@ fn test_services() -> Vec<ServiceSpec> {
     ]
 }
 
-pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
+#[test]
+fn a_node_keeps_serving_and_keeps_its_state_across_upgrade_and_downgrade() {
+    upgrade_and_downgrade("auto");
+}
+
+#[test]
+fn a_node_with_native_xdp_keeps_serving_across_upgrade_and_downgrade() {
+    upgrade_and_downgrade("native");
+}
+
+fn upgrade_and_downgrade(attach_mode: &str) {
     let mut services = test_services();
     let testbed = UpgradeTestbed::new(&services);
     let (lab, client) = (&testbed.lab, testbed.lab.netns("client"));
@@ -56,9 +66,7 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
         ]);
         options.arg("--cgroup").arg(cgroup.path())
     };
-    let mut agent = lab
-        .start_agent(NODE, options(&release.binary_path()))
-        .unwrap();
+    let mut agent = lab.start_agent(NODE, options(&release_binary())).unwrap();
     testbed.wait_for_targets(&agent, &services);
     // This Service sorts first but gets the last address, so a restarted agent can reproduce the
     // allocation only from `state.json`.
@@ -88,14 +96,11 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
 
     for (step, program) in [
         ("upgrade", naru_binary()),
-        ("downgrade", release.binary_path()),
+        ("downgrade", release_binary()),
         ("second upgrade", naru_binary()),
-        ("second downgrade", release.binary_path()),
+        ("second downgrade", release_binary()),
     ] {
         let is_upgrade = program == naru_binary();
-        if !is_upgrade && !release.connections_survive_downgrade {
-            traffic.clear();
-        }
         let packets_before = count_service_packets(&agent);
         let verdicts_before = count_packets_by_verdict(&agent);
         agent.restart_with(options(&program)).unwrap();
@@ -106,14 +111,8 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
         // Connections opened under this version must also survive the next step.
         testbed.wait_for_targets(&agent, &services);
         traffic.push(Traffic::start(client, &targets));
-        // Such a release breaks connections to a pod's own address that are in use or being opened
-        // while it starts. See CHANGELOG.md.
-        let may_break: &[&str] = match !is_upgrade && release.translates_unknown_replies {
-            true => &["pod address"],
-            false => &[],
-        };
         for traffic in &mut traffic {
-            traffic.assert_no_broken_connections(step, may_break);
+            traffic.assert_no_broken_connections(step);
         }
         // Only the first upgrade meets sockets that the release has translated.
         translated_sockets
@@ -130,9 +129,10 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
             "{step}: {state:#} became {current_state:#}"
         );
         let current_maps = pinned_map_ids(&agent);
+        // The release never writes the map `SOCKETS`, and the current build removes it.
         let replaced = maps
             .iter()
-            .filter(|(pin, _)| !is_legacy_counter_map(pin))
+            .filter(|(pin, _)| !pin.ends_with("SOCKETS"))
             .filter(|(pin, id)| current_maps.get(*pin) != Some(id));
         assert_eq!(
             replaced.collect::<Vec<_>>(),
@@ -140,8 +140,6 @@ pub fn upgrade_and_downgrade(release: Release, attach_mode: &str) {
             "{step}: maps were replaced"
         );
         if is_upgrade {
-            let mut pins = current_maps.keys();
-            assert_eq!(pins.find(|pin| is_legacy_counter_map(pin)), None, "{step}");
             assert!(packets >= packets_before, "{step}: counters were reset");
             assert!(!verdicts_before.is_empty());
             for (key, before) in &verdicts_before {
@@ -187,17 +185,6 @@ fn node_port_and_pod_targets(testbed: &UpgradeTestbed) -> [Target; 2] {
         address: address.into(),
         protocol: Protocol::Tcp,
     })
-}
-
-/// Returns whether `pin` is one of the counter maps that an upgrade converts and removes.
-fn is_legacy_counter_map(pin: &Path) -> bool {
-    let names = [
-        "SERVICE_STATS",
-        "BACKEND_STATS",
-        "VERDICTS",
-        "LATER_VERDICTS",
-    ];
-    names.iter().any(|name| pin.ends_with(name))
 }
 
 /// Returns the packets that the programs have counted, by hook and verdict.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use naru_lab::{
-    Agent, AgentOptions, Lab, Manifests, PodKind, ServiceSpec, Topology, UPLINK, retry_until_ok,
+    Agent, AgentOptions, Lab, Manifests, PodKind, ServiceSpec, Topology, retry_until_ok,
 };
 use serde_json::Value;
 
@@ -65,11 +65,9 @@ impl UpgradeTestbed {
         self.manifests.write_service(service).unwrap();
     }
 
-    /// Returns the options of an agent. They name the uplink, because the first releases discover only
-    /// the interface of a default route.
+    /// Returns the options of an agent that runs `program`.
     pub fn agent_options(&self, program: &Path) -> AgentOptions {
-        let options = AgentOptions::new(program).with_manifests(&self.manifests);
-        options.args(["--interface", UPLINK])
+        AgentOptions::new(program).with_manifests(&self.manifests)
     }
 
     /// Waits until `agent` has assigned an address to each Service and the client gets a response

@@ -19,7 +19,7 @@ const CONNECTIONS_PER_TARGET: usize = 12;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The next client port below 32768. The releases always keep a flow entry for such ports, so half of the
+/// The next client port below 32768. Such a port always gets a flow entry, so half of the
 /// connections use them. The lab reserves the ports from 20000 up, so no other connection uses
 /// them.
 static NEXT_LOW_PORT: AtomicU16 = AtomicU16::new(20_000);
@@ -44,8 +44,6 @@ impl Target {
             _ => Type::STREAM,
         };
         let socket = Socket::new(Domain::IPV4, kind, None)?;
-        // Without `bind`, the kernel may use one port towards several targets. 4b4955e cannot serve
-        // two such connections that reach the same pod.
         socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.connect_timeout(&self.address.into(), TIMEOUT)?;
@@ -171,10 +169,9 @@ impl Traffic {
     }
 
     /// Asserts that no request has failed since the last call, and that every connection still
-    /// reaches its original pod. For the targets named in `may_break`, busy connections may be reset
-    /// and new ones may fail.
+    /// reaches its original pod.
     #[track_caller]
-    pub fn assert_no_broken_connections(&mut self, step: &str, may_break: &[&str]) {
+    pub fn assert_no_broken_connections(&mut self, step: &str) {
         let min_rounds = self.busy.snapshot().rounds + 5;
         let mut faults = wait_for("more requests are sent", || {
             let TrafficProgress { rounds, faults } = self.busy.snapshot();
@@ -182,14 +179,6 @@ impl Traffic {
         });
         let already_checked = std::mem::replace(&mut self.checked_faults, faults.len());
         faults.drain(..already_checked);
-        faults.retain(|fault| {
-            let is_of = |kind: &str| {
-                may_break
-                    .iter()
-                    .any(|name| fault.starts_with(&format!("{name}: {kind} connection")))
-            };
-            !(is_of("new") || is_of("busy") && fault.contains("reset by peer"))
-        });
         faults.extend(check_connections(&mut self.idle, "idle"));
         assert!(
             faults.is_empty(),

@@ -64,8 +64,8 @@ KUBEBUILDER_ASSETS. The tier conformance runs Kubernetes' own network tests in t
 `cargo xtask test conformance -- --help`. The tier gateway tests the Gateway API in the same way.
 The tier differential compares Naru with the kube-proxy of that control plane.
 
-The first run of the tier upgrade builds the released commits from the git
-history, and keeps the programs in ~/.cache/naru/releases.
+The first run of the tier upgrade builds the latest release from the git
+history, and keeps the program in ~/.cache/naru/releases.
 
 Examples:
   cargo xtask test

@@ -76,8 +76,8 @@ impl TestTier {
                     .with_root_privileges()
                     .with_test_durations();
                 run.set_binary_dir(&bin_dir).set_env(
-                    "NARU_RELEASES",
-                    past_commits::ensure_past_release_binaries()?,
+                    "NARU_LATEST_RELEASE",
+                    past_commits::ensure_latest_release()?,
                 );
                 // Runs the tests serially: starting agents saturates the CPUs, which would delay
                 // another test's gossip.

@@ -34,7 +34,7 @@ pub(crate) enum TestTier {
     Control,
     /// Gateway API tests in a cluster, including the upstream conformance suite
     Gateway,
-    /// Upgrades from the released versions, and downgrades to them
+    /// The upgrade from the latest release, and the way back
     Upgrade,
     /// Coverage-guided fuzzing of the parsers
     Fuzz,
@@ -78,7 +78,7 @@ impl TestTier {
             Self::Conformance => 7200,
             Self::Differential => 300,
             Self::Control | Self::Gateway => 900,
-            Self::Upgrade => 1080,
+            Self::Upgrade => 240,
             Self::Fuzz => 300,
             Self::Kernel => 350,
             Self::Vm => 1500,

@@ -111,30 +111,6 @@ fn slots_track_all_flows_unless_all_nodes_forward_them_alike() {
 }
 
 #[test]
-fn a_backend_keeps_an_inherited_frontend_only_if_the_release_has_used_it() {
-    let [a, b] = [POD_A, POD_B].map(|pod| frontend_key(&tcp_frontend(pod)));
-    for was_used in [false, true] {
-        let mut before = compile_from_scratch(&[maglev_service(&[VIP], &[POD_A])]);
-        let inherited = before.local_backends.get_mut(&a).expect("an entry");
-        inherited.legacy_reverse_nat_addr = Addr::from(tcp_frontend(VIP).addr.ip());
-        inherited.legacy_reverse_nat_port = Port::new(80);
-        let backend = before.backends.get_mut(&inherited.backend.index());
-        backend.expect("a backend").had_stateless_flows = was_used.into();
-        let services = [maglev_service(&[VIP], &[POD_A, POD_B])];
-        let image = compile_and_check_stable(
-            &services,
-            &test_node_facts(),
-            &LiveMapState::from_image(&before),
-        );
-        assert_eq!(
-            image.local_backends[&a].has_legacy_reverse_nat_addr(),
-            was_used
-        );
-        assert!(!image.local_backends[&b].has_legacy_reverse_nat_addr());
-    }
-}
-
-#[test]
 fn a_removed_backend_keeps_its_entry_only_if_its_connections_are_kept() {
     let before =
         LiveMapState::from_image(&compile_from_scratch(&[maglev_service(&[VIP], &[POD_A])]));

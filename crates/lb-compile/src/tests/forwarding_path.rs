@@ -52,25 +52,6 @@ fn backend_uses_local_dsr_or_nat_forwarding_depending_on_the_node_it_runs_on() {
 }
 
 #[test]
-fn node_without_dsr_support_for_bgp_vips_is_reached_by_nat_unless_the_user_set_dsr() {
-    let node_facts = NodeFacts {
-        on_link_peer_addresses: [("nuc02".to_owned(), [192, 168, 56, 102].into())].into(),
-        peers_without_dsr_for_bgp_vips: ["nuc02".to_owned()].into(),
-        ..NodeFacts::default()
-    };
-    for (is_explicit, expected) in [(false, ForwardingMode::Nat), (true, ForwardingMode::Dsr)] {
-        let mut desired = desired_with_pod_on(Some("nuc02"), ForwardingMode::Dsr);
-        let services = &mut desired.services;
-        services.update_where(
-            |_, _| true,
-            |_, service| service.set_by_user.forwarding_mode_is_set = is_explicit,
-        );
-        let image = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
-        assert_eq!(image.backends[&1].mode(), expected);
-    }
-}
-
-#[test]
 fn dsr_to_a_routed_peer_needs_a_tunnel_address_of_the_same_family() {
     let desired = desired_with_pod_on(Some("nuc04"), ForwardingMode::Dsr);
     let [peer_v4, local_v4]: [IpAddr; 2] = [[10, 20, 0, 104].into(), [192, 168, 56, 101].into()];

@@ -82,7 +82,7 @@ pub(super) fn find_programs_by_id(ids: &[u32]) -> Vec<ProgramInfo> {
 /// Returns the frontends that a socket program of another Naru agent translates.
 pub(super) fn frontends_served_by_socket_program(program: &ProgramInfo) -> Vec<Frontend> {
     let mut ids = program.map_ids().ok().flatten().into_iter().flatten();
-    // The kernel shortens names. Earlier releases name the map after its pin.
+    // The kernel shortens names. A map that has outlived several upgrades may be named after its pin.
     let MapSpec { name, pin_name, .. } = table::SOCKET_FRONTENDS;
     let has_name = |found: &str| found == pin_name || name.get(..15) == Some(found);
     let is_internal =

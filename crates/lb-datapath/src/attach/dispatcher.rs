@@ -32,10 +32,7 @@ use crate::{
     pin_dir::create_private_dir,
 };
 
-/// Name of the subdirectory of the pin directory that holds the XDP dispatchers. The name is chosen so
-/// that older releases, which have no dispatcher, clean it up: they take it for the maps of ABI version
-/// 0, which is unused. They remove it in `naru detach`, and once their agent has attached its own
-/// program.
+/// Name of the subdirectory of the pin directory that holds the XDP dispatchers. No maps have ABI version 0.
 pub(crate) const DISPATCHERS_DIR: &str = "v0";
 
 const XDP_PASS: i32 = 2;

@@ -10,8 +10,7 @@ use nix::errno::Errno;
 
 use crate::error::Result;
 
-/// The prefix of the interface index in the pin name of a clsact filter on a veth. It hides the pin
-/// from earlier releases, which would take the veth for an interface that leads to backends.
+/// The prefix of the interface index in the pin name of a clsact filter on a veth.
 pub(super) const POD_FILTER_INDEX_PREFIX: &str = "veth";
 /// The prefix of the interface index in the pin name of a program on a bridge port.
 pub(super) const BRIDGE_PORT_INDEX_PREFIX: &str = "port";

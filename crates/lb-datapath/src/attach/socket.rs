@@ -60,7 +60,7 @@ impl Datapath {
             for name in SOCKET_PROGRAMS {
                 unpin::detach_and_remove(&self.links.cgroup_link_pin_path(name))?;
             }
-            return self.links.detach_obsolete_socket_program();
+            return Ok(());
         };
         let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let _lock = lock_cgroup(path);
@@ -84,7 +84,7 @@ impl Datapath {
                 self.links.replace_pinned_cgroup_link(path, name, link)?;
             }
         }
-        self.links.detach_obsolete_socket_program()
+        Ok(())
     }
 
     /// Fails if another agent translates one of this agent's frontends on the cgroup, because the

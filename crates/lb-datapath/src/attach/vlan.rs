@@ -28,8 +28,8 @@ use crate::{
 const STRIPPING_FEATURES: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"];
 /// The subdirectory of the pin directory that records the offload features which Naru has turned off. A
 /// BPF file system has no regular files, so each record is an empty directory
-/// `FEATURE@IFINDEX@NETNS_COOKIE`. The path is below `v0`, because `naru detach` of older releases
-/// removes that directory too.
+/// `FEATURE@IFINDEX@NETNS_COOKIE`. The path is below `v0`, which `naru detach`
+/// removes.
 const DISABLED_FEATURES_DIR: &str = "v0/vlan-stripping";
 
 impl ServiceMaps {

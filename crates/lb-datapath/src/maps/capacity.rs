@@ -13,13 +13,13 @@ use std::{
 
 use aya::maps::MapInfo;
 use lb_common::{
-    FULL_CAPACITY_ABI_VERSION, config,
+    config,
     flow_table::{WAYS, flow_bucket_count, reply_bucket_count},
 };
 use lb_model::DesiredState;
 
 use super::{
-    dirs::{self, pinned_abi_version},
+    dirs,
     spec::{MapGroup, MapSpec},
     table,
 };
@@ -36,13 +36,7 @@ pub fn count_possible_cpus() -> u64 {
 
 impl MapGroup {
     /// Every group of BPF maps that grow together.
-    pub const ALL: [Self; 5] = [
-        Self::Flows,
-        Self::Connections,
-        Self::Services,
-        Self::Slots,
-        Self::LegacySockets,
-    ];
+    pub const ALL: [Self; 4] = [Self::Flows, Self::Connections, Self::Services, Self::Slots];
 
     /// Estimates which groups of BPF maps are too small at their initial size for the services of
     /// `desired`. Preallocating them saves an agent a resize during its start.
@@ -76,7 +70,6 @@ impl MapGroup {
             Self::Connections => "the maps of host flows and affinities",
             Self::Services => "the maps of services and backends",
             Self::Slots => "the slot tables",
-            Self::LegacySockets => "the socket map",
         }
     }
 
@@ -84,7 +77,6 @@ impl MapGroup {
         match self {
             Self::Flows | Self::Connections | Self::Slots => largest / 8,
             Self::Services => largest / 16,
-            Self::LegacySockets => 1,
         }
     }
 }
@@ -113,9 +105,6 @@ impl MapCapacities {
             || buckets > flow_bucket_count(config::INITIAL_FLOWS as u32)
         {
             full_groups.insert(MapGroup::Flows);
-        }
-        if pinned_abi_version(pin_dir) == FULL_CAPACITY_ABI_VERSION {
-            full_groups.extend(list_growing_maps().map(|(_, group, _)| group));
         }
         if !aya::util::online_cpus().is_ok_and(|cpus| cpus.len() <= MAX_CPUS_FOR_SMALL_LRU_MAPS) {
             full_groups.insert(MapGroup::Connections);

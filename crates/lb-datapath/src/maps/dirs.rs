@@ -1,7 +1,7 @@
 //! The directories below the pin directory that hold maps.
 //!
-//! Each is named `v<number>`, so that older releases clean it up too: they remove such directories in
-//! `naru detach`, and once their agent has attached its own programs. The number is normally the ABI
+//! Each is named `v<number>`, so that every release cleans it up: such directories are removed by
+//! `naru detach`, and once an agent has attached its own programs. The number is normally the ABI
 //! version of the maps. No ABI has the numbers 0 to 3, so these name other directories.
 
 use std::{
@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use lb_common::{ABI_VERSION, FULL_CAPACITY_ABI_VERSION};
+use lb_common::ABI_VERSION;
 
 use super::{
     spec::{MapLifetime, MapSpec},
@@ -20,18 +20,16 @@ use crate::{
     pin_dir::{create_private_dir, list_pins, remove_tree},
 };
 
+/// The number under which 0.5.0 pins the maps with `--preallocate-maps`. Their layouts are those of
+/// [`ABI_VERSION`], to which the next agent moves them.
+const PREALLOCATED_ABI_VERSION: u32 = 10;
+
 /// Returns the directory of the pinned maps that outlive the agent, and that the next agent reuses.
 pub fn maps_dir(pin_dir: &Path) -> PathBuf {
-    abi_dir(pin_dir, pinned_abi_version(pin_dir))
-}
-
-/// Returns the ABI version under which the maps in use are pinned: `FULL_CAPACITY_ABI_VERSION`, which
-/// older releases use, if its directory exists, and otherwise `ABI_VERSION`. If both directories exist,
-/// there has been a downgrade, so the older release's maps are the ones in use.
-pub(crate) fn pinned_abi_version(pin_dir: &Path) -> u32 {
-    match abi_dir(pin_dir, FULL_CAPACITY_ABI_VERSION).exists() {
-        true => FULL_CAPACITY_ABI_VERSION,
-        false => ABI_VERSION,
+    let preallocated = abi_dir(pin_dir, PREALLOCATED_ABI_VERSION);
+    match preallocated.exists() {
+        true => preallocated,
+        false => abi_dir(pin_dir, ABI_VERSION),
     }
 }
 

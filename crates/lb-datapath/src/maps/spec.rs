@@ -38,8 +38,6 @@ pub enum MapGroup {
     Services,
     /// The slots of the Maglev and round-robin tables.
     Slots,
-    /// The map `SOCKETS`, which only earlier releases write.
-    LegacySockets,
 }
 
 impl MapSpec {

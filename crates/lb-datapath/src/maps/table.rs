@@ -124,7 +124,6 @@ declare_maps! {
     UNKNOWN_SEGMENTS: Agent;
     SOCKET_PEERS: Host;
     DATAGRAM_PEERS: Host;
-    SOCKETS: Host.growing_with_group(LegacySockets, config::MAX_SOCKETS);
     LISTENERS: Agent;
 
     // Counters

@@ -39,7 +39,6 @@ use super::{
     heap,
     load::SK_LOOKUP_PROGRAM,
     maps::{dirs, flow_tables::FlowTableCopy, spec::MapGroup},
-    upgrade::abi::move_max_capacity_maps_to_older_abi_dir,
 };
 
 /// Interval between two checks of how full the maps are.
@@ -281,7 +280,6 @@ impl Datapath {
         self.links.ebpf = staged.ebpf;
         self.capacities = staged.capacities;
         dirs::move_committed_maps(pin_dir)?;
-        move_max_capacity_maps_to_older_abi_dir(pin_dir, &self.capacities)?;
         // The copy of an LRU map keeps each entry that has vanished meanwhile, because it cannot tell an
         // eviction from a removal.
         if let Some(image) = self.services.last_applied_map_contents() {

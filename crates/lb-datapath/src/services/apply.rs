@@ -267,7 +267,7 @@ impl ServiceMaps {
                 continue;
             }
             if live.is_none_or(|live| live.id != backend.id) {
-                self.reset_traffic_counter(CounterId::of_backend(index))?;
+                self.maps.reset_traffic(CounterId::of_backend(index))?;
                 self.maps.open_flows.set(index as usize, 0);
             }
             self.set_backend(backend)?;
@@ -315,7 +315,7 @@ impl ServiceMaps {
             }
             if old.is_none() {
                 if index < config::MAX_SERVICES as u32 {
-                    self.reset_traffic_counter(CounterId::of_service(index))?;
+                    self.maps.reset_traffic(CounterId::of_service(index))?;
                     // Clear any tables that a killed agent left behind for the previous service at
                     // this index.
                     for extra_table in [

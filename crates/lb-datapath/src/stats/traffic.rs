@@ -13,7 +13,7 @@ use lb_common::{
     stats::{CounterId, PerCpuCounterEntryOwner},
 };
 
-use crate::{Datapath, ServiceMaps, Stats, error::Result, maps::table::Maps};
+use crate::{Datapath, Stats, error::Result, maps::table::Maps};
 
 /// The minimum time between two reassignments of the per-CPU traffic counters to the busiest services and
 /// backends. It is far longer than any run of a BPF program, so no program still writes a per-CPU entry
@@ -70,23 +70,6 @@ impl Datapath {
     }
 }
 
-impl ServiceMaps {
-    /// Iterates over the counters of all services and backends.
-    pub(crate) fn list_traffic_counter_ids(&self) -> impl Iterator<Item = CounterId> {
-        let state = &self.cached_map_state;
-        let services = state.lookup_table_by_index.range(..MAX_SERVICES as u32);
-        let services = services.map(|(index, _)| CounterId::of_service(*index));
-        let backends = state.backends.by_index().keys();
-        services.chain(backends.map(|index| CounterId::of_backend(*index)))
-    }
-
-    /// Sets the traffic counters of a new service or backend to zero.
-    pub(crate) fn reset_traffic_counter(&self, id: CounterId) -> Result<()> {
-        self.reset_counter_of_earlier_release(id)?;
-        self.maps.reset_traffic(id)
-    }
-}
-
 impl Maps {
     /// Returns the total of the traffic counter `id`: the entry that all CPUs share, plus its per-CPU
     /// entry if it has one.
@@ -99,7 +82,7 @@ impl Maps {
     }
 
     /// Sets a counter to zero, for a new service or backend.
-    fn reset_traffic(&self, id: CounterId) -> Result<()> {
+    pub(crate) fn reset_traffic(&self, id: CounterId) -> Result<()> {
         for word in counter_offsets_in_traffic_map(id) {
             self.traffic.set(word, 0);
         }
@@ -112,11 +95,7 @@ impl Maps {
 
     /// Adds `traffic` to the entry of counter `id` that all CPUs share. The BPF programs may update
     /// that entry at the same time.
-    pub(crate) fn add_to_cpu_shared_traffic_counter(
-        &self,
-        id: CounterId,
-        traffic: TrafficCounters,
-    ) {
+    fn add_to_cpu_shared_traffic_counter(&self, id: CounterId, traffic: TrafficCounters) {
         for (word, amount) in counter_offsets_in_traffic_map(id)
             .into_iter()
             .zip(traffic.to_words())

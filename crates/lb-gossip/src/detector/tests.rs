@@ -86,13 +86,6 @@ fn a_dead_owner_is_down_after_four_heartbeat_intervals_at_most_and_is_reported_t
 }
 
 #[test]
-fn a_dead_owner_is_down_only_after_the_old_timeout_while_an_older_release_is_present() {
-    let mut simulation = Simulation::new(Some(PingReason::Owner));
-    simulation.detector.has_peer_without_ping_support = true;
-    assert_eq!(simulation.run_for(2000, Answering::Nobody), [(650, "down")]);
-}
-
-#[test]
 fn a_peer_whose_kernel_answers_is_silent_but_not_down_until_the_kernel_stops_too() {
     let mut simulation = Simulation::new(Some(PingReason::Owner));
     let verdicts = simulation.run_for(10_000, Answering::KernelOnly);

@@ -23,8 +23,9 @@ pub(super) fn apply_floating_group_rules(
     let Some(ip) = group.floating_ip else {
         return;
     };
+    candidate.on_link_vip_count = 0;
     let Some(&first_ip_of_group) = member.floating_group_by_address.get(&ip) else {
-        // An older release publishes the self-tests of the services on the address.
+        // A member that lacks the floating address publishes the self-tests of the services on it.
         candidate.fails_vip_self_test = false;
         return;
     };

@@ -58,12 +58,12 @@ pub struct MemberElectionState {
     pub lingering_vips: BTreeSet<IpAddr>,
     /// The VIPs that the member currently announces.
     pub announced_vips: BTreeSet<IpAddr>,
-    /// The member's subnets. `None` if it runs an older release, whose elections ignore subnets.
-    pub subnets: Option<InterfaceSubnets>,
+    /// The member's subnets.
+    pub subnets: InterfaceSubnets,
     /// The floating addresses in the member's configuration, each with the member's priority.
     pub priority_by_floating_address: BTreeMap<IpAddr, u32>,
     /// Maps each floating address to the first address of its group in the member's configuration.
-    /// Addresses with the same value move between nodes together. Older releases publish none.
+    /// Addresses with the same value move between nodes together.
     pub floating_group_by_address: BTreeMap<IpAddr, IpAddr>,
 }
 
@@ -159,8 +159,7 @@ pub struct VipOwnerCandidate {
     /// The tie-breaker between equal preferences: `sha256(node + "#" + address)`.
     pub tie_break_hash: [u8; 32],
     /// Number of VIPs in the group that the node can serve on an interface in the VIP's subnet. It is 0
-    /// for all nodes if the election ignores subnets, for example because an eligible member runs an
-    /// older release that does not publish its subnets.
+    /// for a floating address, whose configured interface may be outside its subnet.
     pub on_link_vip_count: usize,
     /// Number of VIPs in the group that the node cannot serve.
     pub unservable_vip_count: usize,
@@ -196,7 +195,6 @@ pub fn elect_vip_owner(group: &VipGroup<'_>, context: &ElectionContext<'_>) -> E
             candidate
         })
         .collect();
-    clear_on_link_vip_counts_if_subnets_ignored(&mut candidates, group, context);
     exclude_degraded_and_held_down_candidates(&mut candidates, context);
     candidates.sort_by_key(|candidate| candidate_sort_key(candidate, group, context.no_preempt));
     let is_lingering = elect_lingering_node(&mut candidates, group, context);
@@ -482,7 +480,7 @@ fn evaluate_candidate(
             .preference_weight_for_node(&node.labels),
     };
     let is_on_link = |ip: &&IpAddr| {
-        let mut subnets = member.subnets.iter().flatten();
+        let mut subnets = member.subnets.iter();
         subnets.any(|(interface, subnet)| {
             subnet.contains(*ip)
                 && group
@@ -587,35 +585,6 @@ fn elect_lingering_node(
     candidates[index].ineligible_reason = None;
     candidates[..=index].rotate_right(1);
     true
-}
-
-/// Sets every candidate's `on_link_vip_count` to 0 if the election must ignore subnets.
-///
-/// For a service's VIP, subnets are ignored if an eligible node runs an older release that ignores
-/// them. That node and a newer one could otherwise elect each other, and neither would announce the
-/// VIP.
-///
-/// For a floating address, subnets are normally ignored, because its configured interface may be
-/// outside its subnet. They count only while an eligible node runs an older release that does not
-/// publish `floating_group_by_address`.
-fn clear_on_link_vip_counts_if_subnets_ignored(
-    candidates: &mut [VipOwnerCandidate],
-    group: &VipGroup<'_>,
-    context: &ElectionContext<'_>,
-) {
-    let eligible = candidates
-        .iter()
-        .filter(|candidate| candidate.ineligible_reason.is_none());
-    let mut members = eligible.filter_map(|candidate| context.members.get(&candidate.node));
-    let is_ignored = match group.is_floating() {
-        true => members.all(|member| !member.floating_group_by_address.is_empty()),
-        false => members.any(|member| member.subnets.is_none()),
-    };
-    if is_ignored {
-        for candidate in candidates {
-            candidate.on_link_vip_count = 0;
-        }
-    }
 }
 
 /// Marks candidates as ineligible if they fail their forwarding self-test or have only just rejoined

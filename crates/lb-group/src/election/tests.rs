@@ -136,7 +136,7 @@ fn members_with_subnets(on_link: &[&str]) -> BTreeMap<String, MemberElectionStat
             true => "192.168.56.0/24",
             false => "10.5.0.0/24",
         };
-        member.subnets = Some([("eth1".to_owned(), subnet.parse().unwrap())].into());
+        member.subnets = [("eth1".to_owned(), subnet.parse().unwrap())].into();
     }
     members
 }
@@ -156,17 +156,6 @@ fn a_node_outside_the_vips_subnet_wins_only_if_no_node_inside_it_is_eligible() {
     assert_eq!(winner(&members), "gamma", "even as a last resort");
     members.get_mut("gamma").unwrap().unservable_vips = [ip(VIP)].into();
     assert_eq!(winner(&members), "beta");
-}
-
-#[test]
-fn subnets_are_ignored_while_a_node_of_an_older_release_is_eligible() {
-    let desired = desired_with_services([("web", service(&[VIP], &["gamma"]))]);
-    let mut members = members_with_subnets(&["gamma"]);
-    members.get_mut("alpha").unwrap().subnets = None;
-    let seen_by_older_release = elect_winner(&desired, &ready_members("alpha beta gamma"));
-    assert_eq!(elect_winner(&desired, &members), seen_by_older_release);
-    members.get_mut("alpha").unwrap().leaving = true;
-    assert_eq!(elect_winner(&desired, &members), Ok("gamma".to_owned()));
 }
 
 #[test]

@@ -8,11 +8,11 @@ use std::{
 
 use lb_findings::ReportedFinding;
 use lb_ipam::{DhcpLease, GossipedAllocations};
-use lb_model::{Frontend, InterfacePrefixes, Mac};
+use lb_model::{Frontend, InterfacePrefixes, Mac, OLDEST_SUPPORTED_VERSION};
 use serde_json::json;
 
 use super::{
-    features::{ForwardingFeature, ForwardingFeatures},
+    features::ForwardingFeatures,
     service_digests::{ServiceDigest, ServiceDigests},
 };
 use crate::{
@@ -23,15 +23,12 @@ use crate::{
 const READY_KEY: &str = "ready";
 const LEAVING_KEY: &str = "leaving";
 const REJOIN_HOLD_DOWN_KEY: &str = "held";
-/// The gossip key that marks a member as being in maintenance. Older releases ignore this key, so the
-/// member also gossips that it can serve none of its VIPs.
 const MAINTENANCE_KEY: &str = "maintenance";
-/// The gossip key of a member that runs with `--no-announce`. Older releases ignore it, and may elect that member.
+/// The gossip key of a member that runs with `--no-announce`.
 const NO_ANNOUNCE_KEY: &str = "no-announce";
-/// The legacy gossip key for forwarding features. It is the only such key that an older release
-/// (commit dfde454) writes and reads.
-const LEGACY_GUE_SUPPORT_KEY: &str = "tunnels";
-const ANSWERS_PINGS_KEY: &str = "pings";
+/// The gossip keys that every member sets. 0.5.0 neither pings a member without them, nor replicates
+/// connections to it, and ignores the subnets in its elections.
+const COMMON_KEYS: [&str; 3] = ["pings", "findings", "subnets"];
 const VERSION_KEY: &str = "version";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
@@ -39,14 +36,11 @@ const MAC_PREFIX: &str = "mac/";
 const ADDRESS_PREFIX: &str = "address/";
 /// Gossip key prefix for a subnet of the member, followed by `INTERFACE/CIDR`.
 const SUBNET_PREFIX: &str = "subnet/";
-/// The gossip key that is set if the member publishes its subnets, even if it has none.
-const SUBNETS_KEY: &str = "subnets";
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
 /// Gossip key prefix for VIPs that fail the member's self-test (its probes of the
-/// backends). Older releases ignore these keys and may still elect the member.
+/// backends).
 const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
-/// Gossip key prefix for VIPs that the member would announce without a backend. Older releases
-/// ignore these keys, and elect no node for such a VIP.
+/// Gossip key prefix for VIPs that the member would announce without a backend.
 const LINGERING_VIP_PREFIX: &str = "lingering/";
 /// Gossip key prefix for the result of the member's self-test (its probes of the backends)
 /// for a VIP. The value is [`PASSED`] or [`FAILED`].
@@ -56,27 +50,23 @@ const FAILED: &str = "failed";
 const VACANT_VIP_PREFIX: &str = "vacant/";
 const ANNOUNCED_VIP_PREFIX: &str = "claim/";
 /// Gossip key prefix for a floating address in the member's configuration. The value is the member's
-/// priority. Older releases publish none, and so are never elected for such an address.
+/// priority.
 const FLOATING_PREFIX: &str = "floating/";
 const FLOATING_ENTRY_PREFIX: &str = "floating-entry/";
 const FLOATING_CONFLICT_RANK_PREFIX: &str = "floating-standing/";
 const GAIN_COUNT_PREFIX: &str = "gains/";
 const ALLOCATION_PREFIX: &str = "allocation/";
 /// Gossip key prefix for the address allocations of Services that are not in the member's
-/// configuration. It differs from `allocation/`, because older releases treat every allocation under
-/// that prefix as in use.
+/// configuration. They do not count as in use.
 const UNCONFIGURED_SERVICE_ALLOCATION_PREFIX: &str = "unwanted/";
 const FOREIGN_HOST_PREFIX: &str = "station/";
 const IPV6_PREFIXES_PREFIX: &str = "prefixes/";
 const NO_CARRIER_PREFIX: &str = "no-carrier/";
 const DHCP_LEASE_PREFIX: &str = "lease/";
-/// Gossip key that is present if the member reads and publishes findings.
-const SHARES_FINDINGS_KEY: &str = "findings";
 /// Gossip key prefix for a finding, followed by its position. Positions are reused, so passing findings
 /// leave few deleted keys behind.
 const FINDING_PREFIX: &str = "finding/";
-/// Gossip key prefix for a frontend for which the member accepts DSR. Keys travel in the order of their
-/// names, so a peer that has the member's features has all these keys too.
+/// Gossip key prefix for a frontend for which the member accepts DSR.
 const DSR_FRONTEND_PREFIX: &str = "dsr/";
 /// Gossip key prefix for a frontend in the member's files. The value is its [`ServiceDigest`].
 const CONFIG_PREFIX: &str = "config/";
@@ -92,10 +82,7 @@ pub struct MemberState {
     /// The member's readiness and the VIPs that it announces, as input to the election of each
     /// VIP's owner.
     pub vip_election_state: MemberElectionState,
-    /// Whether the member answers pings and protects its datagrams against replay. Older releases
-    /// (commits 4b4955e and dfde454) do not.
-    pub answers_pings: bool,
-    /// The member's version and commit, for display only. Version 0.1.0 publishes none.
+    /// The member's version and commit, as in `0.5.0 (683da25c)`.
     pub version: Option<String>,
     /// The address allocations of Services that the member knows.
     pub address_allocations: GossipedAllocations,
@@ -127,8 +114,6 @@ pub struct MemberState {
     pub conflict_rank_by_floating_address: BTreeMap<IpAddr, u8>,
     /// The number of times that the member's agent has gained each address. Only agents with `--notify` count.
     pub gain_count_by_address: BTreeMap<IpAddr, u64>,
-    /// Whether the member reads and publishes findings. Version 0.2.0 and earlier do not.
-    pub shares_findings: bool,
     /// The member's most important findings.
     pub findings: Vec<ReportedFinding>,
     /// The frontends whose packets peers may forward to the member by DSR.
@@ -151,9 +136,18 @@ impl MemberState {
         self.version.as_deref().unwrap_or("0.1.0")
     }
 
+    /// Returns whether the member's version is too old to work in one group with this one.
+    pub fn is_too_old(&self) -> bool {
+        let list_numbers = |version: &str| -> Vec<u32> {
+            let parts = version.split(['.', '-', ' ']);
+            parts.map_while(|part| part.parse().ok()).collect()
+        };
+        list_numbers(self.describe_version()) < list_numbers(OLDEST_SUPPORTED_VERSION)
+    }
+
     /// Encodes the state as gossip keys and values.
     pub fn to_key_values(&self) -> BTreeMap<String, String> {
-        let mut pairs = BTreeMap::new();
+        let mut pairs = BTreeMap::from(COMMON_KEYS.map(|key| (key.to_owned(), String::new())));
         if !self.vip_election_state.starting {
             pairs.insert(READY_KEY.to_owned(), String::new());
         }
@@ -169,17 +163,8 @@ impl MemberState {
         if self.vip_election_state.in_maintenance {
             pairs.insert(MAINTENANCE_KEY.to_owned(), String::new());
         }
-        if self.shares_findings {
-            pairs.insert(SHARES_FINDINGS_KEY.to_owned(), String::new());
-        }
-        if self.answers_pings {
-            pairs.insert(ANSWERS_PINGS_KEY.to_owned(), String::new());
-        }
         if let Some(version) = &self.version {
             pairs.insert(VERSION_KEY.to_owned(), version.clone());
-        }
-        if self.forwarding_features.contains(ForwardingFeature::Gue) {
-            pairs.insert(LEGACY_GUE_SUPPORT_KEY.to_owned(), String::new());
         }
         let features = self.forwarding_features.0.iter();
         pairs.extend(features.map(|name| (format!("{FEATURE_PREFIX}{name}"), String::new())));
@@ -188,14 +173,11 @@ impl MemberState {
         // Use one key per address, because a value must fit into a datagram.
         let addresses = self.host_addresses.iter();
         pairs.extend(addresses.map(|ip| (format!("{ADDRESS_PREFIX}{ip}"), String::new())));
-        if let Some(subnets) = &self.vip_election_state.subnets {
-            pairs.insert(SUBNETS_KEY.to_owned(), String::new());
-            for (interface, subnet) in subnets {
-                pairs.insert(
-                    format!("{SUBNET_PREFIX}{interface}/{subnet}"),
-                    String::new(),
-                );
-            }
+        for (interface, subnet) in &self.vip_election_state.subnets {
+            pairs.insert(
+                format!("{SUBNET_PREFIX}{interface}/{subnet}"),
+                String::new(),
+            );
         }
         let unavailable_vips = self.vip_election_state.unservable_vips.iter();
         pairs.extend(
@@ -300,7 +282,7 @@ impl MemberState {
     pub fn from_key_values<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         let mut state = Self::default();
         state.vip_election_state.starting = true;
-        let (mut tunnels, mut is_configured) = (false, false);
+        let mut is_configured = false;
         let (mut dsr_frontends, mut service_digests) = (BTreeSet::new(), ServiceDigests::new());
         let mut drains = BTreeMap::new();
         for (key, value) in pairs {
@@ -311,12 +293,8 @@ impl MemberState {
                 REJOIN_HOLD_DOWN_KEY => election.in_rejoin_hold_down = true,
                 NO_ANNOUNCE_KEY => election.announces_nothing = true,
                 MAINTENANCE_KEY => election.in_maintenance = true,
-                SHARES_FINDINGS_KEY => state.shares_findings = true,
-                ANSWERS_PINGS_KEY => state.answers_pings = true,
                 VERSION_KEY => state.version = Some(value.to_owned()),
-                LEGACY_GUE_SUPPORT_KEY => tunnels = true,
                 CONFIGURED_KEY => is_configured = true,
-                SUBNETS_KEY => _ = election.subnets.get_or_insert_default(),
                 _ => {
                     if let Some(ip) = key.strip_prefix(ANNOUNCED_VIP_PREFIX) {
                         election.announced_vips.extend(ip.parse::<IpAddr>().ok());
@@ -398,8 +376,7 @@ impl MemberState {
                         && let Some((interface, subnet)) = rest.split_once('/')
                         && let Ok(subnet) = subnet.parse()
                     {
-                        let subnets = election.subnets.get_or_insert_default();
-                        subnets.insert((interface.to_owned(), subnet));
+                        election.subnets.insert((interface.to_owned(), subnet));
                     }
                 }
             }
@@ -407,9 +384,6 @@ impl MemberState {
         state.dsr_frontends = Arc::new(dsr_frontends);
         state.service_digests = is_configured.then(|| Arc::new(service_digests));
         state.drains = drains.into();
-        if tunnels && state.forwarding_features.is_empty() {
-            state.forwarding_features = ForwardingFeatures::implied_by_legacy_gue_gossip_key();
-        }
         state
     }
 }
@@ -438,24 +412,20 @@ mod tests {
     }
 
     #[test]
-    fn forwarding_features_of_older_releases_are_inferred_from_their_gossip_keys() {
-        let features = |keys: &[&str]| {
-            let state = MemberState::from_key_values(keys.iter().map(|key| (*key, "")));
-            [ForwardingFeature::Gue, ForwardingFeature::BgpDsr]
-                .map(|feature| state.forwarding_features.contains(feature))
-        };
-        assert_eq!(features(&["ready"]), [false, false], "4b4955e");
-        assert_eq!(features(&["ready", "tunnels"]), [true, true], "dfde454");
-        let explicit = ["ready", "tunnels", "feature/gue", "feature/unknown"];
-        assert_eq!(features(&explicit), [true, false]);
-        let local_state = MemberState {
-            forwarding_features: ForwardingFeatures::supported_by_this_release(),
-            ..MemberState::default()
-        };
-        assert!(
-            local_state.to_key_values().contains_key("tunnels"),
-            "dfde454 reads it"
-        );
+    fn a_member_is_too_old_below_the_oldest_supported_version_or_without_one() {
+        for (version, is_too_old) in [
+            (None, true),
+            (Some("0.4.9 (683da25c)"), true),
+            (Some(OLDEST_SUPPORTED_VERSION), false),
+            (Some(env!("CARGO_PKG_VERSION")), false),
+            (Some("0.100.0-rc.1 (unknown)"), false),
+        ] {
+            let state = MemberState {
+                version: version.map(str::to_owned),
+                ..MemberState::default()
+            };
+            assert_eq!(state.is_too_old(), is_too_old, "{version:?}");
+        }
     }
 
     #[test]
@@ -470,11 +440,11 @@ mod tests {
     proptest! {
         #[test]
         fn member_state_round_trips_through_gossip_key_values(
-            (leaving, held_down, starting, answers_pings) in any::<(bool, bool, bool, bool)>(),
+            (leaving, held_down, starting) in any::<(bool, bool, bool)>(),
             features in prop::collection::btree_set("gue|bgp-dsr|[a-z]{1,5}", 0..4).prop_map(ForwardingFeatures),
             macs in prop::collection::btree_set(any::<[u8; 6]>().prop_map(Mac), 0..3),
             [claims, host_addresses] in [arb_addresses(), arb_addresses()],
-            subnets in prop::option::of(prop::collection::btree_set(("[a-z.]{1,5}", any::<IpAddr>().prop_map(ipnet::IpNet::from)), 0..3)),
+            subnets in prop::collection::btree_set(("[a-z.]{1,5}", any::<IpAddr>().prop_map(ipnet::IpNet::from)), 0..3),
             [unavailable_vips, degraded_vips] in [arb_addresses(), arb_addresses()],
             [wanted, unwanted] in [arb_allocations(), arb_allocations()],
             (self_tests, priority_by_floating_address) in (prop::collection::btree_map(any::<IpAddr>(), any::<bool>(), 0..3), prop::collection::btree_map(any::<IpAddr>(), any::<u32>(), 0..3)),
@@ -486,7 +456,7 @@ mod tests {
             let election = MemberElectionState { starting, leaving, in_maintenance: leaving != starting, announces_nothing: held_down != starting, in_rejoin_hold_down: held_down, lingering_vips: &unavailable_vips - &claims, unservable_vips: unavailable_vips, vips_failing_self_test: degraded_vips, announced_vips: claims, subnets, priority_by_floating_address, floating_group_by_address: floating_entries };
             let leases = wanted.keys().map(|client| (client.clone(), DhcpLease::default())).collect();
             let allocations = GossipedAllocations { of_configured_services: wanted, of_unconfigured_services: unwanted };
-            let state = MemberState { gain_count_by_address: election.announced_vips.iter().copied().zip(1..).collect(), interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, answers_pings, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, shares_findings: held_down, ..MemberState::default() };
+            let state = MemberState { gain_count_by_address: election.announced_vips.iter().copied().zip(1..).collect(), interfaces_without_carrier: prefixes.keys().cloned().collect(), vips_unannounced_by_elected_node: election.lingering_vips.clone(), vip_election_state: election, version: leaving.then(|| "0.2.0 (unknown)".to_owned()), address_allocations: allocations, conflicting_host_mac_by_vip: foreign_hosts, forwarding_self_test_passed_by_vip: self_tests, forwarding_features: features, interface_macs: macs, host_addresses, interface_ipv6_prefixes: prefixes, dhcp_leases: leases, conflict_rank_by_floating_address: floating_standings, ..MemberState::default() };
             prop_assert_eq!(round_trip(&state), state);
         }
 

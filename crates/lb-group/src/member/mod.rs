@@ -6,7 +6,7 @@ mod service_digests;
 mod view;
 
 pub use self::{
-    features::{ForwardingFeature, ForwardingFeatures},
+    features::ForwardingFeatures,
     member_state::MemberState,
     service_digests::{ServiceDigest, ServiceDigests, digest_services},
     view::{HostWithSameNodeName, Member, MembershipView},

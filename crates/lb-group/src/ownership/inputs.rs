@@ -10,7 +10,7 @@ use lb_model::{AddressOwnerChange, DesiredState, Mac, Node};
 use crate::{
     election::{self, ElectionContext, MemberElectionState, VipGroup},
     floating,
-    member::{ForwardingFeature, Member, MembershipView},
+    member::{Member, MembershipView},
 };
 
 /// An empty node list, used until a valid configuration has been loaded.
@@ -287,14 +287,11 @@ impl<'a> OwnershipContext<'a> {
     }
 
     /// Returns whether a node has stopped its agent without handing `ip` over. Its BPF program answers for
-    /// the address until it sees a probe. That of an older release would answer the probe too.
+    /// the address until it sees a probe.
     fn may_absent_node_have_sole_claim(&self, ip: IpAddr) -> bool {
         let mut absent = self.inputs.view.absent_member_states.iter();
         absent.any(|(name, state)| {
             state.vip_election_state.announced_vips.contains(&ip)
-                && state
-                    .forwarding_features
-                    .contains(ForwardingFeature::SharedServices)
                 && !self.is_live_member(name)
                 && !self.is_node_down(name)
         })

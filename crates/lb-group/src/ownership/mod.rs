@@ -377,7 +377,7 @@ impl Ownership {
     }
 
     /// Lets a cordoned node gossip a failed self-test for each address that another node can take. Unlike a new
-    /// rule of the election, that also moves it to an older release, and to a node that has not seen the cordon.
+    /// rule of the election, that also moves it to a node that has not seen the cordon.
     fn step_back_if_cordoned(&mut self, situation: &OwnershipContext<'_>) {
         if !situation.is_node_cordoned(&self.settings.node_name) {
             return;

@@ -152,7 +152,7 @@ impl AddressRecord {
             replies.node_name_and_address_by_mac.get(&mac),
         ) {
             (Some(name), _) => HostIdentity::Member(name.clone()),
-            // Older releases gossip no MAC addresses.
+            // A member that is starting has not gossiped its MAC addresses yet.
             (None, Some((name, _))) if situation.is_known_member(name) => {
                 HostIdentity::Member(name.clone())
             }
@@ -508,7 +508,7 @@ impl AddressRecord {
                 .extend(&host.client_interfaces);
         }
         // Only the elected node waits for another node to release the address. An unknown host that
-        // answers for a member's address is that member: older releases gossip no MAC address.
+        // answers for a member's address is that member: it may not have gossiped its MAC address yet.
         let is_blocked =
             wanted.is_some_and(|wanted| !wanted.is_subset(&self.conflict_free_interfaces));
         // Two members that each elect themselves would otherwise take turns beside a node that is cut off.

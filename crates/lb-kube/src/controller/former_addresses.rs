@@ -13,7 +13,8 @@ use k8s_openapi::{
 use lb_source::kubernetes;
 
 const CONDITION_TYPE: &str = "naru.dev/FormerAddresses";
-/// The start of the condition's message, which the addresses follow.
+/// The start of the condition's message, which the addresses follow. Every word of the message that is an IP
+/// address counts, whatever the other words are. 0.5.0 reads only a message that starts like this.
 const MESSAGE_START: &str = "returns to the first of these that a pool offers again: ";
 /// The time after which a Service stays with the address that it has got instead. People have taken that
 /// address into use by then.
@@ -37,9 +38,9 @@ pub(super) fn read_former_addresses(service: &Service, now: Timestamp) -> Vec<Ip
         kubernetes::load_balancer_ingress(service).is_empty()
             || now.duration_since(condition.last_transition_time.0) < RETURN_PERIOD
     });
-    let list = condition.and_then(|condition| condition.message.strip_prefix(MESSAGE_START));
-    list.unwrap_or_default()
-        .split(", ")
+    let message = condition.map_or("", |condition| &condition.message);
+    message
+        .split([' ', ','])
         .filter_map(|ip| ip.parse().ok())
         .collect()
 }

@@ -3,10 +3,7 @@
 use anyhow::{Context, bail};
 use k8s_openapi::jiff::Timestamp;
 use lb_api::{DrainResult, MaintenanceStatus, Reply};
-use lb_group::{
-    drain::{self, DrainProgress, DrainTarget},
-    member::ForwardingFeature,
-};
+use lb_group::drain::{self, DrainProgress, DrainTarget};
 
 use super::ReadyOrDeferredReply;
 use crate::{agent::state::AgentState, runtime::outdated::Outdated};
@@ -155,9 +152,7 @@ impl AgentState {
         for (name, member) in gossip.other_members() {
             let progress = member.state.progress_by_drain.get(target);
             let stamp = drains.get(target).map(|record| record.stamp);
-            if gossip.has_peer_features(name)
-                && !gossip.peer_supports(name, ForwardingFeature::SharedServices)
-            {
+            if member.state.is_too_old() {
                 reports.older_nodes.push(name.clone());
             } else if let Some(progress) = progress.filter(|progress| Some(progress.stamp) == stamp)
             {

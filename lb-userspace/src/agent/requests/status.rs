@@ -30,7 +30,7 @@ impl AgentState {
                 .elapsed()
                 .as_secs(),
             node_name: self.node.options.node_name.clone(),
-            map_abi_version: self.datapath.map_abi_version(),
+            map_abi_version: lb_common::ABI_VERSION,
             bpf_pin_dir: self.node.options.datapath.pin_dir.clone(),
             attached_interfaces: self
                 .node
@@ -213,12 +213,11 @@ impl AgentState {
                     .and_then(|protocol| entries_by_address.get(&(address, protocol as u8)))
                     .into_iter()
                     .flatten();
-                let mode = self
-                    .node
-                    .peers
-                    .forwarding()
-                    .nat_or_dsr_for_remote_endpoint(service, endpoint);
                 let is_plain = service.is_external_server_without_snat(endpoint);
+                let mode = match endpoint.node.is_some() || is_plain {
+                    true => service.remote_forwarding_mode,
+                    false => lb_common::ForwardingMode::Nat,
+                };
                 let entry = entries.max_by_key(|(_, entry)| {
                     (
                         entry.is_external_server_without_snat() == is_plain,

@@ -116,7 +116,7 @@ fn fit_into_limits(
 /// Returns the bytes that a group of maps takes beyond its initial size, apart from the flow table.
 const fn estimate_growth(group: MapGroup) -> u64 {
     MIB * match group {
-        MapGroup::Flows | MapGroup::LegacySockets => 0,
+        MapGroup::Flows => 0,
         MapGroup::Connections => 32,
         MapGroup::Services => 36,
         MapGroup::Slots => 14,

@@ -6,7 +6,6 @@ use std::{
     time::Instant,
 };
 
-use lb_group::member::{ForwardingFeature, Member};
 use lb_model::timers::DAEMONSET_ROLLOUT_PERIOD;
 
 use super::GossipState;
@@ -164,11 +163,6 @@ impl GossipState {
         }
         let features: Vec<_> = self
             .other_members()
-            // A starting member may not have published its features yet.
-            .filter(|(_, peer)| {
-                !peer.state.forwarding_features.is_empty()
-                    || !peer.state.vip_election_state.starting
-            })
             .map(|(name, peer)| (name.clone(), peer.state.forwarding_features.clone()))
             .collect();
         self.peer_features.extend(features);
@@ -220,21 +214,9 @@ impl GossipState {
         }
     }
 
-    /// Returns whether the peer `node` has advertised support for `feature`.
-    pub(crate) fn peer_supports(&self, node: &str, feature: ForwardingFeature) -> bool {
-        let features = self.peer_features.get(node);
-        features.is_some_and(|features| features.contains(feature))
-    }
-
-    /// Returns whether the features of the peer `node` are known, even if it has none.
-    pub(crate) fn has_peer_features(&self, node: &str) -> bool {
+    /// Returns whether the peer `node` has published its features, to this agent or to an earlier one.
+    pub(crate) fn has_heard_peer(&self, node: &str) -> bool {
         self.peer_features.contains_key(node)
-    }
-
-    /// Returns the other members that take part in the group's drains.
-    pub(crate) fn list_members_sharing_services(&self) -> impl Iterator<Item = (&String, &Member)> {
-        let members = self.other_members();
-        members.filter(|(name, _)| self.peer_supports(name, ForwardingFeature::SharedServices))
     }
 
     /// Applies the drains that the members know and this node does not. Returns whether there were any.
@@ -258,11 +240,10 @@ impl GossipState {
         has_changed
     }
 
-    /// Returns the name of the first peer, in name order, whose advertised features do not include
-    /// `feature`. Ignores the peers whose features are unknown.
-    pub(crate) fn first_peer_lacking_feature(&self, feature: ForwardingFeature) -> Option<&String> {
+    /// Returns the first peer, in name order, that is known to run without `--default-mode dsr`.
+    pub(crate) fn find_peer_without_default_dsr(&self) -> Option<&String> {
         let mut peers = self.peer_features.iter();
-        peers.find_map(|(name, features)| (!features.contains(feature)).then_some(name))
+        peers.find_map(|(name, features)| (!features.has_default_dsr()).then_some(name))
     }
 
     /// Saves the known peers and their features. Returns whether a peer is new or has changed its
@@ -278,10 +259,6 @@ impl GossipState {
             store.edit_and_save(|state| {
                 state.known_peers.clone_from(&self.known_peers);
                 state.peer_features.clone_from(&self.peer_features);
-                let tunnels = self.known_peers.keys().cloned();
-                let tunnels =
-                    tunnels.filter(|name| self.peer_supports(name, ForwardingFeature::Gue));
-                state.gue_capable_peers = tunnels.collect();
             });
         }
         affects_forwarding

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use lb_findings::{Finding, FindingId, ReportedFinding, Symptom};
+use lb_gossip::Membership;
 use lb_group::member::MembershipView;
+use lb_model::OLDEST_SUPPORTED_VERSION;
 
 use super::GossipState;
 use crate::state::source::ConfigSourceState;
@@ -88,6 +90,15 @@ impl GossipState {
                 );
             }
         }
+        findings.extend(self.list_too_old_nodes().map(|node| {
+            let cause = format!(
+                "node {node} runs a version before {OLDEST_SUPPORTED_VERSION}, which does not work with this one, \
+                 so both may answer for the same address"
+            );
+            Finding::new(FindingId::NodeTooOld, &node, cause).with_remedy(format!(
+                "run {OLDEST_SUPPORTED_VERSION} on all nodes before you upgrade further"
+            ))
+        }));
         if let Some(namesake) = view.host_with_same_node_name {
             let (ip, name) = (namesake.address.ip(), &self.node_name);
             let standby = if namesake.has_precedence {
@@ -110,6 +121,16 @@ impl GossipState {
             ));
         }
         findings
+    }
+
+    /// Returns the names of the members whose version is too old, and the addresses of the hosts that
+    /// cannot even become members.
+    fn list_too_old_nodes(&self) -> impl Iterator<Item = String> {
+        let members = self.other_members();
+        let members = members.filter(|(_, member)| member.state.is_too_old());
+        let counters = self.membership.iter().map(Membership::gossip_counters);
+        let senders = counters.flat_map(|counters| counters.list_too_old_senders());
+        (members.map(|(name, _)| name.clone())).chain(senders.map(|ip| ip.to_string()))
     }
 
     fn report_stopped_agent(&self, name: &str) -> Finding {
@@ -137,8 +158,9 @@ impl GossipState {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::{sync::Arc, time::Instant};
 
+    use lb_group::member::{Member, MemberState};
     use lb_model::{DesiredState, Node};
     use lb_source::ConfigSource;
 
@@ -199,6 +221,26 @@ mod tests {
         let ids = Vec::from_iter(gossip.list_findings(&both).iter().map(Finding::id));
         assert_eq!(ids, [FindingId::AgentStopped]);
         assert_eq!(gossip.list_findings(&alone), []);
+    }
+
+    #[test]
+    fn a_member_is_a_trouble_until_it_runs_a_supported_version() {
+        let source = ConfigSourceState::new(&ConfigSource::Config("naru.yaml".into()));
+        let mut gossip = build_isolated_state();
+        let mut list_ids_beside = |version: &str| {
+            let member = Member {
+                address: ([192, 168, 56, 102], 7947).into(),
+                generation: 1,
+                state: Arc::new(MemberState {
+                    version: Some(version.to_owned()),
+                    ..MemberState::default()
+                }),
+            };
+            (gossip.membership_view.members).insert("nuc02".to_owned(), member);
+            Vec::from_iter(gossip.list_findings(&source).iter().map(Finding::id))
+        };
+        assert_eq!(list_ids_beside("0.2.0 (925797c)"), [FindingId::NodeTooOld]);
+        assert_eq!(list_ids_beside(OLDEST_SUPPORTED_VERSION), []);
     }
 
     #[test]

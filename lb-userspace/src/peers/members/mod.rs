@@ -70,11 +70,9 @@ pub(crate) struct GossipState {
 impl GossipState {
     /// Creates the state with the peers that the previous agent saved. Does not start gossip.
     pub(crate) fn new(options: &Options, persisted: &PersistedState) -> Self {
-        // State files of release dfde454 have no `features`, only the list of peers that accept
-        // GUE.
+        // A state file without `features` may have the list of peers that accept GUE.
         let implied = persisted.gue_capable_peers.iter().cloned();
-        let implied =
-            implied.map(|name| (name, ForwardingFeatures::implied_by_legacy_gue_gossip_key()));
+        let implied = implied.map(|name| (name, ForwardingFeatures::of_this_release()));
         Self {
             node_name: options.node_name.clone(),
             options: options.gossip.clone(),

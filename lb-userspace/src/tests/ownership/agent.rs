@@ -102,8 +102,7 @@ impl Agent {
         let claims = inherited.iter().map(|ip| (*ip, [INTERFACE].into()));
         let mut member = SimulatedMember::new(id, seeds.collect(), now.into());
         member.edit_local_state().vip_election_state.starting = true;
-        member.edit_local_state().forwarding_features =
-            ForwardingFeatures::supported_by_this_release();
+        member.edit_local_state().forwarding_features = ForwardingFeatures::of_this_release();
         member
             .edit_local_state()
             .interface_macs

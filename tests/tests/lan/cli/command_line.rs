@@ -210,6 +210,19 @@ fn detach_command_leaves_no_bpf_program_attached_and_nothing_pinned() {
 }
 
 #[test]
+fn the_pins_of_a_version_that_is_too_old_are_refused_and_keep_forwarding() {
+    let scene = Scene::with_native_xdp();
+    scene.agent.stop().unwrap();
+    let maps = lb_datapath::maps_dir(scene.agent.pin_dir());
+    std::fs::rename(maps.join("VERDICTS-2"), maps.join("VERDICTS")).unwrap();
+    let refusal = format!("{:#}", scene.agent.restart().unwrap_err());
+    assert_contains_all(&refusal, &["a version before 0.5.0", "naru detach"]);
+    assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
+    scene.agent.detach().unwrap();
+    scene.agent.restart().unwrap();
+}
+
+#[test]
 fn detach_without_options_removes_every_stopped_agent_of_the_host() {
     let scene = Scene::new();
     scene.agent.detach().unwrap();

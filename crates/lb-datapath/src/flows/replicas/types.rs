@@ -26,8 +26,7 @@ pub enum Replica {
 pub struct FlowReplica {
     /// The tuple as sent by the client.
     pub tuple: Tuple,
-    /// The address and port of the backend. The port is 0 if the backend serves a port range. A node
-    /// with an older release, which has no port ranges, then finds no matching backend.
+    /// The address and port of the backend. The port is 0 if the backend serves a port range.
     pub backend: (Addr, Port),
     /// The way in which the exporting node reaches the backend.
     pub forwarding_path: FlowForwardingPath,
