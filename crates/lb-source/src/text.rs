@@ -2,6 +2,8 @@
 
 use std::{fs, io, path::Path};
 
+use encoding_rs::UTF_8;
+
 /// Maximum file size in bytes, enough for 80,000 Services with their endpoints.
 const MAX_FILE_BYTES: u64 = 256 << 20;
 
@@ -24,28 +26,27 @@ pub fn read_text_file(path: &Path) -> io::Result<String> {
         );
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
-    decode_utf8_or_utf16(fs::read(path)?)
+    decode_utf8_or_utf16(&fs::read(path)?)
 }
 
-/// Decodes UTF-8 or UTF-16 text, and normalizes Unicode spaces and line endings for the YAML
-/// parser.
+/// Decodes UTF-8, or UTF-16 with a byte order mark, and normalizes Unicode spaces and line endings. YAML
+/// would read such a space as part of a key or value.
 ///
 /// # Errors
 ///
 /// Fails if the bytes are not valid text. The message gives the line and column.
-pub fn decode_utf8_or_utf16(bytes: Vec<u8>) -> io::Result<String> {
-    let mut text = match decode_utf16(&bytes) {
-        Some(text) => text,
-        None => String::from_utf8(bytes).map_err(|error| {
-            let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-            let line = 1 + valid.iter().filter(|&&byte| byte == b'\n').count();
-            let before = valid.rsplit(|&byte| byte == b'\n').next();
-            let before = String::from_utf8_lossy(before.unwrap_or_default());
-            let column = 1 + before.chars().count();
-            let message = format!("line {line}, column {column} is not UTF-8; save it as UTF-8");
-            io::Error::new(io::ErrorKind::InvalidData, message)
-        })?,
-    };
+pub fn decode_utf8_or_utf16(bytes: &[u8]) -> io::Result<String> {
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    // ASCII text in UTF-16 is also valid UTF-8, with a NUL beside each character.
+    if let Some(offset) = text.find('\0') {
+        let fault = "is a NUL character, as in UTF-16 without a byte order mark";
+        return Err(describe_invalid_text(&text[..offset], fault));
+    }
+    if is_malformed && let Some(offset) = text.find(char::REPLACEMENT_CHARACTER) {
+        let fault = format!("is not {}", encoding.name());
+        return Err(describe_invalid_text(&text[..offset], &fault));
+    }
+    let mut text = text.into_owned();
     if !text.is_ascii() && (text.contains(UNICODE_SPACES) || text.contains(ZERO_WIDTH_CHARS)) {
         text = text
             .replace(ZERO_WIDTH_CHARS, "")
@@ -58,18 +59,12 @@ pub fn decode_utf8_or_utf16(bytes: Vec<u8>) -> io::Result<String> {
     Ok(text)
 }
 
-/// Decodes `bytes` as UTF-16 if they start with a byte order mark or one of the first two bytes is
-/// zero.
-fn decode_utf16(bytes: &[u8]) -> Option<String> {
-    let unit: fn([u8; 2]) -> u16 = match *bytes {
-        [0xff, 0xfe, ..] | [1..=255, 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, 1..=255, ..] => u16::from_be_bytes,
-        _ => return None,
-    };
-    let (pairs, rest) = bytes.as_chunks();
-    let units = pairs.iter().map(|&pair| unit(pair));
-    let text: Result<String, _> = char::decode_utf16(units).collect();
-    text.ok().filter(|_| rest.is_empty())
+/// Returns the error for a `fault` in the character that follows `valid_text`.
+fn describe_invalid_text(valid_text: &str, fault: &str) -> io::Error {
+    let line = 1 + valid_text.matches('\n').count();
+    let column = 1 + valid_text.chars().rev().take_while(|&c| c != '\n').count();
+    let message = format!("line {line}, column {column} {fault}; save it as UTF-8");
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -78,36 +73,50 @@ mod tests {
 
     const TEXT: &str = "name: café\nport: 80\n";
 
+    fn encode_utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(to_bytes).collect()
+    }
+
     #[test]
     fn common_encodings_and_line_endings_decode_to_the_same_text() {
-        let little = || TEXT.encode_utf16().flat_map(u16::to_le_bytes);
-        let big = || TEXT.encode_utf16().flat_map(u16::to_be_bytes);
-        let spaced = TEXT.replace(": ", ":\u{a0}");
+        let marked = format!("\u{feff}{TEXT}");
         for (encoding, bytes) in [
-            ("UTF-8", TEXT.as_bytes().to_vec()),
-            ("marked UTF-8", format!("\u{feff}{TEXT}").into_bytes()),
-            ("UTF-16", [0xff, 0xfe].into_iter().chain(little()).collect()),
-            ("UTF-16BE", [0xfe, 0xff].into_iter().chain(big()).collect()),
-            ("unmarked UTF-16", little().collect()),
-            ("unmarked UTF-16BE", big().collect()),
-            ("no-break spaces", spaced.into_bytes()),
-            ("old line ends", TEXT.replace('\n', "\r").into_bytes()),
+            ("UTF-8", TEXT.into()),
+            ("marked UTF-8", marked.clone().into()),
+            ("UTF-16LE", encode_utf16(&marked, u16::to_le_bytes)),
+            ("UTF-16BE", encode_utf16(&marked, u16::to_be_bytes)),
+            (
+                "joined files",
+                marked.replace("port", "\u{feff}port").into(),
+            ),
+            ("no-break spaces", TEXT.replace(": ", ":\u{a0}").into()),
+            ("old line ends", TEXT.replace('\n', "\r").into()),
         ] {
-            assert_eq!(
-                decode_utf8_or_utf16(bytes).expect(encoding),
-                TEXT,
-                "{encoding}"
-            );
+            let decoded = decode_utf8_or_utf16(&bytes).expect(encoding);
+            assert_eq!(decoded, TEXT, "{encoding}");
         }
     }
 
     #[test]
-    fn invalid_utf8_is_reported_with_line_and_column() {
-        let error =
-            decode_utf8_or_utf16(b"name: web\nzone: caf\xe9\n".to_vec()).expect_err("Latin-1");
-        assert!(
-            error.to_string().starts_with("line 2, column 10 is not"),
-            "{error}"
-        );
+    fn invalid_text_is_reported_with_its_position_and_cause() {
+        let nul = "is a NUL character, as in UTF-16 without a byte order mark";
+        let (latin1, cut_utf16) = (b"name: web\nzone: caf\xe9\n", b"\xff\xfea\0\n\0b");
+        for (bytes, position, fault) in [
+            (latin1.to_vec(), "line 2, column 10", "is not UTF-8"),
+            (cut_utf16.to_vec(), "line 2, column 1", "is not UTF-16LE"),
+            (
+                encode_utf16(TEXT, u16::to_le_bytes),
+                "line 1, column 2",
+                nul,
+            ),
+            (
+                encode_utf16("a: 1", u16::to_be_bytes),
+                "line 1, column 1",
+                nul,
+            ),
+        ] {
+            let error = decode_utf8_or_utf16(&bytes).expect_err(fault).to_string();
+            assert_eq!(error, format!("{position} {fault}; save it as UTF-8"));
+        }
     }
 }

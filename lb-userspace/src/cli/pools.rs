@@ -22,7 +22,7 @@ pub(super) fn convert_metallb_configmap(file: &Path) -> anyhow::Result<ExitCode>
     let (name, text) = if file == Path::new("-") {
         let mut bytes = Vec::new();
         let input = io::stdin().lock().read_to_end(&mut bytes);
-        let text = input.and_then(|_| text::decode_utf8_or_utf16(bytes));
+        let text = input.and_then(|_| text::decode_utf8_or_utf16(&bytes));
         let text = text.context("standard input is not UTF-8 text")?;
         ("standard input".to_owned(), text)
     } else {
