@@ -6,53 +6,21 @@ use std::time::Duration;
 /// Parses a duration in Go's syntax, such as `1m30s`, or a plain number of seconds. Naru's own settings
 /// accept both forms.
 pub fn parse_duration_or_seconds(text: &str) -> Option<Duration> {
-    parse_duration(text).or_else(|| parse_seconds(text.trim()))
+    parse_duration(text).or_else(|| {
+        // YAML 1.1 allows underscores between digits.
+        let seconds = text.trim().replace('_', "").parse().ok()?;
+        Duration::try_from_secs_f64(seconds).ok()
+    })
 }
 
-/// Parses a number of seconds in any of YAML's notations.
-fn parse_seconds(text: &str) -> Option<Duration> {
-    let digits = text.trim_start_matches('+').replace('_', "");
-    let radix = match digits.get(..2) {
-        Some("0x") => 16,
-        Some("0o") => 8,
-        Some("0b") => 2,
-        _ => {
-            return Duration::try_from_secs_f64((digits.parse::<f64>().ok()? * 1e6).round() / 1e6)
-                .ok();
-        }
-    };
-    u64::from_str_radix(&digits[2..], radix)
-        .ok()
-        .map(Duration::from_secs)
-}
-
-/// Parses a duration such as `500ms`, `1m30s` or `1.5h`, rounded to the microsecond.
+/// Parses a duration without a sign, such as `500ms`, `1m30s` or `1.5h`.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    match rest {
-        "" => return None,
-        "0" => return Some(Duration::ZERO),
-        _ => {}
+    let text = text.trim();
+    // kube reads an empty text as zero, and its conversion to `Duration` drops the sign.
+    if text.is_empty() || text.starts_with(['+', '-']) {
+        return None;
     }
-    let is_number = |character: char| character.is_ascii_digit() || character == '.';
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let (number, unit) = rest.split_at(rest.find(|character| !is_number(character))?);
-        let (unit, after) = unit.split_at(unit.find(is_number).unwrap_or(unit.len()));
-        let scale = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        seconds += number.parse::<f64>().ok()? * scale;
-        rest = after;
-    }
-    // Rounding removes the floating-point error, so that `0.3s2.7s` is exactly 3 seconds.
-    Duration::try_from_secs_f64((seconds * 1e6).round() / 1e6).ok()
+    text.parse::<kube_core::Duration>().ok().map(Duration::from)
 }
 
 #[cfg(test)]
@@ -68,6 +36,8 @@ mod tests {
             ("0.3s2.7s", 3_000),
             ("1m30s", 90_000),
             ("1.5h", 5_400_000),
+            ("1.1h", 3_960_000),
+            ("4.35m", 261_000),
         ] {
             let expected = Duration::from_millis(millis);
             assert_eq!(parse_duration(text), Some(expected), "{text}");
@@ -75,8 +45,25 @@ mod tests {
     }
 
     #[test]
+    fn milliseconds_have_no_floating_point_error_in_any_notation() {
+        for millis in (0..86_400_000).step_by(9_973) {
+            let seconds = format!("{}.{:03}", millis / 1_000, millis % 1_000);
+            for text in [format!("{millis}ms"), format!("{seconds}s"), seconds] {
+                let expected = Duration::from_millis(millis);
+                assert_eq!(parse_duration_or_seconds(&text), Some(expected), "{text}");
+            }
+        }
+    }
+
+    #[test]
     fn malformed_or_overflowing_durations_are_rejected() {
-        for text in ["", "2", "s", "-1s", "1d", "1..2s", "18446744073709551615m"] {
+        let malformed = ["", " ", "2", "s", "1d", "1..2s", "1m30", "1 s", "infs"];
+        let signed = ["-", "+", "-1s", "+-1s", "1s-1s"];
+        let overflowing = [
+            "18446744073709551615m",
+            "5000000000000000h5000000000000000h",
+        ];
+        for text in [&malformed[..], &signed, &overflowing].concat() {
             assert_eq!(parse_duration(text), None, "{text}");
         }
     }
@@ -87,7 +74,7 @@ mod tests {
             parse_duration_or_seconds("0.1"),
             Some(Duration::from_millis(100))
         );
-        for text in ["", "-1", "inf", "nan", "1e99", "0x", "1 2", "é"] {
+        for text in ["", "-1", "inf", "nan", "1e99", "0x1e", "1 2", "é"] {
             assert_eq!(parse_duration_or_seconds(text), None, "{text}");
         }
     }

@@ -340,9 +340,7 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
                         session_affinity: D, health_check: {check: tcp, interval: D, timeout: D}}";
             parse_config("naru.yaml", &text.replace('D', duration)).expect(duration)
         };
-        for duration in [
-            "30", "'30'", "30.0", "0.5m", "30000ms", "+30", "3_0", "0x1e",
-        ] {
+        for duration in ["30", "'30'", "30.0", "0.5m", "30000ms", "+30", "3_0"] {
             assert_eq!(load(duration), load("30s"), "{duration}");
         }
     }
