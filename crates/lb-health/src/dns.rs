@@ -6,6 +6,7 @@ use std::{
 };
 
 use lb_model::DnsProbe;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
@@ -14,16 +15,11 @@ use tokio::{
 use super::error::CheckError;
 
 const HEADER_BYTES: usize = 12;
-const FLAG_RESPONSE: u16 = 0x8000;
-const FLAG_TRUNCATED: u16 = 0x0200;
-const FLAG_RECURSION_DESIRED: u16 = 0x0100;
-const RCODE_MASK: u16 = 0x000f;
-const CLASS_IN: u16 = 1;
 
 /// The fields of a response's header that decide the check.
 struct ResponseHeader {
-    flags: u16,
-    answer_count: u16,
+    code: RCODE,
+    has_answer: bool,
 }
 
 /// Sends one query in a datagram, and waits for its response. Other datagrams are ignored.
@@ -36,13 +32,12 @@ pub(super) async fn query_over_udp(probe: &DnsProbe, target: SocketAddr) -> Resu
     let exchange = async {
         let socket = UdpSocket::bind((any_address, 0)).await?;
         socket.connect(target).await?;
-        socket.send(&encode_query(id, probe)).await?;
+        socket.send(&encode_query(id, probe)?).await?;
         loop {
             // The kernel discards the rest of the datagram.
             let mut header = [0; HEADER_BYTES];
-            if socket.recv(&mut header).await? == HEADER_BYTES
-                && let Some(response) = parse_response_header(id, header)
-            {
+            let length = socket.recv(&mut header).await?;
+            if let Some(response) = parse_response_header(id, &header[..length]) {
                 return Ok(response);
             }
         }
@@ -58,43 +53,38 @@ pub(super) async fn query_over_tcp(
 ) -> Result<(), CheckError> {
     let id = rand::random();
     let exchange = async {
-        let query = encode_query(id, probe);
+        let query = encode_query(id, probe)?;
         let length = (query.len() as u16).to_be_bytes();
         stream.write_all(&[&length[..], &query].concat()).await?;
         let mut message = vec![0; usize::from(stream.read_u16().await?)];
         stream.read_exact(&mut message).await?;
-        let response = message
-            .first_chunk()
-            .and_then(|header| parse_response_header(id, *header));
+        let response = parse_response_header(id, &message);
         response.ok_or_else(|| io::Error::other("the reply is not a response to the query"))
     };
     check_response(exchange.await, probe, target)
 }
 
-fn encode_query(id: u16, probe: &DnsProbe) -> Vec<u8> {
-    // The header announces one question and no records.
-    let header = [id, FLAG_RECURSION_DESIRED, 1, 0, 0, 0];
-    let mut query = header.map(u16::to_be_bytes).concat();
-    for label in probe.name.split('.').filter(|label| !label.is_empty()) {
-        query.push(label.len() as u8);
-        query.extend(label.bytes());
-    }
-    query.push(0);
-    query.extend(
-        [probe.record_type.code, CLASS_IN]
-            .map(u16::to_be_bytes)
-            .concat(),
-    );
-    query
+fn encode_query(id: u16, probe: &DnsProbe) -> io::Result<Vec<u8>> {
+    let name = Name::new(&probe.name).map_err(io::Error::other)?;
+    let record_type = TYPE::from(probe.record_type.code);
+    let question = Question::new(name, record_type.into(), CLASS::IN.into(), false);
+    let mut query = Packet::new_query(id);
+    query.set_flags(PacketFlag::RECURSION_DESIRED);
+    query.questions.push(question);
+    query.build_bytes_vec().map_err(io::Error::other)
 }
 
-/// Parses a header. Returns `None` unless it belongs to the response to the query `id`.
-fn parse_response_header(id: u16, header: [u8; HEADER_BYTES]) -> Option<ResponseHeader> {
-    let word = |index: usize| u16::from_be_bytes([header[2 * index], header[2 * index + 1]]);
-    let (flags, answer_count) = (word(1), word(3));
-    (word(0) == id && flags & FLAG_RESPONSE != 0).then_some(ResponseHeader {
-        flags,
-        answer_count,
+/// Parses the header of `message`. Returns `None` unless it belongs to the response to the query `id`.
+/// The records are not parsed, because a truncated response may end within one.
+fn parse_response_header(id: u16, message: &[u8]) -> Option<ResponseHeader> {
+    let has_flag = |flag| header_buffer::has_flags(message, flag).ok();
+    if header_buffer::id(message).ok()? != id || !has_flag(PacketFlag::RESPONSE)? {
+        return None;
+    }
+    Some(ResponseHeader {
+        code: header_buffer::rcode(message).ok()?,
+        // A server may leave all records out of a truncated response.
+        has_answer: header_buffer::answers(message).ok()? > 0 || has_flag(PacketFlag::TRUNCATION)?,
     })
 }
 
@@ -105,17 +95,15 @@ fn check_response(
 ) -> Result<(), CheckError> {
     let response = response
         .map_err(|error| CheckError::from_socket_error(&format!("DNS with {target}"), &error))?;
-    // A server may leave all records out of a truncated response.
-    let has_answer = response.answer_count > 0 || response.flags & FLAG_TRUNCATED != 0;
-    let answer = match response.flags & RCODE_MASK {
-        0 if has_answer => return Ok(()),
-        0 => "no record".to_owned(),
-        1 => "FORMERR".to_owned(),
-        2 => "SERVFAIL".to_owned(),
-        3 => "NXDOMAIN".to_owned(),
-        4 => "NOTIMP".to_owned(),
-        5 => "REFUSED".to_owned(),
-        code => format!("RCODE {code}"),
+    let answer = match response.code {
+        RCODE::NoError if response.has_answer => return Ok(()),
+        RCODE::NoError => "no record".to_owned(),
+        RCODE::FormatError => "FORMERR".to_owned(),
+        RCODE::ServerFailure => "SERVFAIL".to_owned(),
+        RCODE::NameError => "NXDOMAIN".to_owned(),
+        RCODE::NotImplemented => "NOTIMP".to_owned(),
+        RCODE::Refused => "REFUSED".to_owned(),
+        code => format!("RCODE {}", u16::from(code)),
     };
     let (name, record_type) = (&probe.name, probe.record_type.name);
     Err(CheckError::Backend(format!(
@@ -140,10 +128,22 @@ mod tests {
     #[test]
     fn a_query_has_the_format_of_rfc_1035() {
         let header = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".as_slice();
-        for (name, encoded) in [("a.bc", "\x01a\x02bc\0"), ("a.", "\x01a\0"), (".", "\0")] {
+        for (name, encoded) in [
+            ("a.bc", "\x01a\x02bc\0"),
+            ("_a._B", "\x02_a\x02_B\0"),
+            ("a.", "\x01a\0"),
+            (".", "\0"),
+        ] {
             let expected = [header, encoded.as_bytes(), b"\0\x01\0\x01"].concat();
-            assert_eq!(encode_query(0x1234, &probe(name)), expected);
+            assert_eq!(encode_query(0x1234, &probe(name)).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn a_name_of_the_maximum_length_can_be_queried() {
+        let name = [63, 63, 63, 61].map(|length| "a".repeat(length)).join(".");
+        let query = encode_query(0, &probe(&name)).unwrap();
+        assert_eq!(query.len(), HEADER_BYTES + 255 + 4);
     }
 
     #[tokio::test]
@@ -153,7 +153,10 @@ mod tests {
         for (flags, answers, expected) in [
             (0x8180, 1, None),
             (0x8380, 0, None),
+            // The reserved bit and an unassigned opcode.
+            (0xf9c0, 1, None),
             (0x8180, 0, Some("no record")),
+            (0x8189, 0, Some("RCODE 9")),
             (0x8183, 1, Some("NXDOMAIN")),
         ] {
             let respond = async {
