@@ -1,4 +1,7 @@
 //! Parses `resolv.conf` as glibc does. A line that it cannot use has no effect on the others.
+//!
+//! The crate `resolv-conf` 0.7 differs from glibc: it drops a name server on an interface such as `br-lan` or
+//! `eth0.10`, lets an empty `search` line clear the list, and obeys indented lines.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6},
