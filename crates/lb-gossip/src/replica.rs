@@ -5,7 +5,7 @@
 //! to it, sends its replies, and tells it when and with whom to start an exchange.
 
 use std::{
-    fs, io,
+    fs,
     net::SocketAddr,
     path::Path,
     sync::{
@@ -25,6 +25,7 @@ use chitchat::{
     transport::{Socket, Transport},
 };
 use lb_group::member::MemberState;
+use lb_linux::atomic_file::{Durability, replace_file};
 use nix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot};
 
@@ -78,7 +79,8 @@ pub(super) fn advance_generation(state_dir: &Path) -> u64 {
         let text = fs::read_to_string(&path).unwrap_or_default();
         let last: u64 = text.trim().parse().unwrap_or(0);
         let next = lower_bound.max(last.saturating_add(1));
-        if let Err(error) = write_generation(&path, next) {
+        let line = format!("{next}\n");
+        if let Err(error) = replace_file(&path, line.as_bytes(), 0o666, Durability::Unsynced) {
             tracing::warn!(
                 "{}: {error}; if the clock goes back, the other nodes will be slow to accept the next \
                  agent: check that disk",
@@ -94,13 +96,6 @@ pub(super) fn advance_generation(state_dir: &Path) -> u64 {
     let next = stored.recv_timeout(DISK_TIMEOUT).unwrap_or(lower_bound);
     LAST_GENERATION.store(next, Relaxed);
     next
-}
-
-fn write_generation(path: &Path, generation: u64) -> io::Result<()> {
-    let draft = path.with_extension("draft");
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    fs::write(&draft, format!("{generation}\n"))?;
-    fs::rename(&draft, path)
 }
 
 // === impl Replica ===

@@ -1,10 +1,11 @@
 //! The host's network and processes, through netlink, packet sockets and system calls.
 //!
 //! This crate reads and changes links, routes, neighbours, conntrack and filter rules, speaks ARP, NDP and DHCP,
-//! and sends the probes. It knows neither BPF nor the services, and decides nothing about them.
+//! sends the probes, and replaces files atomically. It knows neither BPF nor the services, and decides nothing about them.
 #![forbid(unsafe_code)]
 
 pub mod announce;
+pub mod atomic_file;
 pub mod child_process;
 pub mod descriptors;
 pub mod dhcp;

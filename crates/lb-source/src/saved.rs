@@ -8,12 +8,11 @@ use std::{
     borrow::Cow,
     collections::BTreeSet,
     ffi::OsString,
-    fs::{self, DirBuilder, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    fs, io,
     path::{self, Path, PathBuf},
 };
 
+use lb_linux::atomic_file::{Durability, replace_file};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -152,11 +151,6 @@ impl SavedCopies {
     ) -> io::Result<()> {
         let (previous, source) = (self.last_written.take(), self.source.clone());
         let index = serde_json::to_vec(&Index { source, files })?;
-        let mut directory = DirBuilder::new();
-        directory
-            .recursive(true)
-            .mode(0o700)
-            .create(&self.directory)?;
         let mut names = BTreeSet::from([INDEX_FILE.into()]);
         for (id, unsaved_text) in kept {
             names.insert(OsString::from(&id.sha256));
@@ -194,9 +188,5 @@ impl SavedCopies {
 
 /// Replaces a file atomically. Only its owner may read it, because a source may hold passwords.
 fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(&temp_path)?.write_all(bytes)?;
-    fs::rename(temp_path, path)
+    replace_file(path, bytes, 0o600, Durability::Unsynced)
 }

@@ -1,13 +1,9 @@
 //! Small JSON files in the state directory. They hold only hints, so the agent also works without
 //! them.
 
-use std::{
-    fs::{self, DirBuilder, File},
-    io::{self, Write},
-    os::unix::fs::DirBuilderExt,
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
+use lb_linux::atomic_file::{Durability, replace_file};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Reads and parses a JSON file. Returns `None` if the file is missing or unreadable, and logs a
@@ -32,12 +28,5 @@ pub fn save(path: &Path, value: &impl Serialize) -> io::Result<()> {
     if fs::read(path).is_ok_and(|present| present == bytes) {
         return Ok(());
     }
-    let dir = path.parent().unwrap_or(Path::new("."));
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    File::open(dir)?.sync_all()
+    replace_file(path, &bytes, 0o666, Durability::Synced)
 }

@@ -5,10 +5,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, DirBuilder, File},
-    io::{self, Write},
+    fs, io,
     net::SocketAddr,
-    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
@@ -17,6 +15,7 @@ use lb_group::{
     member::ForwardingFeatures,
 };
 use lb_ipam::{AllocationLedger, DhcpLease};
+use lb_linux::atomic_file::{Durability, replace_file};
 use lb_model::ServiceName;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
@@ -165,17 +164,10 @@ impl PersistedState {
     /// after a crash.
     pub(crate) fn save(&self, state_dir: &Path) -> Result<(), StateFileError> {
         let path = state_dir.join(STATE_FILE);
-        let temp_path = state_dir.join(format!(".{STATE_FILE}.new"));
-        let write = || -> io::Result<()> {
-            // Only root may read the directory, because the file contains pod names.
-            let mut dir = DirBuilder::new();
-            dir.recursive(true).mode(0o700).create(state_dir)?;
-            let mut file = File::create(&temp_path)?;
-            serde_json::to_writer_pretty(&mut file, self)?;
-            file.write_all(b"\n")?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)?;
-            File::open(state_dir)?.sync_all()
+        let write = || {
+            let mut bytes = serde_json::to_vec_pretty(self)?;
+            bytes.push(b'\n');
+            replace_file(&path, &bytes, 0o666, Durability::Synced)
         };
         write().map_err(|source| StateFileError { path, source })
     }

@@ -23,7 +23,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
     ("lb-common", &[]),
     ("lb-model", &["lb-common"]),
     ("lb-object", &[]),
-    ("lb-source", &[]),
+    ("lb-source", &["lb-linux"]),
     ("lb-findings", &[]),
     ("lb-ipam", &[]),
     ("lb-group", &["lb-findings", "lb-ipam"]),
