@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use aya::maps::{Array, MapData};
+use aya::maps::Array;
 use lb_common::{TrafficCounters, stats::CounterId};
 use lb_datapath::MapGroup;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use lb_common::{Addr, Algorithm, Port, maglev};
+use lb_common::{Algorithm, maglev};
 use lb_model::{Endpoint, NodeFacts, Service, TrafficPolicy};
 
 use super::*;
