@@ -134,3 +134,14 @@ fn commands_and_flags_match_the_golden_file() {
     describe_command("", &Cli::command(), &mut lines);
     assert_golden_text("command-line", &lines);
 }
+
+#[test]
+fn the_report_of_leases_that_dfde454_has_written_is_read() {
+    let stored = include_str!("../../tests/formats/stored/dfde454/learned.json");
+    let object: kube::core::DynamicObject = serde_json::from_str(stored).unwrap();
+    let report = lb_kube::status::parse_prefixes_and_dhcp_leases(&object.metadata).unwrap();
+    let annotation = &object.metadata.annotations.unwrap()["naru.dev/learned"];
+    assert!(annotation.contains("192.168.56.20"), "{annotation}");
+    let expected: Value = serde_json::from_str(annotation).unwrap();
+    assert_eq!(serde_json::json!(report), expected);
+}

@@ -399,6 +399,16 @@ fn a_host_that_has_the_key_but_sends_no_trailer_is_named_as_too_old() {
 }
 
 #[test]
+fn the_generation_that_4b4955e_has_saved_counts_although_the_clock_is_behind_it() {
+    let state_dir = tempfile::tempdir().unwrap();
+    let stored = include_str!("../../../tests/formats/stored/4b4955e/generation");
+    std::fs::write(state_dir.path().join("generation"), stored).unwrap();
+    let a = TestNode::start_at("a", SECRET, &[], free_address(), state_dir);
+    a.wait_for_members(&["a"]);
+    assert!(a.membership.current_view().members["a"].generation > 4_000_000_001);
+}
+
+#[test]
 fn two_thousand_address_allocations_reach_a_peer_without_oversized_gossip_messages() {
     let a = TestNode::new("a", SECRET, &[]);
     let mut state = MemberState::default();

@@ -314,4 +314,21 @@ mod tests {
             assert_eq!(agent.find_managing_tool(), tool);
         }
     }
+
+    #[test]
+    fn the_annotations_that_683da25c_has_written_are_read() {
+        let stored = include_str!("../../../tests/formats/stored/683da25c/daemonset.json");
+        let mut agent = find_object("DaemonSet");
+        agent.live = Some(serde_json::from_str(stored).unwrap());
+        assert_eq!(
+            [IMAGE_ANNOTATION, HELPER_IMAGE_ANNOTATION].map(|key| agent.read_annotation(key)),
+            [
+                Some("registry.lan/naru:0.5.0"),
+                Some("registry.lan/busybox:1")
+            ]
+        );
+        // Only the stored manifest shows that the user has not chosen the present value.
+        agent.manifest["spec"]["minReadySeconds"] = json!(77);
+        assert_eq!(agent.merge_workload()["spec"]["minReadySeconds"], 77);
+    }
 }

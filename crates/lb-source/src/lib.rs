@@ -37,6 +37,8 @@ mod saved;
 mod stamp;
 mod standalone;
 pub mod state_file;
+#[cfg(test)]
+mod stored_data;
 pub mod tcp_table;
 pub mod text;
 pub mod watch;

@@ -440,4 +440,11 @@ mod tests {
         let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }
+
+    #[test]
+    fn the_proxy_that_93d2f48_has_saved_is_read() {
+        let stored = include_str!("../../../tests/formats/stored/93d2f48/service-proxy.json");
+        let parsed: PersistedServiceProxy = serde_json::from_str(stored).unwrap();
+        assert_eq!(parsed.active_proxy, ServiceProxy::Naru);
+    }
 }

@@ -296,4 +296,33 @@ mod tests {
         let expected: Value = serde_json::from_str(golden).unwrap();
         assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }
+
+    /// Returns the paths of the values in `stored` that `loaded` lacks.
+    fn list_lost_values(path: &str, stored: &Value, loaded: &Value) -> Vec<String> {
+        let Some(fields) = stored.as_object() else {
+            return Vec::from_iter((stored != loaded).then(|| path.to_owned()));
+        };
+        let lost = fields
+            .iter()
+            .map(|(name, value)| list_lost_values(&format!("{path}/{name}"), value, &loaded[name]));
+        lost.flatten().collect()
+    }
+
+    #[test]
+    fn every_value_that_a_release_has_saved_is_loaded() {
+        let stored_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/formats/stored");
+        let mut keys = BTreeSet::new();
+        for commit in [
+            "4b4955e", "dfde454", "93d2f48", "925797c", "38a2209", "6483342",
+        ] {
+            let bytes = fs::read(stored_dir.join(commit).join(STATE_FILE)).unwrap();
+            let state: PersistedState = serde_json::from_slice(&bytes).expect(commit);
+            let mut loaded = serde_json::to_value(&state).unwrap();
+            loaded["tunnels"] = serde_json::json!(state.gue_capable_peers);
+            let stored: Value = serde_json::from_slice(&bytes).unwrap();
+            assert_eq!(list_lost_values(commit, &stored, &loaded), [""; 0]);
+            keys.extend(stored.as_object().unwrap().keys().cloned());
+        }
+        assert_eq!(keys.len(), 14, "each field is in some file: {keys:?}");
+    }
 }

@@ -71,3 +71,23 @@ pub(super) fn plan_conditions(
     });
     Some(others.cloned().chain(own).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_addresses_that_38a2209_has_noted_are_read_whatever_the_wording() {
+        let stored = include_str!("../../../../tests/formats/stored/38a2209/service.json");
+        let former = [20, 40].map(|host| IpAddr::from([192, 168, 56, host]));
+        let parse = |text: &str| serde_json::from_str::<Service>(text).unwrap();
+        let service = parse(stored);
+        let now = find_condition(&service).unwrap().last_transition_time.0;
+        assert_eq!(read_former_addresses(&service, now), former);
+        assert_eq!(plan_conditions(&service, &former, false, now), None);
+
+        let reworded = parse(&stored.replace(MESSAGE_START, "had, in this order: "));
+        assert_ne!(reworded, service);
+        assert_eq!(read_former_addresses(&reworded, now), former);
+    }
+}

@@ -232,10 +232,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_saved_api_server_addresses_file_keeps_its_json_format() {
-        let golden = include_str!("../../../../tests/formats/api-servers.json");
-        let parsed: SavedApiServerAddresses = serde_json::from_str(golden).unwrap();
-        let expected: serde_json::Value = serde_json::from_str(golden).unwrap();
-        assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
+    fn the_addresses_that_93d2f48_has_saved_are_read_and_written_alike() {
+        let stored = include_str!("../../../../tests/formats/stored/93d2f48/api-servers.json");
+        let parsed: SavedApiServerAddresses = serde_json::from_str(stored).unwrap();
+        assert_eq!(
+            parsed.addresses,
+            [([192, 168, 56, 100], 6443).into()].into()
+        );
+        assert_eq!(
+            serde_json::to_string_pretty(&parsed).unwrap(),
+            stored.trim()
+        );
     }
 }

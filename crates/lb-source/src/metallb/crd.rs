@@ -141,6 +141,10 @@ fn structural_schema<T: JsonSchema>() -> serde_json::Value {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -148,5 +152,38 @@ mod tests {
         let committed = include_str!("../../../../deploy/crds.yaml");
         let current = committed == metallb_crds_yaml().unwrap();
         assert!(current, "out of date; run `naru crds > deploy/crds.yaml`");
+    }
+
+    /// Lists the fields of `schema` with their types.
+    fn list_fields(path: &str, schema: &Value) -> BTreeSet<String> {
+        let mut fields = BTreeSet::from([format!("{path}: {}", schema["type"])]);
+        let named = schema["properties"].as_object().into_iter().flatten();
+        let named = named.map(|(name, schema)| (name.as_str(), schema));
+        let unnamed = ["items", "additionalProperties"].into_iter();
+        for (name, schema) in named.chain(unnamed.filter_map(|key| Some((key, schema.get(key)?)))) {
+            fields.extend(list_fields(&format!("{path}.{name}"), schema));
+        }
+        fields
+    }
+
+    #[test]
+    fn the_definitions_keep_every_field_that_dfde454_has_installed() {
+        let list_all_fields = |yaml: &str| {
+            let mut fields = BTreeSet::new();
+            for crd in serde_saphyr::from_multiple::<Value>(yaml).unwrap() {
+                for version in crd["spec"]["versions"].as_array().unwrap() {
+                    let path = format!("{}/{}", crd["metadata"]["name"], version["name"]);
+                    fields.extend(list_fields(&path, &version["schema"]["openAPIV3Schema"]));
+                }
+            }
+            fields
+        };
+        let stored = include_str!("../../../../tests/formats/stored/dfde454/crds.yaml");
+        let (stored, current) = (
+            list_all_fields(stored),
+            list_all_fields(&metallb_crds_yaml().unwrap()),
+        );
+        assert!(stored.len() > 100, "{stored:?}");
+        assert_eq!(&stored - &current, BTreeSet::new());
     }
 }

@@ -270,4 +270,20 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         }
     }
+
+    #[test]
+    fn the_addresses_that_6483342_has_saved_are_used() {
+        let stored = include_str!("../../../../tests/formats/stored/6483342/names.json");
+        let answers: Answers = serde_json::from_str(stored).unwrap();
+        for (frontend, endpoint) in [
+            ("10.0.0.11:80", "10.244.1.2:81"),
+            ("[fd00::11]:80", "[2001:db8::2]:81"),
+        ] {
+            let source = parse_source(frontend, "web.lan:81").unwrap();
+            assert_eq!(
+                describe_endpoints(&answers.add_endpoints(&source, None)),
+                endpoint
+            );
+        }
+    }
 }

@@ -374,3 +374,21 @@ fn pool_status_reports_assigned_and_available_counts() {
         []
     );
 }
+
+#[test]
+fn a_service_keeps_the_status_that_4b4955e_has_written() {
+    let stored = include_str!("../../../../../tests/formats/stored/4b4955e/service.json");
+    let services = [serde_json::from_str::<Service>(stored).unwrap()];
+    // A new Service would get the first address.
+    let mut pool = pool_json("192.168.56.10-192.168.56.29");
+    pool["metadata"]["name"] = json!("lan");
+    let assignment = assign_pool_addresses(
+        &desired_state(&services, &[pool]),
+        &AllocationLedger::default(),
+        AllocatorIdentity::Standalone,
+    );
+    let addresses = Vec::from_iter(assignment.addresses.values().flatten());
+    assert_eq!(addresses, [&std::net::IpAddr::from([192, 168, 56, 20])]);
+    let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH;
+    assert!(plan_service_status_writes(services.iter(), &assignment, now).is_empty());
+}

@@ -143,6 +143,28 @@ fn a_restarted_agent_knows_the_last_valid_version_unless_the_object_was_created_
 }
 
 #[test]
+fn the_objects_that_38a2209_has_saved_replace_their_invalid_versions() {
+    let state_dir = crate::stored_data::build_state_dir("38a2209/last-valid-of-cluster");
+    let copies = crate::saved::SavedCopies::new("the cluster".to_owned(), state_dir.path());
+    let saved: Value = serde_json::from_str(&copies.read_text().unwrap()).unwrap();
+    let valid = ["Service default/web", "IPAddressPool naru-system/lan"].map(|key| &saved[key]);
+    let translate = |[service, pool]: [Value; 2]| {
+        let mut store = empty_store();
+        store.services.apply_event(apply_event(service));
+        store.pools.apply_event(apply_event(pool));
+        SavedClusterObjects::new(state_dir.path()).restore_into(&mut store);
+        translate_store(&mut store).desired
+    };
+    let expected = translate(valid.map(Value::clone));
+    assert_eq!((expected.services.len(), expected.pools.len()), (1, 1));
+
+    let [mut service, mut pool] = valid.map(Value::clone);
+    service["metadata"]["annotations"]["naru.dev/algorithm"] = json!("typo");
+    pool["spec"]["addresses"] = json!(["typo"]);
+    assert_eq!(translate([service, pool]), expected);
+}
+
+#[test]
 fn an_invalid_service_keeps_its_last_valid_version_and_a_new_one_is_not_served() {
     let mut store = empty_store();
     store.services.apply_event(service_event("a", json!({}), A));
