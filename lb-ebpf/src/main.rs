@@ -13,6 +13,7 @@ mod forward;
 mod internal;
 mod maps;
 mod packet;
+mod permit;
 mod pipeline;
 mod respond;
 mod service;
@@ -37,6 +38,7 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     pipeline::{
         bridge::{self, IngressHandling},
         classify, emit, fast_path, firewall, internal_path, slow_path,
@@ -63,14 +65,17 @@ fn naru_xdp_generic(ctx: XdpContext) -> u32 {
 
 #[inline(always)]
 fn run_xdp(ctx: XdpContext) -> u32 {
+    // SAFETY: XDP has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
+
     let raw = ctx.as_ptr();
-    let mut outcome = stage::try_fast_path(Hook::Xdp, raw);
+    let mut outcome = stage::try_fast_path(permit, Hook::Xdp, raw);
     if outcome == Err(SlowPathEntry::Parse) {
-        if vlan::should_pass_to_vlan_device_at_xdp(raw.cast()) {
+        if vlan::should_pass_to_vlan_device_at_xdp(permit, raw.cast()) {
             return XdpFrame::PASS as u32;
         }
         if stage::decap(XdpFrame::new(ctx).context()).is_ok() {
-            outcome = stage::try_fast_path(Hook::Xdp, raw);
+            outcome = stage::try_fast_path(permit, Hook::Xdp, raw);
         }
     }
     match outcome {
@@ -94,9 +99,9 @@ extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
 fn naru_tc_ingress(ctx: TcContext) -> i32 {
     const PASS: i32 = TcFrame::<false>::PASS;
     let frame = &mut TcFrame::from_program_entry(ctx);
-    if frame.context().is_dry_run() {
+    let Some(permit) = frame.context().write_permit() else {
         return run_dry(frame);
-    }
+    };
     let role = bridge::select_ingress_handling(frame);
     match role {
         IngressHandling::Pass => return PASS,
@@ -106,31 +111,34 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
             arp_ndp::hide_probe_for_vip_from_kernel(frame.context());
             return PASS;
         }
-        IngressHandling::Cross => return bridge::naru_tc_cross_bridge(frame.context().raw.cast()),
+        IngressHandling::Cross => {
+            return bridge::naru_tc_cross_bridge(permit, frame.context().raw.cast());
+        }
         IngressHandling::Handle | IngressHandling::HandleOnPort => {}
     }
     frame.context().clear_flags_of_sender();
-    if vlan::should_pass_to_vlan_device_at_tc(frame.context(), Hook::TcIngress) {
+    if vlan::should_pass_to_vlan_device_at_tc(permit, frame.context(), Hook::TcIngress) {
         return PASS;
     }
     if role == IngressHandling::HandleOnPort {
-        bridge::naru_tc_record_request_from_peer(frame.context().raw.cast());
+        bridge::naru_tc_record_request_from_peer(permit, frame.context().raw.cast());
     }
-    let mut action = run_tc_ingress(frame);
+    let mut action = run_tc_ingress(permit, frame);
     if action == PASS {
-        action = pipeline::early_reply::naru_tc_hold_early_reply(frame.context().raw.cast());
+        action =
+            pipeline::early_reply::naru_tc_hold_early_reply(permit, frame.context().raw.cast());
     }
     if action == PASS && is_internal_client_nat_active() {
-        action = internal_path::drop_if_addressed_to_frontend_alias(frame.context());
+        action = internal_path::drop_if_addressed_to_frontend_alias(permit, frame.context());
     }
     if action == PASS {
-        action = stage::redirect_to_pod_or_pass(frame.context());
+        action = stage::redirect_to_pod_or_pass(permit, frame.context());
     }
     if role == IngressHandling::HandleOnPort {
         match action {
             PASS => bridge::mark_as_handled_on_bridge_port(frame),
             TcFrame::<false>::DROP => {}
-            _ => _ = bridge::naru_tc_record_sent_request(frame.context().raw.cast()),
+            _ => _ = bridge::naru_tc_record_sent_request(permit, frame.context().raw.cast()),
         }
     }
     action
@@ -144,7 +152,7 @@ fn run_dry(frame: &mut TcFrame<false>) -> i32 {
     let Ok(workspace) = Workspace::for_packet(ctx) else {
         return TcFrame::<false>::DROP;
     };
-    workspace.headers.is_dry_run = true;
+    workspace.headers.mark_as_dry_run();
     // A test run compares the destination with the interface's address, even if that is the IP address of a tunnel.
     if ctx.is_from_l3_device() {
         frame.mark_as_addressed_to_host();
@@ -154,20 +162,20 @@ fn run_dry(frame: &mut TcFrame<false>) -> i32 {
 }
 
 #[inline(always)]
-fn run_tc_ingress(frame: &mut TcFrame<false>) -> i32 {
+fn run_tc_ingress(permit: WritePermit, frame: &mut TcFrame<false>) -> i32 {
     let raw = frame.context().raw;
-    let mut outcome = stage::try_fast_path(Hook::TcIngress, raw);
+    let mut outcome = stage::try_fast_path(permit, Hook::TcIngress, raw);
     if outcome == Err(SlowPathEntry::Parse) {
         frame.pull_headers();
-        if let Some(action) = probe::record_hook_probe(frame) {
+        if let Some(action) = probe::record_hook_probe(permit, frame) {
             return action;
         }
-        let action = naru_tc_handle_peer_probe(raw.cast());
+        let action = naru_tc_handle_peer_probe(permit, raw.cast());
         if action != TcFrame::<false>::PASS {
             return action;
         }
         if stage::decap(frame.context()).is_ok() {
-            outcome = stage::try_fast_path(Hook::TcIngress, raw);
+            outcome = stage::try_fast_path(permit, Hook::TcIngress, raw);
         }
     }
     match outcome {
@@ -176,14 +184,14 @@ fn run_tc_ingress(frame: &mut TcFrame<false>) -> i32 {
     }
 }
 
-/// Answers another node's probe of the DSR path, or records the reply to this node's own probe. Returns
-/// the TC action, which passes any other frame.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_handle_peer_probe(raw: *mut __sk_buff) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    probe::handle_peer_probe(frame).unwrap_or(TcFrame::<false>::PASS)
-}
+global_function_with_permit!(
+    /// Answers another node's probe of the DSR path, or records the reply to this node's own probe. Returns
+    /// the TC action, which passes any other frame.
+    fn naru_tc_handle_peer_probe(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        probe::handle_peer_probe(permit, frame).unwrap_or(TcFrame::<false>::PASS)
+    }
+);
 
 /// Runs the slow path of TC ingress from `entry`, the discriminant of a [`SlowPathEntry`]. It is a
 /// separate function so that its stack usage does not add to that of the fast path.
@@ -211,12 +219,15 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
 /// TC egress entry point on L3 interfaces (no link header).
 #[classifier]
 fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
+    // SAFETY: this program has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
+
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
-    if firewall::end_forwarded_question(frame.context()) {
+    if firewall::end_forwarded_question(permit, frame.context()) {
         return TcFrame::<true>::DROP;
     }
     let action = match naru_tc_l3_egress_slow_path(frame.context().raw.cast()) {
-        TcFrame::<true>::PASS => stage::track_host_flow(frame.context()),
+        TcFrame::<true>::PASS => stage::track_host_flow(permit, frame.context()),
         action => action,
     };
     mark_to_skip_host_flow_tracking(frame);
@@ -237,9 +248,12 @@ extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
 /// backends, and tracks the host's own connections.
 #[classifier]
 fn naru_tc_egress(ctx: TcContext) -> i32 {
+    // SAFETY: this program has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
+
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
     bridge::clear_handled_on_bridge_port_flags(frame);
-    if firewall::end_forwarded_question(frame.context()) {
+    if firewall::end_forwarded_question(permit, frame.context()) {
         return TcFrame::<true>::DROP;
     }
     if frame
@@ -252,7 +266,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
             .clear_tc_index_flag(TcIndexFlag::FastForwarded);
         return TcFrame::<true>::PASS;
     }
-    if vlan::should_pass_to_vlan_device_at_tc(frame.context(), Hook::TcEgress) {
+    if vlan::should_pass_to_vlan_device_at_tc(permit, frame.context(), Hook::TcEgress) {
         return TcFrame::<true>::PASS;
     }
     if is_internal_client_nat_active() {
@@ -264,14 +278,14 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
             return action;
         }
     }
-    if pipeline::host_reset::must_drop_packet(frame.context()) {
+    if pipeline::host_reset::must_drop_packet(permit, frame.context()) {
         return TcFrame::<true>::DROP;
     }
-    let action = match stage::try_fast_tc_egress(frame.context()) {
+    let action = match stage::try_fast_tc_egress(permit, frame.context()) {
         Some(action) => action,
-        None => match naru_tc_slow_path_egress(frame.context().raw.cast()) {
-            TcFrame::<true>::PASS => match stage::track_host_flow(frame.context()) {
-                TcFrame::<true>::PASS => stage::reroute_by_source(frame.context()),
+        None => match naru_tc_slow_path_egress(permit, frame.context().raw.cast()) {
+            TcFrame::<true>::PASS => match stage::track_host_flow(permit, frame.context()) {
+                TcFrame::<true>::PASS => stage::reroute_by_source(permit, frame.context()),
                 action => action,
             },
             action => action,
@@ -293,30 +307,34 @@ fn mark_to_skip_host_flow_tracking(frame: &TcFrame<true>) {
     }
 }
 
-/// Runs the slow path of TC egress. It is a separate function so that its stack usage does not add
-/// to that of the fast path.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_slow_path_egress(raw: *mut __sk_buff) -> i32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    frame.pull_headers();
-    if let Some(action) = probe::record_hook_probe(frame) {
-        return action;
+global_function_with_permit!(
+    /// Runs the slow path of TC egress. It is a separate function so that its stack usage does not add
+    /// to that of the fast path.
+    fn naru_tc_slow_path_egress(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        frame.pull_headers();
+        if let Some(action) = probe::record_hook_probe(permit, frame) {
+            return action;
+        }
+        run_slow_path(frame, SlowPathEntry::Parse)
     }
-    run_slow_path(frame, SlowPathEntry::Parse)
-}
+);
 
 /// TC ingress entry point on the host side of a pod's veth pair, and on the veth pair that translates
 /// the node's own traffic. Lets the pod's replies bypass the host stack, and applies NAT to packets
 /// that are addressed to services.
 #[classifier]
 fn naru_tc_from_pod(ctx: TcContext) -> i32 {
+    // SAFETY: this program has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
+
     let frame = &mut TcFrame::from_program_entry(ctx);
     // A container that sends tagged frames into a bridge is a client of that VLAN, not a pod.
     if !is_internal_client_nat_active() || frame.context().has_vlan_tag_in_skb() {
-        return stage::try_redirect_from_pod(frame.context()).unwrap_or(TcFrame::<false>::PASS);
+        return stage::try_redirect_from_pod(permit, frame.context())
+            .unwrap_or(TcFrame::<false>::PASS);
     }
-    internal_path::translate_packet_from_pod_or_node(frame)
+    internal_path::translate_packet_from_pod_or_node(permit, frame)
 }
 
 /// TC egress entry point on the host side of a pod's veth pair, on the veth pair that translates the
@@ -325,13 +343,16 @@ fn naru_tc_from_pod(ctx: TcContext) -> i32 {
 /// packets of the flow can skip both the stack and this program.
 #[classifier]
 fn naru_tc_to_pod(ctx: TcContext) -> i32 {
+    // SAFETY: this program has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
+
     let frame = &mut TcFrame::from_program_entry(ctx);
     if is_internal_client_nat_active()
-        && let Some(action) = internal_path::translate_packet_to_pod(frame)
+        && let Some(action) = internal_path::translate_packet_to_pod(permit, frame)
     {
         return action;
     }
-    stage::learn_path_to_pod(frame.context());
+    stage::learn_path_to_pod(permit, frame.context());
     TcFrame::<false>::PASS
 }
 
@@ -396,9 +417,9 @@ fn run_slow_path<F: Frame>(frame: &mut F, entry: SlowPathEntry) -> i32 {
 
 #[inline(always)]
 fn count_or_trace_verdict(hook: Hook, headers: &Headers, verdict: Verdict, bytes: u64) {
-    match headers.is_dry_run {
-        true => trace::trace_verdict(headers, verdict),
-        false => counters::count_verdict(hook, verdict, bytes),
+    match headers.write_permit() {
+        None => trace::trace_verdict(headers, verdict),
+        Some(permit) => counters::count_verdict(permit, hook, verdict, bytes),
     }
 }
 
@@ -442,8 +463,10 @@ fn decide_and_send_packet<F: Frame>(
     let plan = match F::HOOK {
         Hook::Xdp | Hook::TcIngress => slow_path::plan_ingress(frame.context(), entry)?,
         Hook::TcEgress => {
-            let Workspace { headers, scratch } = Workspace::for_hook(F::HOOK)?;
-            classify::classify_egress(frame.context(), headers, scratch)?
+            // TC egress has no dry runs, so the compiler removes the check.
+            let permit = frame.context().write_permit().ok_or(Verdict::EmitFailed)?;
+            let Workspace { headers, scratch } = Workspace::for_hook(permit, F::HOOK)?;
+            classify::classify_egress(permit, frame.context(), headers, scratch)?
         }
     };
     emit::execute_plan(frame, plan, action)
@@ -453,7 +476,7 @@ fn decide_and_send_packet<F: Frame>(
 /// load-time constant, so the verifier removes this code when logging is off.
 #[inline(always)]
 fn log_packet<F: Frame>(frame: &F, headers: &Headers, verdict: Verdict) {
-    if verdict == Verdict::NotOurs || headers.is_dry_run {
+    if verdict == Verdict::NotOurs || headers.is_dry_run() {
         return;
     }
     let tuple = &headers.tuple;

@@ -37,6 +37,8 @@ use lb_common::{
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns},
 };
 
+use crate::permit::Guarded;
+
 /// `BPF_F_NO_PREALLOC`: allocate memory only for entries that exist.
 const NO_PREALLOC: usize = 1;
 /// `BPF_F_MMAPABLE`: lets the agent mmap the map and update single words in place.
@@ -48,242 +50,176 @@ pub type SingleValueArray<T, const N: usize> = Array<[T; N], 1, MMAPABLE>;
 /// A two-choice hash table for flows or replies, stored as a BPF array of buckets of type `B`.
 pub type BucketTable<B> = Array<B, DEFAULT_BUCKETS, MMAPABLE>;
 
-/// The roles of each IP address that Naru handles: VIP, host address, SNAT source or local backend.
-#[btf_map]
-pub static ADDRESSES: HashMap<Addr, AddressRoles, MAX_ADDRESSES, NO_PREALLOC> = HashMap::new();
-/// Maps a frontend (address, port and protocol) to its service index and flags.
-#[btf_map]
-pub static FRONTENDS: HashMap<Frontend, FrontendMapValue, MAX_FRONTENDS, NO_PREALLOC> =
-    HashMap::new();
-/// A direct-mapped cache of `FRONTENDS` that saves the fast path a hash map lookup.
-#[btf_map]
-pub static FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LEN }> =
-    SingleValueArray::new();
-/// The port ranges of each address and protocol.
-#[btf_map]
-pub static PORT_RANGES: HashMap<Frontend, PortRanges, MAX_ADDRESSES_WITH_RANGES, NO_PREALLOC> =
-    HashMap::new();
-/// The frontends that are node ports.
-#[btf_map]
-pub static NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALLOC> =
-    HashMap::new();
-/// Maps a frontend to its service index for pods and the node's own processes. Contains cluster IPs
-/// as well as all external frontends.
-#[btf_map]
-pub static SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PREALLOC> =
-    HashMap::new();
-/// The cluster IPs among the addresses in `SOCKET_FRONTENDS`. The value is unused.
-#[btf_map]
-pub static CLUSTER_IPS: HashMap<Addr, u8, MAX_SOCKET_FRONTENDS, NO_PREALLOC> = HashMap::new();
-/// Maps an alias, the substitute address that the socket programs give to a socket, to the frontend
-/// address that it stands for.
-#[btf_map]
-pub static ALIASES: HashMap<Addr, Addr, MAX_ALIASES, NO_PREALLOC> = HashMap::new();
-/// The interface indices of the veth pair on which the node's own packets are translated, as a
-/// [`lb_common::internal::HostTrafficVethPair`].
-#[btf_map]
-pub static NODE_VETH: Array<u64, 1, MMAPABLE> = Array::new();
-/// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
-#[btf_map]
-pub static POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC> = HashMap::new();
-/// The interfaces whose forwarded packets may reach cluster IPs, keyed by interface index. Any other
-/// interface may lead to a pod, or `--interface` leaves it out. The value is unused.
-#[btf_map]
-pub static PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC> = HashMap::new();
-/// The node's own addresses. The value is the source address to use in packets to a pod: the address
-/// itself or, for the loopback address, that of the uplink.
-#[btf_map]
-pub static NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC> = HashMap::new();
-/// The sequence and acknowledgment numbers of the latest untranslated segment of each TCP connection to
-/// a frontend. A segment is untranslated if neither Naru nor netfilter has applied NAT to it. Its
-/// retransmission is recognised by these numbers, and answered with a reset.
-#[btf_map]
-pub static UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS> = LruHashMap::new();
-/// The time of the first socket call in each pod's network namespace, in nanoseconds of
-/// `CLOCK_MONOTONIC`, keyed by the namespace's cookie. The socket programs infer from it whether the
-/// agent has already attached the TC programs to the pod's veth.
-#[btf_map]
-pub static POD_NETNS: LruHashMap<u64, u64, MAX_PODS> = LruHashMap::new();
-/// The location within `SLOTS` of each service's backend selection table (Maglev or round-robin).
-#[btf_map]
-pub static SERVICES: SingleValueArray<SlotTable, MAX_TABLES> = SingleValueArray::new();
-/// The entries (slots) of all services' Maglev and round-robin tables. Each slot names a backend.
-/// The value holds only [`SLOT_COUNT`] elements.
-#[btf_map]
-pub static SLOTS: SingleValueArray<Slot, MAX_SLOTS> = SingleValueArray::new();
-/// The number of flows that each round-robin table has started, which determines its next slot.
-#[btf_map]
-pub static RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS> = Array::new();
-/// Lets session affinity span several service ports, so that a client reaches the same server on all of
-/// them. A server has one backend per port. Each entry maps one of these backends to that of the next
-/// port, so that they form a ring.
-#[btf_map]
-pub static AFFINITY_LINKS: HashMap<
-    ServiceBackend,
-    ServiceBackend,
-    MAX_AFFINITY_LINKS,
-    NO_PREALLOC,
-> = HashMap::new();
-/// The session affinity timeout of each service, in ticks of about one second, and the flag
-/// [`lb_common::affinity_link::SHARES_AFFINITY_FLAG`].
-#[btf_map]
-pub static AFFINITY_TICKS: Array<u32, MAX_SERVICES> = Array::new();
-/// The backend of each client of a service with session affinity.
-#[btf_map]
-pub static AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINITY_CLIENTS> =
-    LruHashMap::new();
-/// For each socket that an earlier release of Naru has redirected to a backend, the frontend address
-/// that the application asked for. The key is the socket's cookie and the backend's address. The
-/// program only reads it.
-#[btf_map]
-pub static SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS> = LruHashMap::new();
-/// The allowed client networks of services that have source ranges. The value is unused.
-#[btf_map]
-pub static SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES> = LpmTrie::new();
-/// All backends, by index. The map is mmapable only because that aligns each entry to a cache line.
-#[btf_map]
-pub static BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE> = Array::new();
-/// The backends on this node that packets from outside can reach, keyed by address, port and
-/// protocol. Only their packets may need reverse NAT at TC egress.
-#[btf_map]
-pub static LOCAL_BACKENDS: HashMap<Frontend, LocalBackend, MAX_LOCAL_BACKEND_ENTRIES, NO_PREALLOC> =
-    HashMap::new();
-/// TCP connections made directly to a local backend's pod IP, keyed by the reply tuple.
-#[btf_map]
-pub static POD_IP_FLOWS: LruHashMap<Tuple, DirectToPodConnection, MAX_POD_IP_CONNECTIONS> =
-    LruHashMap::new();
-/// The host's own connections on addresses that Naru also uses, keyed by the inbound tuple.
-#[btf_map]
-pub static HOST_FLOWS: LruHashMap<Tuple, HostStackConnection, MAX_HOST_FLOWS> = LruHashMap::new();
-/// The on-wire source port of each translated host flow, keyed by the tuple that the host sends.
-#[btf_map]
-pub static HOST_PORTS: HashMap<Tuple, u16, MAX_HOST_FLOWS, NO_PREALLOC> = HashMap::new();
-/// A flag that is non-zero while `HOST_FLOWS` may hold connections imported from netfilter's
-/// conntrack, which were opened to a VIP before Naru began to serve it.
-#[btf_map]
-pub static ADOPTIONS: Array<u64, 1, MMAPABLE> = Array::new();
-/// A counter per backend of the TCP SNAT ports allocated so far. It determines the next port to
-/// try, so that ports are reused as late as possible.
-#[btf_map]
-pub static PORT_CURSORS: Array<u64, MAX_BACKENDS> = Array::new();
-/// The number of open flows of each backend, as an [`lb_common::OpenFlowCounters`]. It is counted only for
-/// services with the algorithm `least-connections`.
-#[btf_map]
-pub static OPEN_FLOWS: Array<u64, MAX_BACKENDS, MMAPABLE> = Array::new();
-/// The interfaces that the programs are attached to, keyed by interface index.
-#[btf_map]
-pub static DEVICES: HashMap<u32, Device, MAX_DEVICES> = HashMap::new();
-/// The ports of attached bridges, the VLANs that lead to attached interfaces, and the interfaces with routing of
-/// their own.
-#[btf_map]
-pub static LINK_PROPERTIES: HashMap<LinkProperty, BridgePort, MAX_LINK_PROPERTIES, NO_PREALLOC> =
-    HashMap::new();
-/// The flows whose packets are redirected straight from one bridge port to another, so that conntrack
-/// does not see them. Maps the tuple to the ifindex of the egress port.
-#[btf_map]
-pub static BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS> = LruHashMap::new();
-/// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
-#[btf_map]
-pub static ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }> = SingleValueArray::new();
-/// A direct-mapped cache of `DEVICES`, indexed by the low byte of the interface index.
-#[btf_map]
-pub static DEVICE_CACHE: SingleValueArray<CachedDevice, { CachedDevice::LEN }> =
-    SingleValueArray::new();
-/// This node's SNAT source addresses. A flow entry refers to one by an 8-bit index.
-#[btf_map]
-pub static SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }> =
-    SingleValueArray::new();
-/// Cached next hops towards remote backends, by backend index. The value holds only
-/// [`NEXT_HOP_COUNT`] elements.
-#[btf_map]
-pub static BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS> =
-    SingleValueArray::new();
-/// A ring buffer in which the program asks the agent to approve that a TCP flow's packets skip the
-/// host's network stack. Each record is the client-to-backend tuple.
-#[btf_map]
-pub static BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES> = RingBuf::new();
-/// A ring buffer in which the program reports its next hops, and the senders of the ARP requests and
-/// neighbour solicitations that it answers.
-#[btf_map]
-pub static NEIGHBOUR_REPORTS: RingBuf<NeighbourReport, { neighbour::RING_BYTES }> = RingBuf::new();
-/// The addresses for which the program answers ARP and NDP, per interface, with request and
-/// response counters.
-#[btf_map]
-pub static CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC> =
-    HashMap::new();
-/// Maps a VIP that has moved here to the LAN address of the node that announced it before. Packets of
-/// unknown connections are forwarded to that node.
-#[btf_map]
-pub static PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC> = HashMap::new();
-/// Maps a VIP that may be moving between nodes to a deadline, in ticks of about a second. Until then, a
-/// TCP segment to the VIP that matches no flow is dropped instead of being answered with a reset.
-#[btf_map]
-pub static RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC> = HashMap::new();
-/// Maps a VIP that several nodes serve with their own backends to the nodes that get its "packet too
-/// big" errors about unknown connections.
-#[btf_map]
-pub static PATH_MTU_RELAYS: HashMap<Addr, PacketTooBigRelayTargets, MAX_ADDRESSES, NO_PREALLOC> =
-    HashMap::new();
-/// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
-/// this one.
-#[btf_map]
-pub static PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC> = HashMap::new();
-/// The time at which the program stops answering ARP and NDP, in nanoseconds of `CLOCK_BOOTTIME`.
-/// The agent keeps renewing it.
-#[btf_map]
-pub static ARP_DEADLINE: Array<u64, 1, MMAPABLE> = Array::new();
-/// Lets the programs detect that the node has left its Kubernetes cluster, if the agent runs in a pod.
-/// The inner map holds one network device. When the node is reset, the kernel removes that device,
-/// which empties the map. The map is nested because a device map that programs use directly is bound to
-/// one program type.
-#[btf_map]
-pub static TETHER: ArrayOfMaps<DevMap<1>, 1> = ArrayOfMaps::new();
-/// The flow table, keyed by the tuple of the client's packets.
-#[btf_map]
-pub static FLOWS: BucketTable<FlowBucket> = BucketTable::new();
-/// The original and translated tuples of each flow, at the same index as its entry in `FLOWS`.
-#[btf_map]
-pub static FLOW_TUPLES: Array<FlowTuples, DEFAULT_FLOW_ENTRIES, MMAPABLE> = Array::new();
-/// The reverse-NAT entries of flows whose replies are tracked, keyed by the tuple of the backend's
-/// packets.
-#[btf_map]
-pub static REPLIES: BucketTable<ReplyBucket> = BucketTable::new();
-/// The random hash key of `FLOWS` and `REPLIES`, generated when the maps are created.
-#[btf_map]
-pub static HASH_SECRET: Array<u64, 1, MMAPABLE> = Array::new();
-/// The ports of fragmented packets, keyed by addresses, protocol and IP identification. Bits 0–15
-/// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
-#[btf_map]
-pub static FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED_PACKETS> = LruHashMap::new();
-/// The recent questions to the host's firewall, and their answers.
-#[btf_map]
-pub static TICKETS: LruHashMap<TicketKey, Ticket, MAX_TICKETS> = LruHashMap::new();
-/// The per-CPU counters for each hook and verdict.
-#[btf_map]
-pub static VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }> = PerCpuArray::new();
-/// The packet, byte and flow counters that all CPUs share, by [`CounterId`]. They are used for the
-/// services and backends that have no entry in the per-CPU map `CPU_TRAFFIC`.
-#[btf_map]
-pub static TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE> = Array::new();
-/// Per-CPU traffic counters, which need no atomic operations. `TRAFFIC_OWNERS` assigns each entry to a
-/// service or backend.
-#[btf_map]
-pub static CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }> =
-    PerCpuArray::new();
-/// The service or backend to which each entry of the per-CPU counters `CPU_TRAFFIC` is assigned.
-#[btf_map]
-pub static TRAFFIC_OWNERS: SingleValueArray<PerCpuCounterEntryOwner, { CounterId::PER_CPU_LEN }> =
-    SingleValueArray::new();
-/// The first entry has the clock, the rate limiters and the eviction counters of each CPU. The others are only
-/// memory, for the [`crate::support::workspace::Workspace`] of each hook and of dry runs.
-#[btf_map]
-pub static CPU_STATE: PerCpuArray<CpuState, { Hook::ALL.len() + 2 }> = PerCpuArray::new();
-/// The settings, and the caches and samples of fixed size.
-#[btf_map]
-pub static AGENT_BLOCK: Array<AgentBlock, 1, MMAPABLE> = Array::new();
-/// The fingerprints of the SYNs that the flood defence has dropped most recently.
-#[btf_map]
-pub static DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS> = Array::new();
+/// Declares each map within a constant of the same name, so that other code reaches it only through [`Guarded`].
+macro_rules! guarded_maps {
+    ($($(#[$doc:meta])* $name:ident: $type:ty;)*) => {$(
+        $(#[$doc])*
+        pub const $name: Guarded<$type> = {
+            #[btf_map]
+            static $name: $type = <$type>::new();
+            Guarded::new(&$name)
+        };
+    )*};
+}
+
+guarded_maps! {
+    /// The roles of each IP address that Naru handles: VIP, host address, SNAT source or local backend.
+    ADDRESSES: HashMap<Addr, AddressRoles, MAX_ADDRESSES, NO_PREALLOC>;
+    /// Maps a frontend (address, port and protocol) to its service index and flags.
+    FRONTENDS: HashMap<Frontend, FrontendMapValue, MAX_FRONTENDS, NO_PREALLOC>;
+    /// A direct-mapped cache of `FRONTENDS` that saves the fast path a hash map lookup.
+    FRONTEND_CACHE: SingleValueArray<CachedFrontend, { CachedFrontend::LEN }>;
+    /// The port ranges of each address and protocol.
+    PORT_RANGES: HashMap<Frontend, PortRanges, MAX_ADDRESSES_WITH_RANGES, NO_PREALLOC>;
+    /// The frontends that are node ports.
+    NODE_PORTS: HashMap<Frontend, NodePortState, MAX_FRONTENDS, NO_PREALLOC>;
+    /// Maps a frontend to its service index for pods and the node's own processes. Contains cluster IPs
+    /// as well as all external frontends.
+    SOCKET_FRONTENDS: HashMap<Frontend, u32, MAX_SOCKET_FRONTENDS, NO_PREALLOC>;
+    /// The cluster IPs among the addresses in `SOCKET_FRONTENDS`. The value is unused.
+    CLUSTER_IPS: HashMap<Addr, u8, MAX_SOCKET_FRONTENDS, NO_PREALLOC>;
+    /// Maps an alias, the substitute address that the socket programs give to a socket, to the frontend
+    /// address that it stands for.
+    ALIASES: HashMap<Addr, Addr, MAX_ALIASES, NO_PREALLOC>;
+    /// The interface indices of the veth pair on which the node's own packets are translated, as a
+    /// [`lb_common::internal::HostTrafficVethPair`].
+    NODE_VETH: Array<u64, 1, MMAPABLE>;
+    /// The pod veths that have Naru's programs, and their bridges, keyed by interface index.
+    POD_VETHS: HashMap<u32, PodVeth, MAX_PODS, NO_PREALLOC>;
+    /// The interfaces whose forwarded packets may reach cluster IPs, keyed by interface index. Any other
+    /// interface may lead to a pod, or `--interface` leaves it out. The value is unused.
+    PODLESS_DEVICES: HashMap<u32, u8, MAX_DEVICES, NO_PREALLOC>;
+    /// The node's own addresses. The value is the source address to use in packets to a pod: the address
+    /// itself or, for the loopback address, that of the uplink.
+    NODE_ADDRESSES: HashMap<Addr, Addr, MAX_NODE_ADDRESSES, NO_PREALLOC>;
+    /// The sequence and acknowledgment numbers of the latest untranslated segment of each TCP connection to
+    /// a frontend. A segment is untranslated if neither Naru nor netfilter has applied NAT to it. Its
+    /// retransmission is recognised by these numbers, and answered with a reset.
+    UNKNOWN_SEGMENTS: LruHashMap<Tuple, [u32; 2], MAX_UNKNOWN_SEGMENTS>;
+    /// The time of the first socket call in each pod's network namespace, in nanoseconds of
+    /// `CLOCK_MONOTONIC`, keyed by the namespace's cookie. The socket programs infer from it whether the
+    /// agent has already attached the TC programs to the pod's veth.
+    POD_NETNS: LruHashMap<u64, u64, MAX_PODS>;
+    /// The location within `SLOTS` of each service's backend selection table (Maglev or round-robin).
+    SERVICES: SingleValueArray<SlotTable, MAX_TABLES>;
+    /// The entries (slots) of all services' Maglev and round-robin tables. Each slot names a backend.
+    /// The value holds only [`SLOT_COUNT`] elements.
+    SLOTS: SingleValueArray<Slot, MAX_SLOTS>;
+    /// The number of flows that each round-robin table has started, which determines its next slot.
+    RR_COUNTERS: Array<u64, MAX_ROUND_ROBIN_COUNTERS>;
+    /// Lets session affinity span several service ports, so that a client reaches the same server on all of
+    /// them. A server has one backend per port. Each entry maps one of these backends to that of the next
+    /// port, so that they form a ring.
+    AFFINITY_LINKS: HashMap<ServiceBackend, ServiceBackend, MAX_AFFINITY_LINKS, NO_PREALLOC>;
+    /// The session affinity timeout of each service, in ticks of about one second, and the flag
+    /// [`lb_common::affinity_link::SHARES_AFFINITY_FLAG`].
+    AFFINITY_TICKS: Array<u32, MAX_SERVICES>;
+    /// The backend of each client of a service with session affinity.
+    AFFINITY: LruHashMap<ServiceClient, SessionAffinityEntry, MAX_AFFINITY_CLIENTS>;
+    /// For each socket that an earlier release of Naru has redirected to a backend, the frontend address
+    /// that the application asked for. The key is the socket's cookie and the backend's address. The
+    /// program only reads it.
+    SOCKETS: LruHashMap<SocketKey, SocketTranslation, MAX_SOCKETS>;
+    /// The allowed client networks of services that have source ranges. The value is unused.
+    SOURCE_RANGES: LpmTrie<ServiceClient, u32, MAX_SOURCE_RANGES>;
+    /// All backends, by index. The map is mmapable only because that aligns each entry to a cache line.
+    BACKENDS: Array<Backend, MAX_BACKENDS, MMAPABLE>;
+    /// The backends on this node that packets from outside can reach, keyed by address, port and
+    /// protocol. Only their packets may need reverse NAT at TC egress.
+    LOCAL_BACKENDS: HashMap<Frontend, LocalBackend, MAX_LOCAL_BACKEND_ENTRIES, NO_PREALLOC>;
+    /// TCP connections made directly to a local backend's pod IP, keyed by the reply tuple.
+    POD_IP_FLOWS: LruHashMap<Tuple, DirectToPodConnection, MAX_POD_IP_CONNECTIONS>;
+    /// The host's own connections on addresses that Naru also uses, keyed by the inbound tuple.
+    HOST_FLOWS: LruHashMap<Tuple, HostStackConnection, MAX_HOST_FLOWS>;
+    /// The on-wire source port of each translated host flow, keyed by the tuple that the host sends.
+    HOST_PORTS: HashMap<Tuple, u16, MAX_HOST_FLOWS, NO_PREALLOC>;
+    /// A flag that is non-zero while `HOST_FLOWS` may hold connections imported from netfilter's
+    /// conntrack, which were opened to a VIP before Naru began to serve it.
+    ADOPTIONS: Array<u64, 1, MMAPABLE>;
+    /// A counter per backend of the TCP SNAT ports allocated so far. It determines the next port to
+    /// try, so that ports are reused as late as possible.
+    PORT_CURSORS: Array<u64, MAX_BACKENDS>;
+    /// The number of open flows of each backend, as an [`lb_common::OpenFlowCounters`]. It is counted only for
+    /// services with the algorithm `least-connections`.
+    OPEN_FLOWS: Array<u64, MAX_BACKENDS, MMAPABLE>;
+    /// The interfaces that the programs are attached to, keyed by interface index.
+    DEVICES: HashMap<u32, Device, MAX_DEVICES>;
+    /// The ports of attached bridges, the VLANs that lead to attached interfaces, and the interfaces with routing of
+    /// their own.
+    LINK_PROPERTIES: HashMap<LinkProperty, BridgePort, MAX_LINK_PROPERTIES, NO_PREALLOC>;
+    /// The flows whose packets are redirected straight from one bridge port to another, so that conntrack
+    /// does not see them. Maps the tuple to the ifindex of the egress port.
+    BRIDGE_SHORTCUTS: LruHashMap<Tuple, u32, MAX_BRIDGED_FLOWS>;
+    /// A Bloom filter per hook that lets packets with unrelated addresses skip all hash map lookups.
+    ADDRESS_FILTER: SingleValueArray<u64, { filter::LEN }>;
+    /// A direct-mapped cache of `DEVICES`, indexed by the low byte of the interface index.
+    DEVICE_CACHE: SingleValueArray<CachedDevice, { CachedDevice::LEN }>;
+    /// This node's SNAT source addresses. A flow entry refers to one by an 8-bit index.
+    SNAT_ADDRS: SingleValueArray<Addr, { flow::SNAT_ADDR_CACHE_LEN }>;
+    /// Cached next hops towards remote backends, by backend index. The value holds only
+    /// [`NEXT_HOP_COUNT`] elements.
+    BACKEND_NEXT_HOPS: SingleValueArray<CachedNextHop, MAX_BACKENDS>;
+    /// A ring buffer in which the program asks the agent to approve that a TCP flow's packets skip the
+    /// host's network stack. Each record is the client-to-backend tuple.
+    BYPASS_REQUESTS: RingBuf<Tuple, OFFLOAD_REQUEST_RING_BYTES>;
+    /// A ring buffer in which the program reports its next hops, and the senders of the ARP requests and
+    /// neighbour solicitations that it answers.
+    NEIGHBOUR_REPORTS: RingBuf<NeighbourReport, { neighbour::RING_BYTES }>;
+    /// The addresses for which the program answers ARP and NDP, per interface, with request and
+    /// response counters.
+    CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC>;
+    /// Maps a VIP that has moved here to the LAN address of the node that announced it before. Packets of
+    /// unknown connections are forwarded to that node.
+    PREVIOUS_OWNERS: HashMap<Addr, Addr, MAX_PREVIOUS_OWNERS, NO_PREALLOC>;
+    /// Maps a VIP that may be moving between nodes to a deadline, in ticks of about a second. Until then, a
+    /// TCP segment to the VIP that matches no flow is dropped instead of being answered with a reset.
+    RESET_HOLDS: HashMap<Addr, u32, MAX_RESET_HOLDS, NO_PREALLOC>;
+    /// Maps a VIP that several nodes serve with their own backends to the nodes that get its "packet too
+    /// big" errors about unknown connections.
+    PATH_MTU_RELAYS: HashMap<Addr, PacketTooBigRelayTargets, MAX_ADDRESSES, NO_PREALLOC>;
+    /// The GUE tunnel peers. Maps another Naru node's address to the address by which that node knows
+    /// this one.
+    PEERS: HashMap<Addr, Addr, MAX_PEERS, NO_PREALLOC>;
+    /// The time at which the program stops answering ARP and NDP, in nanoseconds of `CLOCK_BOOTTIME`.
+    /// The agent keeps renewing it.
+    ARP_DEADLINE: Array<u64, 1, MMAPABLE>;
+    /// Lets the programs detect that the node has left its Kubernetes cluster, if the agent runs in a pod.
+    /// The inner map holds one network device. When the node is reset, the kernel removes that device,
+    /// which empties the map. The map is nested because a device map that programs use directly is bound to
+    /// one program type.
+    TETHER: ArrayOfMaps<DevMap<1>, 1>;
+    /// The flow table, keyed by the tuple of the client's packets.
+    FLOWS: BucketTable<FlowBucket>;
+    /// The original and translated tuples of each flow, at the same index as its entry in `FLOWS`.
+    FLOW_TUPLES: Array<FlowTuples, DEFAULT_FLOW_ENTRIES, MMAPABLE>;
+    /// The reverse-NAT entries of flows whose replies are tracked, keyed by the tuple of the backend's
+    /// packets.
+    REPLIES: BucketTable<ReplyBucket>;
+    /// The random hash key of `FLOWS` and `REPLIES`, generated when the maps are created.
+    HASH_SECRET: Array<u64, 1, MMAPABLE>;
+    /// The ports of fragmented packets, keyed by addresses, protocol and IP identification. Bits 0–15
+    /// hold the source port, bits 16–31 the destination port, and bits 32–63 the expiry tick.
+    FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED_PACKETS>;
+    /// The recent questions to the host's firewall, and their answers.
+    TICKETS: LruHashMap<TicketKey, Ticket, MAX_TICKETS>;
+    /// The per-CPU counters for each hook and verdict.
+    VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }>;
+    /// The packet, byte and flow counters that all CPUs share, by [`CounterId`]. They are used for the
+    /// services and backends that have no entry in the per-CPU map `CPU_TRAFFIC`.
+    TRAFFIC: Array<TrafficCounters, { CounterId::SHARED_LEN }, MMAPABLE>;
+    /// Per-CPU traffic counters, which need no atomic operations. `TRAFFIC_OWNERS` assigns each entry to a
+    /// service or backend.
+    CPU_TRAFFIC: PerCpuArray<TrafficCounters, { CounterId::PER_CPU_LEN }>;
+    /// The service or backend to which each entry of the per-CPU counters `CPU_TRAFFIC` is assigned.
+    TRAFFIC_OWNERS: SingleValueArray<PerCpuCounterEntryOwner, { CounterId::PER_CPU_LEN }>;
+    /// The first entry has the clock, the rate limiters and the eviction counters of each CPU. The others are only
+    /// memory, for the [`crate::support::workspace::Workspace`] of each hook and of dry runs.
+    CPU_STATE: PerCpuArray<CpuState, { Hook::ALL.len() + 2 }>;
+    /// The settings, and the caches and samples of fixed size.
+    AGENT_BLOCK: Array<AgentBlock, 1, MMAPABLE>;
+    /// The fingerprints of the SYNs that the flood defence has dropped most recently.
+    DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS>;
+}
 
 /// 1 if the fast path is enabled. It is off when every packet is logged.
 #[unsafe(no_mangle)]
@@ -333,20 +269,23 @@ pub static NEXT_HOP_COUNT: Global<u64> = Global::new(MAX_BACKENDS as u64);
 #[unsafe(no_mangle)]
 pub static SLOT_COUNT: Global<u64> = Global::new(MAX_SLOTS as u64);
 
-/// Returns the only value of `AGENT_BLOCK`. Other CPUs and the agent write it too.
-#[inline(always)]
-pub fn access_agent_block() -> Option<&'static mut AgentBlock> {
-    // SAFETY: a map value outlives the program run, and any bit pattern is valid. Each table says how it copes
-    // with races.
-    AGENT_BLOCK
-        .get_ptr_mut(0)
-        .map(|block| unsafe { &mut *block })
+/// Evaluates to a `*const` pointer to a field of `AGENT_BLOCK`, or returns `None` from the calling function. Other
+/// CPUs and the agent write the block too, and each table says how it copes with races.
+macro_rules! agent_block_field {
+    ($($field:tt)+) => {{
+        let block = $crate::maps::AGENT_BLOCK.get_ptr(0)?;
+        // SAFETY: the pointer is to a map value.
+        unsafe { &raw const (*block).$($field)+ }
+    }};
 }
+pub(crate) use agent_block_field;
 
 /// Returns the word that the agent has last written for `setting`.
 #[inline(always)]
 pub fn read_setting(setting: Setting) -> u64 {
-    access_agent_block().map_or(0, |block| block.settings[setting as usize])
+    AGENT_BLOCK
+        .get(0)
+        .map_or(0, |block| block.settings[setting as usize])
 }
 
 /// Returns whether the maps describe a cluster that the node has left. The programs must then leave

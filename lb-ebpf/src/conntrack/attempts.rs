@@ -8,8 +8,9 @@ use lb_common::{
 };
 
 use crate::{
-    maps::access_agent_block,
+    maps::agent_block_field,
     packet::{frame::Context, headers::Headers, protocol, simple::FastPathPacket},
+    permit::WritePermit,
     support::{
         block, clock,
         scratch::{PacketStatsAttribution, StatsDirection},
@@ -35,7 +36,7 @@ pub fn needs_slow_path_for_attempt_sampling(
     let sequence_number = read_sequence_number(ctx, packet.l4_offset).wrapping_add(is_syn.into());
     let now = read_clock_for_attempt_samples();
     match find_sample_of_segment(backend.id, &packet.tuple, sequence_number) {
-        Some(sample) => is_syn || !sample.has_expired(now),
+        Some(sample) => is_syn || !read_sample(sample).has_expired(now),
         None => is_syn && find_replaceable_sample(backend.id, client_port, now).is_some(),
     }
 }
@@ -57,6 +58,7 @@ pub fn may_be_sampled_data_retransmission(
 /// backend.
 #[inline(always)]
 pub fn sample_connection_attempt(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &Headers,
     stats: &PacketStatsAttribution,
@@ -72,7 +74,7 @@ pub fn sample_connection_attempt(
     if is_syn || starts_flow && !headers.is_tcp() {
         let now = read_clock_for_attempt_samples();
         let tag = attempt::hash_segment_to_tag(&headers.tuple, sequence_number);
-        if let Some(sample) = reserve_sample(stats.backend, client_port, tag, now) {
+        if let Some(sample) = reserve_sample(permit, stats.backend, client_port, tag, now) {
             *sample = ConnectionAttemptSample {
                 tuple: headers.tuple.copy_by_words(),
                 service_index: stats.service_index,
@@ -91,6 +93,7 @@ pub fn sample_connection_attempt(
     if headers.is_tcp()
         && let Some(sample) = find_sample_of_segment(stats.backend, &headers.tuple, sequence_number)
     {
+        let sample = unlock_sample(permit, sample);
         if !is_syn {
             sample.state = FlowState::CONFIRMED;
         }
@@ -102,8 +105,8 @@ pub fn sample_connection_attempt(
 
 /// Keeps the failure of a flow that leaves its backend in its sample, if it has one.
 #[inline(always)]
-pub fn record_retry_in_sample(tuple: &Tuple, flow: &Flow) {
-    if let Some(sample) = find_connection_attempt_sample(flow.backend, tuple.src_port)
+pub fn record_retry_in_sample(permit: WritePermit, tuple: &Tuple, flow: &Flow) {
+    if let Some(sample) = access_sample(permit, flow.backend, tuple.src_port)
         && sample.tuple.eq_branchless(tuple)
     {
         sample.record_retry(flow.state, read_clock_for_attempt_samples());
@@ -112,8 +115,8 @@ pub fn record_retry_in_sample(tuple: &Tuple, flow: &Flow) {
 
 /// Notes in the sample of a UDP flow, if it has one, that `backend` has answered "port unreachable".
 #[inline(always)]
-pub fn record_refusal_in_sample(tuple: &Tuple, backend: BackendId) {
-    if let Some(sample) = find_connection_attempt_sample(backend, tuple.src_port)
+pub fn record_refusal_in_sample(permit: WritePermit, tuple: &Tuple, backend: BackendId) {
+    if let Some(sample) = access_sample(permit, backend, tuple.src_port)
         && sample.tuple.eq_branchless(tuple)
     {
         sample.state.0 |= FlowState::BACKEND_RST.0;
@@ -131,18 +134,20 @@ pub fn read_clock_for_attempt_samples() -> u32 {
 /// with its `tag` in the backend's summary.
 #[inline(always)]
 pub fn reserve_sample(
+    permit: WritePermit,
     backend: BackendId,
     client_port: Port,
     tag: u8,
     now: u32,
 ) -> Option<&'static mut ConnectionAttemptSample> {
     let sample = find_replaceable_sample(backend, client_port, now)?;
-    let summary = find_row_summary(backend)?;
+    // SAFETY: the pointer is to a map value. CPUs that race take a sample each.
+    let summary = unsafe { &mut *permit.unlock(locate_row_summary(backend)?) };
     summary.last_sampled_at = now;
     *summary
         .tags
         .get_mut(attempt::sample_index_for_client_port(client_port))? = tag;
-    Some(sample)
+    Some(unlock_sample(permit, sample))
 }
 
 /// Returns the sample to which this backend and client port map, if the backend is due for another
@@ -152,11 +157,11 @@ fn find_replaceable_sample(
     backend: BackendId,
     client_port: Port,
     now: u32,
-) -> Option<&'static mut ConnectionAttemptSample> {
+) -> Option<*const ConnectionAttemptSample> {
     find_row_summary(backend)?
         .is_sample_due(now)
         .then_some(())?;
-    find_connection_attempt_sample(backend, client_port).filter(|sample| sample.has_expired(now))
+    locate_sample(backend, client_port).filter(|sample| read_sample(*sample).has_expired(now))
 }
 
 /// Returns the sample of the connection whose first data starts at `sequence_number`, if it has one.
@@ -165,42 +170,66 @@ fn find_sample_of_segment(
     backend: BackendId,
     tuple: &Tuple,
     sequence_number: u32,
-) -> Option<&'static mut ConnectionAttemptSample> {
+) -> Option<*const ConnectionAttemptSample> {
     let index = attempt::sample_index_for_client_port(tuple.src_port);
     if *find_row_summary(backend)?.tags.get(index)?
         != attempt::hash_segment_to_tag(tuple, sequence_number)
     {
         return None;
     }
-    find_connection_attempt_sample(backend, tuple.src_port)
-        .filter(|sample| sample.matches_segment(tuple, sequence_number))
+    locate_sample(backend, tuple.src_port)
+        .filter(|sample| read_sample(*sample).matches_segment(tuple, sequence_number))
 }
 
 #[inline(always)]
-fn find_row_summary(backend: BackendId) -> Option<&'static mut SampleRowSummary> {
-    let summary = block::element_ptr(
-        &raw mut access_agent_block()?.sample_summaries,
+fn find_row_summary(backend: BackendId) -> Option<&'static SampleRowSummary> {
+    // SAFETY: the pointer is to a map value, and any bit pattern is valid.
+    Some(unsafe { &*locate_row_summary(backend)? })
+}
+
+#[inline(always)]
+fn locate_row_summary(backend: BackendId) -> Option<*const SampleRowSummary> {
+    block::element_ptr(
+        agent_block_field!(sample_summaries),
         attempt::attempts_map_index(backend),
-    )?;
-    // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race take a sample
-    // each.
-    Some(unsafe { &mut *summary })
+    )
 }
 
 /// Returns the sample to which this backend and client port map. It may be that of
 /// another connection attempt.
 #[inline(always)]
-pub fn find_connection_attempt_sample(
+pub fn access_sample(
+    permit: WritePermit,
     backend: BackendId,
     client_port: Port,
 ) -> Option<&'static mut ConnectionAttemptSample> {
+    Some(unlock_sample(permit, locate_sample(backend, client_port)?))
+}
+
+#[inline(always)]
+fn locate_sample(backend: BackendId, client_port: Port) -> Option<*const ConnectionAttemptSample> {
     let row = block::element_ptr(
-        &raw mut access_agent_block()?.attempts,
+        agent_block_field!(attempts),
         attempt::attempts_map_index(backend),
     )?;
-    // SAFETY: the pointer is to a map value, and any bit pattern is valid. CPUs that race for a slot
-    // leave a sample that matches no flow, which the agent ignores.
-    unsafe { &mut *row }.get_mut(attempt::sample_index_for_client_port(client_port))
+    // SAFETY: the pointer is to a map value.
+    Some(unsafe { &raw const (*row)[attempt::sample_index_for_client_port(client_port)] })
+}
+
+#[inline(always)]
+fn read_sample(sample: *const ConnectionAttemptSample) -> &'static ConnectionAttemptSample {
+    // SAFETY: the pointer is to a map value, and any bit pattern is valid.
+    unsafe { &*sample }
+}
+
+#[inline(always)]
+fn unlock_sample(
+    permit: WritePermit,
+    sample: *const ConnectionAttemptSample,
+) -> &'static mut ConnectionAttemptSample {
+    // SAFETY: the pointer is to a map value. CPUs that race for a slot leave a sample that matches no flow,
+    // which the agent ignores.
+    unsafe { &mut *permit.unlock(sample) }
 }
 
 /// Returns the sequence number of the TCP header at `l4_offset`.

@@ -19,6 +19,7 @@ use crate::{
     },
     maps::{FLOW_TUPLES, FLOWS, REPLIES, read_setting},
     packet::{headers::Headers, view::hide_from_optimiser},
+    permit::WritePermit,
     support::{
         counters,
         scratch::{Scratch, TrackedDirections},
@@ -128,11 +129,18 @@ impl ReverseNatMatch {
     /// Records that a reply restarted the flow's idle timeout at time `now`, so that the next
     /// replies can skip that write.
     #[inline(always)]
-    pub fn record_timeout_refresh(&self, now: u32, state: FlowState, is_tcp: bool) {
+    pub fn record_timeout_refresh(
+        &self,
+        permit: WritePermit,
+        now: u32,
+        state: FlowState,
+        is_tcp: bool,
+    ) {
         let PackedTableEntry([first_word, owner]) = self.entry_snapshot.entry;
         let new_first_word = first_word & PackedTableEntry::FINGERPRINT_MASK
             | u64::from(next_timeout_refresh_tick(now, state, is_tcp));
         table::try_update_entry(
+            permit,
             &REPLIES,
             self.entry_snapshot,
             PackedTableEntry([new_first_word, owner]),
@@ -151,8 +159,8 @@ impl ReverseNatMatch {
 }
 
 #[inline(always)]
-fn reverse_nat_data_ptr(reply_index: u32) -> Option<*mut ReverseNatData> {
-    let bucket: *mut ReverseNatData = REPLIES.get_ptr_mut(reply_index / WAYS)?.cast();
+fn reverse_nat_data_ptr(reply_index: u32) -> Option<*const ReverseNatData> {
+    let bucket: *const ReverseNatData = REPLIES.get_ptr(reply_index / WAYS)?.cast();
     // SAFETY: the offset is within the bucket, whose leading fingerprints are exactly as large as
     // one reply entry.
     Some(unsafe { bucket.add(1 + (reply_index % WAYS) as usize) })
@@ -290,11 +298,12 @@ fn is_evictable_branchless(
 /// Both its flow entry and its reply entry are removed, because its client's packets would
 /// otherwise reach the new flow's connection.
 #[inline(always)]
-pub fn evict_conflicting_flow(scratch: &Scratch) {
+pub fn evict_conflicting_flow(permit: WritePermit, scratch: &Scratch) {
     if scratch.new_flow.flow_index_to_evict == FlowTuples::NO_INDEX {
         return;
     }
     remove_reply_entry(
+        permit,
         scratch.new_flow.reply_index_to_evict,
         scratch.new_flow.flow_index_to_evict,
     );
@@ -308,6 +317,7 @@ pub fn evict_conflicting_flow(scratch: &Scratch) {
     if is_same_flow
         && entry.is_occupied()
         && table::try_lock_entry(
+            permit,
             &FLOWS,
             TableEntrySnapshot {
                 index: flow_index,
@@ -315,44 +325,54 @@ pub fn evict_conflicting_flow(scratch: &Scratch) {
             },
         )
     {
-        table::free_locked_entry(&FLOWS, flow_index);
+        table::free_locked_entry(permit, &FLOWS, flow_index);
     }
 }
 
 /// Returns whether a connection that is not for a service can keep its tuple, because no flow has the same one after
 /// NAT. If so, removes the ended flows that would translate its packets.
 #[inline(always)]
-pub fn try_leave_tuple_untranslated(headers: &Headers, now: u32, scratch: &mut Scratch) -> bool {
+pub fn try_leave_tuple_untranslated(
+    permit: WritePermit,
+    headers: &Headers,
+    now: u32,
+    scratch: &mut Scratch,
+) -> bool {
     scratch.translated = headers.tuple.copy_by_words();
     let is_available =
         is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch);
     if is_available {
-        evict_conflicting_flow(scratch);
-        remove_flow(&headers.tuple, scratch);
+        evict_conflicting_flow(permit, scratch);
+        remove_flow(permit, &headers.tuple, scratch);
     }
     is_available
 }
 
 /// Removes the flow of a client's tuple, together with its reply entry.
 #[inline(always)]
-pub fn remove_flow(client: &Tuple, scratch: &mut Scratch) {
+pub fn remove_flow(permit: WritePermit, client: &Tuple, scratch: &mut Scratch) {
     if let Some((found, tuples)) = find_flow_entry(client) {
         scratch.new_flow.flow_index_to_evict = found.index;
         scratch.new_flow.reply_index_to_evict = tuples.reply_entry_index;
-        evict_conflicting_flow(scratch);
+        evict_conflicting_flow(permit, scratch);
     }
 }
 
 /// Removes a flow and its reply entry, unless a packet has changed its state since it was `found`.
 #[inline(always)]
-pub fn try_remove_unchanged_flow(found: TableEntrySnapshot, tuples: &FlowTuples) -> bool {
-    if !table::try_lock_entry(&FLOWS, found) {
+pub fn try_remove_unchanged_flow(
+    permit: WritePermit,
+    found: TableEntrySnapshot,
+    tuples: &FlowTuples,
+) -> bool {
+    if !table::try_lock_entry(permit, &FLOWS, found) {
         return false;
     }
-    remove_reply_entry(tuples.reply_entry_index, found.index);
-    table::free_locked_entry(&FLOWS, found.index);
+    remove_reply_entry(permit, tuples.reply_entry_index, found.index);
+    table::free_locked_entry(permit, &FLOWS, found.index);
     let flow = Flow::from_entry(found.entry);
     open_flows::update_open_flow_count_on_state_change(
+        permit,
         flow.backend,
         flow.state,
         FlowState::BACKEND_RST,
@@ -363,8 +383,8 @@ pub fn try_remove_unchanged_flow(found: TableEntrySnapshot, tuples: &FlowTuples)
 /// Removes the entry at `reply_index` from `REPLIES` if it still belongs to the flow at
 /// `flow_index`.
 #[inline(always)]
-pub fn remove_reply_entry(reply_index: u32, flow_index: u32) {
-    table::free_entry_if_owned_by_flow(&REPLIES, reply_index, flow_index);
+pub fn remove_reply_entry(permit: WritePermit, reply_index: u32, flow_index: u32) {
+    table::free_entry_if_owned_by_flow(permit, &REPLIES, reply_index, flow_index);
 }
 
 /// Returns whether a new flow must wait at tick `now`, because the agent is switching to flow tables of
@@ -379,11 +399,15 @@ pub fn is_insert_paused(headers: &Headers, now: u32) -> bool {
 /// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
 /// tracked. [`is_reply_tuple_available`] must have checked the reply tuple first.
 #[inline(always)]
-pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Verdict> {
+pub fn insert_flow_entry(
+    permit: WritePermit,
+    headers: &Headers,
+    scratch: &Scratch,
+) -> Result<(), Verdict> {
     if is_insert_paused(headers, scratch.classification.arrival_time_ticks) {
         return Err(Verdict::TupleClash);
     }
-    evict_conflicting_flow(scratch);
+    evict_conflicting_flow(permit, scratch);
     let key = table::flow_key(&headers.tuple);
     let locked_index = match table::find_entry(&FLOWS, &key) {
         Some(found) => {
@@ -393,76 +417,85 @@ pub fn insert_flow_entry(headers: &Headers, scratch: &Scratch) -> Result<(), Ver
             if !is_same_tuple {
                 return Err(Verdict::TupleClash);
             }
-            table::try_lock_entry(&FLOWS, found).then_some(found.index)
+            table::try_lock_entry(permit, &FLOWS, found).then_some(found.index)
         }
-        None => allocate_flow_entry(&key, scratch.classification.arrival_time_ticks),
+        None => allocate_flow_entry(permit, &key, scratch.classification.arrival_time_ticks),
     };
     let flow_index = locked_index.ok_or(Verdict::TableFull)?;
     let tuples = FLOW_TUPLES
-        .get_ptr_mut(flow_index)
+        .get_ptr_mut(permit, flow_index)
         .ok_or(Verdict::TableFull)?;
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
     let tuples = unsafe { &mut *tuples };
     // Remove the reply entry of the flow that previously used this index.
-    remove_reply_entry(tuples.reply_entry_index, flow_index);
+    remove_reply_entry(permit, tuples.reply_entry_index, flow_index);
     tuples.original = headers.tuple.copy_by_words();
     tuples.translated = scratch.translated.copy_by_words();
     tuples.service_index = scratch.new_flow.service_index;
     tuples.reply_entry_index = FlowTuples::NO_INDEX;
     if scratch.new_flow.tracked_directions == TrackedDirections::RequestsAndReplies as u32 {
-        let reply_index = insert_reply_entry(flow_index, &key, &headers.tuple, scratch);
+        let reply_index = insert_reply_entry(permit, flow_index, &key, &headers.tuple, scratch);
         if reply_index.is_none() {
-            table::free_locked_entry(&FLOWS, flow_index);
+            table::free_locked_entry(permit, &FLOWS, flow_index);
         }
         tuples.reply_entry_index = reply_index.ok_or(Verdict::TupleClash)?;
     } else {
         tuples.translated.protocol = 0;
     }
     let entry = scratch.new_flow.flow.to_entry(key.fingerprint);
-    table::write_and_unlock_entry(&FLOWS, flow_index, entry);
+    table::write_and_unlock_entry(permit, &FLOWS, flow_index, entry);
     // If two CPUs insert the same flow at once, at least one of them sees the other's entry here.
     if table::has_duplicate_entry(&FLOWS, &key, flow_index) {
         if table::try_lock_entry(
+            permit,
             &FLOWS,
             TableEntrySnapshot {
                 index: flow_index,
                 entry,
             },
         ) {
-            remove_reply_entry(tuples.reply_entry_index, flow_index);
-            table::free_locked_entry(&FLOWS, flow_index);
+            remove_reply_entry(permit, tuples.reply_entry_index, flow_index);
+            table::free_locked_entry(permit, &FLOWS, flow_index);
         }
         return Err(Verdict::TupleClash);
     }
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
         let (_, service) =
             FlowOrigin::unpack_origin_and_service_index(scratch.new_flow.service_index);
-        counters::count_new_flow(service, scratch.new_flow.flow.backend);
-        open_flows::count_inserted_flow(scratch.new_flow.flow.backend, scratch.new_flow.flow.state);
+        counters::count_new_flow(permit, service, scratch.new_flow.flow.backend);
+        open_flows::count_inserted_flow(
+            permit,
+            scratch.new_flow.flow.backend,
+            scratch.new_flow.flow.state,
+        );
     }
     Ok(())
 }
 
 /// Locks an entry of `FLOWS` for a new key and returns its index. If no entry is free, evicts a flow.
 #[inline(always)]
-fn allocate_flow_entry(key: &HashedTuple, now: u32) -> Option<u32> {
+fn allocate_flow_entry(permit: WritePermit, key: &HashedTuple, now: u32) -> Option<u32> {
     if let Some(index) = table::find_free_entry(&FLOWS, key) {
-        return table::try_lock_entry_if_free(&FLOWS, index).then_some(index);
+        return table::try_lock_entry_if_free(permit, &FLOWS, index).then_some(index);
     }
-    let previous = table::lock_flow_to_evict(key, now)?;
-    count_eviction_if_live(previous, now);
+    let previous = table::lock_flow_to_evict(permit, key, now)?;
+    count_eviction_if_live(permit, previous, now);
     Some(previous.index)
 }
 
 /// Counts an eviction if a newly allocated entry held a flow that had not expired.
 #[inline(always)]
-fn count_eviction_if_live(previous: TableEntrySnapshot, now: u32) {
+fn count_eviction_if_live(permit: WritePermit, previous: TableEntrySnapshot, now: u32) {
     let flow = Flow::from_entry(previous.entry);
     if previous.entry.is_occupied()
         && !flow.is_expired(now)
         && let Some(tuples) = flow_tuples_at(previous.index)
     {
-        counters::count_flow_eviction(flow.state, tuples.original.protocol == Protocol::Tcp as u8);
+        counters::count_flow_eviction(
+            permit,
+            flow.state,
+            tuples.original.protocol == Protocol::Tcp as u8,
+        );
     }
 }
 
@@ -470,6 +503,7 @@ fn count_eviction_if_live(previous: TableEntrySnapshot, now: u32) {
 /// entry's index, or `None` if the table is full or another CPU won the race.
 #[inline(always)]
 fn insert_reply_entry(
+    permit: WritePermit,
     flow_index: u32,
     client_key: &HashedTuple,
     client_tuple: &Tuple,
@@ -477,11 +511,11 @@ fn insert_reply_entry(
 ) -> Option<u32> {
     let key = table::reply_key(&scratch.reply_tuple);
     let reply_index = table::find_free_entry(&REPLIES, &key)?;
-    if !table::try_lock_entry_if_free(&REPLIES, reply_index) {
+    if !table::try_lock_entry_if_free(permit, &REPLIES, reply_index) {
         return None;
     }
     // SAFETY: a map value outlives the program run, and this CPU has locked the entry.
-    let reply = unsafe { &mut *reverse_nat_data_ptr(reply_index)? };
+    let reply = unsafe { &mut *permit.unlock(reverse_nat_data_ptr(reply_index)?) };
     reply.hash = key.hash;
     reply.client_tuple = client_tuple.copy_by_words();
     reply.backend = scratch.new_flow.flow.backend;
@@ -491,10 +525,15 @@ fn insert_reply_entry(
             scratch.classification.arrival_time_ticks,
         ));
     let owner = ReverseNatData::pack_flow_index_and_fingerprint(flow_index, client_key);
-    table::write_and_unlock_entry(&REPLIES, reply_index, PackedTableEntry([first_word, owner]));
+    table::write_and_unlock_entry(
+        permit,
+        &REPLIES,
+        reply_index,
+        PackedTableEntry([first_word, owner]),
+    );
     // If two CPUs insert the same tuple at once, at least one of them sees the other's entry here.
     if table::has_duplicate_entry(&REPLIES, &key, reply_index) {
-        remove_reply_entry(reply_index, flow_index);
+        remove_reply_entry(permit, reply_index, flow_index);
         return None;
     }
     Some(reply_index)

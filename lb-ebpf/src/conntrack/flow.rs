@@ -23,6 +23,7 @@ use crate::{
         headers::{FragmentKind, Headers},
         view::hide_from_optimiser,
     },
+    permit::WritePermit,
     support::{
         block, clock, counters,
         scratch::{Scratch, TrackedDirections},
@@ -35,11 +36,12 @@ use crate::{
 pub fn flow_clock_now() -> u32 {
     let jiffies = clock::read_jiffies() << 32;
     let read_clock = || ns_to_ticks(clock::read_coarse_ns());
-    let Some(state) = CPU_STATE.get_ptr_mut(0) else {
+    let Some(state) = CPU_STATE.get_ptr(0) else {
         return read_clock();
     };
+    // A dry run may write the cache, because a real packet would store the same.
     // SAFETY: the pointer is to a map value.
-    let cached = unsafe { &raw mut (*state).cached_tick_and_jiffies };
+    let cached = unsafe { &raw const (*state).cached_tick_and_jiffies }.cast_mut();
     // SAFETY: the value is per-CPU. A socket hook may be interrupted here, but the value is one
     // word that is read and written atomically.
     let word = unsafe { cached.read_volatile() };
@@ -125,9 +127,9 @@ pub fn backend_for_established_flow(id: BackendId, protocol: u8) -> Option<&'sta
 #[inline(always)]
 pub fn is_retry_due(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
     if time_wait::is_repeat_after_rejection(headers, flow) {
-        return !headers.is_dry_run && time_wait::may_keep_port(flow, now);
+        return !headers.is_dry_run() && time_wait::may_keep_port(flow, now);
     }
-    has_backend_failed(headers, flow, tuples, now) && !headers.is_dry_run && {
+    has_backend_failed(headers, flow, tuples, now) && !headers.is_dry_run() && {
         let (_, service) = FlowOrigin::unpack_origin_and_service_index(tuples.service_index);
         block::read_element(&SERVICES, service).is_some_and(SlotTable::allows_retries)
             || time_wait::is_unanswered_trial(flow)
@@ -195,17 +197,19 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         return FlowLookup::NotFound;
     }
     if completes_handshake_of_previous_owner(headers, &flow, tuples, now) {
-        if !headers.is_dry_run {
-            entry::try_remove_unchanged_flow(found, tuples);
+        if let Some(permit) = headers.write_permit() {
+            entry::try_remove_unchanged_flow(permit, found, tuples);
         }
         return FlowLookup::NotFound;
     }
     if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
         // Only the other node's replicas keep a datagram flow alive, so that it gets a new backend if
         // that node stops serving it unnoticed.
-        if headers.is_tcp() && !headers.is_dry_run {
+        if headers.is_tcp()
+            && let Some(permit) = headers.write_permit()
+        {
             let state = state_after_client_packet(flow.state, headers.tcp_flags, true);
-            update_flow_state_and_timeout(found, state, true, now);
+            update_flow_state_and_timeout(permit, found, state, true, now);
         }
         scratch.route_dst = tuples.translated.dst.copy_by_words();
         return match scratch.route_dst.nonzero_if_different(&headers.tuple.dst) {
@@ -242,9 +246,9 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         write_dnat_tuple(&mut scratch.translated, &headers.tuple, backend, mode);
     }
     scratch.forwarding_mode = mode as u32;
-    if headers.is_dry_run {
+    let Some(permit) = headers.write_permit() else {
         return FlowLookup::Live(backend);
-    }
+    };
     let mut state =
         state_after_client_packet(flow.state, headers.tcp_flags, mode == ForwardingMode::Dsr);
     if headers.is_tcp() {
@@ -252,13 +256,13 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
             state.0 &= !FlowState::INFERRED.0;
             // With DSR, only the client shows that the backend has accepted it.
             if mode == ForwardingMode::Dsr {
-                failures::record_acceptance(flow.backend);
+                failures::record_acceptance(permit, flow.backend);
             }
         }
         let service = scratch.classification.frontend.service_index();
-        syn_flood::count_completed_handshake(service, flow.state, state, now);
+        syn_flood::count_completed_handshake(permit, service, flow.state, state, now);
     }
-    update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    update_flow_state_and_timeout(permit, found, state, headers.is_tcp(), now);
     FlowLookup::Live(backend)
 }
 
@@ -266,6 +270,7 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
 /// updated.
 #[inline(always)]
 pub fn update_flow_state_and_timeout(
+    permit: WritePermit,
     found: TableEntrySnapshot,
     state: FlowState,
     is_tcp: bool,
@@ -275,7 +280,7 @@ pub fn update_flow_state_and_timeout(
     let entry = before
         .with_timeout_restarted(now, state, is_tcp)
         .to_entry(found.entry.0[0]);
-    let is_updated = table::try_update_entry(&FLOWS, found, entry);
+    let is_updated = table::try_update_entry(permit, &FLOWS, found, entry);
     let (mut old_state, mut new_state) = (before.state, state);
     if !is_updated {
         // The other direction of the flow may run on another CPU, and have changed the entry first. Both
@@ -284,13 +289,19 @@ pub fn update_flow_state_and_timeout(
         if flags == 0 {
             return false;
         }
-        let Some(replaced) = table::add_flow_state_flags(found.index, found.entry.0[0], flags)
+        let Some(replaced) =
+            table::add_flow_state_flags(permit, found.index, found.entry.0[0], flags)
         else {
             return false;
         };
         (old_state, new_state) = (replaced, FlowState(replaced.0 | flags));
     }
-    open_flows::update_open_flow_count_on_state_change(before.backend, old_state, new_state);
+    open_flows::update_open_flow_count_on_state_change(
+        permit,
+        before.backend,
+        old_state,
+        new_state,
+    );
     is_updated
 }
 
@@ -522,7 +533,7 @@ pub fn refresh_flow_of_reply(
     let flags = headers.tcp_flags;
     let is_refresh_due =
         !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags);
-    if is_refresh_due && !headers.is_dry_run {
+    if is_refresh_due && let Some(permit) = headers.write_permit() {
         let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;
         let flow = Flow::from_entry(found.entry);
         // A SYN-ACK after the flow has ended answers a client that connected directly to the pod IP
@@ -531,13 +542,13 @@ pub fn refresh_flow_of_reply(
         let has_syn = flags & tcp_flag::SYN != 0;
         let expired_without_nat = flow.is_expired(now) && !flow.state.contains(FlowState::NAT);
         if has_syn && (flow.state.backend_may_reuse_tuple() || expired_without_nat) {
-            entry::remove_reply_entry(tuples.reply_entry_index, found.index);
+            entry::remove_reply_entry(permit, tuples.reply_entry_index, found.index);
             return None;
         }
         let state = flow.state.after_backend_packet(flags);
-        failures::record_first_reply(&flow, flags, now);
-        if update_flow_state_and_timeout(found, state, headers.is_tcp(), now) {
-            reply_entry.record_timeout_refresh(now, state, headers.is_tcp());
+        failures::record_first_reply(permit, &flow, flags, now);
+        if update_flow_state_and_timeout(permit, found, state, headers.is_tcp(), now) {
+            reply_entry.record_timeout_refresh(permit, now, state, headers.is_tcp());
         } else if !table::is_fingerprint_unchanged(&FLOWS, found) {
             // Another CPU may be retrying the flow, whose client must not get two SYN-ACKs.
             return None;

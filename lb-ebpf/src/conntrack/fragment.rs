@@ -9,6 +9,7 @@ use lb_common::{Port, Tuple, flow::has_expired};
 use crate::{
     maps::FRAGMENTS,
     packet::headers::{FragmentKind, Headers},
+    permit::WritePermit,
 };
 
 /// Time for which the ports of a first fragment are cached, in ticks of about one second. Linux
@@ -32,8 +33,8 @@ pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool 
         return headers.fragment_kind == FragmentKind::First;
     };
     if headers.fragment_kind == FragmentKind::First {
-        if !headers.is_dry_run {
-            insert_fragment_cache_entry(&key, headers, now);
+        if let Some(permit) = headers.write_permit() {
+            insert_fragment_cache_entry(permit, &key, headers, now);
         }
         return true;
     }
@@ -45,18 +46,18 @@ pub fn restore_ports_of_later_fragment(headers: &mut Headers, now: u32) -> bool 
 
 /// Caches the ports of a forwarded first fragment. Does nothing for other packets.
 #[inline(always)]
-pub fn cache_ports_of_first_fragment(headers: &Headers, now: u32) {
+pub fn cache_ports_of_first_fragment(permit: WritePermit, headers: &Headers, now: u32) {
     if headers.fragment_kind != FragmentKind::First {
         return;
     }
-    insert_fragment_cache_entry(&headers.fragment_key(), headers, now);
+    insert_fragment_cache_entry(permit, &headers.fragment_key(), headers, now);
 }
 
 #[inline(always)]
-fn insert_fragment_cache_entry(key: &Tuple, headers: &Headers, now: u32) {
+fn insert_fragment_cache_entry(permit: WritePermit, key: &Tuple, headers: &Headers, now: u32) {
     let ports = u64::from(headers.tuple.src_port.network_order())
         | u64::from(headers.tuple.dst_port.network_order()) << 16;
     let entry = ports | u64::from(now.wrapping_add(LIFETIME_TICKS)) << 32;
     // If the insert fails, the later fragments are dropped and counted.
-    let _ = FRAGMENTS.insert(key, &entry, 0);
+    let _ = FRAGMENTS.insert(permit, key, &entry, 0);
 }

@@ -14,7 +14,8 @@ use lb_common::{Protocol, Setting, Tuple, Verdict, config::HOST_CACHE_LEN, flow:
 
 use crate::{
     conntrack::table,
-    maps::{FAST, access_agent_block, read_setting},
+    maps::{FAST, agent_block_field, read_setting},
+    permit::WritePermit,
     support::block,
 };
 
@@ -39,7 +40,7 @@ const PASS_KIND_BITS: u64 = 31;
 /// A connection's slot in the cache of connections whose packets may pass TC unchanged. The slot may
 /// currently hold another connection; it holds this one only if its contents match `key`.
 pub struct PassThroughCacheSlot {
-    entry: *mut u64,
+    entry: *const u64,
     /// A hash of the connection's tuple, the current tick, and a counter that the agent increments to
     /// invalidate the cache. Its lowest bits ([`PASS_KIND_BITS`]) are zero.
     key: u64,
@@ -64,7 +65,7 @@ impl PassThroughCacheSlot {
         }
         let hash = hash::tuple_hash(inbound, table::hash_secret());
         let entry = block::element_ptr(
-            &raw mut access_agent_block()?.host_cache,
+            agent_block_field!(host_cache),
             hash::reduce_to_range(hash, HOST_CACHE_LEN as u32),
         )?;
         let generation = read_setting(Setting::NextHopEpoch) << 32 | u64::from(now);
@@ -94,15 +95,18 @@ impl PassThroughCacheSlot {
     /// Records that the connection's packets of this kind may pass TC without further lookups. Evicts
     /// any other connection from the cache entry.
     #[inline(always)]
-    pub fn cache_pass_through(&self, pass_kind: PassThroughDirection) {
-        self.write(self.key | self.read_pass_through_directions() | pass_kind as u64);
+    pub fn cache_pass_through(&self, permit: WritePermit, pass_kind: PassThroughDirection) {
+        self.write(
+            permit,
+            self.key | self.read_pass_through_directions() | pass_kind as u64,
+        );
     }
 
     /// Removes the connection from the cache, so that its next packets take the slow path.
     #[inline(always)]
-    pub fn clear(&self) {
+    pub fn clear(&self, permit: WritePermit) {
         if self.read_pass_through_directions() != 0 {
-            self.write(0);
+            self.write(permit, 0);
         }
     }
 
@@ -118,10 +122,10 @@ impl PassThroughCacheSlot {
     }
 
     #[inline(always)]
-    fn write(&self, word: u64) {
+    fn write(&self, permit: WritePermit, word: u64) {
         // SAFETY: the word is stored atomically. If two CPUs race, an entry is lost, or outlives a
         // change until the tick ends.
-        unsafe { self.entry.write_volatile(word) };
+        unsafe { permit.unlock(self.entry).write_volatile(word) };
     }
 }
 
@@ -131,13 +135,14 @@ impl PassThroughCacheSlot {
 /// state.
 #[inline(always)]
 pub fn update_pass_through_cache(
+    permit: WritePermit,
     inbound: &Tuple,
     now: u32,
     pass_kind: Option<PassThroughDirection>,
 ) {
     match (PassThroughCacheSlot::locate(inbound, now), pass_kind) {
-        (Some(slot), Some(pass_kind)) => slot.cache_pass_through(pass_kind),
-        (Some(slot), None) => slot.clear(),
+        (Some(slot), Some(pass_kind)) => slot.cache_pass_through(permit, pass_kind),
+        (Some(slot), None) => slot.clear(permit),
         (None, _) => {}
     }
 }

@@ -27,6 +27,7 @@ use crate::{
         frame::{Context, TcIndexFlag},
         headers::Headers,
     },
+    permit::WritePermit,
     support::{
         atomic::compare_and_swap,
         plan::{PacketPlan, SlowPathStep},
@@ -49,7 +50,7 @@ pub enum HostPortTranslation {
 
 /// An unexpired entry of `HOST_FLOWS`: a pointer to it, and its value at the time of the lookup.
 struct HostFlowEntry {
-    value_ptr: *mut u64,
+    value_ptr: *const u64,
     flow: HostStackConnection,
 }
 
@@ -57,9 +58,9 @@ impl HostFlowEntry {
     /// Replaces the entry, unless another CPU has changed it since the lookup. Returns whether `flow`
     /// differs from the entry.
     #[inline(always)]
-    fn replace_if_unchanged(&self, flow: HostStackConnection) -> bool {
+    fn replace_if_unchanged(&self, permit: WritePermit, flow: HostStackConnection) -> bool {
         if flow != self.flow {
-            compare_and_swap(self.value_ptr, self.flow.0, flow.0);
+            compare_and_swap(permit, self.value_ptr, self.flow.0, flow.0);
         }
         flow != self.flow
     }
@@ -67,7 +68,7 @@ impl HostFlowEntry {
 
 #[inline(always)]
 fn lookup_host_flow(inbound: &Tuple, now: u32) -> Option<HostFlowEntry> {
-    let value_ptr = HOST_FLOWS.get_ptr_mut(inbound)?.cast::<u64>();
+    let value_ptr = HOST_FLOWS.get_ptr(inbound)?.cast::<u64>();
     // SAFETY: an aligned word in a map value.
     let flow = HostStackConnection(unsafe { value_ptr.read_volatile() });
     (!flow.is_expired(now)).then_some(HostFlowEntry { value_ptr, flow })
@@ -81,10 +82,10 @@ pub fn has_host_flow(inbound: &Tuple, now: u32) -> bool {
 }
 
 #[inline(always)]
-fn remove_host_flow(inbound: &Tuple, now: u32) {
-    host_cache::update_pass_through_cache(inbound, now, None);
+fn remove_host_flow(permit: WritePermit, inbound: &Tuple, now: u32) {
+    host_cache::update_pass_through_cache(permit, inbound, now, None);
     // The only failure is that the entry is gone already.
-    let _ = HOST_FLOWS.remove(inbound);
+    let _ = HOST_FLOWS.remove(permit, inbound);
 }
 
 /// Looks up an outgoing packet among the host's own tracked connections. Stores the tuple that the
@@ -109,6 +110,7 @@ fn lookup_outbound_host_flow(
 /// translation.
 #[inline(always)]
 pub fn track_outbound_host_packet(
+    permit: WritePermit,
     headers: &Headers,
     now: u32,
     scratch: &mut Scratch,
@@ -133,6 +135,7 @@ pub fn track_outbound_host_packet(
     };
     let is_cached = needs_nothing && host_cache::is_cacheable_packet(tuple.protocol, flags);
     host_cache::update_pass_through_cache(
+        permit,
         &tuple.reversed(),
         now,
         is_cached.then_some(PassThroughDirection::Outbound),
@@ -140,9 +143,10 @@ pub fn track_outbound_host_packet(
     match found {
         // A SYN must reserve its port again, because a `nat` flow may have taken it in the
         // meantime.
-        Some(_) if headers.is_initial_syn() => remove_host_flow(&scratch.reply_tuple, now),
+        Some(_) if headers.is_initial_syn() => remove_host_flow(permit, &scratch.reply_tuple, now),
         Some(found) => {
-            found.replace_if_unchanged(found.flow.after_outbound_packet(flags, is_tcp, now));
+            found
+                .replace_if_unchanged(permit, found.flow.after_outbound_packet(flags, is_tcp, now));
             return match scratch.translated.src_port == tuple.src_port {
                 true => HostPortTranslation::Unchanged,
                 false => HostPortTranslation::Translated,
@@ -155,7 +159,7 @@ pub fn track_outbound_host_packet(
         let source = Frontend::new(tuple.src, tuple.src_port, tuple.protocol);
         // SAFETY: the value is not read.
         if unsafe { FRONTENDS.get(source) }.is_some() {
-            track_connection_served_by_host(headers, now, scratch);
+            track_connection_served_by_host(permit, headers, now, scratch);
             return HostPortTranslation::Unchanged;
         }
         // A connection accepted on a port that is not a frontend cannot be mistaken for one of
@@ -177,7 +181,12 @@ pub fn track_outbound_host_packet(
 /// of Naru, given a reply that the host sends on it. The source port of such a reply is never
 /// translated.
 #[inline(always)]
-fn track_connection_served_by_host(headers: &Headers, now: u32, scratch: &mut Scratch) {
+fn track_connection_served_by_host(
+    permit: WritePermit,
+    headers: &Headers,
+    now: u32,
+    scratch: &mut Scratch,
+) {
     // The only SYN-ACKs from the API server's address are those with which the agent provokes resets.
     if SERVES_API_SERVER.load() != 0 {
         return;
@@ -189,36 +198,42 @@ fn track_connection_served_by_host(headers: &Headers, now: u32, scratch: &mut Sc
             return;
         }
     }
-    insert_host_flow(headers, now, scratch);
+    insert_host_flow(permit, headers, now, scratch);
 }
 
 #[inline(always)]
-fn insert_host_flow(headers: &Headers, now: u32, scratch: &Scratch) {
+fn insert_host_flow(permit: WritePermit, headers: &Headers, now: u32, scratch: &Scratch) {
     let state = FlowState::NEW.after_client_packet(headers.tcp_flags);
     let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
-    let _ = HOST_FLOWS.insert(&scratch.reply_tuple, &flow, 0);
-    host_cache::update_pass_through_cache(&scratch.reply_tuple, now, None);
+    let _ = HOST_FLOWS.insert(permit, &scratch.reply_tuple, &flow, 0);
+    host_cache::update_pass_through_cache(permit, &scratch.reply_tuple, now, None);
 }
 
 /// Starts tracking a connection that the host has opened, with the source port allocated in
 /// [`Scratch::translated`]. Returns whether that port differs from the one that the host chose.
 #[inline(always)]
 pub fn insert_host_flow_with_allocated_port(
+    permit: WritePermit,
     headers: &Headers,
     scratch: &Scratch,
 ) -> Result<bool, Verdict> {
-    entry::evict_conflicting_flow(scratch);
+    entry::evict_conflicting_flow(permit, scratch);
     let wire_port = scratch.translated.src_port;
     let translated = wire_port != headers.tuple.src_port;
     if translated {
-        let inserted = HOST_PORTS.insert(&headers.tuple, &wire_port.network_order(), 0);
+        let inserted = HOST_PORTS.insert(permit, &headers.tuple, &wire_port.network_order(), 0);
         inserted.map_err(|_| Verdict::PortsExhausted)?;
     } else {
         // Remove any translation left by an earlier connection. Usually there is none.
-        let _ = HOST_PORTS.remove(&headers.tuple);
+        let _ = HOST_PORTS.remove(permit, &headers.tuple);
     }
-    insert_host_flow(headers, scratch.classification.arrival_time_ticks, scratch);
+    insert_host_flow(
+        permit,
+        headers,
+        scratch.classification.arrival_time_ticks,
+        scratch,
+    );
     Ok(translated)
 }
 
@@ -239,8 +254,8 @@ pub fn try_evict_host_flow(
     let assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
     let evicts = state.is_closed() && evict_policy >= EvictPolicy::Closed as u32
         || !assured && evict_policy >= EvictPolicy::Unassured as u32;
-    if evicts && !headers.is_dry_run {
-        remove_host_flow(inbound, now);
+    if evicts && let Some(permit) = headers.write_permit() {
+        remove_host_flow(permit, inbound, now);
     }
     evicts
 }
@@ -261,15 +276,17 @@ pub fn track_inbound_host_packet(
 ) -> Option<Result<PacketPlan, Verdict>> {
     let (tuple, now) = (&headers.tuple, scratch.classification.arrival_time_ticks);
     let Some(found) = lookup_host_flow(tuple, now) else {
-        if pass_kind.is_some() && !headers.is_dry_run {
-            host_cache::update_pass_through_cache(tuple, now, pass_kind);
+        if pass_kind.is_some()
+            && let Some(permit) = headers.write_permit()
+        {
+            host_cache::update_pass_through_cache(permit, tuple, now, pass_kind);
         }
         return None;
     };
     if to_frontend && headers.is_initial_syn() {
         // The client is reusing its port for a new connection, which Naru handles.
-        if !headers.is_dry_run {
-            remove_host_flow(tuple, now);
+        if let Some(permit) = headers.write_permit() {
+            remove_host_flow(permit, tuple, now);
         }
         return None;
     }
@@ -286,15 +303,23 @@ pub fn track_inbound_host_packet(
     }
     // A UDP flow that conntrack sends to a dead pod must time out, even if its client keeps
     // sending.
-    if (headers.is_tcp() || !to_frontend) && !headers.is_dry_run {
+    if (headers.is_tcp() || !to_frontend)
+        && let Some(permit) = headers.write_permit()
+    {
         let flags = headers.tcp_flags;
-        let has_changed = found.replace_if_unchanged(found.flow.after_inbound_packet(
-            flags,
-            headers.is_tcp(),
-            now,
-        ));
+        let has_changed = found.replace_if_unchanged(
+            permit,
+            found
+                .flow
+                .after_inbound_packet(flags, headers.is_tcp(), now),
+        );
         let needs_nothing = !has_changed && found.flow.local_port_before_nat() == tuple.dst_port;
-        host_cache::update_pass_through_cache(tuple, now, pass_kind.filter(|_| needs_nothing));
+        host_cache::update_pass_through_cache(
+            permit,
+            tuple,
+            now,
+            pass_kind.filter(|_| needs_nothing),
+        );
     }
     if found.flow.local_port_before_nat() == tuple.dst_port {
         return to_frontend.then_some(Err(Verdict::NotOurs));
@@ -361,12 +386,12 @@ fn plan_undoing_host_port_translation(ctx: Context<'_>, scratch: &mut Scratch) -
 /// Returns whether a packet to a VIP may belong to a connection that netfilter handled before Naru
 /// began to serve the address.
 #[inline(always)]
-pub fn may_be_imported_from_conntrack(hook: Hook, inbound: &Tuple) -> bool {
+pub fn may_be_imported_from_conntrack(permit: WritePermit, hook: Hook, inbound: &Tuple) -> bool {
     if ADOPTIONS.get(0).is_none_or(|count| *count == 0) {
         return false;
     }
     // The key is built in scratch memory because the fast path has no stack space left.
-    let Ok(Workspace { scratch, .. }) = Workspace::for_hook(hook) else {
+    let Ok(Workspace { scratch, .. }) = Workspace::for_hook(permit, hook) else {
         return true;
     };
     scratch.reply_tuple = *inbound;

@@ -8,15 +8,16 @@ use lb_common::{BackendId, FlowState, OpenFlowCounters};
 
 use crate::{
     maps::{BACKENDS, OPEN_FLOWS},
+    permit::WritePermit,
     support::atomic::fetch_add,
 };
 
 /// Increments the backend's number of open flows for a new flow entry, unless its `state` is already
 /// closing.
 #[inline(always)]
-pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
+pub fn count_inserted_flow(permit: WritePermit, backend: BackendId, state: FlowState) {
     if !state.is_closing() {
-        add_to_open_flow_counter(backend, OpenFlowCounters::ONE_OPENED);
+        add_to_open_flow_counter(permit, backend, OpenFlowCounters::ONE_OPENED);
     }
 }
 
@@ -24,6 +25,7 @@ pub fn count_inserted_flow(backend: BackendId, state: FlowState) {
 /// decrements it, and a flow that continues after an RST increments it again.
 #[inline(always)]
 pub fn update_open_flow_count_on_state_change(
+    permit: WritePermit,
     backend: BackendId,
     before: FlowState,
     after: FlowState,
@@ -33,17 +35,17 @@ pub fn update_open_flow_count_on_state_change(
             true => OpenFlowCounters::ONE_CLOSED,
             false => OpenFlowCounters::ONE_OPENED,
         };
-        add_to_open_flow_counter(backend, amount);
+        add_to_open_flow_counter(permit, backend, amount);
     }
 }
 
 #[inline(always)]
-fn add_to_open_flow_counter(id: BackendId, amount: u64) {
+fn add_to_open_flow_counter(permit: WritePermit, id: BackendId, amount: u64) {
     let is_counted = BACKENDS
         .get(id.index())
         .is_some_and(|backend| backend.least_connections_weight != 0 && backend.has_id(id));
-    if is_counted && let Some(counter) = OPEN_FLOWS.get_ptr_mut(id.index()) {
-        fetch_add(counter, amount);
+    if is_counted && let Some(counter) = OPEN_FLOWS.get_ptr(id.index()) {
+        fetch_add(permit, counter, amount);
     }
 }
 

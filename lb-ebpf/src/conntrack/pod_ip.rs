@@ -31,10 +31,12 @@ pub fn track_direct_packet_to_pod(headers: &Headers, now: u32, scratch: &mut Scr
         .copied()
         .unwrap_or_default();
     let after = before.after_client_packet(headers.tcp_flags, now);
-    if !headers.is_dry_run && !after.has_same_state_and_expiry(before) {
+    if let Some(permit) = headers.write_permit()
+        && !after.has_same_state_and_expiry(before)
+    {
         // The LRU map evicts the entry that has been idle longest. If the insert fails, the next
         // packet tries again.
-        let _ = POD_IP_FLOWS.insert(reply, &after, 0);
+        let _ = POD_IP_FLOWS.insert(permit, reply, &after, 0);
     }
 }
 

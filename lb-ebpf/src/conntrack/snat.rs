@@ -13,7 +13,7 @@ use crate::{
     maps::PORT_CURSORS,
     packet::headers::Headers,
     support::{
-        atomic::fetch_add,
+        atomic::fetch_and_increment_if_permitted,
         scratch::{Scratch, SnatPortSearch},
     },
 };
@@ -48,13 +48,13 @@ pub fn prefer_least_recently_used_port(
     backend: BackendId,
     search: &mut SnatPortSearch,
 ) {
-    let Some(cursor) = PORT_CURSORS.get_ptr_mut(backend.index()) else {
+    let Some(cursor) = PORT_CURSORS.get_ptr(backend.index()) else {
         return;
     };
     // Start at a random offset, so that a rebooted node does not reuse the ports of its last
     // connections.
-    let sequence =
-        fetch_add(cursor, (!headers.is_dry_run).into()).wrapping_add(table::hash_secret() >> 32);
+    let sequence = fetch_and_increment_if_permitted(headers.write_permit(), cursor)
+        .wrapping_add(table::hash_secret() >> 32);
     let offset = sequence
         .checked_rem(search.port_count.into())
         .unwrap_or_default();

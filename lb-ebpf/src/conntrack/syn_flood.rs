@@ -8,8 +8,9 @@ use lb_common::{
 
 use crate::{
     conntrack::table,
-    maps::{DROPPED_SYNS, HALF_OPEN_LIMIT, SYN_BUCKETS, access_agent_block},
+    maps::{DROPPED_SYNS, HALF_OPEN_LIMIT, SYN_BUCKETS, agent_block_field},
     packet::{frame::Context, protocol::TCP_SEQUENCE_NUMBER_OFFSET},
+    permit::WritePermit,
     support::{atomic::fetch_add, block},
 };
 
@@ -17,6 +18,7 @@ use crate::{
 /// remembers the SYN if so. Its TCP header is at `l4_offset`.
 #[inline(always)]
 pub fn must_drop_syn_until_retransmitted(
+    permit: WritePermit,
     ctx: Context<'_>,
     l4_offset: usize,
     tuple: &Tuple,
@@ -37,7 +39,7 @@ pub fn must_drop_syn_until_retransmitted(
         table::hash_secret(),
         SYN_BUCKETS.load(),
     );
-    let Some(bucket) = DROPPED_SYNS.get_ptr_mut(key.bucket) else {
+    let Some(bucket) = DROPPED_SYNS.get_ptr_mut(permit, key.bucket) else {
         return false;
     };
     // SAFETY: the pointer is to one word of a map value.
@@ -53,21 +55,27 @@ pub fn must_drop_syn_until_retransmitted(
 
 /// Increments the service's count of half-open flows, for a flow that a SYN has just started.
 #[inline(always)]
-pub fn count_half_open_flow(service: u32, now: u32) {
-    add_to_half_open_counter(service, now, 1);
+pub fn count_half_open_flow(permit: WritePermit, service: u32, now: u32) {
+    add_to_half_open_counter(permit, service, now, 1);
 }
 
 /// Counts a completed or rejected handshake if a client's TCP segment takes its flow from state `before` to
 /// `after`.
 #[inline(always)]
-pub fn count_completed_handshake(service: u32, before: FlowState, after: FlowState, now: u32) {
+pub fn count_completed_handshake(
+    permit: WritePermit,
+    service: u32,
+    before: FlowState,
+    after: FlowState,
+    now: u32,
+) {
     if before.awaits_client() & !after.awaits_client() {
-        add_to_half_open_counter(service, now, -1);
+        add_to_half_open_counter(permit, service, now, -1);
     }
 }
 
 #[inline(always)]
-fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
+fn add_to_half_open_counter(permit: WritePermit, service: u32, now: u32, flows: i64) {
     let Some(counter) = half_open_counter(service) else {
         return;
     };
@@ -75,21 +83,23 @@ fn add_to_half_open_counter(service: u32, now: u32, flows: i64) {
     // a few counts.
     unsafe {
         if counter.read_volatile().is_outdated(now) {
-            counter.write_volatile(HalfOpenFlowGrowth::zero_at_tick(now));
+            permit
+                .unlock(counter)
+                .write_volatile(HalfOpenFlowGrowth::zero_at_tick(now));
         }
     }
-    fetch_add(counter.cast(), flows.cast_unsigned());
+    fetch_add(permit, counter.cast(), flows.cast_unsigned());
 }
 
 /// Returns a pointer to a service's counter of half-open flows, or `None` if the SYN flood defence is
 /// off.
 #[inline(always)]
-fn half_open_counter(service: u32) -> Option<*mut HalfOpenFlowGrowth> {
+fn half_open_counter(service: u32) -> Option<*const HalfOpenFlowGrowth> {
     if HALF_OPEN_LIMIT.load() == 0 {
         return None;
     }
     block::element_ptr(
-        &raw mut access_agent_block()?.half_open,
+        agent_block_field!(half_open),
         service % HALF_OPEN_COUNTERS as u32,
     )
 }

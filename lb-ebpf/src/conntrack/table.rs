@@ -18,7 +18,8 @@ use lb_common::{
 use crate::{
     maps::{BUCKETS, BucketTable, FLOWS, HASH_SECRET, WEAK_ORDER, read_setting},
     packet::view::hide_from_optimiser,
-    support::atomic::{compare_and_swap, fetch_add},
+    permit::{Guarded, WritePermit},
+    support::atomic::{self, compare_and_swap},
 };
 
 /// The eviction cost of an entry that must not be evicted.
@@ -70,7 +71,7 @@ pub enum Prefetch {
 /// must rule it out compare the full tuple in `FLOW_TUPLES`.
 #[inline(always)]
 pub fn find_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     key: &HashedTuple,
 ) -> Option<TableEntrySnapshot> {
     find_entry_with_prefetch(table, key, Prefetch::BothBuckets)
@@ -80,7 +81,7 @@ pub fn find_entry<B: BucketLayout>(
 /// bucket is loaded into the CPU cache while the first is searched.
 #[inline(always)]
 pub fn find_entry_with_prefetch<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     key: &HashedTuple,
     prefetch: Prefetch,
 ) -> Option<TableEntrySnapshot> {
@@ -105,7 +106,7 @@ pub fn find_entry_with_prefetch<B: BucketLayout>(
 /// Reads the current contents of the entry at `index`.
 #[inline(always)]
 pub fn read_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     index: u32,
 ) -> Option<PackedTableEntry> {
     let [first, second] = entry_word_ptrs(table, index)?;
@@ -118,9 +119,9 @@ pub fn read_entry<B: BucketLayout>(
 /// Reads a word with a full memory barrier on weakly ordered CPUs. An atomic operation is the only
 /// barrier that BPF has. The verifier removes the unused branch at load time.
 #[inline(always)]
-fn read_with_barrier(word: *mut u64) -> u64 {
+fn read_with_barrier(word: *const u64) -> u64 {
     if WEAK_ORDER.load() != 0 {
-        return fetch_add(word, hide_from_optimiser(0));
+        return atomic::fetch(word);
     }
     // SAFETY: an aligned word in a map value.
     unsafe { word.read_volatile() }
@@ -130,7 +131,7 @@ fn read_with_barrier(word: *mut u64) -> u64 {
 /// associated data read since then belongs to the same tuple.
 #[inline(always)]
 pub fn is_fingerprint_unchanged<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     found: TableEntrySnapshot,
 ) -> bool {
     let first_word =
@@ -142,7 +143,7 @@ pub fn is_fingerprint_unchanged<B: BucketLayout>(
 /// emptier bucket is used, because preferring the first would fill both sooner.
 #[inline(always)]
 pub fn find_free_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     key: &HashedTuple,
 ) -> Option<u32> {
     let emptier = branchless_min(
@@ -164,7 +165,7 @@ pub fn find_free_entry<B: BucketLayout>(
 /// used entries.
 #[inline(always)]
 fn rank_bucket_by_fullness<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     bucket: u32,
     is_second: bool,
 ) -> Option<u64> {
@@ -175,9 +176,13 @@ fn rank_bucket_by_fullness<B: BucketLayout>(
 
 /// Locks the entry at `index` if it is still free.
 #[inline(always)]
-pub fn try_lock_entry_if_free<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) -> bool {
+pub fn try_lock_entry_if_free<B: BucketLayout>(
+    permit: WritePermit,
+    table: &Guarded<BucketTable<B>>,
+    index: u32,
+) -> bool {
     let entry = PackedTableEntry([PackedTableEntry::FREE, 0]);
-    try_lock_entry(table, TableEntrySnapshot { index, entry })
+    try_lock_entry(permit, table, TableEntrySnapshot { index, entry })
 }
 
 /// Locks the entry of the flow that is closest to expiry in the buckets of `key`, and returns its
@@ -186,7 +191,11 @@ pub fn try_lock_entry_if_free<B: BucketLayout>(table: &'static BucketTable<B>, i
 /// Among flows that expire in the same tick, the choice is arbitrary. Always evicting the newest could
 /// hit a real client whose reply is about to arrive.
 #[inline(always)]
-pub fn lock_flow_to_evict(key: &HashedTuple, now: u32) -> Option<TableEntrySnapshot> {
+pub fn lock_flow_to_evict(
+    permit: WritePermit,
+    key: &HashedTuple,
+    now: u32,
+) -> Option<TableEntrySnapshot> {
     let start_way = start_position_in_bucket(key);
     let first = find_cheapest_flow_to_evict(key.first_bucket, start_way, now)?;
     let second = find_cheapest_flow_to_evict(key.second_bucket, start_way, now)? | u64::from(WAYS);
@@ -207,7 +216,7 @@ pub fn lock_flow_to_evict(key: &HashedTuple, now: u32) -> Option<TableEntrySnaps
     };
     // Another CPU may have changed the entry in the meantime.
     let is_still_cheapest = eviction_cost(found.entry, now) <= cost;
-    (is_still_cheapest && try_lock_entry(&FLOWS, found)).then_some(found)
+    (is_still_cheapest && try_lock_entry(permit, &FLOWS, found)).then_some(found)
 }
 
 /// Returns the position within a hash bucket at which a search for an entry to hold `key` starts. If
@@ -228,11 +237,13 @@ pub const fn preferred_entry_index(key: &HashedTuple, bucket: u32) -> u32 {
 /// the word that holds its fingerprint since `found` was read.
 #[inline(always)]
 pub fn try_lock_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    permit: WritePermit,
+    table: &Guarded<BucketTable<B>>,
     found: TableEntrySnapshot,
 ) -> bool {
-    entry_word_ptrs(table, found.index)
-        .is_some_and(|[first, _]| compare_and_swap(first, found.entry.0[0], PackedTableEntry::BUSY))
+    entry_word_ptrs(table, found.index).is_some_and(|[first, _]| {
+        compare_and_swap(permit, first, found.entry.0[0], PackedTableEntry::BUSY)
+    })
 }
 
 /// Computes an eviction cost that grows with the flow's remaining lifetime, so that the flow
@@ -257,26 +268,31 @@ fn eviction_cost(entry: PackedTableEntry, now: u32) -> u64 {
 /// Writes the contents of a locked entry, which unlocks it and makes it visible to other CPUs.
 #[inline(always)]
 pub fn write_and_unlock_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    permit: WritePermit,
+    table: &Guarded<BucketTable<B>>,
     index: u32,
     entry: PackedTableEntry,
 ) {
     if let Some([first, second]) = entry_word_ptrs(table, index) {
         // SAFETY: aligned words in a map value, and no other CPU changes a locked entry.
-        unsafe { second.write_volatile(entry.0[1]) };
+        unsafe { permit.unlock(second).write_volatile(entry.0[1]) };
         // The atomic operation is also a full barrier between earlier writes and later reads.
-        compare_and_swap(first, PackedTableEntry::BUSY, entry.0[0]);
+        compare_and_swap(permit, first, PackedTableEntry::BUSY, entry.0[0]);
     }
 }
 
 /// Marks a locked entry as free.
 #[inline(always)]
-pub fn free_locked_entry<B: BucketLayout>(table: &'static BucketTable<B>, index: u32) {
+pub fn free_locked_entry<B: BucketLayout>(
+    permit: WritePermit,
+    table: &Guarded<BucketTable<B>>,
+    index: u32,
+) {
     if let Some([first, second]) = entry_word_ptrs(table, index) {
         // Barrier: writes to this entry must not become visible after those of its next owner.
         read_with_barrier(second);
         // SAFETY: an aligned word in a map value, and no other CPU changes a locked entry.
-        unsafe { first.write_volatile(PackedTableEntry::FREE) };
+        unsafe { permit.unlock(first).write_volatile(PackedTableEntry::FREE) };
     }
 }
 
@@ -285,7 +301,8 @@ pub fn free_locked_entry<B: BucketLayout>(table: &'static BucketTable<B>, index:
 /// flow.
 #[inline(always)]
 pub fn free_entry_if_owned_by_flow<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    permit: WritePermit,
+    table: &Guarded<BucketTable<B>>,
     index: u32,
     owner: u32,
 ) {
@@ -299,9 +316,9 @@ pub fn free_entry_if_owned_by_flow<B: BucketLayout>(
         let old = second.read_volatile();
         if is_occupied
             && old as u32 == owner
-            && compare_and_swap(second, old, ReverseNatData::RELEASED)
+            && compare_and_swap(permit, second, old, ReverseNatData::RELEASED)
         {
-            first.write_volatile(PackedTableEntry::FREE);
+            permit.unlock(first).write_volatile(PackedTableEntry::FREE);
         }
     }
 }
@@ -310,7 +327,8 @@ pub fn free_entry_if_owned_by_flow<B: BucketLayout>(
 /// whether the entry now equals `new`.
 #[inline(always)]
 pub fn try_update_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    permit: WritePermit,
+    table: &Guarded<BucketTable<B>>,
     found: TableEntrySnapshot,
     new: PackedTableEntry,
 ) -> bool {
@@ -323,16 +341,21 @@ pub fn try_update_entry<B: BucketLayout>(
     };
     // A failed swap means that another packet has changed the entry first, or that the entry now
     // belongs to another tuple.
-    if old[1] != new.0[1] && !compare_and_swap(second, old[1], new.0[1]) {
+    if old[1] != new.0[1] && !compare_and_swap(permit, second, old[1], new.0[1]) {
         return false;
     }
-    old[0] == new.0[0] || compare_and_swap(first, old[0], new.0[0])
+    old[0] == new.0[0] || compare_and_swap(permit, first, old[0], new.0[0])
 }
 
 /// Adds `flags` to the present state of the flow at `index`, if the entry still has the fingerprint in
 /// `first_word`. Returns the state that it has replaced.
 #[inline(always)]
-pub fn add_flow_state_flags(index: u32, first_word: u64, flags: u8) -> Option<FlowState> {
+pub fn add_flow_state_flags(
+    permit: WritePermit,
+    index: u32,
+    first_word: u64,
+    flags: u8,
+) -> Option<FlowState> {
     let [first, _] = entry_word_ptrs(&FLOWS, index)?;
     // The other direction may be between its two swaps, and so win the first attempt.
     for _ in 0..2 {
@@ -341,7 +364,7 @@ pub fn add_flow_state_flags(index: u32, first_word: u64, flags: u8) -> Option<Fl
         if (old ^ first_word) & PackedTableEntry::FINGERPRINT_MASK != 0 {
             break;
         }
-        if compare_and_swap(first, old, old | u64::from(flags)) {
+        if compare_and_swap(permit, first, old, old | u64::from(flags)) {
             return Some(FlowState(old as u8));
         }
     }
@@ -351,7 +374,7 @@ pub fn add_flow_state_flags(index: u32, first_word: u64, flags: u8) -> Option<Fl
 /// Returns whether an entry other than the one at `index` also has the fingerprint of `key`.
 #[inline(always)]
 pub fn has_duplicate_entry<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     key: &HashedTuple,
     index: u32,
 ) -> bool {
@@ -365,10 +388,10 @@ pub fn has_duplicate_entry<B: BucketLayout>(
 
 #[inline(always)]
 fn entry_word_ptrs<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     index: u32,
-) -> Option<[*mut u64; 2]> {
-    let bucket: *mut u64 = table.get_ptr_mut(index / WAYS)?.cast();
+) -> Option<[*const u64; 2]> {
+    let bucket: *const u64 = table.get_ptr(index / WAYS)?.cast();
     let way = (index % WAYS) as usize;
     // SAFETY: both offsets are within the bucket.
     Some(unsafe {
@@ -381,8 +404,8 @@ fn entry_word_ptrs<B: BucketLayout>(
 
 /// Prefetches a bucket's fingerprints into the CPU cache by loading them and ignoring the result.
 #[inline(always)]
-pub fn prefetch_bucket<B: BucketLayout>(table: &'static BucketTable<B>, bucket: u32) {
-    if let Some(words) = table.get_ptr_mut(bucket) {
+pub fn prefetch_bucket<B: BucketLayout>(table: &Guarded<BucketTable<B>>, bucket: u32) {
+    if let Some(words) = table.get_ptr(bucket) {
         // SAFETY: both words are within the bucket. The middle fingerprint is loaded as well
         // because the fingerprints may span two cache lines.
         unsafe {
@@ -398,14 +421,14 @@ pub fn prefetch_bucket<B: BucketLayout>(table: &'static BucketTable<B>, bucket: 
 /// Returns a bitmask of the entries in `bucket` that have this fingerprint.
 #[inline(always)]
 fn matching_fingerprints_bitmask<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     bucket: u32,
     fingerprint: u64,
 ) -> u32 {
-    let Some(words) = table.get_ptr_mut(bucket) else {
+    let Some(words) = table.get_ptr(bucket) else {
         return 0;
     };
-    let words: *mut u64 = words.cast();
+    let words: *const u64 = words.cast();
     let mut matches = 0;
     for way in 0..WAYS {
         // SAFETY: the word is within the bucket.
@@ -440,10 +463,10 @@ const fn lowest_set_bit(mask: u32) -> u32 {
 /// Returns a bitmask of the entries in `bucket` that are occupied or locked.
 #[inline(always)]
 fn used_entries_bitmask<B: BucketLayout>(
-    table: &'static BucketTable<B>,
+    table: &Guarded<BucketTable<B>>,
     bucket: u32,
 ) -> Option<u8> {
-    let words: *mut u64 = table.get_ptr_mut(bucket)?.cast();
+    let words: *const u64 = table.get_ptr(bucket)?.cast();
     let mut used = 0;
     for way in 0..WAYS {
         // SAFETY: the word is within the bucket.
@@ -467,7 +490,7 @@ const fn count_bits(mask: u8) -> u64 {
 /// the entry's position relative to `start_way` in bits 0–2.
 #[inline(always)]
 fn find_cheapest_flow_to_evict(bucket: u32, start_way: u32, now: u32) -> Option<u64> {
-    let entries: *mut PackedTableEntry = FLOWS.get_ptr_mut(bucket)?.cast();
+    let entries: *const PackedTableEntry = FLOWS.get_ptr(bucket)?.cast();
     let mut cheapest = u64::MAX >> 1;
     for way in 0..WAYS {
         // SAFETY: the entry is within the bucket. The caller reads its choice again.

@@ -23,6 +23,7 @@ use crate::{
         simple,
         view::hide_from_optimiser,
     },
+    permit::WritePermit,
     support::{
         block,
         plan::{PacketPlan, SlowPathStep},
@@ -455,8 +456,11 @@ pub fn has_policy_routing_rules() -> bool {
 /// Routes an outgoing reply again, using its addresses after reverse NAT. Returns the TC action, or
 /// `None` if the frame is already on the right route.
 #[inline(always)]
-pub fn reroute_reply_by_source_address<F: Frame>(frame: &mut F) -> Option<i32> {
-    let Workspace { headers, scratch } = Workspace::for_hook(F::HOOK).ok()?;
+pub fn reroute_reply_by_source_address<F: Frame>(
+    permit: WritePermit,
+    frame: &mut F,
+) -> Option<i32> {
+    let Workspace { headers, scratch } = Workspace::for_hook(permit, F::HOOK).ok()?;
     // Copy the fields to scratch memory at once, because Linux 6.1 has no stack space left here.
     {
         let network = simple::parse_ip_header(frame.context())?;

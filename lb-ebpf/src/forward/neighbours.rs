@@ -6,6 +6,7 @@ use lb_common::{Addr, flow::ns_to_ticks, hash, neighbour::MAX_NEXT_HOP_REPORTS_P
 use crate::{
     maps::NEIGHBOUR_REPORTS,
     packet::{headers::Headers, view::hide_from_optimiser},
+    permit::WritePermit,
     support::{clock, scratch::Scratch},
 };
 
@@ -32,20 +33,22 @@ pub fn report_next_hop(headers: &Headers, scratch: &mut Scratch) {
     let hash = hide_from_optimiser(hash::addr_and_number_hash(&report.addr, number) >> 32);
     let reported_at =
         &mut scratch.next_hops_reported_at_tick[hash as usize % MAX_NEXT_HOP_REPORTS_PER_TICK];
-    if *reported_at != tick as u8 && !headers.is_dry_run {
+    if *reported_at != tick as u8
+        && let Some(permit) = headers.write_permit()
+    {
         *reported_at = tick as u8;
         // If the ring buffer is full, the next tick repeats the report.
-        let _ = NEIGHBOUR_REPORTS.output(report, 0);
+        let _ = NEIGHBOUR_REPORTS.output(permit, report, 0);
     }
 }
 
 /// Reports the sender of an ARP request or neighbour solicitation that is about to be answered. The stack
 /// would update the sender's neighbour entry (RFC 826, and RFC 4861 section 7.2.3).
 #[inline(always)]
-pub fn report_sender_of_request(sender: Addr, scratch: &mut Scratch) {
+pub fn report_sender_of_request(permit: WritePermit, sender: Addr, scratch: &mut Scratch) {
     let report = &mut scratch.neighbour_report;
     (report.addr, report.ifindex) = (sender, scratch.arp_ndp_target.ifindex);
     report.claimed_mac = scratch.dst_and_src_macs[0];
     // If the ring buffer is full, the kernel corrects the entry when it revalidates it.
-    let _ = NEIGHBOUR_REPORTS.output(&*report, 0);
+    let _ = NEIGHBOUR_REPORTS.output(permit, &*report, 0);
 }

@@ -12,8 +12,9 @@ use lb_common::{
 
 use crate::{
     forward::fib::{self, FibResult},
-    maps::{BACKENDS, FAST, HASH_SECRET, access_agent_block, read_setting},
+    maps::{BACKENDS, FAST, HASH_SECRET, agent_block_field, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
+    permit::WritePermit,
     support::{
         addresses::is_translated_for_loopback_backend,
         block, clock,
@@ -65,20 +66,22 @@ pub fn resolve_next_hop(
         };
     }
     let plan = fib::resolve_next_hop(ctx, headers, scratch, plan)?;
+    let Some(permit) = headers.write_permit() else {
+        return Ok(plan);
+    };
     let mode = match plan.verdict {
-        _ if headers.is_dry_run => return Ok(plan),
         Verdict::ForwardNat => ForwardingMode::Nat,
         Verdict::ForwardDsr => ForwardingMode::Dsr,
         _ => return Ok(plan),
     };
     match plan.next_step {
         // This step has a resolved neighbour, and has replaced the source MAC address.
-        SlowPathStep::ForwardDsr => cache_next_hop(ctx, mode, scratch, 0),
+        SlowPathStep::ForwardDsr => cache_next_hop(permit, ctx, mode, scratch, 0),
         _ if !fib::is_ethernet_header_resolved(scratch) => {}
-        SlowPathStep::RewriteAndForward => cache_next_hop(ctx, mode, scratch, 0),
+        SlowPathStep::RewriteAndForward => cache_next_hop(permit, ctx, mode, scratch, 0),
         // The fast path takes the next hop of an encapsulated packet for a router.
         _ if !fib::is_via_gateway(scratch) => {}
-        _ => cache_next_hop(ctx, mode, scratch, next_hop::NEEDS_ENCAP),
+        _ => cache_next_hop(permit, ctx, mode, scratch, next_hop::NEEDS_ENCAP),
     }
     Ok(plan)
 }
@@ -94,7 +97,13 @@ fn can_fast_path_send_via_interface(ctx: Context<'_>, egress: u32) -> bool {
 /// nothing unless the packet's forwarding `mode` is also the backend's configured mode, because NAT
 /// and DSR may use different next hops.
 #[inline(always)]
-fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tunnel_flag: u64) {
+fn cache_next_hop(
+    permit: WritePermit,
+    ctx: Context<'_>,
+    mode: ForwardingMode,
+    scratch: &Scratch,
+    tunnel_flag: u64,
+) {
     let backend_index = scratch.pending_stats.backend.index();
     let backend_mode = BACKENDS.get(backend_index).map(|backend| backend.mode());
     // A backend has one entry, which packets from an interface without a fast path must not take.
@@ -124,7 +133,7 @@ fn cache_next_hop(ctx: Context<'_>, mode: ForwardingMode, scratch: &Scratch, tun
     };
     // SAFETY: the entry is two aligned words, each stored atomically. Readers detect a half-written
     // entry and ignore it.
-    unsafe { entry.write_volatile(cached) };
+    unsafe { permit.unlock(entry).write_volatile(cached) };
 }
 
 /// Returns the cached next hop of a backend, if the entry is current, is for this ingress interface,
@@ -150,7 +159,7 @@ pub fn lookup_nat_backend_next_hop(
     backend_id: BackendId,
 ) -> Option<NextHop> {
     if FAST.load() == 0
-        || headers.has_vlan_tag() | headers.is_dry_run
+        || headers.has_vlan_tag() | headers.is_dry_run()
         || BACKENDS.get(backend_id.index())?.mode() != ForwardingMode::Nat
     {
         return None;
@@ -162,6 +171,7 @@ pub fn lookup_nat_backend_next_hop(
 /// lookup. Returns `None` if the fast path cannot send the reply.
 #[inline(always)]
 pub fn resolve_client_next_hop(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     scratch: &mut Scratch,
@@ -172,7 +182,7 @@ pub fn resolve_client_next_hop(
         HASH_SECRET.get(0).copied()?,
     );
     let entry = block::element_ptr(
-        &raw mut access_agent_block()?.client_next_hops,
+        agent_block_field!(client_next_hops),
         hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32),
     )?;
     let (generation, len) = (next_hop_cache_generation(), packet.wire_ip_len(ctx));
@@ -181,7 +191,7 @@ pub fn resolve_client_next_hop(
     if let Some(hop) = cached.get_if_valid(key, generation, ctx.ifindex, len) {
         return can_fast_path_send_via_interface(ctx, hop.egress_ifindex).then_some(hop);
     }
-    let headers = &mut Workspace::for_hook(ctx.hook).ok()?.headers;
+    let headers = &mut Workspace::for_hook(permit, ctx.hook).ok()?.headers;
     headers.tos = packet.tos;
     let fib_result = fib::lookup_route(ctx, headers, scratch, len as u16).ok()?;
     if fib_result != FibResult::Resolved
@@ -197,7 +207,11 @@ pub fn resolve_client_next_hop(
     };
     let cached = CachedNextHop::new(hop, ctx.ifindex, mtu, generation)?;
     // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
-    unsafe { entry.write_volatile(ClientNextHop::new(key, cached)) };
+    unsafe {
+        permit
+            .unlock(entry)
+            .write_volatile(ClientNextHop::new(key, cached));
+    };
     Some(hop)
 }
 
@@ -207,13 +221,14 @@ pub fn resolve_client_next_hop(
 /// cached.
 #[inline(always)]
 pub fn resolve_dst_mac_for_packet_from_pod<'a>(
+    permit: WritePermit,
     ctx: Context<'a>,
     scratch: &mut Scratch,
     resolve: impl FnOnce(Context<'a>, &mut Scratch) -> Option<u64>,
 ) -> Option<u64> {
     let key = hash::addr_and_number_hash(&scratch.route_dst, ctx.ifindex.into());
     let index = hash::reduce_to_range(key, next_hop::CLIENT_CACHE_LEN as u32);
-    let entry = block::element_ptr(&raw mut access_agent_block()?.client_next_hops, index)?;
+    let entry = block::element_ptr(agent_block_field!(client_next_hops), index)?;
     // The key tells the veths apart, whose indices may not fit into an entry.
     let (generation, ingress) = (next_hop_cache_generation(), 1);
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
@@ -231,7 +246,11 @@ pub fn resolve_dst_mac_for_packet_from_pod<'a>(
                 generation,
             )?;
             // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
-            unsafe { entry.write_volatile(ClientNextHop::new(key, cached)) };
+            unsafe {
+                permit
+                    .unlock(entry)
+                    .write_volatile(ClientNextHop::new(key, cached));
+            };
             mac
         }
     };

@@ -16,9 +16,10 @@ use lb_common::{
 use crate::{
     forward::next_hop_cache,
     maps::{
-        BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, POD_VETHS, access_agent_block, read_setting,
+        BYPASS_REQUESTS, DEVICES, HASH_SECRET, OFFLOAD, POD_VETHS, agent_block_field, read_setting,
     },
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
+    permit::WritePermit,
     support::block,
 };
 
@@ -39,12 +40,12 @@ pub fn may_pod_bypass_stack(ctx: Context<'_>) -> bool {
 /// Returns the hash of a tuple and a pointer to its bypass entry. Each direction of a flow
 /// has its own entry.
 #[inline(always)]
-fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *mut StackBypassEntry)> {
+fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *const StackBypassEntry)> {
     let key = hash::tuple_hash(tuple, HASH_SECRET.get(0).copied()?);
     let index = hash::reduce_to_range(key, offload::LEN as u32);
     Some((
         key,
-        block::element_ptr(&raw mut access_agent_block()?.bypass_entries, index)?,
+        block::element_ptr(agent_block_field!(bypass_entries), index)?,
     ))
 }
 
@@ -80,6 +81,7 @@ pub fn lookup_next_hop_for_stack_bypass(
 /// true for a client's packet and false for a reply.
 #[inline(always)]
 pub fn learn_next_hop_for_stack_bypass(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &Headers,
     to_pod: bool,
@@ -109,7 +111,7 @@ pub fn learn_next_hop_for_stack_bypass(
     );
     if let Some(entry) = learned.new_entry {
         // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
-        unsafe { entry_ptr.write_volatile(entry) };
+        unsafe { permit.unlock(entry_ptr).write_volatile(entry) };
     }
     if learned.ask_agent_to_allow_bypass && headers.is_tcp() {
         let client = match to_pod {
@@ -117,7 +119,7 @@ pub fn learn_next_hop_for_stack_bypass(
             false => headers.tuple.reversed(),
         };
         // If the ring buffer is full, the request is repeated in the next tick.
-        let _ = BYPASS_REQUESTS.output(client, 0);
+        let _ = BYPASS_REQUESTS.output(permit, client, 0);
     }
     Some(())
 }
@@ -126,15 +128,15 @@ pub fn learn_next_hop_for_stack_bypass(
 /// permission belongs to an earlier connection with the same tuple, and the new one has not been given
 /// it yet.
 #[inline(always)]
-pub fn clear_bypass_entry_on_syn(packet: &FastPathPacket) {
+pub fn clear_bypass_entry_on_syn(permit: WritePermit, packet: &FastPathPacket) {
     if packet.tcp_flags & tcp_flag::SYN != 0 {
-        clear_bypass_entry(&packet.tuple);
+        clear_bypass_entry(permit, &packet.tuple);
     }
 }
 
 /// Makes the packets with this tuple go through the host stack again.
 #[inline(always)]
-pub fn clear_bypass_entry(tuple: &Tuple) {
+pub fn clear_bypass_entry(permit: WritePermit, tuple: &Tuple) {
     if !is_host_stack_bypass_enabled() {
         return;
     }
@@ -142,7 +144,11 @@ pub fn clear_bypass_entry(tuple: &Tuple) {
         // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
         if unsafe { entry_ptr.read_volatile() }.belongs_to_flow(key) {
             // SAFETY: the pointer is to a map value, and readers detect a half-written entry.
-            unsafe { entry_ptr.write_volatile(StackBypassEntry::default()) };
+            unsafe {
+                permit
+                    .unlock(entry_ptr)
+                    .write_volatile(StackBypassEntry::default());
+            };
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::{
         frame::{Context, Frame},
         headers::Headers,
     },
+    permit::WritePermit,
     support::{
         addresses::{is_loopback, is_translated_for_loopback_backend},
         plan::{PacketPlan, SlowPathStep},
@@ -83,6 +84,7 @@ pub fn plan_delivery_to_client(
 /// the replies, which are bridged.
 #[inline(always)]
 pub fn set_dst_mac_if_backend_on_same_bridge<F: Frame>(
+    permit: WritePermit,
     frame: &mut F,
     headers: &mut Headers,
     scratch: &mut Scratch,
@@ -91,6 +93,7 @@ pub fn set_dst_mac_if_backend_on_same_bridge<F: Frame>(
         return Ok(());
     }
     let Some(mac) = next_hop_cache::resolve_dst_mac_for_packet_from_pod(
+        permit,
         frame.context(),
         scratch,
         |ctx, scratch| find_mac_of_bridged_backend(ctx, headers, scratch),

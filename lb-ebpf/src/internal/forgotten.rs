@@ -15,6 +15,7 @@ use crate::{
     internal::loopback,
     maps::UNKNOWN_SEGMENTS,
     packet::{frame::Context, headers::Headers, protocol::TCP_SEQUENCE_NUMBER_OFFSET},
+    permit::WritePermit,
     support::addresses::is_virtual_ip,
 };
 
@@ -40,24 +41,29 @@ pub fn is_retransmission_of_untranslated_segment(ctx: Context<'_>, headers: &Hea
 /// Stores the sequence and acknowledgment numbers of an untranslated TCP segment in `UNKNOWN_SEGMENTS`,
 /// so that its retransmission can be answered with a reset. Its TCP header is at `l4_offset`.
 #[inline(always)]
-pub fn record_untranslated_segment(ctx: Context<'_>, tuple: &Tuple, l4_offset: usize) {
+pub fn record_untranslated_segment(
+    permit: WritePermit,
+    ctx: Context<'_>,
+    tuple: &Tuple,
+    l4_offset: usize,
+) {
     if let Some(numbers) = read_sequence_and_ack_numbers(ctx, l4_offset) {
         // If the insert fails, the next retransmission repeats it.
-        let _ = UNKNOWN_SEGMENTS.insert(tuple, &numbers, 0);
+        let _ = UNKNOWN_SEGMENTS.insert(permit, tuple, &numbers, 0);
     }
 }
 
 /// Stores the TCP segment that an ICMP error quotes in `UNKNOWN_SEGMENTS`, if the error is this node's
 /// own "host unreachable" for a virtual IP. That shows that the segment stayed untranslated.
 #[inline(always)]
-pub fn remember_undeliverable_segment(ctx: Context<'_>, headers: &Headers) {
+pub fn remember_undeliverable_segment(permit: WritePermit, ctx: Context<'_>, headers: &Headers) {
     let quote = &headers.icmp_quoted_tuple;
     if quote.protocol == Protocol::Tcp as u8
         && ctx.view.load(headers.l4_offset()) == Some(host_unreachable_type_and_code(quote))
         && is_virtual_ip(&quote.dst)
         && loopback::is_node_address(&headers.tuple.src)
     {
-        record_untranslated_segment(ctx, quote, headers.quoted_l4_offset());
+        record_untranslated_segment(permit, ctx, quote, headers.quoted_l4_offset());
     }
 }
 

@@ -12,6 +12,7 @@ use lb_common::{
 use crate::{
     conntrack::host_socket,
     maps::{ADDRESSES, ALIASES, CLUSTER_IPS, FRONTENDS, NODE_PORTS, SOCKET_FRONTENDS},
+    permit::WritePermit,
     service::port_range::{self, HostPrecedence},
     support::addresses::is_loopback,
 };
@@ -101,12 +102,12 @@ pub fn resolve_alias_to_frontend_address(addr: &Addr) -> Option<&'static Addr> {
 /// and assigns one if it has none. An alias is never reassigned to another frontend address, so a
 /// socket that is connected to an alias keeps reaching the same Service.
 #[inline(always)]
-pub fn get_or_assign_frontend_alias(addr: &Addr) -> Option<Addr> {
+pub fn get_or_assign_frontend_alias(permit: WritePermit, addr: &Addr) -> Option<Addr> {
     for attempt in 0..internal::ALIAS_CANDIDATES {
         let alias = internal::candidate_frontend_alias_addr(addr, attempt);
         if ALIASES.get_ptr(&alias).is_none() {
             // The lookup below shows whether the insert has succeeded.
-            let _ = ALIASES.insert(&alias, addr, BPF_NOEXIST.into());
+            let _ = ALIASES.insert(permit, &alias, addr, BPF_NOEXIST.into());
         }
         // SAFETY: an entry is never changed or removed.
         if unsafe { ALIASES.get(&alias) }?.nonzero_if_different(addr) == 0 {

@@ -20,6 +20,7 @@ use crate::{
         headers::{Headers, PayloadKind},
         simple::FastPathPacket,
     },
+    permit::WritePermit,
     service::slots,
     support::{
         plan::{PacketPlan, SlowPathStep},
@@ -73,6 +74,7 @@ fn has_reply_entry(tuple: &Tuple) -> bool {
 /// Looks up the flow of a packet that a pod or the node has sent as a client.
 #[inline(always)]
 pub fn lookup_flow_of_client_packet(
+    permit: WritePermit,
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
@@ -129,7 +131,7 @@ pub fn lookup_flow_of_client_packet(
         // Service was deleted. The pod may be alive then, and keeps its connections.
         if LEAVE_GONE.load() == 0 && lookup_service_by_destination(&headers.tuple).is_some() {
             let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
-            flow::update_flow_state_and_timeout(found, state, true, now);
+            flow::update_flow_state_and_timeout(permit, found, state, true, now);
             return Ok(SlowPathStep::Refuse.into_plan_with_verdict(Verdict::RefusedReset));
         }
     }
@@ -148,7 +150,7 @@ pub fn lookup_flow_of_client_packet(
         }
     }
     let state = flow.state.after_client_packet(headers.tcp_flags);
-    flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    flow::update_flow_state_and_timeout(permit, found, state, headers.is_tcp(), now);
     Ok(delivery::plan_delivery_to_backend(&headers.tuple, scratch))
 }
 
@@ -241,6 +243,7 @@ pub fn lookup_reply_from_backend(
 /// the flow's client.
 #[inline(always)]
 pub fn lookup_reply_to_pod(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &mut Headers,
     scratch: &mut Scratch,
@@ -249,7 +252,7 @@ pub fn lookup_reply_to_pod(
     if headers.payload_kind == PayloadKind::IcmpError {
         scratch.reply_tuple = headers.icmp_quoted_tuple.reversed();
         let Ok(origin) = prepare_icmp_error_to_client(headers, scratch) else {
-            forgotten::remember_undeliverable_segment(ctx, headers);
+            forgotten::remember_undeliverable_segment(permit, ctx, headers);
             return Err(Verdict::NotOurs);
         };
         return match origin {
@@ -273,7 +276,7 @@ pub fn lookup_reply_to_pod(
     let is_released = headers.is_tcp()
         && !answers_syn
         && !reply_entry.was_timeout_recently_refreshed(now)
-        && remove_reply_entry_if_syn_unanswered(&headers.tuple, scratch)?;
+        && remove_reply_entry_if_syn_unanswered(permit, &headers.tuple, scratch)?;
     if !is_released {
         prepare_reverse_nat(&reply_entry, headers, scratch)?;
     } else if !is_bare_ack(headers) {
@@ -293,6 +296,7 @@ pub fn lookup_reply_to_pod(
 /// retransmits the SYN at once, and the new flow takes another source port.
 #[inline(always)]
 fn remove_reply_entry_if_syn_unanswered(
+    permit: WritePermit,
     reply: &Tuple,
     scratch: &mut Scratch,
 ) -> Result<bool, Verdict> {
@@ -304,7 +308,7 @@ fn remove_reply_entry_if_syn_unanswered(
         return Ok(false);
     }
     scratch.translated = tuples.original.copy_by_words().reversed();
-    entry::remove_reply_entry(tuples.reply_entry_index, found.index);
+    entry::remove_reply_entry(permit, tuples.reply_entry_index, found.index);
     Ok(true)
 }
 

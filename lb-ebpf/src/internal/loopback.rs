@@ -23,6 +23,7 @@ use crate::{
         headers::{Headers, PayloadKind},
         simple,
     },
+    permit::WritePermit,
     support::{
         addresses::{is_loopback, is_translated_for_loopback_backend},
         plan::{PacketPlan, SlowPathStep},
@@ -98,6 +99,7 @@ pub fn classify_packet(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
 /// packet that it quotes. Returns `Err` for the host's other traffic.
 #[inline(always)]
 pub fn match_packet_to_localhost(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &mut Headers,
     scratch: &mut Scratch,
@@ -117,7 +119,12 @@ pub fn match_packet_to_localhost(
         // SAFETY: the value is one word, so it cannot be torn.
         let is_frontend = unsafe { NODE_PORTS.get(&key) } == Some(&NodePortState::LOOPBACK);
         is_frontend
-            || !entry::try_leave_tuple_untranslated(headers, flow::flow_clock_now(), scratch)
+            || !entry::try_leave_tuple_untranslated(
+                permit,
+                headers,
+                flow::flow_clock_now(),
+                scratch,
+            )
     } else {
         // A connection that is older than the frontend stays with its server.
         entry::find_flow_entry(tuple).is_some()

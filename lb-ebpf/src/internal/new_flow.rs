@@ -25,6 +25,7 @@ use crate::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
     },
+    permit::WritePermit,
     service::{affinity, new_flow, port_range, slots},
     support::{
         addresses::is_loopback,
@@ -37,6 +38,7 @@ use crate::{
 /// `resolve_requested_frontend` must have stored the packet's frontend in `scratch`.
 #[inline(always)]
 pub fn match_frontend(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -63,7 +65,7 @@ pub fn match_frontend(
         // A pod's segment goes on. If it is for a cluster IP and nothing translates it, it comes back
         // through the node veth.
         if !is_from_pod {
-            forgotten::record_untranslated_segment(ctx, tuple, headers.l4_offset());
+            forgotten::record_untranslated_segment(permit, ctx, tuple, headers.l4_offset());
         }
         return Err(Verdict::NotOurs);
     }
@@ -165,10 +167,12 @@ fn set_matched_frontend(frontend: FrontendMapValue, scratch: &mut Scratch) {
 /// starts a flow of its own, which translates its source port.
 #[inline(always)]
 pub fn handle_non_service_packet(
+    permit: WritePermit,
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
     if entry::try_leave_tuple_untranslated(
+        permit,
         headers,
         scratch.classification.arrival_time_ticks,
         scratch,

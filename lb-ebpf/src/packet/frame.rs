@@ -16,13 +16,16 @@ use lb_common::{
     vlan,
 };
 
-use crate::packet::{
-    headers::{FragmentKind, Headers},
-    protocol::{
-        DEFAULT_TTL, ETH_HEADER_LEN, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
-        checksum_offset_in_l4_header, sum_header_words,
+use crate::{
+    packet::{
+        headers::{FragmentKind, Headers},
+        protocol::{
+            DEFAULT_TTL, ETH_HEADER_LEN, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
+            checksum_offset_in_l4_header, sum_header_words,
+        },
+        view::{PacketView, WireValue},
     },
-    view::{PacketView, WireValue},
+    permit::WritePermit,
 };
 
 /// The packet data and metadata that the stages shared by XDP and TC need.
@@ -390,10 +393,14 @@ impl Context<'_> {
         unsafe { (*self.raw.cast::<__sk_buff>()).ingress_ifindex }
     }
 
-    /// Returns whether the agent has passed the packet to TC ingress for a dry run.
+    /// Returns the permit to write maps, unless the agent has passed the packet to TC ingress for a dry run.
     #[inline(always)]
-    pub fn is_dry_run(&self) -> bool {
-        self.hook == Hook::TcIngress && self.ingress_ifindex() & DRY_RUN_IFINDEX_BIT != 0
+    pub fn write_permit(&self) -> Option<WritePermit> {
+        if self.hook == Hook::TcIngress && self.ingress_ifindex() & DRY_RUN_IFINDEX_BIT != 0 {
+            return None;
+        }
+        // SAFETY: dry runs exist only at TC ingress, and all have that bit.
+        Some(unsafe { WritePermit::new_unchecked() })
     }
 
     /// Returns whether the program runs at TC and the packet is not a GSO or GRO aggregate.

@@ -3,7 +3,10 @@
 
 use lb_common::{Addr, Port, Protocol, Tuple, flow::tcp_flag};
 
-use crate::packet::{protocol::ETH_HEADER_LEN, view};
+use crate::{
+    packet::{protocol::ETH_HEADER_LEN, view},
+    permit::WritePermit,
+};
 
 /// The parsed network and transport headers of the current packet.
 ///
@@ -40,7 +43,7 @@ pub struct Headers {
     /// Whether routers must not fragment the packet: the DF bit for IPv4, and always true for IPv6.
     pub dont_fragment: bool,
     /// Whether the packet is that of a dry run, which must change no state. It is a constant of the workspace.
-    pub is_dry_run: bool,
+    is_dry_run: bool,
     /// A buffer in which TC assembles the rewritten IP and transport headers before storing them in
     /// the packet.
     pub header_rewrite_buffer: [u32; L3_WORDS + L4_WORDS],
@@ -95,6 +98,28 @@ impl Headers {
     #[inline(always)]
     pub fn with_compiler_barrier(&mut self) -> &mut Self {
         view::compiler_barrier(self)
+    }
+
+    /// Marks these headers as those of the dry runs' workspace.
+    #[inline(always)]
+    pub const fn mark_as_dry_run(&mut self) {
+        self.is_dry_run = true;
+    }
+
+    /// Returns whether the packet is that of a dry run.
+    #[inline(always)]
+    pub const fn is_dry_run(&self) -> bool {
+        self.is_dry_run
+    }
+
+    /// Returns the permit to write maps, unless the packet is that of a dry run.
+    #[inline(always)]
+    pub const fn write_permit(&self) -> Option<WritePermit> {
+        match self.is_dry_run {
+            true => None,
+            // SAFETY: a dry run reaches only the headers of its own workspace, which are marked before its first stage.
+            false => Some(unsafe { WritePermit::new_unchecked() }),
+        }
     }
 
     /// Resets the struct for a new packet whose IP header is at offset `l3` and whose transport

@@ -26,6 +26,7 @@ use crate::{
         simple::{self, FastPathPacket},
         tc::TcFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     support::addresses::is_virtual_ip,
 };
 
@@ -75,75 +76,81 @@ pub fn select_ingress_handling(frame: &mut TcFrame<false>) -> IngressHandling {
     IngressHandling::Handle
 }
 
-/// Records the bridge port of a request that this node redirects with a virtual IP still as its
-/// destination (DSR). The replies are then redirected straight to that port, past the bridge and
-/// conntrack.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn naru_tc_record_sent_request(raw: *mut __sk_buff) -> i32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    if let Some(request) = parse_packet(frame.context())
-        && is_virtual_ip(&request.tuple.dst)
-    {
-        record_egress_bridge_port(&request.tuple.reversed(), read_bridge_port_ifindex(raw));
+global_function_with_permit!(
+    /// Records the bridge port of a request that this node redirects with a virtual IP still as its
+    /// destination (DSR). The replies are then redirected straight to that port, past the bridge and
+    /// conntrack.
+    pub fn naru_tc_record_sent_request(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        if let Some(request) = parse_packet(frame.context())
+            && is_virtual_ip(&request.tuple.dst)
+        {
+            record_egress_bridge_port(
+                permit,
+                &request.tuple.reversed(),
+                read_bridge_port_ifindex(raw),
+            );
+        }
+        0
     }
-    0
-}
+);
 
-/// Records the bridge port on which another node has forwarded a TCP request to this node by DSR. The
-/// connection's further requests that cross the bridge are then redirected straight to that port, past
-/// conntrack.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn naru_tc_record_request_from_peer(raw: *mut __sk_buff) -> i32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    if frame.context().is_dsr_from_peer()
-        && let Some(request) = parse_packet(frame.context())
-        && request.is_tcp()
-    {
-        record_egress_bridge_port(&request.tuple, read_bridge_port_ifindex(raw));
+global_function_with_permit!(
+    /// Records the bridge port on which another node has forwarded a TCP request to this node by DSR. The
+    /// connection's further requests that cross the bridge are then redirected straight to that port, past
+    /// conntrack.
+    pub fn naru_tc_record_request_from_peer(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        if frame.context().is_dsr_from_peer()
+            && let Some(request) = parse_packet(frame.context())
+            && request.is_tcp()
+        {
+            record_egress_bridge_port(permit, &request.tuple, read_bridge_port_ifindex(raw));
+        }
+        0
     }
-    0
-}
+);
 
 #[inline(always)]
-fn record_egress_bridge_port(tuple: &Tuple, egress_port: u32) {
+fn record_egress_bridge_port(permit: WritePermit, tuple: &Tuple, egress_port: u32) {
     // SAFETY: the value is one word, so it cannot be torn.
     if unsafe { BRIDGE_SHORTCUTS.get(tuple) } != Some(&egress_port) {
         // If the insert fails, the next packet repeats it.
-        let _ = BRIDGE_SHORTCUTS.insert(tuple, &egress_port, 0);
+        let _ = BRIDGE_SHORTCUTS.insert(permit, tuple, &egress_port, 0);
     }
 }
 
-/// Handles a frame on a bridge port that is for another machine. Redirects it straight to its egress
-/// port if `BRIDGE_SHORTCUTS` has its tuple, and otherwise passes it to the bridge. Returns the TC
-/// action.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn naru_tc_cross_bridge(raw: *mut __sk_buff) -> i32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    let Some(packet) = parse_packet(frame.context()) else {
-        return PASS;
-    };
-    let tuple = &packet.tuple;
-    if is_virtual_ip(&tuple.dst) {
-        // Another node has the address, so conntrack sees the request and must see the reply too.
-        // These calls fail only if there is no entry.
-        let _ = BRIDGE_SHORTCUTS.remove(tuple.reversed());
-        if packet.is_initial_syn() {
-            let _ = BRIDGE_SHORTCUTS.remove(tuple);
+global_function_with_permit!(
+    /// Handles a frame on a bridge port that is for another machine. Redirects it straight to its egress
+    /// port if `BRIDGE_SHORTCUTS` has its tuple, and otherwise passes it to the bridge. Returns the TC
+    /// action.
+    pub fn naru_tc_cross_bridge(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let Some(packet) = parse_packet(frame.context()) else {
+            return PASS;
+        };
+        let tuple = &packet.tuple;
+        if is_virtual_ip(&tuple.dst) {
+            // Another node has the address, so conntrack sees the request and must see the reply too.
+            // These calls fail only if there is no entry.
+            let _ = BRIDGE_SHORTCUTS.remove(permit, tuple.reversed());
+            if packet.is_initial_syn() {
+                let _ = BRIDGE_SHORTCUTS.remove(permit, tuple);
+            }
+        } else if !is_virtual_ip(&tuple.src) {
+            return PASS;
         }
-    } else if !is_virtual_ip(&tuple.src) {
-        return PASS;
-    }
-    // SAFETY: the value is one word, so it cannot be torn. The helper takes only integers.
-    unsafe {
-        match BRIDGE_SHORTCUTS.get(tuple) {
-            Some(&port) if port != read_bridge_port_ifindex(raw) => bpf_redirect(port, 0) as i32,
-            _ => PASS,
+        // SAFETY: the value is one word, so it cannot be torn. The helper takes only integers.
+        unsafe {
+            match BRIDGE_SHORTCUTS.get(tuple) {
+                Some(&port) if port != read_bridge_port_ifindex(raw) => {
+                    bpf_redirect(port, 0) as i32
+                }
+                _ => PASS,
+            }
         }
     }
-}
+);
 
 /// Returns the ifindex of the bridge port on which the program runs, whereas `Context::ifindex` may
 /// name the bridge.

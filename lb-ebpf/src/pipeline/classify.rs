@@ -15,13 +15,14 @@ use crate::{
         host_flow, local_backend, pod_ip,
     },
     forward::{next_hop_cache, tunnel_port},
-    maps::{ADDRESSES, FRONTENDS, NODE_PORTS, RESET_HOLDS, access_agent_block, read_setting},
+    maps::{ADDRESSES, AGENT_BLOCK, FRONTENDS, NODE_PORTS, RESET_HOLDS, read_setting},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers, PayloadKind},
         protocol::is_unicast,
         simple::FastPathPacket,
     },
+    permit::WritePermit,
     respond::{arp_ndp, icmp, probe},
     service::{
         affinity, new_flow,
@@ -202,13 +203,14 @@ fn sample_dropped_destination(headers: &Headers, usage: AddressRoles) {
     let tuple = &headers.tuple;
     if verdict_when_no_service_matches(usage, Verdict::VipPort) == Verdict::VipPort
         && (headers.is_initial_syn() || !headers.is_tcp())
-        && !headers.is_dry_run
+        && let Some(permit) = headers.write_permit()
         && !is_dhcp_reply(tuple)
         && read_setting(Setting::DroppedDestination) == 0
-        && let Some(block) = access_agent_block()
+        && let Some(block) = AGENT_BLOCK.get_ptr_mut(permit, 0)
     {
-        block.settings[Setting::DroppedDestination as usize] =
-            Frontend::pack_for_sample(&tuple.dst, tuple.dst_port, tuple.protocol);
+        let sample = Frontend::pack_for_sample(&tuple.dst, tuple.dst_port, tuple.protocol);
+        // SAFETY: the pointer is to a map value, and the setting is one word.
+        unsafe { (*block).settings[Setting::DroppedDestination as usize] = sample };
     }
 }
 
@@ -312,11 +314,12 @@ fn is_new_client_after_stop(
 /// have no source ranges, and must not receive replies of SNAT flows or of the host's connections.
 #[inline(always)]
 pub fn fill_scratch_for_matched_frontend(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<()> {
-    let Workspace { headers, scratch } = Workspace::for_hook(ctx.hook).ok()?;
+    let Workspace { headers, scratch } = Workspace::for_hook(permit, ctx.hook).ok()?;
     packet.copy_to_headers(headers);
     headers.payload_kind = PayloadKind::Ports;
     headers.tos = packet.tos;
@@ -347,6 +350,7 @@ pub fn is_dhcp_reply(tuple: &Tuple) -> bool {
 /// Classifies an outgoing packet, and plans reverse NAT if it is a reply from a local backend.
 #[inline(always)]
 pub fn classify_egress(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &mut Headers,
     scratch: &mut Scratch,
@@ -372,7 +376,7 @@ pub fn classify_egress(
     if let Some((_, service, backend)) =
         flow::lookup_reply_flow(headers, now, &mut scratch.translated)
     {
-        counters::count_packet_to_client(service, backend, headers.frame_len());
+        counters::count_packet_to_client(permit, service, backend, headers.frame_len());
     } else {
         // An inherited connection is already established.
         if headers.tcp_flags & tcp_flag::SYN != 0
@@ -395,6 +399,6 @@ pub fn classify_egress(
     {
         return Err(Verdict::RefusalSuppressed);
     }
-    fragment::cache_ports_of_first_fragment(headers, now);
+    fragment::cache_ports_of_first_fragment(permit, headers, now);
     Ok(SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::ReplyLocal))
 }

@@ -20,26 +20,28 @@ use crate::{
         simple,
         tc::TcFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     support::{addresses::is_absent_from_address_bloom_filter, counters},
 };
 
-/// Drops a TCP segment from a server in mode `dnat` if its flow's entry may still be on its way from
-/// another node, and passes any other packet to the stack. Returns the TC action.
-#[unsafe(no_mangle)]
-#[inline(never)]
-pub extern "C" fn naru_tc_hold_early_reply(raw: *mut __sk_buff) -> i32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    let ctx = frame.context();
-    if is_reply_awaiting_flow_replication(ctx) != Some(true) {
-        return TcFrame::<false>::PASS;
+global_function_with_permit!(
+    /// Drops a TCP segment from a server in mode `dnat` if its flow's entry may still be on its way from
+    /// another node, and passes any other packet to the stack. Returns the TC action.
+    pub fn naru_tc_hold_early_reply(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let ctx = frame.context();
+        if is_reply_awaiting_flow_replication(ctx) != Some(true) {
+            return TcFrame::<false>::PASS;
+        }
+        counters::count_verdict(
+            permit,
+            Hook::TcIngress,
+            Verdict::RefusalSuppressed,
+            ctx.frame_len() as u64,
+        );
+        TcFrame::<false>::DROP
     }
-    counters::count_verdict(
-        Hook::TcIngress,
-        Verdict::RefusalSuppressed,
-        ctx.frame_len() as u64,
-    );
-    TcFrame::<false>::DROP
-}
+);
 
 #[inline(always)]
 fn is_reply_awaiting_flow_replication(ctx: Context<'_>) -> Option<bool> {

@@ -30,7 +30,7 @@ pub fn execute_plan<F: Frame>(
         && let Workspace { headers, scratch } = Workspace::for_packet(frame.context())?
         && scratch.fragment_mtu != 0
         // Fragmentation sends a clone.
-        && !headers.is_dry_run
+        && !headers.is_dry_run()
     {
         stage::fragment_ipv4(frame.context())?;
     }

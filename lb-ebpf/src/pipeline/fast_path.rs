@@ -35,6 +35,7 @@ use crate::{
         simple::{FastPathPacket, parse_ip_header, parse_l4_header},
         view::PacketView,
     },
+    permit::WritePermit,
     pipeline::classify,
     service::{port_range, slots},
     support::{
@@ -67,11 +68,11 @@ struct ForwardingDecision {
 /// Runs the fast path. Returns `None` if the packet needs the slow path. Otherwise returns either the
 /// XDP or TC action, or an `ACTION_*` value that asks the caller to rewrite or encapsulate the packet.
 #[inline(always)]
-pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
+pub fn handle_packet<F: Frame>(permit: WritePermit, ctx: Context<'_>) -> Option<u32> {
     let network = parse_ip_header(ctx)?;
     if is_absent_from_address_bloom_filter(F::HOOK, &network.dst) {
         let bytes = network.ip_packet_end_offset as u64;
-        counters::count_verdict(F::HOOK, Verdict::NotOurs, bytes);
+        counters::count_verdict(permit, F::HOOK, Verdict::NotOurs, bytes);
         return Some(F::PASS as u32);
     }
     let packet = parse_l4_header(ctx.view, &network)?;
@@ -89,12 +90,13 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
             match entry::find_reply_entry_with_prefetch(tuple, select_flow_bucket_prefetch(F::HOOK))
             {
                 Some(reply) => {
-                    return reverse_nat_remote_backend_reply(ctx, &packet, &reply, own_mac);
+                    return reverse_nat_remote_backend_reply(permit, ctx, &packet, &reply, own_mac);
                 }
                 None if classify::is_dhcp_reply(tuple) => return None,
                 None => match find_cached_verdict_for_host_flow(F::HOOK, &packet) {
                     Some(verdict) => {
                         counters::count_verdict(
+                            permit,
                             F::HOOK,
                             verdict,
                             packet.ip_packet_end_offset as u64,
@@ -109,19 +111,19 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     if !frontend_value.skips_source_range_and_reply_checks() {
         return None;
     }
-    let decision = match choose_backend_by_maglev_hash(F::HOOK, &packet, frontend_value) {
+    let decision = match choose_backend_by_maglev_hash(permit, F::HOOK, &packet, frontend_value) {
         Some(decision)
             if attempts::needs_slow_path_for_attempt_sampling(ctx, &packet, decision.backend) =>
         {
-            return hand_over_to_slow_path(ctx, &packet, frontend_value);
+            return hand_over_to_slow_path(permit, ctx, &packet, frontend_value);
         }
         Some(decision) => decision,
         None if packet.is_initial_syn() => {
-            return drop_flood_syn_or_defer_to_slow_path::<F>(ctx, &packet, frontend_value);
+            return drop_flood_syn_or_defer_to_slow_path::<F>(permit, ctx, &packet, frontend_value);
         }
-        None => match choose_backend_by_flow_entry(ctx, &packet) {
+        None => match choose_backend_by_flow_entry(permit, ctx, &packet) {
             Some(decision) => decision,
-            None => return hand_over_to_slow_path(ctx, &packet, frontend_value),
+            None => return hand_over_to_slow_path(permit, ctx, &packet, frontend_value),
         },
     };
     let ForwardingDecision {
@@ -132,23 +134,23 @@ pub fn handle_packet<F: Frame>(ctx: Context<'_>) -> Option<u32> {
     } = decision;
     let (action, verdict) = match mode {
         ForwardingMode::Dsr => (
-            forward_by_dsr(ctx, &packet, (backend_id, backend), own_mac)?,
+            forward_by_dsr(permit, ctx, &packet, (backend_id, backend), own_mac)?,
             Verdict::ForwardDsr,
         ),
         ForwardingMode::Local => (
-            forward_to_local_backend::<F>(ctx, &packet, client_port, backend)?,
+            forward_to_local_backend::<F>(permit, ctx, &packet, client_port, backend)?,
             Verdict::ForwardLocal,
         ),
         ForwardingMode::Nat => (
-            forward_by_nat(ctx, &packet, backend_id, own_mac)?,
+            forward_by_nat(permit, ctx, &packet, backend_id, own_mac)?,
             Verdict::ForwardNat,
         ),
     };
     let bytes = packet.ip_packet_end_offset as u64;
-    counters::count_verdict(F::HOOK, verdict, bytes);
-    counters::count_packet_from_client(frontend_value.service_index(), backend_id, bytes);
+    counters::count_verdict(permit, F::HOOK, verdict, bytes);
+    counters::count_packet_from_client(permit, frontend_value.service_index(), backend_id, bytes);
     if packet.is_initial_syn() {
-        counters::count_new_flow(frontend_value.service_index(), backend_id);
+        counters::count_new_flow(permit, frontend_value.service_index(), backend_id);
     }
     Some(action)
 }
@@ -206,10 +208,11 @@ pub const fn is_rewrite_or_encap_pending(hook: Hook, action: u32) -> bool {
 /// XDP or TC action.
 #[inline(always)]
 pub fn apply_pending_rewrite_or_encap<F: Frame>(
+    permit: WritePermit,
     frame: &mut F,
     action: u32,
 ) -> Result<i32, Verdict> {
-    let Workspace { headers, scratch } = Workspace::for_hook(F::HOOK)?;
+    let Workspace { headers, scratch } = Workspace::for_hook(permit, F::HOOK)?;
     if action == ACTION_ENCAP {
         gue::encap(frame, headers, scratch)?;
     } else if F::HOOK != Hook::Xdp {
@@ -240,13 +243,16 @@ fn lookup_frontend(frontend: &Frontend) -> Option<FrontendMapValue> {
 /// flow entry or needs one.
 #[inline(always)]
 fn choose_backend_by_maglev_hash(
+    permit: WritePermit,
     hook: Hook,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<ForwardingDecision> {
     let table = slots::lookup_slot_table(frontend.service_index());
     let slot = slots::maglev_slot_for_tuple(&packet.tuple, table).slot;
-    if !slot.is_stateless() || host_flow::may_be_imported_from_conntrack(hook, &packet.tuple) {
+    if !slot.is_stateless()
+        || host_flow::may_be_imported_from_conntrack(permit, hook, &packet.tuple)
+    {
         return None;
     }
     // Only a flow entry shows that the firewall has admitted a datagram's flow.
@@ -267,12 +273,14 @@ fn choose_backend_by_maglev_hash(
 /// Drops a SYN if the flood defence requires that, and otherwise hands it over to the slow path.
 #[inline(always)]
 fn drop_flood_syn_or_defer_to_slow_path<F: Frame>(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<u32> {
     let (service, now) = (frontend.service_index(), flow::flow_clock_now());
     if syn_flood::must_drop_syn_until_retransmitted(
+        permit,
         ctx,
         packet.l4_offset,
         &packet.tuple,
@@ -280,10 +288,10 @@ fn drop_flood_syn_or_defer_to_slow_path<F: Frame>(
         now,
     ) {
         let bytes = packet.ip_packet_end_offset as u64;
-        counters::count_verdict(F::HOOK, Verdict::SynFlood, bytes);
+        counters::count_verdict(permit, F::HOOK, Verdict::SynFlood, bytes);
         return Some(F::DROP as u32);
     }
-    hand_over_to_slow_path(ctx, packet, frontend)
+    hand_over_to_slow_path(permit, ctx, packet, frontend)
 }
 
 /// Stores the parsed headers and the matched frontend of a client's packet, so that the slow path can
@@ -291,14 +299,15 @@ fn drop_flood_syn_or_defer_to_slow_path<F: Frame>(
 /// whole slow path, if the connection may have been imported from netfilter's conntrack.
 #[inline(always)]
 fn hand_over_to_slow_path(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     frontend: FrontendMapValue,
 ) -> Option<u32> {
-    if host_flow::may_be_imported_from_conntrack(ctx.hook, &packet.tuple) {
+    if host_flow::may_be_imported_from_conntrack(permit, ctx.hook, &packet.tuple) {
         return None;
     }
-    classify::fill_scratch_for_matched_frontend(ctx, packet, frontend)?;
+    classify::fill_scratch_for_matched_frontend(permit, ctx, packet, frontend)?;
     Some(ACTION_LOOKUP_FLOW)
 }
 
@@ -307,6 +316,7 @@ fn hand_over_to_slow_path(
 /// stores the translated tuple in `Scratch::translated`.
 #[inline(always)]
 fn choose_backend_by_flow_entry(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
 ) -> Option<ForwardingDecision> {
@@ -341,7 +351,7 @@ fn choose_backend_by_flow_entry(
         if backend.mode() != ForwardingMode::Nat || flow.snat_addr_cache_index == 0 {
             return None;
         }
-        let translated = &mut Workspace::for_hook(hook).ok()?.scratch.translated;
+        let translated = &mut Workspace::for_hook(permit, hook).ok()?.scratch.translated;
         flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Nat);
         let source = block::read_element(&SNAT_ADDRS, flow.snat_addr_cache_index.into())?;
         translated.src = source.copy_by_words();
@@ -363,7 +373,7 @@ fn choose_backend_by_flow_entry(
     if state != flow.state {
         return None;
     }
-    flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now);
+    flow::update_flow_state_and_timeout(permit, found, state, packet.is_tcp(), now);
     Some(ForwardingDecision {
         backend_id: flow.backend,
         backend,
@@ -380,6 +390,7 @@ fn choose_backend_by_flow_entry(
 /// packets that match no frontend. Returns `None` if the packet needs the slow path.
 #[inline(always)]
 fn reverse_nat_remote_backend_reply(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     reply_entry: &entry::ReverseNatMatch,
@@ -402,14 +413,14 @@ fn reverse_nat_remote_backend_reply(
         if flow.is_expired(now)
             || !flow.state.contains(FlowState::NAT)
             || state.contains(FlowState::BACKEND_RST)
-            || !flow::update_flow_state_and_timeout(found, state, packet.is_tcp(), now)
+            || !flow::update_flow_state_and_timeout(permit, found, state, packet.is_tcp(), now)
         {
             return None;
         }
-        reply_entry.record_timeout_refresh(now, state, packet.is_tcp());
-        failures::record_first_reply(&flow, packet.tcp_flags, now);
+        reply_entry.record_timeout_refresh(permit, now, state, packet.is_tcp());
+        failures::record_first_reply(permit, &flow, packet.tcp_flags, now);
     }
-    let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
+    let scratch = &mut Workspace::for_hook(permit, ctx.hook).ok()?.scratch;
     let reply = reply_entry.rev_nat_data;
     scratch.translated = reply.client_tuple.reversed();
     scratch.route_dst = scratch.translated.dst;
@@ -424,11 +435,11 @@ fn reverse_nat_remote_backend_reply(
     {
         return None;
     }
-    let hop = next_hop_cache::resolve_client_next_hop(ctx, packet, scratch)?;
-    let action = rewrite_and_send(ctx, packet, hop, own_mac)?;
+    let hop = next_hop_cache::resolve_client_next_hop(permit, ctx, packet, scratch)?;
+    let action = rewrite_and_send(permit, ctx, packet, hop, own_mac)?;
     let bytes = packet.ip_packet_end_offset as u64;
-    counters::count_verdict(ctx.hook, Verdict::ReplyNat, bytes);
-    counters::count_packet_to_client(service, backend, bytes);
+    counters::count_verdict(permit, ctx.hook, Verdict::ReplyNat, bytes);
+    counters::count_packet_to_client(permit, service, backend, bytes);
     Some(action)
 }
 
@@ -451,6 +462,7 @@ pub fn can_ignore_packet_on_l3_device(ctx: &TcContext) -> bool {
 /// Applies DNAT towards a local backend, which sees the source port `client_port`.
 #[inline(always)]
 fn forward_to_local_backend<F: Frame>(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     client_port: Port,
@@ -461,8 +473,11 @@ fn forward_to_local_backend<F: Frame>(
         let is_rewritten = packet.rewrite_to_local_backend(ctx.view, client_port, backend);
         return is_rewritten.then_some(F::PASS as u32);
     }
-    packet.copy_to_headers(&mut Workspace::for_hook(ctx.hook).ok()?.headers);
-    let translated = &mut Workspace::for_hook(ctx.hook).ok()?.scratch.translated;
+    packet.copy_to_headers(&mut Workspace::for_hook(permit, ctx.hook).ok()?.headers);
+    let translated = &mut Workspace::for_hook(permit, ctx.hook)
+        .ok()?
+        .scratch
+        .translated;
     flow::write_dnat_tuple(translated, &packet.tuple, backend, ForwardingMode::Local);
     translated.src_port = client_port;
     Some(ACTION_REWRITE_AND_PASS)
@@ -471,6 +486,7 @@ fn forward_to_local_backend<F: Frame>(
 /// Forwards the frame to the node of a `dsr` backend, using the cached next hop.
 #[inline(always)]
 fn forward_by_dsr(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     (backend_id, backend): (BackendId, &Backend),
@@ -493,12 +509,12 @@ fn forward_by_dsr(
         if from_backend_node {
             return None;
         }
-        packet.copy_to_headers(&mut Workspace::for_hook(ctx.hook).ok()?.headers);
-        let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
+        packet.copy_to_headers(&mut Workspace::for_hook(permit, ctx.hook).ok()?.headers);
+        let scratch = &mut Workspace::for_hook(permit, ctx.hook).ok()?.scratch;
         (scratch.route_dst, scratch.times_forwarded_to_previous_owner) =
             (backend.dsr_node_addr.copy_by_words(), 0);
         hop.mac &= !next_hop::NEEDS_ENCAP;
-        return store_next_hop(ctx, hop, egress_mac).map(|()| ACTION_ENCAP);
+        return store_next_hop(permit, ctx, hop, egress_mac).map(|()| ACTION_ENCAP);
     }
     // DSR cannot send a packet back to the node it came from.
     if src_mac == hop.mac {
@@ -510,6 +526,7 @@ fn forward_by_dsr(
 /// Applies SNAT and DNAT and forwards the packet to a remote backend, using the cached next hop.
 #[inline(always)]
 fn forward_by_nat(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     backend_id: BackendId,
@@ -519,12 +536,13 @@ fn forward_by_nat(
     if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
-    rewrite_and_send(ctx, packet, hop, own_mac)
+    rewrite_and_send(permit, ctx, packet, hop, own_mac)
 }
 
 /// Rewrites the packet to `Scratch::translated`, decrements its TTL and sends it to `hop`.
 #[inline(always)]
 fn rewrite_and_send(
+    permit: WritePermit,
     ctx: Context<'_>,
     packet: &FastPathPacket,
     hop: NextHop,
@@ -532,14 +550,17 @@ fn rewrite_and_send(
 ) -> Option<u32> {
     let egress_mac = read_egress_mac(ctx, hop, own_mac)?;
     if ctx.can_rewrite_in_place() {
-        let translated = &Workspace::for_hook(ctx.hook).ok()?.scratch.translated;
+        let translated = &Workspace::for_hook(permit, ctx.hook)
+            .ok()?
+            .scratch
+            .translated;
         packet
             .rewrite_and_decrement_ttl(ctx.view, translated)
             .then_some(())?;
         return send_frame(ctx, hop, egress_mac);
     }
-    store_next_hop(ctx, hop, egress_mac)?;
-    packet.copy_to_headers(&mut Workspace::for_hook(ctx.hook).ok()?.headers);
+    store_next_hop(permit, ctx, hop, egress_mac)?;
+    packet.copy_to_headers(&mut Workspace::for_hook(permit, ctx.hook).ok()?.headers);
     Some(ACTION_REWRITE_AND_SEND)
 }
 
@@ -567,8 +588,8 @@ fn read_egress_mac(ctx: Context<'_>, hop: NextHop, own_mac: u64) -> Option<u64> 
 
 /// Stores the egress interface and the MAC addresses for [`apply_pending_rewrite_or_encap`].
 #[inline(always)]
-fn store_next_hop(ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<()> {
-    let scratch = &mut Workspace::for_hook(ctx.hook).ok()?.scratch;
+fn store_next_hop(permit: WritePermit, ctx: Context<'_>, hop: NextHop, src_mac: u64) -> Option<()> {
+    let scratch = &mut Workspace::for_hook(permit, ctx.hook).ok()?.scratch;
     scratch.fib.ifindex = hop.egress_ifindex;
     scratch.set_macs(hop.mac, src_mac);
     Some(())

@@ -21,6 +21,7 @@ use crate::{
             IPV4_CHECKSUM_OFFSET, IPV4_MORE_FRAGMENTS, TCP_SEQUENCE_NUMBER_OFFSET, next_header,
         },
     },
+    permit::WritePermit,
     service::slots,
     support::scratch::Scratch,
 };
@@ -43,13 +44,13 @@ pub fn ask_firewall<F: Frame>(
     // The peer has asked its own firewall. Any machine on the link can pose as one, so that counts only for `dsr`.
     let is_from_peer = ctx.is_dsr_from_peer()
         && !slots::lookup_slot_table(dsr_lookup_table_index(service)).is_empty();
-    if headers.is_dry_run || is_from_peer {
+    let Some(permit) = headers.write_permit().filter(|_| !is_from_peer) else {
         return Ok(());
-    }
+    };
     let now = scratch.classification.arrival_time_ticks;
     let (l4, tuple) = (headers.l4_offset(), &headers.tuple);
     if headers.is_tcp()
-        && syn_flood::must_drop_syn_until_retransmitted(ctx, l4, tuple, service, now)
+        && syn_flood::must_drop_syn_until_retransmitted(permit, ctx, l4, tuple, service, now)
     {
         return Err(Verdict::SynFlood);
     }
@@ -77,7 +78,7 @@ pub fn ask_firewall<F: Frame>(
         Admission::Refuse => {
             // A flood of banned SYNs thus starts the flood defence, whose drops are cheaper than questions.
             if headers.is_tcp() {
-                syn_flood::count_half_open_flow(service, now);
+                syn_flood::count_half_open_flow(permit, service, now);
             }
             return Err(Verdict::FirewallDenied);
         }
@@ -95,10 +96,10 @@ pub fn ask_firewall<F: Frame>(
     }
     // The clone is still in this CPU's backlog. It finds no ticket if the insert fails, and is dropped.
     TICKETS
-        .insert(key, ticket, 0)
+        .insert(permit, key, ticket, 0)
         .map_err(|_| Verdict::EmitFailed)?;
     if headers.fragment_kind == FragmentKind::First {
-        fragment::cache_ports_of_first_fragment(headers, now);
+        fragment::cache_ports_of_first_fragment(permit, headers, now);
         turn_first_fragment_into_datagram(frame, headers)?;
     }
     let roles = scratch.classification.dst_address_roles;
@@ -141,17 +142,17 @@ fn label_question(ctx: Context<'_>) {
 /// Admits an outgoing packet that is a question, and returns whether it is one. The host forwards a question if a DNAT
 /// rule matches it, as for a port that Docker publishes too, and FORWARD has then accepted it.
 #[inline(always)]
-pub fn end_forwarded_question(ctx: Context<'_>) -> bool {
+pub fn end_forwarded_question(permit: WritePermit, ctx: Context<'_>) -> bool {
     if !ctx.has_tc_index_flag(TcIndexFlag::Question) {
         return false;
     }
     // A held copy that the fast path has forwarded still has the flag, which a veth would carry to the next node.
     ctx.clear_tc_index_flag(TcIndexFlag::Question);
-    let Some(ticket) = TICKETS.get_ptr_mut(read_key(ctx)) else {
+    let Some(ticket) = TICKETS.get_ptr(read_key(ctx)) else {
         return false;
     };
     // SAFETY: the pointer is to a map value, and the field is one word.
-    unsafe { (*ticket).state = Ticket::ADMITTED };
+    unsafe { (*permit.unlock(ticket)).state = Ticket::ADMITTED };
     true
 }
 

@@ -15,30 +15,33 @@ use crate::{
         simple,
         tc::TcFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     support::counters,
 };
 
 /// Returns whether an outgoing packet must be dropped, and counts it if so.
 #[inline(always)]
-pub fn must_drop_packet(ctx: Context<'_>) -> bool {
-    read_setting(Setting::HostResetHoldEnd) != 0 && naru_tc_hold_host_reset(ctx.raw.cast()) != 0
+pub fn must_drop_packet(permit: WritePermit, ctx: Context<'_>) -> bool {
+    read_setting(Setting::HostResetHoldEnd) != 0
+        && naru_tc_hold_host_reset(permit, ctx.raw.cast()) != 0
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_hold_host_reset(raw: *mut __sk_buff) -> u32 {
-    let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    let ctx = frame.context();
-    if is_held_reset(ctx) != Some(true) {
-        return 0;
+global_function_with_permit!(
+    fn naru_tc_hold_host_reset(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let ctx = frame.context();
+        if is_held_reset(ctx) != Some(true) {
+            return 0;
+        }
+        counters::count_verdict(
+            permit,
+            Hook::TcEgress,
+            Verdict::RefusalSuppressed,
+            ctx.frame_len() as u64,
+        );
+        1
     }
-    counters::count_verdict(
-        Hook::TcEgress,
-        Verdict::RefusalSuppressed,
-        ctx.frame_len() as u64,
-    );
-    1
-}
+);
 
 /// A reset that refuses a SYN or aborts a socket carries an ACK (RFC 9293), and is never held.
 #[inline(always)]

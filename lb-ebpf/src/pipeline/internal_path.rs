@@ -23,6 +23,7 @@ use crate::{
         simple,
         tc::TcFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     pipeline::{
         pod_fast_path::{self, PodFastPathOutcome},
         slow_path,
@@ -41,97 +42,101 @@ const HOOK: Hook = VethFrame::HOOK;
 /// Defines a stage that runs only at TC: a global BPF function and its inline wrapper. See
 /// [`stage`] for the reason.
 macro_rules! veth_stage {
-    ($name:ident = $function:ident, |$frame:ident, $headers:ident, $scratch:ident| $body:expr) => {
+    ($name:ident = $function:ident, |$permit:ident, $frame:ident, $headers:ident, $scratch:ident| $body:expr) => {
         #[inline(always)]
-        fn $name(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
-            decode_outcome($function(ctx.raw.cast()))
+        fn $name(permit: WritePermit, ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+            decode_outcome($function(permit, ctx.raw.cast()))
         }
 
-        #[unsafe(no_mangle)]
-        #[inline(never)]
-        extern "C" fn $function(raw: *mut __sk_buff) -> u32 {
-            let $frame = &mut VethFrame::from_ethernet(TcContext::new(mark_as_used(raw)));
-            let Ok(Workspace {
-                headers: $headers,
-                scratch: $scratch,
-            }) = Workspace::for_hook(HOOK)
-            else {
-                return encode_outcome(Err(Verdict::EmitFailed));
-            };
-            encode_outcome($body)
+        global_function_with_permit! {
+            fn $function($permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+                let $frame = &mut VethFrame::from_ethernet(TcContext::new(mark_as_used(raw)));
+                let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_hook($permit, HOOK) else {
+                    return encode_outcome(Err(Verdict::EmitFailed));
+                };
+                encode_outcome($body)
+            }
         }
     };
 }
 
 veth_stage!(
     lookup_request = naru_veth_lookup_request,
-    |_frame, headers, scratch| lookup::lookup_flow_of_client_packet(headers, scratch)
+    |permit, _frame, headers, scratch| {
+        lookup::lookup_flow_of_client_packet(permit, headers, scratch)
+    }
 );
 veth_stage!(
     resolve_requested_frontend = naru_veth_resolve_destination,
-    |frame, headers, scratch| {
+    |_permit, frame, headers, scratch| {
         lookup::resolve_requested_frontend(frame.context(), headers, scratch);
         Ok(SlowPathStep::MatchFrontend.into_intermediate_plan())
     }
 );
 veth_stage!(
     lookup_reply = naru_veth_lookup_reply,
-    |_frame, headers, scratch| lookup::lookup_reply_from_backend(headers, scratch)
+    |_permit, _frame, headers, scratch| lookup::lookup_reply_from_backend(headers, scratch)
 );
 veth_stage!(
     lookup_quoted_flow = naru_veth_lookup_quoted_flow,
-    |_frame, headers, scratch| lookup::lookup_quoted_flow(headers, scratch)
+    |_permit, _frame, headers, scratch| lookup::lookup_quoted_flow(headers, scratch)
 );
 veth_stage!(
     lookup_reply_to_pod = naru_veth_lookup_reply_to_pod,
-    |frame, headers, scratch| lookup::lookup_reply_to_pod(frame.context(), headers, scratch)
+    |permit, frame, headers, scratch| {
+        lookup::lookup_reply_to_pod(permit, frame.context(), headers, scratch)
+    }
 );
 veth_stage!(
     match_frontend = naru_veth_match_frontend,
-    |frame, headers, scratch| new_flow::match_frontend(frame.context(), headers, scratch)
+    |permit, frame, headers, scratch| {
+        new_flow::match_frontend(permit, frame.context(), headers, scratch)
+    }
 );
 veth_stage!(
     handle_non_service_packet = naru_veth_handle_direct_packet,
-    |_frame, headers, scratch| new_flow::handle_non_service_packet(headers, scratch)
+    |permit, _frame, headers, scratch| {
+        new_flow::handle_non_service_packet(permit, headers, scratch)
+    }
 );
 veth_stage!(
     prepare_dnat_flow = naru_veth_prepare_dnat_flow,
-    |frame, headers, scratch| new_flow::prepare_dnat_flow(frame.context(), headers, scratch)
+    |_permit, frame, headers, scratch| {
+        new_flow::prepare_dnat_flow(frame.context(), headers, scratch)
+    }
 );
 veth_stage!(
     prepare_snat_flow = naru_veth_prepare_snat_flow,
-    |_frame, headers, scratch| new_flow::prepare_snat_flow(headers, scratch)
+    |_permit, _frame, headers, scratch| new_flow::prepare_snat_flow(headers, scratch)
 );
 veth_stage!(
     bridge_to_backend = naru_veth_bridge_to_backend,
-    |frame, headers, scratch| {
-        delivery::set_dst_mac_if_backend_on_same_bridge(frame, headers, scratch)
+    |permit, frame, headers, scratch| {
+        delivery::set_dst_mac_if_backend_on_same_bridge(permit, frame, headers, scratch)
             .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
     }
 );
 veth_stage!(
     classify_loopback_packet = naru_veth_classify_loopback_packet,
-    |frame, _headers, _scratch| loopback::classify_packet(frame.context())
+    |_permit, frame, _headers, _scratch| loopback::classify_packet(frame.context())
 );
 veth_stage!(
     match_reply_to_node_flow = naru_veth_match_reply_of_node,
-    |_frame, headers, scratch| loopback::match_reply_to_node_flow(headers, scratch)
+    |_permit, _frame, headers, scratch| loopback::match_reply_to_node_flow(headers, scratch)
 );
 veth_stage!(
     match_packet_to_localhost = naru_veth_match_packet_to_localhost,
-    |frame, headers, scratch| loopback::match_packet_to_localhost(
-        frame.context(),
-        headers,
-        scratch
-    )
+    |permit, frame, headers, scratch| {
+        loopback::match_packet_to_localhost(permit, frame.context(), headers, scratch)
+    }
 );
 veth_stage!(
     match_packet_for_loopback = naru_veth_match_packet_for_loopback,
-    |frame, _headers, _scratch| loopback::match_packet_for_loopback(frame.context())
+    |_permit, frame, _headers, _scratch| loopback::match_packet_for_loopback(frame.context())
 );
 veth_stage!(
     plan_replacing_alias_in_icmp_error = naru_veth_prepare_error_from_frontend,
-    |frame, headers, scratch| {
+    |_permit, frame, headers, scratch| {
         loopback::plan_replacing_alias_in_icmp_error(frame.context(), headers, scratch)
     }
 );
@@ -139,10 +144,10 @@ veth_stage!(
 /// Applies NAT to a packet that a pod or one of the node's own processes has sent, if it belongs to a
 /// service's flow or starts one. Returns the TC action.
 #[inline(always)]
-pub fn translate_packet_from_pod_or_node(frame: &mut VethFrame) -> i32 {
+pub fn translate_packet_from_pod_or_node(permit: WritePermit, frame: &mut VethFrame) -> i32 {
     let ends = node_veth::read_node_veth_ifindexes();
     if frame.context().ifindex == ends.host_stack_end_ifindex {
-        return deliver_on_loopback(frame).unwrap_or(VethFrame::PASS);
+        return deliver_on_loopback(permit, frame).unwrap_or(VethFrame::PASS);
     }
     let origin = match frame.context().ifindex == ends.nat_end_ifindex {
         true => FlowOrigin::Node,
@@ -151,10 +156,10 @@ pub fn translate_packet_from_pod_or_node(frame: &mut VethFrame) -> i32 {
     let remaining_work = match origin {
         // Only the slow parser reads the fields that forwarding needs.
         FlowOrigin::Node => PodFastPathOutcome::Unparsed,
-        _ => pod_fast_path::classify_packet_from_pod(frame.context()),
+        _ => pod_fast_path::classify_packet_from_pod(permit, frame.context()),
     };
     if remaining_work == PodFastPathOutcome::Parsed
-        && let Some(action) = stage::try_redirect_from_pod(frame.context())
+        && let Some(action) = stage::try_redirect_from_pod(permit, frame.context())
     {
         return action;
     }
@@ -162,10 +167,12 @@ pub fn translate_packet_from_pod_or_node(frame: &mut VethFrame) -> i32 {
     // uninitialised.
     let mut action = VethFrame::DROP;
     match parse_if_unparsed(frame, remaining_work)
-        .and_then(|()| plan_and_send_packet(frame, origin, &mut action))
+        .and_then(|()| plan_and_send_packet(permit, frame, origin, &mut action))
     {
         Ok(()) => action,
-        Err(verdict) if verdict.fate() != PacketAction::Pass => count_and_drop(frame, verdict),
+        Err(verdict) if verdict.fate() != PacketAction::Pass => {
+            count_and_drop(permit, frame, verdict)
+        }
         Err(_) if origin == FlowOrigin::Pod => VethFrame::PASS,
         // The stack would route the packet into the node veth again.
         Err(_) => VethFrame::DROP,
@@ -174,30 +181,35 @@ pub fn translate_packet_from_pod_or_node(frame: &mut VethFrame) -> i32 {
 
 #[inline(always)]
 fn plan_and_send_packet(
+    permit: WritePermit,
     frame: &mut VethFrame,
     origin: FlowOrigin,
     action: &mut i32,
 ) -> Result<(), Verdict> {
-    Workspace::for_hook(HOOK)?.scratch.internal_client.origin = origin as u32;
-    let plan = plan_packet_from_pod_or_node(frame.context())?;
+    Workspace::for_hook(permit, HOOK)?
+        .scratch
+        .internal_client
+        .origin = origin as u32;
+    let plan = plan_packet_from_pod_or_node(permit, frame.context())?;
     if matches!(
         plan.next_step,
         SlowPathStep::Refuse | SlowPathStep::SendPacketTooBig
     ) {
-        let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+        let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
         stage::build_control_packet(frame, headers, scratch, plan)?;
         counters::count_verdict(
+            permit,
             HOOK,
             plan.verdict,
-            Workspace::for_hook(HOOK)?.headers.frame_len(),
+            Workspace::for_hook(permit, HOOK)?.headers.frame_len(),
         );
         *action = frame.send_out_of_ingress_interface();
         return Ok(());
     }
-    rewrite_packet(frame, plan)?;
+    rewrite_packet(permit, frame, plan)?;
     *action = match plan.next_step {
         SlowPathStep::RewriteAndForward => {
-            let egress = Workspace::for_hook(HOOK)?.scratch.fib.ifindex;
+            let egress = Workspace::for_hook(permit, HOOK)?.scratch.fib.ifindex;
             frame.send_through_neighbour_subsystem(egress)?
         }
         SlowPathStep::RewriteAndDeliverToNode => node_veth::deliver_to_stack(frame)?,
@@ -207,21 +219,24 @@ fn plan_and_send_packet(
             frame.write_bytes_at(0, [src, dst])?;
             frame.send_out_of_ingress_interface()
         }
-        _ => bridge_to_backend(frame.context()).map(|_| VethFrame::PASS)?,
+        _ => bridge_to_backend(permit, frame.context()).map(|_| VethFrame::PASS)?,
     };
     Ok(())
 }
 
 #[inline(always)]
-fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
-    let mut plan = lookup_request(ctx)?;
+fn plan_packet_from_pod_or_node(
+    permit: WritePermit,
+    ctx: Context<'_>,
+) -> Result<PacketPlan, Verdict> {
+    let mut plan = lookup_request(permit, ctx)?;
     if plan.next_step == SlowPathStep::RetryFlow {
-        plan = slow_path::retry_flow(ctx, lookup_request)?;
+        plan = slow_path::retry_flow(ctx, |ctx| lookup_request(permit, ctx))?;
     }
     if plan.next_step == SlowPathStep::LookupReply {
-        plan = lookup_reply(ctx)?;
+        plan = lookup_reply(permit, ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
-        plan = lookup_quoted_flow(ctx)?;
+        plan = lookup_quoted_flow(permit, ctx)?;
     }
     let has_retry_backend = plan.next_step == SlowPathStep::NewLocalFlow;
     if has_retry_backend
@@ -230,10 +245,10 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
             SlowPathStep::MatchFrontend | SlowPathStep::SelectSlot
         )
     {
-        resolve_requested_frontend(ctx)?;
-        plan = match_frontend(ctx)?;
+        resolve_requested_frontend(permit, ctx)?;
+        plan = match_frontend(permit, ctx)?;
         if has_retry_backend && plan.next_step == SlowPathStep::SelectSlot {
-            let scratch = &mut Workspace::for_hook(HOOK)?.scratch;
+            let scratch = &mut Workspace::for_hook(permit, HOOK)?.scratch;
             if scratch.selection.slot_table_index == scratch.classification.frontend.service_index()
             {
                 plan.next_step = SlowPathStep::NewLocalFlow;
@@ -241,7 +256,7 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
         }
     }
     if plan.next_step == SlowPathStep::HandlePodIp {
-        plan = handle_non_service_packet(ctx)?;
+        plan = handle_non_service_packet(permit, ctx)?;
     } else if plan.next_step == SlowPathStep::SelectSlot {
         plan = slow_path::select_backend(ctx)?;
     }
@@ -250,24 +265,27 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
         SlowPathStep::NewLocalFlow | SlowPathStep::NewNatOrDsrFlow
     );
     if is_new_flow {
-        Workspace::for_hook(HOOK)?.scratch.port_search.port_count = 0;
+        Workspace::for_hook(permit, HOOK)?
+            .scratch
+            .port_search
+            .port_count = 0;
         if plan.next_step == SlowPathStep::NewLocalFlow {
-            plan = prepare_dnat_flow(ctx)?;
+            plan = prepare_dnat_flow(permit, ctx)?;
         }
         if plan.next_step == SlowPathStep::NewNatOrDsrFlow {
-            plan = prepare_snat_flow(ctx)?;
+            plan = prepare_snat_flow(permit, ctx)?;
             stage::alloc_snat_port(ctx)?;
         }
         stage::finish_new_flow(ctx)?;
-        stage::insert_flow_entry(ctx)?;
-        pod_fast_path::invalidate_caches_for_new_flow();
+        stage::insert_flow_entry(permit, ctx)?;
+        pod_fast_path::invalidate_caches_for_new_flow(permit);
     }
     if plan.next_step != SlowPathStep::Refuse {
-        stage::sample_attempt(ctx, is_new_flow.into())?;
+        stage::sample_attempt(permit, ctx, is_new_flow.into())?;
     }
     if plan.next_step == SlowPathStep::RewriteAndForward {
         plan = stage::resolve_next_hop(ctx, plan)?;
-        if Workspace::for_hook(HOOK)?.scratch.fragment_mtu != 0 {
+        if Workspace::for_hook(permit, HOOK)?.scratch.fragment_mtu != 0 {
             stage::fragment_ipv4(ctx)?;
         }
     }
@@ -278,9 +296,9 @@ fn plan_packet_from_pod_or_node(ctx: Context<'_>) -> Result<PacketPlan, Verdict>
 /// the TC action, or `None` for an untranslated packet whose next hop the caller may cache, so that
 /// later packets can bypass the host stack.
 #[inline(always)]
-pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
+pub fn translate_packet_to_pod(permit: WritePermit, frame: &mut VethFrame) -> Option<i32> {
     if frame.context().ifindex == LOOPBACK_IFINDEX {
-        return Some(divert_from_loopback_to_node_veth(frame).unwrap_or(VethFrame::PASS));
+        return Some(divert_from_loopback_to_node_veth(permit, frame).unwrap_or(VethFrame::PASS));
     }
     // The alias prefixes are routed, so other machines could reach them through this node.
     if frame.context().ifindex == node_veth::read_node_veth_ifindexes().host_stack_end_ifindex {
@@ -293,44 +311,52 @@ pub fn translate_packet_to_pod(frame: &mut VethFrame) -> Option<i32> {
             }
         }
         return Some(match offload::is_from_attached_interface(frame.context()) {
-            true => count_and_drop(frame, Verdict::SourceDenied),
+            true => count_and_drop(permit, frame, Verdict::SourceDenied),
             false => VethFrame::PASS,
         });
     }
-    let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
+    let remaining_work = pod_fast_path::classify_packet_to_pod(permit, frame.context());
     if remaining_work == PodFastPathOutcome::Pass {
         return Some(VethFrame::PASS);
     }
-    match apply_reverse_nat(frame, remaining_work) {
+    match apply_reverse_nat(permit, frame, remaining_work) {
         Ok(()) => Some(VethFrame::PASS),
         Err(verdict) if verdict.fate() == PacketAction::Pass => None,
-        Err(verdict) => Some(count_and_drop(frame, verdict)),
+        Err(verdict) => Some(count_and_drop(permit, frame, verdict)),
     }
 }
 
 #[inline(always)]
 fn apply_reverse_nat(
+    permit: WritePermit,
     frame: &mut VethFrame,
     remaining_work: PodFastPathOutcome,
 ) -> Result<(), Verdict> {
     parse_if_unparsed(frame, remaining_work)?;
-    lookup_reply_to_pod(frame.context())?;
-    rewrite_packet(frame, SlowPathStep::RewriteAndPass.into_intermediate_plan())
+    lookup_reply_to_pod(permit, frame.context())?;
+    rewrite_packet(
+        permit,
+        frame,
+        SlowPathStep::RewriteAndPass.into_intermediate_plan(),
+    )
 }
 
 /// Redirects a packet from the loopback interface to the veth pair that translates the node's own
 /// traffic. This applies to a packet for an alias (a frontend's substitute address) or a frontend on
 /// localhost, and to a local server's reply to a flow. Returns the TC action, or `Err` for any other packet.
 #[inline(always)]
-fn divert_from_loopback_to_node_veth(frame: &mut VethFrame) -> Result<i32, Verdict> {
-    let next_step = classify_loopback_packet(frame.context())?.next_step;
+fn divert_from_loopback_to_node_veth(
+    permit: WritePermit,
+    frame: &mut VethFrame,
+) -> Result<i32, Verdict> {
+    let next_step = classify_loopback_packet(permit, frame.context())?.next_step;
     if next_step == SlowPathStep::LookupFlow {
         pull_and_parse_headers(frame)?;
-        match_packet_to_localhost(frame.context())?;
+        match_packet_to_localhost(permit, frame.context())?;
     } else if next_step == SlowPathStep::LookupReply {
-        let remaining_work = pod_fast_path::classify_packet_to_pod(frame.context());
+        let remaining_work = pod_fast_path::classify_packet_to_pod(permit, frame.context());
         parse_if_unparsed(frame, remaining_work)?;
-        match_reply_to_node_flow(frame.context())?;
+        match_reply_to_node_flow(permit, frame.context())?;
     }
     node_veth::redirect_to_node_veth_for_nat(frame)
 }
@@ -338,11 +364,11 @@ fn divert_from_loopback_to_node_veth(frame: &mut VethFrame) -> Result<i32, Verdi
 /// Moves a translated packet from the node veth to the loopback interface if both its sender and its
 /// receiver are on the node. Returns the TC action, or `Err` for any other packet.
 #[inline(always)]
-fn deliver_on_loopback(frame: &mut VethFrame) -> Result<i32, Verdict> {
-    match_packet_for_loopback(frame.context())?;
+fn deliver_on_loopback(permit: WritePermit, frame: &mut VethFrame) -> Result<i32, Verdict> {
+    match_packet_for_loopback(permit, frame.context())?;
     pull_and_parse_headers(frame)?;
-    if let Ok(plan) = plan_replacing_alias_in_icmp_error(frame.context()) {
-        let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+    if let Ok(plan) = plan_replacing_alias_in_icmp_error(permit, frame.context()) {
+        let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
         stage::build_control_packet(frame, headers, scratch, plan)?;
     }
     // This gives the packet an output route. The input route lookup would reject a local source.
@@ -386,26 +412,26 @@ extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
 ///
 /// The route of the IPv6 aliases makes them local addresses, so the node's own servers would answer.
 #[inline(always)]
-pub fn drop_if_addressed_to_frontend_alias(ctx: Context<'_>) -> i32 {
-    naru_tc_drop_packet_for_alias(ctx.raw.cast())
+pub fn drop_if_addressed_to_frontend_alias(permit: WritePermit, ctx: Context<'_>) -> i32 {
+    naru_tc_drop_packet_for_alias(permit, ctx.raw.cast())
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_drop_packet_for_alias(raw: *mut __sk_buff) -> i32 {
-    let frame = &VethFrame::from_ethernet(TcContext::new(raw));
-    // A guest on a side bridge replies to the node's processes at this address, which is not local.
-    let is_reply_of_guest = |dst: &Addr| {
-        dst.nonzero_if_different(&internal::snat_addr_for_host_process_flows(dst.family())) == 0
-            && frame.context().is_on_client_only_interface()
-    };
-    match simple::read_destination(frame.context().view) {
-        Some(dst) if internal::is_frontend_alias_addr(&dst) && !is_reply_of_guest(&dst) => {
-            count_and_drop(frame, Verdict::SourceDenied)
+global_function_with_permit!(
+    fn naru_tc_drop_packet_for_alias(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = &VethFrame::from_ethernet(TcContext::new(raw));
+        // A guest on a side bridge replies to the node's processes at this address, which is not local.
+        let is_reply_of_guest = |dst: &Addr| {
+            dst.nonzero_if_different(&internal::snat_addr_for_host_process_flows(dst.family())) == 0
+                && frame.context().is_on_client_only_interface()
+        };
+        match simple::read_destination(frame.context().view) {
+            Some(dst) if internal::is_frontend_alias_addr(&dst) && !is_reply_of_guest(&dst) => {
+                count_and_drop(permit, frame, Verdict::SourceDenied)
+            }
+            _ => VethFrame::PASS,
         }
-        _ => VethFrame::PASS,
     }
-}
+);
 
 /// Runs the slow path's parser if the fast path has not parsed the packet. Returns `Err` if the fast
 /// path has found that the packet needs no translation.
@@ -429,20 +455,28 @@ fn pull_and_parse_headers(frame: &mut VethFrame) -> Result<(), Verdict> {
 
 /// Rewrites the packet to `Scratch::translated`, and counts it for its service and backend.
 #[inline(always)]
-fn rewrite_packet(frame: &mut VethFrame, plan: PacketPlan) -> Result<(), Verdict> {
+fn rewrite_packet(
+    permit: WritePermit,
+    frame: &mut VethFrame,
+    plan: PacketPlan,
+) -> Result<(), Verdict> {
     stage::intercept_refusal(frame.context());
-    let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+    let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
     if headers.payload_kind == PayloadKind::IcmpError {
         return stage::build_control_packet(frame, headers, scratch, plan);
     }
-    fragment::cache_ports_of_first_fragment(headers, scratch.classification.arrival_time_ticks);
-    scratch.pending_stats.add_to_counters(headers);
+    fragment::cache_ports_of_first_fragment(
+        permit,
+        headers,
+        scratch.classification.arrival_time_ticks,
+    );
+    scratch.pending_stats.add_to_counters(permit, headers);
     let decrement_ttl = plan.next_step == SlowPathStep::RewriteAndForward;
     stage::rewrite_packet(frame, headers, scratch, decrement_ttl)
 }
 
 #[inline(always)]
-fn count_and_drop(frame: &VethFrame, verdict: Verdict) -> i32 {
-    counters::count_verdict(HOOK, verdict, frame.context().frame_len() as u64);
+fn count_and_drop(permit: WritePermit, frame: &VethFrame, verdict: Verdict) -> i32 {
+    counters::count_verdict(permit, HOOK, verdict, frame.context().frame_len() as u64);
     VethFrame::DROP
 }

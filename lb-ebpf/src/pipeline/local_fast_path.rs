@@ -15,13 +15,14 @@ use crate::{
         frame::{Context, Frame, TcIndexFlag},
         simple::{FastPathIpHeader, FastPathPacket, parse_ip_header, parse_l4_header},
     },
+    permit::WritePermit,
     support::{addresses::is_absent_from_address_bloom_filter, counters, workspace::Workspace},
 };
 
 /// Redirects a packet to a local backend's pod, bypassing the host stack. Returns the TC action, or
 /// `None` if the flow may not bypass the stack.
 #[inline(always)]
-pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
+pub fn redirect_to_pod<F: Frame>(permit: WritePermit, frame: &mut F) -> Option<i32> {
     let packet = parse_local_backend_packet(frame.context(), |network| network.dst)?;
     if packet.ttl <= 1 || !frame.context().is_addressed_to_host {
         return None;
@@ -42,7 +43,7 @@ pub fn redirect_to_pod<F: Frame>(frame: &mut F) -> Option<i32> {
         .decrement_ttl(packet.tuple.family(), packet.ttl)
         .ok()?;
     // A pod's own stack ignores the MAC addresses of a redirected frame, but a guest behind it does not.
-    let scratch = &mut Workspace::for_hook(F::HOOK).ok()?.scratch;
+    let scratch = &mut Workspace::for_hook(permit, F::HOOK).ok()?.scratch;
     scratch.set_macs(next_hop.dst_mac, next_hop.src_mac);
     frame.write_bytes_at(0, scratch.dst_and_src_macs).ok()?;
     Some(offload::redirect_to_veth_peer(next_hop.ifindex))
@@ -63,7 +64,10 @@ pub enum EgressFastPathOutcome {
 /// Runs the TC egress fast path, which applies reverse NAT to replies from local backends. Returns
 /// `None` if the packet needs the slow path.
 #[inline(always)]
-pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOutcome> {
+pub fn run_egress_fast_path<F: Frame>(
+    permit: WritePermit,
+    frame: &mut F,
+) -> Option<EgressFastPathOutcome> {
     let network = parse_ip_header(frame.context())?;
     let may_be_reply = !is_absent_from_address_bloom_filter(Hook::TcEgress, &network.src);
     // The XDP address filter contains every address that Naru uses.
@@ -73,6 +77,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
         && !is_absent_from_address_bloom_filter(Hook::Xdp, &network.src);
     if !may_be_reply && !may_need_tracking {
         return Some(count_non_service_packet(
+            permit,
             network.ip_packet_end_offset,
             EgressFastPathOutcome::Pass,
         ));
@@ -80,9 +85,9 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     let packet = parse_l4_header(frame.context().view, &network)?;
     if may_be_reply {
         if packet.changes_tcp_state() {
-            offload::clear_bypass_entry_on_syn(&packet);
+            offload::clear_bypass_entry_on_syn(permit, &packet);
         }
-        if reverse_nat_local_backend_reply(frame, &packet, false).is_some() {
+        if reverse_nat_local_backend_reply(permit, frame, &packet, false).is_some() {
             return Some(
                 match offload::is_host_stack_bypass_enabled() || fib::has_policy_routing_rules() {
                     true => EgressFastPathOutcome::CheckRoute,
@@ -97,6 +102,7 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
             .is_some_and(|slot| slot.is_pass_through_cached(PassThroughDirection::Outbound))
     {
         return Some(count_non_service_packet(
+            permit,
             packet.ip_packet_end_offset,
             EgressFastPathOutcome::Pass,
         ));
@@ -104,12 +110,13 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
     if may_be_reply {
         return None;
     }
-    packet.copy_to_headers(&mut Workspace::for_hook(Hook::TcEgress).ok()?.headers);
-    Workspace::for_hook(Hook::TcEgress)
+    packet.copy_to_headers(&mut Workspace::for_hook(permit, Hook::TcEgress).ok()?.headers);
+    Workspace::for_hook(permit, Hook::TcEgress)
         .ok()?
         .scratch
         .may_be_hosts_own_connection = 1;
     Some(count_non_service_packet(
+        permit,
         packet.ip_packet_end_offset,
         EgressFastPathOutcome::TrackHostFlow,
     ))
@@ -117,8 +124,12 @@ pub fn run_egress_fast_path<F: Frame>(frame: &mut F) -> Option<EgressFastPathOut
 
 /// Counts an outgoing frame of `len` bytes that is not a backend's reply, and returns `outcome`.
 #[inline(always)]
-fn count_non_service_packet(len: usize, outcome: EgressFastPathOutcome) -> EgressFastPathOutcome {
-    counters::count_verdict(Hook::TcEgress, Verdict::NotOurs, len as u64);
+fn count_non_service_packet(
+    permit: WritePermit,
+    len: usize,
+    outcome: EgressFastPathOutcome,
+) -> EgressFastPathOutcome {
+    counters::count_verdict(permit, Hook::TcEgress, Verdict::NotOurs, len as u64);
     outcome
 }
 
@@ -126,6 +137,7 @@ fn count_non_service_packet(len: usize, outcome: EgressFastPathOutcome) -> Egres
 /// requested. Returns `None` if the fast path cannot translate the packet.
 #[inline(always)]
 fn reverse_nat_local_backend_reply<F: Frame>(
+    permit: WritePermit,
     frame: &mut F,
     packet: &FastPathPacket,
     decrement_ttl: bool,
@@ -136,7 +148,7 @@ fn reverse_nat_local_backend_reply<F: Frame>(
         return None;
     }
     local_backend::lookup_by_reply_source(&packet.tuple)?;
-    let headers = &mut Workspace::for_hook(F::HOOK).ok()?.headers;
+    let headers = &mut Workspace::for_hook(permit, F::HOOK).ok()?.headers;
     packet.copy_to_headers(headers);
     let mut translated = packet.tuple;
     let (_, service, backend) =
@@ -151,15 +163,15 @@ fn reverse_nat_local_backend_reply<F: Frame>(
         .ok()?;
     gue::clamp_mss_for_tunnel(frame, headers);
     let bytes = packet.ip_packet_end_offset as u64;
-    counters::count_packet_to_client(service, backend, bytes);
-    counters::count_verdict(Hook::TcEgress, Verdict::ReplyLocal, bytes);
+    counters::count_packet_to_client(permit, service, backend, bytes);
+    counters::count_verdict(permit, Hook::TcEgress, Verdict::ReplyLocal, bytes);
     Some(())
 }
 
 /// Applies reverse NAT to a reply at the pod's veth and redirects it to the uplink, bypassing the
 /// host stack. Returns the TC action, or `None` if the reply must go through the stack.
 #[inline(always)]
-pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
+pub fn redirect_from_pod<F: Frame>(permit: WritePermit, frame: &mut F) -> Option<i32> {
     let packet = parse_local_backend_packet(frame.context(), |network| network.src)?;
     if packet.ttl <= 1 {
         return None;
@@ -168,8 +180,8 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
     if !offload::may_pod_bypass_stack(frame.context()) {
         return None;
     }
-    reverse_nat_local_backend_reply(frame, &packet, true)?;
-    let scratch = &mut Workspace::for_hook(F::HOOK).ok()?.scratch;
+    reverse_nat_local_backend_reply(permit, frame, &packet, true)?;
+    let scratch = &mut Workspace::for_hook(permit, F::HOOK).ok()?.scratch;
     scratch.set_macs(next_hop.dst_mac, next_hop.src_mac);
     frame
         .send_with_macs(next_hop.ifindex, &scratch.dst_and_src_macs)
@@ -183,17 +195,17 @@ pub fn redirect_from_pod<F: Frame>(frame: &mut F) -> Option<i32> {
 /// have the same tuple after DNAT. That flow must keep passing the stack, where conntrack resolves the
 /// clash by changing its source port.
 #[inline(always)]
-pub fn learn_path_to_pod(ctx: Context<'_>) -> Option<()> {
+pub fn learn_path_to_pod(permit: WritePermit, ctx: Context<'_>) -> Option<()> {
     let packet = parse_local_backend_packet(ctx, |network| network.dst)?;
     if packet.changes_tcp_state() {
-        offload::clear_bypass_entry_on_syn(&packet);
+        offload::clear_bypass_entry_on_syn(permit, &packet);
     } else if ctx.has_tc_index_flag(TcIndexFlag::AddressedToBackend)
         && offload::is_from_attached_interface(ctx)
         && offload::may_pod_bypass_stack(ctx)
     {
-        let headers = &mut Workspace::for_hook(Hook::TcEgress).ok()?.headers;
+        let headers = &mut Workspace::for_hook(permit, Hook::TcEgress).ok()?.headers;
         packet.copy_to_headers(headers);
-        offload::learn_next_hop_for_stack_bypass(ctx, headers, true)?;
+        offload::learn_next_hop_for_stack_bypass(permit, ctx, headers, true)?;
     }
     Some(())
 }

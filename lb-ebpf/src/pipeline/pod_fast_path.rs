@@ -21,6 +21,7 @@ use crate::{
         simple::{self, FastPathPacket},
         tc::TcFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     pipeline::stage::mark_as_used,
     support::{
         addresses::{is_absent_from_address_bloom_filter, is_virtual_ip},
@@ -57,46 +58,51 @@ impl PodFastPathOutcome {
 /// Checks whether a packet that a pod has sent may need NAT, and parses its headers if so. Returns the
 /// work that remains.
 #[inline(always)]
-pub fn classify_packet_from_pod(ctx: Context<'_>) -> PodFastPathOutcome {
-    PodFastPathOutcome::from_discriminant(naru_veth_classify_packet_from_pod(ctx.raw.cast()))
+pub fn classify_packet_from_pod(permit: WritePermit, ctx: Context<'_>) -> PodFastPathOutcome {
+    PodFastPathOutcome::from_discriminant(naru_veth_classify_packet_from_pod(
+        permit,
+        ctx.raw.cast(),
+    ))
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_veth_classify_packet_from_pod(raw: *mut __sk_buff) -> u32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
-    // A connection to a virtual IP may turn out to be forgotten at any time.
-    let may_change = |_, packet: &FastPathPacket| is_virtual_ip(&packet.tuple.dst);
-    classify_pod_packet(
-        frame.context(),
-        PassThroughDirection::FromPod,
-        lookup::may_packet_from_pod_need_nat,
-        may_change,
-    ) as u32
-}
+global_function_with_permit!(
+    fn naru_veth_classify_packet_from_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+        // A connection to a virtual IP may turn out to be forgotten at any time.
+        let may_change = |_, packet: &FastPathPacket| is_virtual_ip(&packet.tuple.dst);
+        classify_pod_packet(
+            permit,
+            frame.context(),
+            PassThroughDirection::FromPod,
+            lookup::may_packet_from_pod_need_nat,
+            may_change,
+        ) as u32
+    }
+);
 
 /// Checks whether a packet that is about to enter a pod may be a service's reply that needs reverse
 /// NAT, and parses its headers if so. Returns the work that remains.
 #[inline(always)]
-pub fn classify_packet_to_pod(ctx: Context<'_>) -> PodFastPathOutcome {
-    PodFastPathOutcome::from_discriminant(naru_veth_classify_packet_to_pod(ctx.raw.cast()))
+pub fn classify_packet_to_pod(permit: WritePermit, ctx: Context<'_>) -> PodFastPathOutcome {
+    PodFastPathOutcome::from_discriminant(naru_veth_classify_packet_to_pod(permit, ctx.raw.cast()))
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
-    let may_teach_bypass = |ctx, packet: &FastPathPacket| {
-        !is_absent_from_address_bloom_filter(Hook::TcEgress, &packet.tuple.dst)
-            && offload::is_from_attached_interface(ctx)
-    };
-    classify_pod_packet(
-        frame.context(),
-        PassThroughDirection::ToPod,
-        lookup::may_be_reply_from_service,
-        may_teach_bypass,
-    ) as u32
-}
+global_function_with_permit!(
+    fn naru_veth_classify_packet_to_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+        let may_teach_bypass = |ctx, packet: &FastPathPacket| {
+            !is_absent_from_address_bloom_filter(Hook::TcEgress, &packet.tuple.dst)
+                && offload::is_from_attached_interface(ctx)
+        };
+        classify_pod_packet(
+            permit,
+            frame.context(),
+            PassThroughDirection::ToPod,
+            lookup::may_be_reply_from_service,
+            may_teach_bypass,
+        ) as u32
+    }
+);
 
 /// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `may_need_nat`. If it
 /// may, stores its parsed headers for the later stages. If not, caches that result for the connection's
@@ -104,6 +110,7 @@ extern "C" fn naru_veth_classify_packet_to_pod(raw: *mut __sk_buff) -> u32 {
 /// path is off.
 #[inline(always)]
 fn classify_pod_packet<'a>(
+    permit: WritePermit,
     ctx: Context<'a>,
     pass_kind: PassThroughDirection,
     may_need_nat: impl Fn(Context<'a>, &FastPathPacket) -> bool,
@@ -129,11 +136,11 @@ fn classify_pod_packet<'a>(
     }
     if !may_need_nat(ctx, &packet) {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
-            slot.cache_pass_through(pass_kind);
+            slot.cache_pass_through(permit, pass_kind);
         }
         return PodFastPathOutcome::Untranslated;
     }
-    let Ok(Workspace { headers, .. }) = Workspace::for_hook(Hook::TcIngress) else {
+    let Ok(Workspace { headers, .. }) = Workspace::for_hook(permit, Hook::TcIngress) else {
         return PodFastPathOutcome::Unparsed;
     };
     packet.copy_to_headers(headers);
@@ -146,23 +153,23 @@ fn classify_pod_packet<'a>(
 /// makes a direct connection to the backend be checked for NAT again, if its tuple equals the flow's
 /// translated tuple.
 #[inline(always)]
-pub fn invalidate_caches_for_new_flow() {
-    naru_veth_invalidate_caches_for_new_flow();
+pub fn invalidate_caches_for_new_flow(permit: WritePermit) {
+    naru_veth_invalidate_caches_for_new_flow(permit);
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_veth_invalidate_caches_for_new_flow() -> u32 {
-    let hook = Hook::TcIngress;
-    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(hook) else {
-        return 0;
-    };
-    let now = flow::flow_clock_now();
-    // A loop over the three tuples would make the verifier of recent kernels walk the whole program twice.
-    host_cache::update_pass_through_cache(&headers.tuple, now, None);
-    host_cache::update_pass_through_cache(&scratch.translated, now, None);
-    host_cache::update_pass_through_cache(&scratch.reply_tuple, now, None);
-    // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
-    offload::clear_bypass_entry(&scratch.reply_tuple);
-    core::hint::black_box(1)
-}
+global_function_with_permit!(
+    fn naru_veth_invalidate_caches_for_new_flow(permit: WritePermit) -> u32 {
+        let hook = Hook::TcIngress;
+        let Ok(Workspace { headers, scratch }) = Workspace::for_hook(permit, hook) else {
+            return 0;
+        };
+        let now = flow::flow_clock_now();
+        // A loop over the three tuples would make the verifier of recent kernels walk the whole program twice.
+        host_cache::update_pass_through_cache(permit, &headers.tuple, now, None);
+        host_cache::update_pass_through_cache(permit, &scratch.translated, now, None);
+        host_cache::update_pass_through_cache(permit, &scratch.reply_tuple, now, None);
+        // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
+        offload::clear_bypass_entry(permit, &scratch.reply_tuple);
+        core::hint::black_box(1)
+    }
+);

@@ -60,11 +60,11 @@ fn plan_source_port_rewrite_to_pod(
         return None;
     }
     if entry::is_reply_tuple_available(headers, now, EvictPolicy::ExpiredOrReset as u32, scratch) {
-        if !headers.is_dry_run {
+        if let Some(permit) = headers.write_permit() {
             // The entry of an ended flow would translate the replies to this connection.
-            entry::evict_conflicting_flow(scratch);
+            entry::evict_conflicting_flow(permit, scratch);
             // The entry of an earlier connection from this port would translate the next packets.
-            entry::remove_flow(&headers.tuple, scratch);
+            entry::remove_flow(permit, &headers.tuple, scratch);
         }
         return None;
     }
@@ -104,8 +104,8 @@ fn lookup_port_translated_pod_connection(
         return false;
     }
     let state = flow::state_after_client_packet(flow.state, headers.tcp_flags, false);
-    if !headers.is_dry_run {
-        flow::update_flow_state_and_timeout(found, state, headers.is_tcp(), now);
+    if let Some(permit) = headers.write_permit() {
+        flow::update_flow_state_and_timeout(permit, found, state, headers.is_tcp(), now);
     }
     true
 }

@@ -55,9 +55,9 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     }
     let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;
     if scratch.new_flow.tracked_directions != TrackedDirections::Untracked as u32
-        && !headers.is_dry_run
+        && let Some(permit) = headers.write_permit()
     {
-        let inserted = stage::insert_flow_entry(ctx);
+        let inserted = stage::insert_flow_entry(permit, ctx);
         // A packet for the VIP's previous owner is forwarded even if its flow entry could not be
         // inserted.
         if plan.verdict != Verdict::Returned {
@@ -72,11 +72,15 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     // A refused packet leaves no fragment entry and is not counted for a service.
     if headers.payload_kind == PayloadKind::Ports
         && plan.next_step != SlowPathStep::Refuse
-        && !headers.is_dry_run
+        && let Some(permit) = headers.write_permit()
     {
-        fragment::cache_ports_of_first_fragment(headers, scratch.classification.arrival_time_ticks);
-        scratch.pending_stats.add_to_counters(headers);
-        stage::sample_attempt(ctx, scratch.new_flow.tracked_directions)?;
+        fragment::cache_ports_of_first_fragment(
+            permit,
+            headers,
+            scratch.classification.arrival_time_ticks,
+        );
+        scratch.pending_stats.add_to_counters(permit, headers);
+        stage::sample_attempt(permit, ctx, scratch.new_flow.tracked_directions)?;
     }
     Ok(plan)
 }

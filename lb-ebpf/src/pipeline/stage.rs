@@ -31,6 +31,7 @@ use crate::{
         tc::TcFrame,
         xdp::XdpFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     pipeline::{classify, fast_path, firewall, local_fast_path, pod_ip_ingress},
     respond::{arp_ndp, icmp, refuse},
     service::{new_flow, retry},
@@ -109,7 +110,8 @@ pub fn mark_as_used<T>(raw: *mut T) -> *mut T {
 }
 
 /// Defines a stage: one global BPF function for XDP, one for TC, and an inline wrapper that calls
-/// the right one. The body must use all of its extra arguments.
+/// the right one. The body must use all of its extra arguments. A stage `with permit` takes a [`WritePermit`] from
+/// its caller, so no dry run reaches it.
 macro_rules! stage {
     ($(#[$doc:meta])* $name:ident = $($rest:tt)*) => {
         stage! { $(#[$doc])* $name -> PacketPlan, encode_outcome, decode_outcome, $($rest)* }
@@ -119,34 +121,39 @@ macro_rules! stage {
         stage! { $(#[$doc])* $name -> (), encode_status, decode_status, $($rest)* }
     };
     ($(#[$doc:meta])* $name:ident -> $output:ty, $encode:ident, $decode:ident, $xdp:ident, $tc:ident,
-     |$frame:ident, $headers:ident, $scratch:ident $(, $argument:ident)*| $body:expr) => {
+     $(with $permit:ident,)? |$frame:ident, $headers:ident, $scratch:ident $(, $argument:ident)*| $body:expr) => {
         $(#[$doc])*
         #[inline(always)]
-        pub fn $name(ctx: Context<'_> $(, $argument: u32)*) -> Result<$output, Verdict> {
+        pub fn $name($($permit: WritePermit,)? ctx: Context<'_> $(, $argument: u32)*) -> Result<$output, Verdict> {
+            #[unsafe(no_mangle)]
+            #[inline(never)]
+            extern "C" fn $xdp(raw: *mut xdp_md $(, $argument: u32)*) -> u32 {
+                // SAFETY: the only caller has a permit.
+                $(let $permit = unsafe { WritePermit::new_unchecked() };)?
+                let $frame = &mut XdpFrame::new(XdpContext::new(mark_as_used(raw)));
+                let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
+                    return $encode(Err(Verdict::EmitFailed));
+                };
+                $encode($body)
+            }
+
+            #[unsafe(no_mangle)]
+            #[inline(never)]
+            extern "C" fn $tc(raw: *mut __sk_buff $(, $argument: u32)*) -> u32 {
+                // SAFETY: the only caller has a permit.
+                $(let $permit = unsafe { WritePermit::new_unchecked() };)?
+                let $frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+                let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
+                    return $encode(Err(Verdict::EmitFailed));
+                };
+                $encode($body)
+            }
+
+            $(let _ = $permit;)?
             $decode(match ctx.hook {
                 Hook::Xdp => $xdp(ctx.raw.cast() $(, $argument)*),
                 Hook::TcIngress | Hook::TcEgress => $tc(ctx.raw.cast() $(, $argument)*),
             })
-        }
-
-        #[unsafe(no_mangle)]
-        #[inline(never)]
-        extern "C" fn $xdp(raw: *mut xdp_md $(, $argument: u32)*) -> u32 {
-            let $frame = &mut XdpFrame::new(XdpContext::new(mark_as_used(raw)));
-            let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_hook(Hook::Xdp) else {
-                return $encode(Err(Verdict::EmitFailed));
-            };
-            $encode($body)
-        }
-
-        #[unsafe(no_mangle)]
-        #[inline(never)]
-        extern "C" fn $tc(raw: *mut __sk_buff $(, $argument: u32)*) -> u32 {
-            let $frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
-            let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
-                return $encode(Err(Verdict::EmitFailed));
-            };
-            $encode($body)
         }
     };
 }
@@ -174,151 +181,159 @@ impl SlowPathEntry {
 /// Runs the fast path of XDP or TC ingress if it is enabled. `raw` is the program's context. Returns
 /// the action, or `Err` if the packet needs the slow path.
 #[inline(always)]
-pub fn try_fast_path(hook: Hook, raw: *mut c_void) -> Result<i32, SlowPathEntry> {
+pub fn try_fast_path(
+    permit: WritePermit,
+    hook: Hook,
+    raw: *mut c_void,
+) -> Result<i32, SlowPathEntry> {
     if FAST.load() == 0 {
         return Err(SlowPathEntry::Parse);
     }
     let action = match hook {
-        Hook::Xdp => naru_xdp_fast_path(raw.cast()),
-        _ => naru_tc_fast_path_ingress(raw.cast()),
+        Hook::Xdp => naru_xdp_fast_path(permit, raw.cast()),
+        _ => naru_tc_fast_path_ingress(permit, raw.cast()),
     };
     match action {
         NO_RESULT => Err(SlowPathEntry::Parse),
         fast_path::ACTION_LOOKUP_FLOW => Err(SlowPathEntry::LookupFlow),
         _ if !fast_path::is_rewrite_or_encap_pending(hook, action) => Ok(action as i32),
-        _ if hook == Hook::Xdp => Ok(naru_xdp_fast_path_finish(raw.cast(), action)),
-        _ => Ok(naru_tc_fast_path_finish(raw.cast(), action)),
+        _ if hook == Hook::Xdp => Ok(naru_xdp_fast_path_finish(permit, raw.cast(), action)),
+        _ => Ok(naru_tc_fast_path_finish(permit, raw.cast(), action)),
     }
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_fast_path(raw: *mut xdp_md) -> u32 {
-    let frame = XdpFrame::new(XdpContext::new(raw));
-    fast_path::handle_packet::<XdpFrame>(frame.context()).unwrap_or(NO_RESULT)
-}
+global_function_with_permit!(
+    fn naru_xdp_fast_path(permit: WritePermit, raw: *mut xdp_md) -> u32 {
+        let frame = XdpFrame::new(XdpContext::new(raw));
+        fast_path::handle_packet::<XdpFrame>(permit, frame.context()).unwrap_or(NO_RESULT)
+    }
+);
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_fast_path_finish(raw: *mut xdp_md, action: u32) -> i32 {
-    let frame = &mut XdpFrame::new(XdpContext::new(raw));
-    fast_path::apply_pending_rewrite_or_encap(frame, action).unwrap_or(XdpFrame::DROP)
-}
+global_function_with_permit!(
+    fn naru_xdp_fast_path_finish(permit: WritePermit, raw: *mut xdp_md, action: u32) -> i32 {
+        let frame = &mut XdpFrame::new(XdpContext::new(raw));
+        fast_path::apply_pending_rewrite_or_encap(permit, frame, action).unwrap_or(XdpFrame::DROP)
+    }
+);
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_fast_path_ingress(raw: *mut __sk_buff) -> u32 {
-    let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    fast_path::handle_packet::<TcFrame<false>>(frame.context()).unwrap_or(NO_RESULT)
-}
+global_function_with_permit!(
+    fn naru_tc_fast_path_ingress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        fast_path::handle_packet::<TcFrame<false>>(permit, frame.context()).unwrap_or(NO_RESULT)
+    }
+);
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_fast_path_finish(raw: *mut __sk_buff, action: u32) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    fast_path::apply_pending_rewrite_or_encap(frame, action).unwrap_or(TcFrame::<false>::DROP)
-}
+global_function_with_permit!(
+    fn naru_tc_fast_path_finish(permit: WritePermit, raw: *mut __sk_buff, action: u32) -> i32 {
+        let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        fast_path::apply_pending_rewrite_or_encap(permit, frame, action)
+            .unwrap_or(TcFrame::<false>::DROP)
+    }
+);
 
 /// Redirects a packet that is about to enter the host stack straight to its pod, if its flow may
 /// bypass the stack. Returns the TC action.
 #[inline(always)]
-pub fn redirect_to_pod_or_pass(ctx: Context<'_>) -> i32 {
+pub fn redirect_to_pod_or_pass(permit: WritePermit, ctx: Context<'_>) -> i32 {
     match offload::is_host_stack_bypass_enabled() {
-        true => naru_tc_redirect_to_pod(ctx.raw.cast()),
+        true => naru_tc_redirect_to_pod(permit, ctx.raw.cast()),
         false => TcFrame::<false>::PASS,
     }
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_redirect_to_pod(raw: *mut __sk_buff) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
-    local_fast_path::redirect_to_pod(frame).unwrap_or(TcFrame::<false>::PASS)
-}
+global_function_with_permit!(
+    fn naru_tc_redirect_to_pod(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        local_fast_path::redirect_to_pod(permit, frame).unwrap_or(TcFrame::<false>::PASS)
+    }
+);
 
 /// Redirects a pod's reply to an external client straight to the uplink. Returns the TC action, or
 /// `None` if the packet must go through the host stack.
 #[inline(always)]
-pub fn try_redirect_from_pod(ctx: Context<'_>) -> Option<i32> {
+pub fn try_redirect_from_pod(permit: WritePermit, ctx: Context<'_>) -> Option<i32> {
     if !offload::is_host_stack_bypass_enabled() {
         return None;
     }
-    let action = naru_tc_redirect_from_pod(ctx.raw.cast());
+    let action = naru_tc_redirect_from_pod(permit, ctx.raw.cast());
     (action != NO_RESULT).then_some(action as i32)
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_redirect_from_pod(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    local_fast_path::redirect_from_pod(frame).map_or(NO_RESULT, |action| action as u32)
-}
+global_function_with_permit!(
+    fn naru_tc_redirect_from_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        local_fast_path::redirect_from_pod(permit, frame).map_or(NO_RESULT, |action| action as u32)
+    }
+);
 
 /// Caches the interface and MAC addresses of a packet that the host stack delivers to a pod, so that
 /// later packets of its flow can bypass the stack.
 #[inline(always)]
-pub fn learn_path_to_pod(ctx: Context<'_>) {
+pub fn learn_path_to_pod(permit: WritePermit, ctx: Context<'_>) {
     if offload::is_host_stack_bypass_enabled() {
-        naru_tc_learn_path_to_pod(ctx.raw.cast());
+        naru_tc_learn_path_to_pod(permit, ctx.raw.cast());
     }
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_learn_path_to_pod(raw: *mut __sk_buff) -> u32 {
-    let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    local_fast_path::learn_path_to_pod(frame.context())
-        .is_some()
-        .into()
-}
+global_function_with_permit!(
+    fn naru_tc_learn_path_to_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        local_fast_path::learn_path_to_pod(permit, frame.context())
+            .is_some()
+            .into()
+    }
+);
 
 /// Runs the TC egress fast path if it is enabled. Returns the TC action, or `None` if the packet
 /// needs the slow path.
 #[inline(always)]
-pub fn try_fast_tc_egress(ctx: Context<'_>) -> Option<i32> {
+pub fn try_fast_tc_egress(permit: WritePermit, ctx: Context<'_>) -> Option<i32> {
     if FAST.load() == 0 {
         return None;
     }
-    match naru_tc_fast_path_egress(ctx.raw.cast()) {
+    match naru_tc_fast_path_egress(permit, ctx.raw.cast()) {
         0 => None,
         step if step == local_fast_path::EgressFastPathOutcome::Pass as u32 => {
             Some(TcFrame::<true>::PASS)
         }
         step if step == local_fast_path::EgressFastPathOutcome::TrackHostFlow as u32 => {
-            Some(track_host_flow(ctx))
+            Some(track_host_flow(permit, ctx))
         }
-        _ => Some(naru_tc_reroute_or_learn_next_hop(ctx.raw.cast()) as i32),
+        _ => Some(naru_tc_reroute_or_learn_next_hop(permit, ctx.raw.cast()) as i32),
     }
 }
 
 /// Tracks a packet at TC egress if it belongs to one of the host's own connections, and returns the
 /// TC action.
 #[inline(always)]
-pub fn track_host_flow(ctx: Context<'_>) -> i32 {
-    match naru_tc_track_host_flow(ctx.raw.cast()) {
+pub fn track_host_flow(permit: WritePermit, ctx: Context<'_>) -> i32 {
+    match naru_tc_track_host_flow(permit, ctx.raw.cast()) {
         0 => TcFrame::<true>::PASS,
         _ => TcFrame::<true>::DROP,
     }
 }
 
-/// Tracks an outgoing host connection and translates its source port if needed. Returns 1 if the
-/// packet must be dropped, and 0 otherwise.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_track_host_flow(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    let Err(verdict) = track_and_translate_host_flow(frame) else {
-        return 0;
-    };
-    let len = frame.context().frame_len();
-    crate::support::counters::count_verdict(Hook::TcEgress, verdict, len as u64);
-    1
-}
+global_function_with_permit!(
+    /// Tracks an outgoing host connection and translates its source port if needed. Returns 1 if the
+    /// packet must be dropped, and 0 otherwise.
+    fn naru_tc_track_host_flow(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let Err(verdict) = track_and_translate_host_flow(permit, frame) else {
+            return 0;
+        };
+        let len = frame.context().frame_len();
+        crate::support::counters::count_verdict(permit, Hook::TcEgress, verdict, len as u64);
+        1
+    }
+);
 
 #[inline(always)]
-fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdict> {
+fn track_and_translate_host_flow(
+    permit: WritePermit,
+    frame: &mut TcFrame<true>,
+) -> Result<(), Verdict> {
     const HOOK: Hook = Hook::TcEgress;
-    let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+    let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
     if core::mem::take(&mut scratch.may_be_hosts_own_connection) == 0
         || frame
             .context()
@@ -327,18 +342,22 @@ fn track_and_translate_host_flow(frame: &mut TcFrame<true>) -> Result<(), Verdic
         return Ok(());
     }
     tunnel_port::check_host_datagram(frame.context(), headers)?;
-    let needs_rewrite =
-        match host_flow::track_outbound_host_packet(headers, flow::flow_clock_now(), scratch) {
-            HostPortTranslation::Unchanged => false,
-            HostPortTranslation::Translated => true,
-            HostPortTranslation::NeedsPort => {
-                alloc_snat_port(frame.context())?;
-                let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
-                host_flow::insert_host_flow_with_allocated_port(headers, scratch)?
-            }
-        };
+    let needs_rewrite = match host_flow::track_outbound_host_packet(
+        permit,
+        headers,
+        flow::flow_clock_now(),
+        scratch,
+    ) {
+        HostPortTranslation::Unchanged => false,
+        HostPortTranslation::Translated => true,
+        HostPortTranslation::NeedsPort => {
+            alloc_snat_port(frame.context())?;
+            let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
+            host_flow::insert_host_flow_with_allocated_port(permit, headers, scratch)?
+        }
+    };
     if needs_rewrite {
-        let Workspace { headers, scratch } = Workspace::for_hook(HOOK)?;
+        let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
         frame.rewrite_tuple(headers, &scratch.translated, false)?;
     }
     Ok(())
@@ -384,7 +403,9 @@ stage! {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_try_snat_port(workspace_index: u32, attempt: u32) -> u32 {
-    let Ok(Workspace { headers, scratch }) = Workspace::at_index(workspace_index) else {
+    // SAFETY: the only caller passes the index that it has selected for its packet.
+    let Ok(Workspace { headers, scratch }) = (unsafe { Workspace::at_index(workspace_index) })
+    else {
         return PORT_TAKEN;
     };
     match snat::try_snat_port(headers, attempt, scratch) {
@@ -397,52 +418,52 @@ extern "C" fn naru_try_snat_port(workspace_index: u32, attempt: u32) -> u32 {
 /// Routes a reply again after reverse NAT if policy routing rules match its VIP, because the stack
 /// routed it by the pod IP. Returns the TC action.
 #[inline(always)]
-pub fn reroute_by_source(ctx: Context<'_>) -> i32 {
-    naru_tc_reroute_by_source(ctx.raw.cast()) as i32
+pub fn reroute_by_source(permit: WritePermit, ctx: Context<'_>) -> i32 {
+    naru_tc_reroute_by_source(permit, ctx.raw.cast()) as i32
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_reroute_by_source(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    let mut action = None;
-    if let Ok(Workspace { scratch, .. }) = Workspace::for_hook(Hook::TcEgress)
-        && scratch.rev_nat_applied != 0
-    {
-        scratch.rev_nat_applied = 0;
-        if fib::has_policy_routing_rules() {
-            action = fib::reroute_reply_by_source_address(frame);
+global_function_with_permit!(
+    fn naru_tc_reroute_by_source(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let mut action = None;
+        if let Ok(Workspace { scratch, .. }) = Workspace::for_hook(permit, Hook::TcEgress)
+            && scratch.rev_nat_applied != 0
+        {
+            scratch.rev_nat_applied = 0;
+            if fib::has_policy_routing_rules() {
+                action = fib::reroute_reply_by_source_address(permit, frame);
+            }
         }
+        action.unwrap_or(TcFrame::<true>::PASS) as u32
     }
-    action.unwrap_or(TcFrame::<true>::PASS) as u32
-}
+);
 
-/// Runs the TC egress fast path. Returns the discriminant of the next egress step, or 0 for the
-/// slow path.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_fast_path_egress(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    local_fast_path::run_egress_fast_path(frame).map_or(0, |step| step as u32)
-}
+global_function_with_permit!(
+    /// Runs the TC egress fast path. Returns the discriminant of the next egress step, or 0 for the
+    /// slow path.
+    fn naru_tc_fast_path_egress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        local_fast_path::run_egress_fast_path(permit, frame).map_or(0, |step| step as u32)
+    }
+);
 
-/// Finishes a fast path reply after reverse NAT: routes it again if policy routing rules apply, and
-/// otherwise learns its next hop for host bypass. It is a separate function because the BPF stack
-/// cannot hold both this and the fast path.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_reroute_or_learn_next_hop(raw: *mut __sk_buff) -> u32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
-    let action = if fib::has_policy_routing_rules() {
-        fib::reroute_reply_by_source_address(frame)
-    } else {
-        if let Ok(Workspace { headers, .. }) = Workspace::for_hook(Hook::TcEgress) {
-            offload::learn_next_hop_for_stack_bypass(frame.context(), headers, false);
-        }
-        None
-    };
-    action.unwrap_or(TcFrame::<true>::PASS) as u32
-}
+global_function_with_permit!(
+    /// Finishes a fast path reply after reverse NAT: routes it again if policy routing rules apply, and
+    /// otherwise learns its next hop for host bypass. It is a separate function because the BPF stack
+    /// cannot hold both this and the fast path.
+    fn naru_tc_reroute_or_learn_next_hop(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let action = if fib::has_policy_routing_rules() {
+            fib::reroute_reply_by_source_address(permit, frame)
+        } else {
+            if let Ok(Workspace { headers, .. }) = Workspace::for_hook(permit, Hook::TcEgress) {
+                offload::learn_next_hop_for_stack_bypass(permit, frame.context(), headers, false);
+            }
+            None
+        };
+        action.unwrap_or(TcFrame::<true>::PASS) as u32
+    }
+);
 
 stage! {
     /// Parses the frame's headers into scratch memory.
@@ -485,40 +506,46 @@ stage! {
 pub fn intercept_refusal(ctx: Context<'_>) {
     if let Ok(Workspace { headers, .. }) = Workspace::for_packet(ctx)
         && retry::may_be_refusal(headers)
-        && !headers.is_dry_run
+        && let Some(permit) = headers.write_permit()
     {
         match ctx.hook {
-            Hook::Xdp => naru_xdp_intercept_refusal(ctx.raw.cast()),
-            Hook::TcIngress => naru_tc_intercept_refusal(ctx.raw.cast()),
-            Hook::TcEgress => naru_tc_intercept_refusal_at_egress(ctx.raw.cast()),
+            Hook::Xdp => naru_xdp_intercept_refusal(permit, ctx.raw.cast()),
+            Hook::TcIngress => naru_tc_intercept_refusal(permit, ctx.raw.cast()),
+            Hook::TcEgress => naru_tc_intercept_refusal_at_egress(permit, ctx.raw.cast()),
         };
     }
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_intercept_refusal(raw: *mut xdp_md) -> u32 {
-    intercept_refusal_in_frame(&mut XdpFrame::new(XdpContext::new(raw)))
-}
+global_function_with_permit!(
+    fn naru_xdp_intercept_refusal(permit: WritePermit, raw: *mut xdp_md) -> u32 {
+        intercept_refusal_in_frame(permit, &mut XdpFrame::new(XdpContext::new(raw)))
+    }
+);
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_intercept_refusal(raw: *mut __sk_buff) -> u32 {
-    intercept_refusal_in_frame(&mut TcFrame::<false>::from_ethernet(TcContext::new(raw)))
-}
+global_function_with_permit!(
+    fn naru_tc_intercept_refusal(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        intercept_refusal_in_frame(
+            permit,
+            &mut TcFrame::<false>::from_ethernet(TcContext::new(raw)),
+        )
+    }
+);
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_intercept_refusal_at_egress(raw: *mut __sk_buff) -> u32 {
-    intercept_refusal_in_frame(&mut TcFrame::<true>::from_ethernet(TcContext::new(raw)))
-}
+global_function_with_permit!(
+    fn naru_tc_intercept_refusal_at_egress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
+        intercept_refusal_in_frame(
+            permit,
+            &mut TcFrame::<true>::from_ethernet(TcContext::new(raw)),
+        )
+    }
+);
 
 #[inline(always)]
-fn intercept_refusal_in_frame<F: Frame>(frame: &mut F) -> u32 {
-    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(F::HOOK) else {
+fn intercept_refusal_in_frame<F: Frame>(permit: WritePermit, frame: &mut F) -> u32 {
+    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(permit, F::HOOK) else {
         return 0;
     };
-    retry::intercept_refusal(frame, headers, scratch)
+    retry::intercept_refusal(permit, frame, headers, scratch)
         .is_some()
         .into()
 }
@@ -570,16 +597,16 @@ stage! {
 
 stage! {
     /// Inserts the new flow into the flow table.
-    insert_flow_entry -> () = naru_xdp_insert_flow_entry, naru_tc_insert_flow_entry,
-    |_frame, headers, scratch| new_flow::store_flow(headers, scratch)
+    insert_flow_entry -> () = naru_xdp_insert_flow_entry, naru_tc_insert_flow_entry, with permit,
+    |_frame, headers, scratch| new_flow::store_flow(permit, headers, scratch)
 }
 
 stage! {
     /// Records a sample of new connections and counts their retransmissions, from which the agent
     /// learns that clients get no answer. `starts_flow` is non-zero for a flow's first packet.
-    sample_attempt -> () = naru_xdp_sample_attempt, naru_tc_sample_attempt,
+    sample_attempt -> () = naru_xdp_sample_attempt, naru_tc_sample_attempt, with permit,
     |frame, headers, scratch, starts_flow| {
-        attempts::sample_connection_attempt(frame.context(), headers, &scratch.pending_stats, starts_flow != 0);
+        attempts::sample_connection_attempt(permit, frame.context(), headers, &scratch.pending_stats, starts_flow != 0);
         Ok(())
     }
 }

@@ -19,6 +19,7 @@ use crate::{
         protocol::{ETHERTYPE_QINQ, ETHERTYPE_VLAN, VLAN_TAG_LEN},
         xdp::XdpFrame,
     },
+    permit::{WritePermit, global_function_with_permit},
     respond::arp_ndp,
     support::{counters, workspace::Workspace},
 };
@@ -27,53 +28,53 @@ use crate::{
 /// counted here, and must be passed on to that device. Also removes the priority tag (VLAN ID 0) from
 /// an ARP or NDP request for a VIP.
 #[inline(always)]
-pub fn should_pass_to_vlan_device_at_xdp(raw: *mut xdp_md) -> bool {
-    naru_xdp_vlan_tag(raw) != 0
+pub fn should_pass_to_vlan_device_at_xdp(permit: WritePermit, raw: *mut xdp_md) -> bool {
+    naru_xdp_vlan_tag(permit, raw) != 0
 }
 
 /// Returns whether a packet at TC is tagged for a VLAN device that Naru is attached to, and counts the
 /// packet if so. At TC, the outer VLAN tag is in the skb metadata, not in the frame.
 #[inline(always)]
-pub fn should_pass_to_vlan_device_at_tc(ctx: Context<'_>, hook: Hook) -> bool {
+pub fn should_pass_to_vlan_device_at_tc(permit: WritePermit, ctx: Context<'_>, hook: Hook) -> bool {
     ctx.has_vlan_tag_in_skb()
-        && naru_tc_vlan_tag(ctx.raw.cast(), (hook == Hook::TcEgress).into()) != 0
+        && naru_tc_vlan_tag(permit, ctx.raw.cast(), (hook == Hook::TcEgress).into()) != 0
 }
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_vlan_tag(raw: *mut xdp_md) -> u32 {
-    let frame = &mut XdpFrame::new(XdpContext::new(raw));
-    let ctx = frame.context();
-    let Some([ETHERTYPE_VLAN | ETHERTYPE_QINQ, control]) = ctx.view.load::<[u16; 2]>(12) else {
-        return 0;
-    };
-    let id = u16::from_be(control) & ID_MASK;
-    if id == 0 {
-        let _ = untag_arp_ndp_request_for_vip(frame);
-        return 0;
+global_function_with_permit!(
+    fn naru_xdp_vlan_tag(permit: WritePermit, raw: *mut xdp_md) -> u32 {
+        let frame = &mut XdpFrame::new(XdpContext::new(raw));
+        let ctx = frame.context();
+        let Some([ETHERTYPE_VLAN | ETHERTYPE_QINQ, control]) = ctx.view.load::<[u16; 2]>(12) else {
+            return 0;
+        };
+        let id = u16::from_be(control) & ID_MASK;
+        if id == 0 {
+            let _ = untag_arp_ndp_request_for_vip(permit, frame);
+            return 0;
+        }
+        if !is_vlan_attached(ctx.ifindex, id) {
+            return 0;
+        }
+        counters::count_verdict(permit, Hook::Xdp, Verdict::NotOurs, ctx.frame_len() as u64);
+        1
     }
-    if !is_vlan_attached(ctx.ifindex, id) {
-        return 0;
-    }
-    counters::count_verdict(Hook::Xdp, Verdict::NotOurs, ctx.frame_len() as u64);
-    1
-}
+);
 
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_vlan_tag(raw: *mut __sk_buff, is_egress: u32) -> u32 {
-    // SAFETY: `raw` is this program's context.
-    let (ifindex, control, len) = unsafe { ((*raw).ifindex, (*raw).vlan_tci, (*raw).len) };
-    if !is_vlan_attached(ifindex, control as u16 & ID_MASK) {
-        return 0;
+global_function_with_permit!(
+    fn naru_tc_vlan_tag(permit: WritePermit, raw: *mut __sk_buff, is_egress: u32) -> u32 {
+        // SAFETY: `raw` is this program's context.
+        let (ifindex, control, len) = unsafe { ((*raw).ifindex, (*raw).vlan_tci, (*raw).len) };
+        if !is_vlan_attached(ifindex, control as u16 & ID_MASK) {
+            return 0;
+        }
+        let hook = match is_egress {
+            0 => Hook::TcIngress,
+            _ => Hook::TcEgress,
+        };
+        counters::count_verdict(permit, hook, Verdict::NotOurs, len.into());
+        1
     }
-    let hook = match is_egress {
-        0 => Hook::TcIngress,
-        _ => Hook::TcEgress,
-    };
-    counters::count_verdict(hook, Verdict::NotOurs, len.into());
-    1
-}
+);
 
 #[inline(always)]
 fn is_vlan_attached(parent: u32, id: u16) -> bool {
@@ -85,10 +86,10 @@ fn is_vlan_attached(parent: u32, id: u16) -> bool {
 /// this node announces. Such a frame belongs to the untagged network, and the responder reads only
 /// untagged frames. Returns `None` for any other frame, which stays unchanged.
 #[inline(always)]
-fn untag_arp_ndp_request_for_vip(frame: &mut XdpFrame) -> Option<()> {
+fn untag_arp_ndp_request_for_vip(permit: WritePermit, frame: &mut XdpFrame) -> Option<()> {
     let (ctx, scratch) = (
         frame.context(),
-        &mut Workspace::for_hook(Hook::Xdp).ok()?.scratch,
+        &mut Workspace::for_hook(permit, Hook::Xdp).ok()?.scratch,
     );
     if !arp_ndp::is_vlan_tagged_request_for_vip(ctx, scratch) {
         return None;

@@ -86,8 +86,11 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
         hide_probe_for_vip_from_kernel(ctx);
     }
     checked?;
-    if !is_probe && is_from_neighbour(ctx) {
-        neighbours::report_sender_of_request(Addr::from_v4_word(sender_ip), scratch);
+    if !is_probe
+        && is_from_neighbour(ctx)
+        && let Some(permit) = ctx.write_permit()
+    {
+        neighbours::report_sender_of_request(permit, Addr::from_v4_word(sender_ip), scratch);
     }
     frame.pop_priority_tag()?;
     write_arp_reply(frame, scratch)?;
@@ -117,10 +120,10 @@ pub fn hide_probe_for_vip_from_kernel(ctx: Context<'_>) {
     }
 }
 
-/// Returns whether a request comes from another machine, and not from this host or a dry run.
+/// Returns whether a request comes from another machine, and not from this host.
 #[inline(always)]
 fn is_from_neighbour(ctx: Context<'_>) -> bool {
-    !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround) && !ctx.is_dry_run()
+    !ctx.has_tc_index_flag(TcIndexFlag::TurnedAround)
 }
 
 /// Returns whether a frame with one VLAN tag is an ARP request or neighbour solicitation for a VIP
@@ -206,8 +209,11 @@ pub fn plan_ndp_response(
     let multicast_mac = [0x33, 0x33, 0xff, a, b, c];
     let is_probe = headers.tuple.src.is_unspecified();
     check_target_is_announced_here(ctx, scratch, (multicast_mac, is_probe), Verdict::NotOurs)?;
-    if !is_probe && is_from_neighbour(ctx) {
-        neighbours::report_sender_of_request(headers.tuple.src.copy_by_words(), scratch);
+    if !is_probe
+        && is_from_neighbour(ctx)
+        && let Some(permit) = ctx.write_permit()
+    {
+        neighbours::report_sender_of_request(permit, headers.tuple.src.copy_by_words(), scratch);
     }
     Ok(SlowPathStep::SendNeighbourAdvertisement.into_plan_with_verdict(Verdict::NdpAnswered))
 }
@@ -396,7 +402,7 @@ fn check_target_is_announced_here(
     let ArpNdpResponderKey { ifindex, .. } = &mut scratch.arp_ndp_target;
     *ifindex = ctx.ifindex;
     let counters = CLAIMS
-        .get_ptr_mut(&scratch.arp_ndp_target)
+        .get_ptr(&scratch.arp_ndp_target)
         .ok_or(pass_verdict)?;
     // SAFETY: the entry's MAC address changes only when the interface's MAC address does.
     let device = unsafe { DEVICES.get(ctx.ifindex) }.ok_or(pass_verdict)?;
@@ -409,8 +415,8 @@ fn check_target_is_announced_here(
         return Err(pass_verdict);
     }
     scratch.dst_and_src_macs[1] = device.mac;
-    if !ctx.is_dry_run() {
-        counters::count_arp_ndp_request(counters);
+    if let Some(permit) = ctx.write_permit() {
+        counters::count_arp_ndp_request(permit, counters);
     }
     let now = clock::read_boot_ns();
     let deadline = *ARP_DEADLINE.get(0).ok_or(Verdict::ClaimExpired)?;
@@ -421,12 +427,14 @@ fn check_target_is_announced_here(
         addr: scratch.arp_ndp_target.addr.copy_by_words(),
         ifindex: ArpNdpResponderKey::SOLE_CLAIM_IFINDEX,
     };
-    let sole_claim = CLAIMS.get_ptr_mut(&sole_key).ok_or(Verdict::ClaimExpired)?;
-    // SAFETY: the pointer is to a map value, and the field is one word.
-    let yielded_after = unsafe { &mut (*sole_claim).requests };
-    if is_probe && !ctx.is_dry_run() {
-        *yielded_after = deadline;
+    let sole_claim = CLAIMS.get_ptr(&sole_key).ok_or(Verdict::ClaimExpired)?;
+
+    if is_probe && let Some(permit) = ctx.write_permit() {
+        // SAFETY: the pointer is to a map value, and the field is one word.
+        unsafe { (*permit.unlock(sole_claim)).requests = deadline };
     }
+    // SAFETY: the pointer is to a map value, and the field is one word.
+    let yielded_after = unsafe { &(*sole_claim).requests };
     match !is_probe && *yielded_after != deadline && now - deadline < SOLE_CLAIM_GRACE_NS {
         true => Ok(()),
         false => Err(Verdict::ClaimExpired),

@@ -6,7 +6,7 @@ use aya_ebpf::{bindings::BPF_F_INGRESS, helpers::generated::bpf_redirect};
 use lb_common::{Family, Hook, Protocol, Tuple, hook_probe, peer_probe, tunnel};
 
 use crate::{
-    maps::{PEERS, access_agent_block},
+    maps::{PEERS, agent_block_field},
     packet::{
         frame::Frame,
         protocol::{
@@ -15,6 +15,7 @@ use crate::{
         },
         simple,
     },
+    permit::WritePermit,
     support::block,
 };
 
@@ -22,14 +23,14 @@ use crate::{
 /// [`hook_probe`]. Returns the TC action, or `None` if the frame is not a probe of this program's
 /// agent.
 #[inline(always)]
-pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
+pub fn record_hook_probe<F: Frame>(permit: WritePermit, frame: &F) -> Option<i32> {
     let ctx = frame.context();
     let [_, protocol]: [u8; 2] = ctx.view.load(ETH_HEADER_LEN + IPV4_TTL_OFFSET)?;
     if protocol != hook_probe::IP_PROTOCOL || ctx.view.load::<u16>(12)? != ETHERTYPE_IPV4 {
         return None;
     }
     let token: hook_probe::HookProbeToken = ctx.view.load(ETH_HEADER_LEN + IPV4_HEADER_LEN)?;
-    let probe = find_pending_probe(token)?;
+    let probe = find_pending_probe(permit, token)?;
     if F::HOOK == Hook::TcIngress {
         probe.seen |= hook_probe::SEEN_AT_INGRESS;
         return Some(F::DROP);
@@ -41,11 +42,14 @@ pub fn record_hook_probe<F: Frame>(frame: &F) -> Option<i32> {
 
 #[inline(always)]
 fn find_pending_probe(
+    permit: WritePermit,
     token: hook_probe::HookProbeToken,
 ) -> Option<&'static mut hook_probe::PendingProbe> {
-    let probes = &raw mut access_agent_block()?.pending_probes;
+    let probes = agent_block_field!(pending_probes);
     // SAFETY: the pointer is to a map value, which only the one probe with this token writes.
-    let probe = unsafe { &mut *block::element_ptr(probes, hook_probe::locate_probe(token))? };
+    let probe = unsafe {
+        &mut *permit.unlock(block::element_ptr(probes, hook_probe::locate_probe(token))?)
+    };
     let [first, second] = token;
     let is_match = (probe.token[0] == first) & (probe.token[1] == second) & (first | second != 0);
     is_match.then_some(probe)
@@ -62,7 +66,7 @@ pub fn has_peer_probe_ports(tuple: &Tuple) -> bool {
 /// Answers another node's probe of the DSR path, or records the reply to this node's own probe, see
 /// [`peer_probe`]. Returns the TC action, or `None` if the frame is neither.
 #[inline(always)]
-pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
+pub fn handle_peer_probe<F: Frame>(permit: WritePermit, frame: &mut F) -> Option<i32> {
     let ctx = frame.context();
     let ip = simple::parse_ip_header(ctx)?;
     let [_, dst_port]: [u16; 2] = ctx.view.load(ip.l4_offset)?;
@@ -81,7 +85,7 @@ pub fn handle_peer_probe<F: Frame>(frame: &mut F) -> Option<i32> {
             true => hook_probe::SEEN_AT_INGRESS,
             false => hook_probe::SEEN_AT_INGRESS | hook_probe::SEEN_WITHOUT_TRAILER,
         };
-        find_pending_probe(token)?.seen |= seen;
+        find_pending_probe(permit, token)?.seen |= seen;
         return Some(F::DROP);
     }
     // As for DSR itself, the sender is on this link or is a known peer.

@@ -9,6 +9,7 @@ use lb_common::{
 use crate::{
     conntrack::flow,
     maps::{AFFINITY, AFFINITY_LINKS, AFFINITY_TICKS, SOURCE_RANGES},
+    permit::WritePermit,
 };
 
 /// Returns whether a client address is in one of the service's allowed source ranges.
@@ -54,7 +55,14 @@ pub fn lookup_affinity(
 /// Records the backend of a client's new flow, if the service has session affinity. If the affinity is
 /// shared by several service ports, records the same server's backend for each of those ports.
 #[inline(always)]
-pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: BackendId, now: u32) {
+pub fn update_affinity(
+    permit: WritePermit,
+    addr: Addr,
+    service: u32,
+    table: SlotTable,
+    backend: BackendId,
+    now: u32,
+) {
     if !table.has_affinity() {
         return;
     }
@@ -72,7 +80,7 @@ pub fn update_affinity(addr: Addr, service: u32, table: SlotTable, backend: Back
         client.service_index = member.service_index;
         let affinity = SessionAffinityEntry::new(member.backend, expires);
         // If the insert fails, the client's next flow is balanced without affinity.
-        let _ = AFFINITY.insert(&client, &affinity, 0);
+        let _ = AFFINITY.insert(permit, &client, &affinity, 0);
         if setting & SHARES_AFFINITY_FLAG == 0 {
             return;
         }

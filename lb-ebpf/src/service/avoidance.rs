@@ -9,7 +9,7 @@ use lb_common::{
     hash,
 };
 
-use crate::{conntrack::failures, service::slots, support::clock};
+use crate::{conntrack::failures, permit::WritePermit, service::slots, support::clock};
 
 /// The result of [`naru_search_slots`] if no slot is usable.
 const NOT_FOUND: u32 = u32::MAX;
@@ -75,27 +75,29 @@ pub fn describe_arrival(tuple: &Tuple) -> Arrival {
 }
 
 /// Finds the next turn of the round-robin table at `table_index` whose backend `arrival` does not avoid. With
-/// `takes_turn`, it and the skipped turns are used up, so that the other backends share them by weight.
+/// a `permit`, it and the skipped turns are used up, so that the other backends share them by weight.
 #[inline(always)]
 pub fn find_next_usable_turn(
+    permit: Option<WritePermit>,
     table_index: u32,
     table: SlotTable,
     arrival: Arrival,
-    takes_turn: bool,
 ) -> Turn {
-    let first = slots::next_round_robin_slot(table_index, table, takes_turn);
+    let first = slots::next_round_robin_slot(permit, table_index, table);
     let working = search_slots(
         table,
         first,
         BackendId::NONE,
         Exclusion::of_refusing(arrival),
     );
-    let state = failures::update_table_state(table_index, arrival, takes_turn, |state| {
+    let state = failures::update_table_state(permit, table_index, arrival, |state| {
         state.after_search(arrival, working.is_none())
     });
     let exclusion = Exclusion::of_held(arrival, state);
     let distance = search_slots(table, first, BackendId::NONE, exclusion).unwrap_or(0);
-    slots::skip_round_robin_turns(table_index, distance * u32::from(takes_turn));
+    if let Some(permit) = permit {
+        slots::skip_round_robin_turns(permit, table_index, distance);
+    }
     Turn {
         index: locate_slot(table, first, distance),
         exclusion,

@@ -21,6 +21,7 @@ use crate::{
         frame::Context,
         headers::{FragmentKind, Headers, PayloadKind},
     },
+    permit::WritePermit,
     service::{
         affinity, avoidance, least_connections, retry,
         slots::{self, BackendSlotWithIndex},
@@ -117,14 +118,17 @@ pub fn lookup_flow(
 /// move the VIP.
 #[inline(always)]
 fn is_syn_dropped_by_flood_defence(ctx: Context<'_>, headers: &Headers, scratch: &Scratch) -> bool {
-    headers.is_initial_syn() & !headers.is_dry_run
-        && syn_flood::must_drop_syn_until_retransmitted(
-            ctx,
-            headers.l4_offset(),
-            &headers.tuple,
-            scratch.classification.frontend.service_index(),
-            scratch.classification.arrival_time_ticks,
-        )
+    let Some(permit) = headers.write_permit().filter(|_| headers.is_initial_syn()) else {
+        return false;
+    };
+    syn_flood::must_drop_syn_until_retransmitted(
+        permit,
+        ctx,
+        headers.l4_offset(),
+        &headers.tuple,
+        scratch.classification.frontend.service_index(),
+        scratch.classification.arrival_time_ticks,
+    )
 }
 
 /// Returns whether an established connection is assumed to have started on the node that owned the
@@ -367,8 +371,8 @@ pub fn select_slot(
         if table.has_only_remote_backends() && !is_mid_connection {
             return Err(Verdict::NotHere);
         }
-        if !is_mid_connection & !headers.is_dry_run {
-            failures::record_service_without_backend(service);
+        if !is_mid_connection && let Some(permit) = headers.write_permit() {
+            failures::record_service_without_backend(permit, service);
         }
         return Ok(plan_reset_or_port_unreachable(headers));
     }
@@ -382,7 +386,7 @@ pub fn select_slot(
             return Ok(SlowPathStep::SelectAfterRefusal.into_intermediate_plan());
         }
         None if is_round_robin => {
-            let next = slots::next_round_robin_slot(table_index, table, !headers.is_dry_run);
+            let next = slots::next_round_robin_slot(headers.write_permit(), table_index, table);
             match table.uses_least_connections() {
                 true => least_connections::select_least_loaded_slot(table, next, Exclusion::NONE),
                 false => next,
@@ -427,8 +431,9 @@ pub fn new_local_flow(
             scratch,
         )
     {
-        if !headers.is_dry_run {
+        if let Some(permit) = headers.write_permit() {
             affinity::update_affinity(
+                permit,
                 headers.tuple.src,
                 service,
                 table,
@@ -569,15 +574,16 @@ pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
     if scratch.port_search.port_count != 0 {
         scratch.new_flow.flow.snat_port = scratch.translated.src_port;
     }
-    if headers.is_dry_run {
+    let Some(permit) = headers.write_permit() else {
         return;
-    }
+    };
     let table = slots::lookup_slot_table(scratch.selection.slot_table_index);
     let (service, backend) = (
         scratch.pending_stats.service_index,
         scratch.pending_stats.backend,
     );
     affinity::update_affinity(
+        permit,
         headers.tuple.src,
         service,
         table,
@@ -591,15 +597,19 @@ pub fn finish_new_flow(headers: &Headers, scratch: &mut Scratch) {
 /// backend for each packet. Such a flow may be an established connection that had no entry so far, and
 /// gets one only because the backend in its Maglev slot has changed.
 #[inline(always)]
-pub fn store_flow(headers: &Headers, scratch: &mut Scratch) -> Result<(), Verdict> {
+pub fn store_flow(
+    permit: WritePermit,
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<(), Verdict> {
     retry::exclude_syn_with_data(headers, scratch);
     let scratch = scratch.with_compiler_barrier();
     // The index is out of range for the flows of internal clients, and for those to a pod IP.
     let service = scratch.new_flow.service_index;
     if headers.is_initial_syn() && service < MAX_SERVICES as u32 {
-        syn_flood::count_half_open_flow(service, scratch.classification.arrival_time_ticks);
+        syn_flood::count_half_open_flow(permit, service, scratch.classification.arrival_time_ticks);
     }
-    match entry::insert_flow_entry(headers, scratch) {
+    match entry::insert_flow_entry(permit, headers, scratch) {
         Err(Verdict::TableFull)
             if scratch.new_flow.tracked_directions == TrackedDirections::RequestsOnly as u32
                 && slots::lookup_slot_table(scratch.new_flow.service_index).is_hash_based() =>

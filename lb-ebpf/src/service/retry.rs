@@ -16,6 +16,7 @@ use crate::{
         headers::{Headers, PayloadKind},
         protocol::{TCP_ACKNOWLEDGEMENT_OFFSET, icmp_port_unreachable_type_and_code},
     },
+    permit::WritePermit,
     service::{avoidance, least_connections, slots},
     support::{counters, plan::SlowPathStep, scratch::Scratch},
 };
@@ -31,6 +32,7 @@ pub fn may_be_refusal(headers: &Headers) -> bool {
 /// `None` if it refuses none, or if the refusal is final.
 #[inline(always)]
 pub fn intercept_refusal<F: Frame>(
+    permit: WritePermit,
     frame: &mut F,
     headers: &Headers,
     scratch: &mut Scratch,
@@ -50,7 +52,7 @@ pub fn intercept_refusal<F: Frame>(
     let (found, tuples) = entry::find_flow_by_reply(&scratch.with_compiler_barrier().reply_tuple)?;
     let (flow, now) = (Flow::from_entry(found.entry), flow::flow_clock_now());
     if is_icmp {
-        attempts::record_refusal_in_sample(&tuples.original, flow.backend);
+        attempts::record_refusal_in_sample(permit, &tuples.original, flow.backend);
     }
     let service = read_service_index(tuples);
     let table = slots::lookup_slot_table(service);
@@ -61,16 +63,16 @@ pub fn intercept_refusal<F: Frame>(
     let backend = flow::lookup_backend(flow.backend)?;
     if is_icmp {
         let state = FlowState(flow.state.0 | FlowState::BACKEND_RST.0);
-        flow::update_flow_state_and_timeout(found, state, false, now);
+        flow::update_flow_state_and_timeout(permit, found, state, false, now);
     }
     let arrival = avoidance::describe_arrival(&tuples.original);
-    failures::announce_refusal(now);
-    failures::record_refusal(service, backend, arrival, Evidence::Backend);
+    failures::announce_refusal(permit, now);
+    failures::record_refusal(permit, service, backend, arrival, Evidence::Backend);
     if is_icmp {
         return Some(());
     }
     let other = avoidance::find_other_slot(table, flow.backend, &tuples.original, now)?;
-    let state = failures::update_table_state(service, arrival, true, |state| {
+    let state = failures::update_table_state(Some(permit), service, arrival, |state| {
         state.after_search(
             arrival,
             other.is_refusing && failures::read_refusals(flow.backend, arrival).keeps_refusing(),
@@ -89,12 +91,18 @@ pub fn intercept_refusal<F: Frame>(
         initial_sequence_number,
         table::hash_secret(),
     );
-    if !try_retry_after_refusal(key, flow.backend, now) {
+    if !try_retry_after_refusal(permit, key, flow.backend, now) {
         return None;
     }
     let next_key = RetryKey::of_next_connection(&tuples.original, table::hash_secret());
-    failures::record_retry(next_key, RetryStage::AfterRefusal, flow.backend, now);
-    attempts::record_retry_in_sample(&tuples.original, &flow);
+    failures::record_retry(
+        permit,
+        next_key,
+        RetryStage::AfterRefusal,
+        flow.backend,
+        now,
+    );
+    attempts::record_retry_in_sample(permit, &tuples.original, &flow);
     let flags_and_window = clear_rst_flag(u32::from_be(flags_and_window));
     let words = [initial_sequence_number.to_be(), flags_and_window.to_be()];
     frame.write_bytes_at(offset, words).ok()
@@ -102,10 +110,15 @@ pub fn intercept_refusal<F: Frame>(
 
 /// Records that `backend` has refused the connection `key`. Returns whether the client is to repeat its SYN.
 #[inline(always)]
-fn try_retry_after_refusal(key: RetryKey, backend: BackendId, now: u32) -> bool {
-    failures::announce_refusal(now);
+fn try_retry_after_refusal(
+    permit: WritePermit,
+    key: RetryKey,
+    backend: BackendId,
+    now: u32,
+) -> bool {
+    failures::announce_refusal(permit, now);
     let Some(retry) = failures::find_retry(key, now) else {
-        failures::record_retry(key, RetryStage::AfterRefusal, backend, now);
+        failures::record_retry(permit, key, RetryStage::AfterRefusal, backend, now);
         return true;
     };
     if retry.stage == RetryStage::Exhausted {
@@ -115,7 +128,7 @@ fn try_retry_after_refusal(key: RetryKey, backend: BackendId, now: u32) -> bool 
     if retry.first_backend == backend {
         return retry.is_recent;
     }
-    failures::record_retry(key, RetryStage::Exhausted, retry.first_backend, now);
+    failures::record_retry(permit, key, RetryStage::Exhausted, retry.first_backend, now);
     retry.stage == RetryStage::AfterSilence
 }
 
@@ -137,20 +150,21 @@ pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut S
         &mut scratch.selection,
     );
     let table = slots::lookup_slot_table(selection.slot_table_index);
-    if headers.is_initial_syn() & !headers.is_dry_run
+    if headers.is_initial_syn()
+        && let Some(permit) = headers.write_permit()
         && let Some(backend) =
-            select_backend_for_repeated_syn(ctx, headers, selection.slot_table_index, now)
+            select_backend_for_repeated_syn(permit, ctx, headers, selection.slot_table_index, now)
     {
-        counters::count_retry();
+        counters::count_retry(permit);
         selection.sticky_backend_override = backend;
         return;
     }
     let arrival = avoidance::describe_arrival(&headers.tuple);
     let turn = avoidance::find_next_usable_turn(
+        headers.write_permit(),
         selection.slot_table_index,
         table,
         arrival,
-        !headers.is_dry_run,
     );
     selection.slot_index =
         match avoidance::find_exclusion_from_least_connections(table, headers.tuple.protocol, turn)
@@ -165,6 +179,7 @@ pub fn select_after_refusal(ctx: Context<'_>, headers: &Headers, scratch: &mut S
 /// Returns the backend for a SYN that starts a new flow, if the client repeats it after a refusal.
 #[inline(always)]
 fn select_backend_for_repeated_syn(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &Headers,
     table_index: u32,
@@ -172,7 +187,7 @@ fn select_backend_for_repeated_syn(
 ) -> Option<BackendId> {
     let key = compute_retry_key(ctx, headers);
     let next_key = RetryKey::of_next_connection(&headers.tuple, table::hash_secret());
-    let of_address = failures::take_retry(next_key, now).filter(|retry| retry.is_recent);
+    let of_address = failures::take_retry(permit, next_key, now).filter(|retry| retry.is_recent);
     let table = slots::lookup_slot_table(table_index);
     let Some(retry) = failures::find_retry(key, now).filter(|retry| retry.is_recent) else {
         // The SYN may as well be of a new connection, so it keeps its own retry.
@@ -184,11 +199,11 @@ fn select_backend_for_repeated_syn(
     }
     if retry.stage == RetryStage::AfterRefusal && first.mode() == ForwardingMode::Dsr {
         let arrival = avoidance::describe_arrival(&headers.tuple);
-        failures::record_refusal(table_index, first, arrival, Evidence::Client);
+        failures::record_refusal(permit, table_index, first, arrival, Evidence::Client);
     }
     let other = select_other_backend(table, first.id, headers, now);
     if other.is_none() {
-        failures::record_retry(key, RetryStage::Exhausted, first.id, now);
+        failures::record_retry(permit, key, RetryStage::Exhausted, first.id, now);
     }
     other
 }
@@ -206,33 +221,36 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
         scratch.classification.arrival_time_ticks,
     );
     // The backend may have answered on another CPU since the lookup.
-    if !flow::is_retry_due(headers, &flow, tuples, now) {
+    let (true, Some(permit)) = (
+        flow::is_retry_due(headers, &flow, tuples, now),
+        headers.write_permit(),
+    ) else {
         return SlowPathStep::LookupFlow;
-    }
+    };
     if time_wait::is_repeat_after_rejection(headers, &flow) {
-        if !flow::update_flow_state_and_timeout(found, FlowState::NAT, true, now) {
+        if !flow::update_flow_state_and_timeout(permit, found, FlowState::NAT, true, now) {
             return SlowPathStep::SelectSlot;
         }
-        failures::record_kept_port(&flow, now);
+        failures::record_kept_port(permit, &flow, now);
         // The client's reset has counted as the end of its handshake.
         if tuples.service_index == read_service_index(tuples) {
-            syn_flood::count_half_open_flow(tuples.service_index, now);
+            syn_flood::count_half_open_flow(permit, tuples.service_index, now);
         }
         return SlowPathStep::LookupFlow;
     }
     if time_wait::is_unanswered_trial(&flow) {
-        if !entry::try_remove_unchanged_flow(found, tuples) {
+        if !entry::try_remove_unchanged_flow(permit, found, tuples) {
             return SlowPathStep::LookupFlow;
         }
-        failures::record_failed_trial(flow.backend);
+        failures::record_failed_trial(permit, flow.backend);
         return SlowPathStep::SelectSlot;
     }
     if headers.tcp_flags & tcp_flag::RST != 0 {
         // A reset has the sequence number that it was asked for (RFC 9293 section 3.10.7.3). So only one that
         // answers an intercepted refusal has that of the SYN, and the record of any other finds no SYN.
-        try_retry_after_refusal(compute_retry_key(ctx, headers), flow.backend, now);
+        try_retry_after_refusal(permit, compute_retry_key(ctx, headers), flow.backend, now);
         let state = FlowState(flow.state.0 | FlowState::CLIENT_RST.0);
-        flow::update_flow_state_and_timeout(found, state, true, now);
+        flow::update_flow_state_and_timeout(permit, found, state, true, now);
         return SlowPathStep::LookupFlow;
     }
     scratch.selection.needs_flow_entry = 1;
@@ -241,21 +259,21 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
         false => read_service_index(tuples),
     };
     let table = slots::lookup_slot_table(scratch.selection.slot_table_index);
-    let next = select_next_backend(ctx, headers, flow.backend, table, now);
+    let next = select_next_backend(permit, ctx, headers, flow.backend, table, now);
     scratch.selection.sticky_backend_override = next.unwrap_or(BackendId::NONE);
     let scratch = scratch.with_compiler_barrier();
     if !scratch.selection.sticky_backend_override.is_none()
-        && entry::try_remove_unchanged_flow(found, tuples)
+        && entry::try_remove_unchanged_flow(permit, found, tuples)
     {
-        attempts::record_retry_in_sample(&headers.tuple, &flow);
-        counters::count_retry();
+        attempts::record_retry_in_sample(permit, &headers.tuple, &flow);
+        counters::count_retry(permit);
         return SlowPathStep::NewLocalFlow;
     }
     if flow.state.is_reset() {
         return SlowPathStep::SelectSlot;
     }
     // With its timeout restarted, the flow is no longer overdue at the next lookup.
-    flow::update_flow_state_and_timeout(found, flow.state, true, now);
+    flow::update_flow_state_and_timeout(permit, found, flow.state, true, now);
     SlowPathStep::LookupFlow
 }
 
@@ -263,6 +281,7 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
 /// progress of a TCP connection.
 #[inline(always)]
 fn select_next_backend(
+    permit: WritePermit,
     ctx: Context<'_>,
     headers: &Headers,
     failed: BackendId,
@@ -277,12 +296,18 @@ fn select_next_backend(
     if headers.is_tcp() {
         let key = compute_retry_key(ctx, headers);
         match failures::find_retry(key, now) {
-            None => failures::record_retry(key, RetryStage::AfterSilence, failed, now),
+            None => failures::record_retry(permit, key, RetryStage::AfterSilence, failed, now),
             Some(retry) if retry.stage == RetryStage::Exhausted => return None,
             // Several connections have the same sequence number.
             Some(retry) if retry.first_backend == failed => {}
             Some(retry) => {
-                failures::record_retry(key, RetryStage::Exhausted, retry.first_backend, now);
+                failures::record_retry(
+                    permit,
+                    key,
+                    RetryStage::Exhausted,
+                    retry.first_backend,
+                    now,
+                );
                 return flow::lookup_healthy_backend(retry.first_backend).map(|first| first.id);
             }
         }

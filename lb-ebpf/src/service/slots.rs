@@ -10,6 +10,7 @@ use crate::{
     conntrack::flow,
     maps::{FRONTENDS, RR_COUNTERS, SEED, SERVICES},
     packet::headers::Headers,
+    permit::WritePermit,
     service::port_range,
     support::{atomic, block},
 };
@@ -60,23 +61,27 @@ fn flow_hash(tuple: &Tuple, table: SlotTable) -> u64 {
 }
 
 /// Returns the slot whose turn it is in the round-robin table at `table_index` in `SERVICES`, and ends that turn if
-/// `takes_turn` is set.
+/// there is a `permit`.
 #[inline(always)]
-pub fn next_round_robin_slot(table_index: u32, table: SlotTable, takes_turn: bool) -> u32 {
-    let Some(counter) = RR_COUNTERS.get_ptr_mut(table_index) else {
+pub fn next_round_robin_slot(
+    permit: Option<WritePermit>,
+    table_index: u32,
+    table: SlotTable,
+) -> u32 {
+    let Some(counter) = RR_COUNTERS.get_ptr(table_index) else {
         return 0;
     };
-    let sequence = atomic::fetch_add(counter, takes_turn.into());
+    let sequence = atomic::fetch_and_increment_if_permitted(permit, counter);
     sequence.checked_rem(table.len().into()).unwrap_or(0) as u32
 }
 
 /// Advances the round-robin counter of the table at `table_index` in `SERVICES` by `count` turns.
 #[inline(always)]
-pub fn skip_round_robin_turns(table_index: u32, count: u32) {
-    if let Some(counter) = RR_COUNTERS.get_ptr_mut(table_index)
+pub fn skip_round_robin_turns(permit: WritePermit, table_index: u32, count: u32) {
+    if let Some(counter) = RR_COUNTERS.get_ptr(table_index)
         && count != 0
     {
-        atomic::fetch_add(counter, count.into());
+        atomic::fetch_add(permit, counter, count.into());
     }
 }
 

@@ -21,6 +21,7 @@ use lb_common::{
 use crate::{
     conntrack::{attempts, failures, flow},
     internal::frontend,
+    permit::WritePermit,
     service::slots,
     socket::translate,
     support::clock,
@@ -42,10 +43,12 @@ macro_rules! read_field {
 
 #[sock_ops]
 fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
+    // SAFETY: this program has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
     match ctx.op() {
-        BPF_SOCK_OPS_TCP_CONNECT_CB => watch_handshake(&ctx),
-        BPF_SOCK_OPS_RTO_CB => count_retransmission(&ctx),
-        BPF_SOCK_OPS_STATE_CB => record_end_of_handshake(&ctx),
+        BPF_SOCK_OPS_TCP_CONNECT_CB => watch_handshake(permit, &ctx),
+        BPF_SOCK_OPS_RTO_CB => count_retransmission(permit, &ctx),
+        BPF_SOCK_OPS_STATE_CB => record_end_of_handshake(permit, &ctx),
         _ => None,
     };
     CONTINUE
@@ -53,10 +56,10 @@ fn naru_sock_ops(ctx: SockOpsContext) -> u32 {
 
 /// Enables the callback for the state changes of a connecting socket that has got a backend.
 #[inline(always)]
-fn watch_handshake(ctx: &SockOpsContext) -> Option<()> {
+fn watch_handshake(permit: WritePermit, ctx: &SockOpsContext) -> Option<()> {
     let peer = lookup_connect_translation(ctx)?;
     enable_callback(ctx, BPF_SOCK_OPS_STATE_CB_FLAG)?;
-    start_connection_attempt_sample(ctx, peer)
+    start_connection_attempt_sample(permit, ctx, peer)
 }
 
 #[inline(always)]
@@ -67,11 +70,15 @@ fn enable_callback(ctx: &SockOpsContext, flag: u32) -> Option<()> {
 /// Records a connecting socket as a sampled connection attempt, if its backend is due for a sample.
 /// Only then does it enable the socket's callback for retransmission timeouts.
 #[inline(always)]
-fn start_connection_attempt_sample(ctx: &SockOpsContext, peer: &SocketTranslation) -> Option<()> {
+fn start_connection_attempt_sample(
+    permit: WritePermit,
+    ctx: &SockOpsContext,
+    peer: &SocketTranslation,
+) -> Option<()> {
     let client_port = read_client_port(ctx);
     let now = attempts::read_clock_for_attempt_samples();
     // No packet looks for the sample of a socket, so any tag will do.
-    let sample = attempts::reserve_sample(peer.backend, client_port, 0, now)?;
+    let sample = attempts::reserve_sample(permit, peer.backend, client_port, 0, now)?;
     let service = lookup_service_index(peer)?;
     enable_callback(ctx, BPF_SOCK_OPS_RTO_CB_FLAG)?;
     let ipv4_client = Addr::from_v4_word(read_field!(ctx.local_ip4));
@@ -98,8 +105,8 @@ fn start_connection_attempt_sample(ctx: &SockOpsContext, peer: &SocketTranslatio
 
 /// Counts a retransmission timeout of the SYN or of the first data.
 #[inline(always)]
-fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
-    let sample = find_sample_of_socket(ctx)?;
+fn count_retransmission(permit: WritePermit, ctx: &SockOpsContext) -> Option<()> {
+    let sample = find_sample_of_socket(permit, ctx)?;
     // The SYN counts as one byte.
     let acknowledged_bytes = read_field!(ctx.bytes_acked);
     let now = attempts::read_clock_for_attempt_samples();
@@ -110,7 +117,7 @@ fn count_retransmission(ctx: &SockOpsContext) -> Option<()> {
 /// Records whether the backend has accepted or reset the SYN. A socket that closes without having
 /// received a segment has got an ICMP error, or was given up by its process.
 #[inline(always)]
-fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
+fn record_end_of_handshake(permit: WritePermit, ctx: &SockOpsContext) -> Option<()> {
     let outcome = match (ctx.arg(0), ctx.arg(1)) {
         (BPF_TCP_SYN_SENT, BPF_TCP_ESTABLISHED) => FlowState::CONFIRMED,
         (BPF_TCP_SYN_SENT, BPF_TCP_CLOSE) if read_field!(ctx.segs_in) != 0 => {
@@ -118,12 +125,12 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
         }
         _ => return None,
     };
-    if let Some(sample) = find_sample_of_socket(ctx) {
+    if let Some(sample) = find_sample_of_socket(permit, ctx) {
         sample.state = outcome;
     }
     let peer = lookup_connect_translation(ctx)?;
     if outcome == FlowState::CONFIRMED {
-        failures::record_acceptance(peer.backend);
+        failures::record_acceptance(permit, peer.backend);
     } else if let Some(service) = lookup_service_index(peer)
         && slots::lookup_slot_table(service).allows_retries()
     {
@@ -132,8 +139,8 @@ fn record_end_of_handshake(ctx: &SockOpsContext) -> Option<()> {
         let client = translate::identify_client_by_netns(cookie);
         let arrival = Arrival::new(FlowKind::Socket, &client, clock::read_coarse_ns());
         let backend = flow::lookup_backend(peer.backend)?;
-        failures::announce_refusal(flow::flow_clock_now());
-        failures::record_refusal(service, backend, arrival, Evidence::Backend);
+        failures::announce_refusal(permit, flow::flow_clock_now());
+        failures::record_refusal(permit, service, backend, arrival, Evidence::Backend);
     }
     Some(())
 }
@@ -146,12 +153,15 @@ fn lookup_service_index(peer: &SocketTranslation) -> Option<u32> {
 /// Returns the sampled connection attempt of this socket, or `None` if it was not sampled or another
 /// attempt has overwritten it.
 #[inline(always)]
-fn find_sample_of_socket(ctx: &SockOpsContext) -> Option<&'static mut ConnectionAttemptSample> {
+fn find_sample_of_socket(
+    permit: WritePermit,
+    ctx: &SockOpsContext,
+) -> Option<&'static mut ConnectionAttemptSample> {
     let (backend, client_port) = (
         lookup_connect_translation(ctx)?.backend,
         read_client_port(ctx),
     );
-    attempts::find_connection_attempt_sample(backend, client_port).filter(|sample| {
+    attempts::access_sample(permit, backend, client_port).filter(|sample| {
         sample.is_from_socket_lb != 0
             && sample.backend == backend
             && sample.tuple.src_port == client_port

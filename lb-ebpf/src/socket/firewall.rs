@@ -7,23 +7,27 @@ use lb_common::{
     firewall::{Ticket, decode_end_report, decode_start_report},
 };
 
-use crate::{conntrack::table, maps::TICKETS, socket::lookup_context::read_tuple};
+use crate::{
+    conntrack::table, maps::TICKETS, permit::WritePermit, socket::lookup_context::read_tuple,
+};
 
 #[sk_lookup]
 fn naru_answers(ctx: SkLookupContext) -> u32 {
+    // SAFETY: this program has no dry runs.
+    let permit = unsafe { WritePermit::new_unchecked() };
     let reported = read_tuple(&ctx);
-    advance_ticket(&decode_start_report(&reported), Ticket::ASKED);
-    advance_ticket(&decode_end_report(&reported), Ticket::ADMITTED);
+    advance_ticket(permit, &decode_start_report(&reported), Ticket::ASKED);
+    advance_ticket(permit, &decode_end_report(&reported), Ticket::ADMITTED);
     SK_PASS
 }
 
 #[inline(always)]
-fn advance_ticket(tuple: &Tuple, state: u32) {
+fn advance_ticket(permit: WritePermit, tuple: &Tuple, state: u32) {
     let (key, reported) = Ticket::new(tuple, 0, table::hash_secret(), 0);
     // SAFETY: the pointer is to a map value, of which only one word changes.
     if let Some(ticket) = TICKETS
-        .get_ptr_mut(key)
-        .map(|ticket| unsafe { &mut *ticket })
+        .get_ptr(key)
+        .map(|ticket| unsafe { &mut *permit.unlock(ticket) })
         && ticket.tuple_check == reported.tuple_check
     {
         // A later question about the same flow must not take an admission back.

@@ -37,6 +37,7 @@ use crate::{
         frontend::{self, FrontendKind},
     },
     maps::{NODE, POD_NETNS, SOCKETS, has_node_left_cluster, read_setting},
+    permit::WritePermit,
     service::port_range::HostPrecedence,
     service::{affinity, avoidance, slots},
     support::{addresses::is_loopback, clock, counters},
@@ -63,6 +64,7 @@ const IPPROTO_MPTCP: u32 = 262;
 struct SockAddrSyscall {
     ctx: SockAddrContext,
     family: Family,
+    permit: WritePermit,
 }
 
 #[cgroup_sock_addr(connect4)]
@@ -137,7 +139,13 @@ fn fail_syscall(errno: i32) -> i32 {
 impl SockAddrSyscall {
     #[inline(always)]
     const fn new(ctx: SockAddrContext, family: Family) -> Self {
-        Self { ctx, family }
+        // SAFETY: the socket programs have no dry runs.
+        let permit = unsafe { WritePermit::new_unchecked() };
+        Self {
+            ctx,
+            family,
+            permit,
+        }
     }
 
     #[inline(always)]
@@ -225,7 +233,7 @@ impl SockAddrSyscall {
             return coverage.pod_has_tc_programs(first_seen, now);
         }
         // If the insert fails, the next call repeats it.
-        let _ = POD_NETNS.insert(cookie, now, 0);
+        let _ = POD_NETNS.insert(self.permit, cookie, now, 0);
         coverage.pod_has_tc_programs(now, now)
     }
 
@@ -242,16 +250,16 @@ impl SockAddrSyscall {
         let mut index = if affinity_backend.is_some() {
             0
         } else if table.is_empty() {
-            failures::record_service_without_backend(service);
+            failures::record_service_without_backend(self.permit, service);
             return None;
         } else if table.is_hash_based() {
             hash::reduce_to_range(u64::from(random) << 32, table.len())
         } else if avoidance::may_skip_backends(table, self.ip_protocol(), now) {
             // A UDP socket records no refusal, but heeds those of UDP flows, which have the same record.
             let arrival = Arrival::new(FlowKind::Socket, &client, clock::read_coarse_ns());
-            avoidance::find_next_usable_turn(service, table, arrival, true).index
+            avoidance::find_next_usable_turn(Some(self.permit), service, table, arrival).index
         } else {
-            slots::next_round_robin_slot(service, table, true)
+            slots::next_round_robin_slot(Some(self.permit), service, table)
         };
         for _ in 0..MAX_BACKEND_ATTEMPTS {
             let candidate = affinity_backend.take().or_else(|| {
@@ -267,8 +275,8 @@ impl SockAddrSyscall {
             if let Some(backend) =
                 candidate.filter(|backend| cookie == NODE.load() || !is_loopback(&backend.addr))
             {
-                affinity::update_affinity(client, service, table, backend.id, now);
-                counters::count_new_flow(service, backend.id);
+                affinity::update_affinity(self.permit, client, service, table, backend.id, now);
+                counters::count_new_flow(self.permit, service, backend.id);
                 return Some(backend);
             }
         }
@@ -332,7 +340,7 @@ impl SockAddrSyscall {
             }
         }
         if node_veth::read_node_veth_ifindexes().host_stack_end_ifindex != 0
-            && let Some(alias) = frontend::get_or_assign_frontend_alias(&addr)
+            && let Some(alias) = frontend::get_or_assign_frontend_alias(self.permit, &addr)
         {
             self.set_peer_address(&alias, port);
         }

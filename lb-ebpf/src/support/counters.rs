@@ -8,13 +8,14 @@ use lb_common::{
 use crate::{
     maps::{CLAIMS, CPU_STATE, CPU_TRAFFIC, TRAFFIC, TRAFFIC_OWNERS, VERDICTS},
     packet::{frame::Context, headers::Headers},
+    permit::WritePermit,
     support::{atomic::fetch_add, block},
 };
 
 /// Counts a packet under its hook and verdict.
 #[inline(always)]
-pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
-    if let Some(count) = VERDICTS.get_ptr_mut(verdict.counter_index(hook)) {
+pub fn count_verdict(permit: WritePermit, hook: Hook, verdict: Verdict, bytes: u64) {
+    if let Some(count) = VERDICTS.get_ptr_mut(permit, verdict.counter_index(hook)) {
         // SAFETY: the value is per-CPU, and the programs of one hook do not nest.
         unsafe {
             (*count).packets += 1;
@@ -25,26 +26,26 @@ pub fn count_verdict(hook: Hook, verdict: Verdict, bytes: u64) {
 
 /// Adds a packet from a client to the service and backend counters.
 #[inline(always)]
-pub fn count_packet_from_client(service: u32, backend: BackendId, bytes: u64) {
-    count_traffic(service, backend, TrafficEvent::FromClient { bytes });
+pub fn count_packet_from_client(permit: WritePermit, service: u32, backend: BackendId, bytes: u64) {
+    count_traffic(permit, service, backend, TrafficEvent::FromClient { bytes });
 }
 
 /// Adds a packet to a client to the service and backend counters.
 #[inline(always)]
-pub fn count_packet_to_client(service: u32, backend: BackendId, bytes: u64) {
-    count_traffic(service, backend, TrafficEvent::ToClient { bytes });
+pub fn count_packet_to_client(permit: WritePermit, service: u32, backend: BackendId, bytes: u64) {
+    count_traffic(permit, service, backend, TrafficEvent::ToClient { bytes });
 }
 
 /// Adds a new flow to the service and backend counters.
 #[inline(always)]
-pub fn count_new_flow(service: u32, backend: BackendId) {
-    count_traffic(service, backend, TrafficEvent::NewFlow);
+pub fn count_new_flow(permit: WritePermit, service: u32, backend: BackendId) {
+    count_traffic(permit, service, backend, TrafficEvent::NewFlow);
 }
 
 /// Counts a flow in `state` that was evicted from the full flow table.
 #[inline(always)]
-pub fn count_flow_eviction(state: FlowState, is_tcp: bool) {
-    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(0) {
+pub fn count_flow_eviction(permit: WritePermit, state: FlowState, is_tcp: bool) {
+    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(permit, 0) {
         // SAFETY: the value is per-CPU.
         unsafe { &mut (*cpu_state).evictions }.record_eviction(state, is_tcp);
     }
@@ -52,8 +53,8 @@ pub fn count_flow_eviction(state: FlowState, is_tcp: bool) {
 
 /// Counts a flow that gets another backend.
 #[inline(always)]
-pub fn count_retry() {
-    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(0) {
+pub fn count_retry(permit: WritePermit) {
+    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(permit, 0) {
         // SAFETY: the value is per-CPU.
         unsafe { (*cpu_state).retries += 1 };
     }
@@ -63,28 +64,30 @@ pub fn count_retry() {
 /// other flow cannot be recognised.
 #[inline(always)]
 pub fn count_new_flow_if_syn(headers: &Headers, service: u32, backend: BackendId) {
-    if headers.is_initial_syn() && !headers.is_dry_run {
-        count_new_flow(service, backend);
+    if headers.is_initial_syn()
+        && let Some(permit) = headers.write_permit()
+    {
+        count_new_flow(permit, service, backend);
     }
 }
 
 /// Counts an ARP or NDP request for a VIP that this node announces.
 #[inline(always)]
-pub fn count_arp_ndp_request(counters: *mut ArpNdpCounters) {
+pub fn count_arp_ndp_request(permit: WritePermit, counters: *const ArpNdpCounters) {
     // SAFETY: the pointer is to a map value.
-    fetch_add(unsafe { &raw mut (*counters).requests }, 1);
+    fetch_add(permit, unsafe { &raw const (*counters).requests }, 1);
 }
 
 /// Counts an ARP or NDP response that this node has sent. `claim` names the VIP and the interface.
 #[inline(always)]
 pub fn count_arp_ndp_response(ctx: Context<'_>, claim: &ArpNdpResponderKey) {
-    if ctx.is_dry_run() {
+    let Some(permit) = ctx.write_permit() else {
         return;
-    }
+    };
     // The entry is missing if the claim was released in the meantime.
-    if let Some(counters) = CLAIMS.get_ptr_mut(claim) {
+    if let Some(counters) = CLAIMS.get_ptr(claim) {
         // SAFETY: the pointer is to a map value.
-        fetch_add(unsafe { &raw mut (*counters).responses }, 1);
+        fetch_add(permit, unsafe { &raw const (*counters).responses }, 1);
     }
 }
 
@@ -97,48 +100,54 @@ enum TrafficEvent {
 }
 
 #[inline(always)]
-fn count_traffic(service: u32, backend: BackendId, traffic: TrafficEvent) {
-    update_counter(CounterId::of_service(service), traffic);
-    update_counter(CounterId::of_backend(backend.index()), traffic);
+fn count_traffic(permit: WritePermit, service: u32, backend: BackendId, traffic: TrafficEvent) {
+    update_counter(permit, CounterId::of_service(service), traffic);
+    update_counter(permit, CounterId::of_backend(backend.index()), traffic);
 }
 
 /// Adds `traffic` to the counter `id` of a service or backend. Uses the per-CPU map if an entry there
 /// is assigned to this counter, and otherwise the map that all CPUs share. See [`lb_common::stats`].
 #[inline(always)]
-fn update_counter(id: CounterId, traffic: TrafficEvent) {
+fn update_counter(permit: WritePermit, id: CounterId, traffic: TrafficEvent) {
     if block::read_element(&TRAFFIC_OWNERS, id.per_cpu_map_index())
         == Some(id.to_per_cpu_entry_owner())
     {
-        if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(id.per_cpu_map_index()) {
-            add_traffic::<false>(counters, traffic);
+        if let Some(counters) = CPU_TRAFFIC.get_ptr_mut(permit, id.per_cpu_map_index()) {
+            add_traffic::<false>(permit, counters, traffic);
         }
-    } else if let Some(counters) = TRAFFIC.get_ptr_mut(id.0) {
-        add_traffic::<true>(counters, traffic);
+    } else if let Some(counters) = TRAFFIC.get_ptr_mut(permit, id.0) {
+        add_traffic::<true>(permit, counters, traffic);
     }
 }
 
 #[inline(always)]
-fn add_traffic<const SHARED: bool>(counters: *mut TrafficCounters, traffic: TrafficEvent) {
+fn add_traffic<const SHARED: bool>(
+    permit: WritePermit,
+    counters: *mut TrafficCounters,
+    traffic: TrafficEvent,
+) {
     // SAFETY: the pointer is to a map value.
     unsafe {
         match traffic {
             TrafficEvent::FromClient { bytes } => {
-                add_to_word::<SHARED>(&raw mut (*counters).packets_from_clients, 1);
-                add_to_word::<SHARED>(&raw mut (*counters).bytes_from_clients, bytes);
+                add_to_word::<SHARED>(permit, &raw mut (*counters).packets_from_clients, 1);
+                add_to_word::<SHARED>(permit, &raw mut (*counters).bytes_from_clients, bytes);
             }
             TrafficEvent::ToClient { bytes } => {
-                add_to_word::<SHARED>(&raw mut (*counters).packets_to_clients, 1);
-                add_to_word::<SHARED>(&raw mut (*counters).bytes_to_clients, bytes);
+                add_to_word::<SHARED>(permit, &raw mut (*counters).packets_to_clients, 1);
+                add_to_word::<SHARED>(permit, &raw mut (*counters).bytes_to_clients, bytes);
             }
-            TrafficEvent::NewFlow => add_to_word::<SHARED>(&raw mut (*counters).flows_started, 1),
+            TrafficEvent::NewFlow => {
+                add_to_word::<SHARED>(permit, &raw mut (*counters).flows_started, 1);
+            }
         }
     }
 }
 
 #[inline(always)]
-fn add_to_word<const SHARED: bool>(word: *mut u64, amount: u64) {
+fn add_to_word<const SHARED: bool>(permit: WritePermit, word: *mut u64, amount: u64) {
     if SHARED {
-        fetch_add(word, amount);
+        fetch_add(permit, word, amount);
     } else {
         // SAFETY: the word is per-CPU, and the programs of one hook do not nest.
         unsafe { *word += amount };
@@ -159,10 +168,10 @@ pub enum ErrorResponse {
 /// response may be sent.
 #[inline(always)]
 pub fn try_consume_rate_limit(headers: &Headers, kind: ErrorResponse, now: u32) -> bool {
-    if headers.is_dry_run {
+    let Some(permit) = headers.write_permit() else {
         return true;
-    }
-    let Some(state) = CPU_STATE.get_ptr_mut(0) else {
+    };
+    let Some(state) = CPU_STATE.get_ptr_mut(permit, 0) else {
         return false;
     };
     // SAFETY: the value is per-CPU.

@@ -19,6 +19,7 @@ use lb_common::{
 use crate::{
     maps::SEED,
     packet::{headers::Headers, view},
+    permit::WritePermit,
     support::counters,
 };
 
@@ -320,15 +321,21 @@ impl PacketStatsAttribution {
 
     /// Adds the packet to the selected service and backend counters.
     #[inline(always)]
-    pub fn add_to_counters(&self, headers: &Headers) {
+    pub fn add_to_counters(&self, permit: WritePermit, headers: &Headers) {
         if self.direction == StatsDirection::Request as u32 {
             counters::count_packet_from_client(
+                permit,
                 self.service_index,
                 self.backend,
                 headers.frame_len(),
             );
         } else if self.direction == StatsDirection::Reply as u32 {
-            counters::count_packet_to_client(self.service_index, self.backend, headers.frame_len());
+            counters::count_packet_to_client(
+                permit,
+                self.service_index,
+                self.backend,
+                headers.frame_len(),
+            );
         }
     }
 }

@@ -1,16 +1,17 @@
-//! Records the decisions of a dry run. Each function does nothing for a real packet.
+//! Records the decisions of a dry run. Each function does nothing for a real packet. The trace is the dry
+//! run's result, so writing it takes no permit.
 
 use lb_common::{BackendId, DryRunTrace, Tuple, Verdict};
 
-use crate::{
-    maps::access_agent_block, packet::headers::Headers, support::scratch::BackendSelection,
-};
+use crate::{maps::AGENT_BLOCK, packet::headers::Headers, support::scratch::BackendSelection};
 
 #[inline(always)]
 fn update_dry_run_trace(headers: &Headers, update: impl Fn(&mut DryRunTrace)) {
-    if headers.is_dry_run
-        && let Some(block) = access_agent_block()
+    if headers.is_dry_run()
+        && let Some(block) = AGENT_BLOCK.get_ptr(0)
     {
+        // SAFETY: the pointer is to a map value, and any bit pattern is valid.
+        let block = unsafe { &mut *block.cast_mut() };
         update(&mut block.trace);
     }
 }

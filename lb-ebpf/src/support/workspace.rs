@@ -9,6 +9,7 @@ use lb_common::{CpuState, Hook, Verdict, trace::DRY_RUN_IFINDEX_BIT};
 use crate::{
     maps::CPU_STATE,
     packet::{frame::Context, headers::Headers},
+    permit::WritePermit,
     support::scratch::Scratch,
 };
 
@@ -28,14 +29,16 @@ impl Workspace {
     /// Returns the workspace for the packet of `ctx`.
     #[inline(always)]
     pub fn for_packet(ctx: Context<'_>) -> Result<&'static mut Self, Verdict> {
-        Self::at_index(Self::select_index(ctx))
+        // SAFETY: the index is that of this packet.
+        unsafe { Self::at_index(Self::select_index(ctx)) }
     }
 
-    /// Returns the workspace for the real packets of `hook`. It is for the code that no dry run reaches: the fast
-    /// paths, TC egress and the programs for internal clients.
+    /// Returns the workspace for the real packets of `hook`. It takes a permit, because its headers would give
+    /// one to a dry run.
     #[inline(always)]
-    pub fn for_hook(hook: Hook) -> Result<&'static mut Self, Verdict> {
-        Self::at_index(FIRST_INDEX + hook as u32)
+    pub fn for_hook(_: WritePermit, hook: Hook) -> Result<&'static mut Self, Verdict> {
+        // SAFETY: the permit shows that the packet is real.
+        unsafe { Self::at_index(FIRST_INDEX + hook as u32) }
     }
 
     /// Returns the index of the workspace for the packet of `ctx`. A branch here would make the verifier check each
@@ -50,12 +53,16 @@ impl Workspace {
         FIRST_INDEX + ctx.hook as u32 + is_dry_run * DISTANCE_TO_DRY_RUNS
     }
 
-    /// Returns the workspace with an index from [`Self::select_index`].
+    /// Returns the workspace at `index`.
+    ///
+    /// # Safety
+    ///
+    /// The index must be the one that [`Self::select_index`] returns for the current packet.
     #[inline(always)]
-    pub fn at_index(index: u32) -> Result<&'static mut Self, Verdict> {
-        let memory = CPU_STATE.get_ptr_mut(index).ok_or(Verdict::EmitFailed)?;
+    pub unsafe fn at_index(index: u32) -> Result<&'static mut Self, Verdict> {
+        let memory = CPU_STATE.get_ptr(index).ok_or(Verdict::EmitFailed)?;
         // SAFETY: the value is large enough, per-CPU and borrowed once at a time. It holds zeros or values from an
         // earlier run, both of which are valid for every field.
-        Ok(unsafe { &mut *memory.cast() })
+        Ok(unsafe { &mut *memory.cast_mut().cast() })
     }
 }

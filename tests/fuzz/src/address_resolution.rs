@@ -3,7 +3,6 @@
 use etherparse::{
     Ethernet2Header, Icmpv6Slice, Icmpv6Type, Ipv6Header, NetSlice, SlicedPacket, TransportSlice,
 };
-use lb_common::Hook;
 
 use crate::{
     machine::{self, programs},
@@ -37,7 +36,7 @@ pub(crate) fn check_arp_and_ndp(bytes: &[u8], fix_checksum: bool) {
 fn check_arp_reply(request: &[u8]) {
     let mut mock_frame = machine::MockFrame::new(request);
     let mut frame = XdpFrame::new(programs::XdpContext::new(&mut mock_frame));
-    let Ok(Workspace { scratch, .. }) = Workspace::for_hook(Hook::Xdp) else {
+    let Ok(Workspace { scratch, .. }) = Workspace::for_packet(frame.context()) else {
         return;
     };
     if arp_ndp::parse_arp_request(frame.context().view, scratch).is_none() {
@@ -68,7 +67,7 @@ fn check_arp_reply(request: &[u8]) {
 fn check_neighbour_advertisement(request: &[u8]) {
     let mut mock_frame = machine::MockFrame::new(request);
     let mut frame = XdpFrame::new(programs::XdpContext::new(&mut mock_frame));
-    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(Hook::Xdp) else {
+    let Ok(Workspace { headers, scratch }) = Workspace::for_packet(frame.context()) else {
         return;
     };
     if parse::parse_frame(frame.context(), headers).is_err()

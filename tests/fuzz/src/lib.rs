@@ -35,6 +35,8 @@ kernel! {
     mod forward;
     #[path = "../../../lb-ebpf/src/maps.rs"]
     mod maps;
+    #[path = "../../../lb-ebpf/src/permit.rs"]
+    mod permit;
     #[path = "../../../lb-ebpf/src/respond/mod.rs"]
     mod respond;
     #[path = "../../../lb-ebpf/src/service/mod.rs"]

@@ -172,7 +172,7 @@ impl TestPacket {
         let mut quoted = self.new_tuple.reversed();
         quoted.protocol = self.headers.icmp_quoted_tuple.protocol;
         let after = run_stage_or_panic(&self.bytes, |frame: &mut F, headers| {
-            let scratch = &mut Workspace::for_hook(F::HOOK)?.scratch;
+            let scratch = &mut Workspace::for_packet(frame.context())?.scratch;
             (scratch.translated, scratch.translated_icmp_quote) = (self.new_tuple, quoted);
             icmp::translate_icmp_error(frame, headers, scratch, self.decrement_ttl)
         });
@@ -232,7 +232,7 @@ impl TestPacket {
     fn check_packet_too_big<F: HookFrame>(&self) {
         let mtu = self.new_tuple.src_port.get();
         let outcome = run_stage(&self.bytes, |frame: &mut F, headers| {
-            let scratch = &mut Workspace::for_hook(F::HOOK)?.scratch;
+            let scratch = &mut Workspace::for_packet(frame.context())?.scratch;
             scratch.fib.__bindgen_anon_1.mtu_result = mtu;
             refuse::write_packet_too_big(frame, headers, scratch)
         });
@@ -329,7 +329,7 @@ fn parse_headers<F: HookFrame>(bytes: &[u8]) -> Result<Headers, Verdict> {
 /// be duplicated in every caller.
 #[inline(never)]
 fn run_parser<F: HookFrame>(frame: &F) -> Result<&'static mut Headers, Verdict> {
-    let headers = &mut Workspace::for_hook(F::HOOK)?.headers;
+    let headers = &mut Workspace::for_packet(frame.context())?.headers;
     parse::parse_frame(frame.context(), headers)?;
     Ok(headers)
 }
