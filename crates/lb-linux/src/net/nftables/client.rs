@@ -11,11 +11,15 @@ use netlink_packet_netfilter::{
 };
 use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP};
 
+#[cfg(test)]
+use super::tests::recording::send_netfilter_request;
 use super::{
     names::{ChainName, TableFamily},
     ruleset::{BaseChain, Rule, Verdict, parse_verdict},
 };
-use crate::net::netfilter::{Attributes, send_netfilter_request};
+use crate::net::netfilter::Attributes;
+#[cfg(not(test))]
+use crate::net::netfilter::send_netfilter_request;
 
 /// Returns a number that changes with every change of a table, a rule or a set.
 ///

@@ -10,6 +10,8 @@ mod packet;
 mod question_table;
 mod remedy;
 mod ruleset;
+#[cfg(test)]
+mod tests;
 mod trace;
 
 pub use self::{
