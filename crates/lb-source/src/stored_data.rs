@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use lb_model::DesiredState;
 use tempfile::TempDir;
 
-use crate::{manifest::directory::ChangedFiles, reader::FileSourceReloader};
+use crate::{manifest::ChangedFiles, reader::FileSourceReloader};
 
 pub(crate) const STORED_DIR: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/stored");

@@ -388,7 +388,7 @@ fn a_service_keeps_the_status_that_4b4955e_has_written() {
         AllocatorIdentity::Standalone,
     );
     let addresses = Vec::from_iter(assignment.addresses.values().flatten());
-    assert_eq!(addresses, [&std::net::IpAddr::from([192, 168, 56, 20])]);
-    let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH;
+    assert_eq!(addresses, [&IpAddr::from([192, 168, 56, 20])]);
+    let now = Timestamp::UNIX_EPOCH;
     assert!(plan_service_status_writes(services.iter(), &assignment, now).is_empty());
 }
