@@ -5,6 +5,9 @@
 //! interrupted one.
 //!
 //! It knows the agents only as pods, and must not depend on their internals, so that it can upgrade every release.
+//!
+//! The entry points return boxed futures. The body of an `async fn` would be compiled in the caller's crate, with a
+//! second copy of the decoders of pods and workloads, and at that crate's level of optimization.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -22,6 +25,7 @@ mod survey;
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use anyhow::{Context, ensure};
+use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, future::join_all, stream};
 use itertools::Itertools;
 use k8s_openapi::api::core::v1::Node;
@@ -76,61 +80,73 @@ struct Installation<'a> {
 }
 
 /// Returns the architectures of the nodes for which there is no program, each on a line.
-pub async fn list_missing_architectures(
-    cluster: &Cluster,
-    options: &Options,
-) -> anyhow::Result<String> {
-    let survey = api::survey_cluster(cluster, api::READ_VERBS).await?;
-    let plan = Plan::decide(options, &Programs::read(&options.programs)?, &survey);
-    Ok(plan
-        .missing_architectures
-        .iter()
-        .map(|name| format!("{name}\n"))
-        .collect())
+pub fn list_missing_architectures<'a>(
+    cluster: &'a Cluster,
+    options: &'a Options,
+) -> LocalBoxFuture<'a, anyhow::Result<String>> {
+    Box::pin(async move {
+        let survey = api::survey_cluster(cluster, api::READ_VERBS).await?;
+        let plan = Plan::decide(options, &Programs::read(&options.programs)?, &survey);
+        Ok(plan
+            .missing_architectures
+            .iter()
+            .map(|name| format!("{name}\n"))
+            .collect())
+    })
 }
 
 /// Returns the objects that [`install`] would write, as YAML.
-pub async fn render_objects(cluster: &Cluster, options: &Options) -> anyhow::Result<String> {
-    let installation = Installation::check(cluster, options, api::READ_VERBS).await?;
-    let rendered = installation
-        .list_objects()
-        .map(|it| it.render(&installation.plan.settings));
-    Ok(serde_saphyr::to_string_multiple(
-        &rendered.collect::<Vec<_>>(),
-    )?)
+pub fn render_objects<'a>(
+    cluster: &'a Cluster,
+    options: &'a Options,
+) -> LocalBoxFuture<'a, anyhow::Result<String>> {
+    Box::pin(async move {
+        let installation = Installation::check(cluster, options, api::READ_VERBS).await?;
+        let rendered = installation
+            .list_objects()
+            .map(|it| it.render(&installation.plan.settings));
+        Ok(serde_saphyr::to_string_multiple(
+            &rendered.collect::<Vec<_>>(),
+        )?)
+    })
 }
 
 /// Installs or upgrades Naru. Returns its status and the next steps.
-pub async fn install(cluster: &Cluster, options: &Options) -> anyhow::Result<String> {
-    let installation = Installation::check(cluster, options, api::INSTALL_VERBS).await?;
-    installation
-        .write_objects(true)
-        .await
-        .context("nothing was changed")?;
-    let mut interruptions = Interruptions::catch()?;
-    let helpers = Helpers::new(&cluster.client, &installation.survey, options.timeout);
-    let prepared = installation
-        .prepare_nodes(&helpers, &mut interruptions)
-        .await;
-    if let Err(error) = helpers.remove_pods().await {
-        report(format_args!(
-            "warning: {error:#}; the next run removes them"
-        ));
-    }
-    let nodes = prepared?;
-    let roll_out = async {
-        installation.write_objects(false).await?;
-        installation.wait_for_pods(&nodes).await?;
-        installation.summarize().await
-    };
-    let summary = interruptions.run(roll_out).await?;
-    let down = installation.list_nodes_outside(&nodes);
-    ensure!(
-        down.is_empty(),
-        "Naru runs, except on {}, which is down; run the command again when it is back",
-        down.join(", ")
-    );
-    Ok(summary)
+pub fn install<'a>(
+    cluster: &'a Cluster,
+    options: &'a Options,
+) -> LocalBoxFuture<'a, anyhow::Result<String>> {
+    Box::pin(async move {
+        let installation = Installation::check(cluster, options, api::INSTALL_VERBS).await?;
+        installation
+            .write_objects(true)
+            .await
+            .context("nothing was changed")?;
+        let mut interruptions = Interruptions::catch()?;
+        let helpers = Helpers::new(&cluster.client, &installation.survey, options.timeout);
+        let prepared = installation
+            .prepare_nodes(&helpers, &mut interruptions)
+            .await;
+        if let Err(error) = helpers.remove_pods().await {
+            report(format_args!(
+                "warning: {error:#}; the next run removes them"
+            ));
+        }
+        let nodes = prepared?;
+        let roll_out = async {
+            installation.write_objects(false).await?;
+            installation.wait_for_pods(&nodes).await?;
+            installation.summarize().await
+        };
+        let summary = interruptions.run(roll_out).await?;
+        let down = installation.list_nodes_outside(&nodes);
+        ensure!(
+            down.is_empty(),
+            "Naru runs, except on {}, which is down; run the command again when it is back",
+            down.join(", ")
+        );
+        Ok(summary)
+    })
 }
 
 impl<'a> Installation<'a> {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{anyhow, ensure};
+use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, future::join_all};
 use itertools::Itertools;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -27,61 +28,63 @@ use crate::remote::{
 const MAX_UNPIN_TIME: Duration = Duration::from_secs(60);
 
 /// Removes Naru from `cluster`. Namespaces, CustomResourceDefinitions and the user's objects stay.
-pub async fn uninstall(
+pub fn uninstall(
     cluster: &Cluster,
     helper_image: Option<String>,
     timeout: Duration,
-) -> anyhow::Result<()> {
-    report(format_args!("cluster {}", cluster.name));
-    let (client, survey) = (
-        &cluster.client,
-        &api::survey_cluster(cluster, api::UNINSTALL_VERBS).await?,
-    );
-    if let Some(obstacle) = find_foreign_installation(survey) {
-        return Err(anyhow!("nothing was changed: {obstacle}"));
-    }
-    let mut objects: Vec<_> = survey
-        .objects
-        .iter()
-        .filter(|it| it.live.is_some())
-        .collect();
-    objects.retain(|it| it.kind() != "Namespace" && it.find_managing_tool().is_none());
-    let nodes: Vec<&Node> = survey.nodes.iter().filter(|node| !is_down(node)).collect();
-    let with_agent = check_agents(client, survey, &nodes).await?;
-    let helpers = Helpers::new(client, survey, timeout.min(MAX_UNPIN_TIME));
-    let mut interruptions = Interruptions::catch()?;
-    let helper_image = survey.select_helper_image(helper_image);
-    let unpinned = unpin_images(
-        &helpers,
-        survey,
-        &nodes,
-        helper_image.as_deref(),
-        &mut interruptions,
-    )
-    .await;
-    helpers.remove_pods().await?;
-    unpinned?;
-    // An agent needs its rights to see that its DaemonSet is gone, and only then removes its programs.
-    let (workloads, others): (Vec<_>, Vec<_>) = objects.iter().partition(|it| it.is_workload());
-    let delete = async {
-        for object in workloads {
-            api::delete_object(client, object).await?;
+) -> LocalBoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(async move {
+        report(format_args!("cluster {}", cluster.name));
+        let (client, survey) = (
+            &cluster.client,
+            &api::survey_cluster(cluster, api::UNINSTALL_VERBS).await?,
+        );
+        if let Some(obstacle) = find_foreign_installation(survey) {
+            return Err(anyhow!("nothing was changed: {obstacle}"));
         }
-        wait_until_done(timeout, async || {
-            read_stop_states(client, &with_agent).await
-        })
-        .await?;
-        for object in others {
-            api::delete_object(client, object).await?;
-        }
+        let mut objects: Vec<_> = survey
+            .objects
+            .iter()
+            .filter(|it| it.live.is_some())
+            .collect();
+        objects.retain(|it| it.kind() != "Namespace" && it.find_managing_tool().is_none());
+        let nodes: Vec<&Node> = survey.nodes.iter().filter(|node| !is_down(node)).collect();
+        let with_agent = check_agents(client, survey, &nodes).await?;
+        let helpers = Helpers::new(client, survey, timeout.min(MAX_UNPIN_TIME));
+        let mut interruptions = Interruptions::catch()?;
+        let helper_image = survey.select_helper_image(helper_image);
+        let unpinned = unpin_images(
+            &helpers,
+            survey,
+            &nodes,
+            helper_image.as_deref(),
+            &mut interruptions,
+        )
+        .await;
+        helpers.remove_pods().await?;
+        unpinned?;
+        // An agent needs its rights to see that its DaemonSet is gone, and only then removes its programs.
+        let (workloads, others): (Vec<_>, Vec<_>) = objects.iter().partition(|it| it.is_workload());
+        let delete = async {
+            for object in workloads {
+                api::delete_object(client, object).await?;
+            }
+            wait_until_done(timeout, async || {
+                read_stop_states(client, &with_agent).await
+            })
+            .await?;
+            for object in others {
+                api::delete_object(client, object).await?;
+            }
+            Ok(())
+        };
+        interruptions.run(delete).await?;
+        report(match objects.is_empty() {
+            true => "Naru is not installed",
+            false => "Naru is removed. Its namespace, the pools and their definitions stay",
+        });
         Ok(())
-    };
-    interruptions.run(delete).await?;
-    report(match objects.is_empty() {
-        true => "Naru is not installed",
-        false => "Naru is removed. Its namespace, the pools and their definitions stay",
-    });
-    Ok(())
+    })
 }
 
 /// Fails if an agent does the work of kube-proxy. Returns the nodes whose agents will remove their programs.

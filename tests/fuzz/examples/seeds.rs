@@ -370,7 +370,7 @@ fn seed_gossip_datagrams() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("syn", add_trailer(0, &syn)),
         ("syn-compressed", add_trailer(1, &zstd_frame(&syn))),
-        ("syn-ack-older-release", syn_ack),
+        ("syn-ack", add_trailer(0, &syn_ack)),
         ("ack-compressed-delta", add_trailer(0, &ack)),
         ("challenge", add_trailer(2, &[])),
         ("ping", add_trailer(3, &[])),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use futures_util::future::LocalBoxFuture;
 use itertools::Itertools;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt, api::ListParams};
@@ -20,27 +21,29 @@ pub(crate) const SELECTOR: &str = "app=naru-agent";
 
 /// Returns the pods whose agent runs, by the name of their node and the ready ones first. It looks beyond
 /// [`NAMESPACE`] only if that has none, because any user can give a pod the label.
-pub async fn list_running_agents(client: &Client) -> anyhow::Result<Vec<Pod>> {
-    const PURPOSE: &str = "cannot list the agents' pods";
-    let params = ListParams::default().labels(SELECTOR);
-    let api = Api::<Pod>::namespaced(client.clone(), NAMESPACE);
-    let mut listed = api.list(&params).await;
-    if !listed.as_ref().is_ok_and(|pods| !pods.items.is_empty()) {
-        let everywhere = Api::all(client.clone()).list(&params).await;
-        if find_status_code(&everywhere).is_none() {
-            listed = everywhere;
+pub fn list_running_agents(client: &Client) -> LocalBoxFuture<'_, anyhow::Result<Vec<Pod>>> {
+    Box::pin(async move {
+        const PURPOSE: &str = "cannot list the agents' pods";
+        let params = ListParams::default().labels(SELECTOR);
+        let api = Api::<Pod>::namespaced(client.clone(), NAMESPACE);
+        let mut listed = api.list(&params).await;
+        if !listed.as_ref().is_ok_and(|pods| !pods.items.is_empty()) {
+            let everywhere = Api::all(client.clone()).list(&params).await;
+            if find_status_code(&everywhere).is_none() {
+                listed = everywhere;
+            }
         }
-    }
-    let mut pods = listed.explain(PURPOSE)?.items;
-    let namespaces: BTreeSet<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
-    ensure!(
-        namespaces.len() <= 1,
-        "the namespaces {} have pods with the label {SELECTOR}; use `kubectl exec`",
-        namespaces.iter().join(" and ")
-    );
-    pods.retain(is_agent_running);
-    pods.sort_by_cached_key(|pod| (!is_ready(pod), read_node_name(pod).to_owned()));
-    Ok(pods)
+        let mut pods = listed.explain(PURPOSE)?.items;
+        let namespaces: BTreeSet<String> = pods.iter().filter_map(ResourceExt::namespace).collect();
+        ensure!(
+            namespaces.len() <= 1,
+            "the namespaces {} have pods with the label {SELECTOR}; use `kubectl exec`",
+            namespaces.iter().join(" and ")
+        );
+        pods.retain(is_agent_running);
+        pods.sort_by_cached_key(|pod| (!is_ready(pod), read_node_name(pod).to_owned()));
+        Ok(pods)
+    })
 }
 
 fn is_agent_running(pod: &Pod) -> bool {

@@ -24,6 +24,7 @@ use std::{
 };
 
 use anyhow::Context;
+use futures_util::future::LocalBoxFuture;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::{utils::Backoff, watcher::DefaultBackoff};
 use lb_ipam::{AllocationError, AllocationLedger, AllocatorIdentity};
@@ -67,49 +68,52 @@ pub struct Options {
     pub identity: String,
 }
 
-/// Runs the controller until SIGTERM or SIGINT.
+/// Runs the controller until SIGTERM or SIGINT. The future is boxed, so that it is compiled in this crate.
 ///
 /// # Errors
 /// Fails if no configuration for reaching the cluster is found. An unreachable API server is retried.
-pub async fn run(options: Options) -> anyhow::Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
-    let client = options.cluster.client().await?;
-    let namespace = options.namespace.clone();
-    let lock = LeaseLock {
-        namespace: namespace.unwrap_or_else(|| client.default_namespace().to_owned()),
-        name: LEASE_NAME.to_owned(),
-        identity: options.identity.clone(),
-    };
-    let writer = ApiWriter::new(client.clone(), options.identity);
-    let (metrics_sender, metrics_receiver) = watch::channel(ControllerMetrics::default());
-    if let Some(address) = options.metrics_address {
-        let current_metrics = move || std::future::ready(Some(metrics_receiver.borrow().clone()));
-        metrics::spawn_server(
-            metrics::bind_listener(address).await?,
-            None,
-            current_metrics,
-        );
-    }
-    let elector = LeaderElector::spawn(client, lock);
-    let work = async {
-        loop {
-            elector.wait_for_leadership().await;
-            tracing::info!("assigning addresses");
-            tokio::select! {
-                result = run_as_leader(&options.cluster, &writer, &elector, &metrics_sender) => return result,
-                () = elector.wait_for_leadership_loss() => tracing::warn!("another controller may take over"),
-            }
-            metrics_sender.send_replace(ControllerMetrics::default());
+pub fn run(options: Options) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(async move {
+        let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
+        let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
+        let client = options.cluster.client().await?;
+        let namespace = options.namespace.clone();
+        let lock = LeaseLock {
+            namespace: namespace.unwrap_or_else(|| client.default_namespace().to_owned()),
+            name: LEASE_NAME.to_owned(),
+            identity: options.identity.clone(),
+        };
+        let writer = ApiWriter::new(client.clone(), options.identity);
+        let (metrics_sender, metrics_receiver) = watch::channel(ControllerMetrics::default());
+        if let Some(address) = options.metrics_address {
+            let current_metrics =
+                move || std::future::ready(Some(metrics_receiver.borrow().clone()));
+            metrics::spawn_server(
+                metrics::bind_listener(address).await?,
+                None,
+                current_metrics,
+            );
         }
-    };
-    let result = tokio::select! {
-        result = work => result,
-        _ = terminate.recv() => Ok(()),
-        _ = interrupt.recv() => Ok(()),
-    };
-    elector.release_lease().await;
-    result
+        let elector = LeaderElector::spawn(client, lock);
+        let work = async {
+            loop {
+                elector.wait_for_leadership().await;
+                tracing::info!("assigning addresses");
+                tokio::select! {
+                    result = run_as_leader(&options.cluster, &writer, &elector, &metrics_sender) => return result,
+                    () = elector.wait_for_leadership_loss() => tracing::warn!("another controller may take over"),
+                }
+                metrics_sender.send_replace(ControllerMetrics::default());
+            }
+        };
+        let result = tokio::select! {
+            result = work => result,
+            _ = terminate.recv() => Ok(()),
+            _ = interrupt.recv() => Ok(()),
+        };
+        elector.release_lease().await;
+        result
+    })
 }
 
 /// Watches the cluster and reconciles after each change. The caller cancels this future when

@@ -23,16 +23,19 @@ fn dashboard_with_services(services: usize) -> Dashboard {
     };
     let name = |number: usize| format!("shop/web-{number}:80");
     let last = name(services.saturating_sub(1));
-    let problems = (services > 0).then(
-        || json!({"kind": "no-backend", "subject": last, "text": format!("{last} has no backend")}),
-    );
+    let findings = (services > 0).then(|| {
+        json!({
+            "id": "no-backend", "subject": last, "severity": "trouble", "node": "nuc01", "since": "",
+            "cause": format!("{last} has no backend"), "remedy": "",
+        })
+    });
     let status = json!({
         "version": "0.1.0", "pid": 7, "uptime": 3600, "node": "nuc01", "abi": 9, "pin_dir": "/",
         "attachments": [], "missing_interfaces": [], "services": services, "backends": 5 * services,
         "source": {"from": "manifests in /etc/naru/manifests", "current": true, "problems": [],
             "stale": false, "notes": [], "age": 300},
         "announced": [], "drained": [], "verdicts": [], "warnings": [],
-        "troubles": problems.into_iter().collect::<Vec<_>>(),
+        "findings": Vec::from_iter(findings),
     });
     let service = |number: usize| {
         with_traffic(json!({

@@ -93,7 +93,7 @@ fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> AgentSa
             },
         },
         "announced": [announced("192.168.56.11")],
-        "drained": [], "verdicts": [], "warnings": [],
+        "drained": [], "verdicts": [], "warnings": [], "findings": [],
     });
     let services = json!([
         service("default/idle:80", &[], 0, 0),
