@@ -7,7 +7,7 @@
 //! It knows the agents only as pods, and must not depend on their internals, so that it can upgrade every release.
 //!
 //! The entry points return boxed futures. The body of an `async fn` would be compiled in the caller's crate, with a
-//! second copy of the decoders of pods and workloads, and at that crate's level of optimization.
+//! second copy of the decoders of pods and workloads.
 #![forbid(unsafe_code)]
 
 mod api;
