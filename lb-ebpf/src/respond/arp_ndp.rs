@@ -3,12 +3,13 @@
 
 use aya_ebpf::helpers::generated::bpf_skb_change_type;
 use lb_common::{
-    Addr, AddressRoles, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum,
+    Addr, AddressRoles, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Setting, Verdict,
+    checksum, firewall::QuestionStyle,
 };
 
 use crate::{
     forward::neighbours,
-    maps::{ADDRESSES, ARP_DEADLINE, CLAIMS, DEVICES},
+    maps::{ADDRESSES, ARP_DEADLINE, CLAIMS, DEVICES, read_setting},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
@@ -100,6 +101,8 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
 
 /// Keeps the kernel from answering an ARP probe for a virtual IP. It answers one for each address that has a local
 /// route, which the firewall's questions may need, and the prober would take that for a conflict.
+///
+/// A host without such routes hides nothing, so that an address which another program adds is defended at once.
 #[inline(always)]
 pub fn hide_probe_for_vip_from_kernel(ctx: Context<'_>) {
     const PACKET_OTHERHOST: u32 = 3;
@@ -114,7 +117,9 @@ pub fn hide_probe_for_vip_from_kernel(ctx: Context<'_>) {
         roles.contains(AddressRoles::VIP)
             && !roles.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP))
     });
-    if is_virtual && ctx.hook == Hook::TcIngress && ctx.vlan_id_in_skb() == 0 {
+    let may_have_route =
+        QuestionStyle(read_setting(Setting::QuestionStyle)).contains(QuestionStyle::REACHES_INPUT);
+    if is_virtual && may_have_route && ctx.hook == Hook::TcIngress && ctx.vlan_id_in_skb() == 0 {
         // SAFETY: the helper gets this program's context. It fails only for types that do not occur at ingress.
         unsafe { bpf_skb_change_type(ctx.raw.cast(), PACKET_OTHERHOST) };
     }

@@ -88,7 +88,9 @@ impl Datapath {
     /// Removes the end point of the firewall's questions, and their routes. Call it once no frontend asks.
     pub fn detach_firewall_end_point(&mut self) -> Result<()> {
         self.links.firewall_end_point = None;
-        detach_end_point(&self.options.pin_dir)
+        detach_end_point(&self.options.pin_dir)?;
+        (self.services.maps).write_setting(Setting::QuestionStyle, 0);
+        Ok(())
     }
 
     fn attach_table_program(&mut self) -> Result<PathBuf> {

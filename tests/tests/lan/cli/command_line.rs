@@ -212,6 +212,8 @@ fn detach_command_leaves_no_bpf_program_attached_and_nothing_pinned() {
 #[test]
 fn the_pins_of_a_version_that_is_too_old_are_refused_and_keep_forwarding() {
     let scene = Scene::with_native_xdp();
+    // The client learns the MAC address now, because a node without an agent soon stops answering ARP.
+    assert_round_robin(&scene.udp_responders(20_010..20_020), scene.pods());
     scene.agent.stop().unwrap();
     let maps = lb_datapath::maps_dir(scene.agent.pin_dir());
     std::fs::rename(maps.join("VERDICTS-2"), maps.join("VERDICTS")).unwrap();
