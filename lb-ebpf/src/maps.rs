@@ -14,8 +14,7 @@ use lb_common::{
     CachedDevice, CachedFrontend, CachedNextHop, CpuState, Device, DirectToPodConnection,
     FlowBucket, FlowTuples, Frontend, FrontendMapValue, Hook, HostStackConnection, LinkProperty,
     LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ReplyBucket, ServiceClient,
-    SessionAffinityEntry, Setting, Slot, SlotTable, SocketTranslation, TrafficCounters, Tuple,
-    Verdict, VerdictCount,
+    SessionAffinityEntry, Setting, Slot, SlotTable, TrafficCounters, Tuple, Verdict, VerdictCount,
     affinity_link::ServiceBackend,
     config::{
         DEFAULT_BUCKETS, DEFAULT_FLOW_ENTRIES, DEFAULT_HALF_OPEN_LIMIT, DEFAULT_SEED,

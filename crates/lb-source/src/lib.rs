@@ -37,9 +37,9 @@ mod saved;
 mod stamp;
 mod standalone;
 pub mod state_file;
-#[cfg(test)]
-mod stored_data;
 pub mod tcp_table;
+#[cfg(test)]
+mod tests;
 pub mod text;
 pub mod watch;
 mod wildcard;

@@ -15,8 +15,8 @@ use aya_ebpf::{
     bindings::bpf_sock,
     btf_maps::SkStorage,
     helpers::generated::{
-        bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_ktime_get_ns,
-        bpf_set_retval, bpf_sk_storage_get,
+        bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_ktime_get_ns, bpf_set_retval,
+        bpf_sk_storage_get,
     },
     macros::{btf_map, cgroup_sock_addr},
     programs::SockAddrContext,

@@ -144,7 +144,7 @@ fn a_restarted_agent_knows_the_last_valid_version_unless_the_object_was_created_
 
 #[test]
 fn the_objects_that_38a2209_has_saved_replace_their_invalid_versions() {
-    let state_dir = crate::stored_data::build_state_dir("38a2209/last-valid-of-cluster");
+    let state_dir = crate::tests::build_state_dir("38a2209/last-valid-of-cluster");
     let copies = crate::saved::SavedCopies::new("the cluster".to_owned(), state_dir.path());
     let saved: Value = serde_json::from_str(&copies.read_text().unwrap()).unwrap();
     let valid = ["Service default/web", "IPAddressPool naru-system/lan"].map(|key| &saved[key]);

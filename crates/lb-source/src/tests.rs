@@ -7,8 +7,7 @@ use tempfile::TempDir;
 
 use crate::{manifest::ChangedFiles, reader::FileSourceReloader};
 
-pub(crate) const STORED_DIR: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/stored");
+const STORED_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/stored");
 
 /// Returns a state directory with the recorded `copies`. Their source is moved from `/mnt` into that directory.
 pub(crate) fn build_state_dir(copies: &str) -> TempDir {
