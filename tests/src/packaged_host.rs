@@ -8,13 +8,12 @@ use crate::naru_binary;
 
 const BOOT_SCRIPT: &str = include_str!("packaged_host.sh");
 const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
-const DEFAULT_ARGUMENTS: &str = include_str!("../../crates/naru/debian/naru.env");
-const UNIT: &str = include_str!("../../crates/naru/debian/naru.service");
+const PACKAGE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/naru/debian");
 /// The search path on a host. Its `/usr/local/bin` holds the stand-ins of [`BOOT_SCRIPT`].
 const PATH: &str = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A node of the lab with its own files and processes, which all end when this value is dropped. Its `systemctl`
-/// starts the agent with the arguments, writable paths and capabilities of the package's unit.
+/// A node of the lab with its own files and processes, which all end when this value is dropped. It runs
+/// the real systemd, and so the package's units.
 pub struct PackagedHost<'a> {
     /// The lab that the host belongs to.
     pub lab: &'a Lab,
@@ -30,28 +29,37 @@ impl<'a> PackagedHost<'a> {
         fs::create_dir(&dir).unwrap();
         let (cgroup, hosts) = (lab.create_cgroup(name).unwrap(), lab.hosts_path(name));
         let paths = [&dir, &naru, cgroup.path(), &hosts].map(|path| path.to_str().unwrap());
-        let namespaces = ["--mount-proc", "--uts", "--pid", "--fork", "--kill-child"];
+        let namespaces = [
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--pid",
+            "--fork",
+            "--kill-child",
+        ];
         let shell = ["env", PATH, "sh", "-ec", BOOT_SCRIPT, "sh", name];
-        let arguments = [&namespaces[..], &shell, &paths, &[DEFAULT_ARGUMENTS, UNIT]].concat();
+        let arguments = [&namespaces[..], &shell, &paths, &[PACKAGE_DIR]].concat();
         let log = dir.with_extension("log");
         let unshare = lab
             .netns(name)
             .spawn_process("unshare", &arguments, &log)
             .unwrap();
-        let has_booted = || match unshare.read_log() {
-            log if log.contains("booted") => Ok(()),
-            log => Err(log),
+        let host = Self { lab, name, unshare };
+        let has_booted = || match host.unshare.read_log() {
+            // Until then, a script would still see this machine's files.
+            log if !log.contains("booting") => Err(log),
+            log => host
+                .run_script("systemctl is-active multi-user.target")
+                .map_err(|error| format!("{error}\n{log}")),
         };
         retry_until_ok(BOOT_TIMEOUT, has_booted).unwrap();
-        Self { lab, name, unshare }
+        host
     }
 
     /// Runs a script with `sh -e` as root, and returns its output.
     pub fn run_script(&self, script: &str) -> naru_lab::Result<String> {
-        self.run_script_in_network_of(
-            self.name,
-            &format!("echo $$ >/sys/fs/cgroup/system/cgroup.procs\n{script}"),
-        )
+        let join = "mkdir -p /sys/fs/cgroup/shell; echo $$ >/sys/fs/cgroup/shell/cgroup.procs";
+        self.run_script_in_network_of(self.name, &format!("{join}\n{script}"))
     }
 
     /// Runs a script with this host's files, but outside its cgroup and in the network of `machine`.
@@ -64,9 +72,19 @@ impl<'a> PackagedHost<'a> {
         let target = format!("--target={pid}");
         let pid_namespace = format!("--pid=/proc/{pid}/ns/pid_for_children");
         let script = format!("cd /mnt/root\n{script}");
-        let namespaces = [&target, "--mount", "--uts", &pid_namespace];
-        let arguments = [&namespaces[..], &["env", PATH, "sh", "-ec", &script]].concat();
+        let namespaces = [&target, "--mount", "--uts", "--ipc", &pid_namespace];
+        let arguments = [
+            &namespaces[..],
+            &["env", "-i", "HOME=/root", PATH, "sh", "-ec", &script],
+        ]
+        .concat();
         self.lab.netns(machine).run("nsenter", &arguments)
+    }
+
+    /// Returns the messages of a unit, and those of systemd about it.
+    pub fn read_journal(&self, unit: &str) -> String {
+        self.run_script(&format!("journalctl --output=cat --unit={unit}"))
+            .unwrap()
     }
 
     /// Writes a file of the host.

@@ -192,6 +192,12 @@ findings! {
     CheckCannotRun = "check-cannot-run", Warning, "check",
         "This host cannot run a health check, which keeps its last result.",
         "check the host's load, open files, addresses and ephemeral ports";
+    ProgramRestricted = "program-restricted", Warning, "program",
+        "A check or the notify program runs under the agent's restrictions, usually because another account could replace it.",
+        "let only root write to the program, the configuration file and their directories";
+    NotifyFails = "notify-fails", Warning, "address, service or program",
+        "The notify program cannot be run, or has failed at the last event of an address or service.",
+        "read the program's output in the log, correct it, and run it by hand with the same arguments";
 
     NoOwner = "no-owner", Trouble, "address",
         "For 5 s no node is eligible to announce an address; for 1 s if it is a floating address.",

@@ -45,7 +45,7 @@ impl CheckError {
 }
 
 /// Maximum number of characters that an error repeats from a server or a command.
-pub(super) const MAX_QUOTED_CHARS: usize = 300;
+const MAX_QUOTED_CHARS: usize = 300;
 
 /// Truncates text from a checked server or from a check command to [`MAX_QUOTED_CHARS`], for use in an
 /// error message. Its control characters are escaped where the error is printed.

@@ -32,6 +32,7 @@ use lb_model::{DesiredState, EndpointCondition, HealthCheck, ServiceName};
 pub use self::lone_failures::IsolatedBackendFailureTracker;
 pub use self::{
     checker::{CheckResult, HealthChecker},
+    command::list_programs,
     error::CheckError,
     tracker::{EndpointHealth, HealthTracker, SavedHealthFreshness},
 };

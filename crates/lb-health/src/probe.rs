@@ -39,7 +39,7 @@ pub(super) async fn probe_endpoint(
                 dns::query_over_tcp(connect(target).await?, probe, target).await
             }
             HealthProbe::Dns(probe) => dns::query_over_udp(probe, target).await,
-            HealthProbe::Command(probe) => command::run_command(probe, target).await,
+            HealthProbe::Command(probe) => Box::pin(command::run_command(probe, target)).await,
         }
     };
     let deadline = Instant::now() + check.timeout;

@@ -122,6 +122,10 @@ pub struct CommandProbe {
     /// The arguments, in which `$(NAME)` expands to the checked address or port if `NAME` is
     /// `NARU_BACKEND_ADDRESS` or `NARU_BACKEND_PORT`.
     pub arguments: Vec<String>,
+    /// The account that runs the program, or `None` for root.
+    pub user: Option<String>,
+    /// The configuration file that names the program. Its ownership decides about the program's rights.
+    pub named_in: PathBuf,
 }
 
 impl HttpProbe {
@@ -209,7 +213,12 @@ impl fmt::Display for HealthCheck {
                 )?;
             }
             // The arguments may hold a password, and the status page shows this text.
-            HealthProbe::Command(command) => write!(f, "command:{}", command.program.display())?,
+            HealthProbe::Command(command) => {
+                write!(f, "command:{}", command.program.display())?;
+                if let Some(user) = &command.user {
+                    write!(f, " user={user}")?;
+                }
+            }
         }
         if let Some(address) = self.address {
             write!(f, " address={address}")?;

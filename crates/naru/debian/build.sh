@@ -21,6 +21,7 @@ add_completions() {
 
 install -D "$program" "$root/usr/bin/naru"
 add_file $debian/naru.service usr/lib/systemd/system/naru.service
+add_file $debian/naru-programs.service usr/lib/systemd/system/naru-programs.service
 # naru.env is no conffile, which dpkg would replace with a changed default. postinst creates it once.
 add_file $debian/naru.env usr/share/naru/naru.env
 add_file $debian/manifests-README etc/naru/manifests/README

@@ -24,6 +24,7 @@ touch '%{buildroot}/etc/naru/naru.env'
 %defattr(-,root,root)
 /usr/bin/naru
 /usr/lib/systemd/system/naru.service
+/usr/lib/systemd/system/naru-programs.service
 %dir /etc/naru
 %ghost %attr(644,root,root) %config(noreplace) /etc/naru/naru.env
 /usr/share/naru

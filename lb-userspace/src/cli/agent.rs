@@ -15,7 +15,10 @@ use lb_common::{Algorithm, ForwardingMode, config};
 use lb_datapath::{
     AttachMode, DatapathError, RemovedBackendPolicy, RequestedTcMechanism, StackBypassMode,
 };
-use lb_linux::net::SnatConfig;
+use lb_linux::{
+    net::SnatConfig,
+    program::{Program, look_up_user},
+};
 use lb_model::{ServiceDefaults, SnatSourceKind};
 use lb_source::{
     ConfigSource,
@@ -191,6 +194,10 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE", value_parser = parse_absolute_path)]
     #[arg(help_heading = heading::MONITORING)]
     notify: Option<PathBuf>,
+    /// Run the program of --notify with the rights of this account [default: root]
+    #[arg(long, value_name = "USER", requires = "notify", value_parser = parse_user)]
+    #[arg(help_heading = heading::MONITORING, hide_short_help = true)]
+    notify_user: Option<String>,
     /// Do not announce the virtual IPs by ARP, NDP or BGP, because static routes lead to this host
     /// or they are configured on it
     #[arg(long)]
@@ -477,7 +484,10 @@ impl Args {
             probe_backends: !self.no_probes,
             metrics_address: self.metrics,
             healthz_address: self.healthz,
-            notify_program: self.notify,
+            notify_program: self.notify.map(|path| Program {
+                user: self.notify_user,
+                ..Program::new(path)
+            }),
             gossip: self.gossip_key.or(default_key).map(|key| GossipOptions {
                 key_file: key,
                 initial_key_file: None,
@@ -549,6 +559,10 @@ fn parse_absolute_path(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     let absolute = path.is_absolute().then_some(path);
     absolute.ok_or_else(|| "write an absolute path, such as /etc/naru/notify".to_owned())
+}
+
+fn parse_user(name: &str) -> Result<String, String> {
+    look_up_user(name).map(|user| user.name)
 }
 
 fn parse_heartbeat_interval(text: &str) -> Result<Duration, String> {

@@ -1,10 +1,14 @@
 //! `naru check`: validates a configuration source and reports its errors (problems) and non-fatal
 //! diagnostics (notes).
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use lb_compile::admission::Admission;
 use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity};
+use lb_linux::program::Readiness;
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
@@ -12,6 +16,7 @@ use super::check_details::{
     describe_bgp_peer, describe_floating_group, describe_service, format_community,
     join_with_commas,
 };
+use crate::report::report_restriction;
 use crate::{
     diagnosis::host_rules::preview::preview_shut_frontends, host::own_name::describe_own_host,
 };
@@ -29,6 +34,8 @@ pub(crate) struct CheckReport {
     /// The frontends that this host's firewall shuts. They change no exit status, because the file may be
     /// meant for another host.
     pub firewall_advice: Vec<String>,
+    /// The programs that the package's unit would run restricted. For the same reason they change no exit status.
+    pub program_advice: Vec<String>,
 }
 
 /// Loads `source`, assigns pool addresses, and determines which Services fit into the BPF maps. Does
@@ -57,6 +64,7 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
         address_assignment: assignment,
         service_admission: admission,
         firewall_advice: Vec::new(),
+        program_advice: Vec::new(),
     }
 }
 
@@ -83,6 +91,20 @@ impl CheckReport {
         is_any_shut
     }
 
+    /// Looks for programs that another account of this host could replace.
+    pub(crate) fn add_advice_on_programs(&mut self) {
+        let Ok(loaded) = &self.load_result else {
+            return;
+        };
+        let programs = lb_health::list_programs(&loaded.desired).into_iter();
+        let findings = programs.filter_map(|program| match program.inspect() {
+            Readiness::Restricted(restriction) => Some(report_restriction(&program, &restriction)),
+            Readiness::Ready | Readiness::Unrunnable(_) => None,
+        });
+        let findings = BTreeSet::from_iter(findings);
+        self.program_advice = findings.iter().map(ToString::to_string).collect();
+    }
+
     /// Returns the report as JSON, with the keys `valid`, `services`, `problems` and `notes`. The
     /// keys `addresses` and `without_address` map each Service of type LoadBalancer to its
     /// addresses or to the reason why it has none.
@@ -106,6 +128,7 @@ impl CheckReport {
             "problems": problems,
             "notes": notes,
             "firewall": self.firewall_advice,
+            "programs": self.program_advice,
             "addresses": self.address_assignment.as_ref().map(|assignment| &assignment.addresses),
             "without_address": self.services_without_address().collect::<BTreeMap<_, _>>(),
         })
@@ -183,6 +206,9 @@ impl fmt::Display for CheckReport {
                 }
                 for advice in &self.firewall_advice {
                     write_escaped_line(f, &format!("firewall: {advice}"))?;
+                }
+                for advice in &self.program_advice {
+                    write_escaped_line(f, &format!("program: {advice}"))?;
                 }
                 write_service_summary(f, &self.service_admission.admitted)
             }

@@ -23,6 +23,7 @@ mod owner;
 mod pools;
 mod prepare_node;
 mod remote;
+mod run_programs;
 mod service_names;
 mod show;
 mod status;
@@ -260,6 +261,12 @@ Without a directory option, the command also removes what the host's other agent
         /// The node's mount namespace, such as /host/proc/1/ns/mnt
         namespace: PathBuf,
     },
+    /// Run the agent's checks and notify programs, for naru-programs.service
+    #[command(hide = true)]
+    RunPrograms {
+        /// The Unix socket at which the agent asks
+        socket: PathBuf,
+    },
     /// Connect to this pod through a Service's load balancer address, for `helm test`
     #[command(hide = true)]
     TestConnection(connection_test::Args),
@@ -285,11 +292,12 @@ impl Command {
             Self::Agent(_) | Self::Controller(_) => Scope::ThisMachine {
                 has_kubeconfig: true,
             },
-            Self::Detach | Self::PrepareNode { .. } | Self::TestConnection(_) => {
-                Scope::ThisMachine {
-                    has_kubeconfig: false,
-                }
-            }
+            Self::Detach
+            | Self::PrepareNode { .. }
+            | Self::RunPrograms { .. }
+            | Self::TestConnection(_) => Scope::ThisMachine {
+                has_kubeconfig: false,
+            },
             Self::Install(_) | Self::Uninstall(_) => Scope::Installation,
             Self::Check { .. }
             | Self::Pools {
@@ -328,6 +336,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         // The installer must not be killed before it has removed its pods.
         Command::Agent(_)
         | Command::Controller(_)
+        | Command::RunPrograms { .. }
         | Command::Install(_)
         | Command::Uninstall(_) => true,
         Command::Top(args) => !args.once,
@@ -372,6 +381,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::ApiServerManifest(args) => api_server::print_manifest(args),
         Command::Detach => detach::run(&cli.dirs),
         Command::PrepareNode { namespace } => prepare_node::run(&namespace, cli.dirs.pin_dir()),
+        Command::RunPrograms { socket } => run_programs::run(&socket),
         Command::TestConnection(args) => connection_test::run(&args),
         Command::Completions { shell } => complete::print_completion_setup_script(shell),
         Command::Version => {
@@ -501,6 +511,7 @@ fn run_check_command(path: PathBuf, strict: bool, format: OutputFormat) -> ExitC
     let mut report = check::validate_config_source(&source);
     if source.is_plain() {
         report.add_firewall_advice();
+        report.add_advice_on_programs();
     }
     match format {
         OutputFormat::Table => print!("{report}"),

@@ -9,6 +9,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use ipnet::IpNet;
 use lb_datapath::AttachMode;
 use lb_linux::net::SnatConfig;
+use lb_linux::program::Program;
 use lb_model::ServiceDefaults;
 use lb_source::ConfigSource;
 
@@ -84,7 +85,7 @@ pub(crate) struct Options {
     pub healthz_address: Option<SocketAddr>,
     /// A program to run when this node gains or loses a VIP, or a service goes up or down
     /// (`--notify`).
-    pub notify_program: Option<PathBuf>,
+    pub notify_program: Option<Program>,
     /// The settings of the services that do not choose their own.
     pub service_defaults: ServiceDefaults,
     /// Whether the user has given `--gone-flows`.

@@ -6,6 +6,7 @@ mod health_ports;
 mod healthz;
 mod kubernetes_status;
 mod notify;
+mod programs;
 
 use std::time::Instant;
 
@@ -18,9 +19,10 @@ use lb_linux::net::NetworkSnapshot;
 use lb_source::ConfigSource;
 use tokio::net::TcpListener;
 
+pub(crate) use self::programs::report_restriction;
 use self::{
     health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder, healthz::HealthzServer,
-    kubernetes_status::KubernetesReporter, notify::NotifyHook,
+    kubernetes_status::KubernetesReporter, notify::NotifyHook, programs::ProgramInspector,
 };
 use crate::{
     addresses::ServiceAddresses,
@@ -56,6 +58,7 @@ pub(crate) struct Monitor {
     /// `None` if the configuration comes from files or flags.
     kubernetes: Option<KubernetesReporter>,
     notify_hook: Option<NotifyHook>,
+    programs: ProgramInspector,
 }
 
 impl Monitor {
@@ -98,6 +101,7 @@ impl Monitor {
                 _ => None,
             },
             notify_hook,
+            programs: ProgramInspector::default(),
         }
     }
 
@@ -189,6 +193,7 @@ impl Monitor {
         self.healthz_server
             .record_heartbeat(node.source.is_node_being_removed(&node.options.node_name));
         self.flow_table.poll(datapath, maps);
+        self.programs.poll(&node.options, &node.applied.desired);
         if node.options.config_source.is_plain() {
             self.host_ports.poll(
                 &node.applied.desired,
@@ -249,6 +254,8 @@ impl Monitor {
             .chain(self.misconfigurations.list_findings())
             .chain(self.host_ports.list_findings())
             .chain(self.flow_table.list_findings())
+            .chain(self.programs.list_findings())
+            .chain(self.notify_hook.iter().flat_map(NotifyHook::list_findings))
             .chain(unreached::report_addresses_outside_subnets(
                 &node.options,
                 node.host.links(),

@@ -6,19 +6,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem::ManuallyDrop,
     net::IpAddr,
-    path::PathBuf,
-    process::Stdio,
     time::Duration,
 };
 
+use lb_findings::{Finding, FindingId};
+use lb_linux::program::{Ending, Launcher, Program, Purpose};
 use lb_model::{PersistentMap, Service, ServiceName};
-use nix::{
-    sys::signal::{Signal, killpg},
-    unistd::{AccessFlags, Pid, access},
-};
 use tokio::{
-    process::Command,
     sync::watch,
     task::{JoinHandle, JoinSet},
     time::timeout,
@@ -63,9 +59,13 @@ struct LastNotifiedState {
     services_without_backend: BTreeSet<ServiceName>,
 }
 
+/// The finding for each subject whose last notification has failed.
+type LastFailures = BTreeMap<EventSubject, Finding>;
+
 /// Handle to the task that runs the `--notify` program.
 pub(crate) struct NotifyHook {
     state_tx: watch::Sender<CurrentVipsAndServices>,
+    failures: watch::Receiver<LastFailures>,
     task: JoinHandle<()>,
 }
 
@@ -74,11 +74,7 @@ pub(crate) struct NotifyHook {
 impl NotifyHook {
     /// Spawns the task that runs the `--notify` program. `announced_vips` are the VIPs that this
     /// node already announced before the agent restarted, which produce no `address-gained` event.
-    pub(crate) fn start(program: PathBuf, node: String, announced_vips: BTreeSet<IpAddr>) -> Self {
-        if let Err(error) = access(&program, AccessFlags::X_OK) {
-            let program = program.display();
-            tracing::error!("--notify {program} cannot be run: {}", error.desc());
-        }
+    pub(crate) fn start(program: Program, node: String, announced_vips: BTreeSet<IpAddr>) -> Self {
         let announced_vips: TimesAddedToInterfaceByAddress =
             announced_vips.into_iter().map(|ip| (ip, 0)).collect();
         let notified = LastNotifiedState {
@@ -89,8 +85,17 @@ impl NotifyHook {
             announced_vips,
             ..CurrentVipsAndServices::default()
         });
-        let task = tokio::spawn(run_notification_loop(program, node, notified, state_rx));
-        Self { state_tx, task }
+        let (failures_tx, failures) = watch::channel(LastFailures::new());
+        let task = run_notification_loop(program, node, notified, state_rx, failures_tx);
+        Self {
+            state_tx,
+            failures,
+            task: tokio::spawn(task),
+        }
+    }
+
+    pub(crate) fn list_findings(&self) -> Vec<Finding> {
+        self.failures.borrow().values().cloned().collect()
     }
 
     /// Passes the currently announced VIPs and applied services to the notification task, without
@@ -128,10 +133,11 @@ impl NotifyHook {
 /// Runs `program` for each difference between the notified state and the current state, until the
 /// channel closes and no event is pending.
 async fn run_notification_loop(
-    program: PathBuf,
+    program: Program,
     node: String,
     mut notified: LastNotifiedState,
     mut state_rx: watch::Receiver<CurrentVipsAndServices>,
+    failures: watch::Sender<LastFailures>,
 ) {
     let mut running = JoinSet::new();
     let mut busy_subjects = BTreeSet::new();
@@ -139,6 +145,12 @@ async fn run_notification_loop(
     loop {
         // Clone the state, because a held borrow would block the agent's updates.
         let current = state_rx.borrow_and_update().clone();
+        failures.send_modify(|failures| {
+            failures.retain(|subject, _| match subject {
+                EventSubject::Vip(_) => true,
+                EventSubject::Service(name) => current.services.contains_key(name),
+            });
+        });
         for (subject, is_up) in notified.pending_events(&current) {
             // Events for one subject run sequentially, so the last one delivered reflects the
             // current state.
@@ -147,48 +159,54 @@ async fn run_notification_loop(
             }
             notified.mark_notified(&subject, is_up, &current);
             let (event, name) = subject.notify_program_arguments(is_up);
-            let mut command = Command::from(lb_linux::child_process::create_command(&program));
-            command.args([event, &name]).env("NARU_NODE", &node);
-            let program = program.clone();
-            running.spawn(async move {
-                match run_with_timeout(command, RUN_TIMEOUT).await {
-                    Ok(()) => tracing::debug!("{} {event} {name}: done", program.display()),
-                    Err(error) => tracing::error!("{} {event} {name}: {error}", program.display()),
-                }
-                subject
-            });
+            let mut program = program.clone();
+            program.arguments = vec![event.to_owned(), name];
+            let node = node.clone();
+            running.spawn(async move { (subject, deliver_event(program, node).await) });
         }
         if is_closed && running.is_empty() {
             return;
         }
         tokio::select! {
             changed = state_rx.changed(), if !is_closed => is_closed = changed.is_err(),
-            Some(finished) = running.join_next() => if let Ok(subject) = finished {
+            Some(finished) = running.join_next() => if let Ok((subject, result)) = finished {
                 busy_subjects.remove(&subject);
+                failures.send_modify(|failures| match result {
+                    Ok(()) => _ = failures.remove(&subject),
+                    Err(cause) => {
+                        let (_, name) = subject.notify_program_arguments(true);
+                        failures.insert(subject, Finding::new(FindingId::NotifyFails, name, cause));
+                    }
+                });
             }
         }
     }
 }
 
-/// Runs `command` to completion, and kills it and its children if it exceeds `limit`.
-async fn run_with_timeout(mut command: Command, limit: Duration) -> Result<(), String> {
-    // Use a new process group, so that a timeout also kills the program's children.
-    let child = command.stdin(Stdio::null()).process_group(0).spawn();
-    let mut child = child.map_err(|error| format!("cannot be started: {error}"))?;
-    let group = child.id().and_then(|id| i32::try_from(id).ok());
-    match timeout(limit, child.wait()).await {
-        Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!("failed: {status}")),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => {
-            let killed = group.map(|group_id| killpg(Pid::from_raw(group_id), Signal::SIGKILL));
-            match killed {
-                Some(Err(error)) => Err(format!(
-                    "has run for {limit:?} and cannot be killed: {error}"
-                )),
-                _ => Err(format!("was killed after {limit:?}")),
-            }
-        }
+/// Runs `program` with its event, and logs the result. A finding would not show a repeated failure, or one at the stop.
+async fn deliver_event(program: Program, node: String) -> Result<(), String> {
+    let command = format!("{} {}", program.path.display(), program.arguments.join(" "));
+    let result = run_with_timeout(program, node, RUN_TIMEOUT).await;
+    match &result {
+        Ok(()) => tracing::debug!("{command}: done"),
+        Err(error) => tracing::error!("{command}: {error}"),
+    }
+    result.map_err(|error| format!("`{command}` {error}"))
+}
+
+/// Runs `program` to completion, and kills it and its children if it exceeds `limit`.
+async fn run_with_timeout(program: Program, node: String, limit: Duration) -> Result<(), String> {
+    let (launcher, variables) = (Launcher::from_environment(), [("NARU_NODE", node)]);
+    // Dropping the run kills the program. An exiting agent drops its tasks, and must leave its children to finish.
+    let run = launcher.run(program, Purpose::Notification, &variables);
+    let mut run = ManuallyDrop::new(Box::pin(run));
+    let outcome = timeout(limit, &mut *run).await;
+    drop(ManuallyDrop::into_inner(run));
+    match outcome {
+        Ok(Ok(outcome)) if outcome.ending == Ending::Exit(0) => Ok(()),
+        Ok(Ok(outcome)) => Err(outcome.ending.to_string()),
+        Ok(Err(fault)) => Err(format!("cannot be started: {fault}")),
+        Err(_) => Err(format!("was killed after {limit:?}")),
     }
 }
 

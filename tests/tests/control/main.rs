@@ -5,6 +5,7 @@
 mod change_over;
 mod examples;
 mod names;
+mod programs;
 mod servers;
 
 use std::{env, process::ExitCode};
@@ -36,6 +37,7 @@ fn main() -> ExitCode {
         ),
     ];
     trials.extend(examples::list_trials());
+    trials.extend(programs::list_trials());
     trials.extend(servers::list_trials());
     trials.push(timed_trial(
         "a_name_means_what_it_means_to_glibc",

@@ -39,7 +39,7 @@ const SERVERS: [Server; 4] = [
     },
     Server {
         name: "redis",
-        start: &["mkdir -p /var/lib/redis /var/log/redis /run/redis; systemd-run --unit=redis redis-server /etc/redis/redis.conf"],
+        start: &["mkdir -p /var/lib/redis /var/log/redis /run/redis; systemd-run --unit=server redis-server /etc/redis/redis.conf --daemonize no"],
         port: (6379, ""),
         health_check: "{check: tcp}",
         ask: "timeout 3 redis-cli -h $ip -p $port ping",
@@ -49,7 +49,7 @@ const SERVERS: [Server; 4] = [
     Server {
         name: "unbound",
         start: &["install -d -o unbound /var/lib/unbound; install -o unbound /usr/share/dns/root.key /var/lib/unbound/
-                  systemd-run --unit=unbound unbound -d -p"],
+                  systemd-run --unit=server unbound -d -p"],
         port: (53, "/udp"),
         health_check: "{check: 'dns:localhost'}",
         ask: "dig +tries=1 +time=2 -p $port @$ip localhost",
@@ -58,9 +58,9 @@ const SERVERS: [Server; 4] = [
     },
     Server {
         name: "sshd",
-        start: &["mount -t tmpfs -o mode=700 tmpfs /root; mkdir /run/sshd /root/.ssh; ssh-keygen -A
+        start: &["mkdir /run/sshd /root/.ssh; ssh-keygen -A
                   ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519; cp /root/.ssh/id_ed25519.pub /root/.ssh/authorized_keys
-                  systemd-run --unit=ssh /usr/sbin/sshd -D -e"],
+                  systemd-run --unit=server /usr/sbin/sshd -D -e"],
         port: (22, ""),
         health_check: "{check: tcp}",
         ask: "ssh -o BatchMode=yes -o StrictHostKeyChecking=no -o ConnectTimeout=3 -p $port $ip 'echo admit\"\"ted'",

@@ -174,7 +174,8 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
     ),
     (
         &[Task::Lab],
-        "keepalived          keepalived         test the move from VRRP, and compare failover times with it",
+        "keepalived          keepalived         test the move from VRRP, and compare failover times with it
+         systemd-run         systemd            run the package's units on hosts of the lab",
     ),
 ];
 

@@ -68,7 +68,7 @@ pub(super) fn parse_floating_groups(
         });
         let addresses: Vec<_> = addresses.collect();
         let health_checks = entry.health_checks.iter().filter_map(|field| {
-            let check = reject_close_connections_option(field.value.translate("", reporter))
+            let check = reject_close_connections_option(field.value.translate("", reporter)?)
                 .and_then(require_health_check_port)
                 .and_then(|check| reject_check_targeting_floating_address(check, &addresses));
             reporter.ok_or_report(field, check)

@@ -4,8 +4,8 @@
 
 use std::{net::IpAddr, path::PathBuf, sync::Arc};
 
+use lb_linux::program::{Launcher, Program, look_up_user};
 use lb_model::{CommandProbe, HealthCheck, HealthProbe, ProbeClientCertificate, ProbeTrustAnchors};
-use nix::unistd::{AccessFlags, access};
 use rustls::pki_types::{PrivateKeyDer, pem::PemObject};
 use serde::{Deserialize, Deserializer};
 use serde_saphyr::Spanned;
@@ -32,6 +32,7 @@ pub(super) struct HealthCheckEntry(Spanned<HealthCheckFields>);
 struct HealthCheckFields {
     check: Option<Spanned<String>>,
     command: Option<List<String>>,
+    user: Option<Spanned<String>>,
     interval: Option<Spanned<String>>,
     timeout: Option<Spanned<String>>,
     rise: Option<Spanned<u32>>,
@@ -66,20 +67,26 @@ pub(super) fn deserialize_checks<'de, D: Deserializer<'de>>(
 
 impl HealthCheckEntry {
     /// Parses the health check and reports its errors. `frontend` is the `IP:PORT` of the checked service,
-    /// whose protocol the check must suit. It is empty for the check of a floating address.
+    /// whose protocol the check must suit. It is empty for the check of a floating address. Returns `None` if
+    /// the kind of check is unknown, so that its mistake causes no further errors.
     pub(super) fn translate(
         &self,
         frontend: &str,
         reporter: &mut ConfigEntryDiagnostics<'_>,
-    ) -> HealthCheck {
+    ) -> Option<HealthCheck> {
         let fields = &self.0.value;
+        let user = fields.user.as_ref().and_then(|user| {
+            let name = validate_user(&user.value, fields.command.is_some());
+            reporter.ok_or_report(user, name)
+        });
         let probe = match (&fields.check, &fields.command) {
             (Some(kind), None) => {
                 reporter.ok_or_report(kind, health::parse_health_probe(&kind.value))
             }
             (None, Some(command)) => {
                 let words: Vec<String> = command.values().cloned().collect();
-                reporter.ok_or_report(&command.0, parse_command(&words))
+                let probe = parse_command(&words, user, reporter.file);
+                reporter.ok_or_report(&command.0, probe)
             }
             _ => {
                 let error = ValidationError::new(
@@ -103,7 +110,7 @@ impl HealthCheckEntry {
             );
         }
         if !has_valid_probe {
-            return check;
+            return None;
         }
         fields.set_probe_options(&mut check, reporter);
         fields.set_tls_options(&mut check, reporter);
@@ -113,7 +120,7 @@ impl HealthCheckEntry {
                 health::require_tcp_port_for_health_check(&check, frontend.protocol),
             );
         }
-        check
+        Some(check)
     }
 }
 
@@ -275,23 +282,34 @@ fn validate_pem_file(
     ))
 }
 
-/// Parses the program and the arguments of a command. Errors do not repeat the arguments, which may
+fn validate_user(name: &str, has_command: bool) -> Result<String, ValidationError> {
+    if !has_command {
+        return Err(ValidationError::new(
+            "user applies only to a `command`",
+            "remove it",
+        ));
+    }
+    let remedy = "write the name of an account of this host, as in `user: postgres`";
+    let user = look_up_user(name).map_err(|fault| ValidationError::new(fault, remedy))?;
+    Ok(user.name)
+}
+
+/// Parses the program and the arguments of a command in `file`. Errors do not repeat the arguments, which may
 /// hold a password.
-fn parse_command(words: &[String]) -> Result<HealthProbe, ValidationError> {
+fn parse_command(
+    words: &[String],
+    user: Option<String>,
+    file: &str,
+) -> Result<HealthProbe, ValidationError> {
     let Some((name, arguments)) = words.split_first() else {
         return Err(ValidationError::new("command is empty", COMMAND_EXAMPLE));
     };
     let program = PathBuf::from(name);
-    if name.contains(char::is_whitespace) && !program.exists() {
-        let message = "command runs without a shell, so it is not split at spaces";
-        return Err(ValidationError::new(message, COMMAND_EXAMPLE));
-    }
-    let fault = match access(&program, AccessFlags::X_OK) {
-        _ if !program.is_absolute() => Some("it is not an absolute path"),
-        Err(errno) => Some(errno.desc()),
-        Ok(()) => (!program.is_file()).then_some("it is not a regular file"),
-    };
-    if let Some(fault) = fault {
+    if let Err(fault) = Launcher::from_environment().verify_runnable(&Program::new(&program)) {
+        if name.contains(char::is_whitespace) && !program.exists() {
+            let message = "command runs without a shell, so it is not split at spaces";
+            return Err(ValidationError::new(message, COMMAND_EXAMPLE));
+        }
         return Err(ValidationError::new(
             format!("command `{name}` cannot be run: {fault}"),
             "give the absolute path of an executable file",
@@ -304,6 +322,8 @@ fn parse_command(words: &[String]) -> Result<HealthProbe, ValidationError> {
     Ok(HealthProbe::Command(Arc::new(CommandProbe {
         program,
         arguments: arguments.to_vec(),
+        user,
+        named_in: std::path::absolute(file).unwrap_or_else(|_| file.into()),
     })))
 }
 
@@ -349,6 +369,7 @@ mod tests {
             check: 'dns:example.com', type: AAAA, transport: tcp | dns:example.com type=AAAA transport=tcp
             check: tcp, close_connections: true | fall=3 close_connections=true
             command: /bin/true | command:/bin/true interval
+            command: /bin/true, user: nobody | command:/bin/true user=nobody interval
             command: [/bin/true, s3cret] | command:/bin/true interval",
         ) {
             let shown = load_check(fields).expect(fields).to_string();
@@ -370,6 +391,33 @@ mod tests {
     }
 
     #[test]
+    fn a_wrong_kind_of_check_is_not_also_blamed_on_a_missing_port() {
+        for fields in [
+            "command: [/nowhere/check]",
+            "command: [check]",
+            "check: tpc",
+            "rise: 1",
+        ] {
+            for text in [
+                format!(
+                    "floating_addresses: [{{addresses: [10.1.0.1], health_checks: [{{{fields}}}]}}]"
+                ),
+                format!(
+                    "services: [{{frontend: '10.1.0.1:80-90', backends: ['10.2.0.1:*'], health_check: {{{fields}}}}}]"
+                ),
+            ] {
+                let error = config::parse_config("naru.yaml", &text)
+                    .unwrap_err()
+                    .to_string();
+                assert!(
+                    error.lines().count() == 1 && !error.contains("`port`"),
+                    "{error}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn errors_name_the_line_the_field_and_the_remedy() {
         for [fields, expected] in parse_test_case_table(
             "rise: 1 | needs exactly one of the fields `check` and `command`; write `check: tcp`
@@ -380,6 +428,8 @@ mod tests {
             command: [true] | command `true` cannot be run: it is not an absolute path; give
             command: [DIR/none] | command `DIR/none` cannot be run: No such file
             command: [DIR/ca.crt] | cannot be run: Permission denied
+            command: [/bin/true], user: no-such-user | user `no-such-user` is not in /etc/passwd; write the name
+            check: tcp, user: nobody | user applies only to a `command`; remove it
             command: [DIR] | cannot be run: it is not a regular file
             command: [/bin/true, \"\\0\"] | contains a NUL character
             command: [/bin/true], status: 200 | status applies only to http and https checks

@@ -200,7 +200,7 @@ pub(super) fn parse_service(
     // A frontend of another protocol than TCP asks more of a check.
     let checked = frontends.iter().max_by_key(|frontend| frontend.protocol);
     let checked = checked.map(ToString::to_string).unwrap_or_default();
-    parsed.health_check = check.map(|check| check.translate(&checked, reporter));
+    parsed.health_check = check.and_then(|check| check.translate(&checked, reporter));
     if has_range {
         let result = rules::require_health_check_port_for_port_range(&parsed);
         reporter.ok_or_report(first_frontend, result);

@@ -55,7 +55,7 @@ fn start_hook_with_script(dir: &Path, script: &str) -> (NotifyHook, impl Fn() ->
     let script = format!("#!/bin/sh\nexec >> {}\n{script}\n", log.display());
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-    let hook = NotifyHook::start(program, "nuc01".to_owned(), BTreeSet::new());
+    let hook = NotifyHook::start(Program::new(program), "nuc01".to_owned(), BTreeSet::new());
     let read_log = move || {
         let text = fs::read_to_string(&log).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
@@ -137,25 +137,38 @@ async fn notify_program_has_a_concurrency_limit_and_skips_changes_reverted_while
 }
 
 #[tokio::test]
-async fn failing_or_missing_notify_program_returns_an_error() {
-    let failed = run_with_timeout(Command::new("false"), RUN_TIMEOUT)
-        .await
-        .unwrap_err();
-    assert!(failed.contains("exit status: 1"), "{failed}");
-    let missing = run_with_timeout(Command::new("/nowhere/notify"), RUN_TIMEOUT)
-        .await
-        .unwrap_err();
-    assert!(missing.contains("cannot be started"), "{missing}");
+async fn a_failure_is_a_finding_until_the_program_succeeds_for_the_same_subject() {
+    let dir = tempfile::tempdir().unwrap();
+    let (hook, _) = start_hook_with_script(dir.path(), "test $1 = address-lost");
+    let wait_for_findings = async |expected: &[&str]| {
+        wait_until(&format!("the findings are {expected:?}"), || {
+            let findings = hook.list_findings();
+            let mut pairs = findings.iter().zip(expected);
+            findings.len() == expected.len()
+                && pairs.all(|(finding, words)| finding.to_string().contains(words))
+        })
+        .await;
+    };
+    let [first, second] =
+        [1, 2].map(|host| format!("address-gained 192.0.2.{host}` exits with status 1"));
+    hook.state_tx
+        .send_replace(build_state(&[1, 2], &[("-/web:80", &[])]));
+    wait_for_findings(&[&first, &second, "service-down -/web:80"]).await;
+    hook.state_tx.send_replace(build_state(&[2], &[]));
+    wait_for_findings(&[&second]).await;
+    fs::remove_file(dir.path().join("notify")).unwrap();
+    hook.state_tx.send_replace(build_state(&[], &[]));
+    wait_for_findings(&["address-lost 192.0.2.2` cannot be started: No such file"]).await;
 }
 
 #[tokio::test]
 async fn hanging_notify_program_is_killed_with_its_children() {
     let dir = tempfile::tempdir().unwrap();
     let pid = dir.path().join("pid");
-    let mut command = Command::new("sh");
+    let mut program = Program::new("/bin/sh");
     let script = format!("sleep 600 & echo $! > {}; wait", pid.display());
-    command.args(["-c", &script]);
-    let error = run_with_timeout(command, Duration::from_secs(2))
+    program.arguments = vec!["-c".to_owned(), script];
+    let error = run_with_timeout(program, "nuc01".to_owned(), Duration::from_secs(2))
         .await
         .unwrap_err();
     assert!(error.contains("was killed"), "{error}");

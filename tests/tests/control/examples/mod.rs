@@ -66,7 +66,7 @@ fn check_example(example: &Example) -> Result<(), Failed> {
             host.run_script("naru check --strict /etc/naru/naru.yaml")?;
         }
     }
-    let from_terminal = |command| format!("systemd-run --unit=naru {command}");
+    let from_terminal = |command| format!("systemd-run --unit=terminal {command}");
     let starts = match example.command.as_deref() {
         Some(command) => vec![from_terminal(command)],
         None => vec![
@@ -85,11 +85,11 @@ fn check_example(example: &Example) -> Result<(), Failed> {
         if let Err(error) = retry_until_ok(TIMEOUT, || check_service(&site, &hosts)) {
             return Err(format!(
                 "after `{start}`: {error}\n{}",
-                run_on_each("cat /run/naru.log")?
+                run_on_each("journalctl --output=cat --unit=naru --unit=terminal")?
             )
             .into());
         }
-        run_on_each("systemctl stop naru; naru detach")?;
+        run_on_each("systemctl stop naru 'terminal.*'; naru detach")?;
     }
     Ok(())
 }

@@ -29,8 +29,8 @@ fn commands_for_one_host_balance_two_servers() {
             let script = match step.remark {
                 "in a second terminal" => format!("systemd-run --unit=terminal {script}"),
                 "after Ctrl-C" => format!(
-                    "pid=$(cat /run/terminal.pid); kill -INT $pid
-                     while kill -0 $pid; do sleep 0.1; done\n{script}"
+                    "systemctl kill --signal=INT terminal
+                     while systemctl is-active --quiet terminal; do sleep 0.1; done\n{script}"
                 ),
                 _ => script.to_owned(),
             };
@@ -97,7 +97,9 @@ fn a_file_that_is_written_after_the_start_is_reported_until_the_agent_restarts()
     host.run_script(&format!("echo \"{config}\" >/etc/naru/naru.yaml"))
         .unwrap();
     wait_until("the file is reported", is_reported);
-    let status = host.run_script("systemctl restart naru").unwrap();
+    let status = host
+        .run_script("systemctl restart naru; naru status")
+        .unwrap();
     assert!(
         status.contains("/etc/naru/naru.yaml") && !is_reported(),
         "{status}"
@@ -130,7 +132,7 @@ fn under_the_unit_a_floating_address_stays_when_the_first_of_its_subnet_goes() {
     wait_for_count(2);
     configure("203.0.113.6/29");
     wait_for_count(1);
-    let events = host.run_script("cat /run/monitor.log").unwrap();
+    let events = host.read_journal("monitor");
     let removals = Vec::from_iter(events.lines().filter(|line| line.starts_with("Deleted")));
     assert!(
         matches!(removals[..], [only] if only.contains("203.0.113.5")),

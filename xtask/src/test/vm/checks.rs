@@ -59,14 +59,17 @@ fn check_systemd_unit() -> Result<CheckOutcome> {
         let reason = "systemd-analyze is not installed; the guests still load the unit";
         return Ok(CheckOutcome::Skipped(reason.into()));
     };
-    let unit = files::read(&host::workspace_root().join("crates/naru/debian/naru.service"))?;
-    // `systemd-analyze` requires the executable to exist, and `naru` may not be installed on the
-    // host.
-    let unit = unit.replace("/usr/bin/naru", "/bin/true");
-    let unit_path = host::target_dir().join("xtask/unit/naru.service");
-    files::write(&unit_path, unit)?;
     let mut verify = Command::new(analyze);
-    let output = verify.args(["verify", "--man=no"]).arg(&unit_path).output();
+    verify.args(["verify", "--man=no"]);
+    for name in ["naru.service", "naru-programs.service"] {
+        let unit = files::read(&host::workspace_root().join("crates/naru/debian").join(name))?;
+        // `systemd-analyze` requires the executable to exist, and `naru` may not be installed on the
+        // host.
+        let unit_path = host::target_dir().join("xtask/unit").join(name);
+        files::write(&unit_path, unit.replace("/usr/bin/naru", "/bin/true"))?;
+        verify.arg(unit_path);
+    }
+    let output = verify.output();
     let output = output.context("cannot run systemd-analyze")?;
     let text = String::from_utf8_lossy(&output.stderr);
     // Ignores messages about the host's other units.

@@ -41,7 +41,7 @@ fn change_gossip_key(hosts: &[Host<'_>], steps: &[Step], traffic: &Traffic) {
     for step in steps {
         for host in hosts {
             let count_changes = || {
-                let log = host.run_script("cat /run/naru.log").unwrap();
+                let log = host.read_journal("naru");
                 log.matches("the gossip keys have changed").count()
             };
             let before = count_changes();
@@ -87,12 +87,16 @@ fn forwarding_modes_of_the_manual_can_be_chosen_without_a_failed_request() {
     };
     let owner = &hosts[1];
     replace_setting("mode: dsr", "snat_source: vip");
-    wait_for_output(&hosts[0], "cat /run/web.log", "192.168.56.11 ");
+    wait_for_output(&hosts[0], "journalctl --unit=web", "192.168.56.11 ");
     replace_setting("snat_source: vip", "mode: nat");
     wait_for_output(owner, "naru backends", " nat ");
     traffic.run_on_each(&hosts, find_code_block(page, "arp_ignore"));
     replace_setting("mode: nat", "mode: direct");
-    wait_for_output(&hosts[0], "tail -n 1 /run/web.log", "192.168.56.1 ");
+    wait_for_output(
+        &hosts[0],
+        "journalctl --unit=web --lines=1",
+        "192.168.56.1 ",
+    );
     traffic.run_on_each(&hosts, "naru status --check");
 }
 
