@@ -8,7 +8,7 @@ use std::{
 
 use lb_compile::admission::Admission;
 use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity};
-use lb_linux::program::Readiness;
+use lb_linux::program::{Program, Readiness};
 use lb_model::{DesiredState, LoadBalancerName};
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
@@ -97,6 +97,11 @@ impl CheckReport {
             return;
         };
         let programs = lb_health::list_programs(&loaded.desired).into_iter();
+        // A file elsewhere is a draft, whose owner does not matter.
+        let programs = programs.map(|program| Program {
+            named_in: program.named_in.filter(|file| file.starts_with("/etc")),
+            ..program
+        });
         let findings = programs.filter_map(|program| match program.inspect() {
             Readiness::Restricted(restriction) => Some(report_restriction(&program, &restriction)),
             Readiness::Ready | Readiness::Unrunnable(_) => None,

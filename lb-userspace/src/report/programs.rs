@@ -70,7 +70,7 @@ pub(crate) fn report_restriction(program: &Program, restriction: &Restriction) -
         "naru.service runs this program with its own restrictions, and not with the rights of {account}, because {}",
         restriction.cause
     );
-    let command = Vec::from_iter(restriction.remedy.iter().map(String::as_str));
+    let command = Vec::from_iter(restriction.command.iter().map(String::as_str));
     Finding::new(FindingId::ProgramRestricted, program.path.display(), cause)
-        .with_command("correct that", &command)
+        .with_command(&restriction.advice, &command)
 }

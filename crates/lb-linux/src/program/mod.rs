@@ -72,8 +72,10 @@ pub enum Ending {
 pub struct Restriction {
     /// The fault, with the path that has it.
     pub cause: String,
+    /// The advice, which "with" and the command complete.
+    pub advice: String,
     /// The words of the command that removes the fault.
-    pub remedy: Vec<String>,
+    pub command: Vec<String>,
 }
 
 /// The state of a program's files, as the process that would start it sees them.
@@ -157,7 +159,8 @@ impl Launcher {
         match runner::request_inspection(socket, program) {
             Err(error) if is_runner_absent(&error) => Ok(Readiness::Restricted(Restriction {
                 cause: format!("{} does not run", runner::UNIT),
-                remedy: ["systemctl", "start", runner::UNIT]
+                advice: "start it".to_owned(),
+                command: ["systemctl", "start", runner::UNIT]
                     .map(String::from)
                     .into(),
             })),

@@ -157,13 +157,24 @@ impl PathWalk {
 
 fn report_error(path: &Path, error: &io::Error) -> Restriction {
     let cause = format!("{} cannot be read: {error}", path.display());
-    restrict(cause, &["namei", "-l"], path)
+    Restriction {
+        advice: "examine the path".to_owned(),
+        ..restrict(cause, &["namei", "-l"], path)
+    }
 }
 
 fn restrict(cause: String, command: &[&str], path: &Path) -> Restriction {
     let words = command.iter().map(ToString::to_string);
+    // A home directory, or that of an application, should keep its owner.
+    let advice = match path.is_dir() {
+        true => {
+            "move the file to a directory of root's, such as /etc/naru, or correct this directory"
+        }
+        false => "correct that",
+    };
     Restriction {
         cause,
-        remedy: words.chain([path.display().to_string()]).collect(),
+        advice: advice.to_owned(),
+        command: words.chain([path.display().to_string()]).collect(),
     }
 }

@@ -148,7 +148,7 @@ fn a_program_is_restricted_if_another_account_could_replace_it() {
         let mut program = Program::new(words.next().unwrap());
         program.arguments = words.collect();
         let restriction = ownership::verify_program(&program, Some(geteuid())).err();
-        let found = restriction.map(|restriction| restriction.remedy.join(" "));
+        let found = restriction.map(|restriction| restriction.command.join(" "));
         assert_eq!(found.unwrap_or_default(), expand(remedy), "{command}");
     }
     let named_by_others = Program {
