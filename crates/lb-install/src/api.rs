@@ -93,7 +93,7 @@ async fn check_rights(cluster: &Cluster, objects: &[Object], verbs: &[&str]) -> 
         let review = serde_json::from_value(json!({ "spec": { "resourceAttributes": attributes } }))?;
         let review = api.create(&PostParams::default(), &review).await;
         let review = review.explain(format_args!("the cluster {} refuses the user", cluster.name))?;
-        anyhow::Ok((!review.status.is_some_and(|it| it.allowed)).then_some((resource, verb)))
+        anyhow::Ok((!review.status.is_some_and(|status| status.allowed)).then_some((resource, verb)))
     });
     let mut denied: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for (resource, verb) in try_join_all(reviews).await?.into_iter().flatten() {

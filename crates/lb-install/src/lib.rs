@@ -104,7 +104,7 @@ pub fn render_objects<'a>(
         let installation = Installation::check(cluster, options, api::READ_VERBS).await?;
         let rendered = installation
             .list_objects()
-            .map(|it| it.render(&installation.plan.settings));
+            .map(|object| object.render(&installation.plan.settings));
         Ok(serde_saphyr::to_string_multiple(
             &rendered.collect::<Vec<_>>(),
         )?)
@@ -215,7 +215,7 @@ impl<'a> Installation<'a> {
         let mut nodes = self.survey.list_nodes_needing_image();
         nodes.retain(|node| !is_down(node));
         reject_obstacles(
-            &self.check_absent_nodes(&nodes.iter().map(|it| it.name_any()).collect()),
+            &self.check_absent_nodes(&nodes.iter().map(|node| node.name_any()).collect()),
         )?;
         report("starting a helper pod on each node");
         // A request that is given up could create its pod after the removal.
@@ -261,7 +261,7 @@ impl<'a> Installation<'a> {
         }
         reject_obstacles(&obstacles)?;
         reject_obstacles(
-            &self.check_absent_nodes(&up.iter().map(|it| it.node.name_any()).collect()),
+            &self.check_absent_nodes(&up.iter().map(|helper| helper.node.name_any()).collect()),
         )?;
         if matches!(job, Job::RunCommands(_)) {
             reject_obstacles(&self.plan.check_networks(&networks))?;
@@ -289,7 +289,7 @@ impl<'a> Installation<'a> {
 
     async fn load_image(&self, helper: &Helper<'_>) -> anyhow::Result<()> {
         let (image, node) = (&*self.plan.settings.image, helper.node.name_any());
-        let architecture = read_system_info(helper.node).map_or("", |it| &it.architecture);
+        let architecture = read_system_info(helper.node).map_or("", |system| &system.architecture);
         let build_archive = || self.programs.build_archive(architecture, image);
         helper
             .load_image(image, build_archive)

@@ -118,7 +118,7 @@ impl Object {
     /// Returns the addresses with which the live controller makes its pool.
     pub(super) fn read_addresses(&self) -> Option<&str> {
         let mut variables = list_items(&self.read_pod_spec()["containers"][0]["env"]);
-        variables.find(|it| it["name"] == ADDRESSES_VARIABLE)?["value"].as_str()
+        variables.find(|variable| variable["name"] == ADDRESSES_VARIABLE)?["value"].as_str()
     }
 
     /// Returns the tool that manages the live object, unless that is `kubectl` or Naru.
@@ -127,7 +127,7 @@ impl Object {
         let maps = [&metadata["labels"], &metadata["annotations"]].into_iter();
         let keys = maps.filter_map(Value::as_object).flat_map(|map| map.keys());
         let managers =
-            list_items(&metadata["managedFields"]).filter_map(|it| it["manager"].as_str());
+            list_items(&metadata["managedFields"]).filter_map(|entry| entry["manager"].as_str());
         let marked = keys.map(String::as_str).chain(managers).find_map(|word| {
             let mark = TOOL_MARKS
                 .iter()
@@ -205,7 +205,9 @@ fn configure_container(container: &mut Value, settings: &Settings) {
         // The flag would override the variable.
         let mut is_value = false;
         args.retain(|arg| {
-            let is_flag = arg.as_str().is_some_and(|it| it.starts_with("--addresses"));
+            let is_flag = arg
+                .as_str()
+                .is_some_and(|text| text.starts_with("--addresses"));
             !std::mem::replace(&mut is_value, arg == "--addresses") && !is_flag
         });
     }
@@ -215,7 +217,10 @@ fn configure_container(container: &mut Value, settings: &Settings) {
 fn set_variable(container: &mut Value, name: &str, value: &str) {
     let mut variables: Vec<Value> = list_items(&container["env"]).cloned().collect();
     let variable = json!({ "name": name, "value": value });
-    match variables.iter_mut().find(|it| it["name"] == name) {
+    match variables
+        .iter_mut()
+        .find(|existing| existing["name"] == name)
+    {
         Some(existing) => *existing = variable,
         None => variables.push(variable),
     }

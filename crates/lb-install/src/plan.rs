@@ -51,7 +51,7 @@ impl Plan {
         let systems = nodes.iter().filter_map(|node| read_system_info(node));
         let image = match &registry_image {
             Some(name) => add_default_tag(name),
-            None => programs.name_image(&systems.map(|it| &*it.architecture).collect()),
+            None => programs.name_image(&systems.map(|system| &*system.architecture).collect()),
         };
         let mut plan = Self {
             settings: Settings {
@@ -223,7 +223,7 @@ impl Plan {
     fn warn_if_no_node_announces(&mut self, survey: &Survey) {
         let pod = survey
             .find_installed("DaemonSet")
-            .map(|it| it.read_pod_spec());
+            .map(|agents| agents.read_pod_spec());
         let mut args = pod
             .into_iter()
             .flat_map(|pod| list_items(&pod["containers"][0]["args"]));
@@ -284,8 +284,12 @@ fn describe_overlap(range: &AddressRange, node: &Node) -> Option<String> {
         return Some(format!("overlaps the pod network {network} of {name}"));
     }
     // A single address of a node is a choice, as with k3s' ServiceLB. Within a range it is an oversight.
-    let addresses = node.status.iter().flat_map(|it| &it.addresses).flatten();
-    let mut addresses = addresses.filter_map(|it| it.address.parse().ok());
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| &status.addresses)
+        .flatten();
+    let mut addresses = addresses.filter_map(|entry| entry.address.parse().ok());
     let address =
         addresses.find(|address| range.first != range.last && range.contains(*address))?;
     Some(format!(
@@ -323,7 +327,7 @@ mod tests {
 
     fn decide(survey: &Survey, addresses: &[&str], image: Option<&str>) -> Plan {
         let options = Options {
-            addresses: addresses.iter().map(|it| (*it).to_owned()).collect(),
+            addresses: addresses.iter().map(|text| (*text).to_owned()).collect(),
             image: image.map(str::to_owned),
             ..Options::default()
         };
@@ -372,7 +376,7 @@ mod tests {
         let (survey, networks) = (
             build_survey(|_| {}),
             ["10.244.0.0/32", "192.168.56.0/24"]
-                .map(|it| it.parse().unwrap())
+                .map(|text| text.parse().unwrap())
                 .into(),
         );
         for (range, from_api, from_nodes) in [

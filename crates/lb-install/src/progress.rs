@@ -122,11 +122,11 @@ pub(super) fn describe_wait(pod: &Pod) -> String {
         let has_crashed = state
             .waiting
             .as_ref()
-            .is_some_and(|it| it.reason.as_deref() == Some("CrashLoopBackOff"));
+            .is_some_and(|waiting| waiting.reason.as_deref() == Some("CrashLoopBackOff"));
         let ended = state.terminated.or(container
             .last_state
             .filter(|_| has_crashed)
-            .and_then(|it| it.terminated));
+            .and_then(|last| last.terminated));
         if let Some(ended) = ended.filter(|ended| ended.exit_code != 0) {
             // The message is the end of the log, whose last line has the cause.
             let message = ended
@@ -137,11 +137,12 @@ pub(super) fn describe_wait(pod: &Pod) -> String {
                 message,
             );
         }
-        let waiting = state.waiting.filter(|it| it.message.is_some())?;
+        let waiting = state.waiting.filter(|waiting| waiting.message.is_some())?;
         join(waiting.reason, waiting.message)
     });
     let mut conditions = status.conditions.into_iter().flatten();
-    let unscheduled = conditions.find(|it| it.type_ == "PodScheduled" && it.status == "False");
+    let unscheduled = conditions
+        .find(|condition| condition.type_ == "PodScheduled" && condition.status == "False");
     failure
         .or_else(|| join(status.reason, status.message))
         .or_else(|| join(None, unscheduled?.message))

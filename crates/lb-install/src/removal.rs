@@ -45,9 +45,10 @@ pub fn uninstall(
         let mut objects: Vec<_> = survey
             .objects
             .iter()
-            .filter(|it| it.live.is_some())
+            .filter(|object| object.live.is_some())
             .collect();
-        objects.retain(|it| it.kind() != "Namespace" && it.find_managing_tool().is_none());
+        objects
+            .retain(|object| object.kind() != "Namespace" && object.find_managing_tool().is_none());
         let nodes: Vec<&Node> = survey.nodes.iter().filter(|node| !is_down(node)).collect();
         let with_agent = check_agents(client, survey, &nodes).await?;
         let helpers = Helpers::new(client, survey, timeout.min(MAX_UNPIN_TIME));
@@ -64,7 +65,8 @@ pub fn uninstall(
         helpers.remove_pods().await?;
         unpinned?;
         // An agent needs its rights to see that its DaemonSet is gone, and only then removes its programs.
-        let (workloads, others): (Vec<_>, Vec<_>) = objects.iter().partition(|it| it.is_workload());
+        let (workloads, others): (Vec<_>, Vec<_>) =
+            objects.iter().partition(|object| object.is_workload());
         let delete = async {
             for object in workloads {
                 api::delete_object(client, object).await?;
@@ -95,7 +97,7 @@ async fn check_agents(
 ) -> anyhow::Result<BTreeSet<String>> {
     let asked = survey.agent_pods.iter().map(|pod| async move {
         let node = agents::read_node_name(pod);
-        let is_up = nodes.iter().any(|it| it.name_any() == node);
+        let is_up = nodes.iter().any(|up| up.name_any() == node);
         (
             node,
             if is_up {

@@ -43,11 +43,14 @@ pub(super) async fn read_agent_states(
     let revisions = revisions
         .explain("cannot list the DaemonSet's revisions")?
         .items;
-    let latest = revisions.iter().max_by_key(|it| it.revision);
+    let latest = revisions.iter().max_by_key(|revision| revision.revision);
     let latest = latest.and_then(|revision| revision.labels().get(REVISION_LABEL));
     let pods = list_pods(client, agents::SELECTOR).await?;
     let status = daemon_set.status.unwrap_or_default();
-    let strategy = daemon_set.spec.update_strategy.and_then(|it| it.type_);
+    let strategy = daemon_set
+        .spec
+        .update_strategy
+        .and_then(|strategy| strategy.type_);
     let states = pods
         .iter()
         .filter(|pod| nodes.contains(agents::read_node_name(pod)))
@@ -72,7 +75,7 @@ pub(super) async fn read_agent_states(
         .filter(|pod| !agents::read_node_name(pod).is_empty())
         .count();
     let has_all_pods =
-        usize::try_from(status.desired_number_scheduled).is_ok_and(|it| scheduled >= it);
+        usize::try_from(status.desired_number_scheduled).is_ok_and(|desired| scheduled >= desired);
     let unscheduled = pods
         .iter()
         .find(|pod| agents::read_node_name(pod).is_empty());
@@ -119,7 +122,7 @@ pub(super) async fn read_controller_state(
     let has_pool = api.list(&ListParams::default()).await.is_ok_and(|pools| {
         let mut values = pools
             .iter()
-            .filter_map(|it| it.annotations().get(APPLIED_ADDRESSES_ANNOTATION));
+            .filter_map(|pool| pool.annotations().get(APPLIED_ADDRESSES_ANNOTATION));
         addresses.is_empty() || values.any(|value| *value == addresses.join(","))
     });
     Ok(match has_pool {

@@ -50,7 +50,7 @@ impl Survey {
         let selector = selector.and_then(|pod| pod["nodeSelector"].as_object());
         self.nodes.iter().filter(move |node| {
             let mut wanted = selector.into_iter().flatten();
-            wanted.all(|(key, value)| node.labels().get(key).is_some_and(|it| value == it))
+            wanted.all(|(key, value)| node.labels().get(key).is_some_and(|label| value == label))
         })
     }
 
@@ -69,12 +69,15 @@ impl Survey {
     /// Returns the image of the agent that has been started on `node`.
     pub(super) fn find_running_image(&self, node: &str) -> Option<&str> {
         let pod = self.agent_pods.iter().find(|pod| {
-            let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
+            let phase = pod
+                .status
+                .as_ref()
+                .and_then(|status| status.phase.as_deref());
             agents::read_node_name(pod) == node && phase == Some("Running")
         })?;
         let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
         containers
-            .find(|it| it.name == agents::CONTAINER)?
+            .find(|container| container.name == agents::CONTAINER)?
             .image
             .as_deref()
     }
@@ -84,10 +87,10 @@ impl Survey {
         let agents = self
             .daemon_sets
             .iter()
-            .filter(|it| it.name_any() == "naru-agent");
+            .filter(|daemon_set| daemon_set.name_any() == "naru-agent");
         agents
             .filter_map(ResourceExt::namespace)
-            .find(|it| it != NAMESPACE)
+            .find(|namespace| namespace != NAMESPACE)
     }
 
     /// Returns the arguments of MetalLB's speakers, if they run.
@@ -115,7 +118,11 @@ pub(super) fn read_system_info(node: &Node) -> Option<&NodeSystemInfo> {
 /// Returns whether the node's kubelet is silent. One that only waits for a pod network runs pods on the
 /// host's network.
 pub(super) fn is_down(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
     !conditions.any(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
 }
 
