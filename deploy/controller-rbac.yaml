@@ -5,6 +5,14 @@ metadata:
   name: naru-controller
   namespace: naru-system
 ---
+# The controller's notes: the last value of --addresses, and pools that were deleted with their definition.
+# Applying this file again keeps them.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: naru-controller
+  namespace: naru-system
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -45,7 +53,7 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
-  # For --install-crds.
+  # For --install-crds, and to tell the deletion of an object from that of its definition.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
     resourceNames:
@@ -86,6 +94,10 @@ rules:
     resources: [leases]
     resourceNames: [naru-controller]
     verbs: [get, update]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [naru-controller]
+    verbs: [get, patch]
   # To read the agents' reports of addresses that other machines use.
   - apiGroups: [metallb.io]
     resources: [servicel2statuses]

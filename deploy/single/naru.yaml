@@ -42,6 +42,17 @@ rules:
       - communities
       - bfdprofiles
     verbs: [list, watch]
+  # To tell the deletion of such an object from that of its definition.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames:
+      - bfdprofiles.metallb.io
+      - bgpadvertisements.metallb.io
+      - bgppeers.metallb.io
+      - communities.metallb.io
+      - ipaddresspools.metallb.io
+      - l2advertisements.metallb.io
+    verbs: [get]
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, tcproutes, udproutes, referencegrants]
     verbs: [list, watch]
@@ -259,6 +270,14 @@ metadata:
   name: naru-controller
   namespace: naru-system
 ---
+# The controller's notes: the last value of --addresses, and pools that were deleted with their definition.
+# Applying this file again keeps them.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: naru-controller
+  namespace: naru-system
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -299,7 +318,7 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
-  # For --install-crds.
+  # For --install-crds, and to tell the deletion of an object from that of its definition.
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]
     resourceNames:
@@ -340,6 +359,10 @@ rules:
     resources: [leases]
     resourceNames: [naru-controller]
     verbs: [get, update]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [naru-controller]
+    verbs: [get, patch]
   # To read the agents' reports of addresses that other machines use.
   - apiGroups: [metallb.io]
     resources: [servicel2statuses]

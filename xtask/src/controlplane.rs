@@ -172,7 +172,7 @@ pub(crate) fn ensure_gateway_conformance_suite() -> Result<[PathBuf; 3]> {
 }
 
 /// Builds MetalLB if it is not cached. Returns a directory with the binaries `speaker` and
-/// `controller` and the release manifest `metallb-native.yaml`.
+/// `controller`, the release manifest `metallb-native.yaml`, and the Helm chart in `chart`.
 pub(crate) fn ensure_metallb() -> Result<PathBuf> {
     let sources = host::workspace_root().join("tests/controlplane");
     let dir = ensure_control_plane_binaries()?.join("metallb");
@@ -185,6 +185,17 @@ pub(crate) fn ensure_metallb() -> Result<PathBuf> {
         let released = download_go_module(&sources, METALLB_MODULE)?
             .join("config/manifests/metallb-native.yaml");
         files::copy(&released, &manifest)?;
+    }
+    let chart = dir.join("chart");
+    if !chart.is_dir() {
+        let released = download_go_module(&sources, METALLB_MODULE)?.join("charts/metallb");
+        // Go keeps its modules read-only.
+        let mut copy = Command::new("cp");
+        host::run_command(
+            copy.args(["-r", "--no-preserve=mode"])
+                .arg(released)
+                .arg(chart),
+        )?;
     }
     Ok(dir)
 }

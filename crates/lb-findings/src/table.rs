@@ -70,6 +70,9 @@ findings! {
     SourceUnreachable = "source-unreachable", Warning, "source",
         "The agent cannot watch the API server. Its last answer stays in effect.",
         "check that the API server runs, and that it admits Naru";
+    DefinitionDeleted = "definition-deleted", Warning, "CustomResourceDefinition",
+        "Pools, advertisements or BGP objects were deleted together with their definition. They stay in effect.",
+        "restore the definitions with `naru install`, and create the objects again";
     SettingIneffective = "setting-ineffective", Warning, "object",
         "A valid object has a part that cannot work, such as a misspelt annotation or a route to a missing Service.",
         "correct that part";

@@ -5,15 +5,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use itertools::Itertools;
-use k8s_openapi::api::authorization::v1::SelfSubjectAccessReview;
-use kube::{
-    Api, Client,
-    api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams},
+use k8s_openapi::{
+    api::{
+        authorization::v1::SelfSubjectAccessReview,
+        core::v1::{ConfigMap, Service},
+    },
+    apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
+use kube::{
+    Api, Client, ResourceExt,
+    api::{ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams},
+};
+use lb_source::{
+    cluster::SERVICE_SELECTOR,
+    gateway::types::{Gateway, GatewayClass},
+    metallb::{
+        self, crd, default_pool,
+        legacy::{CONFIG_MAP_NAME, LegacyMetalLbConfig},
+        types::IpAddressPool,
+    },
+};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{
     objects::{self, Object, Settings},
+    progress::report,
     survey::Survey,
 };
 use crate::remote::{
@@ -50,7 +67,12 @@ pub(super) async fn survey_cluster(cluster: &Cluster, verbs: &[&str]) -> anyhow:
         .await;
     let nodes = Api::all(client.clone()).list(all).await;
     let daemon_sets = Api::all(client.clone()).list(all).await;
+    let served = ListParams::default().labels(SERVICE_SELECTOR);
     Ok(Survey {
+        pools: list_pools(client).await?,
+        services: list_all(client, ApiResource::erase::<Service>(&()), &served).await?,
+        gateways: list_all(client, ApiResource::erase::<Gateway>(&"v1"), all).await?,
+        gateway_classes: list_all(client, ApiResource::erase::<GatewayClass>(&"v1"), all).await?,
         version: version.git_version,
         nodes: nodes.explain("cannot list the nodes")?.items,
         daemon_sets: daemon_sets.explain("cannot list the DaemonSets")?.items,
@@ -59,12 +81,51 @@ pub(super) async fn survey_cluster(cluster: &Cluster, verbs: &[&str]) -> anyhow:
     })
 }
 
+/// Lists the objects of a kind in all namespaces. A kind without a definition has none. An object that does not fit
+/// its type is left out, as the agents ignore it too.
+async fn list_all<T: DeserializeOwned>(
+    client: &Client,
+    resource: ApiResource,
+    params: &ListParams,
+) -> anyhow::Result<Vec<T>> {
+    let listed = Api::<DynamicObject>::all_with(client.clone(), &resource)
+        .list(params)
+        .await;
+    if find_status_code(&listed) == Some(NOT_FOUND) {
+        return Ok(Vec::new());
+    }
+    let objects = listed.explain(format_args!("cannot list the {}", resource.plural))?;
+    let decoded = objects
+        .iter()
+        .map(|object| serde_json::from_value(json!(object)));
+    Ok(decoded.filter_map(Result::ok).collect())
+}
+
+async fn list_pools(client: &Client) -> anyhow::Result<Vec<IpAddressPool>> {
+    let resource = ApiResource::erase::<IpAddressPool>(&());
+    let mut pools = list_all(client, resource, &ListParams::default()).await?;
+    let fields = format!(
+        "metadata.namespace={},metadata.name={CONFIG_MAP_NAME}",
+        metallb::NAMESPACE
+    );
+    let (resource, params) = (
+        ApiResource::erase::<ConfigMap>(&()),
+        ListParams::default().fields(&fields),
+    );
+    for map in list_all::<ConfigMap>(client, resource, &params).await? {
+        pools.extend(LegacyMetalLbConfig::from(map).list_pools().cloned());
+    }
+    Ok(pools)
+}
+
 async fn check_rights(cluster: &Cluster, objects: &[Object], verbs: &[&str]) -> anyhow::Result<()> {
     let right = |group: &str, resource: &str, namespace: Option<&str>, verb: &str| {
         [resource, verb, group, namespace.unwrap_or_default()].map(str::to_owned)
     };
     let mut rights = BTreeSet::from([
         right("", "nodes", None, "list"),
+        right("", "services", None, "list"),
+        right("metallb.io", "ipaddresspools", None, "list"),
         right("apps", "daemonsets", None, "list"),
         right("", "pods", Some(NAMESPACE), "list"),
     ]);
@@ -170,6 +231,45 @@ pub(super) async fn write_object(
         }
     }
     None.with_context(|| format!("something else keeps changing {object}; run the command again"))
+}
+
+/// Creates those of MetalLB's definitions that are missing. The controller does that only when it starts.
+pub(super) async fn restore_definitions(client: &Client) -> anyhow::Result<()> {
+    let resource = ApiResource::erase::<CustomResourceDefinition>(&());
+    let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+    // That of the pools comes last, because its appearance makes the agents watch the other kinds again.
+    for definition in crd::metallb_crds()?.iter().rev() {
+        let name = definition.name_any();
+        let existing = api.get(&name).await;
+        if find_status_code(&existing) == Some(NOT_FOUND) {
+            apply(&api, &serde_json::from_value(json!(definition))?).await?;
+            report(format_args!("restored the definition {name}"));
+        } else {
+            existing.explain(format_args!("cannot read the definition {name}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives the pool `addresses`. The controller does that only when it starts with a new value.
+pub(super) async fn write_pool(client: &Client, addresses: &[String]) -> anyhow::Result<()> {
+    for (resource, object) in default_pool::build_objects(addresses) {
+        apply(
+            &Api::namespaced_with(client.clone(), NAMESPACE, &resource),
+            &object,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+async fn apply(api: &Api<DynamicObject>, object: &DynamicObject) -> anyhow::Result<()> {
+    let (name, params) = (object.name_any(), PatchParams::apply(FIELD_MANAGER).force());
+    let applied = api.patch(&name, &params, &Patch::Apply(object)).await;
+    let kind = object.types.as_ref().map_or("", |types| &types.kind);
+    applied
+        .map(drop)
+        .explain(format_args!("the cluster refuses {kind} {name}"))
 }
 
 pub(super) async fn delete_object(client: &Client, object: &Object) -> anyhow::Result<()> {

@@ -16,6 +16,7 @@ mod image;
 mod merge;
 mod objects;
 mod plan;
+mod pool;
 mod progress;
 pub mod remote;
 mod removal;
@@ -31,7 +32,7 @@ use itertools::Itertools;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt};
 
-pub use self::removal::uninstall;
+pub use self::removal::{Consent, uninstall};
 use self::{
     helpers::{Helper, Helpers, Job},
     image::Programs,
@@ -58,6 +59,8 @@ MetalLB still runs, and nothing of it has changed. These steps of docs/metallb.m
 pub struct Options {
     /// The ranges of the pool.
     pub addresses: Vec<String>,
+    /// Whether the new ranges may leave out addresses that are in use.
+    pub is_forced: bool,
     /// The image in a registry. An empty name returns to loading.
     pub image: Option<String>,
     /// The static programs for other architectures.
@@ -95,19 +98,25 @@ pub fn list_missing_architectures<'a>(
     })
 }
 
-/// Returns the objects that [`install`] would write, as YAML.
+/// Makes the checks of [`install`] that need no pod. Returns the objects that it would write, as YAML, and then
+/// the other checks as a comment.
 pub fn render_objects<'a>(
     cluster: &'a Cluster,
     options: &'a Options,
 ) -> LocalBoxFuture<'a, anyhow::Result<String>> {
     Box::pin(async move {
-        let installation = Installation::check(cluster, options, api::READ_VERBS).await?;
+        let installation = Installation::check(cluster, options).await?;
         let rendered = installation
             .list_objects()
             .map(|object| object.render(&installation.plan.settings));
-        Ok(serde_saphyr::to_string_multiple(
-            &rendered.collect::<Vec<_>>(),
-        )?)
+        let objects = serde_saphyr::to_string_multiple(&rendered.collect::<Vec<_>>())?;
+        let checks = installation
+            .plan
+            .list_checks_needing_pods()
+            .join("\n#   - ");
+        Ok(format!(
+            "{objects}# A dry run starts no pod, so it has not checked that:\n#   - {checks}\n"
+        ))
     })
 }
 
@@ -117,11 +126,7 @@ pub fn install<'a>(
     options: &'a Options,
 ) -> LocalBoxFuture<'a, anyhow::Result<String>> {
     Box::pin(async move {
-        let installation = Installation::check(cluster, options, api::INSTALL_VERBS).await?;
-        installation
-            .write_objects(true)
-            .await
-            .context("nothing was changed")?;
+        let installation = Installation::check(cluster, options).await?;
         let mut interruptions = Interruptions::catch()?;
         let helpers = Helpers::new(&cluster.client, &installation.survey, options.timeout);
         let prepared = installation
@@ -135,7 +140,13 @@ pub fn install<'a>(
         let nodes = prepared?;
         let roll_out = async {
             installation.write_objects(false).await?;
+            if installation.survey.find_installed("Deployment").is_some() {
+                api::restore_definitions(&cluster.client).await?;
+            }
             installation.wait_for_pods(&nodes).await?;
+            if installation.plan.changes_pool {
+                api::write_pool(&cluster.client, &options.addresses).await?;
+            }
             installation.summarize().await
         };
         let summary = interruptions.run(roll_out).await?;
@@ -150,14 +161,11 @@ pub fn install<'a>(
 }
 
 impl<'a> Installation<'a> {
-    async fn check(
-        cluster: &'a Cluster,
-        options: &'a Options,
-        verbs: &[&str],
-    ) -> anyhow::Result<Self> {
+    /// Makes every check that needs no pod.
+    async fn check(cluster: &'a Cluster, options: &'a Options) -> anyhow::Result<Self> {
         let programs = Programs::read(&options.programs)?;
         report(format_args!("cluster {}", cluster.name));
-        let survey = api::survey_cluster(cluster, verbs).await?;
+        let survey = api::survey_cluster(cluster, api::INSTALL_VERBS).await?;
         let plan = Plan::decide(options, &programs, &survey);
         let names = survey.nodes.iter().map(ResourceExt::name_any).join(", ");
         report(format_args!("Kubernetes {} on {names}", survey.version));
@@ -166,13 +174,24 @@ impl<'a> Installation<'a> {
             report(format_args!("warning: {warning}"));
         }
         report(format_args!("image {}", plan.settings.image));
-        Ok(Self {
+        let installation = Self {
             client: &cluster.client,
             options,
             programs,
             survey,
             plan,
-        })
+        };
+        let up = installation.list_nodes_up().into_iter().map(Node::name_any);
+        reject_obstacles(&installation.check_absent_nodes(&up.collect()))?;
+        let admitted = installation.write_objects(true).await;
+        admitted.context("nothing was changed")?;
+        Ok(installation)
+    }
+
+    fn list_nodes_up(&self) -> Vec<&Node> {
+        let mut nodes = self.survey.list_nodes_needing_image();
+        nodes.retain(|node| !is_down(node));
+        nodes
     }
 
     /// Returns the objects to write, without a namespace or a gossip key that another tool provides.
@@ -212,11 +231,7 @@ impl<'a> Installation<'a> {
             Some(_) => Job::Pull(&settings.image),
             None => Job::RunCommands(settings.helper_image.as_deref()),
         };
-        let mut nodes = self.survey.list_nodes_needing_image();
-        nodes.retain(|node| !is_down(node));
-        reject_obstacles(
-            &self.check_absent_nodes(&nodes.iter().map(|node| node.name_any()).collect()),
-        )?;
+        let nodes = self.list_nodes_up();
         report("starting a helper pod on each node");
         // A request that is given up could create its pod after the removal.
         let pods = helpers.create_pods(&nodes, &job).await?;
@@ -312,20 +327,9 @@ impl<'a> Installation<'a> {
     }
 
     async fn wait_for_pods(&self, nodes: &BTreeSet<String>) -> anyhow::Result<()> {
-        // The controller makes its pool only at its start.
-        let addresses = &self.plan.settings.addresses;
-        let present = self
-            .survey
-            .find_installed("Deployment")
-            .and_then(Object::read_addresses);
-        let new_addresses = if present == Some(&addresses.join(",")) {
-            &[][..]
-        } else {
-            addresses
-        };
         progress::wait_until_done(self.options.timeout, async || {
             let mut states = rollout::read_agent_states(self.client, nodes).await?;
-            let controller = rollout::read_controller_state(self.client, new_addresses).await?;
+            let controller = rollout::read_controller_state(self.client).await?;
             states.push(("controller".to_owned(), controller));
             Ok(states)
         })

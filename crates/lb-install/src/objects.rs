@@ -45,6 +45,8 @@ pub(super) struct Settings {
     pub(super) helper_image: Option<String>,
     /// The pool's addresses. An empty list keeps the present ones.
     pub(super) addresses: Vec<String>,
+    /// Whether the controller loses its addresses, so that it does not make their pool again.
+    pub(super) drops_addresses: bool,
     /// Whether a new agent leaves the packets of Services to kube-proxy.
     pub(super) only_announces: bool,
     /// Further arguments of a new agent, and of a new controller.
@@ -115,10 +117,24 @@ impl Object {
         &live["spec"]["template"]["spec"]
     }
 
+    /// Returns the arguments of the live workload's first container.
+    pub(super) fn list_args(&self) -> impl Iterator<Item = &str> {
+        list_items(&self.read_pod_spec()["containers"][0]["args"]).filter_map(Value::as_str)
+    }
+
     /// Returns the addresses with which the live controller makes its pool.
     pub(super) fn read_addresses(&self) -> Option<&str> {
         let mut variables = list_items(&self.read_pod_spec()["containers"][0]["env"]);
         variables.find(|variable| variable["name"] == ADDRESSES_VARIABLE)?["value"].as_str()
+    }
+
+    /// Returns whether the live Deployment has completed the rollout of its present spec.
+    pub(super) fn is_rolled_out(&self) -> bool {
+        let live = self.live.as_ref().unwrap_or(&Value::Null);
+        let status = &live["status"];
+        status["observedGeneration"] == live["metadata"]["generation"]
+            && status["updatedReplicas"] == status["replicas"]
+            && status["availableReplicas"].as_u64() > Some(0)
     }
 
     /// Returns the tool that manages the live object, unless that is `kubectl` or Naru.
@@ -210,6 +226,11 @@ fn configure_container(container: &mut Value, settings: &Settings) {
                 .is_some_and(|text| text.starts_with("--addresses"));
             !std::mem::replace(&mut is_value, arg == "--addresses") && !is_flag
         });
+    } else if container["name"] == "controller" && settings.drops_addresses {
+        let variables = container.get_mut("env").and_then(Value::as_array_mut);
+        if let Some(variables) = variables {
+            variables.retain(|variable| variable["name"] != ADDRESSES_VARIABLE);
+        }
     }
     container["args"] = args.into();
 }

@@ -13,8 +13,9 @@ use lb_source::metallb;
 use super::{
     Options,
     image::{Programs, add_default_tag},
-    objects::{IMAGE_ANNOTATION, Settings, list_items},
-    survey::{Survey, parse_version, read_system_info},
+    objects::{IMAGE_ANNOTATION, Object, Settings},
+    pool::{Loss, Pools},
+    survey::{Survey, find_flag_value, list_node_addresses, parse_version, read_system_info},
 };
 use crate::remote::agents::NAMESPACE;
 
@@ -34,6 +35,10 @@ pub(super) struct Plan {
     /// The architectures of nodes for which there is no program.
     pub(super) missing_architectures: BTreeSet<String>,
     pub(super) is_beside_metallb: bool,
+    /// Whether the pool gets the ranges of `--addresses`.
+    pub(super) changes_pool: bool,
+    /// The ranges of `--addresses` that are not in use yet, each with its text.
+    new_ranges: Vec<(String, AddressRange)>,
     pod_networks: Vec<IpNet>,
 }
 
@@ -72,8 +77,9 @@ impl Plan {
             ));
         }
         plan.check_nodes(programs, survey);
-        plan.check_addresses(survey);
         plan.adapt_to_metallb(survey);
+        plan.plan_pool(survey, options.is_forced);
+        plan.check_addresses(survey);
         plan.warn_of_service_lb(survey);
         plan.warn_if_no_node_announces(survey);
         plan
@@ -137,30 +143,94 @@ impl Plan {
         }
     }
 
-    fn list_ranges(&self) -> impl Iterator<Item = (&String, AddressRange)> {
-        let texts = self.settings.addresses.iter();
-        texts.filter_map(|text| Some((text, metallb::find_range(text)?)))
+    /// Decides whether the pool changes, and checks what that does to the other pools and to the addresses in use.
+    fn plan_pool(&mut self, survey: &Survey, is_forced: bool) {
+        let pools = Pools::new(
+            survey,
+            survey.list_address_holders(&self.settings.controller_args),
+        );
+        let addresses = &self.settings.addresses;
+        let ranges = addresses
+            .iter()
+            .filter_map(|text| Some((text.clone(), metallb::find_range(text)?)));
+        self.new_ranges = ranges
+            .filter(|(_, range)| !pools.is_established(range))
+            .collect();
+        self.changes_pool = !addresses.is_empty() && !pools.is_applied(&addresses.join(","));
+        if !self.changes_pool {
+            // A controller that has run has made its pool, so the user has deleted or replaced it since.
+            let controller = survey
+                .find_installed("Deployment")
+                .filter(|object| object.is_rolled_out());
+            let present = controller.and_then(Object::read_addresses);
+            self.settings.drops_addresses = present.is_some_and(|value| !pools.is_applied(value));
+            self.warnings.extend(pools.find_loss(&[]).map(|Loss { holders, keeping_value }| {
+                format!(
+                    "no pool has the addresses of {}; to keep them, create their pools after this run, or run \
+                     it again with --addresses {keeping_value}",
+                    holders.iter().join(", ")
+                )
+            }));
+            return;
+        }
+        self.obstacles.extend(pools.list_conflicts(addresses));
+        for range in pools.list_dropped_edits(addresses) {
+            (self.warnings).push(format!(
+                "--addresses replaces {range}, which is from an edit of the pool"
+            ));
+        }
+        match pools.find_loss(addresses) {
+            None => {}
+            Some(Loss { holders, .. }) if is_forced => {
+                let describe = |holder| format!("no pool will have the address of {holder}");
+                self.warnings.extend(holders.iter().map(describe));
+            }
+            Some(Loss {
+                holders,
+                keeping_value,
+            }) => {
+                let describe = |holder| format!("{holder} would lose its address");
+                self.obstacles.extend(holders.iter().map(describe));
+                self.obstacles.push(format!(
+                    "to keep these addresses, give --addresses {keeping_value}; to give them up, add --force"
+                ));
+            }
+        }
+    }
+
+    /// Returns the checks that only the helper pods can make.
+    pub(super) fn list_checks_needing_pods(&self) -> Vec<&'static str> {
+        if self.settings.registry_image.is_some() {
+            return vec!["each node can pull the image"];
+        }
+        let mut checks = vec![
+            "each node can pull and run the helper image",
+            "each node's containerd takes the image",
+        ];
+        if !self.new_ranges.is_empty() {
+            checks.push("--addresses is in a network of the nodes");
+        }
+        checks
     }
 
     fn check_addresses(&mut self, survey: &Survey) {
-        let find_obstacle = |(text, range): (&String, AddressRange)| {
+        let find_obstacle = |(text, range): &(String, AddressRange)| {
             let mut nodes = survey.nodes.iter();
-            let cause = nodes.find_map(|node| describe_overlap(&range, node))?;
+            let cause = nodes.find_map(|node| describe_overlap(range, node))?;
             Some(format!(
                 "--addresses {text} {cause}; choose unused addresses in the nodes' network"
             ))
         };
-        let obstacles: Vec<String> = self.list_ranges().filter_map(find_obstacle).collect();
-        self.obstacles.extend(obstacles);
+        (self.obstacles).extend(self.new_ranges.iter().filter_map(find_obstacle));
     }
 
-    /// Returns an obstacle for each range of `--addresses` that is in none of the nodes' `networks`.
+    /// Returns an obstacle for each new range of `--addresses` that is in none of the nodes' `networks`.
     pub(super) fn check_networks(&self, networks: &BTreeSet<IpNet>) -> Vec<String> {
-        let outside = self.list_ranges().filter(|(_, range)| {
+        let outside = self.new_ranges.iter().filter(|(_, range)| {
             let holds_range = |net: &IpNet| net.contains(&range.first) && net.contains(&range.last);
             !networks.iter().any(holds_range)
         });
-        let describe = |(text, range): (&String, AddressRange)| {
+        let describe = |(text, range): &(String, AddressRange)| {
             let family = networks.iter().filter(|net| {
                 net.addr().is_ipv4() == range.first.is_ipv4()
                     && !self.pod_networks.iter().any(|pods| pods.contains(*net))
@@ -189,11 +259,8 @@ impl Plan {
                         from its pools; leave out --addresses, since Naru uses those pools";
             self.obstacles.push(text.to_owned());
         }
-        let words = speaker_args.iter().flat_map(|arg| arg.splitn(2, '='));
-        let class = words
-            .tuple_windows()
-            .find(|(flag, _)| *flag == "--lb-class");
-        let class = class.map(|(_, class)| format!("--load-balancer-class={class}"));
+        let class = find_flag_value(speaker_args.iter().map(String::as_str), "--lb-class");
+        let class = class.map(|class| format!("--load-balancer-class={class}"));
         if controller.is_none() {
             settings.controller_args.extend(class.clone());
         }
@@ -221,12 +288,8 @@ impl Plan {
     }
 
     fn warn_if_no_node_announces(&mut self, survey: &Survey) {
-        let pod = survey
-            .find_installed("DaemonSet")
-            .map(|agents| agents.read_pod_spec());
-        let mut args = pod
-            .into_iter()
-            .flat_map(|pod| list_items(&pod["containers"][0]["args"]));
+        let agents = survey.find_installed("DaemonSet");
+        let mut args = agents.into_iter().flat_map(Object::list_args);
         let ignores_label = args.any(|arg| arg == IGNORE_EXCLUDE_LB)
             || (self.settings.agent_args.iter()).any(|arg| arg == IGNORE_EXCLUDE_LB);
         let mut nodes = survey.list_nodes_of("DaemonSet");
@@ -284,12 +347,7 @@ fn describe_overlap(range: &AddressRange, node: &Node) -> Option<String> {
         return Some(format!("overlaps the pod network {network} of {name}"));
     }
     // A single address of a node is a choice, as with k3s' ServiceLB. Within a range it is an oversight.
-    let addresses = node
-        .status
-        .iter()
-        .flat_map(|status| &status.addresses)
-        .flatten();
-    let mut addresses = addresses.filter_map(|entry| entry.address.parse().ok());
+    let mut addresses = list_node_addresses(node);
     let address =
         addresses.find(|address| range.first != range.last && range.contains(*address))?;
     Some(format!(
@@ -298,161 +356,4 @@ fn describe_overlap(range: &AddressRange, node: &Node) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::{Value, from_value, json};
-
-    use super::{super::objects::parse_manifests, *};
-
-    fn build_survey(edit_node: impl Fn(&mut Value)) -> Survey {
-        let mut node = json!({
-            "metadata": { "name": "nuc01" },
-            "spec": { "podCIDRs": ["10.244.0.0/24"] },
-            "status": {
-                "addresses": [{ "type": "InternalIP", "address": "192.168.56.101" }],
-                "nodeInfo": {
-                    "architecture": "amd64", "operatingSystem": "linux", "kernelVersion": "6.1.0-18-amd64",
-                    "containerRuntimeVersion": "containerd://1.7.24",
-                },
-            },
-        });
-        edit_node(&mut node);
-        Survey {
-            version: "v1.37.2+k3s1".to_owned(),
-            nodes: vec![from_value(node).unwrap()],
-            objects: parse_manifests().unwrap(),
-            ..Survey::default()
-        }
-    }
-
-    fn decide(survey: &Survey, addresses: &[&str], image: Option<&str>) -> Plan {
-        let options = Options {
-            addresses: addresses.iter().map(|text| (*text).to_owned()).collect(),
-            image: image.map(str::to_owned),
-            ..Options::default()
-        };
-        Plan::decide(&options, &Programs::from_contents(&[("amd64", "")]), survey)
-    }
-
-    #[track_caller]
-    fn assert_only(texts: &[String], expected: Option<&str>) {
-        match expected {
-            Some(words) => assert!(matches!(texts, [text] if text.contains(words)), "{texts:?}"),
-            None => assert!(texts.is_empty(), "{texts:?}"),
-        }
-    }
-
-    #[test]
-    fn each_unsuitable_node_is_named_with_its_remedy() {
-        for (field, value, when_loading, when_pulling) in [
-            ("kernelVersion", "6.12.4+rpt-rpi-v8", None, None),
-            ("kernelVersion", "5.14.0-503.el9.x86_64", None, None),
-            (
-                "kernelVersion",
-                "5.15.0-91-generic",
-                Some("hwe"),
-                Some("hwe"),
-            ),
-            ("architecture", "arm64", Some("nuc01: this program"), None),
-            ("architecture", "riscv64", Some("Helm"), Some("Helm")),
-            (
-                "containerRuntimeVersion",
-                "cri-o://1.31",
-                Some("--image"),
-                None,
-            ),
-        ] {
-            let survey = build_survey(|node| node["status"]["nodeInfo"][field] = value.into());
-            assert_only(&decide(&survey, &[], None).obstacles, when_loading);
-            assert_only(
-                &decide(&survey, &[], Some("lan/naru")).obstacles,
-                when_pulling,
-            );
-        }
-    }
-
-    #[test]
-    fn addresses_must_be_free_and_in_a_network_of_a_node() {
-        let (survey, networks) = (
-            build_survey(|_| {}),
-            ["10.244.0.0/32", "192.168.56.0/24"]
-                .map(|text| text.parse().unwrap())
-                .into(),
-        );
-        for (range, from_api, from_nodes) in [
-            ("192.168.56.11-192.168.56.13", None, None),
-            ("192.168.56.101/32", None, None),
-            ("192.168.56.0/24", Some("address of nuc01"), None),
-            (
-                "10.244.0.8/30",
-                Some("pod network"),
-                Some("[192.168.56.0/24]"),
-            ),
-            ("192.168.56.250-192.168.57.3", None, Some("no network")),
-            ("fd00::10/126", None, Some("[]")),
-        ] {
-            let plan = decide(&survey, &[range], None);
-            assert_only(&plan.obstacles, from_api);
-            assert_only(&plan.check_networks(&networks), from_nodes);
-        }
-    }
-
-    #[test]
-    fn service_lb_and_a_lone_control_plane_get_a_warning() {
-        for (map, key, value, warning) in [
-            ("labels", EXCLUDE_LB_LABEL, "", Some("no node may announce")),
-            (
-                "annotations",
-                "k3s.io/node-args",
-                r#"["server"]"#,
-                Some("ServiceLB"),
-            ),
-            (
-                "annotations",
-                "k3s.io/node-args",
-                r#"["server","--disable","servicelb"]"#,
-                None,
-            ),
-            ("annotations", "k3s.io/node-args", r#"["agent"]"#, None),
-        ] {
-            let survey = build_survey(|node| node["metadata"][map][key] = value.into());
-            assert_only(&decide(&survey, &[], None).warnings, warning);
-        }
-    }
-
-    #[test]
-    fn beside_metallb_naru_only_announces_for_the_same_services_and_gets_no_pool() {
-        let mut survey = build_survey(|_| {});
-        let speaker = json!({ "name": "speaker", "image": "lan/metallb/speaker:v0.15.2",
-                              "args": ["--port=7472", "--lb-class=lan", IGNORE_EXCLUDE_LB] });
-        let speakers = json!({
-            "spec": { "template": { "spec": { "containers": [speaker] } } },
-            "status": { "desiredNumberScheduled": 1 },
-        });
-        survey.daemon_sets.push(from_value(speakers).unwrap());
-        let Plan {
-            settings,
-            obstacles,
-            ..
-        } = decide(&survey, &[], None);
-        assert!(settings.only_announces && obstacles.is_empty());
-        assert_eq!(
-            settings.agent_args,
-            ["--load-balancer-class=lan", IGNORE_EXCLUDE_LB]
-        );
-        assert_eq!(settings.controller_args, ["--load-balancer-class=lan"]);
-        let with_pool = decide(&survey, &["192.168.56.8/30"], None);
-        assert_only(&with_pool.obstacles, Some("leave out --addresses"));
-    }
-
-    #[test]
-    fn the_registry_is_remembered_until_an_empty_value_replaces_it() {
-        let mut survey = build_survey(|_| {});
-        let settings = decide(&survey, &[], Some("lan/naru")).settings;
-        for object in &mut survey.objects {
-            object.live = Some(object.render(&settings));
-        }
-        assert_eq!(decide(&survey, &[], None).settings.image, settings.image);
-        assert_eq!(decide(&survey, &[], Some("")).settings.registry_image, None);
-    }
-}
+mod tests;

@@ -1,13 +1,18 @@
 //! `naru uninstall`: deletes the objects of the manifests, and leaves the rest to the agents.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io::{self, Write},
+    time::Duration,
+};
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context, anyhow, ensure};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, future::join_all};
 use itertools::Itertools;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{Client, ResourceExt};
+use lb_model::escape_control_characters;
 
 use super::{
     api,
@@ -27,11 +32,28 @@ use crate::remote::{
 /// The longest wait for the pods that unpin the images. The removal succeeds without them.
 const MAX_UNPIN_TIME: Duration = Duration::from_secs(60);
 
+/// The way of docs/kube-proxy.md. `kubeadm init phase addon kube-proxy` would replace the user's settings.
+const KUBE_PROXY_REMEDY: &str = "Bring kube-proxy back first, as docs/kube-proxy.md says: run `kubectl create -f \
+    kube-proxy.yaml` with the file that you saved when you removed it, or start k3s without --disable-kube-proxy. \
+    Then wait until `naru status` names it";
+
+/// The user's decision about a removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consent {
+    /// The command only tells what it would do.
+    DryRun,
+    /// The command asks on standard input.
+    Ask,
+    /// The command goes ahead.
+    Given,
+}
+
 /// Removes Naru from `cluster`. Namespaces, CustomResourceDefinitions and the user's objects stay.
 pub fn uninstall(
     cluster: &Cluster,
     helper_image: Option<String>,
     timeout: Duration,
+    consent: Consent,
 ) -> LocalBoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
         report(format_args!("cluster {}", cluster.name));
@@ -51,6 +73,23 @@ pub fn uninstall(
             .retain(|object| object.kind() != "Namespace" && object.find_managing_tool().is_none());
         let nodes: Vec<&Node> = survey.nodes.iter().filter(|node| !is_down(node)).collect();
         let with_agent = check_agents(client, survey, &nodes).await?;
+        if !objects.is_empty() {
+            describe_consequences(survey).into_iter().for_each(report);
+        }
+        match consent {
+            Consent::DryRun => {
+                for object in &objects {
+                    report(format_args!("would delete {object}"));
+                }
+                report(match objects.is_empty() {
+                    true => "Naru is not installed",
+                    false => "nothing was changed, because this is a dry run",
+                });
+                return Ok(());
+            }
+            Consent::Ask if !objects.is_empty() => ask_for_consent(&cluster.name)?,
+            Consent::Ask | Consent::Given => {}
+        }
         let helpers = Helpers::new(client, survey, timeout.min(MAX_UNPIN_TIME));
         let mut interruptions = Interruptions::catch()?;
         let helper_image = survey.select_helper_image(helper_image);
@@ -89,6 +128,36 @@ pub fn uninstall(
     })
 }
 
+/// Returns the lines that name the Services and Gateways which Naru balances.
+fn describe_consequences(survey: &Survey) -> Vec<String> {
+    let holders = survey.list_address_holders(&[]);
+    let heading = match (holders.is_empty(), survey.find_speaker_args()) {
+        (true, _) => "no Service has a load balancer address from Naru",
+        (false, None) => "these will lose their load balancing:",
+        (false, Some(_)) => {
+            "these will lose Naru's load balancing; MetalLB goes on serving the Services of its pools:"
+        }
+    };
+    let lines = holders.iter().map(|holder| format!("  {holder}"));
+    [heading.to_owned()].into_iter().chain(lines).collect()
+}
+
+/// Asks on the terminal, and fails unless the answer is yes.
+fn ask_for_consent(cluster: &str) -> anyhow::Result<()> {
+    let (cluster, mut answer) = (escape_control_characters(cluster), String::new());
+    write!(
+        io::stderr(),
+        "Remove Naru from the cluster {cluster}? [y/N] "
+    )
+    .and_then(|()| io::stdin().read_line(&mut answer))
+    .context("nothing was changed: cannot ask on the terminal; give --yes")?;
+    ensure!(
+        matches!(&*answer.trim().to_lowercase(), "y" | "yes"),
+        "nothing was changed, because the answer was not yes"
+    );
+    Ok(())
+}
+
 /// Fails if an agent does the work of kube-proxy. Returns the nodes whose agents will remove their programs.
 async fn check_agents(
     client: &Client,
@@ -115,8 +184,7 @@ async fn check_agents(
     ensure!(
         replacing.is_empty(),
         "nothing was changed: Naru does the work of kube-proxy on {replacing}, where no pod would reach a \
-         Service or the API server without it. Bring kube-proxy back first, with `kubeadm init phase addon \
-         kube-proxy` or by starting k3s without --disable-kube-proxy, and wait until `naru status` names it"
+         Service or the API server without it. {KUBE_PROXY_REMEDY}"
     );
     let mut with_agent = BTreeSet::new();
     for (node, proxy) in answers {
@@ -198,4 +266,18 @@ async fn read_stop_states(
         .iter()
         .map(|node| (node.clone(), read_state(node)))
         .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_for_kube_proxy_is_the_command_of_the_manual() {
+        let page = include_str!("../../../docs/kube-proxy.md");
+        let command = KUBE_PROXY_REMEDY.split('`').nth(1).expect("a command");
+        assert!(page.contains(&format!(
+            "## Bring kube-proxy back\n\n```sh\n{command}\n```"
+        )));
+    }
 }

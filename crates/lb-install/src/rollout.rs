@@ -8,9 +8,9 @@ use k8s_openapi::api::{
 };
 use kube::{
     Api, Client, ResourceExt,
-    api::{ApiResource, DynamicObject, GroupVersionKind, ListParams},
+    api::{ApiResource, DynamicObject, ListParams},
 };
-use lb_source::metallb::APPLIED_ADDRESSES_ANNOTATION;
+use lb_source::metallb::types::IpAddressPool;
 
 use super::progress::{State, describe_wait};
 use crate::remote::{
@@ -85,11 +85,8 @@ pub(super) async fn read_agent_states(
     Ok(states.filter(|_| is_current).chain(missing).collect())
 }
 
-/// Returns the state of the controller. It is done once it has defined the pools, and made that of `addresses`.
-pub(super) async fn read_controller_state(
-    client: &Client,
-    addresses: &[String],
-) -> anyhow::Result<State> {
+/// Returns the state of the controller. It is done once it has defined the pools.
+pub(super) async fn read_controller_state(client: &Client) -> anyhow::Result<State> {
     let deployment = Api::<Deployment>::namespaced(client.clone(), NAMESPACE);
     let deployment = deployment
         .get("naru-controller")
@@ -100,11 +97,7 @@ pub(super) async fn read_controller_state(
     let is_rolled_out = status.observed_generation >= deployment.metadata.generation
         && [status.replicas, status.updated_replicas] == [wanted; 2]
         && status.available_replicas.is_some();
-    if wanted.is_none() {
-        return Ok(State::Done(
-            "is scaled to zero, so no Service gets an address",
-        ));
-    } else if !is_rolled_out {
+    if wanted.is_some() && !is_rolled_out {
         let pods = list_pods(client, "app=naru-controller").await?;
         let pod = pods
             .iter()
@@ -113,20 +106,11 @@ pub(super) async fn read_controller_state(
             pod.map_or_else(|| "starting".to_owned(), describe_wait),
         ));
     }
-    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
-        "metallb.io",
-        "v1beta1",
-        "IPAddressPool",
-    ));
+    let kind = ApiResource::erase::<IpAddressPool>(&());
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &kind);
-    let has_pool = api.list(&ListParams::default()).await.is_ok_and(|pools| {
-        let mut values = pools
-            .iter()
-            .filter_map(|pool| pool.annotations().get(APPLIED_ADDRESSES_ANNOTATION));
-        addresses.is_empty() || values.any(|value| *value == addresses.join(","))
-    });
-    Ok(match has_pool {
-        true => State::Done("ready"),
-        false => State::Waiting("sets up the pools".to_owned()),
+    Ok(match (api.list(&ListParams::default()).await, wanted) {
+        (Err(_), _) => State::Waiting("sets up the pools".to_owned()),
+        (Ok(_), Some(_)) => State::Done("ready"),
+        (Ok(_), None) => State::Done("is scaled to zero, so no Service gets an address"),
     })
 }

@@ -1,12 +1,18 @@
 //! What the cluster has before a change, as plain data.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::api::{
     apps::v1::DaemonSet,
-    core::v1::{Node, NodeSystemInfo, Pod},
+    core::v1::{Node, NodeSystemInfo, Pod, Service},
 };
 use kube::ResourceExt;
+use lb_source::{
+    gateway::types::{Gateway, GatewayClass},
+    holders::AddressHolder,
+    kubernetes::TranslateOptions,
+    metallb::types::IpAddressPool,
+};
 
 use super::objects::{HELPER_IMAGE_ANNOTATION, Object};
 use crate::remote::agents::{self, NAMESPACE};
@@ -22,6 +28,11 @@ pub(super) struct Survey {
     /// The pods of the agents in [`NAMESPACE`].
     pub(super) agent_pods: Vec<Pod>,
     pub(super) objects: Vec<Object>,
+    /// The pools of all namespaces, and those of MetalLB's ConfigMap.
+    pub(super) pools: Vec<IpAddressPool>,
+    pub(super) services: Vec<Service>,
+    pub(super) gateways: Vec<Gateway>,
+    pub(super) gateway_classes: Vec<GatewayClass>,
 }
 
 impl Survey {
@@ -82,6 +93,26 @@ impl Survey {
             .as_deref()
     }
 
+    /// Returns the Services and Gateways whose addresses the controller manages. `added_args` are those that it
+    /// does not have yet.
+    pub(super) fn list_address_holders(&self, added_args: &[String]) -> Vec<AddressHolder> {
+        let controller = self.find_installed("Deployment");
+        let args = controller.into_iter().flat_map(Object::list_args);
+        let args = args.chain(added_args.iter().map(String::as_str));
+        let options = TranslateOptions {
+            load_balancer_class: find_flag_value(args, "--load-balancer-class").map(str::to_owned),
+            ..TranslateOptions::default()
+        };
+        let (services, gateways) = (self.services.iter(), self.gateways.iter());
+        let gateways = gateways.filter_map(|gateway| {
+            AddressHolder::from_gateway(gateway, self.gateway_classes.iter())
+        });
+        services
+            .filter_map(|service| AddressHolder::from_service(service, &options))
+            .chain(gateways)
+            .collect()
+    }
+
     /// Returns the namespace of agents that are not in [`NAMESPACE`].
     pub(super) fn find_foreign_namespace(&self) -> Option<String> {
         let agents = self
@@ -108,6 +139,24 @@ impl Survey {
             runs.then(|| speaker.args.clone().unwrap_or_default())
         })
     }
+}
+
+/// Returns the value of `flag` in a container's `args`, whether it follows a `=` or is the next argument.
+pub(super) fn find_flag_value<'a>(
+    args: impl Iterator<Item = &'a str>,
+    flag: &str,
+) -> Option<&'a str> {
+    let words = args.flat_map(|arg| arg.splitn(2, '='));
+    words.skip_while(|word| *word != flag).nth(1)
+}
+
+pub(super) fn list_node_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| &status.addresses)
+        .flatten();
+    addresses.filter_map(|entry| entry.address.parse().ok())
 }
 
 /// Returns what the kubelet reports of its machine.

@@ -24,6 +24,7 @@ mod erased;
 pub mod flags;
 pub mod gateway;
 mod health;
+pub mod holders;
 pub mod kubernetes;
 mod lease;
 pub mod manifest;
@@ -381,6 +382,11 @@ impl ConfigWarning {
     /// Returns whether the warning reports a Gateway, or a listener of one, that is not served.
     pub fn concerns_unserved_gateway(&self) -> bool {
         self.fails_config_check && self.object_name.starts_with("Gateway ")
+    }
+
+    /// Returns whether the warning reports objects that were deleted together with their definition.
+    pub fn concerns_deleted_definition(&self) -> bool {
+        self.object_name.starts_with("CustomResourceDefinition ")
     }
 
     /// Returns whether the warning reports an invalid object in a manifest file. Callers treat this

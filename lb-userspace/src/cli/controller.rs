@@ -49,7 +49,7 @@ pub(super) struct Args {
     #[arg(long)]
     install_crds: bool,
     /// Create the IPAddressPool `naru` with these ranges or networks, and an L2Advertisement for it, in
-    /// the namespace of the Lease; a list with commas. An edit of the pool lasts until this value changes
+    /// the namespace of the Lease; a list with commas. An edit or a deletion of the pool lasts until this value changes
     /// [env: NARU_ADDRESSES]
     #[arg(long, value_name = "RANGE", value_delimiter = ',', env = "NARU_ADDRESSES", hide_env = true,
           value_parser = metallb::validate_range)]
@@ -89,17 +89,16 @@ pub(super) fn run(args: Args) -> anyhow::Result<ExitCode> {
             let namespace = options.namespace.clone();
             let (pool_cluster, pool_exists) = (cluster.clone(), Notify::new());
             let pool = async {
-                if !args.addresses.is_empty() {
-                    pool::create_or_update_address_pool(pool_cluster, namespace, &args.addresses)
-                        .await?;
-                }
+                pool::create_or_update_address_pool(pool_cluster, namespace, &args.addresses)
+                    .await?;
                 pool_exists.notify_one();
                 anyhow::Ok(())
             };
             let controller = async {
-                if timeout(MAX_WAIT_FOR_POOL, pool_exists.notified())
-                    .await
-                    .is_err()
+                if !args.addresses.is_empty()
+                    && timeout(MAX_WAIT_FOR_POOL, pool_exists.notified())
+                        .await
+                        .is_err()
                 {
                     tracing::warn!("starting before the pool of --addresses exists");
                 }

@@ -1,8 +1,13 @@
 //! `naru install` and `naru uninstall`: define the flags, and print the result.
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    io::{self, IsTerminal},
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
 
-use lb_install::remote;
+use lb_install::{Consent, remote};
 use lb_source::metallb;
 
 use super::remote::ClusterArgs;
@@ -20,9 +25,12 @@ Examples:
   naru install --dry-run")]
 pub(super) struct InstallArgs {
     /// Unused addresses in the nodes' network for Services of type LoadBalancer: ranges or networks, in a
-    /// list with commas. Without them, create an IPAddressPool afterwards
+    /// list with commas. They replace the earlier ones. Without them, create an IPAddressPool afterwards
     #[arg(long, value_name = "RANGE", value_delimiter = ',', value_parser = metallb::validate_range)]
     addresses: Vec<String>,
+    /// Go ahead although --addresses leaves out addresses that Services or Gateways have
+    #[arg(long, requires = "addresses")]
+    force: bool,
     /// Let the nodes pull this image from a registry. The default tag is this program's version. An empty
     /// value returns to loading
     #[arg(long, value_name = "NAME[:TAG]", conflicts_with = "program")]
@@ -31,7 +39,7 @@ pub(super) struct InstallArgs {
     /// program]
     #[arg(long, value_name = "FILE")]
     program: Vec<PathBuf>,
-    /// Check the cluster and print the objects, without changing anything
+    /// Make the checks that need no pod, and print the objects, without changing anything
     #[arg(long)]
     dry_run: bool,
     /// Only print the architectures of the nodes for which there is no program, for `cargo xtask install`
@@ -43,12 +51,20 @@ pub(super) struct InstallArgs {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
+The command names the Services and Gateways that lose their load balancing, and on a terminal asks first.
 The agents remove their programs from the nodes, which ends the connections to load balancer addresses.
 Namespaces, CustomResourceDefinitions, pools and Services stay.
 
-Example:
+Examples:
+  naru uninstall --dry-run
   naru uninstall")]
 pub(super) struct UninstallArgs {
+    /// Only tell what would be deleted, and which Services would lose their load balancing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask on a terminal
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     helpers: HelperArgs,
 }
@@ -73,6 +89,7 @@ fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
 pub(super) fn install(args: InstallArgs, cluster: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let options = lb_install::Options {
         addresses: args.addresses,
+        is_forced: args.force,
         image: args.image,
         programs: args.program,
         helper_image: args.helpers.helper_image,
@@ -98,8 +115,15 @@ pub(super) fn uninstall(args: UninstallArgs, cluster: &ClusterArgs) -> anyhow::R
         helper_image,
         timeout,
     } = args.helpers;
+    let consent = if args.dry_run {
+        Consent::DryRun
+    } else if args.yes || !io::stdin().is_terminal() {
+        Consent::Given
+    } else {
+        Consent::Ask
+    };
     remote::block_on(async {
-        lb_install::uninstall(&cluster.connect().await?, helper_image, timeout).await?;
+        lb_install::uninstall(&cluster.connect().await?, helper_image, timeout, consent).await?;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -6,26 +6,25 @@
 use std::time::Duration;
 
 use kube::{
-    Api, ResourceExt,
-    api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams},
+    Api, Client,
+    api::{DynamicObject, ListParams, Patch, PatchParams},
 };
+use lb_kube::controller::notes::Note;
 use lb_source::{
     cluster::{KubeSource, format_kube_error},
-    metallb::APPLIED_ADDRESSES_ANNOTATION,
+    metallb::default_pool::{self, NAME, read_applied_addresses},
 };
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-/// The name of the IPAddressPool and of its L2Advertisement. `deploy/controller-rbac.yaml` refers to
-/// the same name.
-const NAME: &str = "naru";
+/// The key of the note with the last value of `--addresses` that a controller has applied.
+const NOTE_KEY: &str = "addresses";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which failures to create the pool are not logged, because the CustomResourceDefinitions
 /// may still be being installed.
 const WARNING_DELAY: Duration = Duration::from_secs(20);
 
-/// Creates an IPAddressPool with `addresses` and an L2Advertisement for it, or updates those that were made
-/// for other addresses. Retries until both have succeeded. The default namespace is that of the client.
+/// Applies the objects for `addresses` once for each value, so that a restart undoes neither an edit nor a
+/// deletion. The default namespace is that of the client.
 pub(crate) async fn create_or_update_address_pool(
     cluster: KubeSource,
     namespace: Option<String>,
@@ -33,17 +32,29 @@ pub(crate) async fn create_or_update_address_pool(
 ) -> anyhow::Result<()> {
     let client = cluster.client().await?;
     let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
+    let mut note = Note::read(client.clone(), &namespace, NOTE_KEY).await;
+    if !addresses.is_empty() {
+        if note.text() == addresses.join(",") {
+            tracing::info!(
+                "the pool {NAME} stays as it is, edited or deleted, until --addresses changes"
+            );
+        } else {
+            apply_objects(&client, &namespace, addresses).await;
+        }
+    }
+    while note.write(addresses.join(",")).await {
+        sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Creates an IPAddressPool with `addresses` and an L2Advertisement for it, or updates those that were made
+/// for other addresses. Retries until both have succeeded.
+async fn apply_objects(client: &Client, namespace: &str, addresses: &[String]) {
     let (started_at, mut reported) = (Instant::now(), None);
-    for (kind, spec) in [
-        ("L2Advertisement", json!({ "ipAddressPools": [NAME] })),
-        ("IPAddressPool", json!({ "addresses": addresses })),
-    ] {
-        let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("metallb.io", "v1beta1", kind));
-        let api = Api::<DynamicObject>::namespaced_with(client.clone(), &namespace, &resource);
-        let mut object = DynamicObject::new(NAME, &resource).data(json!({ "spec": spec }));
-        object
-            .annotations_mut()
-            .insert(APPLIED_ADDRESSES_ANNOTATION.to_owned(), addresses.join(","));
+    for (resource, object) in default_pool::build_objects(addresses) {
+        let api = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource);
+        let kind = &resource.kind;
         while let Err(error) = apply_unless_made_for_same_value(&api, kind, &object).await {
             let error = format_kube_error(&error);
             if started_at.elapsed() > WARNING_DELAY && reported.as_ref() != Some(&error) {
@@ -56,7 +67,6 @@ pub(crate) async fn create_or_update_address_pool(
             sleep(RETRY_INTERVAL).await;
         }
     }
-    Ok(())
 }
 
 /// Applies `object`, unless the existing one was made for the same value of `--addresses`. That one may
@@ -66,19 +76,14 @@ async fn apply_unless_made_for_same_value(
     kind: &str,
     object: &DynamicObject,
 ) -> kube::Result<()> {
-    let read_value = |object: &DynamicObject| {
-        object
-            .annotations()
-            .get(APPLIED_ADDRESSES_ANNOTATION)
-            .cloned()
-    };
+    let value = read_applied_addresses(&object.metadata);
     // The controller's role may list these kinds, but not get them.
     let existing = api
         .list(&ListParams::default().fields(&format!("metadata.name={NAME}")))
         .await?;
     if existing
         .iter()
-        .any(|existing| read_value(existing) == read_value(object))
+        .any(|existing| read_applied_addresses(&existing.metadata) == value)
     {
         tracing::info!("{kind} {NAME} stays as it is, with any edits, until --addresses changes");
         return Ok(());

@@ -226,6 +226,8 @@ fn report_mistake(warning: &ConfigWarning) -> Option<Finding> {
         None
     } else if warning.object_rejected {
         report(FindingId::ConfigRejected, object, "")
+    } else if warning.concerns_deleted_definition() {
+        report(FindingId::DefinitionDeleted, object, "")
     } else if object.is_empty() && warning.origin == SourceLocation::Cluster {
         report(FindingId::SourceUnreachable, "the cluster", "")
     } else {
@@ -249,4 +251,24 @@ fn report_duplicate_node_addresses(desired: &DesiredState) -> impl Iterator<Item
             Finding::new(FindingId::DuplicateNodeAddress, ip, cause)
                 .with_symptoms(names.into_iter().cloned().map(Symptom::NodeUnheard))
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_about_a_definition_is_a_finding_of_its_own() {
+        let report = |object: &str| {
+            let diagnosis = CauseAndRemedy::new("cause", "remedy");
+            let warning = ConfigWarning::new(SourceLocation::Cluster, object, diagnosis);
+            report_mistake(&warning).map(|finding| finding.id())
+        };
+        let definition = "CustomResourceDefinition ipaddresspools.metallb.io";
+        assert_eq!(report(definition), Some(FindingId::DefinitionDeleted));
+        assert_eq!(
+            report("IPAddressPool a/b"),
+            Some(FindingId::SettingIneffective)
+        );
+    }
 }

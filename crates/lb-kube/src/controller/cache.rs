@@ -92,6 +92,7 @@ mod tests {
             load_result: outcome,
             services: objects.services,
             pools: objects.pools,
+            vanished_pools: Vec::new(),
             l2_advertisements: Vec::new(),
             legacy_config_map: None,
             gateway_evaluation: Arc::default(),

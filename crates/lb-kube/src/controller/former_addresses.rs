@@ -1,7 +1,7 @@
-//! Keeps the addresses that a Service has lost by changes of the pools in a condition of that Service. Does
-//! no I/O.
+//! Keeps the addresses that a Service or a Gateway has lost by changes of the pools in one of its conditions.
+//! Does no I/O.
 //!
-//! A Service's status outlives the controller and its namespace, and GitOps tools do not compare it.
+//! The status outlives the controller and its namespace, and GitOps tools do not compare it.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{Condition, Time},
     jiff::{SignedDuration, Timestamp},
 };
-use lb_source::kubernetes;
+use lb_source::{gateway::GatewayStatus, kubernetes};
 
 const CONDITION_TYPE: &str = "naru.dev/FormerAddresses";
 /// The start of the condition's message, which the addresses follow. Every word of the message that is an IP
@@ -20,23 +20,47 @@ const MESSAGE_START: &str = "returns to the first of these that a pool offers ag
 /// address into use by then.
 const RETURN_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-fn list_conditions(service: &Service) -> impl Iterator<Item = &Condition> {
-    service
-        .status
-        .iter()
-        .flat_map(|status| &status.conditions)
-        .flatten()
+/// The parts of a Service's or a Gateway's status on which the former addresses depend.
+pub(super) struct Status<'a> {
+    conditions: &'a [Condition],
+    has_address: bool,
 }
 
-fn find_condition(service: &Service) -> Option<&Condition> {
-    list_conditions(service).find(|condition| condition.type_ == CONDITION_TYPE)
+impl<'a> From<&'a Service> for Status<'a> {
+    fn from(service: &'a Service) -> Self {
+        let status = service.status.as_ref();
+        let conditions = status.and_then(|status| status.conditions.as_deref());
+        Self {
+            conditions: conditions.unwrap_or_default(),
+            has_address: !kubernetes::load_balancer_ingress(service).is_empty(),
+        }
+    }
 }
 
-/// Returns the former addresses to which a Service may still return, oldest first.
-pub(super) fn read_former_addresses(service: &Service, now: Timestamp) -> Vec<IpAddr> {
-    let condition = find_condition(service).filter(|condition| {
-        kubernetes::load_balancer_ingress(service).is_empty()
-            || now.duration_since(condition.last_transition_time.0) < RETURN_PERIOD
+impl<'a> From<&'a GatewayStatus> for Status<'a> {
+    fn from(gateway: &'a GatewayStatus) -> Self {
+        Self {
+            conditions: &gateway.conditions,
+            has_address: !gateway.addresses.is_empty(),
+        }
+    }
+}
+
+impl<'a> Status<'a> {
+    fn find_condition(&self) -> Option<&'a Condition> {
+        let mut conditions = self.conditions.iter();
+        conditions.find(|condition| condition.type_ == CONDITION_TYPE)
+    }
+}
+
+/// Returns the former addresses to which an object may still return, oldest first.
+pub(super) fn read_former_addresses<'a>(
+    status: impl Into<Status<'a>>,
+    now: Timestamp,
+) -> Vec<IpAddr> {
+    let status = status.into();
+    let condition = status.find_condition().filter(|condition| {
+        !status.has_address || now.duration_since(condition.last_transition_time.0) < RETURN_PERIOD
     });
     let message = condition.map_or("", |condition| &condition.message);
     message
@@ -45,22 +69,23 @@ pub(super) fn read_former_addresses(service: &Service, now: Timestamp) -> Vec<Ip
         .collect()
 }
 
-/// Returns all conditions of a Service that has the `former` addresses, or `None` if they need no change.
+/// Returns all conditions of an object that has the `former` addresses, or `None` if they need no change.
 /// `gets_substitute` starts the period in which it may return.
-pub(super) fn plan_conditions(
-    service: &Service,
+pub(super) fn plan_conditions<'a>(
+    status: impl Into<Status<'a>>,
     former: &[IpAddr],
     gets_substitute: bool,
     now: Timestamp,
 ) -> Option<Vec<Condition>> {
+    let status = status.into();
     let list: Vec<String> = former.iter().map(IpAddr::to_string).collect();
     let message = (!former.is_empty()).then(|| format!("{MESSAGE_START}{}", list.join(", ")));
-    if find_condition(service).map(|condition| &condition.message) == message.as_ref()
+    if status.find_condition().map(|condition| &condition.message) == message.as_ref()
         && !(gets_substitute && message.is_some())
     {
         return None;
     }
-    let others = list_conditions(service).filter(|condition| condition.type_ != CONDITION_TYPE);
+    let others = (status.conditions.iter()).filter(|condition| condition.type_ != CONDITION_TYPE);
     let own = message.map(|message| Condition {
         type_: CONDITION_TYPE.to_owned(),
         status: "True".to_owned(),
@@ -82,7 +107,11 @@ mod tests {
         let former = [20, 40].map(|host| IpAddr::from([192, 168, 56, host]));
         let parse = |text: &str| serde_json::from_str::<Service>(text).unwrap();
         let service = parse(stored);
-        let now = find_condition(&service).unwrap().last_transition_time.0;
+        let now = Status::from(&service)
+            .find_condition()
+            .unwrap()
+            .last_transition_time
+            .0;
         assert_eq!(read_former_addresses(&service, now), former);
         assert_eq!(plan_conditions(&service, &former, false, now), None);
 

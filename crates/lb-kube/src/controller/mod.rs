@@ -14,6 +14,7 @@ mod conditions;
 mod former_addresses;
 mod gateways;
 mod lease;
+pub mod notes;
 mod plan;
 mod write;
 
@@ -33,6 +34,7 @@ use lb_observe::metrics::{self, ControllerMetrics};
 use lb_source::{
     ConfigWarning, LoadResult,
     cluster::{ClusterSnapshot, KubeSource},
+    metallb::types::IpAddressPool,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -45,12 +47,15 @@ use self::{
     cache::CachedAddressAssignment,
     coexistence::{OtherControllerWriteTracker, PoolStatusWriteRateLimiter},
     lease::{LeaderElector, LeaseLock},
+    notes::Note,
     plan::PlannedEvent,
     write::ApiWriter,
 };
 
 /// The name of the Kubernetes Lease for leader election.
 const LEASE_NAME: &str = "naru-controller";
+/// The key of the note with the pools that were deleted together with their definition, as a JSON list.
+const VANISHED_POOLS_KEY: &str = "vanished-pools";
 /// The maximum delay before a failed reconcile is retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -78,8 +83,9 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, anyhow::Result<()>> {
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
         let client = options.cluster.client().await?;
         let namespace = options.namespace.clone();
+        let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let lock = LeaseLock {
-            namespace: namespace.unwrap_or_else(|| client.default_namespace().to_owned()),
+            namespace: namespace.clone(),
             name: LEASE_NAME.to_owned(),
             identity: options.identity.clone(),
         };
@@ -100,7 +106,7 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, anyhow::Result<()>> {
                 elector.wait_for_leadership().await;
                 tracing::info!("assigning addresses");
                 tokio::select! {
-                    result = run_as_leader(&options.cluster, &writer, &elector, &metrics_sender) => return result,
+                    result = run_as_leader(&options.cluster, &namespace, &writer, &elector, &metrics_sender) => return result,
                     () = elector.wait_for_leadership_loss() => tracing::warn!("another controller may take over"),
                 }
                 metrics_sender.send_replace(ControllerMetrics::default());
@@ -120,12 +126,14 @@ pub fn run(options: Options) -> LocalBoxFuture<'static, anyhow::Result<()>> {
 /// leadership is lost.
 async fn run_as_leader(
     cluster: &KubeSource,
+    namespace: &str,
     writer: &ApiWriter,
     elector: &LeaderElector,
     metrics_sender: &watch::Sender<ControllerMetrics>,
 ) -> anyhow::Result<()> {
     let (sender, mut snapshots) = mpsc::channel(1);
-    let watching = cluster.clone().watch_snapshots(sender);
+    let mut note = Note::read(writer.client(), namespace, VANISHED_POOLS_KEY).await;
+    let watching = (cluster.clone()).watch_snapshots(sender, parse_vanished_pools(note.text()));
     let mut leader = LeaderState::default();
     let mut poller = AgentReportPoller::new(writer.client());
     let reconciling = async {
@@ -134,6 +142,9 @@ async fn run_as_leader(
         while let Some(current) = &snapshot {
             // The Lease may have expired while this process was stalled.
             elector.wait_for_leadership().await;
+            if current.new_config.load_result.is_ok() {
+                note.write(format_vanished_pools(&current.new_config)).await;
+            }
             poller.poll_if_due().await;
             let failed = leader
                 .reconcile(&current.new_config, &poller.reports, writer)
@@ -157,6 +168,24 @@ async fn run_as_leader(
         () = reconciling => {}
     }
     anyhow::bail!("the watches of the cluster ended unexpectedly")
+}
+
+fn parse_vanished_pools(text: &str) -> Vec<IpAddressPool> {
+    if text.is_empty() {
+        return Vec::new();
+    }
+    serde_json::from_str(text).unwrap_or_else(|error| {
+        tracing::warn!("the note `{VANISHED_POOLS_KEY}` is damaged, and ignored: {error}");
+        Vec::new()
+    })
+}
+
+fn format_vanished_pools(snapshot: &ClusterSnapshot) -> String {
+    let pools = snapshot.vanished_pools.iter().map(|pool| &pool.object);
+    match pools.collect::<Vec<_>>() {
+        pools if pools.is_empty() => String::new(),
+        pools => serde_json::json!(pools).to_string(),
+    }
 }
 
 /// The state that the leading controller keeps between reconciles.
@@ -230,6 +259,7 @@ impl LeaderState {
             .clone_from(&agent_reports.prefixes_and_dhcp_leases);
         let now = Timestamp::now();
         plan::add_former_addresses(&mut desired, services(), now);
+        gateways::add_former_addresses(&mut desired, &snapshot.gateway_evaluation, now);
         self.other_controller_write_tracker
             .record_service_statuses(services(), &mut self.allocation_ledger);
         let assignment = lb_ipam::assign_pool_addresses(

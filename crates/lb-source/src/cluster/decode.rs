@@ -33,6 +33,11 @@ pub(super) struct RawObject {
 }
 
 impl RawObject {
+    /// Returns whether the object's deletion waits for a finalizer.
+    pub(super) fn is_being_deleted(&self) -> bool {
+        !self.json["metadata"]["deletionTimestamp"].is_null()
+    }
+
     /// Decodes the object. The error has the path of the field that does not fit, and the cause.
     pub(super) fn decode<K: DeserializeOwned>(&self) -> Result<K, String> {
         // Tracking the path is slower, so only a failed object is decoded with it.

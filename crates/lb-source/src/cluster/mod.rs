@@ -15,7 +15,10 @@ pub(crate) mod store;
 mod table;
 mod watches;
 
-use std::{future::pending, iter, path::PathBuf, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet, future::pending, iter, path::PathBuf, pin::pin, sync::Arc,
+    time::Duration,
+};
 
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
@@ -28,7 +31,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-pub use self::kube_error::format_kube_error;
+pub use self::{kube_error::format_kube_error, watches::SERVICE_SELECTOR};
 use self::{saved::SavedClusterObjects, store::ObjectStore, watches::StoreChange};
 use super::{
     ConfigProblem, LoadResult, LoadedSource, MAX_DEBOUNCE, RejectedSource, SourceUpdate,
@@ -43,6 +46,9 @@ const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Debounce time: the objects are translated once no watch event has arrived for this long. It can be short
 /// because objects arrive complete, unlike a file that is being written.
 const QUIET_PERIOD: Duration = Duration::from_millis(2);
+/// The time for which a vanished object stays in use although nothing needs it. `kubectl apply` creates the
+/// successors one by one, and MetalLB's controller may clear the Services' addresses before it stops.
+const NEEDLESS_OBJECT_LIFETIME: Duration = Duration::from_secs(60);
 /// Delay before retrying after the kubeconfig could not be loaded.
 const KUBECONFIG_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for connecting to the API server.
@@ -76,6 +82,8 @@ pub struct ClusterSnapshot {
     pub services: Vec<Arc<WithOrigin<Service>>>,
     /// The current version of every IPAddressPool, including invalid ones.
     pub pools: Vec<Arc<WithOrigin<IpAddressPool>>>,
+    /// The pools that were deleted together with their definition, and stay in use.
+    pub vanished_pools: Vec<Arc<WithOrigin<IpAddressPool>>>,
     /// The current version of every L2Advertisement, including invalid ones.
     pub l2_advertisements: Vec<Arc<WithOrigin<L2Advertisement>>>,
     /// A reference to MetalLB's legacy ConfigMap, if it exists.
@@ -90,6 +98,7 @@ impl ClusterSnapshot {
     pub fn has_same_objects(&self, other: &Self) -> bool {
         all_ptr_eq(&self.services, &other.services)
             && all_ptr_eq(&self.pools, &other.pools)
+            && all_ptr_eq(&self.vanished_pools, &other.vanished_pools)
             && all_ptr_eq(&self.l2_advertisements, &other.l2_advertisements)
             && self.legacy_config_map == other.legacy_config_map
             && self.gateway_evaluation == other.gateway_evaluation
@@ -153,7 +162,9 @@ impl KubeSource {
         let runtime = runtime.map_err(|error| connection_error(error.to_string()))?;
         runtime.block_on(async {
             let (sender, mut receiver) = mpsc::channel(1);
-            let watch_task = self.clone().run_watch_loop(sender, |result, _, _| result);
+            let watch_task = self
+                .clone()
+                .run_watch_loop(sender, Vec::new(), |result, _, _| result);
             tokio::select! {
                 Some(update) = receiver.recv() => update.new_config,
                 () = watch_task => Err(connection_error("its watches have ended".to_owned())),
@@ -163,12 +174,18 @@ impl KubeSource {
 
     /// Sends the desired state initially and after every change, until the receiver is dropped.
     pub(super) async fn watch_desired_state(self, sender: mpsc::Sender<SourceUpdate<LoadResult>>) {
-        self.run_watch_loop(sender, |result, _, _| result).await;
+        self.run_watch_loop(sender, Vec::new(), |result, _, _| result)
+            .await;
     }
 
     /// Sends a snapshot of the cluster's objects initially and after every change. It includes the
-    /// objects that the controller updates or publishes Events for.
-    pub async fn watch_snapshots(self, sender: mpsc::Sender<SourceUpdate<ClusterSnapshot>>) {
+    /// objects that the controller updates or publishes Events for. `vanished_pools` are those of the previous
+    /// controller's last snapshot.
+    pub async fn watch_snapshots(
+        self,
+        sender: mpsc::Sender<SourceUpdate<ClusterSnapshot>>,
+        vanished_pools: Vec<IpAddressPool>,
+    ) {
         let snapshot = |result, store: Option<&ObjectStore>, gateways| ClusterSnapshot {
             gateway_evaluation: gateways,
             load_result: result,
@@ -176,7 +193,12 @@ impl KubeSource {
                 store.services.current_objects().cloned().collect()
             }),
             pools: store.map_or_else(Vec::new, |store| {
-                store.pools.current_objects().cloned().collect()
+                let pools = store.pools.list_existing();
+                pools.map(|(_, pool)| Arc::clone(pool)).collect()
+            }),
+            vanished_pools: store.map_or_else(Vec::new, |store| {
+                let pools = store.pools.list_vanished();
+                pools.map(|(_, pool)| Arc::clone(pool)).collect()
             }),
             l2_advertisements: store.map_or_else(Vec::new, |store| {
                 store.l2_advertisements.current_objects().cloned().collect()
@@ -192,12 +214,13 @@ impl KubeSource {
                 )
             }),
         };
-        self.run_watch_loop(sender, snapshot).await;
+        self.run_watch_loop(sender, vanished_pools, snapshot).await;
     }
 
     async fn run_watch_loop<T: Clone + PartialEq>(
         self,
         sender: mpsc::Sender<SourceUpdate<T>>,
+        vanished_pools: Vec<IpAddressPool>,
         build_update: impl Fn(LoadResult, Option<&ObjectStore>, Arc<GatewayEvaluation>) -> T,
     ) {
         let mut beside = self.coexists_with_kube_proxy.clone();
@@ -218,6 +241,10 @@ impl KubeSource {
             }
         });
         let mut store = ObjectStore::new(options);
+        for pool in vanished_pools {
+            store.pools.restore_vanished(pool);
+        }
+        let (mut needless, mut needless_since) = (BTreeSet::new(), Instant::now());
         let mut cache = kubernetes::TranslationCache::default();
         let mut saved_objects = self.state_dir.as_deref().map(SavedClusterObjects::new);
         let mut last: Option<T> = None;
@@ -231,6 +258,10 @@ impl KubeSource {
                 let result = store.translate(&mut cache);
                 if let (Some(saved), Ok(_)) = (&mut saved_objects, &result) {
                     saved.save_from(&store);
+                }
+                let before = std::mem::replace(&mut needless, store.list_needless_objects());
+                if needless != before {
+                    needless_since = Instant::now();
                 }
                 Some(result)
             } else if Instant::now() >= deadline {
@@ -261,6 +292,11 @@ impl KubeSource {
                         break;
                     }
                     () = &mut store_addresses => return,
+                    () = sleep_until(needless_since + NEEDLESS_OBJECT_LIFETIME), if !needless.is_empty() => {
+                        store.forget_vanished_objects(&needless);
+                        detected_at = Instant::now();
+                        break;
+                    }
                     beside = wait_for_next_channel_value(&mut beside) => {
                         store.set_coexists_with_kube_proxy(beside);
                         cache = kubernetes::TranslationCache::default();

@@ -48,20 +48,35 @@ pub(super) fn strip_possibly_invalid_service_fields(
     (sanitized != *service).then_some(sanitized)
 }
 
-/// Returns the pool reduced to the addresses that Services were already allocated from it, with
-/// `autoAssign` off. Returns `None` if no Service uses the pool.
+/// Returns the pool reduced to the addresses that Services and Gateways were already allocated from it, with
+/// `autoAssign` off. Returns `None` if nothing uses the pool.
+///
+/// A Gateway does not record its pool. `unclaimed` has the Gateways' addresses that are in no other pool, and
+/// loses those that this one takes. A pool that has assigned addresses takes them all, because the invalid
+/// edit may have replaced their range.
 pub(super) fn pool_reduced_to_allocated_addresses<'a>(
     pool: &IpAddressPool,
     services: impl Iterator<Item = &'a Arc<WithOrigin<Service>>>,
+    unclaimed: &mut BTreeSet<IpAddr>,
 ) -> Option<IpAddressPool> {
     let name = pool.metadata.name.as_ref()?;
     let pool_users = services.filter(|service| {
         let annotations = service.object.metadata.annotations.as_ref();
         annotations.and_then(|map| map.get(ALLOCATED_FROM_POOL)) == Some(name)
     });
+    let has_assigned = |ip: &IpAddr| {
+        let counter = match ip {
+            IpAddr::V4(_) => "assignedIPv4",
+            IpAddr::V6(_) => "assignedIPv6",
+        };
+        let mut status = pool.status.iter();
+        status.any(|status| status[counter].as_u64() > Some(0))
+    };
+    let of_gateways = unclaimed.extract_if(.., |ip| pool.contains(*ip) || has_assigned(ip));
     let allocated: BTreeSet<IpAddr> = pool_users
         .flat_map(|service| load_balancer_ingress(&service.object))
         .filter_map(|entry| entry.ip.as_deref()?.parse().ok())
+        .chain(of_gateways)
         .collect();
     if allocated.is_empty() {
         return None;

@@ -1,5 +1,5 @@
-//! Saves the last valid versions of the objects that are invalid now. The API server has only their
-//! present versions, so a restarted agent could not learn them.
+//! Saves the last valid versions of the objects that are invalid now, and the objects that have vanished with
+//! their definition. The API server has neither, so a restarted agent could not learn them.
 
 use std::path::Path;
 

@@ -5,6 +5,7 @@ use std::{
     borrow::Cow,
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -24,6 +25,7 @@ use super::{
 use crate::{
     ConfigWarning, SourceLocation,
     gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
+    holders::AddressHolder,
     kubernetes::{
         CompactEndpointSlice, KubernetesObjects, TranslateOptions, TranslationCache, WithOrigin,
     },
@@ -35,6 +37,8 @@ use crate::{
         types::{IpAddressPool, L2Advertisement},
     },
 };
+
+mod vanished;
 
 /// A cache of all Kubernetes objects, with one table per kind.
 #[derive(Debug, Default)]
@@ -148,6 +152,7 @@ impl ObjectStore {
         store.tcp_routes.http_codes_meaning_kind_unavailable = absent_codes;
         store.udp_routes.http_codes_meaning_kind_unavailable = absent_codes;
         store.reference_grants.http_codes_meaning_kind_unavailable = absent_codes;
+        store.let_metallb_objects_outlive_definitions();
         store
     }
 
@@ -206,14 +211,14 @@ impl ObjectStore {
         })
     }
 
-    /// Returns the versions that the last translation has used in place of invalid objects.
+    /// Returns the vanished objects, and the versions that the last translation has used in place of invalid ones.
     pub(super) fn export_last_valid_versions(&self) -> ObjectsByName {
         let mut objects = ObjectsByName::new();
         for_each_saved_table!(self, table => table.export_last_valid_versions(&mut objects));
         objects
     }
 
-    /// Makes `saved` the last valid versions of the stored objects.
+    /// Adds the vanished objects of `saved`, and makes the others the last valid versions of the stored objects.
     pub(super) fn restore_last_valid_versions(&mut self, saved: &ObjectsByName) {
         for_each_saved_table!(self, table => table.restore_last_valid_versions(saved));
     }
@@ -246,6 +251,7 @@ impl ObjectStore {
     /// replacing each invalid object with its last valid version or a copy without the invalid
     /// fields, or omitting it.
     pub(crate) fn translate(&mut self, cache: &mut TranslationCache) -> LoadResult {
+        self.forget_replaced_objects();
         if let Some((loaded, last)) = self.translate_incrementally(cache) {
             return self.record_validation(loaded, last);
         }
@@ -324,6 +330,7 @@ impl ObjectStore {
             .iter()
             .cloned()
             .chain(self.watch_warnings())
+            .chain(self.warn_of_vanished_objects())
             .chain(self.decode_warnings());
         let result = super::with_warnings(loaded, warnings);
         self.last_validation = Some(validation);
@@ -356,7 +363,7 @@ impl ObjectStore {
                     InvalidObjectFallback::LastValid
                 }
                 None | Some(InvalidObjectFallback::LastValid)
-                    if self.store_copy_without_invalid_fields(&label) =>
+                    if self.store_copy_without_invalid_fields(&label, fallbacks) =>
                 {
                     InvalidObjectFallback::Sanitized
                 }
@@ -487,16 +494,52 @@ impl ObjectStore {
 
     /// Stores a copy of an invalid object without its possibly invalid fields. Returns `false` if
     /// there is no field to remove or nothing usable remains.
-    fn store_copy_without_invalid_fields(&mut self, label: &str) -> bool {
-        let (services, pools) = (&mut self.services, &mut self.pools);
-        services.store_copy_without_invalid_fields(label, |service| {
-            sanitize::strip_possibly_invalid_service_fields(service, &self.options)
-        }) || pools.store_copy_without_invalid_fields(label, |pool| {
-            sanitize::pool_reduced_to_allocated_addresses(&pool.object, services.current_objects())
-        }) || (self.legacy_metallb_configs).store_copy_without_invalid_fields(label, |config| {
-            config.object.filter_map_pools(|pool| {
-                sanitize::pool_reduced_to_allocated_addresses(pool, services.current_objects())
+    fn store_copy_without_invalid_fields(
+        &mut self,
+        label: &str,
+        fallbacks: &FallbacksByObjectName,
+    ) -> bool {
+        if self.services.contains(label) {
+            return (self.services).store_copy_without_invalid_fields(label, |service| {
+                sanitize::strip_possibly_invalid_service_fields(service, &self.options)
+            });
+        } else if !self.pools.contains(label) && !self.legacy_metallb_configs.contains(label) {
+            return false;
+        }
+        let mut unclaimed = self.list_gateway_addresses_outside_other_pools(label, fallbacks);
+        let mut reduce = |pool: &IpAddressPool| {
+            let services = self.services.current_objects();
+            sanitize::pool_reduced_to_allocated_addresses(pool, services, &mut unclaimed)
+        };
+        (self.pools).store_copy_without_invalid_fields(label, |pool| reduce(&pool.object))
+            || (self.legacy_metallb_configs).store_copy_without_invalid_fields(label, |config| {
+                config.object.filter_map_pools(reduce)
             })
+    }
+
+    /// Returns the Gateways' addresses that no pool in use contains, apart from those of the object `label`.
+    fn list_gateway_addresses_outside_other_pools(
+        &self,
+        label: &str,
+        fallbacks: &FallbacksByObjectName,
+    ) -> BTreeSet<IpAddr> {
+        let mut fallbacks = fallbacks.clone();
+        fallbacks.insert(label.to_owned(), InvalidObjectFallback::Ignored);
+        let pools = self.pools.valid_objects_and_fallbacks(&fallbacks);
+        let configs = (self.legacy_metallb_configs).valid_objects_and_fallbacks(&fallbacks);
+        let others = (pools.iter().map(|pool| &pool.object))
+            .chain(configs.iter().flat_map(|config| config.object.list_pools()));
+        let others: Vec<&IpAddressPool> = others.collect();
+        self.list_gateways_with_addresses()
+            .flat_map(|gateway| gateway.addresses)
+            .filter(|ip| !others.iter().any(|pool| pool.contains(*ip)))
+            .collect()
+    }
+
+    fn list_gateways_with_addresses(&self) -> impl Iterator<Item = AddressHolder> {
+        self.gateways.current_objects().filter_map(|gateway| {
+            let classes = self.gateway_classes.current_objects();
+            AddressHolder::from_gateway(&gateway.object, classes.map(|class| &class.object))
         })
     }
 

@@ -29,6 +29,9 @@ pub(super) const FORBIDDEN: u16 = 403;
 /// The HTTP status (410 Gone) returned when the resource version of a watch has expired.
 const RESOURCE_VERSION_EXPIRED: u16 = 410;
 
+/// The word before the name of a vanished object in [`ObjectsByName`].
+const VANISHED_PREFIX: &str = "vanished ";
+
 /// The cached Kubernetes objects of one kind, the replacements for the invalid ones, and the state
 /// of their watch.
 #[derive(Debug)]
@@ -40,8 +43,12 @@ pub(super) struct ObjectTable<T> {
     pub(super) are_versions_equivalent: fn(&WithOrigin<T>, &WithOrigin<T>) -> bool,
     /// The keys of the objects that have changed since the last validation. `None` if all were listed anew.
     changed_keys: Option<BTreeSet<ObjectKey>>,
-    /// The current objects, as the API server reports them.
+    /// Whether objects stay in use after they were deleted together with their CustomResourceDefinition.
+    pub(super) outlives_definition: bool,
+    /// The current objects, as the API server reports them, and the vanished ones.
     objects: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
+    /// The keys of those `objects` that were deleted together with their CustomResourceDefinition.
+    vanished: BTreeSet<ObjectKey>,
     /// Copies of invalid objects without their possibly invalid fields, used when an object has no
     /// usable last valid version.
     copies_without_invalid_fields: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
@@ -93,7 +100,9 @@ impl<T> Default for ObjectTable<T> {
             http_codes_meaning_kind_unavailable: &[],
             are_versions_equivalent: |_, _| false,
             changed_keys: None,
+            outlives_definition: false,
             objects: BTreeMap::new(),
+            vanished: BTreeSet::new(),
             copies_without_invalid_fields: BTreeMap::new(),
             last_valid_versions: HashMap::new(),
             objects_of_list_request_in_progress: BTreeMap::new(),
@@ -204,6 +213,13 @@ impl<T: KubeObject> ObjectTable<T> {
     /// Applies a watch event or error. Returns whether the objects or the state of the watch
     /// changed.
     pub(super) fn apply_event(&mut self, event: WatchResult<T>) -> bool {
+        // The watch may have missed the deletions that precede that of the definition.
+        let lacks_definition = self.outlives_definition
+            && (event.as_ref()).is_err_and(|error| has_status_code(error, &[NOT_FOUND]));
+        let has_vanished = lacks_definition && self.vanished.len() < self.objects.len();
+        if has_vanished {
+            self.vanished = self.objects.keys().cloned().collect();
+        }
         match event {
             Ok(Event::Init) => self.objects_of_list_request_in_progress.clear(),
             Ok(Event::InitApply((name, object))) => {
@@ -213,6 +229,10 @@ impl<T: KubeObject> ObjectTable<T> {
             Ok(Event::InitDone) => {
                 let before = std::mem::take(&mut self.objects);
                 self.objects = std::mem::take(&mut self.objects_of_list_request_in_progress);
+                self.vanished.retain(|key| !self.objects.contains_key(key));
+                let vanished = before.iter().filter(|(key, _)| self.vanished.contains(key));
+                (self.objects)
+                    .extend(vanished.map(|(key, object)| (key.clone(), Arc::clone(object))));
                 for name in self.objects.keys().filter(|key| !before.contains_key(key)) {
                     self.last_valid_versions.entry(name.clone()).or_insert(None);
                 }
@@ -232,11 +252,13 @@ impl<T: KubeObject> ObjectTable<T> {
                     return false;
                 }
                 self.record_change(&name);
+                self.vanished.remove(&name);
                 let before = self.objects.insert(name.clone(), object);
                 self.last_valid_versions.entry(name).or_insert(before);
                 return true;
             }
             Ok(Event::Delete((name, _))) => {
+                self.vanished.remove(&name);
                 let before = self.objects.remove(&name);
                 let existed = before.is_some();
                 if existed {
@@ -256,11 +278,11 @@ impl<T: KubeObject> ObjectTable<T> {
             // An optional kind is unavailable. If its CRD was removed, its objects were deleted
             // first.
             Err(error)
-                if self.objects.is_empty()
+                if self.objects.len() == self.vanished.len()
                     && has_status_code(&error, self.http_codes_meaning_kind_unavailable) =>
             {
                 let was_synced = std::mem::replace(&mut self.synced, true);
-                return self.watch_error.take().is_some() || !was_synced;
+                return self.watch_error.take().is_some() || !was_synced || has_vanished;
             }
             // The watch has fallen behind and lists all objects again. This is not an error.
             Err(watcher::Error::WatchError(status)) if status.code == RESOURCE_VERSION_EXPIRED => {}
@@ -282,6 +304,44 @@ impl<T: KubeObject> ObjectTable<T> {
     /// Returns the current version of every object, including invalid ones.
     pub(super) fn current_objects(&self) -> impl Iterator<Item = &Arc<WithOrigin<T>>> {
         self.objects.values()
+    }
+
+    /// Records that an object was deleted together with its definition. Returns whether anything changed.
+    pub(super) fn mark_vanished(&mut self, key: ObjectKey) -> bool {
+        self.decode_errors.remove(&key).is_some()
+            | (self.objects.contains_key(&key) && self.vanished.insert(key))
+    }
+
+    /// Adds an object that has vanished before this process started, unless it exists again.
+    pub(super) fn restore_vanished(&mut self, object: T) {
+        let (key, origin) = (object.key(), SourceLocation::Cluster);
+        if !self.objects.contains_key(&key) {
+            self.record_change(&key);
+            self.vanished.insert(key.clone());
+            self.objects
+                .insert(key, Arc::new(WithOrigin { origin, object }));
+        }
+    }
+
+    /// Removes the object named by `label` (`Kind namespace/name`), if it has vanished.
+    pub(super) fn forget_vanished(&mut self, label: &str) {
+        if let Some((key, object)) = self.find_by_display_name(label)
+            && self.vanished.contains(key)
+        {
+            self.apply_event(Ok(Event::Delete((key.clone(), Arc::clone(object)))));
+        }
+    }
+
+    /// Returns the objects that were deleted together with their definition, and stay in use.
+    pub(super) fn list_vanished(&self) -> impl Iterator<Item = (&ObjectKey, &Arc<WithOrigin<T>>)> {
+        let keys = self.vanished.iter();
+        keys.filter_map(|key| self.objects.get_key_value(key))
+    }
+
+    /// Returns the objects that the API server has.
+    pub(super) fn list_existing(&self) -> impl Iterator<Item = (&ObjectKey, &Arc<WithOrigin<T>>)> {
+        let objects = self.objects.iter();
+        objects.filter(|(key, _)| !self.vanished.contains(key))
     }
 
     fn record_change(&mut self, key: &ObjectKey) {
@@ -438,8 +498,14 @@ impl<T: KubeObject> ObjectTable<T> {
 }
 
 impl<T: KubeObject + Serialize + DeserializeOwned> ObjectTable<T> {
-    /// Adds the last valid version of each rejected object to `objects`. Call it after a validation.
+    /// Adds the vanished objects, and the last valid version of each rejected one, to `objects`. Call it after a
+    /// validation.
     pub(super) fn export_last_valid_versions(&self, objects: &mut ObjectsByName) {
+        for (key, vanished) in self.list_vanished() {
+            let label = format!("{VANISHED_PREFIX}{}", format_kind_and_name::<T>(key));
+            let json = serde_json::to_value(&vanished.object).ok();
+            objects.extend(json.map(|json| (label, json)));
+        }
         for (key, version) in &self.last_valid_versions {
             let json =
                 (version.as_ref()).and_then(|version| serde_json::to_value(&version.object).ok());
@@ -447,9 +513,14 @@ impl<T: KubeObject + Serialize + DeserializeOwned> ObjectTable<T> {
         }
     }
 
-    /// Takes the last valid versions of this kind's objects from `saved`. An object that was deleted and
-    /// created again has another UID, and no earlier version.
+    /// Takes the vanished objects and the last valid versions of this kind from `saved`. An object that was
+    /// deleted and created again has another UID, and no earlier version.
     pub(super) fn restore_last_valid_versions(&mut self, saved: &ObjectsByName) {
+        let prefix = format!("{VANISHED_PREFIX}{} ", T::kind_name());
+        let vanished = saved.iter().filter(|(label, _)| label.starts_with(&prefix));
+        for object in vanished.filter_map(|(_, json)| T::deserialize(json).ok()) {
+            self.restore_vanished(object);
+        }
         for (label, json) in saved {
             if let Some((key, current)) = self.find_by_display_name(label)
                 && let Ok(current_json) = serde_json::to_value(&current.object)

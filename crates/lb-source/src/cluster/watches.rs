@@ -11,6 +11,7 @@ use k8s_openapi::{
         core::v1::{ConfigMap, Node, Secret},
         discovery::v1::EndpointSlice,
     },
+    apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
     apimachinery::pkg::apis::meta::v1::{ManagedFieldsEntry, Time},
 };
 use kube::{
@@ -26,6 +27,7 @@ use tokio::{sync::Notify, time::sleep};
 
 use super::{
     decode::RawObject,
+    kube_error::format_kube_error,
     store::ObjectStore,
     table::{DecodedObject, KeyedObject, NOT_FOUND, ObjectTable, has_status_code},
 };
@@ -39,6 +41,8 @@ use crate::{
 /// A closure that applies one watch event to the store and returns whether anything changed.
 pub(super) type StoreChange = Box<dyn FnOnce(&mut ObjectStore) -> bool + Send>;
 
+type RawEvent = watcher::Result<Event<RawObject>>;
+
 /// The newest API version of a kind, and an older one that the server may have instead.
 type ApiVersions = (Api<RawObject>, Option<Api<RawObject>>);
 
@@ -51,7 +55,7 @@ const MISSING_CRD_BACKOFF: Duration = Duration::from_secs(2);
 /// than the client's read timeout.
 pub(super) const WATCH_TIMEOUT_SECS: u32 = 25;
 /// Label selector that excludes Services handled by another service proxy, as kube-proxy does.
-const SERVICE_SELECTOR: &str = "!service.kubernetes.io/service-proxy-name";
+pub const SERVICE_SELECTOR: &str = "!service.kubernetes.io/service-proxy-name";
 /// Label selector that excludes the EndpointSlices of other proxies and of headless Services.
 const SLICE_SELECTOR: &str =
     "!service.kubernetes.io/service-proxy-name,!service.kubernetes.io/headless";
@@ -199,8 +203,14 @@ where
     T: KubeObject + Send + Sync + 'static,
 {
     let is_crd_expected = T::kind_name() == "IPAddressPool";
-    watch_with_backoff(context, versions, config, is_crd_expected)
-        .map(move |result| {
+    let definition = find_metallb_definition(versions.0.resource_url());
+    let events = watch_with_backoff(context, versions, config, is_crd_expected);
+    detect_vanished_objects(&context.client, definition, events)
+        .map(move |(result, vanished)| {
+            if let Some(key) = vanished {
+                return Box::new(move |store: &mut ObjectStore| table(store).mark_vanished(key))
+                    as StoreChange;
+            }
             let result = result.map(|event| match event {
                 Event::Init => Event::Init,
                 Event::InitApply(object) => Event::InitApply(to_decoded_object(object, convert)),
@@ -214,6 +224,50 @@ where
         .boxed()
 }
 
+/// Returns the name of the CustomResourceDefinition for the path of a list, if the kind is one of MetalLB's.
+fn find_metallb_definition(path: &str) -> Option<String> {
+    let (_, plural) = path.strip_prefix("/apis/metallb.io/")?.rsplit_once('/')?;
+    Some(format!("{plural}.metallb.io"))
+}
+
+/// Pairs each of the `events` with the key of its object, if that was deleted together with its `definition`.
+///
+/// The event is that of any deletion. But the API server marks a definition as deleted before it deletes the objects.
+fn detect_vanished_objects(
+    client: &Client,
+    definition: Option<String>,
+    events: BoxStream<'static, RawEvent>,
+) -> BoxStream<'static, (RawEvent, Option<ObjectKey>)> {
+    let Some(definition) = definition else {
+        return events.map(|event| (event, None)).boxed();
+    };
+    let resource = ApiResource::erase::<CustomResourceDefinition>(&());
+    let api = Api::<RawObject>::all_with(client.clone(), &resource);
+    let detect = move |event: RawEvent| {
+        let (api, definition) = (api.clone(), definition.clone());
+        async move {
+            let Ok(Event::Delete(object)) = &event else {
+                return (event, None);
+            };
+            let key = ObjectKey::from_metadata(&object.metadata);
+            let has_vanished = match api.get(&definition).await {
+                Ok(definition) => definition.is_being_deleted(),
+                Err(kube::Error::Api(status)) if status.code == NOT_FOUND => true,
+                Err(error) => {
+                    tracing::warn!(
+                        "cannot read the CustomResourceDefinition {definition}, so {key} counts as deleted on \
+                         purpose: {}; if the right is missing, apply the roles of deploy/",
+                        format_kube_error(&error)
+                    );
+                    false
+                }
+            };
+            (event, has_vanished.then_some(key))
+        }
+    };
+    events.then(detect).boxed()
+}
+
 /// Watches the objects of one API and returns their events. After an error, lists all objects
 /// again with exponential backoff, because a resumed watch would not clear the error.
 fn watch_with_backoff(
@@ -221,7 +275,7 @@ fn watch_with_backoff(
     versions: ApiVersions,
     config: &Config,
     is_crd_expected: bool,
-) -> BoxStream<'static, watcher::Result<Event<RawObject>>> {
+) -> BoxStream<'static, RawEvent> {
     let config = config.clone();
     let start_watch = move || {
         let (api, config) = (

@@ -14,7 +14,7 @@ mod routes;
 mod status;
 pub mod types;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::Service;
 use lb_model::CauseAndRemedy;
@@ -25,7 +25,7 @@ use self::{
 };
 pub use self::{
     plan::{GatewayEvaluation, parse_gateway_name},
-    status::{GatewayAddressAllocation, StatusPatch},
+    status::{GatewayAddressAllocation, GatewayStatus, StatusPatch},
 };
 use crate::{
     Diagnostics,
@@ -86,6 +86,18 @@ pub(crate) fn evaluate_gateway_objects(
     routes::attach_routes(&inputs.tcp_routes, inputs, &mut plan, diagnostics);
     routes::attach_routes(&inputs.udp_routes, inputs, &mut plan, diagnostics);
     plan
+}
+
+/// Returns the addresses in the status of `gateway`, or `None` unless its class among `classes` is Naru's.
+pub(crate) fn read_own_addresses<'a>(
+    gateway: &Gateway,
+    mut classes: impl Iterator<Item = &'a GatewayClass>,
+) -> Option<Vec<IpAddr>> {
+    let is_own = classes.any(|class| {
+        class.metadata.name.as_ref() == Some(&gateway.spec.gateway_class_name)
+            && class.spec.controller_name == CONTROLLER_NAME
+    });
+    is_own.then(|| plan::parse_status_addresses(&gateway.status))
 }
 
 #[cfg(test)]

@@ -142,14 +142,16 @@ impl Gateway {
         LoadBalancerName(format!("{namespace}{GATEWAY_SEPARATOR}{name}"))
     }
 
-    /// Returns the IP addresses in the Gateway's status, skipping host names left by another
-    /// controller.
     pub(crate) fn status_addresses(&self) -> Vec<IpAddr> {
-        let addresses = json_array_items(&self.object.status["addresses"]);
-        addresses
-            .filter_map(|address| crate::rules::parse_vip(address["value"].as_str()?).ok())
-            .collect()
+        parse_status_addresses(&self.object.status)
     }
+}
+
+/// Returns the IP addresses in a Gateway's status, skipping host names left by another controller.
+pub(super) fn parse_status_addresses(status: &Value) -> Vec<IpAddr> {
+    json_array_items(&status["addresses"])
+        .filter_map(|address| crate::rules::parse_vip(address["value"].as_str()?).ok())
+        .collect()
 }
 
 impl Listener {

@@ -3,9 +3,10 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, Time};
 use kube_core::ApiResource;
 use lb_model::{LoadBalancerName, escape_control_characters};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
@@ -40,6 +41,27 @@ pub struct GatewayAddressAllocation {
     pub addresses: BTreeSet<IpAddr>,
     /// The reason why an address could not be allocated, if any.
     pub error: Option<String>,
+    /// The conditions into which those of the validation are merged. `None` stands for the present ones.
+    pub conditions: Option<Vec<meta::Condition>>,
+}
+
+/// The present status of one of Naru's Gateways.
+#[derive(Clone, Debug)]
+pub struct GatewayStatus {
+    /// The name under which the Gateway requests addresses.
+    pub name: LoadBalancerName,
+    /// The IP addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The conditions of all controllers.
+    pub conditions: Vec<meta::Condition>,
+}
+
+impl GatewayStatus {
+    /// Returns whether Naru has written the status, and not a controller that had the Gateway before.
+    pub fn is_written_by_naru(&self) -> bool {
+        let mut conditions = self.conditions.iter();
+        conditions.any(|condition| condition.type_ == VALID_ANNOTATIONS)
+    }
 }
 
 /// A patch for the status of one Gateway API object.
@@ -69,10 +91,15 @@ impl<'a> Condition<'a> {
 }
 
 impl GatewayEvaluation {
+    /// Returns the present status of each of Naru's Gateways.
+    pub fn list_gateway_statuses(&self) -> impl Iterator<Item = GatewayStatus> {
+        self.gateways.iter().map(Gateway::read_status)
+    }
+
     /// Returns a patch for every object whose status is out of date.
     pub fn status_patches(
         &self,
-        allocation: &dyn Fn(&LoadBalancerName) -> GatewayAddressAllocation,
+        allocation: &dyn Fn(&GatewayStatus) -> GatewayAddressAllocation,
         now: &Time,
     ) -> Vec<StatusPatch> {
         let builder = |object| StatusBuilder { object, now };
@@ -83,7 +110,7 @@ impl GatewayEvaluation {
         let gateways = self.gateways.iter();
         let gateways = gateways.map(|gateway| {
             builder(&gateway.object)
-                .gateway_status_patch(gateway, allocation(&gateway.load_balancer_name()))
+                .gateway_status_patch(gateway, allocation(&gateway.read_status()))
         });
         let orphans = self
             .gateways_without_class
@@ -99,6 +126,19 @@ impl GatewayEvaluation {
             .chain(routes)
             .flatten()
             .collect()
+    }
+}
+
+impl Gateway {
+    fn read_status(&self) -> GatewayStatus {
+        let conditions = json_array_items(&self.object.status["conditions"]);
+        GatewayStatus {
+            name: self.load_balancer_name(),
+            addresses: self.status_addresses(),
+            conditions: conditions
+                .filter_map(|condition| meta::Condition::deserialize(condition).ok())
+                .collect(),
+        }
     }
 }
 
@@ -152,9 +192,13 @@ impl StatusBuilder<'_> {
         ];
         let addresses = allocation.addresses.iter();
         let addresses = addresses.map(|ip| json!({ "type": "IPAddress", "value": ip }));
+        let replaced = allocation
+            .conditions
+            .map(|list| json!({ "conditions": list }));
+        let before = replaced.as_ref().unwrap_or(&self.object.status);
         self.patch_if_changed(json!({
             "addresses": addresses.collect::<Value>(),
-            "conditions": self.merge_conditions(&self.object.status, &conditions),
+            "conditions": self.merge_conditions(before, &conditions),
             "listeners": listeners().map(|listener| self.listener_status(listener, &programmed)).collect::<Value>(),
         }))
     }

@@ -35,7 +35,7 @@ fn translate_with_status(
     let loaded = translate(objects.clone(), &TranslateOptions::default(), &mut cache).unwrap();
     let assigned = GatewayAddressAllocation {
         addresses: [[192, 168, 56, 11].into()].into(),
-        error: None,
+        ..GatewayAddressAllocation::default()
     };
     let now = Time(Timestamp::from_second(second).unwrap());
     let patches = cache

@@ -41,7 +41,7 @@ pub struct TranslationCache {
     pub(super) last_input: Option<Arc<KubernetesObjects>>,
     /// The Gateways and routes that were accepted or rejected when all objects were last
     /// translated.
-    pub(crate) gateway_evaluation: Arc<GatewayEvaluation>,
+    pub gateway_evaluation: Arc<GatewayEvaluation>,
     /// The served Gateway listeners, each with its backends and the diagnostics about their
     /// endpoints.
     pub(super) gateway_listeners: Vec<(ServiceName, Vec<Backend>, Diagnostics)>,

@@ -64,6 +64,11 @@ impl LegacyMetalLbConfig {
         }
     }
 
+    /// Returns the pools that the ConfigMap defines.
+    pub fn list_pools(&self) -> impl Iterator<Item = &IpAddressPool> {
+        self.pools.iter().map(|pool| &pool.object)
+    }
+
     /// Returns a reference to the ConfigMap, for use in Kubernetes Events.
     pub(crate) fn object_reference(&self) -> ObjectReference {
         let config = ConfigMap {
@@ -78,7 +83,7 @@ impl LegacyMetalLbConfig {
     /// Returns `None` if no pool remains.
     pub(crate) fn filter_map_pools(
         &self,
-        map_pool: impl Fn(&IpAddressPool) -> Option<IpAddressPool>,
+        mut map_pool: impl FnMut(&IpAddressPool) -> Option<IpAddressPool>,
     ) -> Option<Self> {
         let pools = self.pools.iter().filter_map(|pool| {
             Some(WithOrigin {

@@ -9,6 +9,7 @@ pub mod bgp;
 pub(crate) mod bgp_config;
 pub mod convert;
 pub mod crd;
+pub mod default_pool;
 pub mod legacy;
 pub mod password_secret;
 mod pools;
@@ -25,14 +26,11 @@ use k8s_openapi::{
 use kube_core::Selector;
 use lb_model::{BgpAdvertisementConfig, BgpPeerConfig, L2AdvertisementConfig, Labels, Pool};
 
+pub use self::range::{find_range, validate_range};
 use self::{
     bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
     password_secret::PasswordSecret,
     types::{IpAddressPool, L2Advertisement},
-};
-pub use self::{
-    pools::APPLIED_ADDRESSES_ANNOTATION,
-    range::{find_range, validate_range},
 };
 use super::{
     Diagnostics, ObjectDiagnostics, SourceLocation,

@@ -1,11 +1,18 @@
 //! Translates IPAddressPools into [`Pool`]s, and checks that no address belongs to two pools.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+};
 
-use lb_model::{AddressRange, Pool, PoolServiceRestrictions, is_ipv6_with_zero_prefix};
+use lb_model::{
+    AddressRange, Pool, PoolServiceRestrictions, is_ipv6_with_zero_prefix, with_ipv6_prefix,
+};
 
 use super::{
-    ObjectWithNameAndOrigin, parse_selectors, range,
+    ObjectWithNameAndOrigin,
+    default_pool::APPLIED_ADDRESSES_ANNOTATION,
+    parse_selectors, range,
     types::{IpAddressPool, ServiceAllocationSpec},
 };
 use crate::{Diagnostics, ObjectDiagnostics};
@@ -14,8 +21,28 @@ use crate::{Diagnostics, ObjectDiagnostics};
 /// prefix. It is an annotation because MetalLB's schema has no such field.
 const PREFIX_FROM_ANNOTATION: &str = "naru.dev/prefix-from";
 const DHCP_ANNOTATION: &str = "naru.dev/dhcp";
-/// The annotation with the value of `--addresses` for which the controller has last applied an object.
-pub const APPLIED_ADDRESSES_ANNOTATION: &str = "naru.dev/addresses";
+
+impl IpAddressPool {
+    /// Returns the valid ones of the pool's ranges.
+    pub fn list_ranges(&self) -> impl Iterator<Item = AddressRange> {
+        let texts = self.spec.addresses.iter();
+        texts.filter_map(|text| range::find_range(text))
+    }
+
+    /// Returns whether a valid range has `ip`. If the pool follows a prefix, any prefix counts.
+    pub fn contains(&self, ip: IpAddr) -> bool {
+        let mut annotations = self.metadata.annotations.iter();
+        let follows_prefix = annotations.any(|map| map.contains_key(PREFIX_FROM_ANNOTATION));
+        let suffix = with_ipv6_prefix(ip, Ipv6Addr::UNSPECIFIED);
+        self.list_ranges()
+            .any(|range| range.contains(ip) || follows_prefix && range.contains(suffix))
+    }
+
+    /// Returns whether the pool has an address in common with `range`.
+    pub fn overlaps(&self, range: &AddressRange) -> bool {
+        self.list_ranges().any(|own| own.overlaps(range))
+    }
+}
 
 /// Validates and translates the IPAddressPools. The result includes invalid pools, so that
 /// references to them still resolve.

@@ -19,6 +19,17 @@ rules:
       - communities
       - bfdprofiles
     verbs: [list, watch]
+  # To tell the deletion of such an object from that of its definition.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames:
+      - bfdprofiles.metallb.io
+      - bgpadvertisements.metallb.io
+      - bgppeers.metallb.io
+      - communities.metallb.io
+      - ipaddresspools.metallb.io
+      - l2advertisements.metallb.io
+    verbs: [get]
   - apiGroups: [gateway.networking.k8s.io]
     resources: [gatewayclasses, gateways, tcproutes, udproutes, referencegrants]
     verbs: [list, watch]

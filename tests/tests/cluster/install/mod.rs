@@ -8,6 +8,7 @@ use crate::harness::{
     NODES, default_options, kubectl, set_up_workstation, start_cluster_without_naru, wait_until,
 };
 
+mod addresses;
 mod first_run;
 mod questions;
 mod upgrade;

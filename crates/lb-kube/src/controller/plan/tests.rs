@@ -187,6 +187,7 @@ fn each_invalid_object_gets_one_warning_event() {
         load_result: Ok(LoadedSource::default()),
         services: vec![cluster_object(value(build_service("web", |_| {})))],
         pools: vec![cluster_object(pool_json("192.0.2.9-192.0.2.8"))],
+        vanished_pools: Vec::new(),
         l2_advertisements: Vec::new(),
         legacy_config_map: Some(ObjectReference {
             kind: Some("ConfigMap".to_owned()),

@@ -22,6 +22,7 @@ mod external_ips;
 mod incremental;
 mod options;
 mod pools;
+mod vanished;
 
 /// Returns an empty, synced store with default options.
 fn empty_store() -> ObjectStore {
@@ -381,10 +382,7 @@ fn a_service_that_was_never_valid_is_served_without_its_invalid_fields() {
         .values()
         .next()
         .expect("the Service requests an address");
-    assert_eq!(
-        balancer.status_addresses,
-        [std::net::IpAddr::from([192, 0, 2, 4])]
-    );
+    assert_eq!(balancer.status_addresses, [IpAddr::from([192, 0, 2, 4])]);
     assert!(balancer.requested_addresses.is_empty());
 
     // With invalid source ranges, the Service is reachable only from inside the cluster.

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a store with one LoadBalancer Service for each `(name, pool, allocated IP)`.
-fn store_with_allocations(services: &[(&str, &str, &str)]) -> ObjectStore {
+pub(super) fn store_with_allocations(services: &[(&str, &str, &str)]) -> ObjectStore {
     let mut store = synced_store(TranslateOptions {
         allocate_only_from_pools: true,
         ..TranslateOptions::default()
@@ -23,7 +23,7 @@ fn store_with_allocations(services: &[(&str, &str, &str)]) -> ObjectStore {
 }
 
 /// Returns the address ranges of the named pool in the desired state.
-fn pool_ranges(store: &mut ObjectStore, name: &str) -> Vec<String> {
+pub(super) fn pool_ranges(store: &mut ObjectStore, name: &str) -> Vec<String> {
     let pools = translate_store(store).desired.pools;
     let pool = pools.get(name).into_iter();
     pool.flat_map(|pool| pool.ranges.iter().map(ToString::to_string))
@@ -119,4 +119,42 @@ fn the_newer_object_loses_a_conflict_between_a_pool_and_the_metallb_config_map()
         pool_ranges(&mut restarted, "lan"),
         ["192.0.2.12-192.0.2.12"]
     );
+}
+
+#[test]
+fn a_rejected_pool_keeps_the_addresses_of_gateways_unless_another_pool_has_them() {
+    let in_use = json!({ "assignedIPv4": 2 });
+    for (range, status, expected) in [
+        (
+            "192.0.2.11-192.0.2.30",
+            &Value::Null,
+            &["192.0.2.12-192.0.2.12"][..],
+        ),
+        ("192.0.2.11-192.0.2.3O", &in_use, &["192.0.2.12-192.0.2.12"]),
+        // A new pool has given no Gateway its address.
+        ("192.0.2.29-192.0.2.30", &Value::Null, &[]),
+    ] {
+        let mut store = store_with_allocations(&[]);
+        for (name, controller, ip) in [
+            ("edge", "naru.dev/naru", "192.0.2.12"),
+            ("of-b", "naru.dev/naru", "192.0.2.30"),
+            ("foreign", "other", "192.0.2.13"),
+        ] {
+            let class =
+                json!({ "metadata": { "name": name }, "spec": { "controllerName": controller } });
+            store.gateway_classes.apply_event(apply_event(class));
+            store.gateways.apply_event(apply_event(json!({
+                "metadata": { "namespace": "default", "name": name },
+                "spec": { "gatewayClassName": name, "listeners": [] },
+                "status": { "addresses": [{ "value": ip }] },
+            })));
+        }
+        let mut edited = with_timestamps(pool_json("a", range), 2024, 2026);
+        edited["status"] = status.clone();
+        store.pools.apply_event(apply_event(edited));
+        let other = with_timestamps(pool_json("b", "192.0.2.30/31"), 2025, 2025);
+        store.pools.apply_event(apply_event(other));
+        assert_eq!(pool_ranges(&mut store, "a"), expected, "{range}");
+        assert_eq!(pool_ranges(&mut store, "b"), ["192.0.2.30-192.0.2.31"]);
+    }
 }
