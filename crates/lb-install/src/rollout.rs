@@ -8,9 +8,9 @@ use k8s_openapi::api::{
 };
 use kube::{
     Api, Client, ResourceExt,
-    api::{ApiResource, DynamicObject, GroupVersionKind, ListParams},
+    api::{ApiResource, DynamicObject, ListParams},
 };
-use lb_source::metallb::APPLIED_ADDRESSES_ANNOTATION;
+use lb_source::metallb::types::IpAddressPool;
 
 use super::progress::{State, describe_wait};
 use crate::remote::{
@@ -43,11 +43,14 @@ pub(super) async fn read_agent_states(
     let revisions = revisions
         .explain("cannot list the DaemonSet's revisions")?
         .items;
-    let latest = revisions.iter().max_by_key(|it| it.revision);
+    let latest = revisions.iter().max_by_key(|revision| revision.revision);
     let latest = latest.and_then(|revision| revision.labels().get(REVISION_LABEL));
     let pods = list_pods(client, agents::SELECTOR).await?;
     let status = daemon_set.status.unwrap_or_default();
-    let strategy = daemon_set.spec.update_strategy.and_then(|it| it.type_);
+    let strategy = daemon_set
+        .spec
+        .update_strategy
+        .and_then(|strategy| strategy.type_);
     let states = pods
         .iter()
         .filter(|pod| nodes.contains(agents::read_node_name(pod)))
@@ -72,7 +75,7 @@ pub(super) async fn read_agent_states(
         .filter(|pod| !agents::read_node_name(pod).is_empty())
         .count();
     let has_all_pods =
-        usize::try_from(status.desired_number_scheduled).is_ok_and(|it| scheduled >= it);
+        usize::try_from(status.desired_number_scheduled).is_ok_and(|desired| scheduled >= desired);
     let unscheduled = pods
         .iter()
         .find(|pod| agents::read_node_name(pod).is_empty());
@@ -82,11 +85,8 @@ pub(super) async fn read_agent_states(
     Ok(states.filter(|_| is_current).chain(missing).collect())
 }
 
-/// Returns the state of the controller. It is done once it has defined the pools, and made that of `addresses`.
-pub(super) async fn read_controller_state(
-    client: &Client,
-    addresses: &[String],
-) -> anyhow::Result<State> {
+/// Returns the state of the controller. It is done once it has defined the pools.
+pub(super) async fn read_controller_state(client: &Client) -> anyhow::Result<State> {
     let deployment = Api::<Deployment>::namespaced(client.clone(), NAMESPACE);
     let deployment = deployment
         .get("naru-controller")
@@ -97,11 +97,7 @@ pub(super) async fn read_controller_state(
     let is_rolled_out = status.observed_generation >= deployment.metadata.generation
         && [status.replicas, status.updated_replicas] == [wanted; 2]
         && status.available_replicas.is_some();
-    if wanted.is_none() {
-        return Ok(State::Done(
-            "is scaled to zero, so no Service gets an address",
-        ));
-    } else if !is_rolled_out {
+    if wanted.is_some() && !is_rolled_out {
         let pods = list_pods(client, "app=naru-controller").await?;
         let pod = pods
             .iter()
@@ -110,20 +106,11 @@ pub(super) async fn read_controller_state(
             pod.map_or_else(|| "starting".to_owned(), describe_wait),
         ));
     }
-    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
-        "metallb.io",
-        "v1beta1",
-        "IPAddressPool",
-    ));
+    let kind = ApiResource::erase::<IpAddressPool>(&());
     let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &kind);
-    let has_pool = api.list(&ListParams::default()).await.is_ok_and(|pools| {
-        let mut values = pools
-            .iter()
-            .filter_map(|it| it.annotations().get(APPLIED_ADDRESSES_ANNOTATION));
-        addresses.is_empty() || values.any(|value| *value == addresses.join(","))
-    });
-    Ok(match has_pool {
-        true => State::Done("ready"),
-        false => State::Waiting("sets up the pools".to_owned()),
+    Ok(match (api.list(&ListParams::default()).await, wanted) {
+        (Err(_), _) => State::Waiting("sets up the pools".to_owned()),
+        (Ok(_), Some(_)) => State::Done("ready"),
+        (Ok(_), None) => State::Done("is scaled to zero, so no Service gets an address"),
     })
 }

@@ -1,12 +1,18 @@
 //! What the cluster has before a change, as plain data.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use k8s_openapi::api::{
     apps::v1::DaemonSet,
-    core::v1::{Node, NodeSystemInfo, Pod},
+    core::v1::{Node, NodeSystemInfo, Pod, Service},
 };
 use kube::ResourceExt;
+use lb_source::{
+    gateway::types::{Gateway, GatewayClass},
+    holders::AddressHolder,
+    kubernetes::TranslateOptions,
+    metallb::types::IpAddressPool,
+};
 
 use super::objects::{HELPER_IMAGE_ANNOTATION, Object};
 use crate::remote::agents::{self, NAMESPACE};
@@ -22,6 +28,11 @@ pub(super) struct Survey {
     /// The pods of the agents in [`NAMESPACE`].
     pub(super) agent_pods: Vec<Pod>,
     pub(super) objects: Vec<Object>,
+    /// The pools of all namespaces, and those of MetalLB's ConfigMap.
+    pub(super) pools: Vec<IpAddressPool>,
+    pub(super) services: Vec<Service>,
+    pub(super) gateways: Vec<Gateway>,
+    pub(super) gateway_classes: Vec<GatewayClass>,
 }
 
 impl Survey {
@@ -50,7 +61,7 @@ impl Survey {
         let selector = selector.and_then(|pod| pod["nodeSelector"].as_object());
         self.nodes.iter().filter(move |node| {
             let mut wanted = selector.into_iter().flatten();
-            wanted.all(|(key, value)| node.labels().get(key).is_some_and(|it| value == it))
+            wanted.all(|(key, value)| node.labels().get(key).is_some_and(|label| value == label))
         })
     }
 
@@ -69,14 +80,37 @@ impl Survey {
     /// Returns the image of the agent that has been started on `node`.
     pub(super) fn find_running_image(&self, node: &str) -> Option<&str> {
         let pod = self.agent_pods.iter().find(|pod| {
-            let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
+            let phase = pod
+                .status
+                .as_ref()
+                .and_then(|status| status.phase.as_deref());
             agents::read_node_name(pod) == node && phase == Some("Running")
         })?;
         let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
         containers
-            .find(|it| it.name == agents::CONTAINER)?
+            .find(|container| container.name == agents::CONTAINER)?
             .image
             .as_deref()
+    }
+
+    /// Returns the Services and Gateways whose addresses the controller manages. `added_args` are those that it
+    /// does not have yet.
+    pub(super) fn list_address_holders(&self, added_args: &[String]) -> Vec<AddressHolder> {
+        let controller = self.find_installed("Deployment");
+        let args = controller.into_iter().flat_map(Object::list_args);
+        let args = args.chain(added_args.iter().map(String::as_str));
+        let options = TranslateOptions {
+            load_balancer_class: find_flag_value(args, "--load-balancer-class").map(str::to_owned),
+            ..TranslateOptions::default()
+        };
+        let (services, gateways) = (self.services.iter(), self.gateways.iter());
+        let gateways = gateways.filter_map(|gateway| {
+            AddressHolder::from_gateway(gateway, self.gateway_classes.iter())
+        });
+        services
+            .filter_map(|service| AddressHolder::from_service(service, &options))
+            .chain(gateways)
+            .collect()
     }
 
     /// Returns the namespace of agents that are not in [`NAMESPACE`].
@@ -84,10 +118,10 @@ impl Survey {
         let agents = self
             .daemon_sets
             .iter()
-            .filter(|it| it.name_any() == "naru-agent");
+            .filter(|daemon_set| daemon_set.name_any() == "naru-agent");
         agents
             .filter_map(ResourceExt::namespace)
-            .find(|it| it != NAMESPACE)
+            .find(|namespace| namespace != NAMESPACE)
     }
 
     /// Returns the arguments of MetalLB's speakers, if they run.
@@ -107,6 +141,24 @@ impl Survey {
     }
 }
 
+/// Returns the value of `flag` in a container's `args`, whether it follows a `=` or is the next argument.
+pub(super) fn find_flag_value<'a>(
+    args: impl Iterator<Item = &'a str>,
+    flag: &str,
+) -> Option<&'a str> {
+    let words = args.flat_map(|arg| arg.splitn(2, '='));
+    words.skip_while(|word| *word != flag).nth(1)
+}
+
+pub(super) fn list_node_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| &status.addresses)
+        .flatten();
+    addresses.filter_map(|entry| entry.address.parse().ok())
+}
+
 /// Returns what the kubelet reports of its machine.
 pub(super) fn read_system_info(node: &Node) -> Option<&NodeSystemInfo> {
     node.status.as_ref()?.node_info.as_ref()
@@ -115,7 +167,11 @@ pub(super) fn read_system_info(node: &Node) -> Option<&NodeSystemInfo> {
 /// Returns whether the node's kubelet is silent. One that only waits for a pod network runs pods on the
 /// host's network.
 pub(super) fn is_down(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
     !conditions.any(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
 }
 
