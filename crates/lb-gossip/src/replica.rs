@@ -33,6 +33,8 @@ use tokio::sync::{mpsc, oneshot};
 const GENERATION_FILE: &str = "generation";
 /// Maximum time to wait for the file with the generation number to be read and rewritten.
 const DISK_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time between attempts to write the generation number.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval of chitchat's own rounds, in which it also forgets dead members and tombstones.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which chitchat remembers a dead member. During the first half of this time, chitchat still
@@ -68,6 +70,7 @@ struct ChannelTransport(Mutex<Option<ChannelSocket>>);
 /// Computes the generation number, which distinguishes this start of the member from earlier ones, and
 /// saves it in `state_dir`. The number is stored on disk because the clock alone can go backwards. If
 /// the disk fails or hangs, the number is derived from the clock, so that the node can still join.
+/// A failed write is repeated in the background.
 pub(super) fn advance_generation(state_dir: &Path) -> u64 {
     static LAST_GENERATION: AtomicU64 = AtomicU64::new(0);
     let (path, (sender, stored)) = (state_dir.join(GENERATION_FILE), sync_channel(1));
@@ -76,11 +79,15 @@ pub(super) fn advance_generation(state_dir: &Path) -> u64 {
     let clock = clock_gettime(ClockId::CLOCK_REALTIME).map_or(0, |time| time.tv_sec() as u64);
     let lower_bound = clock.max(LAST_GENERATION.load(Relaxed) + 1);
     let update_file = move || {
-        let text = fs::read_to_string(&path).unwrap_or_default();
-        let last: u64 = text.trim().parse().unwrap_or(0);
-        let next = lower_bound.max(last.saturating_add(1));
+        let read = || -> u64 {
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            text.trim().parse().unwrap_or(0)
+        };
+        let next = lower_bound.max(read().saturating_add(1));
         let line = format!("{next}\n");
-        if let Err(error) = replace_file(&path, line.as_bytes(), 0o666, Durability::Unsynced) {
+        let write = || replace_file(&path, line.as_bytes(), 0o666, Durability::Unsynced);
+        let mut written = write();
+        if let Err(error) = &written {
             tracing::warn!(
                 "{}: {error}; if the clock goes back, the other nodes will be slow to accept the next \
                  agent: check that disk",
@@ -89,6 +96,11 @@ pub(super) fn advance_generation(state_dir: &Path) -> u64 {
         }
         // The caller may have stopped waiting.
         let _ = sender.send(next);
+        while written.is_err() {
+            thread::sleep(WRITE_RETRY_INTERVAL);
+            // A later join may have saved a higher number meanwhile.
+            written = if read() < next { write() } else { Ok(()) };
+        }
     };
     if let Err(error) = thread::Builder::new().spawn(update_file) {
         tracing::warn!("starting the thread that saves the generation number: {error}");
@@ -207,4 +219,25 @@ pub(super) fn write_member_state(state: &MemberState, node_state: &mut NodeState
         node_state.set(key, value);
     }
     node_state.max_version() != old_version
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn a_generation_number_that_could_not_be_saved_is_saved_later() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("state");
+        fs::write(&dir, "a file in place of the directory").unwrap();
+        let line = format!("{}\n", advance_generation(&dir));
+        fs::remove_file(&dir).unwrap();
+        let deadline = Instant::now() + 20 * WRITE_RETRY_INTERVAL;
+        while !fs::read_to_string(dir.join(GENERATION_FILE)).is_ok_and(|text| text == line) {
+            assert!(Instant::now() < deadline);
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
 }

@@ -51,15 +51,15 @@ impl FileSourceReloader {
     }
 
     /// Returns a closure that saves the last valid version of the source for use after a restart, or
-    /// `None` if there is nothing to save. The closure blocks on file I/O.
-    pub(super) fn build_save_task(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
+    /// `None` if there is nothing to save. The closure blocks on file I/O, and returns whether it has succeeded.
+    pub(super) fn build_save_task(&mut self) -> Option<Box<dyn FnOnce() -> bool + Send>> {
         match self {
             Self::Manifests(directory) => Some(Box::new(directory.build_save_objects_task()?)),
             Self::Config(file) => {
-                let (copies, text) = (file.saved_copies.clone()?, file.unsaved_text.take()?);
+                let (copies, text) = (file.saved_copies.clone()?, file.last_valid_text.clone()?);
                 Some(Box::new(move || {
                     let mut copies = copies.lock().unwrap_or_else(PoisonError::into_inner);
-                    copies.save_text(text);
+                    copies.save_text(text)
                 }))
             }
         }
@@ -71,7 +71,9 @@ impl FileSourceReloader {
         let Self::Config(file) = self else {
             return None;
         };
-        let copies = (file.saved_copies.as_ref()).filter(|_| file.last_valid_contents.is_none())?;
+        let is_first_try = !std::mem::replace(&mut file.has_tried_to_restore, true);
+        let copies = (file.saved_copies.as_ref())
+            .filter(|_| is_first_try && file.last_valid_contents.is_none())?;
         let text = copies
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -79,6 +81,13 @@ impl FileSourceReloader {
         file.last_valid_contents =
             config::parse_config(&file.path.display().to_string(), &text).ok();
         file.last_valid_contents.clone()
+    }
+
+    /// Returns whether another reload may do better than the last one, which has given `result`, although no
+    /// file of the source changes. A rejection counts, because it may be about a certificate that could not be read.
+    pub(super) fn may_succeed_on_retry(&self, result: &LoadResult) -> bool {
+        result.is_err()
+            || matches!(self, Self::Manifests(directory) if directory.has_failed_to_read())
     }
 
     /// Returns the time at which the source must be reloaded even without a file system event.
@@ -132,8 +141,10 @@ pub(super) struct ConfigFile {
     stat_at_last_read: Option<FileStat>,
     last_valid_contents: Option<LoadedSource>,
     saved_copies: Option<Arc<Mutex<SavedCopies>>>,
-    /// The text of `last_valid_contents`, until it is handed to `saved_copies`.
-    unsaved_text: Option<String>,
+    /// The text of `last_valid_contents`, unless those have come from `saved_copies`.
+    last_valid_text: Option<String>,
+    /// Whether `saved_copies` has been asked for the version of an earlier agent.
+    has_tried_to_restore: bool,
     /// The file's `stat` data when a reload was last postponed because the file looked
     /// half-written: services were missing from it, or a writer had it open.
     stat_at_deferred_reload: Option<FileStat>,
@@ -170,7 +181,7 @@ impl ConfigFile {
                 return Ok(last);
             }
         }
-        (self.last_valid_contents, self.unsaved_text) = (Some(loaded.clone()), Some(text));
+        (self.last_valid_contents, self.last_valid_text) = (Some(loaded.clone()), Some(text));
         Ok(loaded)
     }
 

@@ -113,35 +113,36 @@ impl SavedCopies {
         Some(text)
     }
 
-    /// Saves a source that consists of one text.
-    pub(crate) fn save_text(&mut self, text: String) {
+    /// Saves a source that consists of one text. Returns whether that has succeeded.
+    pub(crate) fn save_text(&mut self, text: String) -> bool {
         let id = VersionId::new(&self.source, &Sha256::digest(&text));
         let entry = IndexEntry {
             version: Cow::Borrowed(&id),
             objects: None,
         };
-        self.save(vec![entry], vec![(&id, &mut Some(text))]);
+        self.save(vec![entry], vec![(&id, &mut Some(text))])
     }
 
     /// Writes the index `in_use`, and removes all copies except `kept`. Each of those comes with its text
-    /// if it is not saved yet, which is then taken. A failure is only logged, because it does not affect
-    /// the running agent.
+    /// if it is not saved yet, which is then taken. Returns false after a failure, which does not affect the
+    /// running agent. The caller must then try again.
     pub(crate) fn save(
         &mut self,
         in_use: Vec<IndexEntry<'_>>,
         kept: Vec<(&VersionId, &mut Option<String>)>,
-    ) {
+    ) -> bool {
         let result = self.write_changes(in_use, kept);
         if let Err(error) = &result
             && !self.has_last_save_failed
         {
             tracing::warn!(
-                "{}: {error}; make it writable, or a restarted agent will not know the last valid \
-                 version of an invalid configuration",
+                "{}: {error}; until it can be written, a restarted agent will not know the last \
+                 valid version of an invalid configuration",
                 self.directory.display()
             );
         }
         self.has_last_save_failed = result.is_err();
+        result.is_ok()
     }
 
     fn write_changes(

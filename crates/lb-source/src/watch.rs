@@ -11,6 +11,8 @@
 //! is cheap, because only changed files are read and unchanged results are not sent.
 //!
 //! Polling and saving the last valid versions take time for each file, so they run beside reloads.
+//!
+//! A failed load or save is repeated, because no event tells when a full disk or a lack of file descriptors ends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,6 +37,7 @@ use super::{
     ConfigSource, LoadResult, MAX_DEBOUNCE, SourceUpdate,
     manifest::{self, ChangedFiles},
     reader::FileSourceReloader,
+    state_file,
 };
 
 /// Time without file system events after which a burst is considered finished and the source is
@@ -111,19 +114,19 @@ async fn watch_files(
         }
         changed_files.merge(watches.take_changed_files());
         let load = move |reader: &mut FileSourceReloader| {
+            let start = Instant::now();
             let result = reader.reload(&changed_files);
-            (
-                reader.restore_saved_config(),
-                result,
-                reader.next_reload_at(),
-            )
+            let retry_at =
+                (reader.may_succeed_on_retry(&result)).then(|| schedule_next_poll(start.elapsed()));
+            let reload_at = reader.next_reload_at().map(Instant::from_std).or(retry_at);
+            (reader.restore_saved_config(), result, reload_at)
         };
         let Some((restored, result, reload_at)) =
             run_reloader_on_blocking_thread(&mut reader, load).await
         else {
             return;
         };
-        let reload_at = reload_at.map_or_else(|| Instant::now() + NEVER, Instant::from_std);
+        let reload_at = reload_at.unwrap_or_else(|| Instant::now() + NEVER);
         for result in restored.map(Ok).into_iter().chain([result]) {
             if last.as_ref() == Some(&result) {
                 continue;
@@ -137,7 +140,7 @@ async fn watch_files(
                 return;
             }
         }
-        let mut needs_save = true;
+        let (mut needs_save, mut save_again_at) = (true, None);
         (detected_at, changed_files) = loop {
             if saves.is_empty()
                 && std::mem::take(&mut needs_save)
@@ -159,9 +162,13 @@ async fn watch_files(
                     break (first_event_at, ChangedFiles::default());
                 }
                 () = sleep_until(reload_at) => break (Instant::now(), ChangedFiles::default()),
-                Some(saved) = saves.join_next() => if saved.is_err() {
-                    return;
-                },
+                Some(saved) = saves.join_next() => {
+                    let Ok(is_saved) = saved else { return };
+                    save_again_at = (!is_saved).then(|| Instant::now() + state_file::RETRY_INTERVAL);
+                }
+                () = sleep_until(save_again_at.unwrap_or(reload_at)), if save_again_at.is_some() => {
+                    (needs_save, save_again_at) = (true, None);
+                }
                 () = sleep_until(next_poll), if polls.is_empty() => {
                     let Some(poll) = reader.as_ref().map(FileSourceReloader::build_poll_task) else {
                         return;
@@ -171,7 +178,7 @@ async fn watch_files(
                 }
                 Some(polled) = polls.join_next() => {
                     let Ok((listing, cost)) = polled else { return };
-                    next_poll = Instant::now() + POLL_INTERVAL.max(cost * MIN_POLL_INTERVAL_TO_DURATION_RATIO);
+                    next_poll = schedule_next_poll(cost);
                     if let Some(changes) = reader.as_ref().and_then(|reader| reader.find_changes(&listing)) {
                         break (Instant::now(), changes);
                     }
@@ -179,6 +186,11 @@ async fn watch_files(
             }
         };
     }
+}
+
+/// Returns the time at which to repeat a poll or a failed load that has taken `cost`.
+fn schedule_next_poll(cost: Duration) -> Instant {
+    Instant::now() + POLL_INTERVAL.max(cost * MIN_POLL_INTERVAL_TO_DURATION_RATIO)
 }
 
 /// Waits until a burst of events has ended. Called right after the first event.

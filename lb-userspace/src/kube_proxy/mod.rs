@@ -166,7 +166,7 @@ pub(crate) struct ProxyDetectionContext {
 }
 
 /// The JSON contents of [`STATE_FILE`]: the proxy that last served this node.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct PersistedServiceProxy {
     #[serde(rename = "served_by")]
     active_proxy: ServiceProxy,
@@ -237,7 +237,8 @@ pub(crate) async fn start_service_proxy_selection(
     let (other_proxy_active, source) = watch::channel(role.active_proxy != ServiceProxy::Naru);
     cluster.coexists_with_kube_proxy = Some(source);
     tokio::spawn(async move {
-        let mut published = None;
+        let effect = "the next agent may not know which proxy has served cluster IPs";
+        let (writer, mut published) = (state_file::Writer::start(file, effect), None);
         loop {
             if published.replace(role.active_proxy) != Some(role.active_proxy) {
                 let current = status.borrow().clone();
@@ -247,7 +248,9 @@ pub(crate) async fn start_service_proxy_selection(
                     last_other_proxy.send_replace(role.active_proxy);
                 }
                 other_proxy_active.send_replace(role.active_proxy != ServiceProxy::Naru);
-                persist_active_proxy(file.clone(), role.active_proxy).await;
+                writer.save(PersistedServiceProxy {
+                    active_proxy: role.active_proxy,
+                });
             }
             sleep(DETECTION_INTERVAL).await;
             let observation = observer
@@ -283,23 +286,6 @@ async fn watch_for_absent_proxy(
             std::mem::replace(&mut status.is_absent, detected.is_none()) != detected.is_none()
         });
         sleep(ABSENCE_CHECK_INTERVAL).await;
-    }
-}
-
-async fn persist_active_proxy(file: PathBuf, served_by: ServiceProxy) {
-    let path = file.clone();
-    let saved = spawn_blocking(move || {
-        state_file::save(
-            &path,
-            &PersistedServiceProxy {
-                active_proxy: served_by,
-            },
-        )
-    })
-    .await;
-    if let Err(error) = saved.map_err(io::Error::other).flatten() {
-        let file = file.display();
-        tracing::warn!("{file}: {error}; make --state-dir writable");
     }
 }
 

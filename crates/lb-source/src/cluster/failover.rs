@@ -11,7 +11,7 @@
 
 use std::{
     collections::BTreeSet,
-    env, io,
+    env,
     net::SocketAddr,
     path::{Path, PathBuf},
     pin::pin,
@@ -49,7 +49,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const COMMON_API_PORTS: [u16; 4] = [6443, 6444, 8443, 16443];
 
 /// The API server addresses saved in [`ADDRESS_FILE`].
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct SavedApiServerAddresses {
     addresses: BTreeSet<SocketAddr>,
@@ -191,6 +191,10 @@ pub(super) async fn save_api_server_addresses(client: Client, state_dir: &Path) 
     let config = watcher::Config::default().fields("metadata.name=kubernetes");
     let events = watcher(slices, config.timeout(super::watches::WATCH_TIMEOUT_SECS));
     let mut slices = pin!(events.default_backoff().applied_objects());
+    let writer = state_file::Writer::start(
+        state_dir.join(ADDRESS_FILE),
+        "the agent may not find the API server after a reboot without kube-proxy",
+    );
     while let Some(slice) = slices.next().await {
         // The watch on all EndpointSlices gets the same errors and reports them.
         let Ok(Ok(slice)) = slice.map(|slice| slice.decode()) else {
@@ -201,17 +205,7 @@ pub(super) async fn save_api_server_addresses(client: Client, state_dir: &Path) 
         if addresses.is_empty() {
             continue;
         }
-        let file = state_dir.join(ADDRESS_FILE);
-        let saved =
-            spawn_blocking(move || state_file::save(&file, &SavedApiServerAddresses { addresses }))
-                .await;
-        if let Err(error) = saved.map_err(io::Error::other).flatten() {
-            tracing::warn!(
-                "{}: {error}; after a reboot without kube-proxy the agent may not find the API \
-                 server; make --state-dir writable",
-                state_dir.join(ADDRESS_FILE).display()
-            );
-        }
+        writer.save(SavedApiServerAddresses { addresses });
     }
     std::future::pending::<()>().await;
 }

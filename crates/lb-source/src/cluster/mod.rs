@@ -255,8 +255,14 @@ impl KubeSource {
                 }
             }
             loop {
+                let save_again_at = saved_objects.as_ref().and_then(|saved| saved.retry_at);
                 tokio::select! {
                     () = sender.closed() => return,
+                    () = sleep_until(save_again_at.unwrap_or(deadline)), if save_again_at.is_some() => {
+                        if let Some(saved) = &mut saved_objects {
+                            saved.write();
+                        }
+                    }
                     () = sleep_until(deadline), if last.is_none() && Instant::now() < deadline => {
                         break;
                     }

@@ -4,16 +4,19 @@
 use std::path::Path;
 
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::{store::ObjectStore, table::ObjectsByName};
-use crate::saved::SavedCopies;
+use crate::{saved::SavedCopies, state_file::RETRY_INTERVAL};
 
-/// The saved objects of one cluster source. The methods block on file I/O, but only at the start and
-/// when an object becomes invalid or valid.
+/// The saved objects of one cluster source. The methods block on file I/O, but only at the start,
+/// when an object becomes invalid or valid, and to repeat a failed write.
 pub(super) struct SavedClusterObjects {
     copies: SavedCopies,
-    /// The objects in the state directory. `None` until they have been restored.
+    /// The objects that belong in the state directory. `None` until they have been restored.
     saved: Option<ObjectsByName>,
+    /// The time at which to call [`Self::write`], if it has failed.
+    pub(super) retry_at: Option<Instant>,
 }
 
 impl SavedClusterObjects {
@@ -21,6 +24,7 @@ impl SavedClusterObjects {
         Self {
             copies: SavedCopies::new("the cluster".to_owned(), state_dir),
             saved: None,
+            retry_at: None,
         }
     }
 
@@ -37,9 +41,14 @@ impl SavedClusterObjects {
     pub(super) fn save_from(&mut self, store: &ObjectStore) {
         let in_use = store.export_last_valid_versions();
         if self.saved.as_ref() != Some(&in_use) {
-            let text = Value::from_iter(in_use.clone()).to_string();
-            self.copies.save_text(text);
             self.saved = Some(in_use);
+            self.write();
         }
+    }
+
+    /// Writes the objects to the state directory.
+    pub(super) fn write(&mut self) {
+        let text = Value::from_iter(self.saved.clone().unwrap_or_default()).to_string();
+        self.retry_at = (!self.copies.save_text(text)).then(|| Instant::now() + RETRY_INTERVAL);
     }
 }

@@ -44,6 +44,8 @@ pub(crate) struct ManifestDirectory {
     /// The files that every scan examines again: they were unreadable, open for writing, or read
     /// within the resolution of their timestamps.
     files_to_check_again: BTreeSet<OsString>,
+    /// Whether the last scan could not read a file for a reason that may end without a change of that file.
+    has_failed_to_read: bool,
     /// Files that may be only partially written, each with the time until which objects that
     /// disappeared from it are kept.
     partial_write_deadlines: BTreeMap<OsString, Instant>,
@@ -104,6 +106,7 @@ impl ManifestDirectory {
             listing: DirectoryListing::default(),
             files: BTreeMap::new(),
             files_to_check_again: BTreeSet::new(),
+            has_failed_to_read: false,
             partial_write_deadlines: BTreeMap::new(),
             cache: kubernetes::TranslationCache::default(),
             last_valid_objects: LastValidObjects::default(),
@@ -123,7 +126,7 @@ impl ManifestDirectory {
     /// Returns a closure that saves the last valid version of each object in the state directory, for use
     /// after a restart. Returns `None` if there is no state directory, or the saved versions have not been
     /// read yet. The closure blocks on file I/O, and may run concurrently with reloads.
-    pub(crate) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() + use<>> {
+    pub(crate) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() -> bool + use<>> {
         let queue = self.save_queue.as_mut();
         let queue = queue.filter(|_| self.has_loaded_objects_from_state_dir)?;
         Some(queue.build_save_objects_task(Arc::clone(&self.last_valid_objects.objects)))
@@ -164,6 +167,11 @@ impl ManifestDirectory {
     /// a file system event.
     pub(crate) fn next_reload_at(&self) -> Option<Instant> {
         self.partial_write_deadlines.values().min().copied()
+    }
+
+    /// Returns whether the system has failed to deliver a file in the last reload, as without file descriptors.
+    pub(crate) const fn has_failed_to_read(&self) -> bool {
+        self.has_failed_to_read
     }
 
     /// Loads the current contents of the directory. Fails if any file or object is invalid.
@@ -229,6 +237,7 @@ impl ManifestDirectory {
         let now = Instant::now();
         self.partial_write_deadlines.retain(|_, until| *until > now);
         let until = now + WRITE_GRACE_PERIOD;
+        self.has_failed_to_read = false;
         let mut changed = Vec::new();
         for name in candidates {
             let Some(&stamp) = self.listing.files.get(&name) else {
@@ -276,6 +285,7 @@ impl ManifestDirectory {
             match result {
                 Ok((file, new_text)) => self.store_file(name, file, new_text),
                 Err(error) => {
+                    self.has_failed_to_read |= error.raw_os_error().is_some();
                     report_unreadable_file(&path, &error, &mut diagnostics);
                     self.queue_file_change_for_saving(&name, None);
                     self.files_to_check_again.insert(name);

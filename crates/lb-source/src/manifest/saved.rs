@@ -85,11 +85,11 @@ impl ManifestSaveQueue {
 
     /// Returns a closure that copies the queued manifest files to the state directory, and records there
     /// that `in_use` are the applied objects. It blocks on file I/O. The closures must run in the order of
-    /// their creation.
+    /// their creation. Each returns whether it has succeeded, and the next one makes up for a failure.
     pub(super) fn build_save_objects_task(
         &mut self,
         in_use: Arc<KubernetesObjects>,
-    ) -> impl FnOnce() + use<> {
+    ) -> impl FnOnce() -> bool + use<> {
         let saved_versions = Arc::clone(&self.saved_versions);
         let changes = std::mem::take(&mut self.changes);
         move || lock_and_apply_file_changes(&saved_versions, changes).save(&in_use)
@@ -163,7 +163,7 @@ impl SavedManifestVersions {
 
     /// Saves the new versions of manifest files, and an index of the applied objects `in_use`. Removes
     /// the copies of outdated files that hold none of those objects.
-    fn save(&mut self, in_use: &KubernetesObjects) {
+    fn save(&mut self, in_use: &KubernetesObjects) -> bool {
         let in_use: HashSet<_> = in_use.iter().map(|object| object.address()).collect();
         let (mut index, mut kept, mut unneeded) = (Vec::new(), Vec::new(), Vec::new());
         for (id, version) in &mut self.versions {
@@ -175,10 +175,11 @@ impl SavedManifestVersions {
                 }
             }
         }
-        self.copies.save(index, kept);
+        let is_saved = self.copies.save(index, kept);
         for id in unneeded {
             self.versions.remove(&id);
         }
+        is_saved
     }
 
     /// Parses the saved copy of an earlier version of a manifest file, and adds it to `self.versions`.

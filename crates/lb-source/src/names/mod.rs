@@ -16,7 +16,6 @@ use std::{
 
 use tokio::{
     sync::mpsc,
-    task::JoinSet,
     time::{Instant, sleep_until, timeout_at},
 };
 
@@ -102,7 +101,9 @@ pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>, host: O
             .as_deref()
             .and_then(state_file::load)
             .unwrap_or_default(),
-        file,
+        writer: file.map(|file| {
+            state_file::Writer::start(file, "the next agent needs DNS for its named backends")
+        }),
         host,
         last_valid: LoadedSource::default(),
         last_sent: None,
@@ -119,7 +120,7 @@ pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>, host: O
 
 struct NameFollower {
     answers: Answers,
-    file: Option<PathBuf>,
+    writer: Option<state_file::Writer<Answers>>,
     host: OwnHost,
     /// The last valid source, without the addresses of its names.
     last_valid: LoadedSource,
@@ -136,31 +137,18 @@ struct NameFollower {
 impl NameFollower {
     /// Runs until the source or the receiver ends.
     async fn run(mut self, mut updates: Updates) -> Option<()> {
-        let (mut saved, mut saves) = (self.answers.clone(), JoinSet::new());
+        let mut saved = self.answers.clone();
         loop {
             let next_lookup_at = self.start_due_lookups();
-            if let Some(file) = self
-                .file
-                .clone()
-                .filter(|_| saves.is_empty() && saved != self.answers)
-            {
+            if let Some(writer) = self.writer.as_ref().filter(|_| saved != self.answers) {
                 saved.clone_from(&self.answers);
-                let answers = saved.clone();
-                saves.spawn_blocking(move || {
-                    if let Err(error) = state_file::save(&file, &answers) {
-                        tracing::warn!(
-                            "{}: {error}; the next agent needs DNS for its named backends",
-                            file.display()
-                        );
-                    }
-                });
+                writer.save(saved.clone());
             }
             tokio::select! {
                 () = self.sender.closed() => return None,
                 update = updates.recv() => self.pass_on_update(update?).await?,
                 Some(result) = self.lookups.recv() => self.pass_on_lookup(result).await?,
                 () = sleep_until(next_lookup_at.unwrap_or_else(Instant::now)), if next_lookup_at.is_some() => {}
-                Some(joined) = saves.join_next() => joined.ok()?,
             }
         }
     }

@@ -276,3 +276,69 @@ fn an_inotify_event_reloads_only_the_manifests_that_it_names_or_else_the_whole_d
     }
     assert_eq!(changes_for(&[]), Some(ChangedFiles::All));
 }
+
+#[tokio::test]
+async fn a_failed_save_of_the_last_valid_version_is_repeated_without_another_edit() {
+    let check = async |name: &str, text: String| {
+        let dir = tempfile::tempdir().expect("directory");
+        let (file, state_dir) = (dir.path().join(name), dir.path().join("state"));
+        fs::write(&file, text).expect("write");
+        fs::write(&state_dir, "a file in place of the directory").expect("write");
+        // The source is not reloaded for a timestamp that is too recent to be trusted.
+        tokio::time::sleep(POLL_INTERVAL / 4).await;
+        let source = match name {
+            "naru.yaml" => ConfigSource::Config(file.clone()),
+            _ => ConfigSource::Manifests(dir.path().to_owned()),
+        };
+        let start =
+            || spawn_config_source_watcher(source.clone(), Arc::default(), Some(state_dir.clone()));
+        let mut watch = start();
+        wait_for_vip(&mut watch, "10.1.0.1").await;
+        tokio::time::sleep(POLL_INTERVAL / 4).await;
+        fs::remove_file(&state_dir).expect("remove");
+        let saved = async {
+            while !state_dir.join("last-valid/index.json").exists() {
+                tokio::time::sleep(QUIET_PERIOD).await;
+            }
+        };
+        tokio::time::timeout(20 * POLL_INTERVAL, saved)
+            .await
+            .expect(name);
+        drop(watch);
+        fs::write(&file, "kind: [").expect("write");
+        wait_for_vip(&mut start(), "10.1.0.1").await;
+    };
+    tokio::join!(
+        check("naru.yaml", config_file_text("10.1.0.1")),
+        check("web.yaml", service_manifest("10.1.0.1"))
+    );
+}
+
+#[test]
+fn a_manifest_that_the_system_fails_to_deliver_asks_for_a_retry_but_an_invalid_one_does_not() {
+    let dir = tempfile::tempdir().expect("directory");
+    let file = dir.path().join("web.yaml");
+    let mut reader = FileSourceReloader::new(dir.path().to_owned(), true, None);
+    let mut asks_for_retry = || {
+        let result = reader.reload(&ChangedFiles::All);
+        reader.may_succeed_on_retry(&result)
+    };
+    // This is a regular file, and reading its first byte fails with EIO.
+    symlink("/proc/self/mem", &file).expect("link");
+    assert!(asks_for_retry());
+    fs::remove_file(&file).expect("remove");
+    fs::write(&file, "kind: [").expect("write");
+    assert!(!asks_for_retry());
+}
+
+#[tokio::test]
+async fn a_rejected_file_takes_effect_once_a_file_that_it_names_is_usable() {
+    let (_dir, file, mut watch) = start_watching("naru.yaml", &config_file_text("10.1.0.1")).await;
+    let elsewhere = tempfile::tempdir().expect("directory");
+    let program = elsewhere.path().join("check");
+    let check = format!("  health_check: {{command: [{}]}}\n", program.display());
+    fs::write(&file, config_file_text("10.1.0.2") + &check).expect("write");
+    while watch.recv().await.expect("running").new_config.is_ok() {}
+    symlink("/bin/true", &program).expect("link");
+    wait_for_vip(&mut watch, "10.1.0.2").await;
+}

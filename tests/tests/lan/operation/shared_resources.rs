@@ -13,9 +13,11 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
 use crate::support::{
-    finding_queries::find_finding,
+    finding_queries::{find_finding, wait_until_cleared},
+    group::{GroupBuilder, write_config},
     scene::{
-        self, CLIENT_ADDRESS, NODE_ADDRESS, Scene, TCP_SERVICE, json_rows, services, wait_until,
+        self, CLIENT_ADDRESS, NODE_ADDRESS, Scene, TCP_SERVICE, VIP, cli_json, json_rows, services,
+        wait_until,
     },
 };
 
@@ -109,6 +111,30 @@ fn a_lack_of_file_descriptors_is_reported_and_does_not_count_against_a_backend_o
         let mut findings = json_rows(&status["findings"]).iter();
         !findings.any(|finding| finding["id"] == "task-failed" && finding["subject"] == "hooks")
     });
+}
+
+#[test]
+fn an_edit_during_a_lack_of_file_descriptors_takes_effect_afterwards() {
+    let lab = GroupBuilder::nodes(1).build_hosts();
+    let write_frontend = |port: u16| {
+        let service = format!("{{frontend: '{VIP}:{port}', backends: ['{CLIENT_ADDRESS}:8080']}}");
+        write_config(&lab, &format!("services: [{service}]"))
+    };
+    let agent = lab.start_agent("nuc01", write_frontend(80)).unwrap();
+    let set_soft_limit = |limit: u32| {
+        let command = format!("prlimit --pid {} --nofile={limit}:", agent.pid().unwrap());
+        lab.netns("nuc01").run_shell(&command).unwrap();
+    };
+    set_soft_limit(3);
+    write_frontend(81);
+    wait_until("the edit is refused", || {
+        agent.read_log().contains("refused;")
+    });
+    set_soft_limit(1024);
+    wait_until("the edit is in effect", || {
+        cli_json(&agent, "services")[0]["frontends"][0] == format!("{VIP}:81/tcp")
+    });
+    wait_until_cleared(&agent, "config-rejected");
 }
 
 #[test]

@@ -111,6 +111,32 @@ const A: &str = "192.168.56.11";
 const B: &str = "192.168.56.12";
 
 #[test]
+fn a_failed_save_of_a_last_valid_version_is_made_up_for() {
+    let parent = tempfile::tempdir().unwrap();
+    let state_dir = parent.path().join("state");
+    let run_agent = |algorithms: &[&str]| {
+        let (mut store, mut saved) = (empty_store(), SavedClusterObjects::new(&state_dir));
+        let mut service_count = 0;
+        for algorithm in algorithms {
+            let mut service = service_json("a", json!({"naru.dev/algorithm": algorithm}), A);
+            service["metadata"]["uid"] = json!("1");
+            store.services.apply_event(apply_event(service));
+            saved.restore_into(&mut store);
+            service_count = translate_store(&mut store).desired.services.len();
+            saved.save_from(&store);
+        }
+        (saved, service_count)
+    };
+    std::fs::write(&state_dir, "a file in place of the directory").unwrap();
+    let (mut saved, _) = run_agent(&["maglev", "maglef"]);
+    assert!(saved.retry_at.is_some());
+    std::fs::remove_file(&state_dir).unwrap();
+    saved.write();
+    assert_eq!(saved.retry_at, None);
+    assert_eq!(run_agent(&["maglef"]).1, 1);
+}
+
+#[test]
 fn a_restarted_agent_knows_the_last_valid_version_unless_the_object_was_created_again() {
     let state_dir = tempfile::tempdir().unwrap();
     let run_agent = |versions: &[(&str, &str)]| {
