@@ -106,6 +106,20 @@ tests:
           - exp_labels: {severity: warning, service: 'default/web:80'}
             exp_annotations: {summary: 'default/web:80 has no backend that takes connections: clients are refused.'}
 
+  - name: an address loses its standby, and gets it back
+    interval: 30s
+    input_series:
+      - {series: 'naru_address_without_standby{instance="nuc01", ip="192.168.56.11"}', values: '0x1 1x7 0x5'}
+      - {series: 'naru_address_without_standby{instance="nuc02", ip="192.168.56.11"}', values: '0x1 1x7 0x5'}
+    alert_rule_test:
+      - {alertname: NaruAddressWithoutStandby, eval_time: 2m, exp_alerts: []}
+      - alertname: NaruAddressWithoutStandby
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: warning, ip: 192.168.56.11}
+            exp_annotations: {summary: 'No node can take over 192.168.56.11, so the next failure is an outage: naru status names the node and its reason.'}
+      - {alertname: NaruAddressWithoutStandby, eval_time: 6m, exp_alerts: []}
+
   - name: no node answers for an address
     interval: 30s
     input_series:

@@ -92,6 +92,7 @@ const fn find_place_in_older_lists(id: FindingId) -> (ProblemKind, bool) {
         | ExternalIpUnannounced
         | BackendUnhealthy
         | AgentStopped
+        | NoStandby
         | DuplicateNodeAddress
         | PinsPrivate
         | ConfigsDiffer => (ProblemKind::Other, false),

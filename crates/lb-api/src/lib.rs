@@ -208,6 +208,13 @@ pub struct Status {
     /// For each address, how often this node has started and stopped announcing it.
     #[serde(rename = "moves", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub address_moves: BTreeMap<IpAddr, AddressMoves>,
+    /// The addresses of the group that the finding `no-standby` stands for.
+    #[serde(
+        rename = "without_standby",
+        default,
+        skip_serializing_if = "BTreeSet::is_empty"
+    )]
+    pub addresses_without_standby: BTreeSet<IpAddr>,
     /// Whether `naru maintenance on` has taken this node out of the elections.
     #[serde(
         rename = "maintenance",

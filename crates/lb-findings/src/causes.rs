@@ -20,6 +20,8 @@ pub enum Symptom {
     NoBackendAt(IpAddr),
     /// Gossip does not reach this node.
     NodeUnheard(String),
+    /// This node has left the group.
+    NodeAbsent(String),
     /// This error, which each of the findings quotes.
     Error(String),
 }

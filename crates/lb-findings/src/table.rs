@@ -298,6 +298,9 @@ findings! {
     NodeNeverHeard = "node-never-heard", Warning, "node",
         "20 s after the start, an expected node has never been heard.",
         "check that its agent runs with the same gossip key, and that UDP on the gossip port passes between the nodes";
+    NoStandby = "no-standby", Warning, "address",
+        "Other nodes are meant to take over an address, but for 5 s none of them can. A restart may take 45 s.",
+        "repair one of them before the owner fails too";
     NodeTooOld = "node-too-old", Trouble, "node",
         "Another node's version is too old to work with this one, so both may answer for the same address.",
         "upgrade all nodes to the release before this one first";

@@ -13,6 +13,7 @@ use lb_model::InterfacesByVip;
 use crate::{
     election::MemberElectionState,
     floating::{LocalFacts, Peers, Standings},
+    member::Obstacle,
     ownership::AnnounceableAddress,
 };
 
@@ -48,6 +49,8 @@ pub enum GroupHealth {
     Failing(String),
     /// A check has no result yet, or too few.
     Unknown(String),
+    /// A check has no result, because this host cannot run it.
+    Unrunnable(String),
 }
 
 /// What this host knows of the floating addresses that move together.
@@ -89,6 +92,8 @@ pub struct Candidacy {
     pub health_check_failure: Option<String>,
     /// A message if an interface of the address's group is down or has no carrier.
     pub link_fault: Option<String>,
+    /// The reason to gossip if this node is ineligible, or fails a check.
+    pub obstacle: Option<Obstacle>,
     /// The first of the addresses that move together with this one. It identifies their group.
     pub first_ip_of_group: IpAddr,
     is_held: bool,
@@ -128,6 +133,8 @@ impl Candidacies {
             }
             let fitness =
                 (link_fault.clone()).map_or_else(|| group.check_eligibility(standings, peers), Err);
+            let obstacle =
+                (fitness != Ok(None)).then(|| group.classify_obstacle(link_fault.as_ref()));
             let first_ip = group.addresses.first().map(|address| address.ip);
             for address in group.addresses {
                 let candidacy = candidacies.entry(address.ip).or_insert_with(|| Candidacy {
@@ -135,6 +142,7 @@ impl Candidacies {
                     addresses_or_ineligibility_reason: fitness.clone().map(|_| Vec::new()),
                     health_check_failure: fitness.clone().unwrap_or_default(),
                     link_fault: link_fault.clone(),
+                    obstacle: obstacle.clone(),
                     first_ip_of_group: first_ip.unwrap_or(address.ip),
                     is_held: address.is_held,
                 });
@@ -143,7 +151,10 @@ impl Candidacies {
                     address.placement,
                 ) {
                     (Ok(placed), Ok(placement)) => placed.push(placement),
-                    (reason, Err(PlacementFault::NoInterface(fault))) => *reason = Err(fault),
+                    (reason, Err(PlacementFault::NoInterface(fault))) => {
+                        candidacy.obstacle = Some(Obstacle::Fault(fault.clone()));
+                        *reason = Err(fault);
+                    }
                     _ => {}
                 }
             }
@@ -211,6 +222,23 @@ impl Candidacies {
 }
 
 impl GroupFacts {
+    /// Returns the obstacle of a host that is ineligible, or fails a check.
+    fn classify_obstacle(&self, link_fault: Option<&String>) -> Obstacle {
+        match (link_fault.or(self.foreign_copy.as_ref()), &self.health) {
+            (Some(fault), _) | (None, GroupHealth::Unrunnable(fault)) => {
+                Obstacle::Fault(fault.clone())
+            }
+            (
+                None,
+                GroupHealth::Faltering(failure)
+                | GroupHealth::Recovering(failure)
+                | GroupHealth::Failing(failure),
+            ) => Obstacle::Check(failure.clone()),
+            // A host that passes its checks only yields to the owner.
+            (None, GroupHealth::Passing | GroupHealth::Unknown(_)) => Obstacle::Expected,
+        }
+    }
+
     /// Checks whether this host may have the addresses. Returns the message of a failing health check if it may
     /// have them only when no other host passes its checks, or else the reason why it cannot have any.
     fn check_eligibility(
@@ -225,7 +253,7 @@ impl GroupFacts {
         // failing from its first failure, and the owner as passing from its first pass.
         let failure = match (self.health.clone(), self.is_held_if_all_hosts_fail) {
             (GroupHealth::Passing, _) | (GroupHealth::Faltering(_), false) => None,
-            (GroupHealth::Unknown(reason), _)
+            (GroupHealth::Unknown(reason) | GroupHealth::Unrunnable(reason), _)
             | (GroupHealth::Recovering(reason) | GroupHealth::Failing(reason), false) => {
                 return Err(reason);
             }
@@ -245,5 +273,73 @@ impl GroupFacts {
         let reason =
             addresses.find_map(|address| standings.find_reason_to_yield_address(address.ip, peers));
         reason.map_or(Ok(failure), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::member::MembershipView;
+
+    #[test]
+    fn an_ineligible_host_tells_a_fault_from_a_failing_check_and_from_a_wait() {
+        let ip = IpAddr::from([192, 0, 2, 1]);
+        let explain = |health, fault: Option<PlacementFault>| {
+            let placement = Placement {
+                address: ip.into(),
+                ifindex: 1,
+            };
+            let group = GroupFacts {
+                addresses: vec![AddressFacts {
+                    ip,
+                    placement: fault.map_or(Ok(placement), Err),
+                    is_held: false,
+                    awaits_healthy_backend: false,
+                }],
+                priority: 0,
+                foreign_copy: None,
+                health,
+                is_held_if_all_hosts_fail: false,
+            };
+            let peers = Peers {
+                this_node: "a",
+                view: &MembershipView::default(),
+                are_being_discovered: false,
+            };
+            let candidacies = Candidacies::evaluate(vec![group], &mut Standings::default(), peers);
+            candidacies[&ip].obstacle.clone()
+        };
+        let (check, link) = (|| "check".to_owned(), || "link".to_owned());
+        for (health, fault, expected) in [
+            (GroupHealth::Passing, None, None),
+            (GroupHealth::Faltering(check()), None, None),
+            (
+                GroupHealth::Unknown(check()),
+                None,
+                Some(Obstacle::Expected),
+            ),
+            (
+                GroupHealth::Failing(check()),
+                None,
+                Some(Obstacle::Check(check())),
+            ),
+            (
+                GroupHealth::Unrunnable(check()),
+                None,
+                Some(Obstacle::Fault(check())),
+            ),
+            (
+                GroupHealth::Failing(check()),
+                Some(PlacementFault::LinkDown(link())),
+                Some(Obstacle::Fault(link())),
+            ),
+            (
+                GroupHealth::Passing,
+                Some(PlacementFault::NoInterface(link())),
+                Some(Obstacle::Fault(link())),
+            ),
+        ] {
+            assert_eq!(explain(health.clone(), fault), expected, "{health:?}");
+        }
     }
 }

@@ -11,3 +11,4 @@ pub mod election;
 pub mod floating;
 pub mod member;
 pub mod ownership;
+pub mod redundancy;

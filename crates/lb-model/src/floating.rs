@@ -21,6 +21,9 @@ pub struct FloatingAddressGroup {
     /// Whether a host keeps or takes the addresses although its health checks fail, as long as those of
     /// all other hosts fail too.
     pub hold_addresses_if_all_hosts_unhealthy: bool,
+    /// Whether only the owner is meant to pass the checks, as with a database's primary. A standby that fails
+    /// them is then no lost redundancy.
+    pub standby_fails_checks: bool,
 }
 
 /// An address of a [`FloatingAddressGroup`].

@@ -254,3 +254,7 @@ pub const VACANCY_REPORT_DELAY: Duration = Duration::from_secs(5);
 /// Time for which another node may keep answering for a floating address while its agent restarts,
 /// before that is reported as a conflict.
 pub const RESTART_REPORT_DELAY: Duration = Duration::from_secs(30);
+/// Time for which a node may be without a working agent before that is reported. An upgrade takes less.
+pub const AGENT_RESTART_REPORT_DELAY: Duration = Duration::from_secs(45);
+/// Time for which an address's last standby may have a fault before that is reported.
+pub const STANDBY_FAULT_REPORT_DELAY: Duration = Duration::from_secs(5);

@@ -377,6 +377,7 @@ impl AgentState {
 
     /// Collects the findings of all components, and gossips them if they have changed.
     pub(super) fn update_findings(&mut self) {
+        self.vips.review_redundancy(&self.node);
         let (node, vips) = (&self.node, &self.vips);
         let mut findings = node.list_findings();
         findings.extend(vips.list_findings(node, &self.datapath));

@@ -317,7 +317,7 @@ services:
     backends: [10.0.0.1, {address: 10.0.0.2, weight: 2, backup: true}]
 floating_addresses:
   - {addresses: 10.1.0.2/24, interface: eth1, priority: {db1: 2}, health_checks: {check: tcp, address: 10.0.0.1, port: 53},
-     keep_if_all_hosts_fail: true}
+     keep_if_all_hosts_fail: true, standby_fails_checks: true}
 nodes: {db1: 10.0.0.1}
 bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communities: '1:7'}",
         );
@@ -334,6 +334,7 @@ bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communitie
           priority: 2 on db1, 0 on other hosts
           health check: tcp address=10.0.0.1 port=53 interval=2000ms timeout=1000ms rise=2 fall=3
           kept if the checks fail on all hosts
+          a standby is meant to fail the checks
         node db1: 10.0.0.1
         BGP peer: 10.0.0.9:179, AS 2, local AS 1, password
         communities of bgp: 1:7

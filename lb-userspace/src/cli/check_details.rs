@@ -166,6 +166,9 @@ pub(super) fn describe_floating_group(group: &FloatingAddressGroup) -> Vec<Strin
     if group.hold_addresses_if_all_hosts_unhealthy {
         lines.push("kept if the checks fail on all hosts".to_owned());
     }
+    if group.standby_fails_checks {
+        lines.push("a standby is meant to fail the checks".to_owned());
+    }
     lines
 }
 

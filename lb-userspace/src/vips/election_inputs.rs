@@ -145,6 +145,8 @@ impl Vips {
         );
         failing.extend(&self.eligibility.unplugged_vips.all);
         unservable_vips.extend(&self.eligibility.unplugged_vips.served_elsewhere);
+        self.obstacle_by_address =
+            self.explain_obstacles(node, &groups, &unservable_vips, &failing);
         let inputs = Inputs {
             view: &gossip.membership_view,
             is_view_outdated: gossip.is_view_outdated(),

@@ -45,6 +45,7 @@ impl Vips {
                 finding.demote_unless(is_needed).with_symptoms(symptom)
             })
             .chain(self.ownership.report_election_disagreements(Instant::now()))
+            .chain(self.redundancy.list_findings())
             .chain(self.diagnosis.list_latent_faults())
             .chain(self.report_unheard_owners(node.peers.gossip()))
             .chain(self.eligibility.report_links_down())

@@ -14,6 +14,7 @@ mod handover;
 mod lan_prober;
 mod lingering;
 mod owner_query;
+mod redundancy;
 mod routes;
 mod self_tests;
 mod unplugged;
@@ -31,8 +32,9 @@ use lb_common::{AddressRoles, ForwardingMode};
 use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_findings::ReportedFinding;
 use lb_group::{
-    member::{ForwardingFeatures, MemberState},
+    member::{ForwardingFeatures, MemberState, Obstacle},
     ownership::{self, Actions, ConflictProbe, Ownership},
+    redundancy::Redundancy,
 };
 use lb_health::CheckResult;
 use lb_linux::{
@@ -68,6 +70,9 @@ pub(crate) struct Vips {
     /// The time at which ownership must be decided again, even if nothing changes.
     next_decision_at: Option<Instant>,
     eligibility: VipEligibility,
+    /// The reason for each address that this node cannot serve, as gossiped.
+    obstacle_by_address: BTreeMap<IpAddr, Obstacle>,
+    redundancy: Redundancy,
     lingering: LingeringVips,
     floating: FloatingAddresses,
     lan_prober: LanProber,
@@ -131,6 +136,8 @@ impl Vips {
             ownership: Ownership::new(settings, inherited_claims, formerly_owned, Instant::now()),
             next_decision_at: None,
             eligibility: VipEligibility::default(),
+            obstacle_by_address: BTreeMap::new(),
+            redundancy: Redundancy::default(),
             lingering: LingeringVips::default(),
             floating,
             lan_prober: LanProber::new(heartbeat_interval),
@@ -499,6 +506,7 @@ impl Vips {
         let fitness = self.diagnosis.list_fitness();
         membership.publish_state(MemberState {
             vip_election_state: election_state,
+            obstacle_by_address: self.obstacle_by_address.clone(),
             version: Some(crate::build_info::version_with_commit().to_owned()),
             conflicting_host_mac_by_vip: foreign_users
                 .map(|(ip, mac)| (ip, mac.to_string()))

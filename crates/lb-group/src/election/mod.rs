@@ -233,8 +233,34 @@ pub(crate) fn has_fit_uncordoned_candidate(
 }
 
 impl ElectionContext<'_> {
-    fn is_node_cordoned(&self, name: &str) -> bool {
+    pub(crate) fn is_node_cordoned(&self, name: &str) -> bool {
         self.nodes.get(name).is_some_and(|node| node.is_cordoned)
+    }
+
+    /// Returns whether the configuration lets the node `name` announce `group`, whatever its present condition.
+    /// A node with an unknown `state` is taken to have the same floating addresses as this one.
+    pub(crate) fn is_configured_for(
+        &self,
+        group: &VipGroup<'_>,
+        name: &str,
+        state: Option<&MemberElectionState>,
+    ) -> bool {
+        let default_node = Node::default();
+        let node = self.nodes.get(name).unwrap_or(&default_node);
+        let is_selected = match &group.floating_ip {
+            Some(ip) => {
+                state.is_none_or(|state| state.priority_by_floating_address.contains_key(ip))
+            }
+            None => (group
+                .announce_scope
+                .preference_weight_for_node(&node.labels))
+            .is_some(),
+        };
+        is_selected
+            && !state.is_some_and(|state| state.announces_nothing)
+            && (self.ignore_exclude_from_lb_label || !node.labels.contains_key(EXCLUDE_LB_LABEL))
+            && (group.external_traffic_policy == TrafficPolicy::Cluster
+                || group.has_serving_endpoint_on(name))
     }
 }
 

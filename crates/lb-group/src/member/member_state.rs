@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::{
     features::ForwardingFeatures,
+    obstacle::Obstacle,
     service_digests::{ServiceDigest, ServiceDigests},
 };
 use crate::{
@@ -36,9 +37,10 @@ const MAC_PREFIX: &str = "mac/";
 const ADDRESS_PREFIX: &str = "address/";
 /// Gossip key prefix for a subnet of the member, followed by `INTERFACE/CIDR`.
 const SUBNET_PREFIX: &str = "subnet/";
+/// Gossip key prefix for VIPs that the member cannot serve. The value is its [`Obstacle`], or empty.
 const UNAVAILABLE_VIP_PREFIX: &str = "withheld/";
 /// Gossip key prefix for VIPs that fail the member's self-test (its probes of the
-/// backends).
+/// backends). The value is its [`Obstacle`], or empty.
 const VIP_FAILING_SELF_TEST_PREFIX: &str = "doubted/";
 /// Gossip key prefix for VIPs that the member would announce without a backend.
 const LINGERING_VIP_PREFIX: &str = "lingering/";
@@ -82,6 +84,8 @@ pub struct MemberState {
     /// The member's readiness and the VIPs that it announces, as input to the election of each
     /// VIP's owner.
     pub vip_election_state: MemberElectionState,
+    /// The reasons for the addresses that the member cannot serve, or for which it fails its self-test.
+    pub obstacle_by_address: BTreeMap<IpAddr, Obstacle>,
     /// The member's version and commit, as in `0.5.0 (683da25c)`.
     pub version: Option<String>,
     /// The address allocations of Services that the member knows.
@@ -179,14 +183,20 @@ impl MemberState {
                 String::new(),
             );
         }
-        let unavailable_vips = self.vip_election_state.unservable_vips.iter();
-        pairs.extend(
-            unavailable_vips.map(|ip| (format!("{UNAVAILABLE_VIP_PREFIX}{ip}"), String::new())),
-        );
-        let degraded_vips = self.vip_election_state.vips_failing_self_test.iter();
-        pairs.extend(
-            degraded_vips.map(|ip| (format!("{VIP_FAILING_SELF_TEST_PREFIX}{ip}"), String::new())),
-        );
+        let election = &self.vip_election_state;
+        for (prefix, addresses) in [
+            (UNAVAILABLE_VIP_PREFIX, &election.unservable_vips),
+            (
+                VIP_FAILING_SELF_TEST_PREFIX,
+                &election.vips_failing_self_test,
+            ),
+        ] {
+            pairs.extend(addresses.iter().map(|ip| {
+                let obstacle = self.obstacle_by_address.get(ip);
+                let value = obstacle.map(|obstacle| json!(obstacle).to_string());
+                (format!("{prefix}{ip}"), value.unwrap_or_default())
+            }));
+        }
         let lingering = self.vip_election_state.lingering_vips.iter();
         pairs.extend(lingering.map(|ip| (format!("{LINGERING_VIP_PREFIX}{ip}"), String::new())));
         let vacant = self.vips_unannounced_by_elected_node.iter();
@@ -299,11 +309,15 @@ impl MemberState {
                     if let Some(ip) = key.strip_prefix(ANNOUNCED_VIP_PREFIX) {
                         election.announced_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(UNAVAILABLE_VIP_PREFIX) {
-                        election.unservable_vips.extend(ip.parse::<IpAddr>().ok());
+                        let ip = ip.parse::<IpAddr>().ok();
+                        election.unservable_vips.extend(ip);
+                        (state.obstacle_by_address)
+                            .extend(ip.zip(serde_json::from_str(value).ok()));
                     } else if let Some(ip) = key.strip_prefix(VIP_FAILING_SELF_TEST_PREFIX) {
-                        election
-                            .vips_failing_self_test
-                            .extend(ip.parse::<IpAddr>().ok());
+                        let ip = ip.parse::<IpAddr>().ok();
+                        election.vips_failing_self_test.extend(ip);
+                        (state.obstacle_by_address)
+                            .extend(ip.zip(serde_json::from_str(value).ok()));
                     } else if let Some(ip) = key.strip_prefix(LINGERING_VIP_PREFIX) {
                         election.lingering_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(VACANT_VIP_PREFIX) {

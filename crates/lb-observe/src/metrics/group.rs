@@ -1,7 +1,7 @@
-//! The metrics of the gossip group's nodes, and of how often this node has started and stopped
-//! announcing each address.
+//! The metrics of the gossip group's nodes and standbys, and of how often this node has started and
+//! stopped announcing each address.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use lb_api::Status;
 use prometheus_client::encoding::DescriptorEncoder;
@@ -41,6 +41,16 @@ pub(super) fn encode_node_and_address_move_metrics(
         "naru_address_moves",
         help,
         moves,
+    )?;
+    let owned = status.list_owners().into_keys().map(|ip| (ip, 0));
+    let without_standby = status.addresses_without_standby.iter().map(|ip| (*ip, 1));
+    let rows = BTreeMap::from_iter(owned.chain(without_standby)).into_iter();
+    encode_metric_family(
+        encoder,
+        MetricKind::Gauge,
+        "naru_address_without_standby",
+        "1 if other nodes are meant to take over an address, but none of them can",
+        rows.map(|(ip, value)| (vec![("ip", ip.to_string())], value)),
     )?;
     let nodes = status.gossip.iter().flat_map(|gossip| {
         NODE_STATES.map(|state| {

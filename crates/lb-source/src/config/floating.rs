@@ -27,6 +27,8 @@ pub(super) struct FloatingEntry {
     health_checks: Vec<Spanned<HealthCheckEntry>>,
     #[serde(default)]
     keep_if_all_hosts_fail: bool,
+    #[serde(default)]
+    standby_fails_checks: bool,
 }
 
 /// Parses the entries of `floating_addresses`, and reports their errors.
@@ -48,6 +50,13 @@ pub(super) fn parse_floating_groups(
             let error = ValidationError::new(
                 "`addresses` is empty",
                 "write `addresses: [192.168.56.11]`, or remove the entry",
+            );
+            reporter.ok_or_report(&entry.addresses, Err::<(), _>(error));
+        }
+        if entry.standby_fails_checks && entry.health_checks.is_empty() {
+            let error = ValidationError::new(
+                "the entry has `standby_fails_checks`, but no `health_checks`",
+                "add the check that only the owner passes, or remove `standby_fails_checks`",
             );
             reporter.ok_or_report(&entry.addresses, Err::<(), _>(error));
         }
@@ -78,6 +87,7 @@ pub(super) fn parse_floating_groups(
             addresses,
             priority: entry.priority,
             hold_addresses_if_all_hosts_unhealthy: entry.keep_if_all_hosts_fail,
+            standby_fails_checks: entry.standby_fails_checks,
         };
         reporter.ok_or_report(
             &entry.addresses,
@@ -119,6 +129,7 @@ fn add_or_merge_floating_group(
             .health_checks
             .retain(|check| !earlier.health_checks.contains(check));
         earlier.health_checks.append(&mut group.health_checks);
+        earlier.standby_fails_checks |= group.standby_fails_checks;
         earlier.addresses.append(&mut group.addresses);
         group = earlier;
     }

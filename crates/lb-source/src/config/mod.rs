@@ -468,6 +468,13 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
     }
 
     #[test]
+    fn a_standby_can_be_meant_to_fail_only_checks_that_exist() {
+        let text = "floating_addresses: [{addresses: [10.0.0.1], standby_fails_checks: true}]";
+        let error = parse_config("naru.yaml", text).expect_err(text).to_string();
+        assert!(error.contains("but no `health_checks`"), "{error}");
+    }
+
+    #[test]
     fn errors_of_floating_addresses_name_the_field_and_the_remedy() {
         let text = "\
 nodes: {db1: 192.168.56.101}

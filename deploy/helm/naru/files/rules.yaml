@@ -50,6 +50,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No node answers for {{ $labels.ip }}: naru status says why."
+      - alert: NaruAddressWithoutStandby
+        expr: max by (ip) (naru_address_without_standby) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "No node can take over {{ $labels.ip }}, so the next failure is an outage: naru status names the node and its reason."
       - alert: NaruBgpSessionDown
         expr: metallb_bgp_session_up == 0
         for: 1m

@@ -68,6 +68,11 @@ impl AgentState {
                 .gossip_status(&self.node.source, self.node.peers.gossip()),
             announced_vips: self.vips.list_announced_vips(&self.datapath)?,
             address_moves: self.events.list_ownership_change_counts(),
+            addresses_without_standby: self
+                .vips
+                .redundancy()
+                .list_addresses_without_standby()
+                .collect(),
             in_maintenance: self.node.store.state().in_maintenance,
             floating_addresses: self
                 .vips

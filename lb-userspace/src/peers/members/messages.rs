@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use lb_findings::{Finding, FindingId, ReportedFinding, Symptom};
 use lb_gossip::Membership;
-use lb_group::member::MembershipView;
-use lb_model::OLDEST_SUPPORTED_VERSION;
+use lb_group::{
+    member::MembershipView,
+    redundancy::{Absence, AbsentNode},
+};
+use lb_model::{OLDEST_SUPPORTED_VERSION, timers::AGENT_RESTART_REPORT_DELAY};
 
 use super::GossipState;
 use crate::state::source::ConfigSourceState;
@@ -13,8 +16,6 @@ use crate::state::source::ConfigSourceState;
 /// Time after this agent's start from which a node that was never heard is reported. The hosts of a
 /// group rarely start at the same moment.
 const UNHEARD_NODE_REPORT_DELAY: Duration = Duration::from_secs(20);
-/// Time for which a node may be without an agent before that is reported. An upgrade takes less.
-const STOPPED_AGENT_REPORT_DELAY: Duration = Duration::from_secs(45);
 
 impl GossipState {
     /// Logs how the other nodes' gossip membership has changed since `previous_view`. Returns the node
@@ -63,11 +64,37 @@ impl GossipState {
             .flat_map(|(_, member)| &member.state.findings)
     }
 
+    /// Returns the known peers that have failed, and those whose agent has stopped although it should run.
+    pub(crate) fn list_absent_nodes(
+        &self,
+        source_state: &ConfigSourceState,
+    ) -> Vec<AbsentNode<'_>> {
+        let view = &self.membership_view;
+        let absent = self.list_peers_without_agent().filter_map(|name| {
+            let absence = match self.stopped_since.get(name) {
+                _ if view.failed_members.contains(name) => Absence::Lost,
+                _ if !self.is_agent_expected(name, source_state) => return None,
+                Some(since) if since.elapsed() >= AGENT_RESTART_REPORT_DELAY => Absence::Stopped,
+                _ => Absence::Restarting,
+            };
+            let last_state = view.absent_member_states.get(name);
+            Some(AbsentNode {
+                name,
+                absence,
+                last_state: last_state.map(|state| &state.vip_election_state),
+            })
+        });
+        absent.collect()
+    }
+
     /// Returns the findings about gossip and about the other nodes.
     pub(crate) fn list_findings(&self, source_state: &ConfigSourceState) -> Vec<Finding> {
         let (view, mut findings) = (&self.membership_view, Vec::new());
         for name in &view.failed_members {
-            let report = |cause| Finding::new(FindingId::NodeLost, name, cause);
+            let report = |cause| {
+                Finding::new(FindingId::NodeLost, name, cause)
+                    .with_symptoms([Symptom::NodeAbsent(name.clone())])
+            };
             findings.push(match self.is_node_down(name) {
                 true => report(format!("node {name} does not answer")),
                 false => report(format!(
@@ -77,7 +104,7 @@ impl GossipState {
             });
         }
         let overdue = self.stopped_since.iter().filter(|(name, since)| {
-            since.elapsed() >= STOPPED_AGENT_REPORT_DELAY
+            since.elapsed() >= AGENT_RESTART_REPORT_DELAY
                 && self.is_agent_expected(name, source_state)
         });
         findings.extend(overdue.map(|(name, _)| self.report_stopped_agent(name)));
@@ -150,9 +177,11 @@ impl GossipState {
             true => "delete its Node or restart the other agents",
             false => "remove it from the configuration and from --join",
         };
-        Finding::new(FindingId::AgentStopped, name, cause).with_remedy(format!(
-            "{repair}; if the node is to run no agent, {removal}"
-        ))
+        Finding::new(FindingId::AgentStopped, name, cause)
+            .with_symptoms([Symptom::NodeAbsent(name.to_owned())])
+            .with_remedy(format!(
+                "{repair}; if the node is to run no agent, {removal}"
+            ))
     }
 }
 
@@ -215,7 +244,7 @@ mod tests {
         assert_eq!(gossip.list_findings(&both), []);
 
         for since in gossip.stopped_since.values_mut() {
-            *since -= STOPPED_AGENT_REPORT_DELAY;
+            *since -= AGENT_RESTART_REPORT_DELAY;
         }
         gossip.update_known_peers(&both);
         let ids = Vec::from_iter(gossip.list_findings(&both).iter().map(Finding::id));

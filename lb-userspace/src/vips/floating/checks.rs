@@ -238,10 +238,10 @@ impl RunningCheck {
             (false, None, Some(true)) if is_vacant => GroupHealth::Passing,
             (false, None, Some(true)) => GroupHealth::Unknown(describe_rise()),
             (false, None, Some(false)) => GroupHealth::Recovering(describe_rise()),
-            (false, None, None) => GroupHealth::Unknown(match &self.failure_to_run_check {
-                Some(cause) => format!("{label} cannot run: {cause}"),
-                None => format!("{label} has no result yet"),
-            }),
+            (false, None, None) => match &self.failure_to_run_check {
+                Some(cause) => GroupHealth::Unrunnable(format!("{label} cannot run: {cause}")),
+                None => GroupHealth::Unknown(format!("{label} has no result yet")),
+            },
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tests floating addresses, with nginx and PostgreSQL on the hosts that share them.
 
 mod interruptions;
+mod redundancy;
 
 use std::{
     fs,
