@@ -317,7 +317,9 @@ async fn a_failed_save_of_the_last_valid_version_is_repeated_without_another_edi
 #[test]
 fn a_manifest_that_the_system_fails_to_deliver_asks_for_a_retry_but_an_invalid_one_does_not() {
     let dir = tempfile::tempdir().expect("directory");
-    let file = dir.path().join("web.yaml");
+    // Without any valid object, the whole source would be rejected.
+    fs::write(dir.path().join("web.yaml"), service_manifest("10.1.0.1")).expect("write");
+    let file = dir.path().join("other.yaml");
     let mut reader = FileSourceReloader::new(dir.path().to_owned(), true, None);
     let mut asks_for_retry = || {
         let result = reader.reload(&ChangedFiles::All);
