@@ -294,6 +294,9 @@ pub struct DrainResult {
     /// Whether the request undid a drain.
     #[serde(rename = "undone")]
     pub is_undo: bool,
+    /// Whether this node is in a group, and the request has changed no other node.
+    #[serde(default, rename = "local", skip_serializing_if = "std::ops::Not::not")]
+    pub spares_other_nodes: bool,
     /// The backends that currently match the address or pod name in the drain request.
     #[serde(rename = "backends")]
     pub matching_backends: Vec<SocketAddr>,

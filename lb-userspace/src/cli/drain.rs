@@ -23,7 +23,8 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The backend stays drained on all nodes of the group until --undo, also after restarts. The command
+The backend stays drained on all nodes of the group until --undo, also after restarts. A backend
+on localhost is another server on each node, so it is drained only on this one. The command
 shows how many open connections it still has. Clients with a session affinity keep the backend.
 `naru completions` lets root's shell complete the names of backends.
 

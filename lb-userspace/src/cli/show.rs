@@ -370,9 +370,17 @@ pub(super) fn print_drain_wait(result: &DrainResult) {
     awaited.extend((result.unconfirmed_nodes.iter()).map(|node| format!("node {node}")));
     for service in &result.services_without_backend {
         let service = label_service(service);
-        eprintln!("WARNING: {service} has no backend left that takes new flows");
+        let scope = describe_drain_scope(result);
+        eprintln!("WARNING: {service} has no backend left that takes new flows{scope}");
     }
     eprintln!("waiting for {}", awaited.join(", "));
+}
+
+const fn describe_drain_scope(result: &DrainResult) -> &'static str {
+    match result.spares_other_nodes {
+        true => " on this node",
+        false => "",
+    }
 }
 
 fn print_drain_result(result: &DrainResult) {
@@ -395,14 +403,15 @@ fn print_drained_backends(result: &DrainResult) {
         [] => "no backend at the moment".to_owned(),
         addresses => addresses.join(", "),
     };
+    let scope = describe_drain_scope(result);
     if result.is_undo {
         println!(
-            "{} takes new flows again: {backends}",
+            "{} takes new flows again{scope}: {backends}",
             result.requested_backend
         );
         return;
     }
-    println!("{} is drained: {backends}", result.requested_backend);
+    println!("{} is drained{scope}: {backends}", result.requested_backend);
     for (backend, count) in &result.connections_by_backend {
         println!("{backend} still has {}", format_count(*count, "connection"));
     }
@@ -421,7 +430,7 @@ fn print_drained_backends(result: &DrainResult) {
     }
     for service in &result.services_without_backend {
         let service = label_service(service);
-        println!("WARNING: {service} has no backend left that takes new flows");
+        println!("WARNING: {service} has no backend left that takes new flows{scope}");
     }
 }
 

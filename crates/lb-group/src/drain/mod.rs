@@ -88,6 +88,26 @@ impl DrainTarget {
             .any(|(service, addr, endpoint)| self.matches_endpoint(service, addr, endpoint))
     }
 
+    /// Returns whether this target stands for a loopback address, which is another server on each host.
+    pub fn is_on_loopback(&self, desired: Option<&DesiredState>) -> bool {
+        match self {
+            Self::IpAndPort(socket) => socket.ip().is_loopback(),
+            Self::Ip(ip) => ip.is_loopback(),
+            Self::Pod { namespace, name } => {
+                let host = name.split_once(':').map_or(&**name, |(host, _)| host);
+                // A drain can be undone after its backend has left the configuration.
+                let is_localhost = namespace.is_none() && host.eq_ignore_ascii_case("localhost");
+                let mut endpoints = desired.into_iter().flat_map(all_endpoints);
+                let matches_loopback = endpoints.any(|(service, addr, endpoint)| {
+                    addr.ip().is_loopback() && self.matches_endpoint(service, addr, endpoint)
+                });
+                matches_loopback
+                    || is_localhost
+                        && !desired.is_some_and(|desired| self.matches_any_endpoint(desired))
+            }
+        }
+    }
+
     /// Checks that the target matches a backend, and adds the namespace to a bare pod name, so that
     /// a later pod with the same name in another namespace is not drained. Fails if the name is
     /// ambiguous.
@@ -381,6 +401,25 @@ mod tests {
             undrain("10.0.0.1:80"),
             "10.0.0.1:80 is not drained; drained: 10.0.0.1, test/web-1"
         );
+    }
+
+    #[test]
+    fn a_target_is_on_loopback_by_its_address_or_by_that_of_the_backends_that_it_names() {
+        let desired = desired_with_endpoints(&[
+            ("-/web:80", "localhost", "127.0.0.1:8080"),
+            ("-/dns:53", "resolver", "[::1]:5353"),
+            ("-/db:5432", "db1", "10.0.0.1:5432"),
+        ]);
+        let is_on_loopback = |text: &str| parse_target(text).is_on_loopback(Some(&desired));
+        let local = "localhost localhost:8080 localhost:9 127.0.0.1 127.0.1.1:80 ::1 [::1]:5353 resolver:5353";
+        for text in local.split(' ') {
+            assert!(is_on_loopback(text), "{text}");
+        }
+        for text in ["db1", "10.0.0.1", "10.0.0.1:5432", "default/localhost"] {
+            assert!(!is_on_loopback(text), "{text}");
+        }
+        let of_cluster = desired_with_endpoints(&[("default/web:80", "localhost", "10.0.0.1:80")]);
+        assert!(!parse_target("localhost").is_on_loopback(Some(&of_cluster)));
     }
 
     #[test]

@@ -28,6 +28,14 @@ impl AgentState {
         )?)?)
     }
 
+    /// Returns whether a command concerns only this node even without `--local`. A drain that the group has
+    /// recorded is also undone for the group.
+    fn is_drain_local_by_default(&self, target: &DrainTarget, undo: bool) -> bool {
+        let record = self.node.store.state().group_drains.get(target);
+        target.is_on_loopback(self.node.source.desired_with_network_facts.as_ref())
+            && !(undo && record.is_some_and(|record| record.is_drained))
+    }
+
     pub(super) fn ensure_services_survive_drain(&self, backend: &str) -> anyhow::Result<()> {
         let target = self.resolve_drain_target(backend, false)?;
         if let Some(service) = drain::find_service_relying_on(&self.node.applied.desired, &target) {
@@ -40,7 +48,8 @@ impl AgentState {
         Ok(())
     }
 
-    /// Drains a backend, or undrains it if `undo` is set. That holds for the group unless `is_local`.
+    /// Drains a backend, or undrains it if `undo` is set. That holds for the group, unless `is_local` or
+    /// the backend is on localhost.
     pub(super) fn record_drain(
         &mut self,
         backend: &str,
@@ -48,6 +57,7 @@ impl AgentState {
         is_local: bool,
     ) -> anyhow::Result<Outdated> {
         let target = self.resolve_drain_target(backend, undo)?;
+        let is_local = is_local || self.is_drain_local_by_default(&target, undo);
         let store = &mut self.node.store;
         let saved = store.state();
         let (mut drains, mut drained) =
@@ -93,6 +103,8 @@ impl AgentState {
         is_local: bool,
     ) -> anyhow::Result<ReadyOrDeferredReply> {
         let (node, target) = (&self.node, self.resolve_drain_target(backend, undo)?);
+        let is_local = is_local || self.is_drain_local_by_default(&target, undo);
+        let spares_other_nodes = is_local && !node.peers.gossip().is_standalone();
         if !self.failures.is_empty()
             && node.addresses.desired().is_some()
             && !node.is_desired_applied()
@@ -134,6 +146,7 @@ impl AgentState {
                 connection_counts_incomplete: may_miss_connections,
                 requested_backend: target.to_string(),
                 is_undo: undo,
+                spares_other_nodes,
                 matching_backends: backends,
                 services_without_backend,
                 unconfirmed_nodes: peers.unconfirmed_nodes,
