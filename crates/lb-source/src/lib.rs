@@ -41,6 +41,7 @@ pub mod tcp_table;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod unusable_addresses;
 pub mod watch;
 mod wildcard;
 mod yaml;

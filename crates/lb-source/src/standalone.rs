@@ -96,6 +96,7 @@ impl ServiceDefinition {
         diagnostics: &mut Diagnostics,
     ) -> Service {
         let object = format!("service {frontend}");
+        diagnostics.warn_if_no_host_can_use(&self.origin, &object, frontend.addr.ip().into());
         let mut service = self.settings.clone();
         if frontend.is_wildcard() {
             diagnostics
@@ -117,7 +118,10 @@ impl ServiceDefinition {
             let port = frontend.addr.port();
             let mut endpoint = endpoint.clone();
             let (mut addr, host) = match address {
-                BackendAddress::Ip(addr) => (*addr, None),
+                BackendAddress::Ip(addr) => {
+                    diagnostics.warn_if_no_host_can_use(origin, &object, addr.ip().into());
+                    (*addr, None)
+                }
                 BackendAddress::Name(host, port) if host.eq_ignore_ascii_case("localhost") => {
                     endpoint.name = Some(host.clone());
                     let ip = Addr::loopback(Family::of(frontend.addr.ip())).to_ip();

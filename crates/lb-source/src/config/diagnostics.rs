@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use serde_saphyr::Spanned;
 
 use crate::{Diagnostics, SourceLocation, rules::ValidationError};
@@ -24,5 +25,11 @@ impl ConfigEntryDiagnostics<'_> {
         self.diagnostics
             .reporter_for(&origin, self.object_name)
             .ok_or_report(result)
+    }
+
+    pub(super) fn warn_if_no_host_can_use<T>(&mut self, spanned: &Spanned<T>, address: IpNet) {
+        let origin = SourceLocation::at_line(self.file, spanned.referenced.line());
+        self.diagnostics
+            .warn_if_no_host_can_use(&origin, self.object_name, address);
     }
 }

@@ -54,6 +54,7 @@ pub(super) fn parse_floating_groups(
         let addresses = entry.addresses.value.iter().filter_map(|text| {
             let address = parse_address(&text.value, entry.interface.is_some());
             let address = address.and_then(|address| {
+                reporter.warn_if_no_host_can_use(text, address);
                 let interface = entry.interface.clone();
                 let address = FloatingAddressConfig { address, interface };
                 let ip = address.address.addr();

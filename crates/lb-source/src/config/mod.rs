@@ -47,6 +47,7 @@ mod service;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::Path,
     sync::Arc,
 };
@@ -173,8 +174,10 @@ pub fn parse_config(file: &str, text: &str) -> LoadResult {
             object_name: &format!("node {name}"),
             diagnostics: &mut diagnostics,
         };
+        let ip: IpAddr = reporter.ok_or_report(&address, ip)?;
+        reporter.warn_if_no_host_can_use(&address, ip.into());
         let node = Node {
-            addresses: BTreeSet::from([reporter.ok_or_report(&address, ip)?]),
+            addresses: BTreeSet::from([ip]),
             ..Node::default()
         };
         Some((name, node))
