@@ -296,7 +296,7 @@ pub(super) struct Args {
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     default_snat_source: SnatSourceKind,
     /// Source address of flows to backends on other nodes (SNAT); repeatable. It has to be an unused
-    /// address of the LAN [default: the interface's address]
+    /// address of the LAN [default: the route's src, or the interface's address]
     #[arg(long, value_name = "IP")]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_address: Vec<IpAddr>,

@@ -77,6 +77,17 @@ impl LocalNode {
         self.host
             .links()
             .complete_device_facts(&mut node_facts, options);
+        // The connections of an address that can move to another host would lose their replies.
+        let mut stable_addresses = &snapshot.global_addresses(&[]) - &direct_vips;
+        for ip in desired_with_network_facts
+            .into_iter()
+            .flat_map(DesiredState::floating_ips)
+        {
+            stable_addresses.remove(&ip);
+        }
+        (self.host.backend_routes()).apply_route_sources(&mut node_facts, &options.snat, |ip| {
+            stable_addresses.contains(&ip)
+        });
         self.peers
             .discover_forwarding_paths(
                 &self.source,

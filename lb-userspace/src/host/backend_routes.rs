@@ -21,6 +21,8 @@ pub(crate) struct BackendsWithSameRoute {
     pub(crate) route: Route,
     /// The egress interfaces of all next hops of the route.
     pub(crate) egress_interfaces: BTreeSet<u32>,
+    /// The `src` of the route, if it has one.
+    pub(crate) configured_source: Option<IpAddr>,
     /// Whether the endpoints' `nodeName` is another node. If false, they have no `nodeName`, and
     /// only the route shows whether they are local.
     pub(crate) on_other_node: bool,
@@ -181,11 +183,12 @@ impl BackendRoutes {
                 group.backend_addresses.insert(address);
                 continue;
             }
-            let mut interfaces = network.next_hop_interfaces(address).await?;
-            interfaces.extend(route.egress_ifindex);
+            let mut entry = network.describe_fib_entry(address).await?;
+            entry.egress_interfaces.extend(route.egress_ifindex);
             self.backends_grouped_by_route.push(BackendsWithSameRoute {
                 route: route.clone(),
-                egress_interfaces: interfaces,
+                egress_interfaces: entry.egress_interfaces,
+                configured_source: entry.source,
                 on_other_node,
                 backend_addresses: BTreeSet::from([address]),
             });

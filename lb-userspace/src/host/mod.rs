@@ -13,6 +13,7 @@ mod netlink_cache;
 pub(crate) mod own_name;
 mod plan;
 mod pods;
+mod route_sources;
 pub(crate) mod rule_job;
 mod selection;
 mod side_interfaces;

@@ -14,9 +14,18 @@ use rtnetlink::packet_route::{
 };
 
 use super::{
-    Link, LinkKind, NetError, NetlinkClient, NetworkSnapshot, Result,
+    Link, LinkKind, NetError, NetlinkClient, NetworkSnapshot, Result, Route,
     route_lookup::look_up_fib_entry_via,
 };
+
+/// A route as the routing table has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FibEntry {
+    /// The interfaces of all next hops.
+    pub egress_interfaces: BTreeSet<u32>,
+    /// The route's `src`. Without one, the kernel selects a source for each connection.
+    pub source: Option<IpAddr>,
+}
 
 /// The destinations that are looked up to find the default route, for IPv4 and IPv6. They are
 /// documentation addresses (RFC 5737, RFC 3849, RFC 9637), which normally match no other route. Test
@@ -119,13 +128,16 @@ impl NetlinkClient {
         Ok(counts)
     }
 
-    /// Returns the interfaces of all next hops of the route to an address.
+    /// Returns the properties of the route to an address that a plain lookup does not show.
     ///
     /// # Errors
     /// Fails if the kernel does not answer.
-    pub async fn next_hop_interfaces(&self, destination: IpAddr) -> Result<BTreeSet<u32>> {
+    pub async fn describe_fib_entry(&self, destination: IpAddr) -> Result<FibEntry> {
         let entry = self.lookup_fib_entry(destination).await?;
-        Ok(entry.iter().flat_map(egress_interfaces).collect())
+        Ok(FibEntry {
+            egress_interfaces: entry.iter().flat_map(egress_interfaces).collect(),
+            source: entry.and_then(|entry| Route::from(entry).preferred_source),
+        })
     }
 
     /// Returns whether routing rules or VRFs can route a forwarded packet differently from a packet

@@ -72,7 +72,7 @@ pub use self::{
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
     error::NetError,
     events::{NetlinkEvents, NetworkChanges},
-    fib::DefaultRoutes,
+    fib::{DefaultRoutes, FibEntry},
     floating::FloatingAddress,
     forged_segments::{provoke_challenge_acks, reset_host_tcp_connections},
     forwarding::{enable_forwarding_on_loopback, is_forwarding_off, locate_forwarding_sysctl},

@@ -169,6 +169,14 @@ impl NetworkSnapshot {
         self.addresses.iter().map(|address| address.addr).collect()
     }
 
+    /// Returns the addresses of all interfaces, each with the prefix length of its subnet.
+    pub fn list_host_networks(&self) -> Vec<IpNet> {
+        let addresses = self.addresses.iter();
+        addresses
+            .filter_map(|address| IpNet::new(address.addr, address.prefix_len).ok())
+            .collect()
+    }
+
     /// Returns the host's global-scope addresses. If `networks` is not empty, returns only those
     /// within it.
     pub fn global_addresses(&self, networks: &[IpNet]) -> BTreeSet<IpAddr> {

@@ -150,6 +150,7 @@ impl Agent {
                         preferred_source: None,
                     },
                     egress_interfaces: [index].into(),
+                    configured_source: None,
                     on_other_node: false,
                     backend_addresses: BTreeSet::new(),
                 });
