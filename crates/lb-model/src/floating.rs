@@ -45,6 +45,17 @@ pub enum FloatingPriority {
     ByNode(BTreeMap<String, u32>),
 }
 
+/// Whether the owner of a floating address advertises it by BGP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FloatingRoute {
+    /// The address is a single one in no subnet of the host, so only a route leads to it.
+    Advertised,
+    /// The address is in this subnet of the host or of a floating address, where ARP or NDP finds its owner.
+    OnLink(IpNet),
+    /// The address is valid on one link only.
+    LinkLocal,
+}
+
 impl Default for FloatingPriority {
     fn default() -> Self {
         Self::ThisNode(0)
@@ -113,6 +124,37 @@ impl DesiredState {
         self.floating_address_groups
             .iter()
             .flat_map(FloatingAddressGroup::ips)
+    }
+
+    /// Returns the subnet that contains `ip`, among those of the host and those that floating addresses bring with
+    /// their prefix length. `host_networks` has the host's addresses, each with its prefix length.
+    pub fn find_subnet_containing(&self, ip: IpAddr, host_networks: &[IpNet]) -> Option<IpNet> {
+        let groups = self.floating_address_groups.iter();
+        let floating = groups.flat_map(|group| &group.addresses);
+        let mut networks = (host_networks.iter()).chain(floating.map(|entry| &entry.address));
+        networks
+            .find(|network| {
+                network.prefix_len() < network.max_prefix_len() && network.contains(&ip)
+            })
+            .map(IpNet::trunc)
+    }
+
+    /// Decides for each floating address whether its owner advertises it. Returns nothing without a BGP peer.
+    pub fn plan_floating_routes(&self, host_networks: &[IpNet]) -> BTreeMap<IpAddr, FloatingRoute> {
+        if self.bgp_peers.is_empty() {
+            return BTreeMap::new();
+        }
+        let groups = self.floating_address_groups.iter();
+        let routes = groups.flat_map(|group| &group.addresses).map(|entry| {
+            let ip = entry.address.addr();
+            let route = match self.find_subnet_containing(ip, host_networks) {
+                _ if entry.is_link_local() => FloatingRoute::LinkLocal,
+                Some(subnet) => FloatingRoute::OnLink(subnet),
+                None => FloatingRoute::Advertised,
+            };
+            (ip, route)
+        });
+        routes.collect()
     }
 }
 

@@ -61,7 +61,7 @@ pub use self::{
     endpoint_counts::EndpointCounts,
     error_chain::format_error_chain,
     escape::{escape_control_characters, quote_shell_word},
-    floating::{FloatingAddressConfig, FloatingAddressGroup, FloatingPriority},
+    floating::{FloatingAddressConfig, FloatingAddressGroup, FloatingPriority, FloatingRoute},
     frontend::*,
     health_check::*,
     lan::{

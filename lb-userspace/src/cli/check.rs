@@ -1,16 +1,17 @@
 //! `naru check`: validates a configuration source and reports its errors (problems) and non-fatal
 //! diagnostics (notes).
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use lb_compile::admission::Admission;
 use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity};
-use lb_model::{DesiredState, LoadBalancerName};
+use lb_linux::net::NetlinkClient;
+use lb_model::{DesiredState, FloatingRoute, LoadBalancerName};
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
 use super::check_details::{
-    describe_bgp_peer, describe_floating_group, describe_service, format_community,
-    join_with_commas,
+    describe_bgp_peer, describe_floating_group, describe_floating_route, describe_service,
+    format_community, join_with_commas,
 };
 use crate::{
     diagnosis::host_rules::preview::preview_shut_frontends, host::own_name::describe_own_host,
@@ -29,6 +30,8 @@ pub(crate) struct CheckReport {
     /// The frontends that this host's firewall shuts. They change no exit status, because the file may be
     /// meant for another host.
     pub firewall_advice: Vec<String>,
+    /// Whether this host would advertise each floating address. Empty without a BGP peer.
+    floating_routes: BTreeMap<IpAddr, FloatingRoute>,
 }
 
 /// Loads `source`, assigns pool addresses, and determines which Services fit into the BPF maps. Does
@@ -57,6 +60,7 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
         address_assignment: assignment,
         service_admission: admission,
         firewall_advice: Vec::new(),
+        floating_routes: BTreeMap::new(),
     }
 }
 
@@ -83,6 +87,19 @@ impl CheckReport {
         is_any_shut
     }
 
+    /// Compares the floating addresses with this host's subnets, which decide whether BGP advertises them.
+    pub(crate) fn add_floating_routes(&mut self) -> anyhow::Result<()> {
+        let desired = &self.service_admission.admitted;
+        if desired.bgp_peers.is_empty() || desired.floating_address_groups.is_empty() {
+            return Ok(());
+        }
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let snapshot = (runtime.enable_all().build()?)
+            .block_on(async { NetlinkClient::open()?.snapshot().await })?;
+        self.floating_routes = desired.plan_floating_routes(&snapshot.list_host_networks());
+        Ok(())
+    }
+
     /// Returns the report as JSON, with the keys `valid`, `services`, `problems` and `notes`. The
     /// keys `addresses` and `without_address` map each Service of type LoadBalancer to its
     /// addresses or to the reason why it has none.
@@ -100,12 +117,17 @@ impl CheckReport {
             ),
         };
         problems.extend(self.list_invalid_entries_and_limit_errors());
+        let routes = self.floating_routes.iter();
+        let is_advertised_by_address: BTreeMap<_, _> = routes
+            .map(|(ip, route)| (ip, *route == FloatingRoute::Advertised))
+            .collect();
         serde_json::json!({
             "valid": self.is_valid(),
             "services": services,
             "problems": problems,
             "notes": notes,
             "firewall": self.firewall_advice,
+            "floating_advertised": is_advertised_by_address,
             "addresses": self.address_assignment.as_ref().map(|assignment| &assignment.addresses),
             "without_address": self.services_without_address().collect::<BTreeMap<_, _>>(),
         })
@@ -184,7 +206,7 @@ impl fmt::Display for CheckReport {
                 for advice in &self.firewall_advice {
                     write_escaped_line(f, &format!("firewall: {advice}"))?;
                 }
-                write_service_summary(f, &self.service_admission.admitted)
+                write_service_summary(f, &self.service_admission.admitted, &self.floating_routes)
             }
             Err(rejected) => {
                 for problem in &rejected.problems {
@@ -197,7 +219,11 @@ impl fmt::Display for CheckReport {
     }
 }
 
-fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> fmt::Result {
+fn write_service_summary(
+    f: &mut fmt::Formatter<'_>,
+    desired: &DesiredState,
+    floating_routes: &BTreeMap<IpAddr, FloatingRoute>,
+) -> fmt::Result {
     for (name, service) in desired.services.iter() {
         let frontends: Vec<_> = service
             .frontends_except_node_port()
@@ -228,6 +254,11 @@ fn write_service_summary(f: &mut fmt::Formatter<'_>, desired: &DesiredState) -> 
             plural_suffix(n)
         )?;
         write_details(f, &describe_floating_group(group))?;
+        let routes = group.addresses.iter().filter_map(|entry| {
+            let route = floating_routes.get(&entry.address.addr())?;
+            Some(describe_floating_route(entry, *route))
+        });
+        write_details(f, &Vec::from_iter(routes))?;
     }
     for (name, node) in &desired.nodes {
         write_escaped_line(
@@ -339,6 +370,39 @@ bgp: {asn: 1, routers: {address: 10.0.0.9, asn: 2, password: s3cret}, communitie
         communities of bgp: 1:7
         valid: 1 service, 1 floating address
         ");
+    }
+
+    #[test]
+    fn report_says_which_floating_addresses_bgp_advertises() {
+        let floating = "floating_addresses:
+- {addresses: [10.99.7.1, 'fd00:99::1', 192.168.56.11, 203.0.113.5/29, 203.0.113.6, 'fe80::1'], interface: eth0}
+- {addresses: 10.99.7.2}\n";
+        let check = |config: &str| {
+            let mut report = check_config(config);
+            // A copy of a floating address is no subnet.
+            let host = ["192.168.56.101/24", "10.99.7.1/32"].map(|text| text.parse().unwrap());
+            report.floating_routes =
+                (report.service_admission.admitted).plan_floating_routes(&host);
+            report
+        };
+        assert!(!check(floating).to_string().contains("BGP"));
+        let report = check(&format!(
+            "{floating}bgp: {{asn: 1, routers: {{address: 10.0.0.9, asn: 2}}}}"
+        ));
+        let text = report.to_string();
+        let routes = text.lines().filter_map(|line| line.strip_prefix("  BGP: "));
+        insta::assert_snapshot!(Vec::from_iter(routes).join("\n"), @r"
+        10.99.7.1 is advertised by its owner, because it is in no subnet of this host
+        fd00:99::1 is advertised by its owner, because it is in no subnet of this host
+        192.168.56.11 is not advertised, because it is in the subnet 192.168.56.0/24
+        203.0.113.5 is not advertised, because it is in the subnet 203.0.113.0/29
+        203.0.113.6 is not advertised, because it is in the subnet 203.0.113.0/29
+        fe80::1 is not advertised, because it is link-local
+        10.99.7.2 is in no subnet of this host, so add `interface` to its entry, and its owner advertises it
+        ");
+        let json = &report.to_json()["floating_advertised"];
+        assert!(json["10.99.7.1"] == true && json["192.168.56.11"] == false);
+        assert!(!report.has_non_fatal_diagnostics());
     }
 
     #[test]

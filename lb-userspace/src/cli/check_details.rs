@@ -9,8 +9,8 @@ use std::{
 use lb_common::{Addr, Family, ForwardingMode, internal::snat_addr_for_loopback_backends};
 use lb_model::{
     BgpCommunity, BgpPeerConfig, Endpoint, EndpointCondition, FloatingAddressConfig,
-    FloatingAddressGroup, FloatingPriority, HealthCheck, HealthProbe, PeerAsn, Service,
-    SnatSourceKind, TrafficPolicy,
+    FloatingAddressGroup, FloatingPriority, FloatingRoute, HealthCheck, HealthProbe, PeerAsn,
+    Service, SnatSourceKind, TrafficPolicy,
 };
 
 /// Returns the lines that `naru check` prints for a service: its forwarding mode, session affinity, any
@@ -176,6 +176,26 @@ fn describe_address(entry: &FloatingAddressConfig) -> String {
         None => "the interface in its subnet".to_owned(),
     };
     format!("address: {} on {interface}", entry.address)
+}
+
+/// Says whether BGP advertises a floating address, and why.
+pub(super) fn describe_floating_route(
+    entry: &FloatingAddressConfig,
+    route: FloatingRoute,
+) -> String {
+    let verdict = match route {
+        FloatingRoute::Advertised if entry.interface.is_none() => {
+            "is in no subnet of this host, so add `interface` to its entry, and its owner advertises it"
+        }
+        FloatingRoute::Advertised => {
+            "is advertised by its owner, because it is in no subnet of this host"
+        }
+        FloatingRoute::OnLink(subnet) => {
+            &format!("is not advertised, because it is in the subnet {subnet}")
+        }
+        FloatingRoute::LinkLocal => "is not advertised, because it is link-local",
+    };
+    format!("BGP: {} {verdict}", entry.address.addr())
 }
 
 /// Describes a BGP peer in one line, without its password.

@@ -502,6 +502,9 @@ fn run_check_command(path: PathBuf, strict: bool, format: OutputFormat) -> ExitC
     if source.is_plain() {
         report.add_firewall_advice();
     }
+    if let Err(error) = report.add_floating_routes() {
+        eprintln!("cannot tell which floating addresses BGP advertises: {error:#}");
+    }
     match format {
         OutputFormat::Table => print!("{report}"),
         OutputFormat::Json => output::print_json(&report.to_json().to_string()),

@@ -1,5 +1,5 @@
 //! Selects the routes to advertise to each BGP peer. A node advertises every VIP that it serves,
-//! without an election.
+//! without an election. A floating address is advertised only by its owner.
 
 use std::{
     cell::LazyCell,
@@ -16,7 +16,8 @@ use lb_findings::{Finding, FindingId};
 use lb_group::election::VipGroup;
 use lb_linux::net::NetworkSnapshot;
 use lb_model::{
-    BgpAdvertisementConfig, DesiredState, Labels, Node, RouteAttributes, ServiceName, SessionStatus,
+    BgpAdvertisementConfig, DesiredState, FloatingRoute, Labels, Node, RouteAttributes,
+    ServiceName, SessionStatus,
 };
 
 /// Seconds for which a BGP or BFD session may be down, for example while it connects, before an
@@ -85,12 +86,8 @@ impl BgpAdvertiser {
                 .extend(addresses.map(|ip| (interface, ip)));
         }
         self.next_hop_candidates_by_vrf = snapshot.vrf_addresses();
-        let addresses = snapshot.addresses.iter();
-        self.host_networks = addresses
-            .clone()
-            .filter_map(|address| IpNet::new(address.addr, address.prefix_len).ok())
-            .collect();
-        let on_loopback = addresses.filter(|address| {
+        self.host_networks = snapshot.list_host_networks();
+        let on_loopback = snapshot.addresses.iter().filter(|address| {
             let link = snapshot.links.get(&address.interface);
             address.global && link.is_some_and(|link| link.loopback)
         });
@@ -109,6 +106,19 @@ impl BgpAdvertiser {
         let [first, second, third, fourth, ..] = self.node_name_hash.to_be_bytes();
         // Some routers accept only an identifier that looks like a unicast address.
         own.unwrap_or(Ipv4Addr::new(1 + first % 126, second, third, fourth))
+    }
+
+    /// Returns the floating addresses that this node advertises while it has them.
+    pub(crate) fn list_routed_floating_addresses(
+        &self,
+        desired: &DesiredState,
+    ) -> BTreeSet<IpAddr> {
+        let routes = desired
+            .plan_floating_routes(&self.host_networks)
+            .into_iter();
+        routes
+            .filter_map(|(ip, route)| (route == FloatingRoute::Advertised).then_some(ip))
+            .collect()
     }
 
     /// Returns whether this agent has advertised a VIP, or has found one in the maps.
@@ -134,7 +144,8 @@ impl BgpAdvertiser {
     /// is asked for a short restart time if it receives only `replaceable` ones.
     ///
     /// An agent that stops passes `kept_at_exit`. It withdraws the routes of all other VIPs, unless the user
-    /// has asked for graceful restart.
+    /// has asked for graceful restart. A node that `is_standby` for a floating address opens its sessions before it
+    /// has a route, so that a fault of theirs shows before the failover.
     pub(crate) fn advertise_routes(
         &mut self,
         desired_with_addresses: &DesiredState,
@@ -142,6 +153,7 @@ impl BgpAdvertiser {
         kept_at_exit: Option<&BTreeSet<IpAddr>>,
         allowed: &BTreeSet<IpAddr>,
         replaceable: &BTreeSet<IpAddr>,
+        is_standby: bool,
     ) {
         let mut next_hops = self.next_hop_candidates.iter();
         let uplink_ipv4_address = next_hops.find_map(|(_, address)| as_ipv4(*address));
@@ -162,7 +174,7 @@ impl BgpAdvertiser {
             // by graceful restart once a new session starts. Also, if MetalLB runs on this node,
             // the peer would be asked for a needless second session.
             let keeps_session = || self.speaker.has_session(name) && !configured.0.is_empty();
-            if allowed_routes.is_empty() && !keeps_session() {
+            if allowed_routes.is_empty() && !is_standby && !keeps_session() {
                 return None;
             }
             if allowed_routes.keys().any(is_aggregate) {
@@ -330,26 +342,28 @@ fn routes_for_peer(
     let mut routes: BTreeMap<IpNet, RouteAttributes> = BTreeMap::new();
     let mut vips = BTreeSet::new();
     let (no_labels, labels) = (Labels::new(), map_labels_by_service(desired_with_addresses));
-    for (name, service) in desired_with_addresses.services.iter() {
+    let services = desired_with_addresses.services.iter();
+    let frontends = services.flat_map(|(name, service)| {
         let labels = labels.get(name).copied().unwrap_or(&no_labels);
-        let frontends = service.frontends.iter().map(|frontend| frontend.addr.ip());
-        for ip in frontends.filter(|ip| serves(*ip)) {
-            let advertisements = desired_with_addresses.bgp_advertisements_for(ip);
-            let matching = advertisements.filter(|advertisement| {
-                advertisement_matches(advertisement, node_labels, labels, peer_name)
-            });
-            for advertisement in matching {
-                let length = advertisement.aggregation_lengths[usize::from(ip.is_ipv6())];
-                let Ok(net) = IpNet::new(ip, length) else {
-                    continue;
-                };
-                vips.insert(ip);
-                let merged = routes.entry(net.trunc()).or_default();
-                let attributes = &advertisement.attributes;
-                merged.local_pref = merged.local_pref.max(attributes.local_pref);
-                merged.as_path_prepends = merged.as_path_prepends.max(attributes.as_path_prepends);
-                merged.communities.extend(&attributes.communities);
-            }
+        (service.frontends.iter()).map(move |frontend| (frontend.addr.ip(), labels))
+    });
+    let floating = (desired_with_addresses.floating_ips()).map(|ip| (ip, &no_labels));
+    for (ip, labels) in frontends.chain(floating).filter(|(ip, _)| serves(*ip)) {
+        let advertisements = desired_with_addresses.bgp_advertisements_for(ip);
+        let matching = advertisements.filter(|advertisement| {
+            advertisement_matches(advertisement, node_labels, labels, peer_name)
+        });
+        for advertisement in matching {
+            let length = advertisement.aggregation_lengths[usize::from(ip.is_ipv6())];
+            let Ok(net) = IpNet::new(ip, length) else {
+                continue;
+            };
+            vips.insert(ip);
+            let merged = routes.entry(net.trunc()).or_default();
+            let attributes = &advertisement.attributes;
+            merged.local_pref = merged.local_pref.max(attributes.local_pref);
+            merged.as_path_prepends = merged.as_path_prepends.max(attributes.as_path_prepends);
+            merged.communities.extend(&attributes.communities);
         }
     }
     (routes, vips)

@@ -87,8 +87,8 @@ impl Vips {
         }
     }
 
-    /// Advertises `vips` to the BGP peers. Does nothing until a valid configuration has been
-    /// loaded.
+    /// Advertises `vips` to the BGP peers, and the routed floating addresses that this host has. Does nothing until
+    /// a valid configuration has been loaded.
     pub(super) fn advertise_bgp_routes(&mut self, node: &LocalNode, vips: &BTreeSet<IpAddr>) {
         let Some(desired_with_addresses) = node.addresses.desired() else {
             return;
@@ -97,6 +97,9 @@ impl Vips {
         let labels = node_object
             .map(|node| node.labels.clone())
             .unwrap_or_default();
+        let floating = self
+            .bgp
+            .list_routed_floating_addresses(desired_with_addresses);
         let advertisers =
             (!vips.is_empty()).then(|| collect_advertisers(&node.options, &node.addresses));
         let (shared, replaceable) = advertisers
@@ -105,10 +108,21 @@ impl Vips {
                 let members = OtherMembers::from_gossip(node.peers.gossip());
                 let others = members.list_advertisers(self.stop_reason.is_some());
                 let shared = advertisers.select_shared_routes(vips, others);
-                let replaceable = advertisers.select_replaceable_routes(&shared);
+                // A floating address stays during a restart, so its route must outlast that.
+                let replaceable = match floating.is_empty() {
+                    true => advertisers.select_replaceable_routes(&shared),
+                    false => BTreeSet::new(),
+                };
                 (shared, replaceable)
             })
             .unwrap_or_default();
+        let mut held = &floating & &self.floating.list_held_ips();
+        held.retain(|ip| self.may_add_routes(node) || self.bgp.advertised_vips.contains_key(ip));
+        let vips = &(vips | &held);
+        let is_standby = !floating.is_empty()
+            && node.options.announce_vips
+            && self.stop_reason.is_none()
+            && self.may_add_routes(node);
         // A standalone node cannot know of other advertisers, and keeps its routes only if it restarts.
         let kept_at_exit = self.stop_reason.map(|reason| {
             match node.peers.gossip().is_standalone() && reason != StopReason::Restart {
@@ -122,7 +136,14 @@ impl Vips {
             kept_at_exit.as_ref(),
             vips,
             &replaceable,
+            is_standby,
         );
+    }
+
+    /// Returns whether gossip has converged, so that this node knows the VIPs' previous owners. An agent that is
+    /// stopped before that opens no session, which would end the router's graceful restart.
+    fn may_add_routes(&self, node: &LocalNode) -> bool {
+        node.peers.gossip().is_converged() && self.ownership.has_begun_announcing()
     }
 
     /// Records that this agent is about to exit, so that it withdraws its routes.
@@ -142,10 +163,7 @@ impl Vips {
         let Some(advertisers) = advertisers.flatten() else {
             return BTreeSet::new();
         };
-        // A new route waits for gossip to converge, so that this node knows the VIP's previous owners. An
-        // agent that is stopped before that opens no session, which would end the router's graceful restart.
-        let may_add_routes =
-            node.peers.gossip().is_converged() && self.ownership.has_begun_announcing();
+        let may_add_routes = self.may_add_routes(node);
         let should_advertise = |&ip: &IpAddr| {
             let may_advertise_now = may_add_routes || self.bgp.advertised_vips.contains_key(&ip);
             may_advertise_now

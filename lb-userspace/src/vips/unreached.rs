@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use ipnet::IpNet;
 use lb_common::AddressRoles;
 use lb_findings::{Finding, FindingId};
+use lb_model::DesiredState;
 
 use crate::{
     addresses::ServiceAddresses, diagnosis::attempts::ConnectionAttemptMonitor,
@@ -36,26 +37,45 @@ pub(crate) fn report_addresses_outside_subnets(
             && !attempts.has_seen_client_of(ip)
             && !options.snat.dedicated_addresses.contains(&ip)
     });
-    let findings = unreached.map(|(ip, interfaces)| {
+    let findings = unreached.filter_map(|(ip, interfaces)| {
         let subnets = interfaces
             .iter()
             .flat_map(|index| links.list_subnets_of(*index));
-        report_address_outside(*ip, subnets)
+        report_address_outside(*ip, &applied.desired, subnets)
     });
     findings.collect()
 }
 
-/// Returns the finding for `ip`, which suggests the first of the `subnets` that has its family.
-fn report_address_outside(ip: IpAddr, mut subnets: impl Iterator<Item = IpNet>) -> Finding {
-    let cause = format!("{ip} is in no subnet of this node, and no client has reached it");
-    let finding = Finding::new(FindingId::AddressOutsideSubnets, ip, cause);
-    match subnets.find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4()) {
-        Some(subnet) => finding.with_remedy(format!(
-            "use a free address of {}, or give the clients' router an on-link route to {ip}",
-            subnet.trunc()
-        )),
-        None => finding,
+/// Returns the finding for `ip`, which suggests the first of the `subnets` that has its family. Returns `None` if a
+/// floating address brings a subnet that contains `ip`.
+fn report_address_outside(
+    ip: IpAddr,
+    desired: &DesiredState,
+    mut subnets: impl Iterator<Item = IpNet>,
+) -> Option<Finding> {
+    if desired.find_subnet_containing(ip, &[]).is_some() {
+        return None;
     }
+    let report = |cause: String| Finding::new(FindingId::AddressOutsideSubnets, ip, cause);
+    let finding = match desired.floating_ips().any(|floating| floating == ip) {
+        // The host's stack serves the clients of a floating address, so the agent does not see them.
+        true => report(format!(
+            "{ip} is in no subnet of this node, so its clients need a route to it"
+        ))
+        .into_hint(),
+        false => report(format!(
+            "{ip} is in no subnet of this node, and no client has reached it"
+        )),
+    };
+    Some(
+        match subnets.find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4()) {
+            Some(subnet) => finding.with_remedy(format!(
+                "use a free address of {}, or give the clients' router an on-link route to {ip}",
+                subnet.trunc()
+            )),
+            None => finding,
+        },
+    )
 }
 
 /// Returns a finding for each external IP for which the hosts of a LAN would ask in vain. Kubernetes leaves it to
@@ -100,7 +120,8 @@ pub(crate) fn report_unannounced_external_ips(
     findings.collect()
 }
 
-/// Returns a hint for each router to which this node advertises routes that no client has ever used.
+/// Returns a hint for each router to which this node advertises routes that no client has ever used. Floating
+/// addresses do not count, because the agent does not see the clients of the host's own servers.
 pub(crate) fn report_unused_routes(
     vips: &Vips,
     attempts: &ConnectionAttemptMonitor,
@@ -114,10 +135,11 @@ pub(crate) fn report_unused_routes(
         let routed =
             advertised.filter(|(ip, peers)| peers.contains(&session.name) && !bgp.is_on_link(**ip));
         let routed: Vec<IpAddr> = routed.map(|(ip, _)| *ip).collect();
+        let floating = &vips.eligibility().candidacy_by_floating_address;
         let cause = format!(
             "no client has come by the routes that this node advertises to {}, such as {}",
             session.name,
-            routed.first()?
+            routed.iter().find(|ip| !floating.contains_key(ip))?
         );
         (!routed.iter().any(|ip| attempts.has_seen_client_of(*ip)))
             .then(|| Finding::new(FindingId::RoutesUnused, &session.name, cause))
@@ -128,12 +150,34 @@ pub(crate) fn report_unused_routes(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::fixtures::VIP;
+    use crate::tests::fixtures::{VIP, parse_state};
 
     #[test]
     fn an_address_outside_the_subnets_gets_the_advice_of_a_subnet_of_its_family() {
         let subnets = ["fd00::101/64", "192.168.56.101/24"].map(|subnet| subnet.parse().unwrap());
-        let text = report_address_outside(VIP, subnets.into_iter()).to_string();
+        let finding = report_address_outside(VIP, &DesiredState::default(), subnets.into_iter());
+        let text = finding.unwrap().to_string();
         assert!(text.contains("a free address of 192.168.56.0/24"), "{text}");
+    }
+
+    #[test]
+    fn a_floating_address_is_never_said_to_lack_clients_and_its_prefix_counts_as_a_subnet() {
+        let desired = parse_state(
+            "floating_addresses: [{addresses: [203.0.113.5/29, 'fd00:7::5/64', 10.99.7.1], interface: eth1}]",
+        );
+        let report =
+            |ip: &str| report_address_outside(ip.parse().unwrap(), &desired, [].into_iter());
+        assert_eq!(
+            ["203.0.113.5", "203.0.113.6", "fd00:7::5"].map(report),
+            [None, None, None]
+        );
+        let single = report("10.99.7.1").unwrap();
+        assert_eq!(single, single.clone().into_hint());
+        assert!(single.to_string().contains("need a route"), "{single}");
+        let vip = report("203.0.113.9").unwrap();
+        assert!(
+            vip.to_string().contains("no client has reached it"),
+            "{vip}"
+        );
     }
 }
