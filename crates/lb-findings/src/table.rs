@@ -177,6 +177,9 @@ findings! {
     NoBackend = "no-backend", Trouble, "service port",
         "A service has no backend that takes connections, or none in the IP family of an address. For a cluster IP without endpoints, it is a warning until a client tries.",
         "bring one back, or add another";
+    NoBackendHere = "no-backend-here", Warning, "service port",
+        "A service of a file has no backend that takes connections on this node, so another node gets its clients.",
+        "bring one back, or add another";
     BackendUnreachable = "backend-unreachable", Warning, "backend",
         "No attached interface leads to a backend.",
         "add a route, or start the pod network on this node";
@@ -197,7 +200,7 @@ findings! {
         "For 5 s no node is eligible to announce an address; for 1 s if it is a floating address.",
         "remove that obstacle on one node";
     AddressOutsideSubnets = "address-outside-subnets", Warning, "address",
-        "An address that only ARP or NDP announces is in no subnet of its owner, and has had no client there.",
+        "An address that only ARP or NDP announces is in no subnet of its owner, and has had no client there. A hint for a floating address without a prefix length.",
         "use a free address of the nodes' subnet, or give the clients' router an on-link route to it";
     ExternalIpUnannounced = "external-ip-unannounced", Warning, "address",
         "An external IP is in a subnet of this node, but is no node's address and has had no client. A hint unless it is in a pool.",

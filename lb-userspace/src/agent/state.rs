@@ -378,7 +378,8 @@ impl AgentState {
     /// Collects the findings of all components, and gossips them if they have changed.
     pub(super) fn update_findings(&mut self) {
         let (node, vips) = (&self.node, &self.vips);
-        let mut findings = node.list_findings();
+        let mut findings =
+            node.list_findings(|name, service| vips.is_served_by_other_nodes(node, name, service));
         findings.extend(vips.list_findings(node, &self.datapath));
         findings.extend(self.connections.list_findings());
         findings.extend_from_slice(&self.failures);

@@ -83,13 +83,21 @@ impl LocalNode {
 
     /// Returns a finding for each service without a usable backend, and for each drain of a backend that
     /// no longer exists. If that backend returned, it would unexpectedly still be drained.
-    pub(super) fn report_missing_backends(&self) -> Vec<Finding> {
+    pub(super) fn report_missing_backends(
+        &self,
+        is_served_elsewhere: impl Fn(&ServiceName, &Service) -> bool,
+    ) -> Vec<Finding> {
         let (desired, hosts) = (&self.applied.desired, self.infer_endpoint_nodes());
         let unserved = desired.services.iter().filter_map(|(name, service)| {
             service.protocol()?;
             match self.has_backend_on_running_node(service, &hosts) {
                 true => report_family_without_backend(name, service),
-                false => Some(self.report_no_usable_backend(name, service, &hosts)),
+                false => Some(self.report_no_usable_backend(
+                    name,
+                    service,
+                    &hosts,
+                    is_served_elsewhere(name, service),
+                )),
             }
         });
         let drained = self.store.state().drained_backends.iter();
@@ -181,15 +189,22 @@ impl LocalNode {
         name: &ServiceName,
         service: &Service,
         hosts: &NodeNamesByEndpointIp,
+        is_served_elsewhere: bool,
     ) -> Finding {
+        let (id, effect) = match is_served_elsewhere {
+            true => (
+                FindingId::NoBackendHere,
+                " on this node, so another node gets its clients",
+            ),
+            false => (FindingId::NoBackend, ", so clients cannot connect"),
+        };
         let report = |reason: &str| {
             let cause = format!(
-                "{} has no backend that takes connections, so clients cannot connect: {reason}",
+                "{} has no backend that takes connections{effect}: {reason}",
                 name.label()
             );
             let addresses = service.frontends.iter().map(|frontend| frontend.addr.ip());
-            Finding::new(FindingId::NoBackend, name, cause)
-                .with_symptoms(addresses.map(Symptom::NoBackendAt))
+            Finding::new(id, name, cause).with_symptoms(addresses.map(Symptom::NoBackendAt))
         };
         if let Some(fault) = &service.route_fault {
             return report(&fault.cause)

@@ -30,6 +30,7 @@ use lb_datapath::Datapath;
 use lb_findings::{Finding, FindingId};
 use lb_group::ownership::Ownership;
 use lb_linux::net::NetlinkClient;
+use lb_model::{Service, ServiceName};
 use lb_source::ConfigSource;
 
 pub(crate) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
@@ -220,8 +221,12 @@ impl LocalNode {
         files.report_missing_key(others.next()?.0)
     }
 
-    pub(crate) fn list_findings(&self) -> Vec<Finding> {
-        let mut findings = self.report_missing_backends();
+    /// Returns the findings. `is_served_elsewhere` tells whether other nodes get all clients of a service.
+    pub(crate) fn list_findings(
+        &self,
+        is_served_elsewhere: impl Fn(&ServiceName, &Service) -> bool,
+    ) -> Vec<Finding> {
+        let mut findings = self.report_missing_backends(is_served_elsewhere);
         findings.extend(self.store.writer().list_findings());
         findings.extend(self.source.list_findings());
         if let Some(files) = &self.options.default_files {

@@ -6,10 +6,12 @@ use std::{
     net::IpAddr,
 };
 
+use lb_findings::{FindingId, Severity};
 pub(crate) use lb_group::{
     election::{MemberElectionState, VipGroup},
     member::MemberState,
 };
+use lb_model::ServiceName;
 pub(crate) use lb_model::TrafficPolicy;
 
 pub(crate) use super::members::GossipState;
@@ -50,6 +52,23 @@ impl<'a> OtherMembers<'a> {
     pub(crate) fn may_serve_vip(&self, ip: IpAddr) -> bool {
         self.list_election_states()
             .any(|state| !(state.starting || state.leaving || state.unservable_vips.contains(&ip)))
+    }
+
+    /// Returns whether a member draws the clients of `ip` by BGP, ARP or NDP, and reports no trouble that keeps them
+    /// from `service`.
+    pub(crate) fn has_member_serving(&self, service: &ServiceName, ip: IpAddr) -> bool {
+        let address = ip.to_string();
+        self.list_states().any(|member| {
+            let state = &member.vip_election_state;
+            let draws_clients = member.advertised_vips.contains(&ip)
+                || state.announced_vips.contains(&ip) && !state.lingering_vips.contains(&ip);
+            draws_clients
+                && !member.findings.iter().any(|finding| {
+                    finding.severity == Severity::Trouble
+                        && (finding.id == FindingId::BgpSessionDown.name()
+                            || [&service.0, &address].contains(&&finding.subject))
+                })
+        })
     }
 
     /// Returns the members that advertise their routes. One that still starts will soon do so, but too late if
@@ -190,6 +209,36 @@ mod tests {
         assert_eq!(judge(&member), (false, 1));
         member.vip_election_state.in_maintenance = true;
         assert_eq!(judge(&member), (false, 0));
+    }
+
+    #[test]
+    fn a_member_serves_an_address_that_it_advertises_or_owns_unless_it_has_a_trouble_with_it() {
+        let service = ServiceName("-/web:80".to_owned());
+        let serves = |member: &MemberState| with_member(member).has_member_serving(&service, VIP);
+        let mut member = MemberState::default();
+        assert!(!serves(&member));
+        member.vip_election_state.announced_vips.insert(VIP);
+        assert!(serves(&member));
+        member.vip_election_state.lingering_vips.insert(VIP);
+        assert!(!serves(&member));
+        member.advertised_vips.insert(VIP);
+        assert!(serves(&member));
+        for (id, subject, is_served) in [
+            (FindingId::NoBackend, "-/web:80", false),
+            (FindingId::NoBackend, "-/mail:25", true),
+            (FindingId::BackendUnhealthy, "-/web:80", true),
+            (FindingId::FamilyNotAdvertised, "10.0.0.11", false),
+            (FindingId::BgpSessionDown, "router", false),
+        ] {
+            let mut registry = lb_findings::FindingRegistry::new(PEER.clone());
+            let now = (
+                std::time::Instant::now(),
+                k8s_openapi::jiff::Timestamp::UNIX_EPOCH,
+            );
+            registry.replace_all(vec![lb_findings::Finding::new(id, subject, "")], now);
+            member.findings = registry.list_findings_to_gossip();
+            assert_eq!(serves(&member), is_served, "{id:?} {subject}");
+        }
     }
 
     #[test]

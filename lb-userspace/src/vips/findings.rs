@@ -10,10 +10,14 @@ use std::{
 use lb_datapath::Datapath;
 use lb_findings::{Finding, FindingId, Symptom};
 use lb_group::election::{IneligibleReason, VipGroup};
-use lb_model::{Node, TrafficPolicy};
+use lb_model::{Node, Service, ServiceName, TrafficPolicy};
 
 use super::{Vips, routes};
-use crate::{forwarding::LocalNode, peers::members::GossipState, state::apply::AppliedState};
+use crate::{
+    forwarding::LocalNode,
+    peers::{members::GossipState, other_members::OtherMembers},
+    state::apply::AppliedState,
+};
 
 impl Vips {
     pub(crate) fn list_findings(&self, node: &LocalNode, datapath: &Datapath) -> Vec<Finding> {
@@ -55,6 +59,36 @@ impl Vips {
             .chain(self.bgp.report_session_outages())
             .chain(self.bgp.report_bfd_outages())
             .collect()
+    }
+
+    /// Returns whether the clients of a service of a file or flags go to other nodes, which serve them.
+    pub(crate) fn is_served_by_other_nodes(
+        &self,
+        node: &LocalNode,
+        name: &ServiceName,
+        service: &Service,
+    ) -> bool {
+        // Clients choose the host of a wildcard or of a frontend on localhost themselves.
+        if !node.options.config_source.is_plain()
+            || service.has_wildcard()
+            || !service.loopback_frontends.is_empty()
+        {
+            return false;
+        }
+        let (desired, members) = (
+            &node.applied.desired,
+            OtherMembers::from_gossip(node.peers.gossip()),
+        );
+        let draws_clients = |ip: IpAddr| {
+            // An owner answers ARP and NDP also for a routed address, for which nobody asks.
+            let is_only_routed = desired.is_advertised_by_bgp(service)
+                && !self.bgp.is_on_link(ip)
+                && !self.floating.installer.is_address_installed(ip);
+            self.bgp.advertised_vips.contains_key(&ip)
+                || self.ownership.announced_addresses().contains_key(&ip) && !is_only_routed
+        };
+        let mut addresses = service.frontends.iter().map(|frontend| frontend.addr.ip());
+        addresses.all(|ip| !draws_clients(ip) && members.has_member_serving(name, ip))
     }
 
     /// Returns the addresses for which no node is elected, each with its finding.

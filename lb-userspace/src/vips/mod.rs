@@ -520,6 +520,11 @@ impl Vips {
             findings,
             dsr_frontends: node.peers.list_own_dsr_frontends(),
             unrouted_clients: node.peers.return_obstacles().unrouted_clients.clone(),
+            // The nodes of a cluster have the same endpoints, and may have thousands of routes.
+            advertised_vips: match node.options.config_source.is_plain() {
+                true => self.bgp.advertised_vips.keys().copied().collect(),
+                false => BTreeSet::new(),
+            },
             service_digests: node.peers.services().own_digests().cloned(),
             drains: node.store.state().group_drains.clone(),
             progress_by_drain: node.drain_progress.latest().clone(),

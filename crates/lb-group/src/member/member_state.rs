@@ -72,6 +72,8 @@ const DSR_FRONTEND_PREFIX: &str = "dsr/";
 const CONFIG_PREFIX: &str = "config/";
 /// Gossip key that is present if the member publishes its configuration. It travels after those keys.
 const CONFIGURED_KEY: &str = "configured";
+/// Gossip key prefix for an address that the member advertises by BGP.
+const ROUTE_PREFIX: &str = "route/";
 const UNROUTED_CLIENT_PREFIX: &str = "unrouted/";
 const DRAIN_PREFIX: &str = "drain/";
 const DRAIN_PROGRESS_PREFIX: &str = "draining/";
@@ -120,6 +122,8 @@ pub struct MemberState {
     pub dsr_frontends: Arc<BTreeSet<Frontend>>,
     /// Some clients of those frontends to which the member has no route.
     pub unrouted_clients: BTreeSet<IpAddr>,
+    /// The addresses that the member advertises by BGP, if its services come from a file or flags.
+    pub advertised_vips: BTreeSet<IpAddr>,
     /// The member's services, if it reads them from files of its own.
     pub service_digests: Option<Arc<ServiceDigests>>,
     /// The drains of the group, as far as the member knows them.
@@ -242,6 +246,9 @@ impl MemberState {
         for frontend in self.dsr_frontends.iter() {
             pairs.insert(format!("{DSR_FRONTEND_PREFIX}{frontend}"), String::new());
         }
+        for ip in &self.advertised_vips {
+            pairs.insert(format!("{ROUTE_PREFIX}{ip}"), String::new());
+        }
         for client in &self.unrouted_clients {
             pairs.insert(format!("{UNROUTED_CLIENT_PREFIX}{client}"), String::new());
         }
@@ -354,6 +361,8 @@ impl MemberState {
                         unwanted.insert(name.to_owned(), value.to_owned());
                     } else if let Some(frontend) = key.strip_prefix(DSR_FRONTEND_PREFIX) {
                         dsr_frontends.extend(Frontend::parse(frontend));
+                    } else if let Some(ip) = key.strip_prefix(ROUTE_PREFIX) {
+                        state.advertised_vips.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(ip) = key.strip_prefix(UNROUTED_CLIENT_PREFIX) {
                         state.unrouted_clients.extend(ip.parse::<IpAddr>().ok());
                     } else if let Some(frontend) = key.strip_prefix(CONFIG_PREFIX) {
