@@ -263,15 +263,23 @@ impl Backend {
         self.with_dsr_node_addr(addr)
     }
 
-    /// Returns the SNAT address of a backend whose flows leave through no attached interface. For a guest
+    /// Returns the SNAT address of a backend that does not take that of an attached interface. For a guest
     /// on a side bridge, it is the host's address there, and applies to the clients on that bridge. For a
-    /// server on localhost, it is the loopback address if the service asks for that.
+    /// server on localhost, it is the loopback address if the service asks for that. For any other backend in
+    /// mode `nat`, it is the `src` of its route.
     #[inline(always)]
     pub const fn own_snat_addr(&self) -> Option<&Addr> {
         match matches!(self.mode(), ForwardingMode::Dsr) || self.dsr_node_addr.is_unspecified() {
             true => None,
             false => Some(&self.dsr_node_addr),
         }
+    }
+
+    /// Returns [`Self::own_snat_addr`] if it is the `src` of the backend's route.
+    pub fn find_route_source(&self) -> Option<Addr> {
+        let is_routed = self.mode() == ForwardingMode::Nat
+            && self.dsr_node_addr != Addr::loopback(self.addr.family());
+        self.own_snat_addr().copied().filter(|_| is_routed)
     }
 
     /// Returns the source that a backend on a loopback address sees.

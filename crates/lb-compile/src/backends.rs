@@ -5,9 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use ipnet::IpNet;
 use lb_common::{Addr, Backend, BackendId, Family, ForwardingMode, Frontend, Port};
-use lb_model::{EndpointCondition, Node};
+use lb_model::{EndpointCondition, Node, NodeFacts};
 
 use super::{
     image::{BackendTable, LiveMapState, MapEntryShortage, MapEntryShortages},
@@ -245,7 +244,7 @@ fn list_free_backend_indices(live_state: &LiveMapState) -> impl Iterator<Item = 
 pub(super) fn build_backend_map_entries(
     variants: &BTreeMap<ServiceFamilyPolicyKey, ServiceVariant<'_>>,
     superseded: &BackendsKeptForOldFlows,
-    guest_subnets: &BTreeSet<IpNet>,
+    node_facts: &NodeFacts,
 ) -> BTreeMap<u32, Backend> {
     let endpoints = || {
         let variants = variants.values();
@@ -285,13 +284,20 @@ pub(super) fn build_backend_map_entries(
         if failed.contains(&(endpoint, identity.protocol)) {
             backend.liveness = Backend::FAILED;
         }
-        // The address is no part of the identity, so that connections from outside outlast its change.
-        if identity.forwarding_path == ForwardingPath::Local
-            && let Some(subnet) = guest_subnets
-                .iter()
-                .find(|subnet| subnet.contains(&identity.addr.ip()))
-        {
-            backend = backend.with_own_snat_addr(subnet.addr().into());
+        // The source is no part of the identity, so that connections outlast its change.
+        let ip = identity.addr.ip();
+        let source = match identity.forwarding_path {
+            ForwardingPath::Local => {
+                let mut subnets = node_facts.guest_subnets.iter();
+                subnets
+                    .find(|subnet| subnet.contains(&ip))
+                    .map(|subnet| subnet.addr())
+            }
+            ForwardingPath::Nat => node_facts.route_source_by_backend.get(&ip).copied(),
+            _ => None,
+        };
+        if let Some(source) = source {
+            backend = backend.with_own_snat_addr(source.into());
         }
         entries.insert(id.index(), backend);
     }
@@ -346,7 +352,11 @@ impl BackendIdentity {
                     ForwardingPath::Direct
                 }
                 ForwardingMode::Local => ForwardingPath::Local,
-                ForwardingMode::Nat if backend.own_snat_addr().is_some() => {
+                ForwardingMode::Nat
+                    if backend
+                        .own_snat_addr()
+                        .is_some_and(|source| source.to_ip().is_loopback()) =>
+                {
                     ForwardingPath::NatFromLocalhost
                 }
                 ForwardingMode::Nat => ForwardingPath::Nat,

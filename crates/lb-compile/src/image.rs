@@ -141,6 +141,14 @@ impl MapImage {
             .count()
     }
 
+    /// Iterates over the SNAT addresses that backends take from their routes, in place of their interface's. An
+    /// address may occur several times.
+    pub fn list_route_sources(&self) -> impl Iterator<Item = Addr> {
+        self.backends
+            .values()
+            .filter_map(Backend::find_route_source)
+    }
+
     /// Formats a key of [`Self::frontends`] or [`Self::socket_lb_frontends`] as `IP:PORT/PROTOCOL` or
     /// `IP:FIRST-LAST/PROTOCOL`.
     pub fn format_frontend(&self, key: &Frontend) -> String {

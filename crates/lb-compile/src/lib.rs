@@ -186,8 +186,7 @@ fn compile_full<'a>(
         node_facts,
         LookupTableBuilder::new(live_state, node_facts, maglev_tables),
     );
-    let backends =
-        backends::build_backend_map_entries(&variants, &superseded, &node_facts.guest_subnets);
+    let backends = backends::build_backend_map_entries(&variants, &superseded, node_facts);
     let least_connections_weights = slots::find_least_connections_weights(variants.values());
     let drained = image.backends_kept_for_affinities.iter();
     let drained: BTreeSet<_> = drained.map(|member| member.backend).collect();
@@ -532,6 +531,9 @@ fn compute_address_flags(
     }
     for subnet in &node_facts.guest_subnets {
         add_flags(subnet.addr().into(), AddressRoles::SNAT);
+    }
+    for source in node_facts.list_route_sources() {
+        add_flags(source.into(), AddressRoles::SNAT);
     }
     // Existing flows keep their SNAT address when the interface gets a better one, for example from
     // a new IPv6 prefix.

@@ -267,6 +267,8 @@ pub struct NodeFacts {
     pub local_endpoint_ips: BTreeSet<IpAddr>,
     /// The host's addresses, with their prefix lengths, on the side bridges that have backends behind them.
     pub guest_subnets: BTreeSet<IpNet>,
+    /// The `src` of the route to each backend for which that is not the SNAT address of the route's interface.
+    pub route_source_by_backend: BTreeMap<IpAddr, IpAddr>,
     /// The nodes that DSR can reach at layer 2, by name, each with its address on the link of an
     /// attached interface.
     pub on_link_peer_addresses: BTreeMap<String, IpAddr>,
@@ -325,6 +327,11 @@ impl NodeFacts {
             .collect()
     }
 
+    /// Returns the distinct addresses in [`Self::route_source_by_backend`].
+    pub fn list_route_sources(&self) -> BTreeSet<IpAddr> {
+        self.route_source_by_backend.values().copied().collect()
+    }
+
     fn list_snat_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let devices = self.devices.values();
         let sources = devices.flat_map(|device| [&device.snat_v4, &device.snat_v6]);
@@ -332,7 +339,7 @@ impl NodeFacts {
     }
 
     /// Whether `other` is equal to `self`, ignoring the facts that change with every rollout: which
-    /// endpoints are on this node, and for which frontends each peer has one.
+    /// endpoints are on this node or have a route with a `src`, and for which frontends each peer has one.
     pub fn eq_ignoring_endpoint_placement(&self, other: &Self) -> bool {
         let Self {
             node_name,
@@ -343,6 +350,7 @@ impl NodeFacts {
             node_port_loopback_addresses,
             local_endpoint_ips: _,
             guest_subnets,
+            route_source_by_backend: _,
             on_link_peer_addresses,
             tunnel_addresses_by_peer,
             peers_unreachable_by_dsr: peers_without_dsr_path,
@@ -361,6 +369,7 @@ impl NodeFacts {
             && *node_port_addresses == other.node_port_addresses
             && *node_port_loopback_addresses == other.node_port_loopback_addresses
             && *guest_subnets == other.guest_subnets
+            && self.list_route_sources() == other.list_route_sources()
             && *on_link_peer_addresses == other.on_link_peer_addresses
             && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
             && *peers_without_dsr_path == other.peers_unreachable_by_dsr
@@ -386,6 +395,7 @@ impl Default for NodeFacts {
             node_port_loopback_addresses: BTreeSet::new(),
             local_endpoint_ips: BTreeSet::new(),
             guest_subnets: BTreeSet::new(),
+            route_source_by_backend: BTreeMap::new(),
             on_link_peer_addresses: BTreeMap::new(),
             tunnel_addresses_by_peer: BTreeMap::new(),
             peers_unreachable_by_dsr: BTreeSet::new(),

@@ -462,6 +462,7 @@ fn is_guest_on_ingress_bridge(
 ) -> bool {
     if ctx.hook == Hook::Xdp
         || !scratch.classification.is_from_side_network()
+        || backend.mode() != ForwardingMode::Local
         || backend.own_snat_addr().is_none()
     {
         return false;
@@ -666,7 +667,7 @@ fn is_from_backend_node(
 }
 
 /// Returns the SNAT address and port range for a new flow: those of the interface that routes to
-/// the backend, the VIP itself if its services ask for that, or the backend's own on this host.
+/// the backend, the VIP itself if its services ask for that, or the address in the backend's entry.
 #[inline(always)]
 pub fn select_snat_source(
     ctx: Context<'_>,
@@ -697,12 +698,17 @@ pub fn select_snat_source(
     if source.addr.is_unspecified() {
         return Err(Verdict::NoDevice);
     }
-    let roles = scratch.classification.dst_address_roles;
-    if roles.contains(AddressRoles::VIP_SNAT)
-        && !scratch.classification.is_from_side_network()
-        && backend.mode() == ForwardingMode::Nat
-    {
-        return Ok(SnatSource::from_vip(headers.tuple.dst));
+    if backend.mode() == ForwardingMode::Nat {
+        let roles = scratch.classification.dst_address_roles;
+        if roles.contains(AddressRoles::VIP_SNAT) && !scratch.classification.is_from_side_network() {
+            return Ok(SnatSource::from_vip(headers.tuple.dst));
+        }
+        if let Some(addr) = backend.own_snat_addr() {
+            return Ok(SnatSource {
+                addr: addr.copy_by_words(),
+                ..*source
+            });
+        }
     }
     Ok(*source)
 }

@@ -222,9 +222,17 @@ fn is_nearly_full(used: u32, max: u32) -> bool {
 fn find_fullest_snat_port_pool(usage: &FlowTableUsage, image: &MapImage) -> Option<SnatPortUsage> {
     let devices = image.devices.values();
     let sources = devices.flat_map(|device| [device.snat_v4, device.snat_v6]);
-    let port_counts: BTreeMap<_, u32> = sources
+    let mut port_counts: BTreeMap<_, u32> = sources
         .map(|source| (source.addr.to_ip(), source.port_count.into()))
         .collect();
+    // The `src` of a route gets the range of `--snat-ports`. That of a `--snat-address` is the widest.
+    if let Some(&host_port_count) = port_counts.values().filter(|count| **count > 0).min() {
+        port_counts.extend(
+            image
+                .list_route_sources()
+                .map(|source| (source.to_ip(), host_port_count)),
+        );
+    }
     let pools = usage.used_snat_port_count_by_pool.iter();
     let pools =
         pools.filter_map(|(pool, &used)| Some((pool, used, *port_counts.get(&pool.source)?)));

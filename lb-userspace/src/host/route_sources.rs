@@ -10,8 +10,8 @@ use lb_model::{NodeFacts, Snat};
 use super::backend_routes::BackendRoutes;
 
 impl BackendRoutes {
-    /// Replaces the SNAT address of each interface whose routes to backends agree on a `src` that `is_usable`. An
-    /// interface keeps its `--snat-address`.
+    /// Replaces the SNAT address of each interface whose routes to backends agree on a `src` that `is_usable`. Where
+    /// they differ, gives each backend the `src` of its own route. An interface keeps its `--snat-address`.
     pub(crate) fn apply_route_sources(
         &self,
         node_facts: &mut NodeFacts,
@@ -31,9 +31,7 @@ impl BackendRoutes {
                 common.take_if(|common| Some(*common) != source);
             }
         }
-        let is_dedicated = |snat: &Option<Snat>| {
-            (snat.as_ref()).is_some_and(|snat| config.dedicated_addresses.contains(&snat.addr))
-        };
+        let is_dedicated = |snat: &Snat| config.dedicated_addresses.contains(&snat.addr);
         for ((index, family), source) in common_sources {
             let (Some(source), Some(device)) = (source, node_facts.devices.get_mut(&index)) else {
                 continue;
@@ -42,11 +40,33 @@ impl BackendRoutes {
                 Family::V4 => &mut device.snat_v4,
                 Family::V6 => &mut device.snat_v6,
             };
-            if !is_dedicated(snat) {
+            if !snat.as_ref().is_some_and(is_dedicated) {
                 *snat = Some(Snat::on_host_address(
                     source,
                     config.ports_on_host_address.clone(),
                 ));
+            }
+        }
+        // Forwarded packets may take another route, as in a VRF, and a backend's source would apply there too.
+        if self.has_policy_routing_for_forwarded_packets {
+            return;
+        }
+        for group in &self.backends_grouped_by_route {
+            let Some(source) = group.configured_source.filter(|ip| is_usable(*ip)) else {
+                continue;
+            };
+            let devices = group
+                .egress_interfaces
+                .iter()
+                .filter_map(|index| node_facts.devices.get(index));
+            let mut snats = devices.filter_map(|device| match source {
+                IpAddr::V4(_) => device.snat_v4.as_ref(),
+                IpAddr::V6(_) => device.snat_v6.as_ref(),
+            });
+            if !snats.clone().any(is_dedicated) && snats.any(|snat| snat.addr != source) {
+                let backends = group.backend_addresses.iter();
+                (node_facts.route_source_by_backend)
+                    .extend(backends.map(|backend| (*backend, source)));
             }
         }
     }
@@ -134,7 +154,7 @@ mod tests {
 
     #[test]
     fn the_src_of_one_route_does_not_reach_the_backends_of_another() {
-        let routes = build_routes(&[
+        let mut routes = build_routes(&[
             ("10.2.0.21", &[2], Some(IDENTITY)),
             ("10.3.0.21", &[2], None),
             ("10.4.0.21", &[2, 3], Some(IDENTITY)),
@@ -144,5 +164,24 @@ mod tests {
         assert_eq!(list_ipv4_sources(&facts), [LINK, IDENTITY]);
         let ipv6 = facts.devices[&3].snat_v6.as_ref().unwrap();
         assert_eq!(ipv6.addr, parse_ip("fd00:255::1"));
+        let own_sources =
+            ["10.2.0.21", "10.4.0.21"].map(|backend| (parse_ip(backend), parse_ip(IDENTITY)));
+        assert_eq!(facts.route_source_by_backend, own_sources.into());
+
+        let with_snat_address = SnatConfig {
+            dedicated_addresses: vec![parse_ip(LINK)],
+            ..SnatConfig::default()
+        };
+        assert!(
+            apply(&routes, &with_snat_address)
+                .route_source_by_backend
+                .is_empty()
+        );
+        routes.has_policy_routing_for_forwarded_packets = true;
+        assert!(
+            apply(&routes, &SnatConfig::default())
+                .route_source_by_backend
+                .is_empty()
+        );
     }
 }

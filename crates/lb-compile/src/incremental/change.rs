@@ -65,7 +65,7 @@ impl<'a> ServiceChange<'a> {
         Some(change)
     }
 
-    /// Adds the endpoints that have come to this node or left it, and those on a peer that has begun or
+    /// Adds the endpoints that have come to this node or left it, those with another source, and those on a peer that has begun or
     /// ceased to accept their service by DSR.
     fn add_endpoints_with_new_path(
         &mut self,
@@ -73,7 +73,12 @@ impl<'a> ServiceChange<'a> {
         [previous_facts, facts]: [&NodeFacts; 2],
         index: &ServiceIndex,
     ) -> Option<()> {
-        for ip in &previous_facts.local_endpoint_ips ^ &facts.local_endpoint_ips {
+        let [old_sources, new_sources] =
+            [previous_facts, facts].map(|facts| &facts.route_source_by_backend);
+        let rerouted = old_sources.keys().chain(new_sources.keys());
+        let mut changed = &previous_facts.local_endpoint_ips ^ &facts.local_endpoint_ips;
+        changed.extend(rerouted.filter(|ip| old_sources.get(ip) != new_sources.get(ip)));
+        for ip in changed {
             for name in index.list_services_using(IndexKey::EndpointIp(ip)) {
                 let (name, service) = current.services.get_key_value(name)?;
                 self.add_service(name, [Some(service); 2])?;

@@ -247,12 +247,15 @@ fn desired_with_nodes(services: &[Service]) -> DesiredState {
 }
 
 /// Returns the facts of the test node. `local_pod_mask` has one bit for each pod without a node
-/// name, set if the pod is local.
+/// name, set if the pod is local. It also selects the pods whose route has a `src`.
 fn test_node_facts(local_pod_mask: u8) -> NodeFacts {
     let local_pods = (0..8).filter(|n| local_pod_mask & (1 << n) != 0);
     NodeFacts {
         node_name: "here".to_owned(),
-        local_endpoint_ips: local_pods.map(|n| [10, 0, 0, n].into()).collect(),
+        local_endpoint_ips: local_pods.clone().map(|n| [10, 0, 0, n].into()).collect(),
+        route_source_by_backend: local_pods
+            .map(|n| ([10, 0, 0, (n + 3) % 8].into(), [192, 0, 2, 1].into()))
+            .collect(),
         host_addresses: [[192, 0, 2, 1].into()].into(),
         node_port_addresses: [[192, 0, 2, 1].into()].into(),
         on_link_peer_addresses: [("met".to_owned(), [192, 168, 56, 102].into())].into(),

@@ -52,6 +52,30 @@ fn backend_uses_local_dsr_or_nat_forwarding_depending_on_the_node_it_runs_on() {
 }
 
 #[test]
+fn a_nat_backend_keeps_its_id_when_its_route_gets_a_src_and_loses_it() {
+    let desired = desired_with_pod_on(None, ForwardingMode::Nat);
+    let source = IpAddr::from([10, 255, 0, 1]);
+    let mut node_facts = NodeFacts {
+        host_addresses: [source].into(),
+        ..NodeFacts::default()
+    };
+    let first = compile(&desired, &node_facts, &LiveMapState::default()).expect("fits");
+    node_facts.route_source_by_backend = [([10, 0, 0, 1].into(), source)].into();
+    let second = compile(&desired, &node_facts, &LiveMapState::from_image(&first)).expect("fits");
+    assert_eq!(
+        second.backends[&1],
+        first.backends[&1].with_own_snat_addr(source.into())
+    );
+    node_facts.route_source_by_backend.clear();
+    let third = compile(&desired, &node_facts, &LiveMapState::from_image(&second)).expect("fits");
+    assert_eq!(third.backends, first.backends);
+    // Open connections still get their replies at the old source.
+    for image in [second, third] {
+        assert!(image.addresses[&Addr::from(source)].contains(AddressRoles::SNAT));
+    }
+}
+
+#[test]
 fn dsr_to_a_routed_peer_needs_a_tunnel_address_of_the_same_family() {
     let desired = desired_with_pod_on(Some("nuc04"), ForwardingMode::Dsr);
     let [peer_v4, local_v4]: [IpAddr; 2] = [[10, 20, 0, 104].into(), [192, 168, 56, 101].into()];

@@ -129,7 +129,9 @@ impl ServiceMaps {
         let changed = changed_entries(&before.addresses, &image.addresses).into_iter();
         let vips = changed
             .filter_map(|(addr, roles)| roles.contains(AddressRoles::VIP_SNAT).then_some(addr));
-        for addr in device_addresses.chain(vips) {
+        let backends = changed_entries(&before.backends, &image.backends).into_iter();
+        let route_sources = backends.filter_map(|(_, backend)| backend.find_route_source());
+        for addr in device_addresses.chain(vips).chain(route_sources) {
             let (offset, words) = snat_cache_offset_and_words(&addr);
             let free = (0..2).all(|word| self.maps.snat_addrs.get(offset + word) == 0);
             for (word, &value) in words.iter().enumerate().filter(|_| free) {

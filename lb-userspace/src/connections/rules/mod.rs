@@ -126,6 +126,10 @@ impl ConnectionRules {
             let mut devices = inputs.maps.devices.values();
             now < *lost_at + LOST_ADDRESS_MEMORY
                 && !devices.any(|device| device.snat_source(address).addr == *address)
+                && !inputs
+                    .maps
+                    .list_route_sources()
+                    .any(|source| source == *address)
         });
         self.failures.lost_snat_addresses = self.lost_at_by_snat_address.keys().copied().collect();
         self.failures.dead_nodes = self.dead_nodes.list_dead_nodes(inputs, now);

@@ -152,4 +152,17 @@ fn nat_flows_leave_from_the_src_of_their_route_and_keep_it() {
     set_source("10.255.0.2");
     wait_for_source(81, "10.255.0.2");
     assert!(is_seen_as(20_000, 81, "10.255.0.1"));
+
+    // Two routes through one interface have different sources.
+    let on_link = format!("{{frontend: '{VIP}:80/udp', backends: ['192.168.56.102:8080']}}");
+    let by_tcp = routed.replace("/udp", "");
+    write_config(
+        &hosts.lab,
+        &format!("services: [{routed}, {by_tcp}, {on_link}]"),
+    );
+    wait_for_source(80, "192.168.56.101");
+    wait_for_source(81, "10.255.0.2");
+    let answer = hosts.ask(CLIENT, &format!("tcp {VIP} 81 9"));
+    assert_eq!(answer, Some(format!("{FAR} 10.255.0.2")));
+    assert!(is_seen_as(20_000, 81, "10.255.0.1"));
 }
