@@ -35,7 +35,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::decode::RawObject;
+use super::{decode::RawObject, kubeconfig};
 use crate::{state_file, tcp_table};
 
 /// Name of the file in the state directory that holds the saved API server addresses.
@@ -69,7 +69,7 @@ pub(super) fn build_failover_client(
     config: Config,
     state_dir: Option<&Path>,
 ) -> kube::Result<Client> {
-    let configured = Client::try_from(config.clone())?;
+    let configured = kubeconfig::build_client(config.clone())?;
     // Only a verified certificate proves that another address is the same server.
     let verified = config.cluster_url.scheme_str() == Some("https") && !config.accept_invalid_certs;
     let Some(state_dir) = state_dir.filter(|_| verified) else {
@@ -151,7 +151,7 @@ impl ApiServerFailoverClient {
         let name = self.configured_host().to_owned();
         config.tls_server_name.get_or_insert(name);
         config.cluster_url = format!("https://{address}").parse().ok()?;
-        Client::try_from(config).ok()
+        kubeconfig::build_client(config).ok()
     }
 
     fn configured_host(&self) -> &str {

@@ -9,6 +9,7 @@
 mod decode;
 mod failover;
 mod kube_error;
+pub mod kubeconfig;
 mod sanitize;
 mod saved;
 pub(crate) mod store;
@@ -19,10 +20,7 @@ use std::{future::pending, iter, path::PathBuf, pin::pin, sync::Arc, time::Durat
 
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
-use kube::{
-    Client, Config,
-    config::{KubeConfigOptions, Kubeconfig},
-};
+use kube::{Client, Config};
 use tokio::{
     sync::{mpsc, watch},
     time::{Instant, sleep, sleep_until, timeout_at},
@@ -122,19 +120,17 @@ impl KubeSource {
     }
 
     async fn build_client(&self, read_timeout: Option<Duration>) -> Result<Client, RejectedSource> {
-        let mut config = match &self.kubeconfig {
-            Some(file) => {
-                let kubeconfig = Kubeconfig::read_from(file);
-                let options = KubeConfigOptions::default();
-                match kubeconfig {
-                    Ok(kubeconfig) => Config::from_custom_kubeconfig(kubeconfig, &options).await,
-                    Err(error) => Err(error),
-                }
-                .map_err(|error| kubeconfig_error(&format!("{}: {error}", file.display())))?
+        let file = self.kubeconfig.as_deref();
+        let loaded =
+            async { kubeconfig::load_current_context(kubeconfig::read_files(file)?).await };
+        let mut config = match (loaded.await, file) {
+            (Ok(config), _) => config,
+            (Err(error), Some(file)) => {
+                return Err(kubeconfig_error(&format!("{}: {error}", file.display())));
             }
-            None => Config::infer()
-                .await
-                .map_err(|error| kubeconfig_error(&error.to_string()))?,
+            (Err(error), None) => Config::incluster().map_err(|in_pod| {
+                kubeconfig_error(&format!("{error}, and this is no pod ({in_pod})"))
+            })?,
         };
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.read_timeout = read_timeout;
