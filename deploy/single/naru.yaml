@@ -102,6 +102,10 @@ rules:
     resources: [daemonsets]
     resourceNames: [naru-agent]
     verbs: [list, watch]
+  # To tell why another node has no agent.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -6,7 +6,7 @@ use lb_findings::{FindingId, ReportedFinding, Severity};
 use serde::{Deserialize, Serialize};
 
 /// The findings of a node and of its group.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StatusFindings {
     /// The node's own findings, and those of other nodes that add to them. Troubles come first.
     pub(super) findings: Vec<ReportedFinding>,

@@ -10,6 +10,7 @@
 pub mod client;
 mod events;
 mod findings;
+mod merge;
 mod owner;
 pub mod server;
 mod service_proxy;
@@ -30,6 +31,7 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     events::{AddressMoves, Event, EventKind, MaintenanceStatus},
     findings::{Problem, ProblemKind, StatusFindings},
+    merge::{NodeRow, merge_flows, merge_rows},
     owner::{
         ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
     },
@@ -143,7 +145,7 @@ pub struct ExplainQuery {
 }
 
 /// The agent's status, as shown by `naru status`.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Status {
     /// The agent's release version.
     pub version: String,
@@ -323,7 +325,7 @@ pub struct DrainResult {
 }
 
 /// The state and ARP/NDP counters of a VIP that this node is set to announce on an interface.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AnnouncedVip {
     /// The VIP that this node is set to announce by ARP or NDP.
     pub vip: IpAddr,
@@ -373,7 +375,7 @@ pub struct ConfigSourceStatus {
 }
 
 /// The counters of the packets that had one verdict (processing outcome) at one BPF hook.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct VerdictCount {
     /// The BPF hook that processed the packets, such as `xdp`.
     pub hook: String,
@@ -414,7 +416,7 @@ impl From<lb_common::TrafficCounters> for TrafficCounters {
 }
 
 /// The configuration and counters of one service port.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Service {
     /// The name of the service port, in the form `namespace/name:port`.
     pub name: String,
@@ -514,7 +516,7 @@ impl Service {
 }
 
 /// The state and counters of one backend of a service.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Backend {
     /// The name of the service that the backend belongs to.
     pub service: String,
@@ -557,7 +559,7 @@ impl Backend {
 }
 
 /// The result of an endpoint's health checks.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HealthCheckStatus {
     /// The health state: `healthy`, `unhealthy`, or `unknown` before the first check.
     pub state: String,
@@ -604,6 +606,9 @@ pub struct FlowTableListing {
 /// One entry of the flow table.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Flow {
+    /// The node that has the entry. Set only in the listing of a whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// The transport protocol: `tcp`, `udp` or `sctp`.
     pub protocol: String,
     /// The client's address and port.

@@ -20,6 +20,8 @@ pub enum Symptom {
     NoBackendAt(IpAddr),
     /// Gossip does not reach this node.
     NodeUnheard(String),
+    /// The agent of this node is away.
+    AgentAbsent(String),
     /// This error, which each of the findings quotes.
     Error(String),
 }

@@ -286,6 +286,9 @@ findings! {
     DuplicateNodeAddress = "duplicate-node-address", Warning, "address",
         "Several nodes have the same InternalIP, as behind the NAT adapter of VirtualBox.",
         "give each node its address on the common LAN, with --node-ip of the kubelet or of k3s";
+    AgentMissing = "agent-missing", Trouble, "node",
+        "A ready node that the DaemonSet selects has had no running agent for a minute. Beside kube-proxy it is a warning, unless no other node can serve an address.",
+        "run `naru install` if the node lacks the image, or else remove the obstacle that its pod names";
     NodeLost = "node-lost", Warning, "node",
         "The agent of another node has stopped answering.",
         "check its power and its cables";

@@ -81,7 +81,10 @@ async fn check_rights(cluster: &Cluster, objects: &[Object], verbs: &[&str]) -> 
         for namespace in [NAMESPACE, "kube-system"] {
             let verbs = ["create", "get", "list", "delete"];
             rights.extend(verbs.map(|verb| right("", "pods", Some(namespace), verb)));
-            rights.insert(right("", "pods/exec", Some(namespace), "create"));
+            // The request for a WebSocket has the verb `get`.
+            rights.extend(
+                ["create", "get"].map(|verb| right("", "pods/exec", Some(namespace), verb)),
+            );
         }
     }
     let api = &Api::<SelfSubjectAccessReview>::all(cluster.client.clone());

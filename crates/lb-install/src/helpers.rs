@@ -1,9 +1,9 @@
 //! The short-lived pods through which an image reaches the nodes. Each runs the node's own `ctr`, in a read-only
 //! view of the node's files.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{cell::OnceCell, collections::BTreeSet, time::Duration};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use itertools::Itertools;
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    distributions::list_ctr_commands,
     image::is_loaded_image,
     progress::{describe_wait, report},
     survey::{Survey, parse_version, read_system_info},
@@ -68,6 +69,8 @@ pub(super) struct Helper<'a> {
     helpers: &'a Helpers,
     pub(super) node: &'a Node,
     pod: Pod,
+    /// The command that reaches the kubelet's containerd, once it has been found.
+    ctr: OnceCell<Vec<String>>,
 }
 
 impl Helpers {
@@ -104,6 +107,7 @@ impl Helpers {
                 helpers: self,
                 node,
                 pod,
+                ctr: OnceCell::new(),
             })
         });
         join_all(created).await.into_iter().collect()
@@ -134,6 +138,8 @@ impl Helpers {
                 security["runAsUser"] = 0.into();
                 security["capabilities"]["add"] = json!(["SYS_CHROOT"]);
                 security["seLinuxOptions"] = json!({ "type": "spc_t", "level": "s0" });
+                // On some kernels, containerd's default profile denies the Unix socket that `ctr` needs.
+                security["appArmorProfile"] = json!({ "type": "Unconfined" });
                 volumes =
                     json!([{ "name": "host", "hostPath": { "path": "/", "type": "Directory" } }]);
             }
@@ -224,12 +230,7 @@ impl Helper<'_> {
 
     /// Checks what the API server does not tell of the node, and returns the networks of its interfaces.
     pub(super) async fn inspect_node(&self) -> anyhow::Result<BTreeSet<IpNet>> {
-        // The helper's own container is in the kubelet's containerd.
-        let containers = self.run_ctr(&["containers", "list", "--quiet"], &[]).await;
-        let reached = containers.and_then(|list| {
-            ensure!(!list.is_empty(), "the kubelet uses another one");
-            Ok(())
-        });
+        let reached = self.find_ctr().await;
         reached.context("containerd cannot be reached, so use a registry with --image")?;
         let kernel = read_system_info(self.node).and_then(|it| parse_version(&it.kernel_version));
         if kernel < Some(OLDEST_KERNEL_WITHOUT_BTF) {
@@ -286,22 +287,48 @@ impl Helper<'_> {
             .collect())
     }
 
+    /// Returns the command of the first layout whose containerd has the helper's own container. A node can have a second
+    /// containerd, such as Docker's.
+    async fn find_ctr(&self) -> anyhow::Result<&[String]> {
+        if let Some(ctr) = self.ctr.get() {
+            return Ok(ctr);
+        }
+        let pod = self.helpers.open_api().get(&self.pod.name_any()).await;
+        let pod = pod.explain("cannot read the helper pod")?;
+        let mut errors = Vec::new();
+        for ctr in list_ctr_commands(self.node) {
+            match self
+                .run_on_host(&ctr, &["containers", "list", "--quiet"], &[])
+                .await
+            {
+                Ok(ids) if lists_container_of(&pod, &ids) => {
+                    return Ok(self.ctr.get_or_init(|| ctr));
+                }
+                Ok(_) => errors.push(anyhow!(
+                    "the kubelet does not use that of `{}`",
+                    ctr.join(" ")
+                )),
+                Err(error) => errors.push(error),
+            }
+        }
+        // The first layout is the one that the node indicates.
+        Err(errors.into_iter().next().context("no layout is known")?)
+    }
+
     async fn run_ctr(&self, args: &[&str], input: &[u8]) -> anyhow::Result<String> {
-        let runtime = read_system_info(self.node).map(|it| &it.container_runtime_version);
-        let socket = match runtime.is_some_and(|version| version.contains("k3s")) {
-            true => "/run/k3s/containerd/containerd.sock",
-            false => "/run/containerd/containerd.sock",
-        };
-        let ctr = [
-            "chroot",
-            "/host",
-            "ctr",
-            "--address",
-            socket,
-            "--namespace",
-            "k8s.io",
-        ];
-        self.run(&[&ctr, args].concat(), input).await
+        self.run_on_host(self.find_ctr().await?, args, input).await
+    }
+
+    async fn run_on_host(
+        &self,
+        program: &[String],
+        args: &[&str],
+        input: &[u8],
+    ) -> anyhow::Result<String> {
+        let mut command = vec!["chroot", "/host"];
+        command.extend(program.iter().map(String::as_str));
+        command.extend(args);
+        self.run(&command, input).await
     }
 
     async fn run(&self, command: &[&str], input: &[u8]) -> anyhow::Result<String> {
@@ -316,6 +343,21 @@ impl Helper<'_> {
         ensure!(output.exit_status == 0, "`{line}` fails: {message}");
         Ok(output.stdout)
     }
+}
+
+/// Returns whether the lines of `ids` include the container of `pod`. Any container will do if its ID is unknown.
+fn lists_container_of(pod: &Pod, ids: &str) -> bool {
+    let status = pod.status.as_ref();
+    let own = status.and_then(|status| {
+        status
+            .container_statuses
+            .as_ref()?
+            .first()?
+            .container_id
+            .as_ref()
+    });
+    let own = own.and_then(|url| url.strip_prefix("containerd://"));
+    ids.lines().any(|id| own.is_none_or(|own| own == id.trim()))
 }
 
 fn read_phase(pod: &Pod) -> &str {
@@ -337,6 +379,16 @@ fn parse_networks(listing: &str) -> BTreeSet<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_containerd_with_the_helper_is_that_of_the_kubelet() -> serde_json::Result<()> {
+        let status = json!({ "containerStatuses": [{ "containerID": "containerd://b2" }] });
+        let pod = serde_json::from_value(json!({ "status": status }))?;
+        assert!(lists_container_of(&pod, "a1\nb2\n"));
+        assert!(!lists_container_of(&pod, "a1\n"));
+        assert!(!lists_container_of(&Pod::default(), ""));
+        Ok(())
+    }
 
     #[test]
     fn the_networks_of_a_node_leave_out_loopback_and_link_local() {

@@ -19,7 +19,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The repository of loaded images. No registry can exist under `.invalid` (RFC 6761), so a node that lacks
 /// the image pulls no stranger's.
-const REPOSITORY: &str = "naru.invalid/naru";
+pub(super) const REPOSITORY: &str = "naru.invalid/naru";
 const TAG_HASH_DIGITS: usize = 12;
 
 /// The static programs, by the name that Kubernetes has for their architecture.

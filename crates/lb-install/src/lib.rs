@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod api;
+mod distributions;
 mod helpers;
 mod image;
 mod merge;

@@ -11,7 +11,7 @@ use lb_model::AddressRange;
 use lb_source::metallb;
 
 use super::{
-    Options,
+    Options, distributions,
     image::{Programs, add_default_tag},
     objects::{IMAGE_ANNOTATION, Settings, list_items},
     survey::{Survey, parse_version, read_system_info},
@@ -20,7 +20,6 @@ use crate::remote::agents::NAMESPACE;
 
 /// The first version with the manifests' ValidatingAdmissionPolicy and `appArmorProfile`.
 const OLDEST_KUBERNETES: (u32, u32) = (1, 30);
-const OLDEST_KERNEL: (u32, u32) = (6, 1);
 const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
 const IGNORE_EXCLUDE_LB: &str = "--ignore-exclude-lb";
 
@@ -92,7 +91,9 @@ impl Plan {
             let (name, Some(system)) = (node.name_any(), read_system_info(node)) else {
                 continue;
             };
-            let kernel = with_agent.contains(&name).then(|| check_kernel(system));
+            let kernel = with_agent
+                .contains(&name)
+                .then(|| distributions::check_kernel(&system.kernel_version));
             let image = self.check_image_support(programs, system);
             for obstacle in kernel.flatten().into_iter().chain(image) {
                 nodes_by_obstacle
@@ -104,6 +105,11 @@ impl Plan {
         let obstacles = nodes_by_obstacle.into_iter();
         (self.obstacles)
             .extend(obstacles.map(|(text, nodes)| format!("{}: {text}", nodes.join(", "))));
+        if self.settings.registry_image.is_none() {
+            let nodes = survey.list_nodes_needing_image();
+            self.warnings
+                .extend(distributions::check_pin_support(&nodes));
+        }
     }
 
     fn check_image_support(
@@ -126,6 +132,10 @@ impl Plan {
                 "an image can be loaded only into containerd, and not into {runtime}; push it to a \
                  registry with `cargo xtask image`, and give --image"
             ))
+        } else if distributions::is_talos(system) {
+            let text = "Talos has no `ctr` to load an image; push it to a registry with `cargo xtask image`, \
+                        and give --image";
+            Some(text.to_owned())
         } else if !programs.supports(architecture) {
             self.missing_architectures.insert(architecture.clone());
             Some(format!(
@@ -232,8 +242,9 @@ impl Plan {
         let mut nodes = survey.list_nodes_of("DaemonSet");
         if !ignores_label && nodes.all(|node| node.labels().contains_key(EXCLUDE_LB_LABEL)) {
             self.warnings.push(format!(
-                "no node may announce an address, because kubeadm excludes the control plane; join a \
-                 worker, or run `kubectl label nodes --all {EXCLUDE_LB_LABEL}-`"
+                "no node may announce an address, because all have the label with which kubeadm and Talos \
+                 exclude the control plane; join a worker, give the agents {IGNORE_EXCLUDE_LB}, or run \
+                 `kubectl label nodes --all {EXCLUDE_LB_LABEL}-`. On Talos, remove it from machine.nodeLabels"
             ));
         }
     }
@@ -257,17 +268,6 @@ pub(super) fn find_foreign_installation(survey: &Survey) -> Option<String> {
             "Naru is installed in the namespace {namespace}, and not in {NAMESPACE}; change it in the way \
              in which it was installed"
         ))
-    })
-}
-
-fn check_kernel(system: &NodeSystemInfo) -> Option<String> {
-    let release = &system.kernel_version;
-    // Red Hat's 5.14 has the features of later kernels, for which the agent probes.
-    let has_backports = release.contains(".el") && parse_version(release) >= Some((5, 14));
-    (parse_version(release)? < OLDEST_KERNEL && !has_backports).then(|| {
-        format!(
-            "Linux {release} is too old; install 6.1 or newer, on Ubuntu 22.04 as linux-generic-hwe-22.04"
-        )
     })
 }
 
@@ -349,6 +349,7 @@ mod tests {
                 Some("hwe"),
                 Some("hwe"),
             ),
+            ("osImage", "Talos (v1.11.5)", Some("give --image"), None),
             ("architecture", "arm64", Some("nuc01: this program"), None),
             ("architecture", "riscv64", Some("Helm"), Some("Helm")),
             (
@@ -391,6 +392,19 @@ mod tests {
             assert_only(&plan.obstacles, from_api);
             assert_only(&plan.check_networks(&networks), from_nodes);
         }
+    }
+
+    #[test]
+    fn a_containerd_that_ignores_the_pin_gets_a_warning_unless_it_pulls() {
+        let survey = build_survey(|node| {
+            node["status"]["nodeInfo"]["containerRuntimeVersion"] =
+                "containerd://1.6.20~ds1".into();
+        });
+        assert_only(
+            &decide(&survey, &[], None).warnings,
+            Some("on nuc01 ignores the pin"),
+        );
+        assert_only(&decide(&survey, &[], Some("lan/naru")).warnings, None);
     }
 
     #[test]

@@ -57,6 +57,9 @@ pub struct PoolUsage {
     /// by ARP or NDP.
     #[serde(rename = "advertisements")]
     pub l2_advertisement_names: Vec<String>,
+    /// The names of the BGPAdvertisements that select the pool.
+    #[serde(default, rename = "bgp_advertisements")]
+    pub bgp_advertisement_names: Vec<String>,
     /// The total number of addresses in the pool, without those that `avoid_buggy_ips` excludes.
     pub size: AddressCount,
     /// The number of allocated addresses. A shared address counts once.
@@ -130,6 +133,10 @@ pub fn pool_usage(assignment: &AddressAssignment) -> Vec<PoolUsage> {
             avoid_buggy_ips: pool.avoid_buggy_ips,
             has_service_allocation: pool.service_restrictions.is_some(),
             l2_advertisement_names: advertisements
+                .filter(|(_, advertisement)| advertisement.pools.contains(name))
+                .map(|(name, _)| name.clone())
+                .collect(),
+            bgp_advertisement_names: (desired.bgp_advertisements.iter())
                 .filter(|(_, advertisement)| advertisement.pools.contains(name))
                 .map(|(name, _)| name.clone())
                 .collect(),

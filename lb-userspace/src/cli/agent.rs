@@ -466,6 +466,7 @@ impl Args {
             stagger_attach: self.stagger_attach,
             socket_lb_cgroup: self.cgroup.as_deref().map(lb_datapath::find_cgroup2),
             kube_proxy_detector: None,
+            daemon_set: None,
             node_name: node,
             state_dir: dirs.state_dir().to_owned(),
             run_dir: dirs.run_dir().to_owned(),

@@ -38,8 +38,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAMESPACE/NAME", requires_all = ["kubernetes", "gossip_key"])]
     #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     gossip_secret: Option<ObjectName>,
-    /// The DaemonSet that runs this agent. If it has been deleted when the agent stops, the agent
-    /// removes Naru from the kernel, like `naru detach`
+    /// The DaemonSet that runs this agent. The status reports its nodes that have no agent. If it has been
+    /// deleted when the agent stops, the agent removes Naru from the kernel, like `naru detach`
     #[arg(long, value_name = "NAMESPACE/NAME", requires = "kubernetes")]
     #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     daemonset: Option<ObjectName>,
@@ -57,6 +57,7 @@ pub(super) async fn run_agent(
     let ConfigSource::Cluster(cluster) = &mut options.config_source else {
         return agent::run(options, bpf_object).await;
     };
+    options.daemon_set = args.daemonset.clone().map(Into::into);
     let removal = match args.daemonset {
         Some(name) => Some(UninstallWatcher::start(cluster, name).await?),
         None => None,

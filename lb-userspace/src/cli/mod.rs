@@ -1,9 +1,11 @@
 //! The `naru` command line: argument parsing, dispatch to the subcommands, and output.
 
 mod agent;
+mod all_agents;
 mod api_server;
 mod check;
 mod check_details;
+mod cluster_tables;
 mod complete;
 mod connection_test;
 mod controller;
@@ -153,7 +155,7 @@ Examples:
     },
     /// Show whether clients are served, and what to do if they are not
     Status(status::Args),
-    /// Show this node's BGP sessions, and how many routes each one carries
+    /// Show the BGP sessions, and how many routes each one carries
     Bgp(OutputArgs),
     /// List the services, with their traffic counters
     Services(OutputArgs),
@@ -164,7 +166,8 @@ backend is listed while its connections may finish. An avoided backend keeps ref
 so new ones on this node prefer the others. HEALTH is the result of Naru's own health check; - means
 that there is none.
 The counters are those of an address and port. Services with the same backend share them. Replies in
-mode dsr do not pass this node, and are not counted.")]
+mode dsr do not pass this node, and are not counted. With --cluster, the counters of all nodes are
+added up, so a request in mode dsr counts on both of the nodes that it passes.")]
     Backends {
         /// Only those of this service, such as default/web
         service: Option<String>,
@@ -347,7 +350,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
     });
     remote::end_with_workstation();
     let outcome = match cli.command {
-        _ if is_remote => remote::run(&cli.cluster, scope),
+        command if is_remote => run_in_cluster(&command, &cli.cluster),
         Command::Install(args) => install::install(args, &cli.cluster),
         Command::Uninstall(args) => install::uninstall(args, &cli.cluster),
         Command::Agent(args) => agent::run(*args, cli.dirs, bpf_object),
@@ -385,7 +388,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         Command::Backends { service, output } => {
             traffic::print_backends(run_dir, service.as_deref(), output.output)
         }
-        Command::Top(args) => top::run(&args, run_dir),
+        Command::Top(args) => top::run(&args, top::Target::Agent(run_dir)),
         Command::Flows { limit, output } => {
             query_agent_and_print_reply(run_dir, &Request::Flows(limit), output.output)
         }
@@ -412,10 +415,27 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
         output::print_error(&error);
         match error.downcast_ref() {
             Some(ClientError::NotRunning { .. }) => ExitCode::from(3),
+            _ if error.is::<remote::NoAgent>() => ExitCode::from(remote::EXIT_NO_AGENT),
             _ if agent::is_permanent_error(&error) => ExitCode::from(agent::EXIT_PERMANENT_ERROR),
             _ => ExitCode::FAILURE,
         }
     })
+}
+
+/// Asks all agents if each has only its own part of the answer, and otherwise runs `command` in the pod of one.
+fn run_in_cluster(command: &Command, args: &remote::ClusterArgs) -> anyhow::Result<ExitCode> {
+    match Some(command).filter(|_| args.names_no_node()) {
+        Some(Command::Services(output)) => cluster_tables::print_services(args, output.output),
+        Some(Command::Backends { service, output }) => {
+            cluster_tables::print_backends(args, service.as_deref(), output.output)
+        }
+        Some(Command::Bgp(output)) => cluster_tables::print_bgp_sessions(args, output.output),
+        Some(Command::Flows { limit, output }) => {
+            cluster_tables::print_flows(args, *limit, output.output)
+        }
+        Some(Command::Top(top)) => top::run(top, top::Target::Cluster(args)),
+        _ => remote::run(args, command.find_scope()),
+    }
 }
 
 /// Decides whether to use colours on standard error, honouring `NO_COLOR` (https://no-color.org).

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use anyhow::{Context, anyhow};
+use anyhow::Context;
 use futures_util::future::poll_fn;
 use itertools::Itertools;
 use kube::api::{AttachParams, AttachedProcess, TerminalSize};
@@ -27,7 +27,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{heading, output};
+use super::heading;
 
 /// The name under which `kubectl` finds the program as its plugin.
 const PLUGIN_NAME: &str = "kubectl-naru";
@@ -36,9 +36,23 @@ const PLUGIN_NAME: &str = "kubectl-naru";
 /// reject a flag.
 const TETHERED_PROGRAM: &str = "/./naru";
 /// The exit status if no agent runs.
-const EXIT_NO_AGENT: u8 = 3;
+pub(super) const EXIT_NO_AGENT: u8 = 3;
 /// The key Ctrl-C.
 const INTERRUPT: u8 = 3;
+
+/// The error if no agent runs where one is asked.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct NoAgent(pub(super) String);
+
+impl NoAgent {
+    pub(super) fn in_cluster(cluster: &Cluster) -> Self {
+        let name = &cluster.name;
+        Self(format!(
+            "no agent runs in the cluster {name}; `naru install` installs them"
+        ))
+    }
+}
 
 /// The global flags that select a cluster and an agent in it.
 #[derive(Debug, clap::Args)]
@@ -47,7 +61,8 @@ pub(super) struct ClusterArgs {
     /// implies this flag
     #[arg(long, global = true, help_heading = heading::CLUSTER, hide_short_help = true)]
     cluster: bool,
-    /// With --cluster: the node whose agent is asked [default: any, and `status --check` judges all]
+    /// With --cluster: the node whose agent is asked [default: all for services, backends, bgp, flows, top and
+    /// `status --check`, and otherwise any]
     #[arg(long, global = true, value_name = "NAME")]
     #[arg(help_heading = heading::CLUSTER, hide_short_help = true)]
     node: Option<String>,
@@ -111,6 +126,11 @@ impl ClusterArgs {
         }
     }
 
+    /// Returns whether the question is for the whole cluster.
+    pub(super) const fn names_no_node(&self) -> bool {
+        self.node.is_none()
+    }
+
     pub(super) async fn connect(&self) -> anyhow::Result<Cluster> {
         Cluster::connect(self.kubeconfig.as_deref(), self.context.as_deref()).await
     }
@@ -169,12 +189,35 @@ fn list_forwarded_arguments(arguments: Vec<String>, added: Option<&str>) -> Vec<
     forwarded
 }
 
+fn list_own_arguments() -> Vec<String> {
+    let arguments = env::args_os().skip(1);
+    Vec::from_iter(arguments.map(|argument| argument.to_string_lossy().into_owned()))
+}
+
+/// Returns the flags of this process that name the agent's directories. Its environment is not the pods'.
+pub(super) fn list_directory_flags() -> Vec<String> {
+    select_directory_flags(list_own_arguments())
+}
+
+fn select_directory_flags(arguments: Vec<String>) -> Vec<String> {
+    const FLAGS: [&str; 3] = ["--state-dir", "--run-dir", "--pin-dir"];
+    let (mut arguments, mut selected) = (arguments.into_iter(), Vec::new());
+    while let Some(argument) = arguments.next().filter(|argument| argument != "--") {
+        match argument.split_once('=') {
+            Some((flag, _)) if FLAGS.contains(&flag) => selected.push(argument),
+            None if FLAGS.contains(&&*argument) => {
+                selected.extend([argument].into_iter().chain(arguments.next()));
+            }
+            _ => {}
+        }
+    }
+    selected
+}
+
 /// Runs this process's command line in the pod of an agent.
 pub(super) fn run(args: &ClusterArgs, scope: Scope) -> anyhow::Result<ExitCode> {
-    let arguments = env::args_os().skip(1);
-    let arguments = arguments.map(|argument| argument.to_string_lossy().into_owned());
     let group = (scope == Scope::Verdict && args.node.is_none()).then_some("--group");
-    let arguments = list_forwarded_arguments(arguments.collect(), group);
+    let arguments = list_forwarded_arguments(list_own_arguments(), group);
     let arguments = arguments.iter().map(String::as_str);
     let command: Vec<&str> = [TETHERED_PROGRAM].into_iter().chain(arguments).collect();
     let has_terminal = scope == Scope::AnyAgentOnTerminal && io::stdout().is_terminal();
@@ -196,14 +239,11 @@ pub(super) fn run(args: &ClusterArgs, scope: Scope) -> anyhow::Result<ExitCode> 
             }
         }
         first_error.map_or(Ok(()), Err)?;
-        output::print_error(&match (&args.node, nodes.is_empty()) {
-            (Some(node), false) => anyhow!("no agent runs on {node}, only on {nodes}"),
-            _ => anyhow!(
-                "no agent runs in the cluster {}; `naru install` installs them",
-                cluster.name
-            ),
-        });
-        Ok(ExitCode::from(EXIT_NO_AGENT))
+        Err(match (&args.node, nodes.is_empty()) {
+            (Some(node), false) => NoAgent(format!("no agent runs on {node}, only on {nodes}")),
+            _ => NoAgent::in_cluster(&cluster),
+        }
+        .into())
     })
 }
 
@@ -294,6 +334,15 @@ mod tests {
         assert_eq!(
             list_forwarded_arguments(split(line), Some("--group")),
             split("drain --wait --group -- --node")
+        );
+    }
+
+    #[test]
+    fn all_pods_get_the_directories_of_the_command_line() {
+        let line = "--cluster --run-dir /a backends -o json --pin-dir=/b -- --state-dir=c";
+        assert_eq!(
+            select_directory_flags(split(line)),
+            split("--run-dir /a --pin-dir=/b")
         );
     }
 

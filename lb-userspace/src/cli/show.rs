@@ -95,10 +95,19 @@ pub(super) fn print_bgp_sessions(
 }
 
 pub(super) fn print_bgp_table(sessions: &[SessionStatus]) {
-    let has_bfd = sessions.iter().any(|session| session.bfd.is_some());
-    let columns = &["ROUTER", "ADDRESS", "BGP", "ROUTES", "BFD"][..4 + usize::from(has_bfd)];
-    let mut rows = new_table(columns, 3);
-    for session in sessions {
+    print_bgp_rows(sessions.iter().map(|session| (None, session)));
+}
+
+/// Prints BGP sessions. Those of a whole cluster come with their node.
+pub(super) fn print_bgp_rows<'a>(
+    sessions: impl Iterator<Item = (Option<&'a str>, &'a SessionStatus)> + Clone,
+) {
+    let has_nodes = sessions.clone().any(|(node, _)| node.is_some());
+    let has_bfd = sessions.clone().any(|(_, session)| session.bfd.is_some());
+    let shown = usize::from(!has_nodes)..5 + usize::from(has_bfd);
+    let columns = ["NODE", "ROUTER", "ADDRESS", "BGP", "ROUTES", "BFD"];
+    let mut rows = new_table(&columns[shown.clone()], 3 + usize::from(has_nodes));
+    for (node, session) in sessions.clone() {
         let state = if session.established {
             "established"
         } else {
@@ -112,15 +121,17 @@ pub(super) fn print_bgp_table(sessions: &[SessionStatus]) {
             let state = if bfd.up { "up" } else { "down" };
             format!("{state} since {}", format_duration(bfd.state_age_secs))
         });
-        rows.add_row(&[&session.name, &address, &state, &routes, &bfd][..columns.len()]);
+        let node = node.unwrap_or_default().to_owned();
+        rows.add_row(&[&node, &session.name, &address, &state, &routes, &bfd][shown.clone()]);
     }
     print_table(&rows);
-    for session in sessions {
+    for (node, session) in sessions {
+        let place = node.map(|node| format!(" on {node}")).unwrap_or_default();
         if let Some(error) = &session.last_error {
-            println!("{}: {error}", session.name);
+            println!("{}{place}: {error}", session.name);
         }
         if let Some(error) = session.bfd.as_ref().and_then(|bfd| bfd.error.as_ref()) {
-            println!("{}: BFD: {error}", session.name);
+            println!("{}{place}: BFD: {error}", session.name);
         }
     }
 }
@@ -245,7 +256,10 @@ fn print_pools(report: &AddressPoolReport) {
                 (true, true) => "for some",
                 (false, _) => "no",
             };
-            let announced = match pool.l2_advertisement_names.as_slice() {
+            let by_bgp = pool.bgp_advertisement_names.iter();
+            let by_bgp = by_bgp.map(|name| format!("{name} (BGP)"));
+            let advertisements = pool.l2_advertisement_names.iter().cloned().chain(by_bgp);
+            let announced = match Vec::from_iter(advertisements).as_slice() {
                 [] => "no".to_owned(),
                 advertisements => advertisements.join(", "),
             };
@@ -336,14 +350,16 @@ fn print_flows(flows: &FlowTableListing) {
         return;
     }
     let header = [
-        "PROTO", "CLIENT", "FRONTEND", "BACKEND", "SNAT", "STATE", "IDLE",
+        "NODE", "PROTO", "CLIENT", "FRONTEND", "BACKEND", "SNAT", "STATE", "IDLE",
     ];
-    let mut table = new_table(&header, 6);
+    let has_nodes = flows.flows.iter().any(|flow| flow.node.is_some());
+    let header = &header[usize::from(!has_nodes)..];
+    let mut table = new_table(header, header.len() - 1);
     for flow in &flows.flows {
         let or_dash = |addr: Option<std::net::SocketAddr>| {
             addr.map_or_else(|| "-".to_owned(), |addr| addr.to_string())
         };
-        table.add_row([
+        table.add_row(flow.node.iter().cloned().chain([
             flow.protocol.clone(),
             flow.client.to_string(),
             flow.frontend.to_string(),
@@ -351,7 +367,7 @@ fn print_flows(flows: &FlowTableListing) {
             or_dash(flow.snat_source),
             flow.state.clone(),
             format!("{}s", flow.idle_secs),
-        ]);
+        ]));
     }
     print_table(&table);
     if flows.truncated {

@@ -9,6 +9,8 @@ pub(crate) mod removal;
 
 use std::{fmt, str::FromStr};
 
+use lb_install::remote::coverage::DaemonSetName;
+
 /// The name of a namespaced Kubernetes object, parsed from `NAMESPACE/NAME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectName {
@@ -32,6 +34,12 @@ impl FromStr for ObjectName {
             }),
             _ => Err("write NAMESPACE/NAME, such as naru-system/naru-agent"),
         }
+    }
+}
+
+impl From<ObjectName> for DaemonSetName {
+    fn from(ObjectName { namespace, name }: ObjectName) -> Self {
+        Self { namespace, name }
     }
 }
 

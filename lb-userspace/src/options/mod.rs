@@ -48,6 +48,8 @@ pub(crate) struct Options {
     /// Handle to the task that detects whether kube-proxy runs on this node. `None` if the source
     /// is not a Kubernetes cluster.
     pub kube_proxy_detector: Option<crate::kube_proxy::ServiceProxyHandle>,
+    /// The DaemonSet that runs the agents, if `--daemonset` names it.
+    pub daemon_set: Option<lb_install::remote::coverage::DaemonSetName>,
     /// This node's name, compared with the endpoints' `nodeName`.
     pub node_name: String,
     /// Directory for state that must survive a reboot.

@@ -5,6 +5,7 @@ mod health_node_port;
 mod health_ports;
 mod healthz;
 mod kubernetes_status;
+mod missing_agents;
 mod notify;
 
 use std::time::Instant;
@@ -19,8 +20,12 @@ use lb_source::ConfigSource;
 use tokio::net::TcpListener;
 
 use self::{
-    health_node_port::HealthCheckNodePorts, health_ports::HealthPortBinder, healthz::HealthzServer,
-    kubernetes_status::KubernetesReporter, notify::NotifyHook,
+    health_node_port::HealthCheckNodePorts,
+    health_ports::HealthPortBinder,
+    healthz::HealthzServer,
+    kubernetes_status::KubernetesReporter,
+    missing_agents::{Group, MissingAgentCheck},
+    notify::NotifyHook,
 };
 use crate::{
     addresses::ServiceAddresses,
@@ -55,6 +60,8 @@ pub(crate) struct Monitor {
     healthz_server: HealthzServer,
     /// `None` if the configuration comes from files or flags.
     kubernetes: Option<KubernetesReporter>,
+    /// `None` unless a DaemonSet runs the agents.
+    missing_agents: Option<MissingAgentCheck>,
     notify_hook: Option<NotifyHook>,
 }
 
@@ -95,6 +102,12 @@ impl Monitor {
                 ConfigSource::Cluster(cluster) => {
                     Some(KubernetesReporter::start(cluster.clone(), name.clone()))
                 }
+                _ => None,
+            },
+            missing_agents: match (&options.config_source, &options.daemon_set) {
+                (ConfigSource::Cluster(cluster), Some(daemon_set)) => Some(
+                    MissingAgentCheck::start(cluster.clone(), daemon_set.clone()),
+                ),
                 _ => None,
             },
             notify_hook,
@@ -222,6 +235,16 @@ impl Monitor {
         node: &LocalNode,
         vips: &Vips,
     ) -> bool {
+        if let Some(check) = &self.missing_agents {
+            let gossip = node.peers.gossip();
+            check.select_absent_nodes(gossip, &node.source);
+            let group = Group {
+                desired: &node.applied.desired,
+                ignores_exclude_label: node.options.ignore_exclude_from_lb_label,
+                is_known: &|name| gossip.is_known_peer(name),
+            };
+            check.amend_findings(&mut findings, &group);
+        }
         let attempts = &vips.diagnosis().attempts;
         let failing_backends: Vec<Finding> = attempts.list_findings().collect();
         let do_clients_fail = failing_backends.iter().any(Finding::is_trouble);

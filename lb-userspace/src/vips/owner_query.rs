@@ -145,6 +145,7 @@ impl Vips {
         let view = &gossip.membership_view;
         let counters = membership.gossip_counters();
         let statuses = self.ownership.list_election_states(&gossip.membership_view);
+        let exists = |name: &&String| !gossip.is_node_deleted(name, source);
         Some(GossipStatus {
             running: membership.is_running(),
             is_ready_for_elections: view.converged,
@@ -163,9 +164,18 @@ impl Vips {
                     )
                 })
                 .collect(),
-            lost_members: view.failed_members.iter().cloned().collect(),
-            unreachable_nodes: view.down_since_by_node.keys().cloned().collect(),
-            stopped_members: gossip.list_stopped_peers().cloned().collect(),
+            lost_members: view.failed_members.iter().filter(exists).cloned().collect(),
+            unreachable_nodes: view
+                .down_since_by_node
+                .keys()
+                .filter(exists)
+                .cloned()
+                .collect(),
+            stopped_members: gossip
+                .list_stopped_peers()
+                .filter(exists)
+                .cloned()
+                .collect(),
             unheard_nodes: gossip.list_nodes_never_heard_from(source).collect(),
             messages_received: counters.received_messages(),
             messages_sent: counters.sent_messages(),

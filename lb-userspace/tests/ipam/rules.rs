@@ -272,6 +272,19 @@ fn allocation_avoids_external_and_node_ips_but_always_wins_against_an_external_i
 }
 
 #[test]
+fn pool_usage_names_the_bgp_advertisements_that_select_a_pool() {
+    let advertisement = "apiVersion: metallb.io/v1beta1\nkind: BGPAdvertisement\nmetadata: {name: routed, \
+                         namespace: metallb-system}\nspec: {ipAddressPools: [second]}\n";
+    let manifests = Manifests::default()
+        .with_pool("first", "addresses: [10.0.0.0/30]")
+        .with_pool("second", "addresses: [10.1.0.0/30]")
+        .with_object(advertisement.to_owned());
+    let pools = pool_usage(&manifests.assign(&AllocationLedger::default()));
+    assert!(pools[0].bgp_advertisement_names.is_empty());
+    assert_eq!(pools[1].bgp_advertisement_names, ["routed"]);
+}
+
+#[test]
 fn pool_usage_is_counted_per_family_and_shared_addresses_count_once() {
     let port = |port: u16| format!(", ports: [{{port: {port}}}]");
     let manifests = Manifests::default()

@@ -17,14 +17,17 @@ use super::Explain;
 
 /// The time in which a node's kubelet must accept a command. The API server would wait longer for a dead one.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// The largest message to the container. The default of 1 KiB makes an image's upload slow.
-const INPUT_CHUNK_BYTES: usize = 1 << 16;
+/// The size of the buffers for input and output. The default of 1 KiB makes an image's upload slow.
+const BUFFER_BYTES: usize = 1 << 16;
 
 /// The result of a command that has ended.
-pub(crate) struct Output {
-    pub(crate) exit_status: u8,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+pub struct Output {
+    /// The exit status, which is 0 for success.
+    pub exit_status: u8,
+    /// The text on standard output.
+    pub stdout: String,
+    /// The text on standard error.
+    pub stderr: String,
 }
 
 /// Starts `command` in a container of `pod`.
@@ -39,14 +42,14 @@ pub async fn start_command(
     let purpose = format!("cannot run a command in pod {namespace}/{name}");
     match timeout(START_TIMEOUT, api.exec(&name, command.to_vec(), params)).await {
         Ok(started) => started.explain(format_args!(
-            "{purpose}, which needs the right to create pods/exec, and a kubelet that the API server reaches"
+            "{purpose}, which needs the rights to get and create pods/exec, and a kubelet that the API server reaches"
         )),
         Err(_) => bail!("{purpose}: its node does not answer"),
     }
 }
 
 /// Runs `command` in `container` with `input`, and collects its output.
-pub(crate) async fn run_command(
+pub async fn run_command(
     client: &Client,
     (pod, container): (&Pod, &str),
     command: &[&str],
@@ -55,7 +58,8 @@ pub(crate) async fn run_command(
     let params = AttachParams::default()
         .container(container)
         .stdin(!input.is_empty())
-        .max_stdin_buf_size(INPUT_CHUNK_BYTES);
+        .max_stdin_buf_size(BUFFER_BYTES)
+        .max_stdout_buf_size(BUFFER_BYTES);
     let mut process = start_command(client, pod, command, &params).await?;
     let (stdin, stdout, stderr) = (process.stdin(), process.stdout(), process.stderr());
     let send_input = async {

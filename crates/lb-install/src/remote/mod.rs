@@ -1,16 +1,15 @@
 //! Reaches a cluster from a workstation, with nothing but a kubeconfig.
 
 pub mod agents;
+pub mod coverage;
 pub mod exec;
+mod placement;
 
 use std::{path::Path, time::Duration};
 
 use anyhow::{Context, anyhow};
-use kube::{
-    Client, Config,
-    config::{KubeConfigOptions, Kubeconfig},
-};
-use lb_source::cluster::format_kube_error;
+use kube::Client;
+use lb_source::cluster::{format_kube_error, kubeconfig};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A silent `exec` stream is pinged once a minute.
@@ -29,20 +28,14 @@ pub struct Cluster {
 impl Cluster {
     /// Reads the kubeconfig as `kubectl` does. Sends no request.
     pub async fn connect(file: Option<&Path>, context: Option<&str>) -> anyhow::Result<Self> {
-        let kubeconfig = match file {
-            Some(file) => Kubeconfig::read_from(file),
-            None => Kubeconfig::read(),
-        };
-        let kubeconfig = kubeconfig.map_err(|error| anyhow!("{KUBECONFIG_REMEDY} ({error})"))?;
-        let context = context
-            .map(str::to_owned)
-            .or(kubeconfig.current_context.clone());
+        let files = kubeconfig::read_files(file);
+        let mut files = files.map_err(|error| anyhow!("{KUBECONFIG_REMEDY} ({error})"))?;
+        if let Some(context) = context.filter(|name| !name.is_empty()) {
+            files.current_context = Some(context.to_owned());
+        }
+        let context = files.current_context.clone();
         let context = context.context("the kubeconfig has no current context; give --context")?;
-        let options = KubeConfigOptions {
-            context: Some(context.clone()),
-            ..KubeConfigOptions::default()
-        };
-        let mut config = Config::from_custom_kubeconfig(kubeconfig, &options)
+        let mut config = kubeconfig::load_current_context(files)
             .await
             .context("`kubectl config get-contexts` lists the contexts that can be used")?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
@@ -50,7 +43,7 @@ impl Cluster {
         let url = config.cluster_url.to_string();
         Ok(Self {
             name: format!("{context} ({})", url.trim_end_matches('/')),
-            client: Client::try_from(config).explain("the kubeconfig cannot be used")?,
+            client: kubeconfig::build_client(config).explain("the kubeconfig cannot be used")?,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Derives display data from two consecutive samples of the agent: traffic rates, and how long each
 //! VIP has had its owner. `naru top` and the status page render this data.
 
+mod cluster;
 pub mod format;
 mod rates;
 mod sample;
@@ -19,6 +20,7 @@ use lb_model::Frontend;
 
 use self::rates::rate_per_second;
 pub use self::{
+    cluster::ClusterNodes,
     rates::TrafficRates,
     sample::{AgentSample, Timestamped, UNEXPECTED_REPLY},
 };
@@ -42,6 +44,8 @@ pub struct Dashboard {
     /// The owner of every VIP that a service uses or a node announces. Node port addresses are
     /// excluded.
     pub vip_owners: BTreeMap<IpAddr, VipOwnership>,
+    /// The nodes behind the dashboard of a whole cluster. `None` for that of one node.
+    pub cluster_nodes: Option<ClusterNodes>,
 }
 
 /// The node that announces a VIP, and since when.
@@ -104,6 +108,7 @@ impl Dashboard {
             backend_rates,
             packet_and_bit_rates_by_verdict: verdict_rates,
             latest_sample: sample,
+            cluster_nodes: None,
         }
     }
 

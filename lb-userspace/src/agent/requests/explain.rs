@@ -138,6 +138,7 @@ pub(super) fn list_flows(
                 backend.map(|backend| (backend.addr, backend.target_port_for(tuple.dst_port)));
             let backend = backend.or(direct.then_some((tuple.dst, tuple.dst_port)));
             Flow {
+                node: None,
                 protocol: protocol_name(tuple.protocol),
                 client: to_socket_addr(tuple.src, tuple.src_port),
                 frontend: to_socket_addr(tuple.dst, tuple.dst_port),

@@ -2,7 +2,7 @@
 
 use std::{
     net::IpAddr,
-    rc::Rc,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -36,7 +36,7 @@ pub(super) struct TopUiState {
     /// Whether the help overlay is shown.
     pub(super) show_help: bool,
     /// The data on the screen. While paused, it is older than the latest sample.
-    pub(super) displayed_dashboard: Rc<Dashboard>,
+    pub(super) displayed_dashboard: Arc<Dashboard>,
     /// The current view's table, filtered and sorted.
     pub(super) table: ViewTable,
     /// The index of the selected row.
@@ -47,7 +47,7 @@ pub(super) struct TopUiState {
     pub(super) rows_per_screen: usize,
     /// The error of the last request to the agent, if it failed.
     last_error: Option<String>,
-    latest_dashboard: Rc<Dashboard>,
+    latest_dashboard: Arc<Dashboard>,
     election_report: Option<ElectionReport>,
     sample_interval: Duration,
     sort_order_by_view: [SortOrder; 4],
@@ -66,8 +66,7 @@ pub(super) enum KeyPressOutcome {
 
 impl TopUiState {
     /// Creates the UI state from the first sample. `interval` is the expected time between samples.
-    pub(super) fn new(view: View, first: Dashboard, interval: Duration) -> Self {
-        let first = Rc::new(first);
+    pub(super) fn new(view: View, first: Arc<Dashboard>, interval: Duration) -> Self {
         let mut app = Self {
             view,
             service_filter: None,
@@ -76,7 +75,7 @@ impl TopUiState {
             paused: false,
             show_help: false,
             table: view.build_table(&first, None, None),
-            displayed_dashboard: Rc::clone(&first),
+            displayed_dashboard: Arc::clone(&first),
             selected_row_index: 0,
             scroll_offset: 0,
             rows_per_screen: 1,
@@ -95,12 +94,11 @@ impl TopUiState {
     /// Applies an update from the polling thread and rebuilds the table.
     pub(super) fn apply_update(&mut self, update: PollUpdate) {
         match update {
-            PollUpdate::Sample(sample) => {
+            PollUpdate::Sample(dashboard) => {
                 self.last_error = None;
-                self.latest_dashboard =
-                    Rc::new(Dashboard::new(*sample, Some(&self.latest_dashboard)));
+                self.latest_dashboard = dashboard;
                 if !self.paused {
-                    self.displayed_dashboard = Rc::clone(&self.latest_dashboard);
+                    self.displayed_dashboard = Arc::clone(&self.latest_dashboard);
                 }
             }
             PollUpdate::Election(report) => self.election_report = Some(report),
@@ -212,7 +210,7 @@ impl TopUiState {
             KeyCode::Char('/') => self.editing_filter = true,
             KeyCode::Char('p' | ' ') => {
                 self.paused = !self.paused;
-                self.displayed_dashboard = Rc::clone(&self.latest_dashboard);
+                self.displayed_dashboard = Arc::clone(&self.latest_dashboard);
             }
             KeyCode::Char('?' | 'h') => self.show_help = true,
             _ => return KeyPressOutcome::Continue,

@@ -42,7 +42,7 @@ READY   backends that take new flows, of all
 SHARE   of the service's new flows in the last interval. A
         backend of several services has one counter for all
 FOR     how long the owner has had the address; > or longer
-HERE    what the local node does about the address
+HERE    what the shown nodes do about the address
 -       unknown: no interval has passed yet, or the counters
         were reset
 

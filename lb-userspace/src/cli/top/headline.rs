@@ -1,9 +1,10 @@
 //! The header lines that `naru top` shows above every view.
 
+use itertools::Itertools;
 use lb_findings::Severity;
 use lb_observe::dashboard::{
-    Dashboard, TrafficRates,
-    format::{format_config_source_state, format_duration, format_with_si_prefix},
+    ClusterNodes, Dashboard, TrafficRates,
+    format::{format_config_source_state, format_count, format_duration, format_with_si_prefix},
 };
 
 /// Returns the three header lines: the agent, its configuration source, and the total traffic
@@ -31,13 +32,20 @@ pub(super) fn format_header_lines(dashboard: &Dashboard) -> [String; 3] {
         )
     };
     [
-        format!(
-            "naru {} on {}, up {}, {nodes}{}",
-            status.version,
-            status.node_name,
-            format_duration(status.uptime_secs),
-            devices.collect::<String>(),
-        ),
+        match &dashboard.cluster_nodes {
+            Some(nodes) => format!(
+                "naru {} on {}",
+                status.version,
+                describe_cluster_nodes(nodes)
+            ),
+            None => format!(
+                "naru {} on {}, up {}, {nodes}{}",
+                status.version,
+                status.node_name,
+                format_duration(status.uptime_secs),
+                devices.collect::<String>(),
+            ),
+        },
         format!(
             "source: {}, {}; {} service ports, {} backends",
             status.config_source.description,
@@ -55,6 +63,15 @@ pub(super) fn format_header_lines(dashboard: &Dashboard) -> [String; 3] {
             drops.map_or_else(|| "-".to_owned(), format_with_si_prefix),
         ),
     ]
+}
+
+fn describe_cluster_nodes(nodes: &ClusterNodes) -> String {
+    let answered = nodes.answered_count;
+    let all = format_count((answered + nodes.unanswered.len()) as u64, "node");
+    match nodes.unanswered.keys().join(", ").as_str() {
+        "" => all,
+        names => format!("{answered} of {all}; no answer from {names}"),
+    }
 }
 
 /// Returns the one-line alert for the header, or `None` if there is nothing to report.

@@ -1,6 +1,7 @@
-//! `naru top`: a live terminal view of the running agent's traffic.
+//! `naru top`: a live terminal view of the traffic of one agent, or of all agents of a cluster.
 
 mod app;
+mod cluster;
 mod draw;
 mod headline;
 mod poll;
@@ -12,9 +13,12 @@ mod views;
 use std::{
     env,
     io::{IsTerminal, stdout},
-    path::Path,
+    path::{Path, PathBuf},
     process::{self, ExitCode},
-    sync::mpsc::{self, TryRecvError},
+    sync::{
+        Arc,
+        mpsc::{self, TryRecvError},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -30,10 +34,11 @@ use signal_hook::{
 
 use self::{
     app::{KeyPressOutcome, TopUiState},
+    cluster::ClusterPoller,
     draw::Palette,
     views::View,
 };
-use super::{Cli, table};
+use super::{Cli, remote::ClusterArgs, table};
 
 /// Time to wait for a key press before checking for new data from the agent.
 const KEY_POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -65,6 +70,38 @@ pub(super) struct Args {
     pub(super) once: bool,
 }
 
+/// The agents whose traffic is shown.
+#[derive(Clone, Copy)]
+pub(super) enum Target<'a> {
+    /// The agent with this run directory.
+    Agent(&'a Path),
+    Cluster(&'a ClusterArgs),
+}
+
+/// The source of the dashboards of a [`Target`].
+enum Poller {
+    /// The run directory of an agent, and its latest dashboard.
+    Agent(PathBuf, Option<Arc<Dashboard>>),
+    Cluster(Box<ClusterPoller>),
+}
+
+impl Poller {
+    fn connect(target: Target<'_>) -> anyhow::Result<Self> {
+        Ok(match target {
+            Target::Agent(run_dir) => Self::Agent(run_dir.to_owned(), None),
+            Target::Cluster(args) => Self::Cluster(Box::new(ClusterPoller::connect(args)?)),
+        })
+    }
+
+    /// Takes a sample, whose rates are those since the previous one.
+    fn fetch_dashboard(&mut self) -> anyhow::Result<Arc<Dashboard>> {
+        match self {
+            Self::Agent(run_dir, latest) => Ok(poll::fetch_dashboard(run_dir, latest)?),
+            Self::Cluster(poller) => poller.fetch_dashboard(),
+        }
+    }
+}
+
 fn parse_interval(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(100)..=Duration::from_hours(1);
     let interval = lb_source::duration::parse_duration_or_seconds(text);
@@ -76,11 +113,11 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 ///
 /// # Errors
 /// Fails if the first request to the agent fails, or if the terminal cannot be used.
-pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: &Args, target: Target<'_>) -> anyhow::Result<ExitCode> {
     if args.once {
-        print_view_once(args, run_dir)?;
+        print_view_once(args, Poller::connect(target)?)?;
     } else if stdout().is_terminal() {
-        run_interactive(args, run_dir)?;
+        run_interactive(args, Poller::connect(target)?)?;
     } else {
         let message = "standard output is not a terminal: use `naru top --once` for text, or `naru \
                     services -o json` for programs";
@@ -92,10 +129,17 @@ pub(super) fn run(args: &Args, run_dir: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_view_once(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
-    let previous = Dashboard::new(poll::fetch_sample(run_dir)?, None);
+fn print_view_once(args: &Args, mut poller: Poller) -> anyhow::Result<()> {
+    poller.fetch_dashboard()?;
     thread::sleep(args.interval);
-    let dashboard = Dashboard::new(poll::fetch_sample(run_dir)?, Some(&previous));
+    let dashboard = poller.fetch_dashboard()?;
+    for (node, reason) in dashboard
+        .cluster_nodes
+        .iter()
+        .flat_map(|nodes| &nodes.unanswered)
+    {
+        eprintln!("warning: no answer from {node}: {reason}");
+    }
     for line in headline::format_header_lines(&dashboard) {
         println!("{line}");
     }
@@ -133,8 +177,8 @@ impl Drop for RestoreTerminalOnDrop {
     }
 }
 
-fn run_interactive(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
-    let first = Dashboard::new(poll::fetch_sample(run_dir)?, None);
+fn run_interactive(args: &Args, mut poller: Poller) -> anyhow::Result<()> {
+    let first = poller.fetch_dashboard()?;
     let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP]).context("signals")?;
     thread::spawn(move || {
         if signals.forever().next().is_some() {
@@ -146,8 +190,13 @@ fn run_interactive(args: &Args, run_dir: &Path) -> anyhow::Result<()> {
     });
     let (vip_sender, vip_receiver) = mpsc::channel();
     let (update_sender, updates) = mpsc::channel();
-    let (dir, interval) = (run_dir.to_owned(), args.interval);
-    thread::spawn(move || poll::poll_agent(&dir, interval, &vip_receiver, &update_sender));
+    let interval = args.interval;
+    thread::spawn(move || match poller {
+        Poller::Agent(run_dir, latest) => {
+            poll::poll_agent(&run_dir, latest, interval, &vip_receiver, &update_sender);
+        }
+        Poller::Cluster(poller) => poller.poll(interval, &vip_receiver, &update_sender),
+    });
 
     let palette = Palette {
         use_colours: env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()),

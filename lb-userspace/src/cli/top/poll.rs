@@ -3,7 +3,10 @@
 use std::{
     net::IpAddr,
     path::Path,
-    sync::mpsc::{Receiver, RecvTimeoutError, Sender},
+    sync::{
+        Arc,
+        mpsc::{Receiver, RecvTimeoutError, Sender},
+    },
     time::{Duration, Instant},
 };
 
@@ -11,7 +14,7 @@ use lb_api::{
     ElectionReport, Reply, Request,
     client::{self, ClientError},
 };
-use lb_observe::dashboard::{AgentSample, Timestamped, UNEXPECTED_REPLY};
+use lb_observe::dashboard::{AgentSample, Dashboard, Timestamped, UNEXPECTED_REPLY};
 
 use crate::cli::output::escape_controls_in_strings;
 
@@ -21,22 +24,32 @@ const IDLE_TO_SAMPLING_TIME_RATIO: u32 = 9;
 
 /// A message from the polling thread to the UI.
 pub(super) enum PollUpdate {
-    /// A new sample of the agent's status and counters.
-    Sample(Box<AgentSample>),
+    /// The dashboard with a new sample of the status and the counters.
+    Sample(Arc<Dashboard>),
     /// The election result for the selected VIP.
     Election(ElectionReport),
     /// A request to the agent failed. Contains the error message.
     Failed(String),
 }
 
-/// Fetches the agent's status, services and backends.
+/// Fetches the agent's status, services and backends, and replaces `latest` with their dashboard.
 ///
 /// # Errors
 /// Fails if the agent does not reply, or sends an unexpected reply.
-pub(super) fn fetch_sample(run_dir: &Path) -> Result<AgentSample, ClientError> {
+pub(super) fn fetch_dashboard(
+    run_dir: &Path,
+    latest: &mut Option<Arc<Dashboard>>,
+) -> Result<Arc<Dashboard>, ClientError> {
     let [status, services, backends] =
         AgentSample::REQUESTS.map(|request| send_request_and_timestamp_reply(run_dir, &request));
-    AgentSample::from_replies([status?, services?, backends?]).map_err(ClientError::Failed)
+    let sample = AgentSample::from_replies([status?, services?, backends?]);
+    let dashboard = Dashboard::new(sample.map_err(ClientError::Failed)?, latest.as_deref());
+    Ok(Arc::clone(latest.insert(Arc::new(dashboard))))
+}
+
+/// Returns the time of the next sample, after one that began at `start` and has just ended.
+pub(super) fn schedule_next_sample(start: Instant, interval: Duration) -> Instant {
+    start + interval.max(start.elapsed() * (IDLE_TO_SAMPLING_TIME_RATIO + 1))
 }
 
 fn send_request_and_timestamp_reply(
@@ -53,6 +66,7 @@ fn send_request_and_timestamp_reply(
 /// the selection changes. Returns when the UI closes its channels.
 pub(super) fn poll_agent(
     run_dir: &Path,
+    mut latest: Option<Arc<Dashboard>>,
     interval: Duration,
     selected_vips: &Receiver<Option<IpAddr>>,
     updates: &Sender<PollUpdate>,
@@ -69,10 +83,8 @@ pub(super) fn poll_agent(
             }
             Err(RecvTimeoutError::Timeout) => {
                 let start = Instant::now();
-                let sample =
-                    fetch_sample(run_dir).map(|sample| PollUpdate::Sample(Box::new(sample)));
-                next_sample_at =
-                    start + interval.max(start.elapsed() * (IDLE_TO_SAMPLING_TIME_RATIO + 1));
+                let sample = fetch_dashboard(run_dir, &mut latest).map(PollUpdate::Sample);
+                next_sample_at = schedule_next_sample(start, interval);
                 Some(sample)
             }
             Err(RecvTimeoutError::Disconnected) => return,

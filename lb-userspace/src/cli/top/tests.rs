@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -27,11 +28,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 struct TestUi {
     start: Instant,
     app: TopUiState,
+    latest: Arc<Dashboard>,
 }
 
 /// Builds the sample that an agent would return after `seconds` of constant traffic. The second
 /// node announces `peer_vips`.
-fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> AgentSample {
+pub(super) fn synthetic_sample(start: Instant, seconds: u64, peer_vips: &[&str]) -> AgentSample {
     let traffic = |per_second: u64| {
         json!({
             "flows": 10 * per_second * seconds, "packets_in": 100 * per_second * seconds,
@@ -139,8 +141,9 @@ impl TestUi {
     fn new(view: View) -> Self {
         let start = Instant::now();
         let first = Dashboard::new(synthetic_sample(start, 1, &["192.168.56.9"]), None);
-        let app = TopUiState::new(view, first, INTERVAL);
-        Self { start, app }
+        let latest = Arc::new(first);
+        let app = TopUiState::new(view, Arc::clone(&latest), INTERVAL);
+        Self { start, app, latest }
     }
 
     /// Creates a UI that has received two samples one second apart, so that it shows rates.
@@ -152,7 +155,9 @@ impl TestUi {
 
     fn receive_sample(&mut self, seconds: u64, peer_vips: &[&str]) {
         let sample = synthetic_sample(self.start, seconds, peer_vips);
-        self.app.apply_update(PollUpdate::Sample(Box::new(sample)));
+        self.latest = Arc::new(Dashboard::new(sample, Some(&self.latest)));
+        self.app
+            .apply_update(PollUpdate::Sample(Arc::clone(&self.latest)));
     }
 
     fn press_keys(&mut self, keys: &str) -> KeyPressOutcome {

@@ -197,6 +197,15 @@ impl GossipState {
         self.update_seeds(source_state);
     }
 
+    /// Returns whether the cluster has no Node `name` any more. Gossip remembers such a node for minutes.
+    pub(crate) fn is_node_deleted(&self, name: &str, source_state: &ConfigSourceState) -> bool {
+        let desired = source_state.desired_with_network_facts.as_ref();
+        self.kubernetes_assigns_addresses
+            && desired.is_some_and(|desired| {
+                !desired.nodes.is_empty() && !desired.nodes.contains_key(name)
+            })
+    }
+
     /// Returns whether the known peer `name` should run an agent, because the source or `--join` names it.
     pub(super) fn is_agent_expected(&self, name: &str, source_state: &ConfigSourceState) -> bool {
         let ip = self.known_peers.get(name).map(SocketAddr::ip);

@@ -66,8 +66,12 @@ impl GossipState {
     /// Returns the findings about gossip and about the other nodes.
     pub(crate) fn list_findings(&self, source_state: &ConfigSourceState) -> Vec<Finding> {
         let (view, mut findings) = (&self.membership_view, Vec::new());
-        for name in &view.failed_members {
-            let report = |cause| Finding::new(FindingId::NodeLost, name, cause);
+        let failed = view.failed_members.iter();
+        for name in failed.filter(|name| !self.is_node_deleted(name, source_state)) {
+            let report = |cause| {
+                Finding::new(FindingId::NodeLost, name, cause)
+                    .with_symptoms([Symptom::AgentAbsent(name.clone())])
+            };
             findings.push(match self.is_node_down(name) {
                 true => report(format!("node {name} does not answer")),
                 false => report(format!(
@@ -150,9 +154,11 @@ impl GossipState {
             true => "delete its Node or restart the other agents",
             false => "remove it from the configuration and from --join",
         };
-        Finding::new(FindingId::AgentStopped, name, cause).with_remedy(format!(
-            "{repair}; if the node is to run no agent, {removal}"
-        ))
+        Finding::new(FindingId::AgentStopped, name, cause)
+            .with_symptoms([Symptom::AgentAbsent(name.to_owned())])
+            .with_remedy(format!(
+                "{repair}; if the node is to run no agent, {removal}"
+            ))
     }
 }
 
@@ -221,6 +227,29 @@ mod tests {
         let ids = Vec::from_iter(gossip.list_findings(&both).iter().map(Finding::id));
         assert_eq!(ids, [FindingId::AgentStopped]);
         assert_eq!(gossip.list_findings(&alone), []);
+    }
+
+    #[test]
+    fn a_lost_node_is_forgotten_with_its_node_object_but_not_because_a_file_omits_it() {
+        let mut gossip = build_isolated_state();
+        (gossip.membership_view.failed_members).insert("nuc02".to_owned());
+        for (is_in_cluster, names, count) in [
+            (true, &["nuc01", "nuc02"][..], 1),
+            (true, &["nuc01"], 0),
+            (true, &[], 1),
+            (false, &["nuc01"], 1),
+        ] {
+            let mut source = ConfigSourceState::new(&ConfigSource::Config("naru.yaml".into()));
+            let nodes = names
+                .iter()
+                .map(|name| ((*name).to_owned(), Node::default()));
+            source.desired_with_network_facts = Some(DesiredState {
+                nodes: nodes.collect(),
+                ..DesiredState::default()
+            });
+            gossip.kubernetes_assigns_addresses = is_in_cluster;
+            assert_eq!(gossip.list_findings(&source).len(), count, "{names:?}");
+        }
     }
 
     #[test]

@@ -7,8 +7,8 @@ use nix::{
 };
 
 use super::{
-    ADDRESSES, URL, assert_output, build_command, count_pinned_images, expect, list_helper_pods,
-    list_pods_of_first_nodes, questions,
+    ADDRESSES, URL, absent_nodes, assert_output, build_command, count_pinned_images, expect,
+    list_helper_pods, list_pods_of_first_nodes, pins, questions,
 };
 use crate::{
     deploy::install_chart,
@@ -56,6 +56,8 @@ fn an_installation_serves_clients_answers_questions_and_can_be_removed() {
     for node in NODES {
         assert!(output.contains(&format!("{node}: the agent is ready")));
         assert_eq!(count_pinned_images(kube, node), 1);
+        let has_warned = output.contains("ignores the pin");
+        assert_eq!(pins::is_pinned_for_kubelet(kube, node), !has_warned);
     }
     assert_eq!(deploy_nest_server(kube, 3), URL);
 
@@ -113,6 +115,7 @@ fn the_next_run_completes_an_interrupted_one_and_serves_a_node_that_joins_or_ret
     wait_until("the new node lacks the image", || {
         kubectl(kube, "get pods -n naru-system").contains("ImagePull")
     });
+    absent_nodes::assert_missing_agent_is_a_trouble(kube);
     expect(kube, "naru install", 0, "nuc03: the agent is ready");
     assert_eq!(list_pods_of_first_nodes(kube), pods);
     let addresses = get_field(
@@ -122,6 +125,7 @@ fn the_next_run_completes_an_interrupted_one_and_serves_a_node_that_joins_or_ret
     );
     assert_eq!(addresses, "192.168.56.11-192.168.56.13");
     assert_no_request_failed(kube, "a node joins", load);
+    absent_nodes::assert_deleted_node_is_forgotten(kube);
 }
 
 #[test]

@@ -8,7 +8,9 @@ use crate::harness::{
     NODES, default_options, kubectl, set_up_workstation, start_cluster_without_naru, wait_until,
 };
 
+mod absent_nodes;
 mod first_run;
+mod pins;
 mod questions;
 mod upgrade;
 

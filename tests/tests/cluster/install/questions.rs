@@ -9,7 +9,24 @@ use naru_lab::KubeCluster;
 use serde_json::Value;
 
 use super::{URL, build_command, expect};
-use crate::harness::{run_on_workstation, wait_for_responding_pods, wait_until};
+use crate::harness::{NODES, kubectl, run_on_workstation, wait_for_responding_pods, wait_until};
+
+/// A router for the nodes but the first. No daemon answers there, so the sessions stay down.
+const BGP_OBJECTS: &str = "
+apiVersion: metallb.io/v1beta2
+kind: BGPPeer
+metadata: {name: router, namespace: naru-system}
+spec:
+  myASN: 64512
+  peerASN: 64513
+  peerAddress: 192.168.56.1
+  nodeSelectors: [{matchExpressions: [{key: kubernetes.io/hostname, operator: NotIn, values: [nuc01]}]}]
+---
+apiVersion: metallb.io/v1beta1
+kind: BGPAdvertisement
+metadata: {name: routed, namespace: naru-system}
+spec: {ipAddressPools: [naru]}
+";
 
 /// Checks `--cluster` and the plugin in a healthy cluster that has the Service `nest-server`.
 pub(super) fn ask_agents(kube: &KubeCluster) {
@@ -60,13 +77,74 @@ pub(super) fn ask_agents(kube: &KubeCluster) {
         "naru",
     );
     assert!(!output.contains("Defaulted container"));
-    watch_top(kube);
+    watch_top(kube, "");
+    watch_top(kube, "--node nuc02");
     abandon_stream_of_events(kube);
+    count_traffic_of_all_nodes(kube);
+    list_bgp_sessions_of_all_nodes(kube);
 }
 
-fn watch_top(kube: &KubeCluster) {
-    let line = "timeout 60 script --quiet --return /dev/null --command 'stty rows 40 cols 140; naru --cluster top'";
-    let mut top = build_command(kube, line)
+fn ask_for_json(kube: &KubeCluster, words: &str) -> Value {
+    let output = build_command(kube, &format!("naru --cluster {words} -o json")).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{words}: {output:?}");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn count_traffic_of_all_nodes(kube: &KubeCluster) {
+    let read_flow_counts = |words: &str| -> Vec<u64> {
+        let rows = ask_for_json(kube, words);
+        let rows = rows.as_array().unwrap().iter();
+        let own = rows.filter(|row| row.to_string().contains("default/nest-server"));
+        own.map(|row| row["flows"].as_u64().unwrap()).collect()
+    };
+    kube.lab().client().get_many(URL, 30).unwrap();
+    for (table, row_count) in [("services", 1), ("backends nest-server", 3)] {
+        // A terminating pod is a backend for a while.
+        wait_until(&format!("{table} has the sum of the nodes"), || {
+            let of_nodes = NODES.map(|node| read_flow_counts(&format!("--node {node} {table}")));
+            let (merged, sum) = (
+                read_flow_counts(table),
+                of_nodes.iter().flatten().sum::<u64>(),
+            );
+            merged.len() == row_count && sum >= 30 && merged.iter().sum::<u64>() == sum
+        });
+    }
+    wait_until("a flow is listed with its node", || {
+        kube.lab().client().get(URL).unwrap();
+        let listing = ask_for_json(kube, "flows");
+        listing["flows"].as_array().unwrap().iter().any(|flow| {
+            flow["frontend"] == "192.168.56.11:80" && NODES.iter().any(|node| flow["node"] == *node)
+        })
+    });
+    wait_until("top covers all nodes", || {
+        run_on_workstation(kube, "naru --cluster top --once").contains(" on 3 nodes\n")
+    });
+}
+
+fn list_bgp_sessions_of_all_nodes(kube: &KubeCluster) {
+    kube.apply_yaml(BGP_OBJECTS).unwrap();
+    wait_until("the sessions of two nodes are listed", || {
+        let sessions = ask_for_json(kube, "bgp");
+        let sessions = sessions.as_array().unwrap().iter();
+        let nodes = sessions.map(|session| session["node"].as_str().unwrap());
+        nodes.eq(["nuc02", "nuc03"])
+    });
+    expect(kube, "naru --cluster --node nuc01 bgp", 0, "no BGP peers");
+    wait_until("the pool names its BGPAdvertisement", || {
+        run_on_workstation(kube, "naru --cluster pools").contains("routed (BGP)")
+    });
+    kubectl(
+        kube,
+        "delete -n naru-system bgppeer/router bgpadvertisement/routed",
+    );
+}
+
+fn watch_top(kube: &KubeCluster, flags: &str) {
+    let line = format!(
+        "timeout 60 script --quiet --return /dev/null --command 'stty rows 40 cols 140; naru --cluster top {flags}'"
+    );
+    let mut top = build_command(kube, &line)
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
