@@ -296,7 +296,7 @@ impl Gap {
         // The finding about an absent node must not hide another node's fault.
         if (nodes.iter()).all(|node| matches!(node.defect, Defect::Absent(_))) {
             let symptoms = nodes.iter().map(|node| node.name.clone());
-            finding = finding.with_symptoms(symptoms.map(Symptom::NodeAbsent));
+            finding = finding.with_symptoms(symptoms.map(Symptom::AgentAbsent));
         }
         // The output of a check may differ in each run, so it is evidence and not a part of the cause.
         let reasons =

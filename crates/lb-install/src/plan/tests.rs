@@ -53,6 +53,7 @@ fn each_unsuitable_node_is_named_with_its_remedy() {
             Some("hwe"),
             Some("hwe"),
         ),
+        ("osImage", "Talos (v1.11.5)", Some("give --image"), None),
         ("architecture", "arm64", Some("nuc01: this program"), None),
         ("architecture", "riscv64", Some("Helm"), Some("Helm")),
         (
@@ -95,6 +96,15 @@ fn addresses_must_be_free_and_in_a_network_of_a_node() {
         assert_only(&plan.obstacles, from_api);
         assert_only(&plan.check_networks(&networks), from_nodes);
     }
+}
+
+#[test]
+fn a_containerd_that_ignores_the_pin_gets_a_warning_unless_it_pulls() {
+    let survey = build_survey(|node| {
+        node["status"]["nodeInfo"]["containerRuntimeVersion"] = "containerd://1.6.20~ds1".into();
+    });
+    assert_only(&decide(&survey, &[], None).warnings, Some("on nuc01 ignores the pin"));
+    assert_only(&decide(&survey, &[], Some("lan/naru")).warnings, None);
 }
 
 #[test]

@@ -9,7 +9,9 @@ use crate::harness::{
 };
 
 mod addresses;
+mod absent_nodes;
 mod first_run;
+mod pins;
 mod questions;
 mod upgrade;
 
