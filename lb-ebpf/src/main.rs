@@ -42,7 +42,7 @@ use crate::{
     pipeline::{
         bridge::{self, IngressHandling},
         classify, emit, fast_path, firewall, internal_path, slow_path,
-        stage::{self, SlowPathEntry},
+        stage::{self, SlowPathEntry, wrap_skb},
         vlan,
     },
     respond::{arp_ndp, probe},
@@ -188,7 +188,7 @@ global_function_with_permit!(
     /// Answers another node's probe of the DSR path, or records the reply to this node's own probe. Returns
     /// the TC action, which passes any other frame.
     fn naru_tc_handle_peer_probe(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(raw));
         probe::handle_peer_probe(permit, frame).unwrap_or(TcFrame::<false>::PASS)
     }
 );
@@ -198,7 +198,7 @@ global_function_with_permit!(
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+    let frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(raw));
     run_slow_path(frame, SlowPathEntry::from_discriminant(entry))
 }
 
@@ -206,7 +206,7 @@ extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 
 /// incoming packets, because XDP is not attached there.
 #[classifier]
 fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
-    let frame = TcFrame::from_program_entry(TcContext::new(ctx.as_ptr().cast()));
+    let frame = TcFrame::from_program_entry(wrap_skb(ctx.as_ptr().cast()));
     frame.context().clear_flags_of_sender();
     if fast_path::can_ignore_packet_on_l3_device(&ctx) {
         return TcFrame::<false>::PASS;
@@ -239,7 +239,7 @@ fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
 #[inline(never)]
 extern "C" fn naru_tc_l3_egress_slow_path(raw: *mut __sk_buff) -> i32 {
     run_slow_path(
-        &mut TcFrame::<true>::from_l3_device(TcContext::new(raw)),
+        &mut TcFrame::<true>::from_l3_device(wrap_skb(raw)),
         SlowPathEntry::Parse,
     )
 }
@@ -311,7 +311,7 @@ global_function_with_permit!(
     /// Runs the slow path of TC egress. It is a separate function so that its stack usage does not add
     /// to that of the fast path.
     fn naru_tc_slow_path_egress(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
         frame.pull_headers();
         if let Some(action) = probe::record_hook_probe(permit, frame) {
             return action;

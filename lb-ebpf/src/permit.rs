@@ -106,12 +106,12 @@ macro_rules! guard_hash_map {
             #[inline(always)]
             pub unsafe fn get(&self, key: impl Borrow<K>) -> Option<&'static V> {
                 // SAFETY: the caller has the same obligation.
-                unsafe { self.0.get(key) }
+                unsafe { self.0.get(key.borrow()) }
             }
 
             #[inline(always)]
             pub fn get_ptr(&self, key: impl Borrow<K>) -> Option<*const V> {
-                self.0.get_ptr_mut(key).map(<*mut V>::cast_const)
+                self.0.get_ptr_mut(key.borrow()).map(<*mut V>::cast_const)
             }
 
             #[inline(always)]
@@ -122,12 +122,12 @@ macro_rules! guard_hash_map {
                 value: impl Borrow<V>,
                 flags: u64,
             ) -> Result<(), i32> {
-                self.0.insert(key, value, flags)
+                self.0.insert(key.borrow(), value.borrow(), flags)
             }
 
             #[inline(always)]
             pub fn remove(&self, _: WritePermit, key: impl Borrow<K>) -> Result<(), i32> {
-                self.0.remove(key)
+                self.0.remove(key.borrow())
             }
         }
     };
@@ -138,7 +138,7 @@ guard_hash_map!(LruHashMap);
 impl<V, const N: usize> Guarded<RingBuf<V, N>> {
     #[inline(always)]
     pub fn output(&self, _: WritePermit, record: impl Borrow<V>, flags: u64) -> Result<(), i32> {
-        self.0.output(record, flags)
+        self.0.output(record.borrow(), flags)
     }
 }
 

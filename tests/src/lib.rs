@@ -26,6 +26,10 @@ use std::{
 
 use nix::sched::{CloneFlags, setns};
 
+// Only test targets use these crates, but a dev-dependency cannot be optional.
+#[cfg(feature = "lab")]
+use {lb_api as _, smoltcp as _};
+
 #[cfg(feature = "lab")]
 pub use self::{bird::Bird, dnsmasq::Dnsmasq, packaged_host::PackagedHost};
 
@@ -35,7 +39,9 @@ pub fn naru_binary() -> PathBuf {
     std::env::var_os("NARU_BIN").map_or_else(
         || {
             let test_executable = std::env::current_exe().unwrap();
-            test_executable.ancestors().nth(2).unwrap().join("naru")
+            let mut candidates = test_executable.ancestors().map(|dir| dir.join("naru"));
+            let found = candidates.find(|path| path.is_file());
+            found.expect("`naru` is not built: run `cargo build -p naru`, or set NARU_BIN")
         },
         PathBuf::from,
     )

@@ -86,6 +86,11 @@ fn build_commit(commit: &str, program: &str, checkout: &Path, target: &Path) -> 
             .arg(&archive),
     )?;
 
+    // The commit pins the compiler and the linker of its kernel program, which may be older than today's.
+    let mut setup = host::cargo_command("xtask");
+    setup.current_dir(checkout).env("CARGO_TARGET_DIR", target);
+    host::run_command(setup.arg("setup"))?;
+
     let mut cargo = host::cargo_command("build");
     cargo.current_dir(checkout).env("CARGO_TARGET_DIR", target);
     cargo.env("CARGO_INCREMENTAL", "0");
@@ -103,23 +108,13 @@ fn build_commit(commit: &str, program: &str, checkout: &Path, target: &Path) -> 
 /// The target directory cannot be shared: cargo gives workspace packages the same file names in
 /// every checkout, and would mistake the current code for the other commit's.
 fn copy_dependencies(from: &Path, to: &Path) -> Result<()> {
-    for dir in [".fingerprint", "build", "deps"] {
-        let (source, destination) = (from.join("debug").join(dir), to.join("debug").join(dir));
-        if !source.is_dir() {
-            continue;
-        }
-        let mut paths = files::list_dir(&source)?;
-        // Files without an extension in `deps` are test binaries.
-        paths.retain(|path| {
-            !is_workspace_artifact(path) && (dir != "deps" || path.extension().is_some())
-        });
-        files::create_dir_all(&destination)?;
-        for chunk in paths.chunks(500) {
-            let mut copy = Command::new("cp");
-            copy.args(["-a", "--reflink=auto", "-t"]).arg(&destination);
-            host::run_command(copy.args(chunk))?;
-        }
-    }
+    let (source, destination) = (from.join("debug/build"), to.join("debug/build"));
+    files::create_dir_all(&destination)?;
+    let mut packages = files::list_dir(&source)?;
+    packages.retain(|path| !is_workspace_package(path));
+    let mut copy = Command::new("cp");
+    copy.args(["-a", "--reflink=auto", "-t"]).arg(&destination);
+    host::run_command(copy.args(packages))?;
     // The eBPF build script locates the target directory by looking for this file.
     files::write(
         &to.join("CACHEDIR.TAG"),
@@ -127,11 +122,9 @@ fn copy_dependencies(from: &Path, to: &Path) -> Result<()> {
     )
 }
 
-fn is_workspace_artifact(path: &Path) -> bool {
-    let name = files::file_name(path).replace('_', "-");
-    let name = name.strip_prefix("lib").unwrap_or(&name);
-    name.ends_with(".o")
-        || WORKSPACE_PACKAGE_PREFIXES
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
+fn is_workspace_package(dir: &Path) -> bool {
+    let name = files::file_name(dir);
+    WORKSPACE_PACKAGE_PREFIXES
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
 }

@@ -17,7 +17,8 @@ mod layout;
 mod packet;
 
 use aya_ebpf::{
-    bindings::{BPF_F_BROADCAST, xdp_action},
+    EbpfContext,
+    bindings::{__sk_buff, BPF_F_BROADCAST, xdp_action},
     btf_maps::{Array, DevMap, PerCpuArray},
     helpers::generated::{bpf_get_prandom_u32, bpf_ktime_get_ns, bpf_redirect},
     macros::{btf_map, classifier, xdp},
@@ -128,7 +129,7 @@ fn bench_tx(_: XdpContext) -> u32 {
 #[classifier]
 fn bench_tc_redirect(ctx: TcContext) -> i32 {
     // SAFETY: the pointer is this program's context, and the helper takes only integers.
-    unsafe { bpf_redirect((*ctx.skb.skb).ifindex, 0) as i32 }
+    unsafe { bpf_redirect((*ctx.as_ptr().cast::<__sk_buff>()).ifindex, 0) as i32 }
 }
 
 /// Passes every frame from XDP to the network stack.

@@ -198,8 +198,8 @@ impl FrameSpec {
         };
         let tcp_checksum = transport_header_offset(family) + 16;
         let mut template = [0; GeneratorConfig::TEMPLATE_WORDS];
-        for (word, bytes) in template.iter_mut().zip(bytes.chunks_exact(4)) {
-            *word = u32::from_ne_bytes(bytes.try_into()?);
+        for (word, bytes) in template.iter_mut().zip(bytes.as_chunks().0) {
+            *word = u32::from_ne_bytes(*bytes);
         }
         let generator_config = GeneratorConfig {
             flow_mask: 0,

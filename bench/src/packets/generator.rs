@@ -122,7 +122,7 @@ impl FrameGenerator {
     /// native mode, because a veth accepts frames sent by XDP only if it has a native XDP program.
     pub(crate) fn attach_xdp(&mut self, name: &'static str, ifindex: u32) -> Result<()> {
         let program: &mut Xdp = self.ebpf.program_mut(name).context(name)?.try_into()?;
-        let attached = program.attach_to_if_index(ifindex, XdpMode::Driver);
+        let attached = program.attach(ifindex, XdpMode::Driver);
         attached.with_context(|| format!("attaching {name}"))?;
         Ok(())
     }
@@ -133,9 +133,10 @@ impl FrameGenerator {
         let program = self.ebpf.program_mut(STUB_TC_REDIRECT);
         let program: &mut SchedClassifier = program.context(STUB_TC_REDIRECT)?.try_into()?;
         program.load().context(STUB_TC_REDIRECT)?;
+        let ifindex = if_nametoindex(interface).with_context(|| interface.to_owned())?;
         // Kernels without TCX need the qdisc.
-        tc::qdisc_add_clsact(interface).context("adding the clsact qdisc")?;
-        let attached = program.attach(interface, TcAttachType::Ingress);
+        tc::qdisc_add_clsact(ifindex).context("adding the clsact qdisc")?;
+        let attached = program.attach(ifindex, TcAttachType::Ingress);
         attached.with_context(|| format!("attaching {STUB_TC_REDIRECT}"))?;
         Ok(())
     }
@@ -197,7 +198,7 @@ impl FrameGenerator {
         (cores, count_per_core): (u32, u32),
         start: impl FnOnce() -> Result<()>,
     ) -> Result<f64> {
-        self.tx_ifindex.set(0, tx_ifindex, 0)?;
+        self.tx_ifindex.set(0, &tx_ifindex, 0)?;
         self.clear_lap_times()?;
         let (before, count) = (self.count_arrived_frames()?, cores * count_per_core);
         set_for_each_cpu(&mut self.frames_left_to_send, |_| count_per_core)?;
@@ -256,7 +257,7 @@ impl FrameGenerator {
         set_for_each_cpu(&mut self.config, |_| frames.generator_config)?;
         self.clear_lap_times()?;
         let mut left = count - count % FLOOD_FRAMES_IN_FLIGHT;
-        self.flood_frames_left.set(0, left, 0)?;
+        self.flood_frames_left.set(0, &left, 0)?;
         Seed::bind_socket(FLOOD_LOOP, frames.frame_len, FLOOD_FRAMES_IN_FLIGHT)?
             .send_datagrams()?;
         let mut last_progress = Instant::now();
@@ -346,7 +347,8 @@ fn set_for_each_cpu<T: Pod>(
     value_for_cpu: impl Fn(usize) -> T,
 ) -> Result<()> {
     let cpus = aya::util::nr_cpus().map_err(|(path, error)| anyhow!("{path}: {error}"))?;
-    let values = PerCpuValues::try_from(Vec::from_iter((0..cpus).map(value_for_cpu)))?;
+    let values =
+        PerCpuValues::try_from(Vec::from_iter((0..cpus.get() as usize).map(value_for_cpu)))?;
     Ok(map.set(0, values, 0)?)
 }
 

@@ -33,7 +33,7 @@ pub const GENERATOR_OBJECT: &str = "naru-bench-ebpf";
 
 /// The version in `rust-toolchain.toml`. The verifiers are tested with the output of this compiler,
 /// so it also builds the eBPF programs for `cargo install`, which ignores that file.
-pub const RUST_VERSION: &str = "1.95.0";
+pub const RUST_VERSION: &str = "1.100.1";
 
 /// The place of the standard library's source below the prefix of a `rust-src` package.
 const LIBRARY_SOURCE_DIR: &str = "lib/rustlib/src/rust/library";

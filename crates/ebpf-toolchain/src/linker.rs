@@ -15,7 +15,7 @@ use crate::{RUST_VERSION, Toolchain, cache_dir};
 
 const VERSION: &str = "0.13.0";
 /// The feature of bpf-linker for the LLVM version of [`RUST_VERSION`].
-const LLVM_FEATURE: &str = "llvm-22";
+const LLVM_FEATURE: &str = "llvm-23";
 
 /// A place for the pinned bpf-linker. One in `PATH` is never used, because it may have another LLVM.
 #[derive(Clone, Debug)]

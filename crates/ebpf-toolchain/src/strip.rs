@@ -25,7 +25,7 @@ pub(crate) fn strip_dwarf(elf: &[u8]) -> Option<Vec<u8>> {
     let names = table.get(HEADER_LEN * read_field::<2>(elf, E_SHSTRNDX)?..)?;
     let names = elf.get(read_field::<8>(names, SH_OFFSET)?..)?;
     let mut stripped = elf.get(..HEADER_LEN)?.to_vec();
-    for header in table.chunks_exact_mut(HEADER_LEN) {
+    for header in table.as_chunks_mut::<HEADER_LEN>().0 {
         if [SHT_NULL, SHT_NOBITS].contains(&read_field::<4>(header, SH_TYPE)?) {
             continue;
         }

@@ -145,7 +145,7 @@ pub(super) async fn run_with_reconnect(
                     let leaves_routes = peer.offers_graceful_restart()
                         && !task.routes_to_advertise.borrow().routes.is_empty();
                     let cease = Notification::new(notification::ADMINISTRATIVE_SHUTDOWN);
-                    let cease = Some(cease).filter(|_| !leaves_routes);
+                    let cease = (!leaves_routes).then_some(cease);
                     return task.close_connection(connection, cease).await;
                 }
                 Ok(PlannedEnd::NewRestartTime) => {
@@ -325,7 +325,7 @@ impl PeerTask<'_> {
                 () = wait_for_bfd_failure(&mut self.bfd_session), if is_established => {
                     let notification = Notification::new(notification::BFD_DOWN);
                     return Err(SessionEnd {
-                        notification: Some(notification).filter(|_| !peer.offers_graceful_restart()),
+                        notification: (!peer.offers_graceful_restart()).then_some(notification),
                         reason: "the BFD session with the router went down".to_owned(),
                     });
                 }

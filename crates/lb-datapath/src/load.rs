@@ -10,15 +10,14 @@ use std::{
 
 use aya::{
     Ebpf, EbpfLoader,
-    maps::{MapData, MapInfo},
+    maps::MapInfo,
     programs::{Program, ProgramError, Xdp},
 };
-use aya_obj::generated::{BPF_F_MMAPABLE, bpf_map_type};
 use lb_common::config;
 use lb_model::format_error_chain;
 
 use super::{
-    error::{DatapathError, Result, pin_error_converter},
+    error::{DatapathError, Result},
     kernel::{btf, features, syscall::repeat_interrupted_call},
     maps::{capacity::MapCapacities, dirs, flow_tables::FLOW_TABLES, spec::MapSpec, table},
     options::{Options, RemovedBackendPolicy},
@@ -127,7 +126,8 @@ pub(super) fn load_object(
     capacities: &MapCapacities,
     find_pin: impl Fn(&MapSpec) -> PathBuf,
 ) -> Result<Ebpf> {
-    let object = &omit_line_info_unless(options.keeps_line_info, adapt_object_to_kernel(object)?)?;
+    let mut object =
+        omit_line_info_unless(options.keeps_line_info, adapt_object_to_kernel(object)?)?;
     let slot_count = u64::from(capacities.get(&table::SLOTS));
     let next_hop_count = u64::from(capacities.get(&table::BACKEND_NEXT_HOPS));
     let syn_buckets = capacities.get(&table::DROPPED_SYNS);
@@ -142,10 +142,8 @@ pub(super) fn load_object(
     let node_netns = netns_cookie();
     let weak_order = u8::from(!cfg!(target_arch = "x86_64"));
     let simulated_clock = u8::from(options.simulated_start_time.is_some());
-    // The programs access no kernel type, so nothing is relocated against it.
     let mut loader = EbpfLoader::new();
     loader
-        .btf(None)
         .override_global(config::FAST_PATH, &fast, true)
         .override_global(config::OFFLOAD, &offload, true)
         .override_global(
@@ -174,15 +172,17 @@ pub(super) fn load_object(
         match (capacities.get(map), map.element_size) {
             (0, _) => {}
             (capacity, None) => _ = loader.map_max_entries(map.name, capacity),
-            (capacity, Some(size)) => {
-                create_single_value_map(map.name, &find_pin(map), capacity * size)?;
+            (capacity, Some(_)) => {
+                let what = format!("array as the value of its map {}", map.name);
+                btf::set_value_element_count(&mut object, map.name, capacity)
+                    .ok_or(DatapathError::MissingFromObject { what })?;
             }
         }
     }
     if options.max_half_open_flow_growth_per_tick == 0 {
         loader.map_max_entries(table::DROPPED_SYNS.name, 1);
     }
-    let ebpf = loader.load(object).map_err(|error| DatapathError::Load {
+    let ebpf = loader.load(&object).map_err(|error| DatapathError::Load {
         program: "object".into(),
         reason: format_error_chain(&error),
     })?;
@@ -197,18 +197,6 @@ pub(super) fn load_object(
     }
     drop(names);
     Ok(ebpf)
-}
-
-/// Creates and pins an array of one value unless it exists. aya's loader cannot change the size of a value.
-fn create_single_value_map(name: &'static str, pin: &Path, bytes: u32) -> Result<()> {
-    if pin.exists() {
-        return Ok(());
-    }
-    let array = bpf_map_type::BPF_MAP_TYPE_ARRAY as u32;
-    let definition = aya_obj::Map::new_from_params(array, 4, bytes, 1, BPF_F_MMAPABLE);
-    let map =
-        MapData::create(definition, name, None).map_err(DatapathError::from_map_error(name))?;
-    map.pin(pin).map_err(pin_error_converter(pin))
 }
 
 /// Verifies the programs `names` in that order, on several threads. Verification takes most of the time of a

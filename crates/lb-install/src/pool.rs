@@ -74,9 +74,9 @@ impl<'a> Pools<'a> {
         let ranges = addresses
             .iter()
             .filter_map(|text| Some((text, find_range(text)?)));
-        let pairs = ranges.clone().tuple_combinations();
-        let repeated = pairs.filter(|((_, first), (_, second))| first.overlaps(second));
-        let repeated = repeated.map(|((first, _), (second, _))| {
+        let pairs = ranges.clone().array_combinations();
+        let repeated = pairs.filter(|[(_, first), (_, second)]| first.overlaps(second));
+        let repeated = repeated.map(|[(first, _), (second, _)]| {
             format!("--addresses {first} overlaps {second}; name each address once")
         });
         let with_pools = ranges.cartesian_product(&self.others).filter_map(|((text, range), pool)| {

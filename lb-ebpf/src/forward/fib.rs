@@ -4,6 +4,7 @@ use aya_ebpf::{
     bindings::{
         BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH,
         BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as FibParams,
+        bpf_fib_lookup__bindgen_ty_6__bindgen_ty_2 as MacPair,
     },
     helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
 };
@@ -32,6 +33,26 @@ use crate::{
         workspace::Workspace,
     },
 };
+
+/// Access to the MAC addresses that a lookup returns. They share a union with the mark that it can take.
+pub trait FibMacs {
+    fn macs(&self) -> &MacPair;
+    fn macs_mut(&mut self) -> &mut MacPair;
+}
+
+impl FibMacs for FibParams {
+    #[inline(always)]
+    fn macs(&self) -> &MacPair {
+        // SAFETY: the parameters lie in a map value, whose bytes are all initialised.
+        unsafe { &self.__bindgen_anon_6.__bindgen_anon_2 }
+    }
+
+    #[inline(always)]
+    fn macs_mut(&mut self) -> &mut MacPair {
+        // SAFETY: as in `macs`.
+        unsafe { &mut self.__bindgen_anon_6.__bindgen_anon_2 }
+    }
+}
 
 /// The outcome of a FIB lookup that found a route.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -114,7 +135,7 @@ pub fn lookup_route(
             // neighbour resolution.
             fib.__bindgen_anon_1.mtu_result = u16::MAX;
             // An earlier lookup has left its MAC addresses, see `is_ethernet_header_resolved`.
-            fib.smac = [0; 6];
+            fib.macs_mut().smac = [0; 6];
             FibResult::NeedsTc
         }
         // The driver may have aggregated several packets, which XDP cannot detect.
@@ -166,7 +187,7 @@ pub fn read_interface_mac(ifindex: u32) -> Option<u64> {
 /// is resolved, and the egress interface is known to be Ethernet.
 #[inline(always)]
 pub fn is_ethernet_header_resolved(scratch: &Scratch) -> bool {
-    read_interface_mac(scratch.fib.ifindex) == Some(pack_mac(scratch.fib.smac))
+    read_interface_mac(scratch.fib.ifindex) == Some(pack_mac(scratch.fib.macs().smac))
 }
 
 /// Sends the packet to the next hop of the last FIB lookup, and returns the action.
@@ -175,7 +196,7 @@ pub fn send_to_next_hop<F: Frame>(frame: &mut F, scratch: &mut Scratch) -> Resul
     if F::HOOK != Hook::Xdp && !is_ethernet_header_resolved(scratch) {
         return send_without_link_header(frame, scratch);
     }
-    scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
+    scratch.dst_and_src_macs = [scratch.fib.macs().dmac, scratch.fib.macs().smac];
     frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)
 }
 
@@ -287,7 +308,7 @@ pub fn resolve_next_hop(
     {
         return Ok(SlowPathStep::ForwardToUnresolvedServer.into_plan_with_verdict(plan.verdict));
     }
-    scratch.fib.smac = egress_device_to_peer_node(scratch, fib_result)?.dsr_source_mac();
+    scratch.fib.macs_mut().smac = egress_device_to_peer_node(scratch, fib_result)?.dsr_source_mac();
     Ok(plan)
 }
 
@@ -381,13 +402,13 @@ pub fn route_to_previous_vip_owner(
     let device = egress_device_to_peer_node(scratch, fib_result)?;
     // The packet came from the previous owner, so that node no longer runs Naru or does not know
     // the VIP.
-    if ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac) {
+    if ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.macs().dmac) {
         return Err(Verdict::NoPeer);
     }
     // Without the mark in the source address, only the TTL ends a loop among three nodes.
     let may_omit_mark =
         headers.payload_kind == PayloadKind::Ports && read_setting(Setting::OwnSourceMac) != 0;
-    scratch.fib.smac = match may_omit_mark {
+    scratch.fib.macs_mut().smac = match may_omit_mark {
         true => device.mac,
         false => device
             .source_mac_for_relay_to_previous_vip_owner(ctx.hop_count_to_previous_vip_owners()),
@@ -475,10 +496,10 @@ pub fn reroute_reply_by_source_address<F: Frame>(
         return send_without_link_header(frame, scratch).ok();
     }
     let (ctx, fib) = (frame.context(), &scratch.fib);
-    if fib.ifindex == ctx.ifindex && ctx.view.load::<[u8; 6]>(0) == Some(fib.dmac) {
+    if fib.ifindex == ctx.ifindex && ctx.view.load::<[u8; 6]>(0) == Some(fib.macs().dmac) {
         return None;
     }
-    scratch.dst_and_src_macs = [fib.dmac, fib.smac];
+    scratch.dst_and_src_macs = [fib.macs().dmac, fib.macs().smac];
     frame
         .send_with_macs(fib.ifindex, &scratch.dst_and_src_macs)
         .ok()

@@ -11,7 +11,7 @@ use lb_common::{
 };
 
 use crate::{
-    forward::fib::{self, FibResult},
+    forward::fib::{self, FibMacs, FibResult},
     maps::{BACKENDS, FAST, HASH_SECRET, agent_block_field, read_setting},
     packet::{frame::Context, headers::Headers, simple::FastPathPacket},
     permit::WritePermit,
@@ -52,8 +52,9 @@ pub fn resolve_next_hop(
     {
         scratch.fragment_mtu = 0;
         let fib = &mut scratch.fib;
-        (fib.ifindex, fib.dmac, fib.smac) =
-            (hop.egress_ifindex, unpack_mac(hop.mac), unpack_mac(own_mac));
+        fib.ifindex = hop.egress_ifindex;
+        fib.macs_mut().dmac = unpack_mac(hop.mac);
+        fib.macs_mut().smac = unpack_mac(own_mac);
         return Ok(plan);
     }
     if plan.next_step == SlowPathStep::RewriteAndForward
@@ -121,7 +122,7 @@ fn cache_next_hop(
         _ => mtu.saturating_sub(encap_overhead(scratch.route_dst.family()) as u32),
     };
     let hop = NextHop {
-        mac: pack_mac(scratch.fib.dmac) | tunnel_flag,
+        mac: pack_mac(scratch.fib.macs().dmac) | tunnel_flag,
         egress_ifindex: scratch.fib.ifindex,
     };
     let generation = scratch.classification.next_hop_cache_generation;
@@ -202,7 +203,7 @@ pub fn resolve_client_next_hop(
     // SAFETY: any bit pattern is valid for this union field.
     let mtu = u32::from(unsafe { scratch.fib.__bindgen_anon_1.mtu_result });
     let hop = NextHop {
-        mac: pack_mac(scratch.fib.dmac),
+        mac: pack_mac(scratch.fib.macs().dmac),
         egress_ifindex: scratch.fib.ifindex,
     };
     let cached = CachedNextHop::new(hop, ctx.ifindex, mtu, generation)?;

@@ -10,7 +10,7 @@ use lb_common::{
 
 use crate::{
     forward::{
-        fib::{self, FibResult},
+        fib::{self, FibMacs, FibResult},
         next_hop_cache,
     },
     maps::POD_VETHS,
@@ -119,7 +119,7 @@ fn find_mac_of_bridged_backend(
     }
     let is_resolved = fib::lookup_route(ctx, headers, scratch, 0) == Ok(FibResult::Resolved);
     is_resolved.then(|| match scratch.fib.ifindex == ctx.ifindex {
-        true => pack_mac(scratch.fib.dmac),
+        true => pack_mac(scratch.fib.macs().dmac),
         false => 0,
     })
 }

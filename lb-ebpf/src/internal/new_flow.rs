@@ -14,7 +14,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{entry, flow},
-    forward::fib::{self, FibResult},
+    forward::fib::{self, FibMacs, FibResult},
     internal::{
         delivery, forgotten,
         frontend::{self, FrontendKind},
@@ -243,7 +243,8 @@ fn find_pod_acting_as_gateway(
     scratch.route_dst = headers.tuple.src.copy_by_words();
     let route = fib::lookup_route(ctx, headers, scratch, 0).ok()?;
     let is_sender = !is_bridged
-        || route == FibResult::Resolved && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac);
+        || route == FibResult::Resolved
+            && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.macs().dmac);
     fib::read_routable_gateway(scratch).filter(|_| is_sender && scratch.fib.ifindex == ctx.ifindex)
 }
 

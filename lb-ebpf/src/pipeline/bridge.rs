@@ -15,7 +15,7 @@
 //! Translating on the bridge and injecting the packet again would reset its conntrack state. But
 //! kube-proxy's rules would still see it first, and conntrack would have reassembled its fragments.
 
-use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect, programs::TcContext};
+use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_redirect};
 use lb_common::{LinkProperty, Tuple};
 
 use crate::{
@@ -27,6 +27,7 @@ use crate::{
         tc::TcFrame,
     },
     permit::{WritePermit, global_function_with_permit},
+    pipeline::stage::wrap_skb,
     support::addresses::is_virtual_ip,
 };
 
@@ -81,7 +82,7 @@ global_function_with_permit!(
     /// destination (DSR). The replies are then redirected straight to that port, past the bridge and
     /// conntrack.
     pub fn naru_tc_record_sent_request(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(raw));
         if let Some(request) = parse_packet(frame.context())
             && is_virtual_ip(&request.tuple.dst)
         {
@@ -100,7 +101,7 @@ global_function_with_permit!(
     /// connection's further requests that cross the bridge are then redirected straight to that port, past
     /// conntrack.
     pub fn naru_tc_record_request_from_peer(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(raw));
         if frame.context().is_dsr_from_peer()
             && let Some(request) = parse_packet(frame.context())
             && request.is_tcp()
@@ -125,7 +126,7 @@ global_function_with_permit!(
     /// port if `BRIDGE_SHORTCUTS` has its tuple, and otherwise passes it to the bridge. Returns the TC
     /// action.
     pub fn naru_tc_cross_bridge(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(raw));
         let Some(packet) = parse_packet(frame.context()) else {
             return PASS;
         };

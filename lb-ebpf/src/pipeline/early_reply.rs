@@ -6,7 +6,7 @@
 //!
 //! The hold lasts two to three seconds after the node has gained an address.
 
-use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use aya_ebpf::bindings::__sk_buff;
 use lb_common::{
     Hook, Verdict,
     flow::{self as flow_time, DROP_UNMATCHED_REPLIES_KEY},
@@ -21,6 +21,7 @@ use crate::{
         tc::TcFrame,
     },
     permit::{WritePermit, global_function_with_permit},
+    pipeline::stage::wrap_skb,
     support::{addresses::is_absent_from_address_bloom_filter, counters},
 };
 
@@ -28,7 +29,7 @@ global_function_with_permit!(
     /// Drops a TCP segment from a server in mode `dnat` if its flow's entry may still be on its way from
     /// another node, and passes any other packet to the stack. Returns the TC action.
     pub fn naru_tc_hold_early_reply(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(raw));
         let ctx = frame.context();
         if is_reply_awaiting_flow_replication(ctx) != Some(true) {
             return TcFrame::<false>::PASS;

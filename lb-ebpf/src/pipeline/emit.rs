@@ -4,7 +4,10 @@
 use lb_common::{Hook, Verdict, device};
 
 use crate::{
-    forward::{fib, gue, node_veth},
+    forward::{
+        fib::{self, FibMacs},
+        gue, node_veth,
+    },
     packet::{
         frame::{Frame, TcIndexFlag},
         headers::PayloadKind,
@@ -91,12 +94,12 @@ pub fn execute_plan<F: Frame>(
         }
         SlowPathStep::ForwardDsr | SlowPathStep::ForwardToPreviousOwner => {
             if plan.verdict == Verdict::Returned
-                && device::hops_to_previous_vip_owner(scratch.fib.smac) == 0
+                && device::hops_to_previous_vip_owner(scratch.fib.macs().smac) == 0
             {
                 stage::rewrite_packet(frame, headers, scratch, true)?;
             }
             frame.pop_vlan_tags(headers)?;
-            scratch.dst_and_src_macs = [scratch.fib.dmac, scratch.fib.smac];
+            scratch.dst_and_src_macs = [scratch.fib.macs().dmac, scratch.fib.macs().smac];
             *action = frame.send_with_macs(scratch.fib.ifindex, &scratch.dst_and_src_macs)?;
             return Ok(plan.verdict);
         }

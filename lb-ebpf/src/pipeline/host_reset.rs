@@ -1,7 +1,7 @@
 //! Drops the resets with which the host's stack answers the connections of a floating address's previous owner.
 //! That host may only be frozen, and then gets the address back.
 
-use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use aya_ebpf::bindings::__sk_buff;
 use lb_common::{
     Hook, Setting, Verdict,
     flow::{has_expired, tcp_flag},
@@ -16,6 +16,7 @@ use crate::{
         tc::TcFrame,
     },
     permit::{WritePermit, global_function_with_permit},
+    pipeline::stage::wrap_skb,
     support::counters,
 };
 
@@ -28,7 +29,7 @@ pub fn must_drop_packet(permit: WritePermit, ctx: Context<'_>) -> bool {
 
 global_function_with_permit!(
     fn naru_tc_hold_host_reset(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<true>::from_ethernet(wrap_skb(raw));
         let ctx = frame.context();
         if is_held_reset(ctx) != Some(true) {
             return 0;

@@ -5,7 +5,7 @@
 //! ingress. They cannot overwrite each other's data: a TC program runs with softirqs disabled, and the
 //! kernel carries out a redirect only after the program has returned.
 
-use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use aya_ebpf::bindings::__sk_buff;
 use lb_common::{
     Addr, FlowOrigin, Hook, Verdict,
     internal::{self, LOOPBACK_IFINDEX},
@@ -27,7 +27,7 @@ use crate::{
     pipeline::{
         pod_fast_path::{self, PodFastPathOutcome},
         slow_path,
-        stage::{self, decode_outcome, encode_outcome, mark_as_used},
+        stage::{self, decode_outcome, encode_outcome, mark_as_used, wrap_skb},
     },
     support::{
         counters,
@@ -50,7 +50,7 @@ macro_rules! veth_stage {
 
         global_function_with_permit! {
             fn $function($permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-                let $frame = &mut VethFrame::from_ethernet(TcContext::new(mark_as_used(raw)));
+                let $frame = &mut VethFrame::from_ethernet(wrap_skb(mark_as_used(raw)));
                 let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_hook($permit, HOOK) else {
                     return encode_outcome(Err(Verdict::EmitFailed));
                 };
@@ -393,7 +393,7 @@ pub fn divert_cluster_ip_packet_to_node_veth(ctx: Context<'_>) -> Option<i32> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn naru_tc_divert_cluster_ip(raw: *mut __sk_buff) -> i32 {
-    let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+    let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
     let ctx = frame.context();
     let is_diverted = simple::read_destination(ctx.view).is_some_and(|dst| {
         internal::is_frontend_alias_addr(&dst)
@@ -418,7 +418,7 @@ pub fn drop_if_addressed_to_frontend_alias(permit: WritePermit, ctx: Context<'_>
 
 global_function_with_permit!(
     fn naru_tc_drop_packet_for_alias(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = &VethFrame::from_ethernet(TcContext::new(raw));
+        let frame = &VethFrame::from_ethernet(wrap_skb(raw));
         // A guest on a side bridge replies to the node's processes at this address, which is not local.
         let is_reply_of_guest = |dst: &Addr| {
             dst.nonzero_if_different(&internal::snat_addr_for_host_process_flows(dst.family())) == 0

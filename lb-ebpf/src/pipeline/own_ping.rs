@@ -6,7 +6,6 @@
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_INGRESS},
     helpers::generated::{bpf_clone_redirect, bpf_redirect},
-    programs::TcContext,
 };
 use lb_common::{Addr, ArpNdpResponderKey, Protocol, flow::tcp_flag};
 
@@ -21,6 +20,7 @@ use crate::{
         simple,
         tc::TcFrame,
     },
+    pipeline::stage::wrap_skb,
     respond::arp_ndp::{self, ARP_SENDER_IP_OFFSET, ETHERTYPE_ARP},
 };
 
@@ -50,7 +50,7 @@ extern "C" fn naru_tc_turn_frame_around(raw: *mut __sk_buff) -> i32 {
     if socket.is_some_and(|socket| socket.family == AF_PACKET) {
         return EgressFrame::PASS;
     }
-    let frame = EgressFrame::from_ethernet(TcContext::new(raw));
+    let frame = EgressFrame::from_ethernet(wrap_skb(raw));
     let ctx = frame.context();
     let is_request = is_claimed(ctx, arp_ndp::read_target_of_request(ctx.view, 0));
     if is_request {

@@ -4,7 +4,7 @@
 //! so each flow table bucket that a program reads is expensive. To avoid that cost, the packets of a
 //! busy connection that needs no NAT pass after reading a single word of [`host_cache`].
 
-use aya_ebpf::{bindings::__sk_buff, programs::TcContext};
+use aya_ebpf::bindings::__sk_buff;
 use lb_common::Hook;
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
         tc::TcFrame,
     },
     permit::{WritePermit, global_function_with_permit},
-    pipeline::stage::mark_as_used,
+    pipeline::stage::{mark_as_used, wrap_skb},
     support::{
         addresses::{is_absent_from_address_bloom_filter, is_virtual_ip},
         workspace::Workspace,
@@ -67,7 +67,7 @@ pub fn classify_packet_from_pod(permit: WritePermit, ctx: Context<'_>) -> PodFas
 
 global_function_with_permit!(
     fn naru_veth_classify_packet_from_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(mark_as_used(raw)));
         // A connection to a virtual IP may turn out to be forgotten at any time.
         let may_change = |_, packet: &FastPathPacket| is_virtual_ip(&packet.tuple.dst);
         classify_pod_packet(
@@ -89,7 +89,7 @@ pub fn classify_packet_to_pod(permit: WritePermit, ctx: Context<'_>) -> PodFastP
 
 global_function_with_permit!(
     fn naru_veth_classify_packet_to_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(mark_as_used(raw)));
         let may_teach_bypass = |ctx, packet: &FastPathPacket| {
             !is_absent_from_address_bloom_filter(Hook::TcEgress, &packet.tuple.dst)
                 && offload::is_from_attached_interface(ctx)

@@ -8,7 +8,7 @@
 //! Arguments and results are integers. All other data is in the per-CPU [`Workspace`],
 //! which the caller must look up again after each stage.
 
-use core::ffi::c_void;
+use core::{ffi::c_void, ptr::NonNull};
 
 use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
@@ -109,6 +109,13 @@ pub fn mark_as_used<T>(raw: *mut T) -> *mut T {
     raw
 }
 
+/// Wraps the context pointer that a global function has received.
+#[inline(always)]
+pub fn wrap_skb(raw: *mut __sk_buff) -> TcContext {
+    // SAFETY: the verifier admits only the program's context as such an argument, and that is never null.
+    TcContext::new(unsafe { NonNull::new_unchecked(raw) })
+}
+
 /// Defines a stage: one global BPF function for XDP, one for TC, and an inline wrapper that calls
 /// the right one. The body must use all of its extra arguments. A stage `with permit` takes a [`WritePermit`] from
 /// its caller, so no dry run reaches it.
@@ -142,7 +149,7 @@ macro_rules! stage {
             extern "C" fn $tc(raw: *mut __sk_buff $(, $argument: u32)*) -> u32 {
                 // SAFETY: the only caller has a permit.
                 $(let $permit = unsafe { WritePermit::new_unchecked() };)?
-                let $frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(mark_as_used(raw)));
+                let $frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(mark_as_used(raw)));
                 let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
                     return $encode(Err(Verdict::EmitFailed));
                 };
@@ -218,14 +225,14 @@ global_function_with_permit!(
 
 global_function_with_permit!(
     fn naru_tc_fast_path_ingress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<false>::from_ethernet(wrap_skb(raw));
         fast_path::handle_packet::<TcFrame<false>>(permit, frame.context()).unwrap_or(NO_RESULT)
     }
 );
 
 global_function_with_permit!(
     fn naru_tc_fast_path_finish(permit: WritePermit, raw: *mut __sk_buff, action: u32) -> i32 {
-        let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(raw));
         fast_path::apply_pending_rewrite_or_encap(permit, frame, action)
             .unwrap_or(TcFrame::<false>::DROP)
     }
@@ -243,7 +250,7 @@ pub fn redirect_to_pod_or_pass(permit: WritePermit, ctx: Context<'_>) -> i32 {
 
 global_function_with_permit!(
     fn naru_tc_redirect_to_pod(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = &mut TcFrame::<false>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(raw));
         local_fast_path::redirect_to_pod(permit, frame).unwrap_or(TcFrame::<false>::PASS)
     }
 );
@@ -261,7 +268,7 @@ pub fn try_redirect_from_pod(permit: WritePermit, ctx: Context<'_>) -> Option<i3
 
 global_function_with_permit!(
     fn naru_tc_redirect_from_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
         local_fast_path::redirect_from_pod(permit, frame).map_or(NO_RESULT, |action| action as u32)
     }
 );
@@ -277,7 +284,7 @@ pub fn learn_path_to_pod(permit: WritePermit, ctx: Context<'_>) {
 
 global_function_with_permit!(
     fn naru_tc_learn_path_to_pod(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = TcFrame::<true>::from_ethernet(wrap_skb(raw));
         local_fast_path::learn_path_to_pod(permit, frame.context())
             .is_some()
             .into()
@@ -317,7 +324,7 @@ global_function_with_permit!(
     /// Tracks an outgoing host connection and translates its source port if needed. Returns 1 if the
     /// packet must be dropped, and 0 otherwise.
     fn naru_tc_track_host_flow(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
         let Err(verdict) = track_and_translate_host_flow(permit, frame) else {
             return 0;
         };
@@ -424,7 +431,7 @@ pub fn reroute_by_source(permit: WritePermit, ctx: Context<'_>) -> i32 {
 
 global_function_with_permit!(
     fn naru_tc_reroute_by_source(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
         let mut action = None;
         if let Ok(Workspace { scratch, .. }) = Workspace::for_hook(permit, Hook::TcEgress)
             && scratch.rev_nat_applied != 0
@@ -442,7 +449,7 @@ global_function_with_permit!(
     /// Runs the TC egress fast path. Returns the discriminant of the next egress step, or 0 for the
     /// slow path.
     fn naru_tc_fast_path_egress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
         local_fast_path::run_egress_fast_path(permit, frame).map_or(0, |step| step as u32)
     }
 );
@@ -452,7 +459,7 @@ global_function_with_permit!(
     /// otherwise learns its next hop for host bypass. It is a separate function because the BPF stack
     /// cannot hold both this and the fast path.
     fn naru_tc_reroute_or_learn_next_hop(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(TcContext::new(raw));
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
         let action = if fib::has_policy_routing_rules() {
             fib::reroute_reply_by_source_address(permit, frame)
         } else {
@@ -524,19 +531,13 @@ global_function_with_permit!(
 
 global_function_with_permit!(
     fn naru_tc_intercept_refusal(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        intercept_refusal_in_frame(
-            permit,
-            &mut TcFrame::<false>::from_ethernet(TcContext::new(raw)),
-        )
+        intercept_refusal_in_frame(permit, &mut TcFrame::<false>::from_ethernet(wrap_skb(raw)))
     }
 );
 
 global_function_with_permit!(
     fn naru_tc_intercept_refusal_at_egress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        intercept_refusal_in_frame(
-            permit,
-            &mut TcFrame::<true>::from_ethernet(TcContext::new(raw)),
-        )
+        intercept_refusal_in_frame(permit, &mut TcFrame::<true>::from_ethernet(wrap_skb(raw)))
     }
 );
 

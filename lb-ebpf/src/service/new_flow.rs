@@ -13,7 +13,7 @@ use crate::{
         syn_flood,
     },
     forward::{
-        fib::{self, FibResult},
+        fib::{self, FibMacs, FibResult},
         next_hop_cache,
     },
     maps::{BACKENDS, DEVICES, PREVIOUS_OWNERS},
@@ -663,7 +663,7 @@ fn is_from_backend_node(
             .nonzero_if_different(&backend.dsr_node_addr)
             == 0);
     }
-    Ok(is_resolved && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.dmac))
+    Ok(is_resolved && ctx.view.load::<[u8; 6]>(6) == Some(scratch.fib.macs().dmac))
 }
 
 /// Returns the SNAT address and port range for a new flow: those of the interface that routes to
@@ -700,7 +700,8 @@ pub fn select_snat_source(
     }
     if backend.mode() == ForwardingMode::Nat {
         let roles = scratch.classification.dst_address_roles;
-        if roles.contains(AddressRoles::VIP_SNAT) && !scratch.classification.is_from_side_network() {
+        if roles.contains(AddressRoles::VIP_SNAT) && !scratch.classification.is_from_side_network()
+        {
             return Ok(SnatSource::from_vip(headers.tuple.dst));
         }
         if let Some(addr) = backend.own_snat_addr() {

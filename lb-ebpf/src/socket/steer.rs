@@ -32,9 +32,9 @@ fn naru_steer(ctx: SkLookupContext) -> u32 {
         Family::V4 => Addr::from_v4_word(0),
         Family::V6 => Addr::UNSPECIFIED,
     };
-    if LISTENERS.redirect_sk_lookup(&ctx, exact, 0).is_err() {
+    if LISTENERS.redirect_sk_lookup(&ctx, &exact, 0).is_err() {
         // If neither key matches, the kernel continues with its normal socket lookup.
-        let _ = LISTENERS.redirect_sk_lookup(&ctx, Frontend::new(wildcard, port, TCP), 0);
+        let _ = LISTENERS.redirect_sk_lookup(&ctx, &Frontend::new(wildcard, port, TCP), 0);
     }
     SK_PASS
 }

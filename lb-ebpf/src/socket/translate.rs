@@ -278,9 +278,8 @@ impl SockAddrSyscall {
 
     #[inline(always)]
     fn handle_connect(&self) -> i32 {
-        // SAFETY: the socket is the context's. Only one that is connected for the second time has a
-        // value to delete.
-        let _ = unsafe { SOCKET_PEERS.delete(self.socket()) };
+        // Only a socket that is connected for the second time has a value to delete.
+        let _ = SOCKET_PEERS.delete(self.socket());
         self.translate_destination(true)
     }
 
@@ -378,9 +377,8 @@ impl SockAddrSyscall {
             return fail_syscall(ECONNREFUSED);
         };
         let mut peer = SocketTranslation::new(*addr, port, backend.id);
-        // SAFETY: the context has a socket. Without memory for the value, the call still succeeds,
-        // but `getpeername` reports the backend.
-        unsafe { SOCKET_PEERS.get_or_insert_ptr_mut(&self.ctx, Some(&mut peer)) };
+        // Without memory for the value, the call still succeeds, but `getpeername` reports the backend.
+        SOCKET_PEERS.get_or_insert_ptr_mut(&self.ctx, Some(&mut peer));
         self.set_peer_address(&backend.addr, backend.target_port_for(port));
         ALLOW
     }

@@ -434,7 +434,7 @@ pub fn run(cli: Cli, bpf_object: &'static [u8]) -> ExitCode {
 
 /// Asks all agents if each has only its own part of the answer, and otherwise runs `command` in the pod of one.
 fn run_in_cluster(command: &Command, args: &remote::ClusterArgs) -> anyhow::Result<ExitCode> {
-    match Some(command).filter(|_| args.names_no_node()) {
+    match args.names_no_node().then_some(command) {
         Some(Command::Services(output)) => cluster_tables::print_services(args, output.output),
         Some(Command::Backends { service, output }) => {
             cluster_tables::print_backends(args, service.as_deref(), output.output)

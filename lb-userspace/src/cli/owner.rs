@@ -15,7 +15,7 @@ use lb_model::DesiredState;
 use lb_observe::dashboard::service_vips;
 use lb_source::ConfigSource;
 
-use super::{OutputArgs, query_agent_and_print_reply, service_names, show};
+use super::{OutputArgs, service_names, show};
 
 const EXAMPLES: &str = "\
 The order is MetalLB's. Nodes that the L2Advertisements prefer come first. Among equals, the lowest
@@ -87,14 +87,9 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
                     .collect())
             })?;
             for ip in addresses {
-                query_agent_and_print_reply(
-                    run_dir,
-                    &Request::Owner {
-                        ip,
-                        nodes: nodes.clone(),
-                    },
-                    output.output,
-                )?;
+                let nodes = nodes.clone();
+                let reply = lb_api::client::send_request(run_dir, &Request::Owner { ip, nodes })?;
+                show::print_reply(&reply, output.output)?;
             }
             return Ok(ExitCode::SUCCESS);
         }

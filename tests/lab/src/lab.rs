@@ -277,8 +277,8 @@ fn find_lab_binary() -> Result<PathBuf> {
     }
     let current_exe =
         std::env::current_exe().map_err(Error::io("locating the current executable"))?;
-    // Test binaries are in target/PROFILE/deps, and `naru-lab` is in target/PROFILE.
-    let dirs = current_exe.ancestors().skip(1).take(2);
+    // Test binaries lie below target/PROFILE, and `naru-lab` lies in it.
+    let dirs = current_exe.ancestors().skip(1);
     let mut candidates = dirs.map(|dir| dir.join("naru-lab"));
     let missing =
         "not found near this executable: run `cargo build -p naru-lab`, or set NARU_LAB_BIN";

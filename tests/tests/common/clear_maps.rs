@@ -93,7 +93,7 @@ pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
         }
         MapType::Array => clear_array(fd, map.value_size(), map.max_entries(), is_dense),
         MapType::PerCpuArray => {
-            let cpus = aya::util::nr_cpus().unwrap() as u32;
+            let cpus = aya::util::nr_cpus().unwrap().get();
             let size = map.value_size().next_multiple_of(8) * cpus;
             clear_array(fd, size, map.max_entries(), is_dense);
         }
@@ -128,7 +128,7 @@ pub(crate) fn hash_map_contents(map: &MapInfo) -> u64 {
             lookup_batch(fd, None, &mut bytes, size);
         }
         MapType::PerCpuArray => {
-            let cpus = aya::util::nr_cpus().unwrap();
+            let cpus = aya::util::nr_cpus().unwrap().get() as usize;
             bytes.resize(size * cpus * len.min(BATCH_SIZE as usize), 0);
             lookup_batch(fd, None, &mut bytes, size * cpus);
             if name == "CPU_STATE" {

@@ -50,17 +50,17 @@ pub(crate) fn register_veths(pins: &PinDir) {
             bridge_ifindex: bridge,
             ..PodVeth::default()
         };
-        let inserted = pod_veths.insert(ifindex_of(name), veth, 0);
+        let inserted = pod_veths.insert(&ifindex_of(name), &veth, 0);
         inserted.expect("cannot write POD_VETHS");
     }
     let ends = find_node_veth().expect("there is no node veth");
     let mut node_veth: Array<_, u64> = pins.open_map("NODE_VETH");
-    let written = node_veth.set(0, ends.to_word(), 0);
+    let written = node_veth.set(0, &ends.to_word(), 0);
     written.expect("cannot write NODE_VETH");
     let mut node_addresses: HashMap<_, Addr, Addr> = pins.open_agent_map("NODE_ADDRESSES");
     for device in DEVICES {
         for ip in [IpAddr::V4(device.ipv4_addr), IpAddr::V6(device.ipv6_addr)] {
-            let inserted = node_addresses.insert(Addr::from(ip), Addr::from(ip), 0);
+            let inserted = node_addresses.insert(&Addr::from(ip), &Addr::from(ip), 0);
             inserted.expect("cannot write NODE_ADDRESSES");
         }
     }
@@ -69,6 +69,6 @@ pub(crate) fn register_veths(pins: &PinDir) {
 /// Makes `alias` stand for a frontend's address, as the socket programs do.
 pub(crate) fn assign_alias(pins: &PinDir, alias: IpAddr, frontend: IpAddr) {
     let mut aliases: HashMap<_, Addr, Addr> = pins.open_map("ALIASES");
-    let inserted = aliases.insert(Addr::from(alias), Addr::from(frontend), 0);
+    let inserted = aliases.insert(&Addr::from(alias), &Addr::from(frontend), 0);
     inserted.expect("cannot write ALIASES");
 }

@@ -12,7 +12,7 @@ const LIMIT_BYTES_PER_CPU: u64 = 500_000;
 /// earlier tests have left free pages there. The size of the per-CPU maps is always exact.
 pub(crate) fn per_cpu_memory_stays_below_limit() -> Result<(), Failed> {
     let agent = node_agent::agent_on_all_devices(crate::test_network());
-    let cpus = aya::util::nr_cpus().unwrap() as u64;
+    let cpus = u64::from(aya::util::nr_cpus().unwrap().get());
     assert!(cpus > 1, "the VM has only one possible CPU");
     let allocated = node_agent::read_per_cpu_bytes();
     let growth = allocated.saturating_sub(agent.per_cpu_bytes_before_start) / cpus;

@@ -141,7 +141,7 @@ impl LoadedProgram {
         self.now = START_TIME;
         self.datapath.set_simulated_time(self.now);
         let mut secret: Array<_, u64> = self.pin_dir.open_map("SECRET");
-        secret.set(0, HASH_SECRET, 0).expect("cannot write SECRET");
+        secret.set(0, &HASH_SECRET, 0).expect("cannot write SECRET");
         let lease = self.datapath.services.open_arp_deadline_handle();
         lease
             .renew(Duration::MAX)

@@ -15,7 +15,7 @@ fn with_full_frontends_map(node: &mut TestNode, action: impl FnOnce(&mut TestNod
     let fillers = addresses.map(|addr| Frontend::new(addr.into(), Port::new(9), 6));
     let try_insert = |frontend: &Frontend| {
         frontends
-            .insert(frontend, FrontendMapValue::new(0, false), 0)
+            .insert(frontend, &FrontendMapValue::new(0, false), 0)
             .is_ok()
     };
     let fillers: Vec<_> = fillers.take_while(try_insert).collect();

@@ -414,7 +414,7 @@ fn lock_first_entry<B: BucketLayout, const WORDS: usize>(
         B::WORD1_OFFSET + way * B::WORD1_STRIDE,
     ];
     bucket[offsets[word]] = value;
-    table.set(index, bucket, 0).unwrap();
+    table.set(index, &bucket, 0).unwrap();
 }
 
 /// Returns the number of entries in `map` that are locked for insertion or removal.

@@ -51,7 +51,7 @@ fn edit_nonzero_values<const WORDS: usize>(
         let mut entry = table.get(&index, 0).unwrap();
         if entry.iter().any(|&word| word != 0) {
             change(&mut entry);
-            table.set(index, entry, 0).unwrap();
+            table.set(index, &entry, 0).unwrap();
         }
     }
 }

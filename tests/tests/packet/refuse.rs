@@ -135,7 +135,7 @@ pub(crate) fn register_tests() {
         assert!(is_refusal_sent(&mut node));
         let remaining = 10;
         node.datapath.set_remaining_refusals(remaining);
-        let attempts = remaining * aya::util::nr_cpus().unwrap() as u32 + 1;
+        let attempts = remaining * aya::util::nr_cpus().unwrap().get() + 1;
         let sent = (0..attempts).filter(|_| is_refusal_sent(&mut node)).count() as u32;
         assert!((remaining..attempts).contains(&sent), "{sent} were sent");
         let (limited, refused) = (attempts - sent, 1 + sent);

@@ -166,7 +166,7 @@ fn check_dropped_syns_after_growth() {
     let mut small = open_buckets();
     for hash in hashes.clone() {
         small
-            .set(reduce_to_range(hash, small.len()), hash, 0)
+            .set(reduce_to_range(hash, small.len()), &hash, 0)
             .unwrap();
     }
     let importer = node.datapath.flows().create_replica_importer();

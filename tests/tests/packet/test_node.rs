@@ -245,7 +245,7 @@ impl TestNode {
         let number = run.next_node_number();
         let secret = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(u64::from(number) + 1);
         let mut secret_map: Array<_, u64> = datapath.open_map("SECRET");
-        secret_map.set(0, secret, 0).unwrap();
+        secret_map.set(0, &secret, 0).unwrap();
         let mut node_facts = node::test_node_facts(run.variant, &DEFAULT_SNAT_PORTS);
         node_facts.socket_lb_enabled = true;
         node_facts.node_port_addresses = FAMILIES

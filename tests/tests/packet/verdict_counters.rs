@@ -18,7 +18,7 @@ pub(crate) struct VerdictSnapshot {
 
 impl VerdictSnapshot {
     pub(crate) fn take(pins: &PinDir) -> Self {
-        let value_size = size_of::<VerdictCount>() * aya::util::nr_cpus().unwrap();
+        let value_size = size_of::<VerdictCount>() * aya::util::nr_cpus().unwrap().get() as usize;
         let map = pins.open_map_data("VERDICTS-2");
         let bytes = read_values(&map, Verdict::COUNTERS * value_size, value_size);
         Self {

@@ -9,13 +9,13 @@ use aya::programs::{
     SchedClassifier,
     links::Link,
     tc::{
-        self, NlOptions, SchedClassifierLink, SchedClassifierLinkId, TcAttachOptions, TcAttachType,
+        self, NlOptions, SchedClassifierLink, SchedClassifierLinkId, TcAttach, TcAttachType,
         TcHandle,
     },
 };
 use lb_linux::net::{self, TcFilter};
 use lb_model::format_error_chain;
-use nix::{errno::Errno, net::if_::if_indextoname};
+use nix::errno::Errno;
 
 use super::pins::{
     API_SERVER_INDEX_PREFIX, BRIDGE_PORT_INDEX_PREFIX, find_errno, has_prefix_before_ifindex,
@@ -71,11 +71,11 @@ impl FilterPositions {
 /// kernel makes either change atomically.
 pub(crate) fn attach_filter(
     classifier: &mut SchedClassifier,
-    interface: &str,
-    (ifindex, direction): (u32, TcAttachType),
+    ifindex: u32,
+    direction: TcAttachType,
     pin: &Path,
 ) -> Result<(), String> {
-    match tc::qdisc_add_clsact(interface) {
+    match tc::qdisc_add_clsact(ifindex) {
         Err(error) if find_errno(&error) != Some(Errno::EEXIST) => {
             return Err(format_error_chain(&error));
         }
@@ -84,12 +84,8 @@ pub(crate) fn attach_filter(
     let places = FilterPositions::for_pin(pin);
     let filters = list_filters(ifindex, direction).map_err(format_error_chain)?;
     let id = match filters.into_iter().find(|filter| places.contains(filter)) {
-        Some(existing) => classifier.attach_to_link(open_filter(interface, direction, existing)?),
-        None => classifier.attach_with_options(
-            interface,
-            direction,
-            build_attach_options(places.default_position),
-        ),
+        Some(existing) => classifier.attach_to_link(open_filter(ifindex, direction, existing)?),
+        None => classifier.attach(ifindex, describe_place(direction, places.default_position)),
     };
     keep_filter_after_exit(classifier, id.map_err(format_error_chain)?)?;
     if pin.exists() {
@@ -102,19 +98,15 @@ pub(crate) fn attach_filter(
 /// another kind of filter, or by one for a single protocol.
 pub(super) fn move_filter_to_front(
     classifier: &mut SchedClassifier,
-    interface: &str,
-    (ifindex, direction): (u32, TcAttachType),
+    ifindex: u32,
+    direction: TcAttachType,
     pin: &Path,
 ) -> Result<(), String> {
     let places = FilterPositions::for_pin(pin);
     delete_filters(ifindex, direction, |filter| {
         *filter == places.front_position
     })?;
-    let id = classifier.attach_with_options(
-        interface,
-        direction,
-        build_attach_options(places.front_position),
-    );
+    let id = classifier.attach(ifindex, describe_place(direction, places.front_position));
     let id = id.map_err(|error| {
         let error = format_error_chain(error);
         format!("the kernel refuses a BPF filter with priority 1 ({error})")
@@ -143,20 +135,23 @@ fn list_filters(ifindex: u32, direction: TcAttachType) -> io::Result<Vec<TcFilte
     net::list_tc_filters(ifindex, direction == TcAttachType::Ingress)
 }
 
-fn build_attach_options(place: TcFilter) -> TcAttachOptions {
-    TcAttachOptions::Netlink(NlOptions {
-        priority: place.priority,
-        handle: TcHandle::from(place.handle),
-        classid: None,
-    })
+fn describe_place(direction: TcAttachType, place: TcFilter) -> TcAttach {
+    TcAttach::Netlink {
+        parent: direction.into(),
+        options: NlOptions {
+            priority: place.priority,
+            handle: TcHandle::from(place.handle),
+            classid: None,
+        },
+    }
 }
 
 fn open_filter(
-    interface: &str,
+    ifindex: u32,
     direction: TcAttachType,
     TcFilter { priority, handle }: TcFilter,
 ) -> Result<SchedClassifierLink, String> {
-    SchedClassifierLink::attached(interface, direction, priority, handle.into(), None)
+    SchedClassifierLink::attached(ifindex, direction.into(), priority, handle.into(), None)
         .map_err(format_error_chain)
 }
 
@@ -198,15 +193,14 @@ fn delete_filters(
     should_delete: impl Fn(&TcFilter) -> bool,
 ) -> Result<(), String> {
     let filters = list_filters(ifindex, direction).map_err(format_error_chain)?;
-    // nix returns an empty name instead of an error for an index that does not exist.
-    let name = if_indextoname(ifindex).unwrap_or_default();
-    if name.is_empty() {
-        return Ok(());
-    }
     for filter in filters.into_iter().filter(should_delete) {
-        match open_filter(&name.to_string_lossy(), direction, filter)?.detach() {
-            // The filter, or the whole qdisc, has just been deleted.
-            Err(error) if matches!(find_errno(&error), Some(Errno::ENOENT | Errno::EINVAL)) => {}
+        match open_filter(ifindex, direction, filter)?.detach() {
+            // The filter, its qdisc or the interface has just been deleted.
+            Err(error)
+                if matches!(
+                    find_errno(&error),
+                    Some(Errno::ENOENT | Errno::EINVAL | Errno::ENODEV)
+                ) => {}
             detached => detached.map_err(format_error_chain)?,
         }
     }

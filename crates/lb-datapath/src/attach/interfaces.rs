@@ -386,7 +386,7 @@ fn create_xdp_link(
     } else {
         XdpMode::Skb
     };
-    let id = program.attach_to_if_index(ifindex, mode);
+    let id = program.attach(ifindex, mode);
     let id = id.map_err(|error| match find_errno(&error) {
         Some(Errno::EBUSY | Errno::EEXIST) => DatapathError::XdpAlreadyAttached {
             interface: interface.to_owned(),

@@ -64,7 +64,7 @@ impl SkLookupListeners {
         let port = Port::new(address.port());
         let key = Frontend::new(address.ip().into(), port, Protocol::Tcp as u8);
         let mut listeners = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let inserted = listeners.map.insert(key, listener.as_raw_fd(), 0);
+        let inserted = listeners.map.insert(&key, listener.as_raw_fd(), 0);
         inserted.map_err(|error| io::Error::other(format_error_chain(error)))?;
         Ok(listener)
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use aya::programs::{
     LinkOrder, SchedClassifier,
     links::FdLink,
-    tc::{SchedClassifierLink, TcAttachOptions, TcAttachType},
+    tc::{SchedClassifierLink, TcAttach, TcAttachType},
 };
 use lb_linux::net;
 use lb_model::{TcMechanism, format_error_chain};
@@ -222,7 +222,7 @@ impl Links {
 
     fn attach_with_mechanism(&mut self, hook: TcHook, mechanism: TcMechanism) -> Result<()> {
         let pin = hook.pin_path(&self.options, mechanism);
-        let (interface, direction) = (hook.find_interface_name(), hook.direction.attach_type());
+        let direction = hook.direction.attach_type();
         let classifier = self.load_classifier(hook)?;
         match mechanism {
             TcMechanism::Tcx if !features::has_tcx() => {
@@ -234,11 +234,9 @@ impl Links {
                     (AttachRole::PodVeth, Direction::Ingress) => LinkOrder::first(),
                     _ => LinkOrder::last(),
                 };
-                attach_tcx_link(classifier, &interface, (direction, order), &pin)
+                attach_tcx_link(classifier, hook.ifindex, (direction, order), &pin)
             }
-            TcMechanism::Clsact => {
-                clsact::attach_filter(classifier, &interface, (hook.ifindex, direction), &pin)
-            }
+            TcMechanism::Clsact => clsact::attach_filter(classifier, hook.ifindex, direction, &pin),
         }
         .map_err(|reason| hook.build_attach_error(reason))
     }
@@ -267,21 +265,21 @@ impl Links {
             AttachRole::Interface.hook(ifindex, direction),
             self.tc_mechanism(),
         );
-        let (interface, direction) = (hook.find_interface_name(), direction.attach_type());
+        let direction = direction.attach_type();
         let pin = hook.pin_path(&self.options, mechanism);
         match mechanism {
             TcMechanism::Tcx => {
                 // The kernel refuses a second link with the same program on one hook.
                 unpin::detach_and_remove(&pin)?;
                 let place = (direction, LinkOrder::first());
-                attach_tcx_link(self.load_classifier(hook)?, &interface, place, &pin)
+                attach_tcx_link(self.load_classifier(hook)?, ifindex, place, &pin)
             }
             TcMechanism::Clsact if !self.list_tcx_programs(hook)?.is_empty() => {
                 Err("TCX programs run before all clsact filters; use --tc auto".to_owned())
             }
             TcMechanism::Clsact => {
                 let classifier = self.load_classifier(hook)?;
-                clsact::move_filter_to_front(classifier, &interface, (ifindex, direction), &pin)
+                clsact::move_filter_to_front(classifier, ifindex, direction, &pin)
             }
         }
         .map_err(|reason| hook.build_attach_error(reason))
@@ -392,8 +390,8 @@ impl Links {
 /// replaces its program instead. A new link gets the place `order` among those of other software.
 fn attach_tcx_link(
     classifier: &mut SchedClassifier,
-    interface: &str,
-    (direction, order): (TcAttachType, LinkOrder),
+    ifindex: u32,
+    (attach_type, order): (TcAttachType, LinkOrder),
     pin: &Path,
 ) -> Result<(), String> {
     if let Some(old) = open_pinned_link(pin).map_err(format_error_chain)? {
@@ -406,9 +404,8 @@ fn attach_tcx_link(
             Err(error) => return Err(format_error_chain(&error)),
         }
     }
-    let options = TcAttachOptions::TcxOrder(order);
     let id = classifier
-        .attach_with_options(interface, direction, options)
+        .attach(ifindex, TcAttach::Tcx { attach_type, order })
         .map_err(format_error_chain)?;
     let link = classifier.take_link(id).map_err(format_error_chain)?;
     FdLink::try_from(link)

@@ -1,5 +1,5 @@
-//! Patches the object's BTF so that the programs load on kernels built without BTF, such as that of
-//! Raspberry Pi OS, and finds the fields of a structure in a kernel that has it.
+//! Patches the object's BTF, which sizes its maps and lets the programs load on kernels built without BTF,
+//! such as that of Raspberry Pi OS. Also finds the fields of a structure in a kernel that has BTF.
 //!
 //! The verifier must know which argument of a global function is the context. It either compares
 //! the argument's type with the kernel's BTF or, since Linux 6.8, accepts a `void *` with the tag
@@ -16,9 +16,11 @@ const CONTEXT_TAG: &[u8] = b"arg:ctx\0";
 const BTF_MAGIC_AND_VERSION: u32 = 0x0001_eb9f;
 const BTF_KIND_INT: u32 = 1;
 const BTF_KIND_PTR: u32 = 2;
+const BTF_KIND_ARRAY: u32 = 3;
 const BTF_KIND_STRUCT: u32 = 4;
 const BTF_KIND_FUNC: u32 = 12;
 const BTF_KIND_FUNC_PROTO: u32 = 13;
+const BTF_KIND_VAR: u32 = 14;
 const BTF_KIND_DECL_TAG: u32 = 17;
 const BTF_FUNC_GLOBAL: u32 = 1;
 
@@ -79,31 +81,32 @@ pub(crate) fn omit_line_info(object: &mut [u8]) -> Option<()> {
     Some(())
 }
 
+/// Sets the number of elements of the array that is the value of `map`. aya takes the size of a value only from
+/// the object, and refuses a pinned map with another size. Returns `None` if the object has no such map.
+pub(crate) fn set_value_element_count(object: &mut [u8], map: &str, count: u32) -> Option<()> {
+    /// The index of `nelems` among the words of a `struct btf_type` and its `struct btf_array`.
+    const ELEMENT_COUNT_WORD: usize = 5;
+    let elf = ElfFile64::<Le>::parse(&*object).ok()?;
+    let section = elf.section_by_name(".BTF")?;
+    let (start, _) = section.file_range()?;
+    let words = read_words(section.data().ok()?);
+    let btf = Btf::parse(section.data().ok()?, &words)?;
+    let definition = btf.by_id(btf.find(BTF_KIND_VAR, map)?[2])?;
+    let mut members = definition[3..].as_chunks().0.iter();
+    let [_, pointer, _] = members.find(|[name, _, _]| btf.is_name(*name, "value"))?;
+    let array = btf.by_id(btf.by_id(*pointer)?[2])?;
+    let array = Some(array).filter(|array| btf_kind(array) == BTF_KIND_ARRAY)?;
+    let offset = start as usize + 4 * words.element_offset(&array[ELEMENT_COUNT_WORD])?;
+    *object.get_mut(offset..)?.first_chunk_mut()? = count.to_le_bytes();
+    Some(())
+}
+
 /// Returns a copy of `btf` in which each function's context argument has the tag `arg:ctx`.
 pub(super) fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
-    let words = btf
-        .as_chunks()
-        .0
-        .iter()
-        .map(|bytes| u32::from_le_bytes(*bytes));
-    let words: Vec<u32> = words.collect();
-    let [
-        BTF_MAGIC_AND_VERSION,
-        24,
-        0,
-        length,
-        names_offset,
-        names_length,
-        ref rest @ ..,
-    ] = words[..]
-    else {
-        return None;
-    };
-    let names = btf
-        .get(24 + names_offset as usize..)?
-        .get(..names_length as usize)?;
-    let types = split_btf_types(rest.get(..length as usize / 4)?)?;
-    let by_id = |id: u32| types.get(id.checked_sub(1)? as usize).copied();
+    let words = read_words(btf);
+    let btf = Btf::parse(btf, &words)?;
+    let (names, names_length) = (btf.names, btf.names.len() as u32);
+    let by_id = |id| btf.by_id(id);
     let is_context = |btf_type: &[u32]| {
         let name = by_id(btf_type[2]).and_then(|target| names.get(target[0] as usize..));
         btf_kind(btf_type) == BTF_KIND_PTR
@@ -114,7 +117,7 @@ pub(super) fn add_context_tags_to_btf(btf: &[u8]) -> Option<Vec<u8>> {
             })
     };
     let (mut type_words, mut tags) = (Vec::new(), Vec::new());
-    for (id, &btf_type) in (1..).zip(&types) {
+    for (id, &btf_type) in (1..).zip(&btf.types) {
         match is_context(btf_type) {
             true => type_words.extend([btf_type[0], btf_type[1], 0]),
             false => type_words.extend(btf_type),
@@ -135,43 +138,17 @@ pub(crate) fn find_member_offsets<const N: usize>(
     name: &str,
     members: [&str; N],
 ) -> Option<[i16; N]> {
-    let words = Vec::from_iter(
-        btf.as_chunks()
-            .0
-            .iter()
-            .map(|bytes| u32::from_ne_bytes(*bytes)),
-    );
-    let [_, header_len, types_offset, types_len, names_offset, _] =
-        words.first_chunk()?.map(|word| word as usize);
-    let names = btf.get(header_len + names_offset..)?;
-    let types = split_btf_types(
-        words
-            .get((header_len + types_offset) / 4..)?
-            .get(..types_len / 4)?,
-    )?;
-    let read_name = |offset: u32| {
-        names
-            .get(offset as usize..)?
-            .split(|byte| *byte == 0)
-            .next()
-    };
-    let root = (types.iter()).find(|btf_type| {
-        btf_kind(btf_type) == BTF_KIND_STRUCT && read_name(btf_type[0]) == Some(name.as_bytes())
-    })?;
-    let (mut pending, mut offsets) = (vec![(*root, 0)], [None; N]);
+    let words = read_words(btf);
+    let btf = Btf::parse(btf, &words)?;
+    let root = btf.find(BTF_KIND_STRUCT, name)?;
+    let (mut pending, mut offsets) = (vec![(root, 0)], [None; N]);
     while let Some((parent, base)) = pending.pop() {
         for &[name, type_id, bits] in parent[3..].as_chunks().0 {
             // The top byte is the size of a bit field.
             let offset = base + (bits & 0xff_ffff) / 8;
             if name == 0 {
-                pending.extend(
-                    types
-                        .get(type_id.checked_sub(1)? as usize)
-                        .map(|inner| (*inner, offset)),
-                );
-            } else if let Some(index) = members
-                .iter()
-                .position(|member| read_name(name) == Some(member.as_bytes()))
+                pending.extend(btf.by_id(type_id).map(|inner| (inner, offset)));
+            } else if let Some(index) = members.iter().position(|member| btf.is_name(name, member))
             {
                 offsets[index] = i16::try_from(offset).ok();
             }
@@ -182,6 +159,51 @@ pub(crate) fn find_member_offsets<const N: usize>(
         .collect::<Option<Vec<_>>>()?
         .try_into()
         .ok()
+}
+
+/// The types and names of a BTF blob.
+struct Btf<'a> {
+    types: Vec<&'a [u32]>,
+    names: &'a [u8],
+}
+
+impl<'a> Btf<'a> {
+    /// Splits `bytes`, whose [`read_words`] are `words`.
+    fn parse(bytes: &'a [u8], words: &'a [u32]) -> Option<Self> {
+        let [
+            _,
+            header_len,
+            types_offset,
+            types_len,
+            names_offset,
+            names_len,
+        ] = words.first_chunk()?.map(|word| word as usize);
+        let type_words = words.get((header_len + types_offset) / 4..)?;
+        Some(Self {
+            types: split_btf_types(type_words.get(..types_len / 4)?)?,
+            names: bytes.get(header_len + names_offset..)?.get(..names_len)?,
+        })
+    }
+
+    fn by_id(&self, id: u32) -> Option<&'a [u32]> {
+        self.types.get(id.checked_sub(1)? as usize).copied()
+    }
+
+    fn find(&self, kind: u32, name: &str) -> Option<&'a [u32]> {
+        let mut types = self.types.iter().copied();
+        types.find(|btf_type| btf_kind(btf_type) == kind && self.is_name(btf_type[0], name))
+    }
+
+    fn is_name(&self, offset: u32, name: &str) -> bool {
+        let names = self.names.get(offset as usize..).unwrap_or_default();
+        names.split(|byte| *byte == 0).next() == Some(name.as_bytes())
+    }
+}
+
+/// Reads BTF as little-endian words, which is the byte order of all supported hosts.
+fn read_words(btf: &[u8]) -> Vec<u32> {
+    let words = btf.as_chunks().0.iter().copied();
+    words.map(u32::from_le_bytes).collect()
 }
 
 /// Joins a type section and a string section under a BTF header.

@@ -49,10 +49,15 @@ pub fn check_bpf_prerequisites(pin_dir: &Path) -> Result<PinLifetime> {
     ensure_bpffs_mounted(pin_dir)
 }
 
+/// Returns whether the kernel accepts BTF from this process. Each caller knows what a refusal means.
+fn can_load_btf() -> bool {
+    matches!(aya::sys::is_btf_supported(), Ok(true))
+}
+
 fn check_privileges() -> Result<()> {
     let is_nested =
         read_namespace("self", "user").is_some_and(|name| name != Path::new(HOST_USER_NAMESPACE));
-    if is_nested && aya::features().btf().is_none() {
+    if is_nested && !can_load_btf() {
         return Err(DatapathError::UserNamespace);
     }
     let path = Path::new("/proc/self/status");
@@ -80,7 +85,7 @@ fn check_kernel() -> Result<()> {
     if !Path::new("/proc/sys/kernel/unprivileged_bpf_disabled").exists() {
         return fail_for_missing_features("the BPF system call (CONFIG_BPF_SYSCALL)".to_owned());
     }
-    if aya::features().btf().is_none() {
+    if !can_load_btf() {
         return fail_for_missing_features("BTF type information (BPF_BTF_LOAD)".to_owned());
     }
     let missing = features::list_missing_features(features::REQUIRED_FOR_FORWARDING);

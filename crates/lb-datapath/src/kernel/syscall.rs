@@ -60,7 +60,6 @@ pub(crate) mod opcode {
 pub(crate) fn encode_instruction(code: u8, dst: u8, src: u8, offset: i16, imm: i32) -> bpf_insn {
     bpf_insn {
         code,
-        _bitfield_align_1: [],
         _bitfield_1: bpf_insn::new_bitfield_1(dst, src),
         off: offset,
         imm,

@@ -31,7 +31,7 @@ const MAX_CPUS_FOR_SMALL_LRU_MAPS: usize = 16;
 
 /// Returns the number of CPUs for which the kernel allocates the per-CPU maps.
 pub fn count_possible_cpus() -> u64 {
-    aya::util::nr_cpus().map_or(1, |count| count as u64)
+    aya::util::nr_cpus().map_or(1, |count| count.get().into())
 }
 
 impl MapGroup {

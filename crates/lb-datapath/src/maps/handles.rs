@@ -95,7 +95,7 @@ impl<V: Pod + Default + AddAssign> PerCpuHandle<V> {
             .map_err(|(_, error)| error)
             .and_then(|cpus| {
                 let mut values = vec![total];
-                values.resize(cpus, V::default());
+                values.resize(cpus.get() as usize, V::default());
                 // SAFETY: the types are those of the map, and there is a value for each possible CPU.
                 unsafe { update_element(self.map.map().fd().as_fd(), &index, &values) }
             });

@@ -84,15 +84,9 @@ impl AttachedProgram {
         if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
             let classifier = find_program(ebpf, program)?;
             // nix returns an empty name instead of an error for an index that does not exist.
-            let find_name = || if_indextoname(ifindex).unwrap_or_default();
-            let name = find_name();
-            return match clsact::attach_filter(
-                classifier,
-                &name.to_string_lossy(),
-                (ifindex, direction),
-                pin,
-            ) {
-                Err(reason) if !find_name().is_empty() => {
+            let exists = || if_indextoname(ifindex).is_ok_and(|name| !name.is_empty());
+            return match clsact::attach_filter(classifier, ifindex, direction, pin) {
+                Err(reason) if exists() => {
                     Err(DatapathError::from_io_error(pin)(io::Error::other(reason)))
                 }
                 _ => Ok(()),

@@ -103,7 +103,10 @@ fn a_containerd_that_ignores_the_pin_gets_a_warning_unless_it_pulls() {
     let survey = build_survey(|node| {
         node["status"]["nodeInfo"]["containerRuntimeVersion"] = "containerd://1.6.20~ds1".into();
     });
-    assert_only(&decide(&survey, &[], None).warnings, Some("on nuc01 ignores the pin"));
+    assert_only(
+        &decide(&survey, &[], None).warnings,
+        Some("on nuc01 ignores the pin"),
+    );
     assert_only(&decide(&survey, &[], Some("lan/naru")).warnings, None);
 }
 

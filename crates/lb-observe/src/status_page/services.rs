@@ -118,7 +118,10 @@ impl<'a> ServiceRow<'a> {
             let row = rows.entry(&service.name).or_default();
             row.service_entries.push(service);
             let rates = row.rates.into_iter().chain(*rates);
-            row.rates = Some(TrafficRates::sum(rates)).filter(|_| dashboard.total_rates.is_some());
+            row.rates = dashboard
+                .total_rates
+                .is_some()
+                .then(|| TrafficRates::sum(rates));
             row.has_problem |= service.no_address_reason.is_some()
                 || problem_subjects.contains(service.name.as_str())
                 || service_vips(service)

@@ -45,20 +45,22 @@ impl AliasBudget {
         let mut open_collections: Vec<(usize, ExpandedSize)> = Vec::new();
         for (event, span) in Parser::new_from_str(document).map_while(Result::ok) {
             let (anchor, size) = match event {
-                Event::MappingStart(_, anchor, _) => {
-                    open_collections.push((anchor, ExpandedSize::EMPTY_MAPPING));
+                Event::MappingStart { anchor_id, .. } => {
+                    open_collections.push((anchor_id, ExpandedSize::EMPTY_MAPPING));
                     continue;
                 }
-                Event::SequenceStart(_, anchor, _) => {
-                    open_collections.push((anchor, ExpandedSize::of_single_value("")));
+                Event::SequenceStart { anchor_id, .. } => {
+                    open_collections.push((anchor_id, ExpandedSize::of_single_value("")));
                     continue;
                 }
-                Event::SequenceEnd | Event::MappingEnd => {
+                Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                     open_collections.pop().unwrap_or_default()
                 }
-                Event::Scalar(text, _, anchor, _) => (anchor, ExpandedSize::of_single_value(&text)),
-                Event::Alias(anchor) => {
-                    let size = size_by_anchor.get(&anchor).copied().unwrap_or_default();
+                Event::Scalar {
+                    value, anchor_id, ..
+                } => (anchor_id, ExpandedSize::of_single_value(&value)),
+                Event::Alias { anchor_id, .. } => {
+                    let size = size_by_anchor.get(&anchor_id).copied().unwrap_or_default();
                     added += size;
                     if added.value_count > MAX_ADDED_VALUES || added.bytes > MAX_ADDED_BYTES {
                         let line = span.start.line() as u64;

@@ -1,7 +1,7 @@
 //! Mocks of the map types in `aya_ebpf::btf_maps`. All maps stay empty, except per-CPU arrays,
 //! which the program uses as scratch memory.
 
-use std::{borrow::Borrow, cell::UnsafeCell, marker::PhantomData, sync::OnceLock};
+use std::{cell::UnsafeCell, marker::PhantomData, sync::OnceLock};
 
 /// Mock of a per-CPU array, used for scratch memory and counters. Its values start as zeros.
 pub struct PerCpuArray<V, const N: usize>(OnceLock<Box<[UnsafeCell<V>]>>);
@@ -51,13 +51,13 @@ macro_rules! empty_hash {
     ($name:ident) => {
         empty! {
             $name<K, V>,
-            pub unsafe fn get(&self, _: impl Borrow<K>) -> Option<&V> { None },
-            pub fn get_ptr(&self, _: impl Borrow<K>) -> Option<*const V> { None },
-            pub fn get_ptr_mut(&self, _: impl Borrow<K>) -> Option<*mut V> { None },
-            pub fn insert(&self, _: impl Borrow<K>, _: impl Borrow<V>, _: u64) -> Result<(), i32> {
+            pub unsafe fn get(&self, _: &K) -> Option<&V> { None },
+            pub fn get_ptr(&self, _: &K) -> Option<*const V> { None },
+            pub fn get_ptr_mut(&self, _: &K) -> Option<*mut V> { None },
+            pub fn insert(&self, _: &K, _: &V, _: u64) -> Result<(), i32> {
                 Err(-1)
             },
-            pub fn remove(&self, _: impl Borrow<K>) -> Result<(), i32> { Err(-1) }
+            pub fn remove(&self, _: &K) -> Result<(), i32> { Err(-1) }
         }
     };
 }
@@ -76,7 +76,7 @@ empty! {
 }
 empty! {
     RingBuf<V>,
-    pub fn output(&self, _: impl Borrow<V>, _: u64) -> Result<(), i32> { Err(-1) }
+    pub fn output(&self, _: &V, _: u64) -> Result<(), i32> { Err(-1) }
 }
 empty! {
     LpmTrie<K, V>,

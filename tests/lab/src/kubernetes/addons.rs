@@ -130,7 +130,7 @@ spec:
       serviceAccountName: metrics-server
       containers:
       - name: metrics-server
-        image: registry.k8s.io/metrics-server/metrics-server:v0.8.1
+        image: registry.k8s.io/metrics-server/metrics-server:v0.9.2
         args:
         - --cert-dir=/tmp
         - --secure-port=10250

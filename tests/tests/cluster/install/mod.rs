@@ -8,8 +8,8 @@ use crate::harness::{
     NODES, default_options, kubectl, set_up_workstation, start_cluster_without_naru, wait_until,
 };
 
-mod addresses;
 mod absent_nodes;
+mod addresses;
 mod first_run;
 mod pins;
 mod questions;

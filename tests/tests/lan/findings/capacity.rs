@@ -27,7 +27,7 @@ fn a_failed_write_of_the_maps_is_named_and_repeated_until_it_succeeds() {
         .map(|port| Frontend::new(Ipv4Addr::new(198, 18, 0, 1).into(), Port::new(port), 6));
     let try_insert = |filler: &Frontend| {
         let value = FrontendMapValue::new(0, false);
-        frontends.insert(filler, value, 0).is_ok()
+        frontends.insert(filler, &value, 0).is_ok()
     };
     let fillers: Vec<_> = fillers.take_while(try_insert).collect();
 

@@ -152,7 +152,7 @@ fn maps_start_at_about_28_mib_and_grow_without_breaking_a_connection() {
     }
     let cgroup = lab.create_cgroup(NODE).unwrap();
     let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
-    let cpus = aya::util::nr_cpus().unwrap() as u64;
+    let cpus = u64::from(aya::util::nr_cpus().unwrap().get());
     let options = options
         .args((cpus > 16).then_some("--grow-flow-table"))
         .arg("--cgroup")

@@ -6,7 +6,7 @@ use aya::{
     Ebpf,
     programs::{
         LinkOrder, SchedClassifier,
-        tc::{TcAttachOptions, TcAttachType},
+        tc::{TcAttach, TcAttachType},
     },
 };
 use naru_lab::{NetNs, UPLINK, build_constant_program};
@@ -34,8 +34,12 @@ fn attach_foreign_program(node: &NetNs, direction: TcAttachType, action: i32) ->
     let program = ebpf.program_mut("constant").unwrap();
     let program: &mut SchedClassifier = program.try_into().unwrap();
     program.load().unwrap();
-    let first = TcAttachOptions::TcxOrder(LinkOrder::first());
-    let attached = node.run_inside(|| program.attach_with_options(UPLINK, direction, first));
+    let first = TcAttach::Tcx {
+        attach_type: direction,
+        order: LinkOrder::first(),
+    };
+    let attached =
+        node.run_inside(|| program.attach(nix::net::if_::if_nametoindex(UPLINK).unwrap(), first));
     attached.unwrap().unwrap();
     ebpf
 }

@@ -9,12 +9,10 @@ use std::{
     thread,
 };
 
-use aya::programs::{
-    SchedClassifier,
-    tc::{TcAttachOptions, TcAttachType},
-};
+use aya::programs::{SchedClassifier, TcAttachType};
 use lb_datapath::has_third_party_connect_programs;
 use naru_lab::{ContainerLimits, Lab, ServiceSpec, UPLINK};
+use nix::net::if_::if_nametoindex;
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -52,12 +50,12 @@ fn read_bypass_blocker(scene: &Scene) -> (String, Value) {
 /// Attaches the uplink's egress program to `veth` too, in place of another tool's program. It stays
 /// attached until the result is dropped.
 fn attach_third_party_program(veth: &str) -> SchedClassifier {
-    let (_, mut programs) = SchedClassifier::query_tcx(UPLINK, TcAttachType::Egress).unwrap();
+    let (_, mut programs) =
+        SchedClassifier::query_tcx(if_nametoindex(UPLINK).unwrap(), TcAttachType::Egress).unwrap();
     let mut program =
         SchedClassifier::from_program_info(programs.remove(0), "other".into()).unwrap();
-    let options = TcAttachOptions::TcxOrder(Default::default());
     program
-        .attach_with_options(veth, TcAttachType::Egress, options)
+        .attach(if_nametoindex(veth).unwrap(), TcAttachType::Egress)
         .unwrap();
     program
 }

@@ -237,7 +237,11 @@ fn check_container_on_attached_bridge() {
             node.datapath.pins().open_agent_map("LINK_PROPERTIES");
         let port = BridgePort::new(ifindex_of("uplink"), [2, 0, 0, 0, 0, 1]);
         ports
-            .insert(LinkProperty::bridge_port(ifindex_of(ROUTED_VETH)), port, 0)
+            .insert(
+                &LinkProperty::bridge_port(ifindex_of(ROUTED_VETH)),
+                &port,
+                0,
+            )
             .unwrap();
         node.assert_passes_veth(FROM_POD, &transport.packet(client, addrs.family.vip, SYN));
         node.assert_pod_dnat(&transport.packet(client, addrs.cluster_ip, SYN), backend);

@@ -82,7 +82,7 @@ pub(super) fn convert_peer(
         password: peer.password,
         password_secret: Some(SecretReference::default()),
         bfd_profile,
-        ebgp_multi_hop: Some(true).filter(|_| peer.ebgp_multihop),
+        ebgp_multi_hop: peer.ebgp_multihop.then_some(true),
         ..BgpPeerSpec::default()
     }
 }

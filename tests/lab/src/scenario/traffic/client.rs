@@ -57,7 +57,7 @@ pub fn run_client(dir: &Path, scenario: Scenario) {
     thread::scope(|scope| {
         for protocol in scenario.values().in_dimension_of(Value::Tcp) {
             scope.spawn(move || {
-                for number in 0.. {
+                for number in 0..=usize::MAX {
                     scope.spawn(move || client.send_request(protocol, number));
                     sleep(add_jitter(REQUEST_INTERVAL));
                 }
