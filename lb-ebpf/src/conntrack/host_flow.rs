@@ -7,7 +7,7 @@
 //! XDP cannot restore the port: the restored tuple equals the reply tuple of a `nat` flow, so the
 //! packet needs a tag for later hooks, and XDP metadata does not reach TC with every driver.
 //!
-//! The conntrack kfuncs would avoid this table, but aya 0.14 cannot call them, and a host without
+//! The conntrack kfuncs would avoid this table, but they need a kernel with BTF, and a host without
 //! stateful rules tracks nothing.
 
 use lb_common::{

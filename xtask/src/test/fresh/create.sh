@@ -13,7 +13,7 @@ cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
 cp /etc/hosts "$root/etc/"
 
 cat >"$root/etc/apt/preferences.d/like-ubuntu" <<END
-Package: llvm-22* libllvm22 rustc-web cargo-web
+Package: llvm-23* libllvm23 rustc-web cargo-web
 Pin: version *
 Pin-Priority: -1
 END

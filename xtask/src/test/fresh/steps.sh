@@ -32,7 +32,7 @@ step_missing() {
 
 step_demo() {
     time expect_demo_to_pass cargo xtask run
-    test "$(apt-cache policy llvm-22-dev rustc-web | grep -c 'Candidate: [0-9]')" = 0
+    test "$(apt-cache policy llvm-23-dev rustc-web | grep -c 'Candidate: [0-9]')" = 0
 }
 
 step_tests() {
