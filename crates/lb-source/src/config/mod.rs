@@ -355,6 +355,18 @@ bgp: {asn: 1, routers: <{address: 10.0.0.9, asn: 2}>, communities: <64512:7>}";
     }
 
     #[test]
+    fn quoted_numbers_and_booleans_mean_the_same_as_plain_ones() {
+        let plain = "services:\n- frontend: 10.1.0.1:80\n  retry: <false>\n  \
+                     backends: [{address: 10.2.0.1:80, weight: <3>}]\n\
+                     bgp: {asn: <64512>, routers: [{address: 10.1.0.254, asn: <64513>}]}\n";
+        let [plain, quoted] = ["", "\""].map(|quote| {
+            let text = plain.replace(['<', '>'], quote);
+            parse_config("naru.yaml", &text).expect(&text).desired
+        });
+        assert_eq!(plain, quoted);
+    }
+
+    #[test]
     fn an_unquoted_exclamation_mark_gets_the_advice_to_quote_it() {
         let config = |command| {
             format!(

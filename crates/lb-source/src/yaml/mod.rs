@@ -258,6 +258,8 @@ fn parser_options(text: &str) -> Options {
             max_total_replayed_events: max_replayed_events,
         },
         null_as_string: true,
+        // Templates often quote every value, as in `weight: "3"`.
+        coerce_quoted_scalars: true,
     }
 }
 

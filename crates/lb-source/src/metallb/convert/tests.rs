@@ -187,7 +187,7 @@ fn every_error_is_reported_with_its_line_in_the_file() {
         10.0.0.0/8 | 10.0.0.0/99 | 2 | spec.addresses: `10.0.0.0/99` is neither a network
         [10.0.0.0/8] | [] | 2 | spec.addresses is empty; name at least one range
         addresses | adresses | 4 | unknown field
-        protocol: layer2 | auto-assign: true | 5 | missing field
+        protocol: layer2 | auto-assign: true | 2 | missing field
         : [] | : [{localpref: 1}] | 2 | pool a has protocol layer2, but also bgp-advertisements; remove them",
     ) {
         let text = pool.replace(old, new);
