@@ -12,7 +12,9 @@ use crate::{
 #[inline(always)]
 pub fn is_absent_from_address_bloom_filter(hook: Hook, addr: &Addr) -> bool {
     let (word, bit) = filter::bloom_filter_word_and_mask(hook, addr);
-    block::read_element(&ADDRESS_FILTER, word).is_some_and(|word| word & bit == 0)
+    // Every path gives the word a value. With `is_some_and`, LLVM tests the bit before it looks at the `Option`,
+    // and the verifiers of Linux 6.1 and 6.12 refuse that read of an uninitialised register.
+    block::read_element(&ADDRESS_FILTER, word).unwrap_or(u64::MAX) & bit == 0
 }
 
 /// Returns whether `addr` has a frontend for external clients.
