@@ -535,10 +535,10 @@ impl TestNode {
     }
 
     /// Returns the verdict of a dry run. Comparing the maps around each one doubles the time of the tier, so that
-    /// needs `NARU_COMPARE_MAPS=1`.
+    /// needs `--all`, and is left out on an emulated CPU.
     #[track_caller]
     fn predict_verdict(&mut self, frame: &[u8]) -> Verdict {
-        if env::var_os("NARU_COMPARE_MAPS").is_some() {
+        if naru_tests::runs_all_cases() && env::var_os("NARU_KERNEL_GUEST").is_none() {
             return self.assert_dry_run_changes_no_map(frame);
         }
         let explained = self.datapath.dry_run_frame(frame, self.ingress_ifindex);

@@ -1,8 +1,9 @@
 //! Faults of Naru that the scenarios find, and that are not fixed yet.
 //!
-//! An entry excuses only some kinds of finding, in scenarios with certain values. Its example must
-//! keep failing, so whoever fixes the fault has to remove the entry.
+//! An entry excuses only some kinds of finding, in scenarios with certain values, and nothing in
+//! the [`FIXED_FAILURES`].
 
+use libtest_mimic::Failed;
 use naru_lab::scenario::{
     Scenario,
     Value::{self, *},
@@ -22,8 +23,6 @@ pub struct KnownFailure {
     pub kinds: &'static [Kind],
     /// If not empty, only findings with one of these clients or kinds of traffic are excused.
     pub victims: &'static [Value],
-    /// A scenario that fails nearly every time, if there is one.
-    pub example: Option<&'static str>,
 }
 
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
@@ -39,7 +38,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         ],
         kinds: &[StatusSilent],
         victims: &[BridgedGuest],
-        example: None,
     },
     KnownFailure {
         description: "After a boot, the backends pass their first checks one by one, so the first one counts as the \
@@ -53,7 +51,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         ],
         kinds: &[UdpMoved],
         victims: &[UdpFlow],
-        example: None,
     },
     KnownFailure {
         description: "When the switch returns, a datagram can reach a node that has taken the address over and has not \
@@ -62,7 +59,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         values: &[&[FastHeartbeat], &[UdpFlow], &[SwitchOutage]],
         kinds: &[UdpMoved],
         victims: &[UdpFlow],
-        example: None,
     },
 ];
 
@@ -121,7 +117,33 @@ impl KnownFailure {
         };
         let mut subjects = finding.client.iter().chain(&traffic);
         self.applies_to(scenario.values())
+            && !is_fixed_failure(scenario)
             && self.kinds.contains(&finding.kind)
             && (self.victims.is_empty() || subjects.any(|subject| self.victims.contains(subject)))
     }
+}
+
+/// Returns whether `scenario` is kept for a fault that it once showed. An excuse could hide that very fault.
+fn is_fixed_failure(scenario: Scenario) -> bool {
+    let mut fixed = FIXED_FAILURES
+        .iter()
+        .map(|text| text.parse::<Scenario>().unwrap());
+    fixed.any(|fixed| fixed.values() == scenario.values())
+}
+
+/// Checks that each known failure excuses its own findings, but none in a fixed failure.
+pub fn check_excuses() -> Result<(), Failed> {
+    for known in KNOWN_FAILURES {
+        let mut finding = Finding::new(known.kinds[0], "");
+        finding.client = known.victims.first().copied();
+        let values = known.values.iter().map(|list| list[0]);
+        let scenario = Values::from_iter(values)
+            .complete()
+            .ok_or("no such scenario")?;
+        assert!(known.excuses(scenario, &finding), "{}", known.description);
+        for fixed in FIXED_FAILURES {
+            assert!(!known.excuses(fixed.parse()?, &finding), "{fixed}");
+        }
+    }
+    Ok(())
 }

@@ -9,7 +9,6 @@
 //! | `sample` (the default) | a fixed sample that has every value |
 //! | `alone` | each value with only those that it needs |
 //! | `pairs` | every pair of values |
-//! | `known` | the example of each known failure, which must fail |
 //! | `17` or `0-59` | those of these seeds |
 //! | `dsr ipv6 0-59` | those of these seeds that are drawn to have these values |
 //! | `join dsr agent-killed` | the one with these values, and defaults |
@@ -42,7 +41,7 @@ use naru_tests::trials::{run_trials, timed_trial};
 
 use crate::{
     finding::{Finding, Kind},
-    known_failures::{FIXED_FAILURES, KNOWN_FAILURES, KnownFailure},
+    known_failures::{FIXED_FAILURES, KNOWN_FAILURES},
     trial::run_scenario,
 };
 
@@ -50,9 +49,6 @@ const SELECTION_VARIABLE: &str = "NARU_SCENARIOS";
 const PROMISES_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/promises.md");
 const GENERATED_START: &str = "<!-- promises -->\n";
 const GENERATED_END: &str = "<!-- /promises -->\n";
-/// The number of times that the example of a known failure must pass for the fault to count as fixed.
-/// Some faults show only if a flow has the right backend.
-const RUNS_OF_AN_EXAMPLE: usize = 3;
 
 /// Whether a scenario of this run has been shrunk. That takes minutes, and later failures often
 /// have the same cause.
@@ -62,6 +58,7 @@ fn main() -> ExitCode {
     let selection = env::var(SELECTION_VARIABLE).unwrap_or_else(|_| "sample".to_owned());
     let mut trials = vec![
         timed_trial("the_docs_have_the_table_of_promises", check_documentation),
+        timed_trial("no_fixed_failure_is_excused", known_failures::check_excuses),
         timed_trial("a_failure_is_shrunk_to_its_cause", check_shrinking),
         timed_trial(
             "a_widened_port_explains_one_early_health_check",
@@ -90,14 +87,6 @@ fn select_trials(item: &str) -> naru_lab::Result<Vec<Trial>> {
             let fixed = FIXED_FAILURES.iter().map(|scenario| scenario.parse());
             let pairs = selection::cover_all_pairs().into_iter().map(Ok);
             pairs.chain(fixed).collect::<Result<_, _>>()?
-        }
-        ("known", ..) => {
-            let trials = KNOWN_FAILURES.iter().filter_map(|known| {
-                let example = known.example?;
-                let check = move || check_still_fails(known, example);
-                Some(timed_trial(format!("known failure: {example}"), check))
-            });
-            return Ok(trials.collect());
         }
         (_, Ok(first), Ok(last)) => {
             let values: Values = values.parse()?;
@@ -170,21 +159,6 @@ fn summarize_findings(findings: &[Finding]) -> String {
     lines.collect::<String>() + "\n"
 }
 
-fn check_still_fails(known: &KnownFailure, example: &str) -> Result<(), Failed> {
-    let scenario = example.parse()?;
-    let is_known = |finding: &Finding| known.excuses(scenario, finding);
-    let fails = |_| {
-        run_scenario(scenario, &is_known)
-            .findings
-            .iter()
-            .any(is_known)
-    };
-    match (0..RUNS_OF_AN_EXAMPLE).any(fails) {
-        true => Ok(()),
-        false => Err(format!("remove this entry if it is fixed: {}", known.description).into()),
-    }
-}
-
 /// Compares the page with the table of promises, or updates it if `NARU_DOCS` is `write`.
 fn check_documentation() -> Result<(), Failed> {
     let page = fs::read_to_string(PROMISES_PAGE)?;
@@ -192,15 +166,10 @@ fn check_documentation() -> Result<(), Failed> {
     let (_, after) = rest.split_once(GENERATED_END).ok_or("no end marker")?;
     let mut tables = promises::render_tables();
     if !KNOWN_FAILURES.is_empty() {
-        tables += "\n| known failure | example scenario |\n|---|---|\n";
+        tables += "\n| known failure |\n|---|\n";
     }
     for known in KNOWN_FAILURES {
-        let example = known.example.map(|example| format!("`{example}`"));
-        tables += &format!(
-            "| {} | {} |\n",
-            known.description,
-            example.unwrap_or_default()
-        );
+        tables += &format!("| {} |\n", known.description);
     }
     let expected = [before, GENERATED_START, &tables, GENERATED_END, after].concat();
     if env::var("NARU_DOCS").as_deref() == Ok("write") {

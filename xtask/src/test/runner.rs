@@ -133,8 +133,8 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
 /// Returns the scenarios that `NARU_SCENARIOS` selects, or else those of `scope`.
 fn select_scenarios(scope: TestScope) -> OsString {
     env::var_os(SCENARIOS_VARIABLE).unwrap_or_else(|| match scope {
-        TestScope::Usual => "alone,pairs,known,0-19".into(),
-        TestScope::All => "alone,pairs,known,0-199,overlapping-faults 0-99".into(),
+        TestScope::Usual => "alone,pairs,0-19".into(),
+        TestScope::All => "alone,pairs,0-199,overlapping-faults 0-99".into(),
     })
 }
 
