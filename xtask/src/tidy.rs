@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::Result;
 
+pub(crate) use self::findings::list_finding_ids;
 use crate::files;
 
 /// Code patterns that turn an integer into a pointer. In the eBPF program, such an integer is a

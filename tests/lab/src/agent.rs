@@ -1,8 +1,10 @@
 //! Runs the real `naru agent` on a lab node.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::ffi::{OsStr, OsString};
 use std::fs;
+use std::io::Write;
 use std::ops::Deref;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -228,6 +230,15 @@ impl Drop for Agent {
         let _ = self.kill();
         if self.cli.pin_dir.exists() {
             let _ = self.run_cli(&["detach"]);
+        }
+        // The tier `lan` looks there for the findings that its agents have raised.
+        if let Some(path) = env::var_os("NARU_AGENT_LOGS") {
+            let archive = fs::File::options().append(true).open(&path);
+            if let Err(error) =
+                archive.and_then(|mut file| file.write_all(self.read_log().as_bytes()))
+            {
+                eprintln!("cannot append to {}: {error}", path.display());
+            }
         }
     }
 }

@@ -184,8 +184,11 @@ fn follow_notify_program() -> Result<(), Failed> {
     host.run_script("chmod -x /etc/naru/notify")?;
     wait_for(
         &host,
-        "naru status | grep 'cannot be run: Permission denied'; naru status | grep notify-fails",
-    )
+        "naru status | grep 'cannot be run: Permission denied'",
+    )?;
+    let status = host.run_script("naru status")?;
+    assert!(status.contains("notify-fails"), "{status}");
+    Ok(())
 }
 
 fn restrict_replaceable_program() -> Result<(), Failed> {

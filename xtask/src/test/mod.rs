@@ -7,6 +7,7 @@ mod fresh;
 pub(crate) mod fuzz;
 pub(crate) mod kernel;
 pub(crate) mod lint;
+mod raised_findings;
 mod registry;
 mod result_cache;
 mod results;

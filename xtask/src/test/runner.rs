@@ -6,13 +6,14 @@ use anyhow::Result;
 
 use super::{
     cargo_test::CargoTest,
-    cluster, fresh, fuzz, kernel, lint,
+    cluster, fresh, fuzz, kernel, lint, raised_findings,
     results::TestResults,
     tier::{TestScope, TestTier},
     vagrant, vm,
 };
 use crate::{
     arch::Arch,
+    files,
     host::{self, count_cores},
     image, past_commits,
     setup::{self, Task},
@@ -118,16 +119,24 @@ fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
         setup::ensure_prerequisites(&[Task::Ufw])?;
     }
     let bin_dir = host::build_debug_binaries()?;
+    let agent_logs = host::target_dir().join("lan-agents.log");
+    files::write(&agent_logs, "")?;
+    let is_whole_tier = test_args.is_empty();
     let mut test_args = test_args.to_vec();
     test_args.extend(all.then(|| "--include-ignored".to_owned()));
-    run_lab_tests(!all, LAN_TESTS_PER_TWO_CORES, test_args, |test_args| {
+    let mut results = run_lab_tests(!all, LAN_TESTS_PER_TWO_CORES, test_args, |test_args| {
         let mut run = CargoTest::for_tier(TestTier::Lan)?
             .with_root_privileges()
             .with_slow_test_cases(all)
             .with_test_durations();
-        run.set_binary_dir(&bin_dir);
+        run.set_binary_dir(&bin_dir)
+            .set_env("NARU_AGENT_LOGS", &agent_logs);
         run.run_tests(test_args)
-    })
+    })?;
+    if is_whole_tier {
+        results += raised_findings::check_agent_logs(&files::read(&agent_logs)?)?;
+    }
+    Ok(results)
 }
 
 /// Returns the scenarios that `NARU_SCENARIOS` selects, or else those of `scope`.

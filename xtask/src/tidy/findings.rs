@@ -1,6 +1,9 @@
 //! Detects findings that no test names. Nothing shows that such a finding is ever raised or cleared.
 
+use anyhow::Result;
+
 use super::{SourceFile, has_word};
+use crate::{files, host};
 
 /// The table is read as text, because `xtask` must build before the agent does.
 const TABLE_PATH: &str = "crates/lb-findings/src/table.rs";
@@ -30,6 +33,12 @@ pub(super) fn find_untested_findings(sources: &[SourceFile]) -> Vec<String> {
         .collect()
 }
 
+/// Returns the id of every finding.
+pub(crate) fn list_finding_ids() -> Result<Vec<String>> {
+    let table = files::read(&host::workspace_root().join(TABLE_PATH))?;
+    Ok(parse_rows(&table).map(|(_, id)| id.to_owned()).collect())
+}
+
 /// Returns the variant and the id of each row of the table.
 fn parse_rows(table: &str) -> impl Iterator<Item = (&str, &str)> {
     table.lines().filter_map(|line| {
@@ -43,7 +52,6 @@ mod tests {
     use lb_findings::FindingId;
 
     use super::*;
-    use crate::{files, host};
 
     #[test]
     fn the_text_of_the_table_gives_every_id() {

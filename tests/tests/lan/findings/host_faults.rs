@@ -100,13 +100,21 @@ fn a_vip_whose_replies_leave_through_the_wrong_interface_is_not_announced() {
          rule add iif cni0 lookup 100\n";
     scene.node().run_ip_batch(lines).unwrap();
     let _traffic = keep_requesting(&scene.lab, URL);
-    // The finding is only a warning once the node has withdrawn the VIP, and `no-owner` is the trouble.
+    wait_with_timeout(DETECTION_TIMEOUT, "the VIP is withdrawn", || {
+        scene.announced_vips().is_empty()
+    });
+    // The client could otherwise use the node's MAC address for 45 s more, and keep failing there.
+    scene
+        .lab
+        .netns("client")
+        .run_ip_batch("neigh flush all")
+        .unwrap();
+    // The finding is only a warning once no client reaches the node, and `no-owner` is the trouble.
     let finding = wait_for_own_finding(&scene.agent, "replies-bypass-naru", "warning", VIP);
     assert_contains_all(string_field(&finding, "remedy"), &["--interface other"]);
     wait_with_timeout(DETECTION_TIMEOUT, "a trouble names the interface", || {
         vip_problem(&scene).is_some_and(|problem| problem.contains("interface other"))
     });
-    wait_until("the VIP is withdrawn", || scene.announced_vips().is_empty());
     assert!(
         scene
             .cli_text("owner 192.168.56.11")

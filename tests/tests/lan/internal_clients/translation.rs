@@ -289,11 +289,13 @@ fn the_node_needs_no_firewall_rule_for_aliases_and_its_sockets_do_not_see_them()
     let topology = Topology::three_nodes_five_pods().with_ip_families(IpFamilies::DualStack);
     let (lab, [_, neighbour, _]) = start_scene(topology, &[]);
     let node = lab.netns(NODE);
+    // Not every build of Python has this constant.
+    const IPPROTO_MPTCP: u32 = 262;
     // Some kernels, such as RHEL's, start each network namespace with MPTCP turned off.
     node.set_sysctls(&[("mptcp/enabled", "1")]).unwrap();
     lab.set_backend(neighbour.address, NODE);
     let program = format!(
-        "to = (\"{CLUSTER_IP}\", 80); print(ask(socket.socket(proto=socket.IPPROTO_MPTCP), to).split()[0])
+        "to = (\"{CLUSTER_IP}\", 80); print(ask(socket.socket(proto={IPPROTO_MPTCP}), to).split()[0])
 to = (\"127.0.0.1\", {NODE_PORT})
 for kind in TCP, UDP: s = new(kind, to); s.bind((to[0], 0)); print(ask(s, to).split()[0])"
     );
