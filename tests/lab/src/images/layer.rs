@@ -92,8 +92,7 @@ impl Layer {
         Ok(self)
     }
 
-    /// Adds the host binary or module at `path` as `destination`, and its shared libraries at their
-    /// host paths.
+    /// Adds the host binary or module at `path` as `destination`, and its shared libraries.
     pub(super) fn add_binary(mut self, path: &Path, destination: &str) -> Result<Self> {
         // `ldd` fails for statically linked binaries, which need no libraries.
         let ldd_output = run_command(system_command("ldd").arg(path)).unwrap_or_default();
@@ -107,6 +106,9 @@ impl Layer {
                 .parent()
                 .and_then(|parent| parent.canonicalize().ok());
             if let (Some(dir), Some(name)) = (dir, library.file_name()) {
+                // An image has no ld.so.cache, so a library from /opt or /usr/local goes where the loader looks.
+                let is_searched = dir.to_string_lossy().starts_with("/usr/lib");
+                let dir = if is_searched { dir } else { "/usr/lib".into() };
                 self.host_files.insert(dir.join(name), library.to_owned());
             }
         }
