@@ -199,6 +199,12 @@ fn metallbs_chart_is_installed_after_a_removal_and_its_release_is_retired_as_the
     run_on_workstation(kube, &install_metallb);
     assert_served(kube);
 
+    // A release with the chart's defaults owns the definitions, and takes them along when it is uninstalled.
+    run_on_workstation(
+        kube,
+        "helm upgrade metallb metallb/metallb --namespace metallb-system --reuse-values \
+         --set crds.enabled=true --take-ownership --force-conflicts --wait",
+    );
     expect(kube, "naru install", 0, "MetalLB still runs");
     run_on_workstation(
         kube,
