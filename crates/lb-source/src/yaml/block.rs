@@ -1,5 +1,5 @@
 //! A fast parser for YAML in simple block style, as `kubectl get -o yaml` and most generators write it.
-//! The full parser takes over ten times as long, which triples the time to load 10,000 manifests.
+//! With the full parser alone, an agent with 10,000 manifests takes 1.3 times as long to start.
 //!
 //! A document with any other syntax, or with a scalar whose type is not obvious, is left to the full
 //! parser, which also reports all errors.
