@@ -2,7 +2,7 @@
 
 serve NAME      answers TCP and UDP on port 8080 with NAME, the client's address and the request
 ask PROTOCOL ADDRESS PORT SIZE      prints the server's name and the address that it has seen
-lwip ADDRESS PORT...      connects eight times to each port with lwIP on tap0, first four at once, and prints the results
+lwip ADDRESS PORTxN...    connects eight times to each port with lwIP on tap0, at first N at once, and prints the results
 link-taps NAME NAME      creates two tap devices and passes frames between them, as a hypervisor does
 clear-protocols      removes Naru's IFA_PROTO from all addresses, and prints their number
 """
@@ -81,8 +81,8 @@ def connect_with_lwip(address, *ports):
 
     lwip.tcpip_init(add_interface, None)
     is_up.wait()
-    for port in ports:
-        with concurrent.futures.ThreadPoolExecutor(4) as pool:
+    for port, at_once in (text.split("x") for text in ports):
+        with concurrent.futures.ThreadPoolExecutor(int(at_once)) as pool:
             results = list(pool.map(connect, [port] * 4))
         print(*sorted({*results, *map(connect, [port] * 4)}), flush=True)
     # The threads of lwIP never end.

@@ -306,11 +306,12 @@ fn lwip_is_served_while_one_backend_works_and_refused_if_none_does() {
     for node in [NODE, SERVER] {
         hosts.run(node, &format!("ip route add 10.9.0.0/24 via {gateway}"));
     }
+    // In mode dsr, the refusing backend's node would take a simultaneous connection for the repeat of the first.
     let script = hosts.lab.dir().join("host.py");
     let results = hosts.run(
         CLIENT,
         &format!(
-            "timeout 60 python3 -S {} lwip {VIP} 80 81 82 83 84 85",
+            "timeout 60 python3 -S {} lwip {VIP} 80x4 81x4 82x4 83x1 84x1 85x4",
             script.display()
         ),
     );
