@@ -2,7 +2,7 @@
 
 serve NAME      answers TCP and UDP on port 8080 with NAME, the client's address and the request
 ask PROTOCOL ADDRESS PORT SIZE      prints the server's name and the address that it has seen
-lwip ADDRESS PORTxN...    connects eight times to each port with lwIP on tap0, at first N at once, and prints the results
+lwip ADDRESS PORTxN...    connects eight times to each port with lwIP on tap0, the first four N at a time, and prints the results
 link-taps NAME NAME      creates two tap devices and passes frames between them, as a hypervisor does
 clear-protocols      removes Naru's IFA_PROTO from all addresses, and prints their number
 """

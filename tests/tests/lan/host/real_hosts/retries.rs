@@ -306,8 +306,9 @@ fn lwip_is_served_while_one_backend_works_and_refused_if_none_does() {
     for node in [NODE, SERVER] {
         hosts.run(node, &format!("ip route add 10.9.0.0/24 via {gateway}"));
     }
-    // In mode dsr, the refusing backend's node would take a simultaneous connection for the repeat of the first.
     let script = hosts.lab.dir().join("host.py");
+    // The ports 83 and 84 get one connection at a time, which avoids the open fault of mode dsr with equal
+    // sequence numbers in docs/known-limits.md. With four at a time, they show that fault on a busy host.
     let results = hosts.run(
         CLIENT,
         &format!(
