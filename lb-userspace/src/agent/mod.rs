@@ -67,8 +67,11 @@ const NETWORK_CHANGE_BATCH_DELAY: Duration = Duration::from_millis(200);
 /// Fails if the agent cannot start: missing privileges, an unsupported kernel, unusable interfaces,
 /// or an invalid source when no previous agent has left a configuration in the maps. Most later
 /// errors are only logged and shown in `naru status`.
-pub(crate) async fn run(mut options: Options, object: &'static [u8]) -> anyhow::Result<()> {
-    let mut stop_signals = StopSignals::register()?;
+pub(crate) async fn run(
+    mut options: Options,
+    object: &'static [u8],
+    mut stop_signals: StopSignals,
+) -> anyhow::Result<()> {
     let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     let pin_lifetime = lb_datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
     let network = NetlinkClient::open()?;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
+use futures_util::future::BoxFuture;
 use ipnet::IpNet;
 use lb_common::{Algorithm, ForwardingMode, config};
 use lb_datapath::{
@@ -34,6 +35,7 @@ use crate::options::{
     gossip::GossipOptions,
     interfaces::InterfaceSelector,
 };
+use crate::runtime::stop_signals::{StopReason, StopSignals};
 
 const USAGE: &str = "\
 naru agent --kubernetes [OPTIONS]
@@ -391,16 +393,48 @@ pub(super) fn run(
     if is_only_check {
         return Ok(check_firewall(&options));
     }
+    run_on_new_runtime(in_cluster::run_agent(in_cluster, options, bpf_object))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs an agent with the `arguments` of `naru agent` until `stop` ends. It leaves the log and the stop signals of
+/// the process alone, so that the simulation can run several agents in one.
+///
+/// # Errors
+///
+/// Fails if the arguments are invalid, or the agent cannot start.
+pub fn run_agent_until(
+    stop: BoxFuture<'static, StopReason>,
+    arguments: Vec<String>,
+    bpf_object: &'static [u8],
+) -> anyhow::Result<()> {
+    #[derive(clap::Parser)]
+    #[command(no_binary_name = true)]
+    struct CommandLine {
+        #[command(flatten)]
+        args: Args,
+        #[command(flatten)]
+        dirs: AgentDirs,
+    }
+    let CommandLine { args, dirs } = clap::Parser::try_parse_from(arguments)?;
+    run_on_new_runtime(crate::agent::run(
+        args.into_options(dirs)?,
+        bpf_object,
+        StopSignals::from_future(stop),
+    ))
+}
+
+fn run_on_new_runtime(agent: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context("starting the runtime")?;
-    let result = runtime.block_on(in_cluster::run_agent(in_cluster, options, bpf_object));
+    let result = runtime.block_on(agent);
     // Do not wait for tasks that are blocked on the network, because their results are no longer
     // needed.
     runtime.shutdown_background();
-    result.map(|()| ExitCode::SUCCESS)
+    result
 }
 
 fn check_firewall(options: &Options) -> ExitCode {

@@ -15,6 +15,7 @@ use crate::{
     cluster_setup::{ObjectName, gossip_key, removal::UninstallWatcher},
     kube_proxy::{self, HEALTHZ_PORT},
     options::Options,
+    runtime::stop_signals::StopSignals,
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -55,7 +56,7 @@ pub(super) async fn run_agent(
     bpf_object: &'static [u8],
 ) -> anyhow::Result<()> {
     let ConfigSource::Cluster(cluster) = &mut options.config_source else {
-        return agent::run(options, bpf_object).await;
+        return agent::run(options, bpf_object, StopSignals::register()?).await;
     };
     options.daemon_set = args.daemonset.clone().map(Into::into);
     let removal = match args.daemonset {
@@ -91,7 +92,7 @@ pub(super) async fn run_agent(
     let mode = args.replace_kube_proxy;
     options.kube_proxy_detector =
         Some(kube_proxy::start_service_proxy_selection(mode, node, healthz, cluster).await);
-    agent::run(options, bpf_object).await?;
+    agent::run(options, bpf_object, StopSignals::register()?).await?;
     match removal {
         Some(removal) => removal.clean_up_if_uninstalled(&pin_dir, &run_dir).await,
         None => Ok(()),

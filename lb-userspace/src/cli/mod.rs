@@ -50,11 +50,13 @@ use lb_common::Protocol;
 use lb_source::{ConfigSource, flags::Vip, metallb::crd};
 use tracing_subscriber::EnvFilter;
 
+pub use self::agent::run_agent_until;
 use self::remote::Scope;
 pub use self::{
     complete::print_shell_completions_if_requested,
     help::{build_command, parse_arguments},
 };
+pub use crate::runtime::stop_signals::StopReason;
 use crate::{
     build_info,
     runtime::log_writer::{self, LogWriter},

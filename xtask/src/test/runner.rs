@@ -45,6 +45,13 @@ impl TestTier {
                 .with_slow_test_cases(all)
                 .with_test_durations()
                 .run_tests(test_args),
+            // Thousands of seeds repay the optimized build.
+            Self::Simulation if all => {
+                CargoTest::new(["--profile", "simulation", "--test", "simulation"])
+                    .with_slow_test_cases(all)
+                    .run_tests(test_args)
+            }
+            Self::Simulation => CargoTest::for_tier(self)?.run_tests(test_args),
             Self::Packet => CargoTest::for_tier(self)?
                 .with_root_privileges()
                 .with_slow_test_cases(all)

@@ -14,6 +14,8 @@ pub(crate) enum TestTier {
     Lint,
     /// Unit and integration tests that need no root privileges
     Unit,
+    /// Real agents and kernel programs on simulated hosts, with seeded faults
+    Simulation,
     /// Single packets run through the eBPF program with BPF_PROG_TEST_RUN
     Packet,
     /// Random packets and configuration changes, checked against a model of the eBPF program
@@ -61,7 +63,7 @@ pub(crate) enum TestScope {
 
 impl TestTier {
     /// The tiers that run if none is named on the command line.
-    pub(crate) const DEFAULT: [Self; 3] = [Self::Unit, Self::Packet, Self::Lan];
+    pub(crate) const DEFAULT: [Self; 4] = [Self::Unit, Self::Simulation, Self::Packet, Self::Lan];
 
     /// Returns the time that the tier may take on two cores of an AMD EPYC, excluding the build. The summary
     /// reports a tier that exceeds it, so that slowdowns get fixed before they add up.
@@ -69,6 +71,7 @@ impl TestTier {
         Duration::from_secs(match self {
             Self::Lint => 240,
             Self::Unit => 120,
+            Self::Simulation => 90,
             Self::Packet => 130,
             Self::Model => 80,
             Self::Lan => 630,
@@ -90,7 +93,7 @@ impl TestTier {
     pub(super) const fn setup_tasks(self) -> &'static [Task] {
         match self {
             Self::Lint => &[Task::Build, Task::Style, Task::Lint],
-            Self::Unit => &[Task::Build],
+            Self::Unit | Self::Simulation => &[Task::Build],
             Self::Packet | Self::Model | Self::Lan | Self::Scenarios | Self::Upgrade => {
                 &[Task::Build, Task::Lab]
             }
@@ -135,6 +138,7 @@ impl TestTier {
     /// binaries are discovered on disk, and for tiers without any.
     pub(super) const fn hardcoded_test_binary_names(self) -> &'static [&'static str] {
         match self {
+            Self::Simulation => &["simulation"],
             Self::Packet => &["packet"],
             // Each binary contains one long test.
             Self::Model => &["model", "churn"],
@@ -163,7 +167,7 @@ impl TestTier {
             .collect();
         if self == Self::Unit {
             flags = ["--lib", "--bins"].map(String::from).into();
-            // Adds the integration tests of every package except `naru-tests`.
+            // Adds the integration tests of every package except `naru-tests` and `naru-simulation`.
             let mut packages = files::list_dir(host::workspace_root())?;
             for parent in ["crates", "tests"] {
                 packages.extend(files::list_dir(&host::workspace_root().join(parent))?);
@@ -173,6 +177,7 @@ impl TestTier {
                 if dir.is_dir()
                     && package.join("Cargo.toml").is_file()
                     && !package.ends_with("tests")
+                    && !package.ends_with("simulation")
                 {
                     binaries.extend(find_test_binaries(&dir)?);
                 }

@@ -1,0 +1,26 @@
+//! Tests of the agents' decisions, in the simulation. ARCHITECTURE.md says how to replay a seed.
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+mod group;
+mod moves;
+mod outages;
+mod ownership;
+mod traffic;
+
+use std::process::ExitCode;
+
+/// Lists the tests of a module, each with its number of seeds in a default run.
+macro_rules! list_tests {
+    ($($name:ident: $seed_count:expr,)*) => {
+        pub(crate) const TESTS: &[naru_simulation::Test] = &[$(naru_simulation::Test {
+            name: concat!(module_path!(), "::", stringify!($name)),
+            seed_count: $seed_count,
+            run: $name,
+        }),*];
+    };
+}
+use list_tests;
+
+fn main() -> ExitCode {
+    naru_simulation::run_tests(&[moves::TESTS, outages::TESTS, ownership::TESTS].concat())
+}
