@@ -101,7 +101,7 @@ impl Client {
         self.0.borrow().clone()
     }
 
-    fn observe(kernel: &mut Kernel, socket: FileId, interval: Duration) -> Self {
+    pub(crate) fn observe(kernel: &mut Kernel, socket: FileId, interval: Duration) -> Self {
         let SocketAddress::Ip(local) = kernel.socket_names(socket).0 else {
             unreachable!("a client has an IP socket");
         };

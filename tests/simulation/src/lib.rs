@@ -19,6 +19,7 @@
 )]
 
 mod clients;
+mod inspection;
 mod kernel;
 mod lan;
 mod libc_calls;
@@ -29,6 +30,7 @@ pub use naru::cli::StopReason;
 
 pub use self::{
     clients::{Answer, Client, Record},
+    inspection::ManualClient,
     lan::{Host, Switch, now, random, seed, sleep, sleep_ms, wait_until},
     log::{note, read_log},
     runner::{Test, run_tests},

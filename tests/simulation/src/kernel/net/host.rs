@@ -35,6 +35,8 @@ pub(crate) struct HostState {
     pub(crate) served_ports: BTreeSet<u16>,
     /// The ports to which a firewall lets no packet pass, in either direction.
     pub(crate) blocked_ports: BTreeSet<u16>,
+    /// The sources and destination ports of the incoming packets that a firewall drops.
+    pub(crate) blocked_sources: BTreeSet<(Ipv4Addr, u16)>,
     pub(crate) agent: Option<ProcessId>,
     pub(crate) is_off: bool,
     pub(crate) power_loss_count: u64,

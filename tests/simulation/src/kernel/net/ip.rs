@@ -109,7 +109,9 @@ impl Kernel {
             )
         };
         let state = &self.hosts[host];
-        let is_blocked = |port| state.blocked_ports.contains(&port);
+        let is_blocked = |port| {
+            state.blocked_ports.contains(&port) || state.blocked_sources.contains(&(source, port))
+        };
         match transport {
             _ if !matches!(state.find_route(destination), Some(Route::Local)) => {}
             TransportSlice::Tcp(tcp) if !is_blocked(tcp.destination_port()) => {

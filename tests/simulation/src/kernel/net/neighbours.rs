@@ -140,7 +140,7 @@ impl Kernel {
         }
     }
 
-    pub(super) fn flush_neighbours(&mut self, host: HostId, ifindex: u32) {
+    pub(crate) fn flush_neighbours(&mut self, host: HostId, ifindex: u32) {
         let flushed = self.hosts[host]
             .neighbours
             .extract_if(.., |(index, _), _| *index == ifindex);

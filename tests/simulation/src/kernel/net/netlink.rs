@@ -256,13 +256,17 @@ impl Kernel {
             expiry,
         };
         self.take_address(host, key);
+        self.insert_address(host, address);
+        Ok(())
+    }
+
+    pub(crate) fn insert_address(&mut self, host: HostId, address: Address) {
         self.announce(
             host,
             libc::RTNLGRP_IPV4_IFADDR,
             Message::NewAddress(describe_address(&address)),
         );
         self.hosts[host].addresses.push(address);
-        Ok(())
     }
 
     fn take_address(&mut self, host: HostId, key: (u32, Ipv4Net)) -> Option<Address> {

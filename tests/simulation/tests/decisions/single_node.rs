@@ -1,0 +1,124 @@
+//! A node without a group allocates addresses, and keeps them while it has no agent.
+
+use std::{net::SocketAddrV4, time::Duration};
+
+use lb_api::{Reply, Request};
+use naru_simulation::{Host, StopReason, now, sleep_ms, wait_until};
+
+use super::support::{
+    Service, assert_holds_for_ms, create_cluster, describe_pool, find_own_finding, is_served_by,
+    start_with_options, wait_for, wait_for_frontend, wait_until_owned_by, write_manifest,
+};
+use crate::group::{Group, VIP};
+
+crate::list_tests! {
+    vip_allocations_survive_agent_restarts_while_other_services_come_and_go: 1,
+    a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_hosts: 1,
+    after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_then_stops: 1,
+}
+
+fn start_node(pool: &str) -> (Group, Host) {
+    let group = create_cluster(1);
+    let node = group.nodes[0];
+    write_manifest(&[node], "pool", &describe_pool(pool, ""));
+    start_with_options(node, &[]);
+    (group, node)
+}
+
+fn count_allocated_addresses(node: Host) -> usize {
+    let Ok(Reply::Pools(report)) = node.request(&Request::Pools) else {
+        panic!("the agent lists no pools");
+    };
+    report.pools.iter().map(|pool| pool.allocations.len()).sum()
+}
+
+fn vip_allocations_survive_agent_restarts_while_other_services_come_and_go() {
+    let (group, node) = start_node("10.0.0.11-10.0.0.13");
+    // `early` sorts first by name, but gets the second address because it is created second.
+    let [gone, early, late] = [("gone", 11), ("early", 12), ("late", 13)]
+        .map(|(name, number)| Service::from_pool(name, number, &group.servers));
+    let assert_allocated_and_served = |services: &[&Service]| {
+        for service in services {
+            wait_for_frontend(&[node], service);
+            service.assert_served(&group);
+        }
+    };
+    for service in [&gone, &early] {
+        service.write(&[node]);
+        assert_allocated_and_served(&[service]);
+    }
+    gone.remove(&[node]);
+    wait_for("the address is released", || {
+        count_allocated_addresses(node) == 1
+    });
+    node.stop_agent(StopReason::Shutdown);
+    start_with_options(node, &[]);
+    assert_allocated_and_served(&[&early]);
+    node.kill_agent();
+    early.assert_served(&group);
+    late.write(&[node]);
+    gone.write(&[node]);
+    start_with_options(node, &[]);
+    assert_allocated_and_served(&[&early, &gone, &late]);
+
+    // The addresses also keep working if the next agent finds an invalid manifest.
+    write_manifest(&[node], "broken", "kind: Service\n");
+    start_with_options(node, &[]);
+    assert_allocated_and_served(&[&early, &gone, &late]);
+    assert_eq!(count_allocated_addresses(node), 3);
+    node.remove_file("manifests/broken.yaml");
+    sleep_ms(500);
+    assert_allocated_and_served(&[&early]);
+}
+
+fn a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_hosts() {
+    let other_host = Host::add("other", 1);
+    let (group, node) = start_node("10.0.0.0-10.0.0.2, 10.0.0.255/32");
+    let web = Service::from_pool("web", 2, &group.servers);
+    web.write(&[node]);
+    web.assert_served(&group);
+    for (name, number, reason) in [
+        ("asks", 1, "hardware address "),
+        ("edge", 255, "the broadcast address"),
+    ] {
+        Service::new(name, number, &group.servers).write(&[node]);
+        wait_for("a finding gives the reason for the refusal", || {
+            let cause = find_own_finding(node, "no-address", "trouble", &format!("default/{name}"));
+            cause.is_some_and(|cause| cause.contains(reason))
+        });
+    }
+    other_host.set_serving(80, true);
+    assert!(!node.answers_for(other_host.ip()));
+    assert!(is_served_by(
+        &group,
+        SocketAddrV4::new(other_host.ip(), 80),
+        &[other_host]
+    ));
+}
+
+fn after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_then_stops() {
+    let (group, node) = start_node("10.0.0.11/32");
+    Service::new("web", 11, &group.servers).write(&[node]);
+    wait_until_owned_by(&group, VIP, node);
+    // A restart before the end of the lease leaves no request unanswered.
+    node.start_agent(&[
+        format!("--manifests={}", node.path("manifests").display()),
+        "--max-flows=8192".to_owned(),
+    ]);
+    assert_holds_for_ms("ARP is answered during a restart", 3000, || {
+        node.answers_for(VIP)
+    });
+    assert!(node.status().is_some());
+
+    node.kill_agent();
+    let killed_at = now();
+    wait_until("ARP is no longer answered", 70_000, || {
+        !node.answers_for(VIP)
+    });
+    assert!(
+        now() > killed_at + Duration::from_secs(50),
+        "the lease ends too early"
+    );
+    start_with_options(node, &[]);
+    assert!(node.answers_for(VIP));
+}
