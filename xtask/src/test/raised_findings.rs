@@ -19,6 +19,15 @@ const RAISED_ELSEWHERE: &[(&str, &str)] = &[
     // These need a cluster.
     ("agent-missing", "tests/tests/cluster/install/absent_nodes.rs"),
     ("definition-deleted", "tests/tests/cluster/install/addresses.rs"),
+    // These depend only on gossip and the configuration, so the simulation raises them.
+    ("configs-differ", "tests/simulation/tests/decisions/routine_changes.rs"),
+    ("default-mode-differs", "tests/simulation/tests/decisions/group_changes.rs"),
+    ("duplicate-node-name", "tests/simulation/tests/decisions/group_changes.rs"),
+    ("elections-differ", "tests/simulation/tests/decisions/agreement.rs"),
+    ("floating-check-fails", "tests/simulation/tests/decisions/floating_addresses.rs"),
+    ("gossip-key-invalid", "tests/simulation/tests/decisions/group_changes.rs"),
+    ("node-lost", "tests/simulation/tests/decisions/suspicion.rs"),
+    ("owner-unheard", "tests/simulation/tests/decisions/suspicion.rs"),
     // These need a long wait, a heavy load or an old program, so a unit test raises them.
     ("agent-stopped", "lb-userspace/src/peers/members/messages.rs"),
     ("connections-evicted", "lb-userspace/src/diagnosis/flow_table.rs"),

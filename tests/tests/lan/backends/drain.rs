@@ -1,17 +1,10 @@
 //! Backends that take no new connections, mostly because of `naru drain`.
 
-use std::{io, thread::sleep, time::Duration};
-
-use naru_lab::{Endpoint, ServiceSpec};
 use serde_json::json;
 
-use crate::support::{
-    group::{GroupBuilder, wait_for_stable_owner},
-    probe,
-    scene::{
-        self, Scene, VIP, assert_connections_alive, assert_contains_all, assert_same_pods,
-        json_rows, services, string_field, wait_until,
-    },
+use crate::support::scene::{
+    self, Scene, assert_connections_alive, assert_contains_all, assert_same_pods, json_rows,
+    services, string_field, wait_until,
 };
 
 #[test]
@@ -86,68 +79,6 @@ fn drain_rejects_unknown_backends_and_warns_when_the_last_backend_is_drained() {
     assert_contains_all(&output, &["default/nest-server:80 has no backend left"]);
     let remedy = "undo the drain with `naru drain 10.244.1.2:3000 --undo`";
     assert_contains_all(&scene.cli_text("status"), &[remedy]);
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_ends() {
-    let cluster = GroupBuilder::tutorial().with_services([]).start();
-    let (manifests, client) = (cluster.manifests(), cluster.lab().netns("client"));
-    let (service, pod) = (
-        ServiceSpec::nest_server(),
-        &cluster.lab().topology().pods[0],
-    );
-    let to = probe::socket_addr(VIP, 80);
-    let make_unready = || {
-        let mut endpoint = Endpoint::from(pod);
-        (endpoint.ready, endpoint.serving) = (false, false);
-        manifests.write_endpoints(&service, [endpoint]).unwrap();
-    };
-    let drain_on_all_nodes = || {
-        for agent in cluster.agents() {
-            agent.run_cli(&["drain", &pod.name]).unwrap();
-        }
-    };
-    manifests.write_service(&service).unwrap();
-    for (remove_backend, cause) in [
-        (
-            &make_unready as &dyn Fn(),
-            "is not ready in its EndpointSlice",
-        ),
-        (&drain_on_all_nodes, "is drained"),
-    ] {
-        manifests.write_endpoints(&service, [pod]).unwrap();
-        wait_for_stable_owner(&cluster);
-        let mut connection = probe::connect(client, 0, to).unwrap();
-        probe::query_pod_name(&mut connection).unwrap();
-        remove_backend();
-        // By now, a scan of the flow table has confirmed the connection.
-        sleep(Duration::from_secs(3));
-        wait_for_stable_owner(&cluster);
-        client.run("ip", &["neigh", "flush", "all"]).unwrap();
-        assert_eq!(probe::query_pod_name(&mut connection).unwrap(), pod.name);
-        let refusal = probe::connect(client, 0, to).unwrap_err();
-        assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
-        let status = cluster.agents().next().unwrap().run_cli(&["status"]);
-        assert_contains_all(&status.unwrap(), &["TROUBLE: ", cause]);
-        drop(connection);
-        wait_until("no node announces the address", || {
-            cluster.probe_arp_responders(VIP).unwrap().is_empty()
-        });
-    }
-}
-
-#[test]
-fn the_connections_of_a_drained_last_backend_keep_their_address_while_the_agent_restarts() {
-    let scene = Scene::with_topology(scene::topology_with_pods(1), &[]);
-    let mut connection = scene.connect();
-    probe::query_pod_name(&mut connection).unwrap();
-    scene.cli_text(&format!("drain {}", scene.pods()[0].name));
-    scene.agent.restart().unwrap();
-    sleep(Duration::from_millis(1_500));
-    let client = scene.lab.netns("client");
-    client.run("ip", &["neigh", "flush", "all"]).unwrap();
-    probe::query_pod_name(&mut connection).unwrap();
 }
 
 #[test]

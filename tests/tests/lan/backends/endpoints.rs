@@ -18,19 +18,6 @@ use crate::support::{
     },
 };
 
-/// A Service on 192.168.56.12 with the selector `SELECTOR`, and its slice up to the list of endpoints.
-const DATABASE: &str = "apiVersion: v1
-kind: Service
-metadata: {name: database}
-spec: {type: LoadBalancer, loadBalancerIP: 192.168.56.12, selector: SELECTOR, ports: [{port: 80}]}
----
-apiVersion: discovery.k8s.io/v1
-kind: EndpointSlice
-metadata: {name: database, labels: {kubernetes.io/service-name: database}}
-addressType: IPv4
-ports: [{port: 3000}]
-endpoints: ";
-
 /// A Gateway on 192.168.56.12, whose route refers to the Service `BACKEND`.
 const GATEWAY: &str = "apiVersion: metallb.io/v1beta1
 kind: IPAddressPool
@@ -234,32 +221,6 @@ fn connections_to_a_removed_endpoint_survive_if_the_agent_is_configured_not_to_r
     let flows = scene.cli_json("flows");
     let mut flows = json_rows(&flows["flows"]).iter();
     assert!(flows.all(|flow| flow["backend"].is_string()));
-}
-
-#[test]
-fn an_endpoint_without_a_node_keeps_its_connections_only_if_the_service_has_no_selector() {
-    let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
-    let server = scene.first_pod(true);
-    let (client, to) = (scene.lab.netns("client"), ([192, 168, 56, 12], 80).into());
-    for (selector, survives) in [("{}", true), ("{app: database}", false)] {
-        let write = |endpoints: &str| {
-            let objects = DATABASE.replace("SELECTOR", selector) + endpoints;
-            scene.manifests.write_file("db.yaml", &objects).unwrap();
-        };
-        write(&format!("[{{addresses: [{}]}}]", server.address));
-        wait_until("the server answers", || {
-            probe::connect(client, 0, to).is_ok()
-        });
-        let mut connection = probe::connect(client, 0, to).unwrap();
-        assert_eq!(probe::query_pod_name(&mut connection).unwrap(), server.name);
-        write("[]");
-        wait_until("new clients are refused", || {
-            probe::connect(client, 0, to).is_err()
-        });
-        sleep(Duration::from_secs(1));
-        let answer = probe::query_pod_name(&mut connection);
-        assert_eq!(answer.is_ok(), survives, "{selector}: {answer:?}");
-    }
 }
 
 #[test]

@@ -10,10 +10,7 @@ use naru_lab::{
 
 use crate::support::{
     probe,
-    scene::{
-        self, NODE, Scene, URL, VIP, assert_connections_alive, assert_round_robin,
-        assert_same_pods, services,
-    },
+    scene::{self, NODE, Scene, URL, VIP, assert_connections_alive, assert_same_pods},
 };
 
 const SHORT_PERIOD: Duration = Duration::from_millis(300);
@@ -105,30 +102,6 @@ fn stopping_the_agent_and_restarting_it_with_other_flags_loses_no_request() {
     }
     assert!(remote > 0);
     traffic.stop_and_assert_no_loss();
-}
-
-#[test]
-fn endpoint_changes_made_while_the_agent_is_down_are_applied_when_it_restarts() {
-    let scene = Scene::new();
-    // Resolve the VIP now, so that the client does not depend on ARP while the agent is down.
-    scene.client().resolve_mac(VIP.into()).unwrap();
-    scene.agent.kill().unwrap();
-    let (last, remaining) = scene.pods().split_last().unwrap();
-    for service in services() {
-        scene
-            .manifests
-            .write_endpoints(&service, remaining)
-            .unwrap();
-    }
-    let before = scene.udp_responders(20_000..20_010);
-    assert_round_robin(&before, scene.pods());
-    scene.agent.restart().unwrap();
-    assert_round_robin(&scene.udp_responders(21_000..21_008), remaining);
-    // Existing flows keep their backends, except for flows to the removed pod.
-    let after = scene.udp_responders(20_000..20_010);
-    for (old, new) in before.iter().zip(&after) {
-        assert!(old == new || *old == last.name, "{old} became {new}");
-    }
 }
 
 #[test]

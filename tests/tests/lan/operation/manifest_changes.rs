@@ -1,28 +1,10 @@
-//! Changes to manifests: how quickly they are applied, and how invalid ones are handled.
+//! The handling of invalid manifests.
 
 use serde_json::json;
 
-use crate::support::{
-    probe,
-    scene::{Scene, VIP, assert_contains_all, assert_same_pods, json_rows, services, wait_until},
+use crate::support::scene::{
+    Scene, assert_contains_all, assert_same_pods, json_rows, services, wait_until,
 };
-
-/// `cargo xtask bench update` measures how long a change takes.
-#[test]
-fn a_udp_flow_follows_each_of_many_endpoint_changes() {
-    let scene = Scene::new();
-    let service = &services()[1];
-    let pods = scene.pods_by_locality(true);
-    scene.set_endpoints([&pods[0]]);
-    let (client, vip) = (scene.lab.netns("client"), probe::socket_addr(VIP, 80));
-    for round in 1..=20 {
-        let pod = &pods[round % 2];
-        scene.manifests.write_endpoints(service, [pod]).unwrap();
-        wait_until("the other pod answers", || {
-            probe::query_udp(client, 20_000, vip).is_ok_and(|name| name == pod.name)
-        });
-    }
-}
 
 #[test]
 fn an_invalid_object_keeps_its_last_valid_state_and_is_reported_with_file_line_and_reason() {

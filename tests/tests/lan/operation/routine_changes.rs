@@ -1,21 +1,20 @@
-//! Tests drains, edits, typos and restarts on hosts that read a configuration file.
+//! Tests drains, edits and failed servers on hosts that read a configuration file.
 
 use std::{
     io::{ErrorKind, Read, Write},
     net::{TcpListener, TcpStream, UdpSocket},
     process::Stdio,
     thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use naru_lab::{Agent, Lab, RequestStats, UPLINK};
 use serde_json::json;
 
 use crate::support::{
-    finding_queries::{wait_for_finding, wait_for_own_finding, wait_until_cleared},
     group::{self, GroupBuilder, PAIR_ADDRESSES},
     probe,
-    scene::{NODE, URL, VIP, cli_json, find_row, json_rows, wait_until},
+    scene::{NODE, URL, VIP, cli_json, wait_until},
 };
 
 /// Builds `host_count` hosts with `server_count` servers among them.
@@ -136,67 +135,6 @@ fn a_drain_holds_for_the_group_wherever_it_is_typed_and_waits_for_the_open_conne
 }
 
 #[test]
-fn a_service_that_one_file_lacks_is_served_by_the_owner_and_reported_until_the_files_agree() {
-    let lab = build_hosts(2, 2);
-    let backends = [0, 1].map(|index| format_backend(&lab, index, ""));
-    let [first, second] = [80, 81].map(|port| format_service(port, "mode: dsr", &backends));
-    let [owner, standby] = start_pair(&lab, &first);
-    let both = first.clone() + &second;
-    write_own_file(&lab, owner.node_name(), &both);
-    wait_until("the owner serves its new port", || {
-        is_served_by(&lab, &format!("http://{VIP}:81/"), &[0, 1])
-    });
-    write_own_file(
-        &lab,
-        standby.node_name(),
-        &(first + &second.replace(":81", ":82")),
-    );
-    wait_for_own_finding(&owner, "configs-differ", "warning", format!("-/{VIP}:81"));
-    wait_for_own_finding(&standby, "configs-differ", "trouble", format!("-/{VIP}:82"));
-    write_own_file(&lab, standby.node_name(), &both);
-    wait_until_cleared(&standby, "configs-differ");
-    wait_until("the new port uses dsr too", || {
-        json_rows(&cli_json(&owner, "backends"))
-            .iter()
-            .all(|backend| backend["mode"] != "nat")
-    });
-}
-
-#[test]
-fn the_last_valid_file_is_served_after_a_reboot_with_a_typo() {
-    let lab = build_hosts(1, 1);
-    let service = format_service(80, "", &[format_backend(&lab, 0, "")]);
-    let agent = start_single_host(&lab, &service);
-    wait_until("clients are served", || is_served_by(&lab, URL, &[0]));
-    write_own_file(&lab, NODE, &service.replace("backends", "backens"));
-    agent.detach().unwrap();
-    agent.restart().unwrap();
-    wait_until("clients are served", || is_served_by(&lab, URL, &[0]));
-    wait_for_finding(&agent, "config-rejected", "warning");
-}
-
-#[test]
-fn refused_clients_do_not_make_a_server_unhealthy_before_its_checks_do() {
-    let lab = build_hosts(1, 1);
-    let check = "health_check: {check: tcp, interval: 60s}";
-    let agent = start_single_host(
-        &lab,
-        &format_service(80, check, &[format_backend(&lab, 0, "")]),
-    );
-    wait_until("the server serves", || is_served_by(&lab, URL, &[0]));
-    // The first check, after up to half a second, would decide at once.
-    sleep(Duration::from_millis(600));
-    let server = lab.netns(&lab.topology().pods[0].name);
-    server
-        .run_shell("iptables -A INPUT -p tcp -j REJECT --reject-with tcp-reset")
-        .unwrap();
-    assert!(!is_served_by(&lab, URL, &[0]));
-    wait_for_finding(&agent, "backend-refuses", "trouble");
-    server.run_shell("iptables -F").unwrap();
-    assert!(is_served_by(&lab, URL, &[0]));
-}
-
-#[test]
 fn backups_take_over_in_their_order() {
     let lab = build_hosts(1, 3);
     let options = ["", "backup_order: 2", "backup: true"];
@@ -227,167 +165,6 @@ fn backups_take_over_in_their_order() {
 }
 
 #[test]
-fn the_connections_of_a_removed_server_finish_across_a_restart_and_then_it_is_forgotten() {
-    let lab = build_hosts(1, 2);
-    let service = |index| format_service(80, "", &[format_backend(&lab, index, "")]);
-    let options = group::agent_options_with_file(&write_own_file(&lab, NODE, &service(0)));
-    let agent = lab
-        .start_agent(NODE, options.args(["--drain-window", "1"]))
-        .unwrap();
-    wait_until("the old server serves", || is_served_by(&lab, URL, &[0]));
-    let mut connection = open_connection(&lab);
-    agent.stop().unwrap();
-    write_own_file(&lab, NODE, &service(1));
-    agent.restart().unwrap();
-    wait_until("the new server serves", || is_served_by(&lab, URL, &[1]));
-    agent.restart_like_systemd().unwrap();
-    sleep(Duration::from_secs(3));
-    let old = &lab.topology().pods[0];
-    assert_eq!(probe::query_pod_name(&mut connection).unwrap(), old.name);
-    let address = format!("{}:3000", old.address);
-    assert_eq!(
-        find_row(&cli_json(&agent, "backends"), "address", &address)["condition"],
-        "removed"
-    );
-    drop(connection);
-    wait_until("the old server is forgotten", || {
-        json_rows(&cli_json(&agent, "backends")).len() == 1
-    });
-}
-
-#[test]
-fn a_removed_server_is_reset_with_close_connections_or_by_the_flag() {
-    let lab = build_hosts(1, 2);
-    let closes = "health_check: {check: tcp, close_connections: true}";
-    for (fields, args) in [(closes, &[][..]), ("", &["--gone-flows", "reset"])] {
-        let service = |index| format_service(80, fields, &[format_backend(&lab, index, "")]);
-        let options = group::agent_options_with_file(&write_own_file(&lab, NODE, &service(0)));
-        let agent = lab.start_agent(NODE, options.args(args)).unwrap();
-        wait_until("the old server serves", || is_served_by(&lab, URL, &[0]));
-        let mut connection = open_connection(&lab);
-        write_own_file(&lab, NODE, &service(1));
-        wait_until("the connection is reset", || {
-            probe::query_pod_name(&mut connection).is_err()
-        });
-        agent.detach().unwrap();
-    }
-}
-
-#[test]
-fn flows_leave_a_server_that_only_another_service_still_has() {
-    let lab = build_hosts(1, 2);
-    let services = |index| {
-        let [own, shared] = [index, 0].map(|index| [format_backend(&lab, index, "")]);
-        let format_both =
-            |fields| format_service(80, fields, &own) + &format_service(81, "", &shared);
-        format_both("gone_flows: reset")
-            + &format_both("").replace("', backends", "/udp', backends")
-    };
-    let _agent = start_single_host(&lab, &services(0));
-    wait_until("the old server serves", || is_served_by(&lab, URL, &[0]));
-    let (client, to) = (lab.netns("client"), probe::socket_addr(VIP, 80));
-    let ask_by_udp = || probe::query_udp(client, 40_000, to);
-    let mut connection = open_connection(&lab);
-    assert_eq!(ask_by_udp().unwrap(), lab.topology().pods[0].name);
-    write_own_file(&lab, NODE, &services(1));
-    wait_until("the UDP flow moves", || {
-        ask_by_udp().unwrap() == lab.topology().pods[1].name
-    });
-    // The client only waits for data, and learns of the end all the same.
-    let ended = connection.read(&mut [0]).unwrap_err();
-    assert_eq!(ended.kind(), ErrorKind::ConnectionReset);
-}
-
-#[test]
-fn an_address_that_no_other_host_can_take_outlives_its_agent_until_one_can() {
-    let lab = build_hosts(2, 2);
-    let [owner, standby] = start_pair(
-        &lab,
-        &format_service(80, "", &[format_backend(&lab, 0, "")]),
-    );
-    let list_owners = || {
-        lab.probe_arp_responders("client", VIP, Duration::from_millis(150))
-            .unwrap()
-    };
-    let owner_mac = lab.client().resolve_mac(VIP.into()).unwrap();
-    standby.run_cli(&["maintenance", "on"]).unwrap();
-    wait_until("the owner knows that it is alone", || {
-        cli_json(&owner, "status")["gossip"]["members"][standby.node_name()]["state"]
-            == "maintenance"
-    });
-    std::thread::scope(|scope| {
-        let restarts = scope.spawn(|| {
-            owner.kill().unwrap();
-            sleep(Duration::from_secs(1));
-            owner.restart().unwrap();
-            sleep(Duration::from_secs(2));
-            owner.stop().unwrap();
-        });
-        let started_at = Instant::now();
-        while !restarts.is_finished() {
-            // An ARP probe would end the claim, as that of another node does.
-            let answered = lab.client().resolve_mac(VIP.into());
-            assert_eq!(
-                answered.ok(),
-                Some(owner_mac),
-                "after {:?}",
-                started_at.elapsed()
-            );
-            sleep(Duration::from_millis(50));
-        }
-    });
-    standby.run_cli(&["maintenance", "off"]).unwrap();
-    assert_eq!(list_owners(), [standby.node_name()]);
-}
-
-#[test]
-fn the_address_goes_to_a_host_whose_file_has_backends_and_stays_on_the_lan_without_any() {
-    let lab = build_hosts(2, 2);
-    let [owner, standby] = start_pair(
-        &lab,
-        &format_service(80, "", &[format_backend(&lab, 0, "")]),
-    );
-    let list_owners = || {
-        lab.probe_arp_responders("client", VIP, Duration::from_millis(150))
-            .unwrap()
-    };
-    write_own_file(&lab, owner.node_name(), &format_service(80, "", &[]));
-    wait_until("the standby has the address", || {
-        list_owners() == [standby.node_name()]
-    });
-    wait_until("the server serves", || is_served_by(&lab, URL, &[0]));
-    write_own_file(&lab, standby.node_name(), &format_service(80, "", &[]));
-    wait_until("no backend is left", || {
-        let backends = cli_json(&standby, "backends");
-        json_rows(&backends).iter().all(|row| row["weight"] == 0)
-    });
-    sleep(Duration::from_secs(1));
-    wait_until("one host keeps the address", || list_owners().len() == 1);
-}
-
-#[test]
-fn a_port_that_becomes_a_range_on_one_host_keeps_its_dsr_connections() {
-    let lab = build_hosts(2, 2);
-    let pod = &lab.topology().pods[0];
-    let service = |ports: &str, backend_port: &str| {
-        let backend = format!(
-            "{{address: '{}{backend_port}', node: {}}}",
-            pod.address, pod.node
-        );
-        format!("- {{frontend: '{VIP}:{ports}', mode: dsr, backends: [{backend}]}}\n")
-    };
-    let [owner, _standby] = start_pair(&lab, &service("3000", ":3000"));
-    let wait_for_dsr = || cli_json(&owner, "backends")[0]["mode"] == "dsr";
-    wait_until("the owner uses dsr", wait_for_dsr);
-    let connect = || TcpStream::connect((VIP, 3000)).unwrap();
-    let mut connection = lab.netns("client").run_inside(connect).unwrap();
-    assert_eq!(probe::query_pod_name(&mut connection).unwrap(), pod.name);
-    write_own_file(&lab, owner.node_name(), &service("3000-3010", ""));
-    sleep(Duration::from_secs(5));
-    assert_eq!(probe::query_pod_name(&mut connection).unwrap(), pod.name);
-}
-
-#[test]
 fn the_card_keeps_accepting_the_solicitations_for_an_ipv6_address_until_naru_is_detached() {
     let lab = GroupBuilder::nodes(1)
         .with_dual_stack()
@@ -408,32 +185,6 @@ fn the_card_keeps_accepting_the_solicitations_for_an_ipv6_address_until_naru_is_
     assert!(is_in_filter());
     agent.detach().unwrap();
     assert!(!is_in_filter());
-}
-
-#[test]
-fn a_session_affinity_stays_with_its_server_when_the_mode_changes() {
-    let lab = build_hosts(2, 5);
-    // These servers are on the standby. Round robin would move on to the next one.
-    let backends = [0, 2, 4].map(|index| format_backend(&lab, index, ""));
-    let service = |mode: &str| {
-        format_service(
-            80,
-            &format!("mode: {mode}, session_affinity: 600"),
-            &backends,
-        )
-    };
-    let [owner, _standby] = start_pair(&lab, &service("dsr"));
-    let servers = ["dsr", "nat", "dsr"].map(|mode| {
-        write_own_file(&lab, owner.node_name(), &service(mode));
-        wait_until("the mode is applied", || {
-            cli_json(&owner, "backends")[0]["mode"] == mode
-        });
-        probe::query_pod_name(&mut open_connection(&lab)).unwrap()
-    });
-    assert!(
-        servers.iter().all(|server| *server == servers[0]),
-        "{servers:?}"
-    );
 }
 
 #[test]

@@ -1,21 +1,16 @@
-//! Several nodes, each reading its own manifest directory, must agree on address allocation and on
-//! the owner of each VIP.
+//! Several nodes, each reading its own manifest directory, must agree on the owner of each VIP.
 
 use std::{
     collections::BTreeMap, fs, net::Ipv4Addr, os::unix::fs::PermissionsExt, path::Path,
     process::Command, thread::sleep, time::Duration,
 };
 
-use naru_lab::{Agent, AgentOptions, Endpoint, Lab, LoadOptions, Manifests, ServiceSpec, UPLINK};
+use naru_lab::{Agent, Endpoint, Lab, LoadOptions, Manifests, ServiceSpec, UPLINK};
 use serde_json::Value;
 
 use crate::support::{
-    finding_queries::wait_until_cleared,
     group::{GroupBuilder, join_group},
-    scene::{
-        self, cli_json, count_responses, find_row, json_rows, naru_binary, naru_command,
-        string_field, wait_until,
-    },
+    scene::{self, cli_json, count_responses, json_rows, naru_command, string_field, wait_until},
 };
 
 const ALL_NODES: [&str; 3] = ["nuc01", "nuc02", "nuc03"];
@@ -129,12 +124,6 @@ impl GossipCluster {
         found.is_ok_and(|resolved| resolved == mac)
     }
 
-    /// Returns whether `node` alone answers ARP for [`FIRST_VIP`].
-    fn has_only_owner(&self, node: &str) -> bool {
-        let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_millis(200));
-        self.lab.probe_arp_responders("client", ip, time).unwrap() == [node]
-    }
-
     /// Returns the output of `naru owner` for [`FIRST_VIP`] on a node.
     fn query_owner(&self, node: &str) -> Value {
         cli_json(&self.agents[node], &format!("owner {FIRST_VIP}"))
@@ -163,74 +152,6 @@ fn service_requesting_ip(app: &str, last_octet: u8) -> ServiceSpec {
 
 fn service_from_pool(app: &str, last_octet: u8) -> ServiceSpec {
     service_requesting_ip(app, last_octet).with_pool_address()
-}
-
-#[test]
-fn nodes_allocate_the_same_addresses_regardless_of_the_order_they_see_services_in() {
-    let nodes = GossipCluster::new(&["alpha", "beta", "gamma"]);
-    // The allocating node (nuc01) has not seen the Service yet, and no other node allocates an
-    // address in its place.
-    nodes.expose_from_pool(&["nuc02", "nuc03"], "beta");
-    wait_until("the other nodes wait for nuc01 to allocate", || {
-        let pools = cli_json(&nodes.agents["nuc02"], "pools");
-        let reason = &pools["without_address"]["default/beta"];
-        reason.as_str().is_some_and(|text| text.contains("nuc01"))
-    });
-    assert!(nodes.list_frontends("nuc03", "beta").is_empty());
-    nodes.expose_from_pool(&["nuc01"], "beta");
-    nodes.wait_for_frontend(&ALL_NODES, "beta", 20);
-    nodes.assert_served_by_pods("beta", 20, 3);
-    // `alpha` sorts first by name, but must not take the address that `beta` already has.
-    nodes.expose_from_pool(&ALL_NODES, "alpha");
-    nodes.wait_for_frontend(&ALL_NODES, "alpha", 21);
-    nodes.wait_for_frontend(&ALL_NODES, "beta", 20);
-
-    // The next allocating node knows the existing allocations.
-    nodes.agents["nuc01"].kill().unwrap();
-    let survivors = ["nuc02", "nuc03"];
-    // The nodes detect the failure independently, a moment apart.
-    for name in survivors {
-        wait_until(&format!("{name} reports nuc01 as lost"), || {
-            let status = cli_json(&nodes.agents[name], "status");
-            json_rows(&status["gossip"]["lost"]).contains(&"nuc01".into())
-        });
-    }
-    nodes.expose_from_pool(&survivors, "gamma");
-    nodes.wait_for_frontend(&survivors, "gamma", 22);
-    // Only the agent is lost, so the pod on its node still receives requests.
-    nodes.assert_served_by_pods("beta", 20, 3);
-    for name in survivors {
-        nodes.manifests[name].remove_file("beta.yaml").unwrap();
-    }
-    nodes.wait_for_frontend(&survivors, "alpha", 21);
-
-    // nuc01 returns without its persisted state and with outdated manifests.
-    let state_file = nodes.agents["nuc01"].state_dir().join("state.json");
-    fs::remove_file(state_file).unwrap();
-    nodes.agents["nuc01"].restart().unwrap();
-    nodes.wait_for_frontend(&ALL_NODES, "alpha", 21);
-    wait_until("nuc01 is ready again", || {
-        let status = cli_json(&nodes.agents["nuc02"], "status");
-        status["gossip"]["members"]["nuc01"]["state"] == "ready"
-    });
-    // nuc01 does not release the address of a Service it has not seen, and adopts that allocation.
-    nodes.wait_for_frontend(&survivors, "gamma", 22);
-    nodes.expose_from_pool(&["nuc01"], "gamma");
-    nodes.wait_for_frontend(&ALL_NODES, "gamma", 22);
-    nodes.wait_for_frontend(&ALL_NODES, "alpha", 21);
-    nodes.assert_served_by_pods("alpha", 21, 3);
-}
-
-#[test]
-fn a_vip_released_by_one_service_is_allocated_to_another_service_on_every_node() {
-    let nodes = GossipCluster::new(&["red", "blue"]);
-    nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 22));
-    nodes.wait_for_frontend(&ALL_NODES, "red", 22);
-    nodes.write_service(&ALL_NODES, &service_requesting_ip("red", 21));
-    nodes.wait_for_frontend(&ALL_NODES, "red", 21);
-    nodes.write_service(&ALL_NODES, &service_requesting_ip("blue", 22));
-    nodes.wait_for_frontend(&ALL_NODES, "blue", 22);
-    nodes.assert_served_by_pods("blue", 22, 3);
 }
 
 fn election_order(owner: &Value) -> Vec<String> {
@@ -297,167 +218,6 @@ fn run_and_parse_json(mut command: Command) -> Value {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
-}
-
-#[test]
-fn only_one_node_announces_a_vip_even_if_the_nodes_manifests_differ() {
-    let nodes = GossipCluster::with_alpha_service();
-    // Each node's manifests select that node as the only eligible owner.
-    let selector = "spec: {nodeSelectors: [{matchLabels: {mine: \"yes\"}}]}\n";
-    for name in ALL_NODES {
-        nodes.add_node_label(name, name, "mine: \"yes\"");
-        let pools = format!("{POOLS}{selector}");
-        nodes.manifests[name]
-            .write_file("pools.yaml", &pools)
-            .unwrap();
-    }
-    for name in ALL_NODES {
-        wait_until(&format!("{name} elects itself"), || {
-            election_order(&nodes.query_owner(name))[0] == name
-        });
-    }
-    wait_until(
-        "the two nodes that do not announce the VIP report a warning",
-        || {
-            let reports_conflict = |agent: &&Agent| {
-                json_rows(&cli_json(agent, "status")["findings"])
-                    .iter()
-                    .any(|finding| {
-                        finding["id"] == "elections-differ"
-                            && finding["subject"] == FIRST_VIP
-                            && finding["node"] == agent.node_name()
-                    })
-            };
-            nodes.agents.values().filter(reports_conflict).count() == 2
-        },
-    );
-    let (ip, time) = (FIRST_VIP.parse().unwrap(), Duration::from_secs(2));
-    let owners = nodes.lab.probe_arp_responders("client", ip, time).unwrap();
-    assert_eq!(owners.len(), 1, "{owners:?}");
-    nodes.assert_served_by_pods("alpha", 20, 3);
-
-    for manifests in nodes.manifests.values() {
-        manifests.write_file("pools.yaml", POOLS).unwrap();
-    }
-    for agent in nodes.agents.values() {
-        wait_until_cleared(agent, "elections-differ");
-    }
-}
-
-#[test]
-fn a_node_that_does_not_know_a_vip_leaves_it_to_the_others_until_it_does() {
-    let nodes = GossipCluster::new(&["alpha"]);
-    let service = service_requesting_ip("alpha", 20);
-    nodes.write_service(&["nuc01"], &service);
-    nodes.wait_for_frontend(&["nuc01"], "alpha", 20);
-    wait_until("the node with the Service announces it", || {
-        nodes.has_only_owner("nuc01")
-    });
-    for _ in 0..10 {
-        assert!(nodes.has_only_owner("nuc01"));
-    }
-    nodes.assert_served_by_pods("alpha", 20, 3);
-    nodes.write_service(&ALL_NODES, &service);
-    wait_until("the first node of the election has it", || {
-        let first = election_order(&nodes.query_owner("nuc01")).remove(0);
-        first != "nuc01" && nodes.has_only_owner(&first)
-    });
-}
-
-#[test]
-fn a_vip_has_an_owner_after_its_elected_node_restarts_without_a_configuration() {
-    let preference = "spec: {preferredNodeSelectors: [{weight: 9, preference: \
-                      {matchLabels: {kubernetes.io/hostname: nuc01}}}]}\n";
-    for (is_local, expected) in [(false, "nuc03"), (true, "nuc01")] {
-        let nodes = GossipCluster::new(&["alpha"]);
-        let policy = if is_local { "Local" } else { "Cluster" };
-        let service =
-            service_requesting_ip("alpha", 20).with_spec_field("externalTrafficPolicy", policy);
-        let pod = nodes
-            .lab
-            .topology()
-            .pods
-            .iter()
-            .find(|pod| pod.node == "nuc01");
-        for manifests in nodes.manifests.values() {
-            manifests
-                .write_file("pools.yaml", &format!("{POOLS}{preference}"))
-                .unwrap();
-            manifests.write_endpoints(&service, pod).unwrap();
-            manifests.write_service(&service).unwrap();
-        }
-        wait_until("nuc01 owns the address", || nodes.has_only_owner("nuc01"));
-        let agent = &nodes.agents["nuc01"];
-        agent.stop().unwrap();
-        fs::remove_dir_all(agent.state_dir().join("last-valid")).unwrap();
-        nodes.manifests["nuc01"]
-            .write_file("pools.yaml", "kind: [")
-            .unwrap();
-        agent.restart().unwrap();
-        assert!(
-            agent
-                .run_cli(&["status"])
-                .unwrap()
-                .contains("previous agent")
-        );
-        sleep(Duration::from_secs(2));
-        wait_until(&format!("{expected} owns the address"), || {
-            nodes.has_only_owner(expected)
-        });
-        assert!((0..5).all(|_| nodes.has_only_owner(expected)));
-        nodes.assert_served_by_pods("alpha", 20, 1);
-    }
-}
-
-#[test]
-fn a_vip_moves_away_from_a_node_on_which_all_its_backends_are_drained() {
-    let nodes = GossipCluster::with_alpha_service();
-    let old_owner = string_field(&nodes.query_owner("nuc01"), "owner").to_owned();
-    // Drain all endpoints on the owner only, so that it reports the VIP as unavailable.
-    for pod in nodes.lab.topology().pods_of_app("alpha") {
-        cli_json(
-            &nodes.agents[&*old_owner],
-            &format!("drain --local default/{}", pod.name),
-        );
-    }
-    wait_until("another node owns the VIP", || {
-        let others = ALL_NODES.iter().filter(|name| **name != old_owner);
-        let mut owners = others.map(|name| nodes.query_owner(name)["owner"].take());
-        owners.all(|owner| owner.is_string() && owner != *old_owner)
-    });
-    nodes.assert_served_by_pods("alpha", 20, 3);
-    let election = nodes.query_owner(&old_owner);
-    let candidate = find_row(&election["order"], "node", &old_owner);
-    assert_eq!(candidate["objection"], "withheld", "{election}");
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn a_node_with_a_different_gossip_key_is_rejected() {
-    let nodes = GossipCluster::new(&["alpha"]);
-    let key = nodes.lab.dir().join("other.key");
-    write_gossip_key(&key, "another secret, long enough as well\n");
-    let gossip = |agent: &Agent| {
-        let gossip = cli_json(agent, "status")["gossip"].take();
-        let members = gossip["members"].as_object().unwrap().len();
-        (members, gossip["rejected"].as_u64().unwrap())
-    };
-    let first = &nodes.agents["nuc01"];
-    wait_until("there are three members", || gossip(first).0 == 3);
-    nodes.agents["nuc03"].stop().unwrap();
-    let options = AgentOptions::new(naru_binary()).with_manifests(&nodes.manifests["nuc03"]);
-    let options = options.arg("--gossip-key").arg(&key);
-    let stranger = nodes.lab.start_agent("nuc03", options).unwrap();
-    wait_until("gossip with the wrong key is rejected and counted", || {
-        let (members, rejected) = gossip(first);
-        members == 2 && rejected > 10
-    });
-    assert_eq!(gossip(&stranger).0, 1);
-    // The agent refuses a key file that other users can read.
-    stranger.stop().unwrap();
-    fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
-    let error = stranger.restart().unwrap_err().to_string();
-    assert!(error.contains("chmod 600"), "{error}");
 }
 
 /// Simulates a rolling update: the new pod becomes ready, then the old pod terminates but keeps

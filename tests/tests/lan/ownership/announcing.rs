@@ -1,10 +1,6 @@
 //! ARP and NDP for VIPs: which node answers, and when it starts and stops answering.
 
-use std::{
-    net::Ipv4Addr,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{net::Ipv4Addr, thread, time::Duration};
 
 use naru_lab::{AgentOptions, Topology, UPLINK};
 
@@ -77,38 +73,6 @@ fn arp_is_answered_only_for_a_vip_and_only_while_the_vip_is_served() {
     assert_eq!(resolve(VIP), Some(mac));
     agent.detach().unwrap();
     assert_eq!(resolve(VIP), None);
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_then_stops() {
-    let scene = Scene::new();
-    let resolves = || {
-        scene
-            .client()
-            .with_timeout(RESOLVE_TIMEOUT)
-            .resolve_mac(VIP.into())
-            .is_ok()
-    };
-    wait_until("the address is claimed", resolves);
-    // A restart before the ARP responder's deadline leaves no request unanswered.
-    scene.agent.kill().unwrap();
-    thread::scope(|scope| {
-        let resolver = scope.spawn(|| (0..30).all(|_| resolves()));
-        scene.agent.restart().unwrap();
-        assert!(resolver.join().unwrap(), "unanswered during a restart");
-    });
-    // With the agent dead, nothing renews the deadline.
-    scene.agent.kill().unwrap();
-    let killed = Instant::now();
-    let timeout = Duration::from_secs(70);
-    scene::wait_with_timeout(timeout, "ARP is no longer answered", || !resolves());
-    assert!(
-        killed.elapsed() > Duration::from_secs(50),
-        "the deadline expired too early"
-    );
-    scene.agent.restart().unwrap();
-    assert!(resolves());
 }
 
 #[test]

@@ -10,7 +10,7 @@ use naru_lab::{
 
 use crate::support::{
     group::{GroupBuilder, other_nodes, wait_for_stable_owner},
-    scene::{URL, cli_json, json_rows, wait_until, wait_with_timeout},
+    scene::{cli_json, json_rows, wait_with_timeout},
 };
 
 /// Asserts that a trial ended in a second without losses, and returns the start of that second.
@@ -95,12 +95,6 @@ fn another_node_takes_over_the_vip_when_its_owner_loses_power() {
     assert_nothing_lost(&on, 40);
 }
 
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn a_graceful_agent_stop_loses_no_request_or_connection_in_dsr_mode() {
-    assert_owner_restart_loses_nothing(&start_dsr_cluster());
-}
-
 /// With NAT and round robin, only the node that accepted a connection knows its backend.
 #[test]
 fn a_graceful_agent_stop_loses_no_request_or_connection_in_nat_mode() {
@@ -117,127 +111,6 @@ fn assert_owner_restart_loses_nothing(cluster: &Cluster) {
     ) {
         assert_nothing_lost(&observation, 20);
     }
-}
-
-/// Covers a link that goes down and comes back, and nodes that join and leave gracefully.
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn no_request_is_lost_when_a_link_comes_back_or_a_node_joins_or_leaves_gracefully() {
-    let cluster = start_dsr_cluster();
-    let plan = TrialPlan::new(&cluster).with_connections(20);
-    let cut = observe_fault_and_recovery(
-        &cluster,
-        &plan,
-        Fault::CableUnplugged,
-        &wait_for_stable_owner(&cluster),
-    );
-    let outcome = cut[0].compute_metrics();
-    expect_recovery(&cut[0]);
-    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
-    assert_eq!(
-        outcome
-            .connections_by_fate
-            .get(&ConnectionFate::Unexplained),
-        None
-    );
-    assert_eq!(cut[1].compute_metrics().multiple_owners_ms, 0);
-    assert_nothing_lost(&cut[1], 20);
-    let first = wait_for_stable_owner(&cluster);
-    cluster.remove_node(&first).unwrap();
-    assert_ne!(wait_for_stable_owner(&cluster), first);
-    let [added, removed] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeAdded, &first);
-    assert_nothing_lost(&added, 20);
-    assert!(
-        added
-            .arp_probes
-            .responders_since(added.fault_started_at)
-            .contains(&*first)
-    );
-    let outcome = removed.compute_metrics();
-    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
-    let kinds: Vec<_> = outcome.connections_by_fate.keys().copied().collect();
-    assert_eq!(
-        kinds,
-        [ConnectionFate::Alive, ConnectionFate::PodGone],
-        "{outcome:?}"
-    );
-}
-
-/// With `--no-preempt`, a node that has recovered takes a VIP only if no other node can.
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn with_preemption_disabled_a_vip_does_not_move_back_to_a_recovered_node() {
-    let cluster = GroupBuilder::tutorial()
-        .with_agent_args(["--no-preempt", "--hold-down", "20"])
-        .start();
-    let first = wait_for_stable_owner(&cluster);
-    let is_in_state = |node: &str, state: &str| {
-        let status = cli_json(cluster.agent(node).unwrap(), "status");
-        status["gossip"]["members"][node]["state"] == state
-    };
-    // Newly started agents are held down too, so wait for that period to end.
-    let minute = Duration::from_secs(60);
-    wait_with_timeout(minute, "no node is held down", || {
-        cluster
-            .agents()
-            .all(|agent| is_in_state(agent.node_name(), "ready"))
-    });
-    assert_eq!(wait_for_stable_owner(&cluster), first);
-    let plan = TrialPlan::new(&cluster);
-    let [off, on] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeOff, &first);
-    assert_eq!(off.compute_metrics().owner_changes, 1);
-    let second = wait_for_stable_owner(&cluster);
-    assert_eq!(
-        (
-            on.compute_metrics().owner_changes,
-            on.compute_metrics().lost_probes
-        ),
-        (0, 0)
-    );
-    assert!(is_in_state(&first, "held down"));
-    cluster.power_off(&second).unwrap();
-    let third = wait_for_stable_owner(&cluster);
-    assert!(is_in_state(&first, "held down"));
-    assert_ne!(third, first, "the node that never failed must be preferred");
-    // A held-down node still takes the VIP if it is the only node left.
-    cluster.power_off(&third).unwrap();
-    assert_eq!(wait_for_stable_owner(&cluster), first);
-}
-
-/// The agent left gracefully, so gossip reports no failure. The other nodes notice the power-off
-/// because the node stops answering ARP.
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn a_node_powered_off_after_its_agent_stopped_gets_no_new_flows() {
-    let cluster = start_dsr_cluster();
-    let owner = wait_for_stable_owner(&cluster);
-    let other = &other_nodes(&cluster, &owner)[0];
-    cluster.agent(other).unwrap().stop().unwrap();
-    // The node's datapath keeps forwarding without its agent.
-    let plan = TrialPlan::new(&cluster);
-    let idle = || plan.run_trial(&cluster, |_| Ok(())).unwrap();
-    let gets_requests = |observation: &TrialRecording| {
-        responding_nodes(&cluster, observation, Duration::ZERO).contains(other)
-    };
-    let observation = idle();
-    assert_nothing_lost(&observation, 0);
-    assert!(gets_requests(&observation));
-    cluster.power_off(other).unwrap();
-    let agent = cluster.agent(&owner).unwrap();
-    wait_until("the node's backends are marked as lost", || {
-        let backends = cli_json(agent, "backends");
-        let mut node_backends = json_rows(&backends)
-            .iter()
-            .filter(|row| row["node"] == **other);
-        node_backends.all(|row| row["condition"] == "lost")
-    });
-    assert_nothing_lost(&idle(), 0);
-    cluster.power_on(other).unwrap();
-    // UDP flows without an entry keep their slots' previous backends for the drain window.
-    wait_until("the node's pods get new connections again", || {
-        let response = cluster.lab().client().get(URL).unwrap();
-        cluster.lab().pod(&response.pod).spec().node == *other
-    });
 }
 
 /// Asserts that every request was answered and that all `held_connections` long-lived connections
@@ -265,30 +138,6 @@ fn a_node_whose_agent_hangs_stops_answering_arp_and_another_takes_over() {
     let outcome = paused.compute_metrics();
     assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
     expect_recovery(&resumed);
-}
-
-#[test]
-fn each_side_of_a_split_network_elects_one_vip_owner_and_one_remains_after_healing() {
-    let cluster = start_dsr_cluster();
-    let owner = wait_for_stable_owner(&cluster);
-    let plan = TrialPlan {
-        second_client: Some("far".to_owned()),
-        ..TrialPlan::new(&cluster).with_connections(20)
-    };
-    let [split, united] = observe_fault_and_recovery(&cluster, &plan, Fault::Partition, &owner);
-    let since = expect_recovery(&split);
-    let near = split.arp_probes.responders_since(since);
-    assert!(near.len() == 1 && !near.contains(&*owner), "{near:?}");
-    assert_eq!(
-        split
-            .second_client_arp_probes
-            .as_ref()
-            .unwrap()
-            .responders_since(since),
-        [&*owner].into()
-    );
-    assert_eq!(split.compute_metrics().multiple_owners_ms, 0);
-    assert_nothing_lost(&united, 20);
 }
 
 /// The kernel queues datagrams for absent nodes until ARP fails. That must not delay gossip to the

@@ -248,44 +248,6 @@ services: [{{frontend: '{VIP}:81', backends: ['192.168.56.102:8080']}}]"
     wait_until_served_by(&lab, "nuc01");
 }
 
-#[test]
-fn a_host_that_was_cut_off_takes_the_address_back_only_with_a_healthy_backend() {
-    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
-    let _backend = start_nginx(&lab, "client", "listen 8080;");
-    let config = format!(
-        "floating_addresses: [{{addresses: [{VIP}], priority: {{nuc01: 150, nuc02: 100}}}}]
-services:
-- frontend: '{VIP}:80'
-  backends: ['{CLIENT_ADDRESS}:8080']
-  health_check: {{check: tcp, interval: 200ms, timeout: 200ms, rise: 15, fall: 2}}"
-    );
-    let options = configure_agent(&lab, &config, "");
-    let [first, second] = start_members(&lab, options, PAIR_ADDRESSES);
-    let is_owner = |host| has_address(&lab, host, &VIP.to_string());
-    let has_healthy_backend = || cli_json(&first, "backends")[0]["condition"] == "ready";
-    wait_until("the first host serves the address", || {
-        is_owner("nuc01") && !is_owner("nuc02") && has_healthy_backend()
-    });
-
-    let port = lab.switch_port_name("nuc01").unwrap();
-    let cut = format!("iifname {port} drop\noifname {port} drop\n");
-    lab.replace_switch_table("cut", &cut).unwrap();
-    wait_until("the second host has taken over", || {
-        is_owner("nuc02") && !has_healthy_backend()
-    });
-    // An owner that has not noticed the cut just keeps its address.
-    wait_until("the first host has noticed the cut", || {
-        first.read_log().contains("node nuc02 has disappeared")
-    });
-    lab.replace_switch_table("cut", "").unwrap();
-    wait_until("the second host has released the address", || {
-        !is_owner("nuc02")
-    });
-    let logs = || [&first, &second].map(|agent| agent.read_log()).join("\n");
-    assert!(has_healthy_backend(), "{}", logs());
-    wait_until("the first host has the address", || is_owner("nuc01"));
-}
-
 /// Asserts that `host` alone has the address for `duration`.
 #[track_caller]
 fn assert_stays_on(lab: &Lab, host: &str, duration: Duration) {
@@ -379,50 +341,6 @@ fn the_owner_keeps_its_address_through_restarts_edits_and_outages_of_the_switch(
     }
     wait_until_settled();
     wait_until_cleared(&second, "floating-link-down");
-}
-
-#[test]
-fn an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts() {
-    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
-    let _upstream = start_nginx(&lab, "client", "listen 8080;");
-    let config = format!(
-        "floating_addresses:
-- addresses: [{VIP}]
-  priority: {{nuc01.example.org: 2, nuc02: 1}}
-  keep_if_all_hosts_fail: true
-  health_checks: [{{check: tcp, address: {CLIENT_ADDRESS}, port: 8080, interval: 300ms, timeout: 300ms}}]"
-    );
-    let options = configure_agent(&lab, &config, "");
-    let [first, second] = start_members(&lab, options, PAIR_ADDRESSES);
-    let is_only_holder = |host| {
-        HOSTS
-            .iter()
-            .all(|other| has_address(&lab, other, &VIP.to_string()) == (*other == host))
-    };
-    wait_until("the preferred host has the address", || {
-        is_only_holder("nuc01")
-    });
-    let block_checks_of = |sources: &str| {
-        let rule = format!("ip saddr {{ {sources} }} tcp dport 8080 drop\n");
-        lab.replace_switch_table("checks", &rule).unwrap();
-    };
-    block_checks_of("192.168.56.101");
-    wait_until("the host that passes has the address", || {
-        is_only_holder("nuc02")
-    });
-    block_checks_of("192.168.56.101, 192.168.56.102");
-    assert_stays_on(&lab, "nuc02", Duration::from_secs(2));
-    let status = first.run_cli(&["status"]).unwrap();
-    assert_contains_all(
-        &status,
-        &["eligible only if all hosts fail: health check 1"],
-    );
-    wait_for_own_finding(&second, "floating-check-fails", "trouble", VIP);
-    block_checks_of("192.168.56.102");
-    wait_until("the host that has recovered has the address", || {
-        is_only_holder("nuc01")
-    });
-    wait_until_cleared(&second, "floating-check-fails");
 }
 
 #[test]

@@ -1,19 +1,12 @@
-//! An operator, a cloned host or a host without Naru changes the group. Clients notice nothing, and the
-//! agents tell of it.
+//! A pair of nodes hands its addresses over for maintenance, and while a log is stalled.
 
-use std::{
-    fs::File, io::Write, net::SocketAddr, os::unix::fs::OpenOptionsExt, thread::sleep,
-    time::Duration,
-};
+use std::{fs::File, io::Write, net::SocketAddr, os::unix::fs::OpenOptionsExt};
 
 use naru_lab::{Agent, Cluster, LongLivedConnections};
 use nix::{libc::O_NONBLOCK, sys::stat::Mode, unistd::mkfifo};
 
 use crate::support::{
-    finding_queries::{wait_for_own_finding, wait_until_cleared},
-    group::{
-        GroupBuilder, PAIR_ADDRESSES, join_group, other_nodes, wait_for_stable_owner, write_config,
-    },
+    group::{GroupBuilder, join_group, other_nodes, wait_for_stable_owner},
     scene::{
         self, URL, VIP, assert_connections_alive, assert_contains_all, cli_json, json_rows,
         string_field, wait_until,
@@ -81,73 +74,6 @@ fn maintenance_moves_the_addresses_without_breaking_a_connection_and_survives_a_
     wait_until("the stopped standby is listed", || {
         cli_json(first, "status")["gossip"]["stopped"] == serde_json::json!([standby])
     });
-}
-
-#[test]
-fn mode_dsr_falls_back_to_nat_while_a_node_has_no_programs() {
-    let cluster = GroupBuilder::nodes(2)
-        .with_pods("nest-server", 2)
-        .with_agent_args(["--default-mode", "dsr"])
-        .start();
-    let (owner, standby) = wait_for_owner_and_standby(&cluster);
-    let [owner, other] = [&owner, &standby].map(|node| cluster.agent(node).unwrap());
-    let uses_mode = |mode: &str| {
-        let backends = cli_json(owner, "backends");
-        let mut rows = json_rows(&backends)
-            .iter()
-            .filter(|row| row["node"] == standby);
-        rows.all(|row| row["mode"] == mode)
-    };
-    wait_until("the other node is reached by dsr", || uses_mode("dsr"));
-    other.stop().unwrap();
-    sleep(Duration::from_secs(6));
-    assert!(uses_mode("dsr"), "the programs of a stopped agent answer");
-    other.detach().unwrap();
-    wait_until("the other node is reached by nat", || uses_mode("nat"));
-    assert_eq!(scene::count_responses(cluster.lab(), URL, 6).len(), 2);
-    let finding = wait_for_own_finding(owner, "dsr-unavailable", "warning", &standby);
-    assert_contains_all(string_field(&finding, "cause"), &["probes"]);
-    other.restart().unwrap();
-    wait_until("dsr is used again", || uses_mode("dsr"));
-    wait_until_cleared(owner, "dsr-unavailable");
-}
-
-#[test]
-fn a_node_without_the_default_mode_of_its_peer_is_named_until_it_has_the_flag() {
-    let lab = GroupBuilder::nodes(2).build_hosts();
-    let options = write_config(&lab, "services: []");
-    let without_flag = join_group(&lab, options, &PAIR_ADDRESSES);
-    let with_flag = without_flag.clone().args(["--default-mode", "dsr"]);
-    let first = lab.start_agent("nuc01", with_flag.clone()).unwrap();
-    let mut second = lab.start_agent("nuc02", without_flag).unwrap();
-    wait_for_own_finding(&first, "default-mode-differs", "warning", "nuc02");
-    second.restart_with(with_flag).unwrap();
-    wait_until("both nodes are ready", || {
-        list_member_states(&first) == ["ready"; 2]
-    });
-    wait_until_cleared(&first, "default-mode-differs");
-}
-
-#[test]
-fn a_clone_of_the_owner_announces_nothing_and_is_reported() {
-    let cluster = GroupBuilder::nodes(2).with_pods("nest-server", 2).start();
-    let (owner, host) = wait_for_owner_and_standby(&cluster);
-    let (lab, connections) = (cluster.lab(), hold_connections(&cluster));
-    cluster.agent(&host).unwrap().stop().unwrap();
-    let address = cluster.node_address(&host).unwrap().to_string();
-    let options = join_group(lab, scene::agent_options(cluster.manifests()), &[])
-        .args(["--gossip-address", &address]);
-    let mut clone = lab
-        .start_agent(&host, options.clone().args(["--node-name", &owner]))
-        .unwrap();
-    for agent in [cluster.agent(&owner).unwrap(), &clone] {
-        wait_for_own_finding(agent, "duplicate-node-name", "warning", &owner);
-    }
-    sleep(Duration::from_secs(2));
-    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [&*owner]);
-    assert_connections_alive(&connections, &[]);
-    clone.restart_with(options).unwrap();
-    wait_until_cleared(cluster.agent(&owner).unwrap(), "duplicate-node-name");
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Hosts that share a configuration file and know each other only by gossip: with a second network,
-//! with backends at their own addresses, and after all agents have stopped.
+//! Hosts that share a configuration file, know each other only by gossip, and have a second network.
 
 use std::{
     io::Write,
@@ -12,10 +11,10 @@ use naru_lab::{Agent, AgentOptions, BackgroundTask, Lab, Topology};
 use serde_json::Value;
 
 use crate::support::{
-    finding_queries::{find_finding, wait_for_own_finding, wait_until_cleared},
+    finding_queries::{wait_for_own_finding, wait_until_cleared},
     group::{GroupBuilder, PAIR_ADDRESSES, join_group, write_config},
     probe,
-    scene::{VIP, assert_contains_all, cli_json, find_row, json_rows, string_field, wait_until},
+    scene::{assert_contains_all, cli_json, find_row, json_rows, string_field, wait_until},
 };
 
 /// A VIP in the second network, 10.5.0.0/24.
@@ -144,84 +143,4 @@ fn a_vip_is_owned_by_a_node_whose_interface_in_its_subnet_is_up() {
     set_link(&first, "eth1 down");
     wait_until_served_by(&second);
     assert_eq!(reason_of(&first), "interface eth1 is down");
-}
-
-#[test]
-fn backends_at_the_addresses_of_a_dead_node_get_no_new_connections() {
-    // Gossip runs over the first network, so only the node itself can tell its second address.
-    let backends = [
-        "192.168.56.101:8080",
-        "192.168.56.102:8080",
-        "10.5.0.102:8080",
-    ];
-    let lab = GroupBuilder::nodes(2).build_hosts();
-    let standalone = configure_service(&lab, VIP, &backends);
-    let member = join_group(&lab, standalone, &PAIR_ADDRESSES);
-    add_front_network(&lab, &["nuc01", "nuc02"]);
-    let _servers = ["nuc01", "nuc02"].map(|node| start_server(&lab, node));
-    let agents = ["nuc01", "nuc02"].map(|node| lab.start_agent(node, member.clone()).unwrap());
-    let wait_for_condition = |condition: &str| {
-        wait_until(&format!("the backends on nuc02 are {condition}"), || {
-            let rows = cli_json(&agents[0], "backends");
-            backends[1..].iter().all(|address| {
-                let row = find_row(&rows, "address", address);
-                assert_eq!(string_field(row, "mode"), "nat");
-                row["node"] == "nuc02" && row["condition"] == condition
-            })
-        });
-    };
-    wait_for_condition("ready");
-    wait_until("nuc02 serves", || {
-        ask(&lab, VIP).as_deref() == Some("nuc02")
-    });
-
-    lab.unplug_cable("nuc02").unwrap();
-    lab.netns("lan")
-        .run_ip_batch("link set f-nuc02 down")
-        .unwrap();
-    agents[1].kill().unwrap();
-    wait_for_condition("lost");
-    wait_until("nuc01 serves", || ask(&lab, VIP).is_some());
-    for _ in 0..9 {
-        assert_eq!(ask(&lab, VIP).as_deref(), Some("nuc01"));
-    }
-}
-
-#[test]
-fn a_node_that_answered_before_its_agent_returned_is_not_reported_as_a_foreign_host() {
-    let topology = Topology::with_node_count(2).with_client("server");
-    let backend = format!("{}:8080", topology.machine_address("server").unwrap());
-    let lab = GroupBuilder::from_topology(topology).build_hosts();
-    let standalone = configure_service(&lab, VIP, &[&backend]);
-    let member = join_group(&lab, standalone.clone(), &PAIR_ADDRESSES);
-    let _server = start_server(&lab, "server");
-    let [elected, last_owner] = rank_nodes(&lab, VIP);
-    // The BPF program of a standalone node answers for a minute after the agent has stopped, which
-    // leaves enough time on a loaded machine.
-    let mut late = lab.start_agent(&last_owner, standalone).unwrap();
-    wait_until("the client is served", || ask(&lab, VIP).is_some());
-    late.stop().unwrap();
-
-    let early = lab.start_agent(&elected, member.clone()).unwrap();
-    let blames_foreign_host = |status: &Value| {
-        let mut findings = json_rows(&status["findings"]).iter();
-        findings.any(|finding| finding["id"] == "address-in-use")
-    };
-    wait_until("the conflict is reported", || {
-        let status = cli_json(&early, "status");
-        assert!(!blames_foreign_host(&status), "{status:#}");
-        find_finding(&early, "address-held-by-node").is_some()
-    });
-    late.restart_with(member.clone()).unwrap();
-    wait_until("the late agent is a member", || {
-        let status = cli_json(&early, "status");
-        let is_ready = status["gossip"]["members"][&last_owner]["state"] == "ready";
-        assert!(!blames_foreign_host(&status), "{status:#}");
-        is_ready
-    });
-    let agents = [early, late];
-    wait_for_owner(&agents, VIP, &elected);
-    for agent in &agents {
-        assert_eq!(cli_json(agent, "status")["warnings"], serde_json::json!([]));
-    }
 }

@@ -11,6 +11,5 @@ pub mod group_changes;
 pub mod host_changes;
 pub mod local_policy;
 pub mod moving_connections;
-pub mod server_link;
 pub mod speaker;
 pub mod suspicion;

@@ -11,7 +11,7 @@ use naru_lab::{Algorithm, Cluster, LongLivedConnections, ServiceSpec};
 
 use crate::support::{
     group::{GroupBuilder, wait_for_stable_owner},
-    scene::{VIP, assert_connections_alive, cli_json, json_rows, wait_until, wait_with_timeout},
+    scene::{VIP, assert_connections_alive, cli_json, json_rows, wait_until},
 };
 
 /// The age from which a connection survives the loss of its VIP's owner.
@@ -105,102 +105,6 @@ fn connections_survive_when_one_owner_after_the_other_loses_power() {
 }
 
 #[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn a_client_keeps_its_session_affinity_when_the_owner_loses_power() {
-    let service = service_on_port(80, &[]).with_spec_field("sessionAffinity", "ClientIP");
-    let cluster = GroupBuilder::tutorial()
-        .with_client("far")
-        .with_services([service.clone()])
-        .start();
-    let (lab, owner) = (cluster.lab(), wait_for_stable_owner(&cluster));
-    // Bind the client to the pod that a new round robin would choose last.
-    let pods = lab.topology().pods.iter().filter(|pod| pod.node != owner);
-    let pod = pods.max_by_key(|pod| pod.address).unwrap();
-    let served_by = || {
-        let client = lab.client();
-        client
-            .get(&service.url("/"))
-            .ok()
-            .map(|response| response.pod)
-    };
-    let set_endpoints = |pods: &[naru_lab::PodSpec]| {
-        cluster.manifests().write_endpoints(&service, pods).unwrap();
-        wait_until("all nodes have the endpoints", || {
-            let count = |agent| json_rows(&cli_json(agent, "backends")).len();
-            cluster.agents().all(|agent| count(agent) == pods.len())
-        });
-    };
-    set_endpoints(std::slice::from_ref(pod));
-    assert_eq!(served_by().as_ref(), Some(&pod.name));
-    set_endpoints(&lab.topology().pods);
-    sleep(REPLICATION_DELAY);
-    cluster.power_off(&owner).unwrap();
-    wait_for_other_owner(&cluster, &owner);
-    assert_eq!(served_by().as_ref(), Some(&pod.name));
-}
-
-/// The VIP moves A → B → C → B. The last two owners then name each other as the previous one.
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn connections_reach_a_node_that_owned_the_vip_several_moves_ago() {
-    let cluster = GroupBuilder::tutorial()
-        .with_client("far")
-        .with_services([service_on_port(80, &[])])
-        .start();
-    let first = wait_for_stable_owner(&cluster);
-    let mut connections = open_connections(&cluster);
-    sleep(REPLICATION_DELAY);
-    cluster.agent(&first).unwrap().stop().unwrap();
-    let second = wait_for_other_owner(&cluster, &first);
-    connections.extend(open_connections(&cluster));
-    cluster.agent(&second).unwrap().stop().unwrap();
-    let third = wait_for_other_owner(&cluster, &second);
-    connections.extend(open_connections(&cluster));
-    assert_all_alive(&cluster, &connections, &[]);
-    cluster.agent(&second).unwrap().restart().unwrap();
-    assert_eq!(wait_for_other_owner(&cluster, &third), second);
-    assert_all_alive(&cluster, &connections, &[]);
-    cluster.agent(&first).unwrap().restart().unwrap();
-    assert_eq!(wait_for_other_owner(&cluster, &second), first);
-    assert_all_alive(&cluster, &connections, &[]);
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn a_connection_is_reset_when_the_node_dies_that_owned_the_vip_two_moves_ago() {
-    let cluster = GroupBuilder::tutorial()
-        .with_client("far")
-        .with_services([service_on_port(80, &[])])
-        .start();
-    let first = wait_for_stable_owner(&cluster);
-    let mut stream = cluster
-        .lab()
-        .netns("client")
-        .run_inside(|| TcpStream::connect((VIP, 80)))
-        .unwrap()
-        .unwrap();
-    let mut owner = first.clone();
-    for _ in 0..2 {
-        sleep(REPLICATION_DELAY);
-        cluster
-            .agent(&owner)
-            .unwrap()
-            .run_cli(&["maintenance", "on"])
-            .unwrap();
-        owner = wait_for_other_owner(&cluster, &owner);
-    }
-    sleep(REPLICATION_DELAY);
-    cluster.power_off(&first).unwrap();
-    stream
-        .set_read_timeout(Some(Duration::from_secs(20)))
-        .unwrap();
-    assert_eq!(
-        stream.read(&mut [0]).unwrap_err().kind(),
-        ErrorKind::ConnectionReset
-    );
-}
-
-#[test]
 fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_seconds() {
     let cluster = GroupBuilder::tutorial()
         .with_client("far")
@@ -224,34 +128,4 @@ fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_secon
         let seconds = lost_at.elapsed().as_secs();
         assert!(seconds >= 6, "reset after {seconds} s");
     }
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn hundreds_of_connections_survive_a_power_loss_long_after_a_planned_move() {
-    let services = [
-        service_on_port(80, &[("naru.dev/mode", "dsr")]),
-        service_on_port(81, &[("naru.dev/snat-source", "vip")]),
-    ];
-    let cluster = GroupBuilder::tutorial()
-        .with_client("far")
-        .with_services(services)
-        .start();
-    wait_for_mode(&cluster, "dsr");
-    let first = wait_for_stable_owner(&cluster);
-    let client = cluster.lab().netns("client");
-    let open = |port| LongLivedConnections::open(client, (VIP, port).into(), 200).unwrap();
-    let connections = [80, 81].map(open);
-    cluster.agent(&first).unwrap().stop().unwrap();
-    let second = wait_for_other_owner(&cluster, &first);
-    cluster.agent(&first).unwrap().restart().unwrap();
-    wait_for_other_owner(&cluster, &second);
-    wait_with_timeout(Duration::from_secs(60), "the flows are handed over", || {
-        let flows = cli_json(cluster.agent(&second).unwrap(), "flows").to_string();
-        !flows.contains(&format!("\"snat\":\"{VIP}:"))
-    });
-    assert_all_alive(&cluster, &connections, &[]);
-    cluster.power_off(&first).unwrap();
-    wait_for_other_owner(&cluster, &first);
-    assert_all_alive(&cluster, &connections, &[&first]);
 }

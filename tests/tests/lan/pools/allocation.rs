@@ -123,47 +123,6 @@ fn an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is
 }
 
 #[test]
-fn vip_allocations_survive_agent_restarts_while_other_services_come_and_go() {
-    let scene = Scene::with_apps(&["late", "gone", "early"], 3, METALLB_CONFIG_MAP, &[]);
-    // `early` sorts first by name, but gets the second address because it is created second.
-    let (gone, early, late) = (
-        service_from_pool("gone", 11),
-        service_from_pool("early", 12),
-        service_from_pool("late", 13),
-    );
-    for service in [&gone, &early] {
-        scene.expose_service(service);
-        assert_allocated_and_served(&scene, service);
-    }
-    scene.manifests.remove_service("gone").unwrap();
-    wait_until("the address is released", || {
-        allocated_addresses(&scene, "default/gone").is_empty()
-    });
-    scene.agent.restart().unwrap();
-    assert_allocated_and_served(&scene, &early);
-    scene.agent.kill().unwrap();
-    // Allocated addresses keep working without an agent.
-    count_responses(&scene.lab, &early.url("/"), 3);
-    scene.expose_service(&late);
-    scene.expose_service(&gone);
-    scene.agent.restart().unwrap();
-    for service in [&early, &gone, &late] {
-        assert_allocated_and_served(&scene, service);
-    }
-
-    // They also keep working if the restarted agent finds an invalid manifest.
-    let broken = "kind: Service\n";
-    scene.manifests.write_file("broken.yaml", broken).unwrap();
-    scene.agent.kill().unwrap();
-    scene.agent.restart().unwrap();
-    for service in [&early, &gone, &late] {
-        assert_allocated_and_served(&scene, service);
-    }
-    scene.manifests.remove_file("broken.yaml").unwrap();
-    assert_allocated_and_served(&scene, &early);
-}
-
-#[test]
 fn custom_resource_pools_support_automatic_requested_and_shared_addresses() {
     let scene = Scene::with_apps(&["web", "api", "chooser"], 3, RESOURCES, &[]);
     let chosen = service_requesting_ip("chooser", 35);

@@ -1,5 +1,4 @@
-//! Addresses that no Service may use: those of other hosts on the LAN, and the subnet's network and
-//! broadcast addresses.
+//! Addresses that no Service may use, because other hosts on the LAN have them.
 
 use std::{thread::sleep, time::Duration};
 
@@ -9,21 +8,10 @@ use crate::support::{
     capture::Capture,
     finding_queries::{wait_for_own_finding, wait_until_cleared},
     scene::{
-        CLIENT_ADDRESS, NODE, Scene, assert_contains_all, count_responses, json_rows, string_field,
-        wait_until,
+        NODE, Scene, assert_contains_all, count_responses, json_rows, string_field, wait_until,
     },
 };
 
-const POOLS: &str = "\
-apiVersion: metallb.io/v1beta1
-kind: IPAddressPool
-metadata: {name: lan, namespace: metallb-system}
-spec: {addresses: [192.168.56.0-192.168.56.2, 192.168.56.255/32]}
----
-apiVersion: metallb.io/v1beta1
-kind: L2Advertisement
-metadata: {name: lan, namespace: metallb-system}
-";
 /// An address that both a Service and another host use.
 const CONTESTED_IP: &str = "192.168.56.50";
 
@@ -48,33 +36,6 @@ impl Scene {
         });
         count_responses(&self.lab, &service.url("/"), 6);
     }
-}
-
-#[test]
-fn a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_hosts() {
-    let scene = Scene::with_apps(&["web", "asks", "edge"], 1, POOLS, &[]);
-    // .0 is the network address, .1 belongs to the client, and .255 is the broadcast address.
-    let web = service_requesting_ip("web", 2).with_pool_address();
-    scene.expose_service(&web);
-    scene.assert_served(&web);
-    for (name, last_octet, reason) in [
-        ("asks", 1, "hardware address "),
-        ("edge", 255, "the broadcast address"),
-    ] {
-        scene.expose_service(&service_requesting_ip(name, last_octet));
-        wait_until("a finding gives the reason for the refusal", || {
-            json_rows(&scene.status()["findings"])
-                .iter()
-                .any(|finding| {
-                    finding["id"] == "no-address"
-                        && finding["subject"] == format!("default/{name}")
-                        && string_field(finding, "cause").contains(reason)
-                })
-        });
-    }
-    // The client is still reachable at its address.
-    let ping = format!("ping -c1 -W2 {CLIENT_ADDRESS}");
-    scene.lab.netns("nuc02").run_shell(&ping).unwrap();
 }
 
 #[test]

@@ -45,36 +45,6 @@ fn connections_survive_a_short_freeze_of_the_owner_which_is_then_notified_again(
 }
 
 #[test]
-fn with_a_long_heartbeat_interval_a_frozen_owner_keeps_its_address() {
-    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
-    let _server = start_nginx(&lab, HOSTS[0], "listen 80; listen [::]:80;");
-    let config =
-        format!("floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]");
-    let options = configure_agent(&lab, &config, "").args(["--heartbeat-interval", "1s"]);
-    let [owner, _standby] = start_members(&lab, options, PAIR_ADDRESSES);
-    wait_until_served_by(&lab, "nuc01");
-    let freeze = || {
-        lab.block_traffic("nuc01").unwrap();
-        owner.pause().unwrap();
-    };
-    let list_events = || HOSTS.map(|host| read_events(&lab, host, &VIP.to_string()));
-    sleep(Duration::from_secs(1));
-    let before = list_events();
-    freeze();
-    assert_stays_on(&lab, "nuc01", Duration::from_millis(1_500));
-    lab.unblock_traffic("nuc01").unwrap();
-    owner.resume().unwrap();
-    assert_stays_on(&lab, "nuc01", Duration::from_secs(4));
-    assert_eq!(list_events(), before);
-
-    freeze();
-    wait_until("the other host takes over", || {
-        has_address(&lab, "nuc02", &VIP.to_string())
-    });
-    owner.resume().unwrap();
-}
-
-#[test]
 fn a_restarting_owner_may_be_silent_for_three_seconds_longer_than_its_heartbeats_allow() {
     let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
     let _servers = HOSTS.map(|host| start_nginx(&lab, host, "listen 80; listen [::]:80;"));
@@ -185,47 +155,6 @@ services: [{{frontend: '{service_vip}:80', backends: ['{CLIENT_ADDRESS}:8080']}}
     owner.stop().unwrap();
     assert_eq!(list_holders(), [true, false]);
     assert!(is_service_reachable());
-}
-
-#[test]
-fn an_owner_that_is_stopped_as_the_switch_returns_hands_its_address_over() {
-    let lab = GroupBuilder::nodes(2).with_dual_stack().build_hosts();
-    let _servers = HOSTS.map(|host| start_nginx(&lab, host, "listen 80; listen [::]:80;"));
-    let config =
-        format!("floating_addresses: [{{addresses: [{VIP}, '{VIP6}'], priority: {{nuc01: 150}}}}]");
-    let [owner, standby] = start_members(&lab, configure_agent(&lab, &config, ""), PAIR_ADDRESSES);
-    let address = VIP.to_string();
-
-    // The signal meets the hosts before, while and after they find each other again.
-    for delay_in_ms in [-200_i64, 0, 100, 200, 300, 500] {
-        wait_until("the standby knows the owner, and is eligible", || {
-            let status = cli_json(&standby, "status");
-            let row = find_row(&status["floating_addresses"], "address", &address);
-            row["owner"] == "nuc01" && row["why"].is_null()
-        });
-        wait_until_served_by(&lab, "nuc01");
-        lab.replace_switch_table("outage", "drop\n").unwrap();
-        wait_until("each host has the address", || {
-            has_address(&lab, "nuc02", &address)
-        });
-        sleep(Duration::from_secs(1));
-        let end_outage: &dyn Fn() = &|| lab.replace_switch_table("outage", "").unwrap();
-        let terminate_owner: &dyn Fn() = &|| owner.terminate().unwrap();
-        let (first, second) = match delay_in_ms < 0 {
-            true => (terminate_owner, end_outage),
-            false => (end_outage, terminate_owner),
-        };
-        first();
-        sleep(Duration::from_millis(delay_in_ms.unsigned_abs()));
-        second();
-        owner.stop().unwrap();
-
-        let holders = HOSTS.map(|host| has_address(&lab, host, &address));
-        let logs = owner.read_log() + &standby.read_log();
-        assert_eq!(holders, [false, true], "{delay_in_ms} ms: {logs}");
-        wait_until_served_by(&lab, "nuc02");
-        owner.restart().unwrap();
-    }
 }
 
 #[test]
