@@ -39,6 +39,5 @@ pub mod cli;
 #[cfg(test)]
 mod tests {
     pub(crate) mod fixtures;
-    mod ownership;
     mod service_digests;
 }

@@ -31,8 +31,6 @@ mod replay;
 mod replica;
 mod roster;
 mod segments;
-#[cfg(feature = "simulation")]
-pub mod simulated;
 mod socket;
 pub mod wire;
 

@@ -8,7 +8,7 @@
 //! The failures are state, from which `decide_fate` concludes what becomes of each flow entry.
 //!
 //! A wrong decision breaks a healthy connection, so each rule waits until a failure is certain. The
-//! simulation in `src/tests/ownership` runs the rules with the real failure detector.
+//! simulation in `tests/simulation` runs the rules with the real failure detector.
 
 mod dead_nodes;
 mod failed_backends;

@@ -1,4 +1,4 @@
-//! Tests the rules that need no group. `src/tests/ownership` runs the others.
+//! Tests the rules that need no group. `tests/simulation` runs the others.
 
 use lb_common::Protocol;
 use lb_group::ownership::Settings;
