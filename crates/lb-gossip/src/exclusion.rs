@@ -48,7 +48,10 @@ impl ExcludedNodes {
         now: Instant,
     ) -> bool {
         let count_before = self.by_name.len();
-        let has_returned = (self.by_name.keys()).any(|name| view.members.contains_key(name));
+        // A peer's kernel may answer before its agent.
+        let has_returned = (self.list_down_nodes())
+            .any(|(name, _)| !view.down_since_by_node.contains_key(name))
+            || (self.by_name.keys()).any(|name| view.members.contains_key(name));
         self.by_name.retain(|name, exclusion| {
             match (view.down_since_by_node.contains_key(name), *exclusion) {
                 _ if view.members.contains_key(name) => return false,

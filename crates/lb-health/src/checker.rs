@@ -36,6 +36,8 @@ const MIN_SLOT_HOLD_TIME: Duration = Duration::from_millis(100);
 /// Maximum delay before an endpoint's first check. It is short because a new endpoint is either unused
 /// or used on trust until that check.
 const MAX_INITIAL_DELAY: Duration = Duration::from_millis(500);
+/// Maximum delay before a check that is started again. Its result must arrive before this node takes its addresses back.
+const MAX_RESTART_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time for which dropping the `HealthChecker` blocks until the processes of running command checks
 /// are killed.
 const MAX_ABORT_WAIT: Duration = Duration::from_millis(500);
@@ -106,7 +108,7 @@ impl HealthChecker {
                 Some(task) if task.check == *check => task,
                 outdated => {
                     abort_task(outdated);
-                    self.spawn_task(&key, check)
+                    self.spawn_task(&key, check, MAX_INITIAL_DELAY)
                 }
             };
             self.tasks.insert(key, task);
@@ -114,6 +116,15 @@ impl HealthChecker {
         old_tasks
             .into_values()
             .for_each(|old| abort_task(Some(old)));
+    }
+
+    /// Checks all endpoints again now. The results of the checks that are under way become stale.
+    pub fn restart_tasks(&mut self) {
+        for (key, old) in std::mem::take(&mut self.tasks) {
+            old.abort_handle.abort();
+            let task = self.spawn_task(&key, &old.check, MAX_RESTART_DELAY);
+            self.tasks.insert(key, task);
+        }
     }
 
     /// Returns the health check that produced `result`, or `None` if its task has since been
@@ -126,7 +137,12 @@ impl HealthChecker {
         (task.id == result.task_id).then_some(&task.check)
     }
 
-    fn spawn_task(&mut self, key: &EndpointKey, check: &HealthCheck) -> CheckTask {
+    fn spawn_task(
+        &mut self,
+        key: &EndpointKey,
+        check: &HealthCheck,
+        max_delay: Duration,
+    ) -> CheckTask {
         self.last_task_id += 1;
         let id = self.last_task_id;
         let scheduler = match &check.probe {
@@ -138,6 +154,7 @@ impl HealthChecker {
             key.clone(),
             check.clone(),
             id,
+            first_check_delay(key, max_delay.min(check.interval)),
             Arc::clone(scheduler),
             self.result_sender.clone(),
         );
@@ -176,16 +193,13 @@ async fn run_check_loop(
     key: EndpointKey,
     check: HealthCheck,
     task_id: u64,
+    first_delay: Duration,
     scheduler: Arc<Scheduler>,
     result_sender: mpsc::Sender<CheckResult>,
 ) {
     let addr: SocketAddr = key.1;
     let owner = CheckedService::from_service_port(&key.0);
-    sleep(first_check_delay(
-        &key,
-        MAX_INITIAL_DELAY.min(check.interval),
-    ))
-    .await;
+    sleep(first_delay).await;
     let mut ticks = interval(check.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

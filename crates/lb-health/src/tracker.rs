@@ -5,12 +5,15 @@ use std::{
     cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use lb_model::{DesiredState, HealthCheck, ServiceName};
 
 use super::EndpointKey;
+
+/// The longest time for which an endpoint waits for the others that return to service with it.
+const MAX_RETURN_DELAY: Duration = Duration::from_secs(1);
 
 /// The health state of every endpoint that has a health check.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +22,9 @@ pub struct HealthTracker {
     /// The health check configuration of each service, under which the results of its endpoints were
     /// recorded.
     checks: BTreeMap<ServiceName, HealthCheck>,
+    /// The endpoints that were out of service without a recent result, each with the end of its wait for the
+    /// others of its service. If they returned one by one, the first would get the flows of all.
+    returning_together: BTreeMap<EndpointKey, Instant>,
 }
 
 /// The age of the health check results that the previous agent has saved, which decides how far they
@@ -103,8 +109,41 @@ impl HealthTracker {
             if !self.checks.contains_key(&key.0) {
                 self.checks.insert(key.0.clone(), check.clone());
             }
+            let first_wait = health.awaits_return().then(|| now + MAX_RETURN_DELAY);
+            if let Some(until) = old.returning_together.get(&key).copied().or(first_wait) {
+                self.returning_together.insert(key.clone(), until);
+            }
             self.endpoints.insert(key, health);
         }
+    }
+
+    /// Discards the failures so far, because this host has been cut off. An unhealthy endpoint returns with
+    /// its next passed check.
+    pub fn discard_failures(&mut self, now: Instant) {
+        for (key, health) in &mut self.endpoints {
+            health.consecutive_results_contradicting_state = 0;
+            if !health.healthy {
+                health.has_been_checked = false;
+                self.returning_together
+                    .insert(key.clone(), now + MAX_RETURN_DELAY);
+            }
+        }
+    }
+
+    /// Ends the wait in each service whose returning endpoints all have a result, or have waited long enough.
+    /// Returns whether an endpoint is in service again.
+    pub fn release_returning_endpoints(&mut self, now: Instant) -> bool {
+        let waits = self.returning_together.iter();
+        let awaited =
+            waits.filter(|(key, until)| now < **until && self.endpoints[key].awaits_return());
+        let waiting_services = BTreeSet::from_iter(awaited.map(|((name, _), _)| name.clone()));
+        let released = self
+            .returning_together
+            .extract_if(.., |(name, _), _| !waiting_services.contains(name));
+        released
+            .filter(|(key, _)| self.endpoints[key].healthy)
+            .count()
+            > 0
     }
 
     /// Records the result of a check. Returns true if the endpoint's state changed or this was its
@@ -120,11 +159,11 @@ impl HealthTracker {
         health.is_some_and(|health| health.record_result(check, outcome, now))
     }
 
-    /// Returns the endpoints that are currently unhealthy.
+    /// Returns the endpoints that are unhealthy, or wait for others to return with them.
     pub fn unhealthy_endpoints(&self) -> impl Iterator<Item = &EndpointKey> {
         let endpoints = self.endpoints.iter();
         endpoints
-            .filter(|(_, health)| !health.healthy)
+            .filter(|(key, health)| !health.healthy || self.returning_together.contains_key(key))
             .map(|(key, _)| key)
     }
 
@@ -179,6 +218,10 @@ impl EndpointHealth {
             last_error: None,
             consecutive_results_contradicting_state: 0,
         }
+    }
+
+    const fn awaits_return(&self) -> bool {
+        !self.healthy && !self.has_been_checked
     }
 
     /// Records the result of `check`. Returns true if the state changed or this was the first result.
@@ -304,6 +347,67 @@ mod tests {
         assert!(!edit_and_check("new", 1, "+"));
         assert!(!edit_and_check("new", 2, "+"));
         assert!(edit_and_check("new", 2, "+"));
+    }
+
+    #[test]
+    fn endpoints_that_a_boot_or_an_outage_has_put_out_of_service_return_together() {
+        let (start, check) = (Instant::now(), check_with_thresholds(2, 2));
+        let name = ServiceName("web".to_owned());
+        let keys = [1, 2, 3].map(|host| (name.clone(), ([192, 0, 2, host], 80).into()));
+        let endpoints = keys
+            .iter()
+            .map(|key| (key.1, lb_model::Endpoint::default()));
+        let service = lb_model::Service {
+            health_check: Some(check.clone()),
+            endpoints: endpoints.collect(),
+            ..lb_model::Service::default()
+        };
+        let desired = DesiredState {
+            services: [(name, service)].into(),
+            ..DesiredState::default()
+        };
+        let count_in_service_after = |tracker: &mut HealthTracker, outcomes: &str, time| {
+            for (key, letter) in keys.iter().zip(outcomes.chars()) {
+                if letter != ' ' {
+                    tracker.record_result(key, &check, check_outcome(letter == '+'), start);
+                }
+            }
+            tracker.release_returning_endpoints(start + time);
+            keys.len() - tracker.unhealthy_endpoints().count()
+        };
+        let mut tracker = HealthTracker::default();
+        tracker.sync_endpoints(
+            &desired,
+            |_| Some((true, SavedHealthFreshness::Void)),
+            start,
+        );
+        assert_eq!(
+            count_in_service_after(&mut tracker, "++ ", Duration::ZERO),
+            0
+        );
+        assert_eq!(
+            count_in_service_after(&mut tracker, "  -", Duration::ZERO),
+            2
+        );
+        assert_eq!(
+            count_in_service_after(&mut tracker, "-- ", Duration::ZERO),
+            2
+        );
+        assert_eq!(
+            count_in_service_after(&mut tracker, "-  ", Duration::ZERO),
+            1
+        );
+
+        // The healthy endpoint needs two new failures, and a silent one holds up the other only for a while.
+        tracker.discard_failures(start);
+        assert_eq!(
+            count_in_service_after(&mut tracker, "+- ", Duration::ZERO),
+            1
+        );
+        assert_eq!(
+            count_in_service_after(&mut tracker, "   ", MAX_RETURN_DELAY),
+            2
+        );
     }
 
     proptest! {

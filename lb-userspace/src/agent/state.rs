@@ -114,12 +114,7 @@ impl AgentState {
             }
             written => written?,
         }
-        connections::suppress_resets_at_startup(
-            self.node.peers.gossip(),
-            &self.node.applied,
-            &self.vips,
-            &self.datapath,
-        )?;
+        connections::suppress_resets_at_startup(self.node.peers.gossip(), &self.datapath)?;
         self.node
             .attach_programs_at_startup(&snapshot, &mut self.datapath)
             .await?;
@@ -251,21 +246,14 @@ impl AgentState {
     /// Runs the stages that are `outdated`, and those that depend on them. A failed step becomes a
     /// finding, is retried, and does not hold up the announcements.
     pub(super) async fn reconcile(&mut self, outdated: Outdated) {
-        if outdated.claims {
-            self.reconcile_announcements();
-        }
-        let mut are_maps_outdated = outdated.maps;
-        if outdated != Outdated::NOTHING {
-            are_maps_outdated |= self
-                .node
-                .reconcile_addresses(self.vips.ownership(), outdated.addresses);
-        }
         if outdated.announcements {
             self.reconcile_announcements();
-            // A Service gets another address if another host turns out to use its own.
-            are_maps_outdated |= self.node.reconcile_addresses(self.vips.ownership(), false);
         }
-        if are_maps_outdated {
+        // This follows the announcements, because it may wait for the disk, and because a Service gets another
+        // address if another host turns out to use its own.
+        let have_addresses_changed = outdated != Outdated::NOTHING
+            && (self.node).reconcile_addresses(self.vips.ownership(), outdated.addresses);
+        if outdated.maps || have_addresses_changed {
             self.report_new_failures();
             self.failures.clear();
             if let Err(error) = self.reconcile_maps().await {

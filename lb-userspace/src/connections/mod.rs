@@ -297,15 +297,14 @@ impl Connections {
 /// connections that another node serves.
 pub(crate) fn suppress_resets_at_startup(
     gossip: &GossipState,
-    applied: &AppliedState,
-    vips: &Vips,
     datapath: &Datapath,
 ) -> anyhow::Result<()> {
     if !gossip.is_standalone() && !gossip.known_peers.is_empty() {
-        let addresses = vips
-            .list_announceable(applied, datapath)
-            .into_iter()
-            .map(Addr::from);
+        // A VIP whose backends await their first checks is not announceable yet.
+        let addresses = datapath.services.addresses();
+        let addresses = addresses
+            .filter(|(_, roles)| roles.contains(AddressRoles::VIP))
+            .map(|(addr, _)| addr);
         datapath
             .flows()
             .open_reset_suppression_handle()

@@ -86,6 +86,17 @@ impl BackendHealth {
         self.save_health_states(store);
     }
 
+    /// Checks all backends anew after this host has been cut off, because the failures so far may be its own.
+    pub(crate) fn restart_checks(&mut self) {
+        self.tracker.discard_failures(Instant::now());
+        self.checker.restart_tasks();
+    }
+
+    /// Returns whether endpoints have ended their wait for others, and are in service again.
+    pub(crate) fn release_returning_endpoints(&mut self) -> bool {
+        self.tracker.release_returning_endpoints(Instant::now())
+    }
+
     /// Records a batch of health check results. Returns whether any endpoint changed between healthy
     /// and unhealthy, or is no longer unproven.
     pub(crate) fn record_results(
@@ -116,7 +127,8 @@ impl BackendHealth {
             let key = observation.endpoint_key;
             let before = self.tracker.get(&key);
             let was_healthy = before.is_some_and(|health| health.healthy);
-            let was_checked = before.is_some_and(|health| health.has_been_checked);
+            let had_result =
+                before.is_some_and(|health| health.has_been_checked || health.last_error.is_some());
             changed |= before.is_some_and(|health| health.is_unproven);
             needs_save |= self
                 .tracker
@@ -125,8 +137,8 @@ impl BackendHealth {
                 continue;
             };
             changed |= health.healthy != was_healthy;
-            // A first result is news only if it is a failure.
-            if health.healthy != (was_healthy || !was_checked) {
+            // An endpoint without any result so far is news only if it fails.
+            if health.healthy != (was_healthy || !had_result) {
                 let (service, endpoint) = (key.0.label(), key.1);
                 match &health.last_error {
                     None => tracing::info!("{service}: {endpoint} is healthy again"),
@@ -142,7 +154,7 @@ impl BackendHealth {
         if needs_save {
             self.save_health_states(store);
         }
-        changed
+        changed | self.release_returning_endpoints()
     }
 
     /// Saves to the state file whether each checked endpoint is healthy, if that has changed.

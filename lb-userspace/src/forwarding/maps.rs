@@ -105,6 +105,9 @@ impl LocalNode {
             .await?;
         self.peers
             .follow_links(snapshot, self.host.links(), previous_links);
+        if self.peers.has_own_outage_ended(self.host.links()) {
+            self.backend_health.restart_checks();
+        }
         Ok(())
     }
 
@@ -168,6 +171,10 @@ impl LocalNode {
             let dsr_frontends =
                 lb_compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
             applied.compile_and_apply(effective_desired, node_facts, datapath)?;
+            // The backends that this node has chosen while it was cut off have served none of the LAN's flows.
+            if self.peers.is_returning_from_own_outage() {
+                datapath.services.forget_previous_udp_backends();
+            }
             self.firewall.sync_host(&applied.bpf_map_contents, datapath);
             self.peers
                 .record_dsr_services(&applied.desired, dsr_frontends);

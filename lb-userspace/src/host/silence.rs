@@ -61,6 +61,8 @@ struct InterfaceActivity {
     /// The IP addresses that were in the interface's neighbour table when it stopped receiving. They
     /// are saved for probing, because the kernel soon drops their entries.
     neighbours: Vec<IpAddr>,
+    /// The neighbours of the last outage. They stand in while the kernel has resolved none since.
+    neighbours_of_last_outage: Vec<IpAddr>,
     /// The number of ticks in which probes were sent.
     ticks_with_probes_sent: usize,
     /// The name of a physical port of the bridge that has no carrier. The bridge itself keeps its
@@ -90,20 +92,20 @@ impl SilentInterfaceMonitor {
             .filter_map(|index| snapshot.links.get(index));
         for link in links.filter(|link| link.carrier && !link.is_tunnel()) {
             let packets = count_packets_from_lan(link, snapshot)?;
-            let quiet = previous
-                .remove(&link.index)
-                .filter(|reception| reception.is_still_quiet(packets, &responders));
-            let Some(mut reception) = quiet else {
-                let (name, reception) = (link.name.clone(), InterfaceActivity::default());
-                self.activity_by_interface.insert(
-                    link.index,
-                    InterfaceActivity {
-                        name,
+            let mut reception = match previous.remove(&link.index) {
+                Some(reception) if reception.is_still_quiet(packets, &responders) => reception,
+                ended => {
+                    let reception = InterfaceActivity {
+                        name: link.name.clone(),
                         rx_packets_at_last_poll: packets,
-                        ..reception
-                    },
-                );
-                continue;
+                        neighbours_of_last_outage: ended
+                            .map(|ended| ended.neighbours_of_last_outage)
+                            .unwrap_or_default(),
+                        ..InterfaceActivity::default()
+                    };
+                    self.activity_by_interface.insert(link.index, reception);
+                    continue;
+                }
             };
             (reception.rx_packets_at_last_poll, reception.is_quiet) = (packets, true);
             let cards = list_physical_ports(link, snapshot);
@@ -122,6 +124,10 @@ impl SilentInterfaceMonitor {
                     self.prober.suggest_mac_address(*neighbour, *mac);
                 }
                 reception.neighbours = neighbours.into_iter().map(|(ip, _)| ip).collect();
+                match reception.neighbours.is_empty() {
+                    true => (reception.neighbours).clone_from(&reception.neighbours_of_last_outage),
+                    false => reception.neighbours_of_last_outage.clear(),
+                }
                 self.prober
                     .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
                 reception
@@ -142,6 +148,7 @@ impl SilentInterfaceMonitor {
                     snapshot.is_on_link(link.index, *ip) && !reception.neighbours.contains(ip)
                 });
                 reception.neighbours.splice(..0, gateways);
+                (reception.neighbours_of_last_outage).clone_from(&reception.neighbours);
             }
             reception.probe_neighbours(&mut self.prober, is_cut_off);
             self.activity_by_interface.insert(link.index, reception);

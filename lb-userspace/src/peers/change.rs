@@ -41,8 +41,7 @@ impl MembershipChange<'_> {
             || previous.converged != current.converged;
         Outdated::ADDRESSES.when(needs_assignment)
             | Outdated::MAPS.when(has_joined || have_nodes_changed || self.have_drains_changed)
-            | Outdated::ANNOUNCEMENTS.when(!needs_maps_first)
-            | Outdated::CLAIMS.when(self.has_isolation_ended)
+            | Outdated::ANNOUNCEMENTS.when(!needs_maps_first || self.has_isolation_ended)
     }
 }
 
@@ -97,7 +96,7 @@ mod tests {
         assert_eq!(decide(&down, &up, false), Outdated::MAPS);
         assert_eq!(
             decide(&down, &up, true),
-            Outdated::CLAIMS | Outdated::MAPS,
+            both,
             "a node that was cut off releases at once"
         );
     }

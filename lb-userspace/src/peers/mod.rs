@@ -23,7 +23,7 @@ use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_findings::Finding;
 use lb_gossip::{ExcludedNodes, MembershipError, PeerMessage, PeerSender};
 use lb_linux::net::{Link, NetError, NetworkSnapshot};
-use lb_model::{DesiredState, Frontend, NodeFacts};
+use lb_model::{DesiredState, Frontend, NodeFacts, timers::PEER_RETURN_PERIOD};
 use tokio::sync::mpsc;
 
 use self::{
@@ -48,6 +48,9 @@ pub(crate) struct Peers {
     gossip: GossipState,
     addresses: NodeAddresses,
     excluded_nodes: ExcludedNodes,
+    /// Whether this node has lost all carriers, or has heard neither a peer nor any other packet for a tick.
+    is_cut_off: bool,
+    last_cut_off_until: Option<Instant>,
     forwarding: ForwardingPeers,
     dsr_paths: DsrPathMonitor,
     return_paths: ReturnPathMonitor,
@@ -66,6 +69,8 @@ impl Peers {
             gossip: GossipState::new(options, persisted),
             addresses: NodeAddresses::default(),
             excluded_nodes: ExcludedNodes::default(),
+            is_cut_off: false,
+            last_cut_off_until: None,
             forwarding: ForwardingPeers::default(),
             dsr_paths: DsrPathMonitor::new(persisted),
             return_paths: ReturnPathMonitor::default(),
@@ -248,14 +253,34 @@ impl Peers {
         self.update_excluded_nodes(links);
     }
 
+    /// Returns true once after each time in which this node was cut off from the LAN.
+    pub(crate) fn has_own_outage_ended(&mut self, links: &HostInterfaces) -> bool {
+        let was_cut_off = self.is_cut_off;
+        self.is_cut_off =
+            !links.has_carrier_towards_clients() || was_cut_off && self.hears_nobody();
+        let has_ended = was_cut_off && !self.is_cut_off;
+        if has_ended {
+            self.last_cut_off_until = Some(Instant::now());
+        }
+        has_ended
+    }
+
+    /// Returns whether this node was cut off so recently that its peers may still be returning.
+    pub(crate) fn is_returning_from_own_outage(&self) -> bool {
+        (self.last_cut_off_until).is_some_and(|end| end.elapsed() < PEER_RETURN_PERIOD)
+    }
+
+    fn hears_nobody(&self) -> bool {
+        self.excluded_nodes.may_this_node_be_isolated() && self.gossip.membership_view.is_isolated()
+    }
+
     /// Updates the nodes whose endpoints get no new flows, and returns whether they have changed.
     fn update_excluded_nodes(&mut self, links: &HostInterfaces) -> bool {
-        let has_carrier = !links
-            .client_facing_interfaces()
-            .is_disjoint(&links.attached_interfaces_with_carrier());
-        let view = &self.gossip.membership_view;
-        self.excluded_nodes
-            .update_from_membership_view(view, has_carrier, Instant::now())
+        self.excluded_nodes.update_from_membership_view(
+            &self.gossip.membership_view,
+            links.has_carrier_towards_clients(),
+            Instant::now(),
+        )
     }
 
     /// Finds out how packets can be forwarded to each peer, and stores that in `node_facts`. A peer is
@@ -343,8 +368,10 @@ impl Peers {
         let have_endpoints_moved = self.addresses.record_peer_addresses(&self.gossip, source);
         let have_paths_changed = self.probe_dsr_paths(host, store, datapath).await
             | self.check_return_paths(host, datapath).await;
+        let has_received_packets = host.silent_interfaces().has_received_packets();
+        self.is_cut_off |= !has_received_packets && self.hears_nobody();
         self.excluded_nodes
-            .record_whether_tick_received_packets(host.silent_interfaces().has_received_packets());
+            .record_whether_tick_received_packets(has_received_packets);
         let have_exclusions_changed = self.update_excluded_nodes(host.links());
         Outdated::MAPS.when(
             has_request_failed

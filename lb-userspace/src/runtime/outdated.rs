@@ -9,11 +9,8 @@ pub(crate) use std::ops::{BitOr, BitOrAssign};
 pub(crate) struct Outdated {
     pub(crate) addresses: bool,
     pub(crate) maps: bool,
-    /// Whether the announcements must not wait for the maps, because clients wait for a failover.
+    /// Whether the announcements must not wait for the other stages, because clients wait for a failover.
     pub(crate) announcements: bool,
-    /// Whether the announcements must not even wait for the assignment of addresses, which may wait for
-    /// the disk.
-    pub(crate) claims: bool,
 }
 
 impl Outdated {
@@ -21,7 +18,6 @@ impl Outdated {
         addresses: false,
         maps: false,
         announcements: false,
-        claims: false,
     };
     pub(crate) const ADDRESSES: Self = Self {
         addresses: true,
@@ -33,10 +29,6 @@ impl Outdated {
     };
     pub(crate) const ANNOUNCEMENTS: Self = Self {
         announcements: true,
-        ..Self::NOTHING
-    };
-    pub(crate) const CLAIMS: Self = Self {
-        claims: true,
         ..Self::NOTHING
     };
 
@@ -54,7 +46,6 @@ impl BitOr for Outdated {
             addresses: self.addresses || other.addresses,
             maps: self.maps || other.maps,
             announcements: self.announcements || other.announcements,
-            claims: self.claims || other.claims,
         }
     }
 }

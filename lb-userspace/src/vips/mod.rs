@@ -176,11 +176,7 @@ impl Vips {
     /// The maps never mark an address that is on one of the host's interfaces. But a VIP stays eligible
     /// if it was added to an interface while this node announced it. Otherwise a `--notify` program
     /// that adds the VIP to an interface would make it flap.
-    pub(crate) fn list_announceable(
-        &self,
-        applied: &AppliedState,
-        datapath: &Datapath,
-    ) -> BTreeSet<IpAddr> {
+    fn list_announceable(&self, applied: &AppliedState, datapath: &Datapath) -> BTreeSet<IpAddr> {
         let mut announceable = list_announceable_vips(datapath);
         announceable.extend(
             datapath

@@ -330,6 +330,12 @@ impl Host {
         self.access_agent(|agent| !agent.is_paused) == Some(true) && !self.is_frozen()
     }
 
+    /// Returns whether the host has an agent that has got a signal to stop.
+    pub fn is_agent_stopping(self) -> bool {
+        let awaits_signal = (STOP_SIGNALS.lock().unwrap().iter()).any(|(host, _)| *host == self.0);
+        !awaits_signal && self.has_agent()
+    }
+
     /// Sends the agent SIGTERM or SIGUSR1, and returns at once.
     pub fn signal_agent(self, reason: StopReason) {
         self.note(&format!("signal for {reason:?}"));

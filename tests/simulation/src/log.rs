@@ -2,6 +2,7 @@
 
 use std::{fmt::Write as _, io};
 
+use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use tracing_subscriber::EnvFilter;
 
 use crate::kernel::{Kernel, is_thread_simulated, with_kernel};
@@ -39,6 +40,50 @@ impl Kernel {
             self.now.as_secs_f64()
         )
         .unwrap();
+    }
+
+    /// Logs a frame that a host sends, if `RUST_LOG` has `frames=trace`.
+    pub(crate) fn log_frame(&mut self, sender: usize, frame: &[u8]) {
+        if tracing::enabled!(target: "frames", tracing::Level::TRACE) {
+            let line = format!("> {:02x} {}", frame[5], describe_frame(frame));
+            self.append_to_log(&self.hosts[sender].name.clone(), &line);
+        }
+    }
+}
+
+fn describe_frame(frame: &[u8]) -> String {
+    let packet = LaxSlicedPacket::from_ethernet(frame).unwrap();
+    let (source, destination) = match &packet.net {
+        Some(LaxNetSlice::Ipv4(ip)) => (ip.header().source_addr(), ip.header().destination_addr()),
+        Some(LaxNetSlice::Arp(arp)) => {
+            let (sender, target) = (arp.sender_protocol_addr(), arp.target_protocol_addr());
+            return format!("ARP {} {sender:?} > {target:?}", arp.operation().0);
+        }
+        _ => return format!("{} bytes", frame.len()),
+    };
+    match packet.transport {
+        Some(TransportSlice::Tcp(tcp)) => {
+            let flags = [
+                (tcp.syn(), 'S'),
+                (tcp.fin(), 'F'),
+                (tcp.rst(), 'R'),
+                (tcp.ack(), '.'),
+            ];
+            let flags = String::from_iter(flags.iter().filter(|flag| flag.0).map(|flag| flag.1));
+            let (from, to) = (tcp.source_port(), tcp.destination_port());
+            format!(
+                "TCP {source}:{from} > {destination}:{to} [{flags}] {}",
+                tcp.payload().len()
+            )
+        }
+        Some(TransportSlice::Udp(udp)) => {
+            format!(
+                "UDP {source}:{} > {destination}:{}",
+                udp.source_port(),
+                udp.destination_port()
+            )
+        }
+        _ => format!("IP {source} > {destination}"),
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests of the agents' decisions, in the simulation. ARCHITECTURE.md says how to replay a seed.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod both_kernels;
+mod decisions;
 mod group;
 mod moves;
 mod outages;
@@ -22,5 +24,8 @@ macro_rules! list_tests {
 use list_tests;
 
 fn main() -> ExitCode {
-    naru_simulation::run_tests(&[moves::TESTS, outages::TESTS, ownership::TESTS].concat())
+    let decisions = decisions::list_tests();
+    naru_simulation::run_tests(
+        &[moves::TESTS, outages::TESTS, ownership::TESTS, &decisions].concat(),
+    )
 }

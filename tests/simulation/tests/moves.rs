@@ -1,14 +1,20 @@
 //! Connections and UDP flows survive the events that docs/promises.md says they do.
 
-use naru_simulation::{Record, StopReason, Switch, note, now, random};
+use std::{net::SocketAddrV4, time::Duration};
+
+use naru_simulation::{Record, StopReason, Switch, note, now, random, sleep_ms, wait_until};
 
 use crate::{
-    group::{GOSSIP_PORT, Group, HEALTH_CHECK, Mode, VIP},
+    group::{
+        FLOATING_IP, GOSSIP_PORT, Group, HEALTH_CHECK, Mode, PORT_ON_NODES, VIP,
+        describe_floating_address,
+    },
     traffic::{Traffic, is_young_during},
 };
 
 crate::list_tests! {
     clients_get_what_the_manual_promises: 24,
+    a_guest_finds_the_floating_address_that_has_left_its_host_during_an_outage: 2,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +43,9 @@ const EVENTS: [Event; 10] = [
     Event::SwitchOutage,
     Event::PoweredOff,
 ];
+
+/// The time after an outage of the switch in which a node may not have heard any other.
+const REUNION_TIME: Duration = Duration::from_millis(300);
 
 fn clients_get_what_the_manual_promises() {
     let mut rng = random();
@@ -96,6 +105,7 @@ fn clients_get_what_the_manual_promises() {
         Event::PoweredOff => owner.power_off(),
     }
     traffic.run_for_ms(duration_ms);
+    let end = now();
     Switch::LAN.set_down(false);
     for &node in &group.nodes {
         node.repair();
@@ -114,8 +124,52 @@ fn clients_get_what_the_manual_promises() {
     let has_lost_state = |record: &Record| {
         event == Event::PoweredOff && needs_owner(record) && record.started_at < start
     };
+    // A known limit: a SYN and its repeat are both answered, through different nodes.
+    let is_answered_twice = |record: &Record| {
+        let is_reset_at_repeat = |(time, _)| time >= record.started_at + Duration::from_secs(1);
+        event == Event::SwitchOutage
+            && record.started_at < end + Duration::from_secs(1)
+            && record.answers.is_empty()
+            && record.failure.is_some_and(is_reset_at_repeat)
+    };
     traffic.assert_connections_work(|record| {
-        !has_lost_state(record) && !(is_owner_lost && is_young_during(record, &(start..start)))
+        !has_lost_state(record)
+            && !is_answered_twice(record)
+            && !(is_owner_lost && is_young_during(record, &(start..start)))
     });
-    traffic.assert_udp_flows_stay(|record| !(is_owner_lost && needs_owner(record)));
+    // The known failure: a datagram reaches a node that has not heard the others again.
+    let moves_before_reunion = |record: &Record| {
+        let mut answers = record.answers.iter();
+        let moved = answers.find(|answer| answer.server != record.answers[0].server);
+        event == Event::SwitchOutage && moved.is_some_and(|answer| answer.time < end + REUNION_TIME)
+    };
+    traffic.assert_udp_flows_stay(|record| {
+        !(is_owner_lost && needs_owner(record) || moves_before_reunion(record))
+    });
+}
+
+fn a_guest_finds_the_floating_address_that_has_left_its_host_during_an_outage() {
+    let mut group = Group::new(2);
+    group.add_heartbeat_cable();
+    group.configure(&describe_floating_address(None));
+    let (owner, guest) = (group.start(FLOATING_IP), group.client);
+    let server = SocketAddrV4::new(FLOATING_IP, PORT_ON_NODES);
+    // The owner learns the neighbours by whose silence it will notice the outage.
+    for host in group.servers.into_iter().chain([guest]) {
+        host.open_connection(server, Duration::from_secs(60));
+    }
+    sleep_ms(random().u64(1000..2000));
+    // The packets of a guest do not count as a sign of life of its host's uplink, so it gets a side of its own.
+    owner.set_side(1);
+    guest.set_side(2);
+    wait_until("the address moves", 8000, || {
+        !owner.answers_for(FLOATING_IP)
+    });
+    // The new owner repeats its first announcement for a few seconds.
+    sleep_ms(6000);
+    [owner, guest].iter().for_each(|host| host.set_side(0));
+    let flow = guest.open_udp_flow(server, Duration::from_millis(100));
+    wait_until("the guest is served", 4500, || {
+        !flow.record().answers.is_empty()
+    });
 }

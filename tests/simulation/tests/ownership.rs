@@ -8,7 +8,7 @@ use std::{
 
 use fastrand::Rng;
 use lb_api::Request;
-use naru_simulation::{Host, StopReason, Switch, note, random, sleep_ms};
+use naru_simulation::{Host, StopReason, Switch, note, random, sleep_ms, wait_until};
 
 use crate::group::{
     FLOATING_IP, GOSSIP_PORT, Group, NodeFields, VIP, describe_floating_address, list_complaints,
@@ -257,18 +257,29 @@ fn each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then() 
     sleep_ms(1000);
     trial.end_disturbances();
     sleep_ms(REPORT_DEADLINE_MS);
-    // Only the owner's agent watches for foreign hosts. Without one, the next owner reports them.
+    // A host without an agent keeps the floating address until it expires. It does not watch for foreign hosts, and
+    // the next owner overlooks it if its answers were lost.
     let is_unwatched = trial
         .group
         .list_owners(FLOATING_IP)
         .iter()
         .any(|node| !node.is_agent_running());
-    if is_unwatched && trial.foreign_host.answers_for(FLOATING_IP) {
+    if is_unwatched && (trial.is_lossy || trial.foreign_host.answers_for(FLOATING_IP)) {
         trial.assert_wrong_owners_are_reported(&trial.addresses[..2]);
         sleep_ms(FLOATING_LIFETIME_MS);
     }
     trial.assert_wrong_owners_are_reported(&trial.addresses);
     trial.restore();
+    // An agent that got its signal while it was paused stops only now.
+    for node in trial
+        .group
+        .nodes
+        .iter()
+        .filter(|node| node.is_agent_stopping())
+    {
+        wait_until("the agent stops", 7000, || !node.has_agent());
+        trial.group.start_agent(*node);
+    }
     sleep_ms(RECOVERY_DEADLINE_MS / 2);
     for node in &trial.group.nodes {
         node.request(&Request::Maintenance(false)).unwrap();

@@ -25,42 +25,14 @@ pub struct KnownFailure {
     pub victims: &'static [Value],
 }
 
-pub const KNOWN_FAILURES: &[KnownFailure] = &[
-    KnownFailure {
-        description: "A guest on a host that is cut off misses the gratuitous ARP of the next owner. After the outage \
-                      it still sends to its own host, until that has the address again, and no status shows it",
-        values: &[
-            &[Floating],
-            &[HeartbeatCable],
-            &[ClientsOnOwner],
-            &[BridgedGuest],
-            &[OwnerCutOff],
-        ],
-        kinds: &[StatusSilent],
-        victims: &[BridgedGuest],
-    },
-    KnownFailure {
-        description: "After a boot, the backends pass their first checks one by one, so the first one counts as the \
-                      previous backend of every Maglev slot. It gets the UDP flows that have no entry",
-        values: &[
-            &[Maglev],
-            &[Direct],
-            &[HealthCheck],
-            &[UdpFlow],
-            &[PoweredOff],
-        ],
-        kinds: &[UdpMoved],
-        victims: &[UdpFlow],
-    },
-    KnownFailure {
-        description: "When the switch returns, a datagram can reach a node that has taken the address over and has not \
+pub const KNOWN_FAILURES: &[KnownFailure] = &[KnownFailure {
+    description: "When the switch returns, a datagram can reach a node that has taken the address over and has not \
                       heard the owner yet. It gives the flow a new backend, because waiting for an owner that seems \
                       dead would pause the UDP flows in each failover between two hosts",
-        values: &[&[FastHeartbeat], &[UdpFlow], &[SwitchOutage]],
-        kinds: &[UdpMoved],
-        victims: &[UdpFlow],
-    },
-];
+    values: &[&[FastHeartbeat], &[UdpFlow], &[SwitchOutage]],
+    kinds: &[UdpMoved],
+    victims: &[UdpFlow],
+}];
 
 /// Scenarios that have shown a fault which needs more than a pair of values. They run with the pairs.
 pub const FIXED_FAILURES: &[&str] = &[
@@ -97,6 +69,8 @@ pub const FIXED_FAILURES: &[&str] = &[
     "one-query udp server-dies",
     "node-client server-dies",
     "join two-networks policy-routing dsr ipv6 host-network routed-client",
+    "floating heartbeat-cable clients-on-owner bridged-uplink host-network bridged-guest owner-cut-off",
+    "join direct maglev health-check plain-server udp-flow powered-off",
 ];
 
 impl KnownFailure {

@@ -285,8 +285,12 @@ impl ServiceMaps {
         });
     }
 
-    /// Applies `change` to every slot of the hash-based tables behind `vips`. Returns the indices
-    /// of those slots.
+    /// Sends each UDP flow without a flow entry to the current backend of its slot.
+    pub fn forget_previous_udp_backends(&mut self) {
+        let is_udp = |frontend: &Frontend| frontend.protocol == Protocol::Udp as u8;
+        self.update_slots_of_frontends(is_udp, forget_previous_backend);
+    }
+
     fn update_slots_of_vips(
         &mut self,
         vips: &BTreeSet<Addr>,
@@ -295,8 +299,18 @@ impl ServiceMaps {
         if vips.is_empty() {
             return Vec::new();
         }
+        self.update_slots_of_frontends(|frontend| vips.contains(&frontend.addr), change)
+    }
+
+    /// Applies `change` to every slot of the hash-based tables behind the selected frontends. Returns the
+    /// indices of those slots.
+    fn update_slots_of_frontends(
+        &mut self,
+        is_selected: impl Fn(&Frontend) -> bool,
+        change: impl Fn(Slot) -> Slot,
+    ) -> Vec<u32> {
         let entries = self.mirrored_maps.frontends.entries.iter();
-        let services = entries.filter(|(frontend, _)| vips.contains(&frontend.addr));
+        let services = entries.filter(|(frontend, _)| is_selected(frontend));
         let services: BTreeSet<u32> = services.map(|(_, entry)| entry.service_index()).collect();
         let tables = services
             .iter()

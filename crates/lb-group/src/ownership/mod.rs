@@ -25,6 +25,8 @@ mod inputs;
 mod record;
 mod report;
 mod rival;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +53,7 @@ pub use self::{
 };
 use crate::{
     election::{self, IneligibleReason, MemberElectionState},
-    member::MembershipView,
+    member::{MembershipView, Obstacle},
 };
 
 /// Maximum number of addresses in one probe. Each costs three broadcast or multicast frames.
@@ -88,6 +90,8 @@ pub struct Ownership {
     /// The time at which each node that was down has come back up. Entries older than [`FLAP_PERIOD`]
     /// are removed.
     recovery_time_by_node: BTreeMap<String, Instant>,
+    /// The pairs of an address and another member that a fault kept from it at the last step.
+    faults_of_members: BTreeSet<(IpAddr, String)>,
     has_begun_announcing: bool,
 }
 
@@ -161,6 +165,7 @@ impl Ownership {
             live_members: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
             recovery_time_by_node: BTreeMap::new(),
+            faults_of_members: BTreeSet::new(),
             has_begun_announcing: false,
         }
     }
@@ -232,6 +237,7 @@ impl Ownership {
         }
         self.remove_records_of_unused_addresses(inputs);
         self.rebuild_announced_addresses();
+        self.announce_again_after_faults_of_members(&situation, &mut actions);
         actions.probe = self.start_conflict_probe(to_probe, &situation, now, &mut deadlines);
         actions.next_deadline = deadlines.into_iter().filter(|time| *time > now).min();
         actions
@@ -315,6 +321,29 @@ impl Ownership {
             }
         }
         (self.live_members, self.down_nodes) = (live_members, down_nodes);
+    }
+
+    /// Repeats the gratuitous ARP and NDP for an address when another member's fault for it ends. A member that
+    /// gossips on another link may have been cut off from the LAN, so its guests have missed the address's move.
+    fn announce_again_after_faults_of_members(
+        &mut self,
+        situation: &OwnershipContext<'_>,
+        actions: &mut Actions,
+    ) {
+        let faults = BTreeSet::from_iter(situation.other_members().flat_map(|(name, member)| {
+            let obstacles = member.state.obstacle_by_address.iter();
+            let faults = obstacles.filter(|(_, obstacle)| matches!(obstacle, Obstacle::Fault(_)));
+            faults.map(|(ip, _)| (*ip, name.clone()))
+        }));
+        let ended = self.faults_of_members.difference(&faults).map(|(ip, _)| ip);
+        actions
+            .addresses_to_announce_again
+            .extend(ended.filter(|ip| {
+                let record = self.address_records.get(ip);
+                record
+                    .is_some_and(|record| matches!(record.phase, AnnouncementPhase::Announcing(_)))
+            }));
+        self.faults_of_members = faults;
     }
 
     fn record_network_event(

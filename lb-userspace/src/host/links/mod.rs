@@ -374,6 +374,10 @@ impl HostInterfaces {
         std::mem::replace(&mut self.by_index, snapshot.links.clone())
     }
 
+    pub(crate) fn has_carrier_towards_clients(&self) -> bool {
+        !(self.client_facing_interfaces()).is_disjoint(&self.attached_interfaces_with_carrier())
+    }
+
     /// Returns whether a client-facing interface has regained its carrier since the snapshot
     /// `before`.
     pub(crate) fn has_regained_carrier(&self, before: &BTreeMap<u32, Link>) -> bool {

@@ -6,12 +6,14 @@ use lb_api::FloatingAddressStatus;
 use naru_simulation::{Host, StopReason, Switch, sleep_ms};
 
 use super::support::{
-    ask_once, assert_holds_for_ms, count_log_lines, identify, query_backends, query_status,
-    start_members, wait_for, wait_for_own_finding, wait_until_cleared,
+    ask_once, assert_holds_for_ms, count_log_lines, identify, is_served_from, query_backends,
+    query_status, start_members, wait_for, wait_for_own_finding, wait_until_cleared,
+    wait_until_served_by,
 };
-use crate::group::{CHECKED_PORT, FLOATING_IP, Group, PORT_ON_NODES};
+use crate::group::{CHECKED_PORT, FLOATING_IP, Group, PORT_ON_NODES, WEB};
 
 crate::list_tests! {
+    with_a_heartbeat_cable_addresses_leave_a_cut_off_owner_and_stay_if_the_switch_fails: 1,
     a_host_that_was_cut_off_takes_the_address_back_only_with_a_healthy_backend: 1,
     an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts: 1,
     with_a_long_heartbeat_interval_a_frozen_owner_keeps_its_address: 1,
@@ -199,5 +201,38 @@ fn an_owner_that_is_stopped_as_the_switch_returns_hands_its_address_over() {
         );
         wait_until_held_by(&group, standby);
         group.start_agent(owner);
+    }
+}
+
+fn with_a_heartbeat_cable_addresses_leave_a_cut_off_owner_and_stay_if_the_switch_fails() {
+    let mut group = Group::new(2);
+    let [first, second, server] = [group.nodes[0], group.nodes[1], group.servers[0]];
+    group.add_heartbeat_cable();
+    let services = format!(
+        "services: [{{frontend: '{WEB}', backends: ['{}:80']}}]",
+        server.ip()
+    );
+    group.configure(&(describe_addresses() + &services));
+    start_members(&group);
+    wait_until_held_by(&group, first);
+    wait_until_served_by(&group, WEB, &[server]);
+
+    let moves = count_moves(&group);
+    Switch::LAN.set_down(true);
+    sleep_ms(7000);
+    wait_for_own_finding(first, "link-silent", "trouble", "eth0");
+    Switch::LAN.set_down(false);
+    sleep_ms(5000);
+    wait_until_cleared(first, "link-silent");
+    assert_eq!(count_moves(&group), moves);
+
+    for (cut_off, other) in [(first, second), (second, first)] {
+        cut_off.set_side(1);
+        wait_until_held_by(&group, other);
+        wait_for("the service answers through the other host", || {
+            is_served_from(&group, server, other.ip())
+        });
+        cut_off.set_side(0);
+        wait_until_held_by(&group, first);
     }
 }

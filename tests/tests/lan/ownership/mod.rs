@@ -4,6 +4,7 @@ pub mod agreement;
 pub mod announcer;
 pub mod announcing;
 pub mod api_server_address;
+mod as_in_simulation;
 mod dry_runs;
 pub mod failover;
 pub mod floating_addresses;

@@ -76,7 +76,6 @@ fn wait_for_mode(cluster: &Cluster, mode: &str) {
 }
 
 #[test]
-#[ignore = "takes long: cargo xtask test --all"]
 fn connections_survive_when_one_owner_after_the_other_loses_power() {
     let cluster = GroupBuilder::tutorial()
         .with_client("far")

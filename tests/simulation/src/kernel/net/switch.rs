@@ -66,6 +66,7 @@ impl Kernel {
             is_down,
         } = self.switches[switch];
         let destination: Mac = *frame.first_chunk().unwrap();
+        self.log_frame(sender, frame);
         for host in (0..self.hosts.len()).filter(|host| *host != sender && !is_down) {
             let receiver = self.hosts[host].cards.iter_mut().find(|(_, card)| {
                 (card.switch, card.side) == (switch, side)

@@ -1,0 +1,33 @@
+//! Scripts that each check one decision of the agents.
+
+mod agreement;
+mod as_on_linux;
+mod endpoints;
+mod failover;
+mod floating_addresses;
+mod group_changes;
+mod links;
+mod moving_connections;
+mod rivals;
+mod routine_changes;
+mod single_node;
+mod support;
+mod suspicion;
+
+pub(crate) fn list_tests() -> Vec<naru_simulation::Test> {
+    [
+        agreement::TESTS,
+        as_on_linux::TESTS,
+        endpoints::TESTS,
+        failover::TESTS,
+        floating_addresses::TESTS,
+        group_changes::TESTS,
+        links::TESTS,
+        moving_connections::TESTS,
+        rivals::TESTS,
+        routine_changes::TESTS,
+        single_node::TESTS,
+        suspicion::TESTS,
+    ]
+    .concat()
+}
