@@ -158,6 +158,7 @@ impl SourceFile {
 
     fn is_test_file(&self) -> bool {
         self.path.starts_with("tests/src/")
+            || self.path.starts_with("tests/simulation/")
             || self.path.contains("/tests/")
             || self.path.ends_with("/tests.rs")
     }

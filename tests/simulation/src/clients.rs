@@ -14,8 +14,7 @@ use nix::errno::Errno;
 use crate::{
     Host,
     kernel::{
-        Kernel,
-        files::FileId,
+        FileId, Kernel,
         net::socket::{Endpoint, SocketAddress},
         with_kernel,
     },
@@ -113,7 +112,7 @@ impl Client {
         let client = Self(Rc::new(RefCell::new(record)));
         let observer = client.clone();
         kernel.socket(socket).callback = Some(Rc::new(move |kernel, socket| {
-            observer.read_answers(kernel, socket, interval)
+            observer.read_answers(kernel, socket, interval);
         }));
         client
     }
@@ -143,7 +142,7 @@ impl Client {
 fn send_datagrams(kernel: &mut Kernel, socket: FileId, interval: Duration) {
     kernel.send(socket, b"?", None).unwrap();
     kernel.schedule(interval, move |kernel| {
-        send_datagrams(kernel, socket, interval)
+        send_datagrams(kernel, socket, interval);
     });
 }
 
@@ -181,7 +180,7 @@ impl Host {
             kernel.connect(socket, SocketAddress::Ip(frontend)).unwrap();
             let phase = interval.mul_f64(kernel.rng.f64());
             kernel.schedule(phase, move |kernel| {
-                send_datagrams(kernel, socket, interval)
+                send_datagrams(kernel, socket, interval);
             });
             Client::observe(kernel, socket, interval)
         })

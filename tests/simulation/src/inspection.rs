@@ -11,7 +11,7 @@ use ipnet::Ipv4Net;
 use crate::{
     Client, Host, Record, Switch,
     kernel::{
-        files::FileId,
+        FileId,
         net::{
             host::{Address, UPLINK},
             socket::{Endpoint, SocketAddress},

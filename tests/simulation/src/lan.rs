@@ -17,9 +17,10 @@ use tokio::sync::oneshot;
 
 use crate::{
     kernel::{
+        HostId, SwitchId,
         net::{
-            host::{Address, Card, HostId, HostState, LOOPBACK, UPLINK},
-            switch::{SwitchId, SwitchState},
+            host::{Address, Card, HostState, LOOPBACK, UPLINK},
+            switch::SwitchState,
         },
         scheduler::{Process, exit_process},
         with_kernel,
@@ -132,21 +133,21 @@ impl Switch {
     /// Loses a share of all frames.
     pub fn set_loss(self, percent: u8) {
         self.change(&format!("loses {percent} %"), |switch| {
-            switch.loss_percent = percent
+            switch.loss_percent = percent;
         });
     }
 
     /// Delays each frame by up to `limit`, and so reorders them.
     pub fn set_jitter(self, limit: Duration) {
         self.change(&format!("delays by up to {limit:?}"), |switch| {
-            switch.max_jitter = limit
+            switch.max_jitter = limit;
         });
     }
 
     /// Stops all frames. The cards keep their carrier.
     pub fn set_down(self, is_down: bool) {
         self.change(if is_down { "down" } else { "up" }, |switch| {
-            switch.is_down = is_down
+            switch.is_down = is_down;
         });
     }
 }
@@ -368,7 +369,7 @@ impl Host {
     /// Kills the agent in the middle of its work, before its call of `bpf(2)` with this number from now on.
     pub fn kill_agent_at_bpf_call(self, number: Option<u32>) {
         self.change(&format!("kill at call {number:?}"), |host| {
-            host.bpf_calls_until_kill = number
+            host.bpf_calls_until_kill = number;
         });
     }
 
@@ -423,7 +424,7 @@ impl Host {
             host.cards.values_mut().for_each(|card| card.side = 0);
         });
         self.access_agent(|agent| {
-            (agent.is_paused, agent.max_wakeup_delay) = (false, Duration::ZERO)
+            (agent.is_paused, agent.max_wakeup_delay) = (false, Duration::ZERO);
         });
         for ifindex in self.access(|host| Vec::from_iter(host.cards.keys().copied())) {
             with_kernel(|kernel| kernel.set_unplugged((self.0, ifindex), false));
@@ -438,7 +439,7 @@ impl Host {
     /// Stops or continues the whole machine, like a virtual machine. Its clock goes on.
     pub fn set_frozen(self, is_frozen: bool) {
         self.change(if is_frozen { "freeze" } else { "thaw" }, |host| {
-            host.is_frozen = is_frozen
+            host.is_frozen = is_frozen;
         });
     }
 
@@ -450,7 +451,7 @@ impl Host {
     /// Moves the first card to a side of the split LAN. All cards begin on side 0.
     pub fn set_side(self, side: u8) {
         self.change(&format!("side {side}"), |host| {
-            host.cards.get_mut(&UPLINK).unwrap().side = side
+            host.cards.get_mut(&UPLINK).unwrap().side = side;
         });
     }
 
@@ -492,14 +493,14 @@ impl Host {
     /// Lets each write to a file fail.
     pub fn set_disk_full(self, is_full: bool) {
         self.change(if is_full { "disk full" } else { "disk free" }, |host| {
-            host.is_disk_full = is_full
+            host.is_disk_full = is_full;
         });
     }
 
     /// Lets a share of the agent's updates and deletions of map entries fail.
     pub fn set_failing_map_writes(self, percent: u8) {
         self.change(&format!("{percent} % of map writes fail"), |host| {
-            host.failing_map_write_percent = percent
+            host.failing_map_write_percent = percent;
         });
     }
 }

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use lb_findings::Severity;
 use naru_simulation::{Host, Switch, wait_until};
 
 pub(crate) const FLOATING_IP: Ipv4Addr = Switch::LAN.address(1);
@@ -217,22 +218,17 @@ pub(crate) fn describe_floating_address(preferred: Option<Host>) -> String {
     )
 }
 
-/// Returns the warnings and troubles in the status of `node` that concern `ip`.
+/// Returns the warnings and troubles in the status of `node` that concern `ip`, or all addresses of a node.
 pub(crate) fn list_complaints(node: Host, ip: Ipv4Addr) -> Vec<String> {
-    let findings = node.status().unwrap().findings;
-    let troubles = findings
-        .problems
-        .iter()
-        .map(|problem| format!("{problem:?}"));
-    let names_ip = |text: &String| {
-        text.split(|c: char| c != '.' && !c.is_ascii_digit())
-            .any(|word| word == ip.to_string())
+    let status = node.status().unwrap();
+    let findings = status.list_findings().iter();
+    let findings = findings.filter(|finding| finding.severity != Severity::Hint);
+    let concerns_ip = |text: &String| {
+        let mut words = text.split(|c: char| c != '.' && !c.is_ascii_digit());
+        text.contains("owner-unheard") || words.any(|word| word == ip.to_string())
     };
     findings
-        .warnings
-        .iter()
-        .cloned()
-        .chain(troubles)
-        .filter(names_ip)
+        .map(|finding| format!("{finding:?}"))
+        .filter(concerns_ip)
         .collect()
 }

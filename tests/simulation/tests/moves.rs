@@ -44,7 +44,7 @@ const EVENTS: [Event; 10] = [
     Event::PoweredOff,
 ];
 
-/// The time after an outage of the switch in which a node may not have heard any other.
+/// The time after an outage or a partition in which a node may not have heard the others.
 const REUNION_TIME: Duration = Duration::from_millis(300);
 
 fn clients_get_what_the_manual_promises() {
@@ -141,7 +141,8 @@ fn clients_get_what_the_manual_promises() {
     let moves_before_reunion = |record: &Record| {
         let mut answers = record.answers.iter();
         let moved = answers.find(|answer| answer.server != record.answers[0].server);
-        event == Event::SwitchOutage && moved.is_some_and(|answer| answer.time < end + REUNION_TIME)
+        matches!(event, Event::SwitchOutage | Event::OwnerCutOff)
+            && moved.is_some_and(|answer| answer.time < end + REUNION_TIME)
     };
     traffic.assert_udp_flows_stay(|record| {
         !(is_owner_lost && needs_owner(record) || moves_before_reunion(record))

@@ -146,13 +146,13 @@ impl Trial {
                         .fields_by_node
                         .entry(other)
                         .or_default()
-                        .is_network_unavailable = true
+                        .is_network_unavailable = true;
                 });
             }
             9 => {
                 note(format!("{}: cordon", node.name()));
                 self.edit_config(node, |config| {
-                    config.fields_by_node.entry(node).or_default().is_cordoned = true
+                    config.fields_by_node.entry(node).or_default().is_cordoned = true;
                 });
             }
             10 => {
@@ -257,14 +257,13 @@ fn each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then() 
     sleep_ms(1000);
     trial.end_disturbances();
     sleep_ms(REPORT_DEADLINE_MS);
-    // A host without an agent keeps the floating address until it expires. It does not watch for foreign hosts, and
-    // the next owner overlooks it if its answers were lost.
+    // Only the owner's agent watches for foreign hosts. Without one, the next owner reports them.
     let is_unwatched = trial
         .group
         .list_owners(FLOATING_IP)
         .iter()
         .any(|node| !node.is_agent_running());
-    if is_unwatched && (trial.is_lossy || trial.foreign_host.answers_for(FLOATING_IP)) {
+    if is_unwatched && trial.foreign_host.answers_for(FLOATING_IP) {
         trial.assert_wrong_owners_are_reported(&trial.addresses[..2]);
         sleep_ms(FLOATING_LIFETIME_MS);
     }

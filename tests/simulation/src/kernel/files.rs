@@ -13,28 +13,9 @@ use std::{
 use nix::{errno::Errno, libc};
 
 use super::{
-    CallResult, Kernel, TimerId,
-    bpf::BpfObject,
-    net::socket::Socket,
-    scheduler::{ProcessId, WaitTarget},
+    CallResult, FileId, FileKind, Kernel, ProcessId, READABLE, bpf::BpfObject,
+    scheduler::WaitTarget,
 };
-
-pub(crate) type FileId = usize;
-
-pub(crate) const READABLE: u32 = libc::EPOLLIN as u32;
-pub(crate) const WRITABLE: u32 = libc::EPOLLOUT as u32;
-
-pub(crate) enum FileKind {
-    /// The events that an epoll instance has not reported yet, each after its token. They stay in the order
-    /// of their arrival, because tokio's tokens are addresses, whose order differs between runs.
-    Epoll(Vec<(u64, u32)>),
-    /// An eventfd. It needs no counter, because mio uses only its edges.
-    Event,
-    Timer(Option<TimerId>),
-    Socket(Socket),
-    Bpf(BpfObject),
-    Closed,
-}
 
 pub(crate) struct File {
     pub(crate) kind: FileKind,

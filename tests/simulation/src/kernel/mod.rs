@@ -3,6 +3,7 @@
 pub(crate) mod bpf;
 pub(crate) mod files;
 pub(crate) mod net;
+pub(crate) mod packet;
 pub(crate) mod scheduler;
 
 use std::{
@@ -15,14 +16,12 @@ use std::{
 };
 
 use fastrand::Rng;
-use nix::errno::Errno;
+use nix::{errno::Errno, libc};
 
 use self::{
+    bpf::BpfObject,
     files::Files,
-    net::{
-        host::{HostId, HostState},
-        switch::SwitchState,
-    },
+    net::{host::HostState, socket::Socket, switch::SwitchState},
     scheduler::Scheduler,
 };
 
@@ -43,6 +42,26 @@ pub(crate) type CallResult<T = usize> = Result<T, Errno>;
 pub(crate) type TimerId = (Duration, u64);
 
 type Event = Box<dyn FnOnce(&mut Kernel)>;
+
+pub(crate) type FileId = usize;
+pub(crate) type HostId = usize;
+pub(crate) type ProcessId = usize;
+pub(crate) type SwitchId = usize;
+
+pub(crate) const READABLE: u32 = libc::EPOLLIN as u32;
+pub(crate) const WRITABLE: u32 = libc::EPOLLOUT as u32;
+
+pub(crate) enum FileKind {
+    /// The events that an epoll instance has not reported yet, each after its token. They stay in the order
+    /// of their arrival, because tokio's tokens are addresses, whose order differs between runs.
+    Epoll(Vec<(u64, u32)>),
+    /// An eventfd. It needs no counter, because mio uses only its edges.
+    Event,
+    Timer(Option<TimerId>),
+    Socket(Socket),
+    Bpf(BpfObject),
+    Closed,
+}
 
 pub(crate) struct Kernel {
     pub(crate) seed: u64,

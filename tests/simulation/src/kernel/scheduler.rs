@@ -8,9 +8,8 @@ use std::{
 
 use nix::libc;
 
-use super::{IS_SIMULATED, Kernel, TimerId, files::FileId, net::host::HostId, with_kernel};
+use super::{FileId, HostId, IS_SIMULATED, Kernel, ProcessId, TimerId, with_kernel};
 
-pub(crate) type ProcessId = usize;
 pub(crate) type ThreadId = usize;
 
 /// The process of the test itself, which runs on no host.

@@ -12,14 +12,13 @@ use nix::{
 };
 
 use super::{
-    replace,
+    find_file, replace,
     sockets::{recv, send},
     threads::to_duration,
     to_c,
 };
 use crate::kernel::{
-    Kernel,
-    files::{FileId, FileKind, READABLE},
+    FileId, FileKind, Kernel, READABLE,
     scheduler::{WaitTarget, wait_for},
     with_kernel,
 };
@@ -40,10 +39,6 @@ unsafe fn translate_path(path: *const c_char) -> CString {
         });
         CString::new([root, path].concat()).unwrap()
     })
-}
-
-pub(super) fn find_file(descriptor: c_int) -> Option<FileId> {
-    with_kernel(|kernel| kernel.files.resolve(descriptor).ok())
 }
 
 fn is_socket(descriptor: c_int) -> bool {

@@ -7,7 +7,7 @@ mod files;
 mod sockets;
 mod threads;
 
-use crate::kernel::CallResult;
+use crate::kernel::{CallResult, FileId, with_kernel};
 
 /// Defines functions of libc. The body runs for a simulated thread, and may call libc's own function
 /// by the name before the semicolon.
@@ -36,6 +36,10 @@ macro_rules! replace {
     )*};
 }
 use replace;
+
+fn find_file(descriptor: std::ffi::c_int) -> Option<FileId> {
+    with_kernel(|kernel| kernel.files.resolve(descriptor).ok())
+}
 
 /// Converts a result to the convention of libc, which returns -1 and sets `errno`.
 fn to_c<T: TryFrom<isize, Error: std::fmt::Debug>>(result: CallResult) -> T {

@@ -13,11 +13,10 @@ use nix::{
     sys::socket::SockaddrIn,
 };
 
-use super::{files::find_file, replace, to_c};
+use super::{find_file, replace, to_c};
 use crate::kernel::{
-    CallResult, Kernel,
+    CallResult, FileId, Kernel,
     bpf::borrow_bytes,
-    files::FileId,
     net::{
         host::interface_name,
         socket::{Endpoint, SocketAddress},

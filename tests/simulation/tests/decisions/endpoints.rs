@@ -169,7 +169,7 @@ fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_
             are_endpoints_ready: false,
             ..service.clone()
         }
-        .write(&group.nodes)
+        .write(&group.nodes);
     };
     let drain_on_all_nodes = || {
         group

@@ -130,7 +130,7 @@ fn an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts() {
     let wait_for_holder = |node| {
         wait_for("one host has the address", || {
             list_holders(&group, FLOATING_IP) == [node]
-        })
+        });
     };
     wait_for_holder(first);
     upstream.set_source_blocked(first.ip(), CHECKED_PORT, true);

@@ -133,7 +133,7 @@ fn a_node_that_answered_before_its_agent_returned_is_not_reported_as_a_foreign_h
         start_with_options(
             node,
             &[format_key_option(node), format!("--join={}", peer.ip())],
-        )
+        );
     };
     // The program of a node without a group answers for a minute after its agent has stopped.
     start_with_options(late, &[]);

@@ -204,7 +204,7 @@ fn an_address_that_no_other_host_can_take_outlives_its_agent_until_one_can() {
     let assert_stays_for_ms = |milliseconds| {
         assert_holds_for_ms("the owner answers", milliseconds, || {
             group.list_owners(VIP) == [owner]
-        })
+        });
     };
     owner.kill_agent();
     assert_stays_for_ms(1000);

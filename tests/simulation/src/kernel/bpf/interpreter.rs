@@ -74,7 +74,7 @@ pub(super) unsafe fn run_function(
                 3 if opcode >> 5 == 6 => run_atomic(instruction, address_in(value), &mut registers),
                 3 => store(address_in(value), size, registers[source]),
                 4 | 7 if opcode >> 4 == 0xd => {
-                    registers[destination] = swap_bytes(instruction, value)
+                    registers[destination] = swap_bytes(instruction, value);
                 }
                 4 => {
                     let (value, operand) = (u64::from(value as u32), u64::from(operand as u32));

@@ -23,12 +23,10 @@ use nix::errno::Errno;
 use self::{
     interpreter::{Instruction, LOAD_WIDE},
     map::{Map, MapDefinition},
-    tc::{Direction, Packet},
 };
 use super::{
-    CallResult, Kernel,
-    files::{FileId, FileKind},
-    net::host::HostId,
+    CallResult, FileId, FileKind, HostId, Kernel,
+    packet::{Context, Direction, Packet},
 };
 
 pub(crate) enum BpfObject {
@@ -113,7 +111,7 @@ impl Kernel {
                 bpf_cmd::BPF_OBJ_GET_INFO_BY_FD => {
                     let words = self.describe(self.files.resolve(attr.info.bpf_fd as i32)?);
                     let info = borrow_bytes(attr.info.info, attr.info.info_len as usize);
-                    for (target, word) in info.chunks_exact_mut(4).zip(words) {
+                    for (target, word) in info.as_chunks_mut::<4>().0.iter_mut().zip(words) {
                         target.copy_from_slice(&word.to_ne_bytes());
                     }
                     Ok(0)
@@ -250,7 +248,7 @@ impl Kernel {
             let test = &mut attr.test;
             let mut packet =
                 Packet::new(borrow_bytes(test.data_in, test.data_size_in as usize).to_vec());
-            packet.context = (test.ctx_in as *const tc::Context).read_unaligned();
+            packet.context = (test.ctx_in as *const Context).read_unaligned();
             let program = self.files.resolve(test.prog_fd as i32)?;
             test.retval = self.run_program(host, program, &mut packet).0 as u32;
             let output = borrow_bytes(test.data_out, test.data_size_out as usize);
@@ -361,7 +359,7 @@ impl Kernel {
             let links = card.ok_or(Errno::ENODEV)?.tcx_links[direction as usize].clone();
             let room = std::mem::replace(&mut query.__bindgen_anon_2.prog_cnt, links.len() as u32);
             let ids = borrow_bytes(query.prog_ids, 4 * room as usize);
-            for (target, link) in ids.chunks_exact_mut(4).zip(links) {
+            for (target, link) in ids.as_chunks_mut::<4>().0.iter_mut().zip(links) {
                 target.copy_from_slice(&(self.link(link).program as u32).to_ne_bytes());
             }
         }

@@ -13,12 +13,9 @@ use nix::{errno::Errno, libc};
 
 use super::{BpfObject, borrow_bytes, interpreter::run_function};
 use crate::kernel::{
-    CallResult, Kernel,
-    files::{FileId, FileKind, READABLE},
-    net::{
-        ETHERNET_HEADER_LEN, MTU,
-        host::{HostId, Route},
-    },
+    CallResult, FileId, FileKind, HostId, Kernel, READABLE,
+    net::{ETHERNET_HEADER_LEN, MTU, host::Route},
+    packet::{Context, Direction, Packet, Verdict},
 };
 
 const MAX_FRAME_LEN: usize = 1 << 16;
@@ -36,51 +33,6 @@ static FRAME_ADDRESS: LazyLock<u32> = LazyLock::new(|| {
     assert_eq!(mapped as usize, address as usize);
     address
 });
-
-#[derive(Clone, Copy)]
-pub(crate) enum Direction {
-    Ingress,
-    Egress,
-}
-
-/// `struct __sk_buff`.
-#[repr(C, align(8))]
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Context {
-    len: u32,
-    pub(crate) packet_type: u32,
-    mark_and_queue: [u32; 2],
-    protocol: u32,
-    vlan_and_priority: [u32; 4],
-    ingress_ifindex: u32,
-    ifindex: u32,
-    tc_index: u32,
-    control_block: [u32; 5],
-    hash_and_class: [u32; 2],
-    data: u32,
-    data_end: u32,
-    rest: [u32; 27],
-}
-
-/// A frame, with the metadata that it keeps on its way through a host.
-#[derive(Clone)]
-pub(crate) struct Packet {
-    pub(crate) frame: Vec<u8>,
-    pub(crate) context: Context,
-    /// Whether the test only asks what would become of the frame. The agent then gets no report of it.
-    pub(crate) is_observation: bool,
-}
-
-/// What the programs of a hook have decided.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Pass,
-    Drop,
-    /// The frame leaves as it is, through the card with this index.
-    Send(u32),
-    /// The frame gets a new Ethernet header for its route.
-    Route,
-}
 
 /// `struct bpf_fib_lookup`.
 #[repr(C)]
@@ -105,16 +57,6 @@ struct Run<'a> {
     redirect: Verdict,
     /// The `struct bpf_sock` that a lookup has returned.
     socket: [u32; 20],
-}
-
-impl Packet {
-    pub(crate) fn new(frame: Vec<u8>) -> Self {
-        Self {
-            frame,
-            context: Context::default(),
-            is_observation: false,
-        }
-    }
 }
 
 impl Kernel {
@@ -225,7 +167,7 @@ impl Run<'_> {
                     }
                     BPF_FUNC_map_delete_elem => map.delete(key)?,
                     _ => {
-                        map.update(key, borrow(third, map.definition.value_size.into()), fourth)?
+                        map.update(key, borrow(third, map.definition.value_size.into()), fourth)?;
                     }
                 }
             }
@@ -242,7 +184,7 @@ impl Run<'_> {
             BPF_FUNC_jiffies64 => return Ok((uptime.as_nanos() / JIFFY.as_nanos()) as u64),
             BPF_FUNC_get_prandom_u32 => return Ok(self.kernel.rng.u32(..).into()),
             BPF_FUNC_skb_load_bytes => {
-                borrow(third, fourth).copy_from_slice(self.frame_range(second, fourth)?)
+                borrow(third, fourth).copy_from_slice(self.frame_range(second, fourth)?);
             }
             BPF_FUNC_skb_store_bytes => self
                 .frame_range(second, fourth)?
@@ -276,8 +218,8 @@ impl Run<'_> {
                 };
                 return Ok(TCX_REDIRECT as u64);
             }
-            // SAFETY: the second argument is a `struct bpf_fib_lookup`.
             BPF_FUNC_fib_lookup => {
+                // SAFETY: the second argument is a `struct bpf_fib_lookup`.
                 return Ok(self.look_up_route(unsafe { &mut *(second as *mut _) }));
             }
             BPF_FUNC_sk_lookup_tcp => {

@@ -10,10 +10,8 @@ use std::{
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::address::AddressAttribute;
 
-use super::{Mac, neighbours::Neighbour, switch::SwitchId, tcp::Connection};
-use crate::kernel::{Kernel, TimerId, files::FileId, scheduler::ProcessId};
-
-pub(crate) type HostId = usize;
+use super::{Mac, neighbours::Neighbour, tcp::Connection};
+use crate::kernel::{FileId, HostId, Kernel, ProcessId, SwitchId, TimerId};
 
 pub(crate) const LOOPBACK: u32 = 1;
 /// The index of a host's first card.

@@ -10,15 +10,9 @@ use etherparse::{
     icmpv4::DestUnreachableHeader,
 };
 
-use super::{
-    ETHERNET_HEADER_LEN,
-    host::{HostId, Route},
-    socket::Endpoint,
-    switch::build_frame,
-};
-use crate::kernel::{Kernel, bpf::tc::Packet, files::FileId};
+use super::{ETHERNET_HEADER_LEN, TTL, host::Route, socket::Endpoint, switch::build_frame};
+use crate::kernel::{FileId, HostId, Kernel, packet::Packet};
 
-pub(super) const TTL: u8 = 64;
 const DESTINATION_OFFSET: usize = ETHERNET_HEADER_LEN + 16;
 const QUOTED_LEN: usize = 28;
 
@@ -47,7 +41,7 @@ impl Kernel {
         );
         match self.hosts[host].find_route(destination) {
             Some(Route::Via { ifindex, next_hop }) => {
-                self.send_to_neighbour((host, ifindex, next_hop), packet)
+                self.send_to_neighbour((host, ifindex, next_hop), packet);
             }
             Some(Route::Local) => {
                 self.schedule_on_host(host, Duration::from_micros(10), move |kernel| {

@@ -14,4 +14,5 @@ pub(crate) const MTU: u16 = 1500;
 /// A MAC address.
 pub(crate) type Mac = [u8; 6];
 
+const TTL: u8 = 64;
 const BROADCAST: Mac = [0xff; 6];

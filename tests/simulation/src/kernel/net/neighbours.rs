@@ -4,10 +4,10 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use etherparse::{ArpEthIpv4Packet, ArpOperation, ArpPacket, EtherType};
 
-use super::{BROADCAST, Mac, host::HostId, switch::build_frame};
+use super::{BROADCAST, Mac, switch::build_frame};
 use crate::kernel::{
-    Kernel, TimerId,
-    bpf::tc::{Packet, Verdict},
+    HostId, Kernel, TimerId,
+    packet::{Packet, Verdict},
 };
 
 /// The range of the time for which an answer is trusted, in milliseconds.

@@ -27,11 +27,11 @@ use rtnetlink::{
 
 use super::{
     MTU,
-    host::{Address, HostId, LOOPBACK, Route, interface_name},
+    host::{Address, LOOPBACK, Route, interface_name},
     neighbours::NeighbourKey,
     socket::{Endpoint, SocketAddress},
 };
-use crate::kernel::{CallResult, Kernel, files::FileId};
+use crate::kernel::{CallResult, FileId, HostId, Kernel};
 
 fn serialize(sequence_number: u32, flags: u16, payload: NetlinkPayload<Message>) -> Vec<u8> {
     let mut header = NetlinkHeader::default();
@@ -375,7 +375,7 @@ impl Kernel {
         match message.header.flags.contains(NeighbourFlags::Use) {
             true => self.use_neighbour(key),
             false => {
-                self.set_neighbour_mac(key, mac, message.header.state == NeighbourState::Reachable)
+                self.set_neighbour_mac(key, mac, message.header.state == NeighbourState::Reachable);
             }
         }
         Ok(())

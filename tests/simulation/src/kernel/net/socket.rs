@@ -10,11 +10,9 @@ use std::{
 use etherparse::{EtherType, IpNumber, Ipv4Header};
 use nix::{errno::Errno, libc};
 
-use super::{host::HostId, ip::TTL, tcp::Ends};
+use super::{TTL, tcp::Ends};
 use crate::kernel::{
-    CallResult, Kernel,
-    bpf::tc::Packet,
-    files::{FileId, FileKind, READABLE, WRITABLE},
+    CallResult, FileId, FileKind, HostId, Kernel, READABLE, WRITABLE, packet::Packet,
 };
 
 /// The number of messages that fill a receive buffer.
@@ -125,7 +123,7 @@ impl Socket {
             match (code & 7, code & !7) {
                 (libc::BPF_RET, _) => return operand != 0,
                 (libc::BPF_LD, mode) if mode == libc::BPF_ABS | libc::BPF_B => {
-                    value = byte(operand)
+                    value = byte(operand);
                 }
                 (libc::BPF_LD, mode) if mode == libc::BPF_ABS | libc::BPF_H => {
                     value = byte(operand) << 8 | byte(operand + 1);
@@ -320,13 +318,13 @@ impl Kernel {
         match (socket.endpoint.clone(), socket.host) {
             _ if socket.has_peer_left => return Err(socket.error.take().unwrap_or(Errno::EPIPE)),
             (Endpoint::Unix { peer: Some(peer) }, _) => {
-                self.queue_message(peer, data, SocketAddress::Unix(PathBuf::new()))
+                self.queue_message(peer, data, SocketAddress::Unix(PathBuf::new()));
             }
             (Endpoint::Netlink { protocol, .. }, Some(host)) => {
-                self.answer_netlink((host, file), protocol, data)
+                self.answer_netlink((host, file), protocol, data);
             }
             (Endpoint::Packet { ifindex, .. }, Some(host)) => {
-                self.transmit((host, ifindex), Packet::new(data.to_vec()))
+                self.transmit((host, ifindex), Packet::new(data.to_vec()));
             }
             (Endpoint::RawIp(IpNumber(255)), Some(host)) => self.send_ip(host, data),
             (Endpoint::RawIp(protocol), Some(host)) => {

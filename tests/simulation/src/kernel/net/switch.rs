@@ -5,13 +5,11 @@ use std::time::Duration;
 use etherparse::EtherType;
 use nix::libc;
 
-use super::{BROADCAST, ETHERNET_HEADER_LEN, Mac, host::HostId};
+use super::{BROADCAST, ETHERNET_HEADER_LEN, Mac};
 use crate::kernel::{
-    Kernel,
-    bpf::tc::{Direction, Packet, Verdict},
+    HostId, Kernel, SwitchId,
+    packet::{Direction, Packet, Verdict},
 };
-
-pub(crate) type SwitchId = usize;
 
 /// The range of a frame's delay on a sound switch, in microseconds.
 const USUAL_DELAY: std::ops::Range<u64> = 50..200;

@@ -6,8 +6,8 @@ use std::{net::SocketAddrV4, time::Duration};
 use etherparse::{PacketBuilder, TcpHeader, TcpSlice};
 use nix::errno::Errno;
 
-use super::{host::HostId, ip::TTL};
-use crate::kernel::{Kernel, TimerId, files::FileId};
+use super::TTL;
+use crate::kernel::{FileId, HostId, Kernel, TimerId};
 
 const SYN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of repeats of a SYN before its timeout begins to double.
@@ -135,7 +135,7 @@ impl Kernel {
         });
         self.connection(host, ends).timeout = Some(timeout);
         self.send_segment((host, ends), numbers, &data, |header| {
-            header.syn = phase != Phase::Established
+            header.syn = phase != Phase::Established;
         });
     }
 
