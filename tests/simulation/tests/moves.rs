@@ -2,7 +2,9 @@
 
 use std::{net::SocketAddrV4, time::Duration};
 
-use naru_simulation::{Record, StopReason, Switch, note, now, random, sleep_ms, wait_until};
+use naru_simulation::{
+    Record, StopReason, Switch, note, now, random, read_log, sleep_ms, wait_until,
+};
 
 use crate::{
     group::{
@@ -115,6 +117,14 @@ fn clients_get_what_the_manual_promises() {
     }
     traffic.run_for_ms(4000);
 
+    if event == Event::GossipBlocked {
+        let log = read_log();
+        let since_event = log.split_once("block port").unwrap().1;
+        assert!(
+            !since_event.contains(&format!("lost {VIP}")),
+            "the address moves"
+        );
+    }
     let is_owner_lost = matches!(
         event,
         Event::CablePulled | Event::OwnerCutOff | Event::PoweredOff

@@ -43,6 +43,8 @@ pub(crate) struct GossipState {
     /// The membership view as of the last change that the agent has processed.
     pub(crate) membership_view: MembershipView,
     view_fetched_at: Instant,
+    /// Whether a peer has been down at some time since this node has heard the last one.
+    has_missed_kernel_in_isolation: bool,
     /// The gossip address of each peer seen so far, by node name, including peers loaded from the
     /// state file.
     pub(crate) known_peers: BTreeMap<String, SocketAddr>,
@@ -82,6 +84,7 @@ impl GossipState {
             membership: None,
             membership_view: MembershipView::default(),
             view_fetched_at: Instant::now(),
+            has_missed_kernel_in_isolation: false,
             known_peers: persisted.known_peers.clone(),
             other_heard_addresses: BTreeSet::new(),
             stopped_since: BTreeMap::new(),
@@ -290,7 +293,16 @@ impl GossipState {
         // VIPs' owner, and its current state may not have arrived yet.
         let has_started =
             |(_, member): (&String, &Member)| !member.state.vip_election_state.starting;
-        let isolation_ended = previous_view.is_isolated() && self.other_members().any(has_started);
+        self.has_missed_kernel_in_isolation = previous_view.is_isolated()
+            && (self.has_missed_kernel_in_isolation
+                || !previous_view.down_since_by_node.is_empty());
+        // While only gossip is blocked, the nodes still find each other's addresses by ARP and NDP. An owner
+        // that listened would make its addresses move twice.
+        let was_only_gossip_blocked =
+            !self.has_missed_kernel_in_isolation && !previous_view.failed_members.is_empty();
+        let isolation_ended = previous_view.is_isolated()
+            && !was_only_gossip_blocked
+            && self.other_members().any(has_started);
         if isolation_ended {
             self.pause_announcing_to_discover_peers();
         }
