@@ -8,7 +8,9 @@ use std::{
 
 use fastrand::Rng;
 use lb_api::Request;
-use naru_simulation::{Host, StopReason, Switch, note, random, sleep_ms, wait_until};
+use naru_simulation::{
+    Host, StopReason, Switch, note, now, random, read_log, sleep_ms, wait_until,
+};
 
 use crate::group::{
     FLOATING_IP, GOSSIP_PORT, Group, NodeFields, VIP, describe_floating_address, list_complaints,
@@ -24,6 +26,8 @@ const REPORT_DEADLINE_MS: u64 = 10_000;
 /// The time after the end of the faults by which each address must have one owner. An agent needs over a second to
 /// start, and an address that a foreign host has used is probed again only after five.
 const RECOVERY_DEADLINE_MS: u64 = 8000;
+/// The time in which an owner probes for all its addresses.
+const PROBE_ROUND_MS: u64 = 7000;
 const FLOATING_LIFETIME_MS: u64 = 15_000;
 
 /// The part of a node's configuration that can differ from the other nodes'.
@@ -217,10 +221,36 @@ impl Trial {
 
     /// Asserts that a status tells of each of `addresses` for which two hosts or none answer.
     fn assert_wrong_owners_are_reported(&self, addresses: &[Ipv4Addr]) {
-        for (side, &ip) in [0, 1]
-            .into_iter()
-            .flat_map(|side| addresses.iter().map(move |ip| (side, ip)))
+        let mut unreported = self.find_unreported_owners(addresses);
+        if unreported
+            .as_ref()
+            .is_some_and(|(ip, _)| self.has_late_effect(*ip))
         {
+            sleep_ms(PROBE_ROUND_MS);
+            unreported = self.find_unreported_owners(addresses);
+        }
+        assert_eq!(unreported, None, "no status tells of these owners");
+    }
+
+    /// Returns whether a fault may have had its effect on `ip` only now: the address has just moved, or has
+    /// expired on a host without an agent.
+    fn has_late_effect(&self, ip: Ipv4Addr) -> bool {
+        let (log, gain) = (read_log(), format!("gained {ip}:"));
+        let last_gain = log.lines().rfind(|line| line.contains(&gain));
+        let seconds = last_gain.and_then(|line| line.split_whitespace().next()?.parse().ok());
+        let is_recent = |seconds| {
+            now() < Duration::from_secs_f64(seconds) + Duration::from_millis(PROBE_ROUND_MS)
+        };
+        seconds.is_some_and(is_recent)
+            || ip == FLOATING_IP && self.group.nodes.iter().any(|node| !node.is_agent_running())
+    }
+
+    /// Finds an address for which two hosts or none answer on one side of the LAN, and of which no status there tells.
+    fn find_unreported_owners(&self, addresses: &[Ipv4Addr]) -> Option<(Ipv4Addr, Vec<String>)> {
+        let mut cases = [0, 1]
+            .into_iter()
+            .flat_map(|side| addresses.iter().map(move |ip| (side, *ip)));
+        cases.find_map(|(side, ip)| {
             let hosts = self.group.nodes.iter().chain([&self.foreign_host]).copied();
             let hosts =
                 Vec::from_iter(hosts.filter(|host| host.side() == side && host.is_plugged_in()));
@@ -236,14 +266,12 @@ impl Trial {
                     host.is_agent_running() && self.config_by_node[host].addresses.contains(&ip)
                 })
                 .peekable();
-            assert!(
-                owners.len() == 1
-                    || owners.len() == 2 && self.conflicts_without_evidence.contains(&ip)
-                    || witnesses.peek().is_none()
-                    || witnesses.any(|node| !list_complaints(*node, ip).is_empty()),
-                "{owners:?} answer for {ip} on side {side}, and no status says so"
-            );
-        }
+            let is_sound = owners.len() == 1
+                || owners.len() == 2 && self.conflicts_without_evidence.contains(&ip)
+                || witnesses.peek().is_none()
+                || witnesses.any(|node| !list_complaints(*node, ip).is_empty());
+            (!is_sound).then_some((ip, owners))
+        })
     }
 }
 
