@@ -149,10 +149,15 @@ fn clients_get_what_the_manual_promises() {
     });
     // The known failure: a datagram reaches a node that has not heard the others again.
     let moves_before_reunion = |record: &Record| {
-        let mut answers = record.answers.iter();
-        let moved = answers.find(|answer| answer.server != record.answers[0].server);
+        let answers = record.answers.iter();
+        let moved =
+            Vec::from_iter(answers.filter(|answer| answer.server != record.answers[0].server));
+        // A single datagram of that time may have waited for ARP.
+        let delay = Duration::from_secs((moved.len() == 1).into());
         matches!(event, Event::SwitchOutage | Event::OwnerCutOff)
-            && moved.is_some_and(|answer| answer.time < end + REUNION_TIME)
+            && moved
+                .first()
+                .is_some_and(|answer| answer.time < end + REUNION_TIME + delay)
     };
     traffic.assert_udp_flows_stay(|record| {
         !(is_owner_lost && needs_owner(record) || moves_before_reunion(record))

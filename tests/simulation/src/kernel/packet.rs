@@ -1,5 +1,7 @@
 //! A frame on its way through a host, as the network stack and the TC programs share it.
 
+use std::net::Ipv4Addr;
+
 #[derive(Clone, Copy)]
 pub(crate) enum Direction {
     Ingress,
@@ -41,8 +43,8 @@ pub(crate) enum Verdict {
     Drop,
     /// The frame leaves as it is, through the card with this index.
     Send(u32),
-    /// The frame gets a new Ethernet header for its route.
-    Route,
+    /// The frame gets a new Ethernet header for its route, or for the route to this next hop.
+    Route(Option<Ipv4Addr>),
 }
 
 impl Packet {

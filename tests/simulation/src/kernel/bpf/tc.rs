@@ -214,7 +214,11 @@ impl Run<'_> {
             BPF_FUNC_redirect | BPF_FUNC_redirect_neigh => {
                 self.redirect = match helper {
                     BPF_FUNC_redirect => Verdict::Send(first as u32),
-                    _ => Verdict::Route,
+                    _ if second == 0 => Verdict::Route(None),
+                    // The address follows the family in `struct bpf_redir_neigh`.
+                    _ => Verdict::Route(Some(Ipv4Addr::from(
+                        *borrow(second + 4, 4).first_chunk::<4>().unwrap(),
+                    ))),
                 };
                 return Ok(TCX_REDIRECT as u64);
             }

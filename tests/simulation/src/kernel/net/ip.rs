@@ -39,6 +39,10 @@ impl Kernel {
                 .first_chunk::<4>()
                 .unwrap(),
         );
+        self.route_packet_to(host, destination, packet);
+    }
+
+    pub(super) fn route_packet_to(&mut self, host: HostId, destination: Ipv4Addr, packet: Packet) {
         match self.hosts[host].find_route(destination) {
             Some(Route::Via { ifindex, next_hop }) => {
                 self.send_to_neighbour((host, ifindex, next_hop), packet);

@@ -13,6 +13,8 @@ use crate::kernel::{
 
 /// The range of a frame's delay on a sound switch, in microseconds.
 const USUAL_DELAY: std::ops::Range<u64> = 50..200;
+/// The number of frames that only a loop brings to one card. The failure shows the log, which a timeout would lose.
+const MAX_FRAMES_PER_CARD: u64 = 100_000;
 
 #[derive(Default)]
 pub(crate) struct SwitchState {
@@ -52,7 +54,8 @@ impl Kernel {
     fn redirect(&mut self, host: HostId, verdict: Verdict, packet: Packet) {
         match verdict {
             Verdict::Send(ifindex) => self.transmit((host, ifindex), packet),
-            Verdict::Route => self.route_packet(host, packet),
+            Verdict::Route(None) => self.route_packet(host, packet),
+            Verdict::Route(Some(next_hop)) => self.route_packet_to(host, next_hop, packet),
             Verdict::Pass | Verdict::Drop => {}
         }
     }
@@ -89,6 +92,11 @@ impl Kernel {
             return;
         }
         card.received_packets += 1;
+        assert!(
+            card.received_packets < MAX_FRAMES_PER_CARD,
+            "a storm of frames reaches {}",
+            state.name
+        );
         let verdict = self.run_ingress_hook((host, ifindex), &mut packet);
         if verdict != Verdict::Pass {
             return self.redirect(host, verdict, packet);
