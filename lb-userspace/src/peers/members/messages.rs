@@ -211,6 +211,7 @@ mod tests {
             membership: None,
             membership_view,
             view_fetched_at: Instant::now(),
+            has_missed_kernel_in_isolation: false,
             known_peers: Default::default(),
             other_heard_addresses: Default::default(),
             stopped_since: Default::default(),
