@@ -29,7 +29,7 @@ pub struct Answer {
     pub server: u8,
 }
 
-/// What one connection or UDP flow has seen.
+/// The answers and the failure of one TCP connection or UDP flow.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
     /// The client's port.

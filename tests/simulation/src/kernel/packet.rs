@@ -36,7 +36,7 @@ pub(crate) struct Packet {
     pub(crate) is_observation: bool,
 }
 
-/// What the programs of a hook have decided.
+/// The action that the TC programs of a hook have returned for a frame.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Pass,

@@ -1,4 +1,4 @@
-//! What clients observe while the nodes of a group in mode `dsr` fail, leave and return.
+//! Failover in mode `dsr`: the losses of clients while nodes fail, leave and return.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ const CONNECTION_COUNT: usize = 20;
 /// The number of samples in the last second of a trial.
 const FINAL_SAMPLE_COUNT: usize = (1000 / PROBE_INTERVAL_MS) as usize;
 
-/// What the client has seen around one event.
+/// The traffic of the client before, during and after one fault.
 struct Trial {
     /// The server that has answered each probe. Each probe is a new UDP flow.
     servers: Vec<Option<u8>>,
