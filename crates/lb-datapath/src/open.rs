@@ -193,8 +193,10 @@ impl Datapath {
         };
         datapath.links.interfaces_inherited_without_native_xdp =
             datapath.links.list_interfaces_without_native_xdp()?;
-        datapath.map_resize_state.interrupted_flow_copy = replaced_flow_tables
+        let interrupted_copy = replaced_flow_tables
             .map(|tables| FlowTableCopy::new(tables.into(), datapath.services.flow_tables()));
+        datapath.map_resize_state =
+            ResizeState::resume(&datapath.options.pin_dir, interrupted_copy)?;
         datapath.services.rebuild_address_filter_if_stale();
         datapath.services.sync_all_cluster_ips()?;
         datapath.services.rebuild_device_cache();

@@ -1,6 +1,6 @@
 //! The pin directory, in which the programs and maps outlive the agent.
 //!
-//! Links are pinned in `links/`, XDP dispatchers in `v0/`, and maps in the other directories that are
+//! Links are pinned in `links/`, XDP dispatchers and the relays of a resize in `v0/`, and maps in the other directories that are
 //! named `v<number>`.
 
 use std::{

@@ -373,6 +373,13 @@ impl Host {
         });
     }
 
+    /// Kills the agent before it replaces the program of a link for the time with this number from now on.
+    pub fn kill_agent_at_link_update(self, number: u32) {
+        self.change(&format!("kill at link update {number}"), |host| {
+            host.link_updates_until_kill = Some(number);
+        });
+    }
+
     /// Sends the agent SIGSTOP or SIGCONT.
     pub fn set_agent_paused(self, is_paused: bool) {
         self.note(if is_paused { "pause" } else { "resume" });
@@ -420,6 +427,7 @@ impl Host {
         self.change("repair", |host| {
             (host.is_off, host.is_frozen, host.is_disk_full) = (false, false, false);
             (host.failing_map_write_percent, host.bpf_calls_until_kill) = (0, None);
+            host.link_updates_until_kill = None;
             host.blocked_ports.clear();
             host.cards.values_mut().for_each(|card| card.side = 0);
         });

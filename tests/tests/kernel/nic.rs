@@ -9,11 +9,13 @@ use crate::{
     requests,
 };
 
-/// Tests the fallback attach modes: generic XDP instead of native XDP, and clsact instead of TCX.
+/// Tests the fallback attach modes: generic XDP instead of native XDP, and clsact instead of TCX. Both must also
+/// accept the relays of a resize.
 pub(crate) fn generic_xdp_balances_round_robin() -> Result<(), Failed> {
     let network = crate::test_network();
     let args = ["--attach", "generic", "--tc", "clsact"];
-    let agent = node_agent::agent_on_nic(network, &args);
+    let mut agent = node_agent::agent_on_nic(network, &args);
+    agent.restart_with_larger_flow_table();
     let attachment = agent.attachment_status(&network.uplink);
     assert_eq!(attachment["native"], false, "{}", agent.read_log());
     assert_eq!(attachment["tc"], "clsact", "{}", agent.read_log());

@@ -94,6 +94,23 @@ pub(crate) fn agent_on_all_devices(network: &TestNetwork) -> AgentGuard {
     reuse_or_start_agent(args.into_iter().map(Into::into).collect())
 }
 
+impl AgentGuard {
+    /// Kills the agent, starts one with a larger flow table, and waits until all hooks use that.
+    pub(crate) fn restart_with_larger_flow_table(&mut self) {
+        let mut agent = self.0.take().unwrap();
+        agent.process.kill().unwrap();
+        agent.process.wait().unwrap();
+        let agent = self.0.insert(NodeAgent::start(agent.args, "65536"));
+        let deadline = Instant::now() + EMULATION_TIMEOUT;
+        while !agent.read_log().contains("new connections were paused") {
+            assert!(Instant::now() < deadline, "{}", agent.read_log());
+            thread::sleep(Duration::from_secs(1));
+        }
+        let log = agent.read_log();
+        assert!(!log.contains("one after the other"), "{log}");
+    }
+}
+
 /// Returns the running agent if it was started with `args`. Otherwise replaces it with a new agent.
 fn reuse_or_start_agent(args: Vec<String>) -> AgentGuard {
     let mut running = RUNNING_AGENT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -101,7 +118,7 @@ fn reuse_or_start_agent(args: Vec<String>) -> AgentGuard {
         if let Some(agent) = running.take() {
             agent.stop_and_detach();
         }
-        *running = Some(NodeAgent::start(args));
+        *running = Some(NodeAgent::start(args, "16384"));
     }
     AgentGuard(running)
 }
@@ -135,12 +152,12 @@ impl NodeAgent {
     }
 
     /// Starts an agent and waits until it has claimed all of its VIPs.
-    fn start(args: Vec<String>) -> Self {
+    fn start(args: Vec<String>, max_flows: &str) -> Self {
         fs::create_dir_all(STATE_DIR).unwrap();
         let log = File::create(LOG_FILE).unwrap();
         let per_cpu_bytes_before_start = read_per_cpu_bytes();
         let process = naru_command()
-            .args(["agent", "--max-flows", "16384"])
+            .args(["agent", "--max-flows", max_flows])
             .args(&args)
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())

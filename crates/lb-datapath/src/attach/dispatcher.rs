@@ -35,7 +35,7 @@ use crate::{
 /// Name of the subdirectory of the pin directory that holds the XDP dispatchers. No maps have ABI version 0.
 pub(crate) const DISPATCHERS_DIR: &str = "v0";
 
-const XDP_PASS: i32 = 2;
+pub(crate) const XDP_PASS: i32 = 2;
 
 /// The bpffs paths of one interface's XDP dispatcher, the small program that tail-calls the real XDP
 /// program, and of its program array.
@@ -103,10 +103,7 @@ impl DispatcherPins {
 
     fn create_dispatcher(&self) -> Result<()> {
         create_private_dir(&self.dir)?;
-        let map_type = bpf_map_type::BPF_MAP_TYPE_PROG_ARRAY as u32;
-        let definition = aya_obj::Map::new_from_params(map_type, 4, 4, 1, 0);
-        let array = MapData::create(definition, "XDP_PROGRAM", None)
-            .map_err(DatapathError::from_map_error("XDP_PROGRAM"))?;
+        let array = create_program_array("XDP_PROGRAM", 1)?;
         let spec = ProgramSpec {
             name: "naru_dispatch",
             instructions: &assemble_dispatcher(array.fd().as_fd().as_raw_fd()),
@@ -125,6 +122,13 @@ impl DispatcherPins {
         syscall::pin_object(dispatcher.as_fd(), &self.dispatcher)
             .map_err(DatapathError::from_io_error(&self.dispatcher))
     }
+}
+
+/// Creates an array for `len` targets of tail calls.
+pub(crate) fn create_program_array(name: &'static str, len: u32) -> Result<MapData> {
+    let map_type = bpf_map_type::BPF_MAP_TYPE_PROG_ARRAY as u32;
+    let definition = aya_obj::Map::new_from_params(map_type, 4, 4, len, 0);
+    MapData::create(definition, name, None).map_err(DatapathError::from_map_error(name))
 }
 
 /// Returns the instructions of `bpf_tail_call(ctx, array, 0); return XDP_PASS;`.

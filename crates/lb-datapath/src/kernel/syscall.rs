@@ -24,7 +24,7 @@ use nix::libc;
 /// The time after its first interruption for which a call is repeated.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The opcodes of RFC 9669 that the dispatcher, the netfilter program and the feature probes use.
+/// The opcodes of RFC 9669 that the dispatcher, the relays, the netfilter program and the feature probes use.
 pub(crate) mod opcode {
     /// `dst = imm64`. The next instruction, which has the opcode 0, holds the upper 32 bits.
     pub(crate) const LOAD_IMM64: u8 = 0x18;
@@ -86,6 +86,13 @@ pub(crate) fn load_xdp_instructions(spec: &ProgramSpec<'_>) -> io::Result<OwnedF
         bpf_attach_type::BPF_XDP,
         spec,
     )
+}
+
+/// Loads a TC program.
+pub(crate) fn load_tc_instructions(spec: &ProgramSpec<'_>) -> io::Result<OwnedFd> {
+    // aya sets no attach type for TC, which gives this value. The targets of a tail call must have the caller's.
+    let no_attach_type = bpf_attach_type::BPF_CGROUP_INET_INGRESS;
+    load_instructions(bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, no_attach_type, spec)
 }
 
 /// Loads a netfilter program (Linux 6.4).

@@ -27,7 +27,7 @@ use crate::{
 /// A pinned link or clsact filter, and the name of the program that it runs.
 pub(super) struct AttachedProgram {
     pin: PathBuf,
-    program_name: String,
+    pub(super) program_name: String,
 }
 
 /// Lists the BPF links pinned below `pin_dir`, and loads from `ebpf` the new program for each of them.
@@ -68,21 +68,18 @@ pub(super) fn switch_links_to_new_programs(
 ) -> Result<()> {
     let results = links
         .iter()
-        .map(|link| link.switch_to_new_program(pin_dir, ebpf));
+        .map(|link| link.switch_to(pin_dir, find_program(ebpf, &link.program_name)?));
     let results: Vec<Result<()>> = results.collect();
     results.into_iter().collect()
 }
 
 impl AttachedProgram {
-    /// Makes this link or filter run the program of the same name in `ebpf`. It is not an error if the
-    /// interface or cgroup is gone.
-    fn switch_to_new_program(&self, pin_dir: &Path, ebpf: &mut Ebpf) -> Result<()> {
-        let Self {
-            pin,
-            program_name: program,
-        } = self;
-        if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin) {
-            let classifier = find_program(ebpf, program)?;
+    /// Makes this link or filter run `program`. It is not an error if the interface or cgroup is gone.
+    pub(super) fn switch_to(&self, pin_dir: &Path, program: &mut Program) -> Result<()> {
+        let pin = &self.pin;
+        if let Some((ifindex, direction)) = clsact::parse_filter_pin(pin)
+            && let Program::SchedClassifier(classifier) = program
+        {
             // nix returns an empty name instead of an error for an index that does not exist.
             let exists = || if_indextoname(ifindex).is_ok_and(|name| !name.is_empty());
             return match clsact::attach_filter(classifier, ifindex, direction, pin) {
@@ -92,8 +89,7 @@ impl AttachedProgram {
                 _ => Ok(()),
             };
         }
-        let loaded: &mut Program = find_program(ebpf, program)?;
-        let fd = loaded.fd().map_err(load_error(program))?;
+        let fd = program.fd().map_err(load_error(&self.program_name))?;
         if let Some((NATIVE_XDP_LINK, ifindex)) = parse_interface_pin(pin) {
             let dispatcher = DispatcherPins::for_interface(pin_dir, ifindex);
             return dispatcher.replace_tail_call_target(fd).map(drop);

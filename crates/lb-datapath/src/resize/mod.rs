@@ -8,7 +8,8 @@
 //! 3. If the flow tables are among the maps, the programs drop new connections, and the agent copies
 //!    the last ones. Both tables then have all connections, so a request and its reply may pass programs
 //!    of either kind. New UDP flows go on, and get their replies again with step 5.
-//! 4. One rename commits the staged maps. The agent switches every link, and ends the pause.
+//! 4. One rename commits the staged maps. The agent switches every link, and ends the pause. For a new flow table,
+//!    [`relays`] make that switch atomic.
 //! 5. The agent merges what the old programs have written in the meantime.
 //!
 //! If the agent dies before step 4, the next agent discards the staged maps. If it dies after the
@@ -20,19 +21,23 @@ mod late_programs;
 mod links;
 mod map_copy;
 mod raw_map;
+mod relays;
 mod staged;
 
 use lb_common::Setting;
 use std::{
     collections::BTreeSet,
     panic::resume_unwind,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicUsize},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
-use self::staged::{ResizePlan, StagedDatapath};
+use self::{
+    relays::RelaySelector,
+    staged::{ResizePlan, StagedDatapath},
+};
 use super::{
     Datapath,
     error::{DatapathError, Result},
@@ -60,16 +65,30 @@ pub(super) struct ResizeState {
     /// failover. The maps must have room for them.
     pub(super) failover_import_entry_count: Arc<AtomicUsize>,
     /// The copy from the flow tables that the previous agent was replacing when it died.
-    pub(super) interrupted_flow_copy: Option<FlowTableCopy>,
+    interrupted_flow_copy: Option<FlowTableCopy>,
     /// The number of flows at the last check, with the entries of other nodes.
     latest_flow_count: usize,
     must_not_block: bool,
     late_programs: late_programs::LatePrograms,
     map_staging_thread: Option<MapStagingThread>,
-    /// Whether a link still runs a program that uses replaced maps.
+    /// Whether a link may still run a relay, or a program that uses replaced maps.
     has_links_to_old_programs: bool,
     /// The time and the error message of the last attempt to resize, if it failed.
     last_failure_time_and_message: Option<(Instant, String)>,
+}
+
+impl ResizeState {
+    /// Creates the state of a new agent, which completes what the previous one has left of a resize.
+    pub(super) fn resume(
+        pin_dir: &Path,
+        interrupted_flow_copy: Option<FlowTableCopy>,
+    ) -> Result<Self> {
+        Ok(Self {
+            interrupted_flow_copy,
+            has_links_to_old_programs: !relays::list_relay_pins(pin_dir)?.is_empty(),
+            ..Self::default()
+        })
+    }
 }
 
 /// The thread that creates and fills the new maps of a resize. Dropping it waits for the thread, and
@@ -162,10 +181,9 @@ impl Datapath {
             let pin_dir = &self.options.pin_dir;
             let links = links::list_links_and_load_programs(pin_dir, &mut self.links.ebpf)?;
             links::switch_links_to_new_programs(pin_dir, &links, &mut self.links.ebpf)?;
-            (
-                self.map_resize_state.has_links_to_old_programs,
-                self.map_resize_state.last_failure_time_and_message,
-            ) = (false, None);
+            thread::sleep(PROGRAM_RUN_GRACE_PERIOD);
+            relays::remove_relay_pins(pin_dir)?;
+            self.map_resize_state.has_links_to_old_programs = false;
         }
         let failure = self.map_resize_state.last_failure_time_and_message.as_ref();
         if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
@@ -239,6 +257,15 @@ impl Datapath {
     fn switch_to_staged_maps(&mut self, mut staged: StagedDatapath) -> Result<Option<Duration>> {
         let pin_dir = &self.options.pin_dir.clone();
         let links = links::list_links_and_load_programs(pin_dir, &mut staged.ebpf)?;
+        let relays = staged.copies.flows.is_some().then(|| {
+            self.map_resize_state.has_links_to_old_programs = true;
+            RelaySelector::install_relays(pin_dir, &links, &mut self.links.ebpf, &mut staged.ebpf)
+        });
+        // A full flow table would cost more clients than the agent's death in the next milliseconds.
+        let relays = relays.transpose().unwrap_or_else(|error| {
+            tracing::warn!("{error}; the hooks change to the new flow table one after the other");
+            None
+        });
         let current_maps = self.current_maps.clone();
         let mut current_maps = current_maps.lock_for_replacement();
         let mut copies = staged.copies;
@@ -256,8 +283,10 @@ impl Datapath {
         let committed = copies
             .complete_flow_copy()
             .and_then(|()| dirs::commit_staged_maps(pin_dir));
-        let switched = committed
-            .map(|()| links::switch_links_to_new_programs(pin_dir, &links, &mut staged.ebpf));
+        let switched = committed.map(|()| {
+            let selected = relays.map_or(Ok(()), RelaySelector::select_new_programs);
+            links::switch_links_to_new_programs(pin_dir, &links, &mut staged.ebpf).and(selected)
+        });
         self.services
             .maps
             .write_setting(Setting::InsertsPausedUntil, 0);
@@ -286,6 +315,7 @@ impl Datapath {
             self.services
                 .restrict_affinities_to_backends(image, image)?;
         }
-        switched.and(merged).map(|()| pause)
+        switched.and(merged)?;
+        relays::remove_relay_pins(pin_dir).map(|()| pause)
     }
 }

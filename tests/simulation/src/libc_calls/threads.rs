@@ -91,10 +91,14 @@ unsafe fn futex(
 unsafe fn bpf(command: bpf_cmd, attr: &mut bpf_attr) -> CallResult {
     let host = with_kernel(|kernel| kernel.scheduler.current_host()).unwrap();
     let is_killed = with_kernel(|kernel| {
-        let countdown = &mut kernel.hosts[host].bpf_calls_until_kill;
-        let is_due = *countdown == Some(0);
-        *countdown = countdown.and_then(|count| count.checked_sub(1));
-        is_due
+        let host = &mut kernel.hosts[host];
+        let count_down = |countdown: &mut Option<u32>| {
+            let is_due = *countdown == Some(0);
+            *countdown = countdown.and_then(|count| count.checked_sub(1));
+            is_due
+        };
+        count_down(&mut host.bpf_calls_until_kill)
+            || command == bpf_cmd::BPF_LINK_UPDATE && count_down(&mut host.link_updates_until_kill)
     });
     if is_killed {
         exit_process();

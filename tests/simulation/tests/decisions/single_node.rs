@@ -9,12 +9,16 @@ use super::support::{
     Service, assert_holds_for_ms, create_cluster, describe_pool, find_own_finding, is_served_by,
     start_with_options, wait_for, wait_for_frontend, wait_until_owned_by, write_manifest,
 };
-use crate::group::{Group, VIP};
+use crate::{
+    group::{Group, Mode, VIP},
+    traffic::Traffic,
+};
 
 crate::list_tests! {
     vip_allocations_survive_agent_restarts_while_other_services_come_and_go: 1,
     a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_hosts: 1,
     after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_then_stops: 1,
+    an_agent_that_is_killed_while_it_switches_to_a_larger_flow_table_costs_no_client: 6,
 }
 
 fn start_node(pool: &str) -> (Group, Host) {
@@ -121,4 +125,32 @@ fn after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_
     );
     start_with_options(node, &[]);
     assert!(node.answers_for(VIP));
+}
+
+/// The server is on the node, so its requests and its replies pass different hooks.
+fn an_agent_that_is_killed_while_it_switches_to_a_larger_flow_table_costs_no_client() {
+    /// Each of the two links gets the new agent's program, a relay, and the program of the new table.
+    const LINK_UPDATE_COUNT: u64 = 6;
+    let group = Group::new(1);
+    let node = group.nodes[0];
+    node.write_file("config/naru.yaml", &group.describe_services(Mode::Dsr, ""));
+    let start_agent = |max_flows: u32| {
+        let config = format!("--config={}", node.path("config/naru.yaml").display());
+        node.start_agent(&[config, format!("--max-flows={max_flows}")]);
+    };
+    start_agent(1024);
+    wait_until_owned_by(&group, VIP, node);
+    let mut traffic = Traffic::start(group.client);
+    traffic.run_for_ms(500);
+
+    start_agent(4096);
+    node.kill_agent_at_link_update((naru_simulation::seed() % LINK_UPDATE_COUNT) as u32);
+    traffic.run_for_ms(6000);
+    assert!(!node.has_agent());
+    traffic.assert_connections_work(|_| true);
+
+    start_agent(4096);
+    traffic.run_for_ms(5000);
+    traffic.assert_connections_work(|_| true);
+    assert_eq!(std::fs::read_dir(node.path("pin/v0")).unwrap().count(), 0);
 }

@@ -5,12 +5,16 @@ use std::{
     fs, io,
     net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket},
     thread::sleep,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use aya::maps::MapInfo;
 use lb_datapath::maps_dir;
 use naru_lab::{AgentOptions, Algorithm, BackgroundTask, Endpoint, ServiceSpec, Topology};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 
 use crate::support::{
     probe,
@@ -135,6 +139,7 @@ fn assert_no_resize_failed(scene: &Scene) {
     let log = scene.agent.read_log();
     println!("{log}");
     assert!(!log.contains("resizing the BPF maps failed"));
+    assert!(!log.contains("one after the other"));
 }
 
 fn numbered_service(number: u8) -> ServiceSpec {
@@ -250,7 +255,7 @@ fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connect
     });
     let client = scene.lab.netns("client");
     let churn = ConnectionChurn::start(&[client, client, client]);
-    scene.agent.restart_with(large).unwrap();
+    scene.agent.restart_with(large.clone()).unwrap();
     wait_for_map_size(&scene, "FLOWS", |bytes| bytes > 3 * MIB);
     scene.agent.restart_with(medium).unwrap();
     wait_for_map_size(&scene, "FLOWS", |bytes| bytes < MIB);
@@ -259,4 +264,23 @@ fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connect
     wait_until("the status shows the new size", || {
         scene.status()["flow_table"]["max_flows"] == 32_768
     });
+
+    // The agent dies when some links have their relays. Each relay has two pins.
+    let (churn, relays) = (
+        ConnectionChurn::start(&[client]),
+        scene.agent.pin_dir().join("v0"),
+    );
+    let count_relay_pins = || fs::read_dir(&relays).unwrap().count();
+    scene.agent.restart_with(large).unwrap();
+    let (pid, started_at) = (scene.agent.pid().unwrap(), Instant::now());
+    while count_relay_pins() < 5 {
+        assert!(started_at.elapsed() < START_TIMEOUT);
+    }
+    kill(Pid::from_raw(pid as i32), Signal::SIGKILL).unwrap();
+    // The pause of new connections has ended by then.
+    sleep(Duration::from_secs(3));
+    churn.assert_none_broke();
+    scene.agent.restart().unwrap();
+    wait_for_map_size(&scene, "FLOWS", |bytes| bytes > 3 * MIB);
+    wait_until("the relays are gone", || count_relay_pins() == 0);
 }

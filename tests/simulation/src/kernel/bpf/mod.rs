@@ -16,7 +16,7 @@ use std::{
 
 use aya_obj::generated::{
     BPF_PSEUDO_FUNC, BPF_PSEUDO_MAP_FD, BPF_PSEUDO_MAP_VALUE, bpf_attach_type, bpf_attr, bpf_cmd,
-    bpf_link_type,
+    bpf_link_type, bpf_map_type,
 };
 use nix::errno::Errno;
 
@@ -152,8 +152,18 @@ impl Kernel {
     unsafe fn access_element(&mut self, command: bpf_cmd, attr: &bpf_attr) -> CallResult<()> {
         // SAFETY: the caller guarantees the attributes, with the sizes of the map's key and value.
         unsafe {
-            let element = attr.__bindgen_anon_2;
-            let map = self.map(self.files.resolve(element.map_fd as i32)?);
+            let mut element = attr.__bindgen_anon_2;
+            let program;
+            let map = self.files.resolve(element.map_fd as i32)?;
+            // An array of programs is given a descriptor, and keeps the program behind it.
+            if self.map(map).definition.kind == bpf_map_type::BPF_MAP_TYPE_PROG_ARRAY as u32 {
+                program = self
+                    .files
+                    .resolve(*(element.__bindgen_anon_1.value as *const i32))?
+                    as u32;
+                element.__bindgen_anon_1.value = &raw const program as u64;
+            }
+            let map = self.map(map);
             let (key_size, value_size) = (map.definition.key_size, map.definition.value_size);
             let key = (element.key != 0).then(|| &*borrow_bytes(element.key, key_size as usize));
             let argument = |size| borrow_bytes(element.__bindgen_anon_1.value, size as usize);

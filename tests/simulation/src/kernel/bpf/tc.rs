@@ -55,6 +55,8 @@ struct Run<'a> {
     context: *mut Context,
     is_observation: bool,
     redirect: Verdict,
+    /// The target of a tail call. The callers do nothing after one, so it runs when they have ended.
+    next_program: Option<FileId>,
     /// The `struct bpf_sock` that a lookup has returned.
     socket: [u32; 20],
 }
@@ -101,6 +103,7 @@ impl Kernel {
             context: &raw mut packet.context,
             is_observation: packet.is_observation,
             redirect: Verdict::Drop,
+            next_program: None,
             socket: [0; 20],
         };
         run.replace_frame(&packet.frame);
@@ -114,7 +117,10 @@ impl Kernel {
             })
         };
         run.frame().clone_into(&mut packet.frame);
-        (result as i32, run.redirect)
+        match run.next_program {
+            Some(program) => self.run_program(host, program, packet),
+            None => (result as i32, run.redirect),
+        }
     }
 }
 
@@ -170,6 +176,12 @@ impl Run<'_> {
                         map.update(key, borrow(third, map.definition.value_size.into()), fourth)?;
                     }
                 }
+            }
+            BPF_FUNC_tail_call => {
+                let array = self.kernel.map(second as FileId);
+                let target = array.look_up(&(third as u32).to_ne_bytes());
+                // SAFETY: the values of an array of programs have four bytes.
+                self.next_program = target.map(|target| unsafe { *target.cast::<u32>() } as FileId);
             }
             BPF_FUNC_ringbuf_output if self.is_observation => {}
             BPF_FUNC_ringbuf_output => {

@@ -44,6 +44,8 @@ pub(crate) struct HostState {
     pub(crate) failing_map_write_percent: u8,
     /// The number of calls of `bpf(2)` after which the agent is killed.
     pub(crate) bpf_calls_until_kill: Option<u32>,
+    /// The number of replaced programs after which the agent is killed.
+    pub(crate) link_updates_until_kill: Option<u32>,
 }
 
 #[derive(Default)]
