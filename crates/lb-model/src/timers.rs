@@ -199,6 +199,10 @@ pub const HOST_POLL_TIMEOUT: Duration = Duration::from_millis(400);
 /// The time by which a host may exceed the heartbeat timeout while its agent starts. The kernel of a
 /// slow host is silent for seconds while the agent creates the BPF maps and loads the programs.
 pub const START_ALLOWANCE: Duration = Duration::from_secs(3);
+/// The time by which MetalLB's speaker on a node without an agent may exceed the heartbeat timeout. To take its
+/// address resets the connections, so this is longer than the 5 to 6 s after which MetalLB itself moves the address of a
+/// silent speaker.
+pub const SPEAKER_ALLOWANCE: Duration = Duration::from_secs(10);
 /// Time for which this node keeps announcing an address before it yields to a member that also answers
 /// for it but is cut off from gossip. The delay lets ARP or NDP polling confirm that the member can
 /// still receive packets, and not only send them.

@@ -12,10 +12,7 @@ use lb_linux::{
     announce::{AddressWatcher, WatchEvent},
     net::Link,
 };
-use lb_model::{
-    Mac,
-    timers::{MISSED_HEARTBEATS, START_ALLOWANCE},
-};
+use lb_model::{Mac, timers::MISSED_HEARTBEATS};
 
 use crate::host::links::HostInterfaces;
 
@@ -25,8 +22,8 @@ pub(crate) struct LanProber {
     watcher: AddressWatcher,
     /// The nodes that the running probe asks for their own addresses.
     probed_nodes: ProbedNodes,
-    /// The time without a reply after which a host whose agent starts loses its address.
-    busy_host_timeout: Duration,
+    /// The time without a reply after which a node counts as down.
+    heartbeat_timeout: Duration,
     pub(crate) pending_lan_events: Vec<NetworkEvent>,
 }
 
@@ -42,7 +39,7 @@ impl LanProber {
         Self {
             watcher: AddressWatcher::default(),
             probed_nodes: ProbedNodes::default(),
-            busy_host_timeout: MISSED_HEARTBEATS * heartbeat_interval + START_ALLOWANCE,
+            heartbeat_timeout: MISSED_HEARTBEATS * heartbeat_interval,
             pending_lan_events: Vec::new(),
         }
     }
@@ -67,18 +64,20 @@ impl LanProber {
     }
 
     /// Sets the hosts that are polled by ARP or NDP to detect when they release an address. `polls`
-    /// maps each address to its host's MAC address. The addresses in `busy` get a longer timeout,
+    /// maps each address to its host's MAC address. The addresses in `allowances` get a longer timeout,
     /// also in the next probe, because their host may be starting an agent.
     pub(crate) fn set_hosts_to_poll(
         &mut self,
         polls: &BTreeMap<IpAddr, Mac>,
-        busy: &BTreeSet<IpAddr>,
+        allowances: &BTreeMap<IpAddr, Duration>,
         links: &HostInterfaces,
     ) {
         let interfaces = links.client_facing_interfaces();
         self.watcher
             .set_polled_hosts(polls, &interfaces, &links.by_index);
-        let timeouts = busy.iter().map(|ip| (*ip, self.busy_host_timeout));
+        let timeouts = allowances
+            .iter()
+            .map(|(ip, allowance)| (*ip, self.heartbeat_timeout + *allowance));
         self.watcher.extend_timeouts(timeouts.collect());
     }
 

@@ -385,7 +385,7 @@ impl Vips {
         gossip.set_vip_owners_to_ping(actions.vip_owners_to_ping.clone());
         self.lan_prober.set_hosts_to_poll(
             &actions.host_to_poll_by_address,
-            &actions.addresses_of_busy_hosts,
+            &actions.allowance_by_address_of_busy_host,
             node.host.links(),
         );
         if let Some(probe) = &actions.probe {

@@ -31,12 +31,12 @@ mod tests;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use lb_model::{
     InterfacesByVip, Mac,
-    timers::{FLAP_PERIOD, RECHECK_INTERVAL},
+    timers::{FLAP_PERIOD, RECHECK_INTERVAL, SPEAKER_ALLOWANCE, START_ALLOWANCE},
 };
 
 use self::{
@@ -124,8 +124,8 @@ pub struct Actions {
     /// The hosts to poll until they stop answering for an address.
     pub host_to_poll_by_address: BTreeMap<IpAddr, Mac>,
     /// The addresses whose host may be busy starting an agent: the owner of a floating address in a restart, or
-    /// MetalLB's speaker during Naru's installation. The probe and the polls must wait longer for that host.
-    pub addresses_of_busy_hosts: BTreeSet<IpAddr>,
+    /// MetalLB's speaker during Naru's installation. The probe and the polls must wait this much longer for that host.
+    pub allowance_by_address_of_busy_host: BTreeMap<IpAddr, Duration>,
     /// The elected owners from which this node would take over, and which it must therefore ping.
     pub vip_owners_to_ping: BTreeSet<String>,
     /// This node's gains and losses of addresses, for the operator.
@@ -722,7 +722,16 @@ fn record_owners(
     let may_be_held_by_speaker = situation.inputs.is_being_installed
         && record.existed_at_startup
         && record.history.latest_owners.is_empty();
+    // The agent on a member continues the connections of a speaker there.
+    let is_held_by_member = responder
+        .is_some_and(|responder| matches!(responder.identity, rival::HostIdentity::Member(_)));
+    let allowance = match may_be_held_by_speaker && !is_held_by_member {
+        true => Some(SPEAKER_ALLOWANCE),
+        false => {
+            (record.is_held_by_restarting_node || may_be_held_by_speaker).then_some(START_ALLOWANCE)
+        }
+    };
     actions
-        .addresses_of_busy_hosts
-        .extend((record.is_held_by_restarting_node || may_be_held_by_speaker).then_some(ip));
+        .allowance_by_address_of_busy_host
+        .extend(allowance.map(|allowance| (ip, allowance)));
 }

@@ -222,7 +222,7 @@ fn an_ipv4_address_moves_only_if_its_owner_alone_lacks_ipv6_for_five_seconds() {
 fn a_first_agent_leaves_its_address_to_a_speaker_that_is_silent_during_the_first_probe() {
     let ip = select_own_address();
     let actions = Fixture::new([ip]).step(Vec::new());
-    assert!(actions.probe.is_some() && actions.addresses_of_busy_hosts.is_empty());
+    assert!(actions.probe.is_some() && actions.allowance_by_address_of_busy_host.is_empty());
     for has_speaker in [true, false] {
         let mut fixture = Fixture::new([ip]);
         fixture.is_being_installed = true;
@@ -232,12 +232,24 @@ fn a_first_agent_leaves_its_address_to_a_speaker_that_is_silent_during_the_first
         });
         for events in [Vec::new(), vec![silence]] {
             let actions = fixture.step(events);
-            assert_eq!(actions.addresses_of_busy_hosts, [ip].into());
+            let allowances = &actions.allowance_by_address_of_busy_host;
+            assert_eq!(*allowances, [(ip, Duration::from_secs(10))].into());
             assert!(actions.probe.is_some() && !fixture.announces(ip));
         }
         fixture.step(finish_probe(has_speaker.then_some((ip, FOREIGN_MAC))));
         assert_eq!(fixture.announces(ip), !has_speaker);
     }
+}
+
+#[test]
+fn a_first_agent_waits_less_for_a_speaker_whose_node_has_an_agent() {
+    let ip = select_own_address();
+    let mut fixture = Fixture::new([ip]);
+    fixture.is_being_installed = true;
+    fixture.step(Vec::new());
+    let actions = fixture.step(finish_probe(Some((ip, PEER_MAC))));
+    let allowances = actions.allowance_by_address_of_busy_host;
+    assert_eq!(allowances, [(ip, Duration::from_secs(3))].into());
 }
 
 #[test]
