@@ -289,6 +289,13 @@ impl FlowState {
         self.0 & (Self::CONFIRMED.0 | Self::INFERRED.0) == 0
     }
 
+    /// Returns whether the backend has reset a TCP flow whose client has sent nothing but its SYN.
+    #[inline(always)]
+    pub const fn is_refused_before_reaction(self) -> bool {
+        let by_client = Self::CONFIRMED.0 | Self::INFERRED.0 | Self::CLIENT_RST.0;
+        self.0 & (by_client | Self::BACKEND_RST.0) == Self::BACKEND_RST.0
+    }
+
     /// Returns whether the most recent packet from either side was an RST.
     #[inline(always)]
     pub const fn is_reset(self) -> bool {

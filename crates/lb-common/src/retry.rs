@@ -56,6 +56,9 @@ pub enum RetryStage {
     AfterSilence = 2,
     /// The other backend has failed too, or there is none. The first gets the SYN.
     Exhausted = 3,
+    /// On the node of a DSR backend: the client has reacted to the refusal, so the owner has had the chance to select
+    /// another backend. Until then, a SYN with the same sequence number is of another connection.
+    AfterReaction = 4,
 }
 
 /// The identity of a TCP connection: a hash of its addresses, its destination port and its initial sequence
@@ -108,9 +111,9 @@ pub struct RetryRecord(u64);
 impl RetryRecord {
     const TICK_BITS: u32 = 12;
     const FIRST_BACKEND: BitField = BitField::from_low_bits(30);
-    const STAGE: BitField = Self::FIRST_BACKEND.next_field(2);
+    const STAGE: BitField = Self::FIRST_BACKEND.next_field(3);
     const TICK: BitField = Self::STAGE.next_field(Self::TICK_BITS);
-    const FINGERPRINT: BitField = Self::TICK.next_field(20);
+    const FINGERPRINT: BitField = Self::TICK.next_field(19);
 
     /// Creates the record of the connection `key` at tick `now`.
     #[inline(always)]
@@ -131,6 +134,7 @@ impl RetryRecord {
             1 => RetryStage::AfterRefusal,
             2 => RetryStage::AfterSilence,
             3 => RetryStage::Exhausted,
+            4 => RetryStage::AfterReaction,
             _ => return None,
         };
         Some(Retry {

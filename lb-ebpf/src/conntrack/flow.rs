@@ -159,6 +159,16 @@ fn has_backend_failed(headers: &Headers, flow: &Flow, tuples: &FlowTuples, now: 
         & (flow.idle_ticks(now, true) != 0)
 }
 
+/// Returns whether a peer has forwarded the reset or the repeated SYN with which a client reacts to the refusal of a
+/// local backend.
+#[inline(always)]
+pub fn is_reaction_to_refusal(headers: &Headers, flow: &Flow, is_dsr_from_peer: bool) -> bool {
+    flow.state.is_refused_before_reaction()
+        && is_dsr_from_peer
+        && (headers.is_initial_syn() | (headers.tcp_flags & tcp_flag::RST != 0))
+        && !headers.is_dry_run()
+}
+
 /// Returns whether a client acknowledges a SYN-ACK that has not passed this node, just after the VIP has moved.
 /// Its first SYN has then reached a slow backend through the previous owner, and only the repeat has come here.
 #[inline(always)]
@@ -177,6 +187,23 @@ fn completes_handshake_of_previous_owner(
         && are_tcp_resets_suppressed(&headers.tuple.dst, now)
 }
 
+/// Returns whether the repeat of a SYN must follow the first to the node that has sent the half-open `flow`. A client
+/// that got a SYN-ACK through each node could accept the one whose backend its ACK does not reach.
+///
+/// That node may have given the address up because it cannot serve, so later repeats stay here.
+#[inline(always)]
+const fn may_other_node_answer_syn(flow: &Flow, now: u32) -> bool {
+    /// The age in ticks of a first repeat. The clocks of two nodes do not tick at the same moment.
+    const FIRST_REPEAT_TICKS: u32 = 2;
+    /// The age in ticks at which a backend repeats its SYN-ACK for the third time.
+    const THIRD_SYN_ACK_REPEAT_TICKS: u32 = 8;
+    let max_age = match flow.state.contains(FlowState::REPLIED) {
+        true => THIRD_SYN_ACK_REPEAT_TICKS,
+        false => FIRST_REPEAT_TICKS,
+    };
+    flow.state.awaits_client() && flow.idle_ticks(now, true) <= max_age
+}
+
 /// Looks up the flow of a client's packet and refreshes its timeout.
 #[inline(always)]
 pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) -> FlowLookup {
@@ -187,7 +214,9 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
     if !flow.is_unexpired_or_may_survive_reset(now) {
         return FlowLookup::NotFound;
     }
-    if is_retry_due(headers, &flow, tuples, now)
+    let is_dsr_from_peer = scratch.classification.is_dsr_from_peer_node != 0;
+    if (is_reaction_to_refusal(headers, &flow, is_dsr_from_peer)
+        || is_retry_due(headers, &flow, tuples, now))
         && tuples.service_index == scratch.classification.frontend.service_index()
         && scratch.classification.node_port != NodePortState::DRAINING
     {
@@ -202,10 +231,13 @@ pub fn lookup_client_flow(headers: &Headers, now: u32, scratch: &mut Scratch) ->
         }
         return FlowLookup::NotFound;
     }
-    if flow.backend == BackendId::PREVIOUS_OWNER && !headers.is_initial_syn() {
+    if flow.backend == BackendId::PREVIOUS_OWNER
+        && (!headers.is_initial_syn() || may_other_node_answer_syn(&flow, now))
+    {
         // Only the other node's replicas keep a datagram flow alive, so that it gets a new backend if
         // that node stops serving it unnoticed.
         if headers.is_tcp()
+            && !headers.is_initial_syn()
             && let Some(permit) = headers.write_permit()
         {
             let state = state_after_client_packet(flow.state, headers.tcp_flags, true);

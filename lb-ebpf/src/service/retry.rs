@@ -10,7 +10,11 @@ use lb_common::{
 };
 
 use crate::{
-    conntrack::{attempts, entry, failures, flow, syn_flood, table, time_wait},
+    conntrack::{
+        attempts, entry, failures, flow, syn_flood,
+        table::{self, TableEntrySnapshot},
+        time_wait,
+    },
     packet::{
         frame::{Context, Frame},
         headers::{Headers, PayloadKind},
@@ -202,13 +206,14 @@ fn select_backend_for_repeated_syn(
         failures::record_refusal(permit, table_index, first, arrival, Evidence::Client);
     }
     let other = select_other_backend(table, first.id, headers, now);
-    if other.is_none() {
+    let may_be_other_connection = retry.stage == RetryStage::AfterRefusal && ctx.is_dsr_from_peer();
+    if other.is_none() && !may_be_other_connection {
         failures::record_retry(permit, key, RetryStage::Exhausted, first.id, now);
     }
     other
 }
 
-/// Decides what becomes of a flow for which [`flow::is_retry_due`] holds, and returns the next step:
+/// Decides what becomes of a flow for which [`flow::is_retry_due`] or [`flow::is_reaction_to_refusal`] holds, and returns the next step:
 /// `NewLocalFlow` with the backend in [`Scratch::selection`], `SelectSlot` to start anew, or `LookupFlow` to
 /// stay with the present backend. A SYN that has met TIME_WAIT stays, and starts anew if that was in vain.
 #[inline(always)]
@@ -220,6 +225,11 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
         Flow::from_entry(found.entry),
         scratch.classification.arrival_time_ticks,
     );
+    if flow::is_reaction_to_refusal(headers, &flow, ctx.is_dsr_from_peer())
+        && let Some(permit) = headers.write_permit()
+    {
+        return record_reaction_to_refusal(permit, ctx, headers, found, now);
+    }
     // The backend may have answered on another CPU since the lookup.
     let (true, Some(permit)) = (
         flow::is_retry_due(headers, &flow, tuples, now),
@@ -274,6 +284,31 @@ pub fn plan_retry(ctx: Context<'_>, headers: &Headers, scratch: &mut Scratch) ->
     }
     // With its timeout restarted, the flow is no longer overdue at the next lookup.
     flow::update_flow_state_and_timeout(permit, found, flow.state, true, now);
+    SlowPathStep::LookupFlow
+}
+
+/// Records a packet for which [`flow::is_reaction_to_refusal`] holds, and returns the next step.
+#[inline(always)]
+fn record_reaction_to_refusal(
+    permit: WritePermit,
+    ctx: Context<'_>,
+    headers: &Headers,
+    found: TableEntrySnapshot,
+    now: u32,
+) -> SlowPathStep {
+    let key = compute_retry_key(ctx, headers);
+    if let Some(retry) = failures::find_retry(key, now)
+        && retry.stage == RetryStage::AfterRefusal
+        && retry.is_recent
+    {
+        let stage = RetryStage::AfterReaction;
+        failures::record_retry(permit, key, stage, retry.first_backend, now);
+    }
+    if headers.is_initial_syn() {
+        return SlowPathStep::SelectSlot;
+    }
+    let state = FlowState(Flow::from_entry(found.entry).state.0 | FlowState::CLIENT_RST.0);
+    flow::update_flow_state_and_timeout(permit, found, state, true, now);
     SlowPathStep::LookupFlow
 }
 

@@ -17,6 +17,7 @@ use crate::{
 crate::list_tests! {
     clients_get_what_the_manual_promises: 24,
     a_guest_finds_the_floating_address_that_has_left_its_host_during_an_outage: 2,
+    a_connection_whose_syn_ack_is_lost_before_a_move_is_not_answered_twice: 4,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,8 @@ const EVENTS: [Event; 10] = [
     Event::PoweredOff,
 ];
 
+const MODES: [Mode; 4] = [Mode::Nat, Mode::NatFromVip, Mode::Dsr, Mode::Direct];
+
 /// The time after an outage or a partition in which a node may not have heard the others.
 const REUNION_TIME: Duration = Duration::from_millis(300);
 
@@ -55,9 +58,7 @@ fn clients_get_what_the_manual_promises() {
         EVENTS[naru_simulation::seed() as usize % EVENTS.len()],
         Group::new(rng.usize(2..=3)),
     );
-    let mode = rng
-        .choice([Mode::Nat, Mode::NatFromVip, Mode::Dsr, Mode::Direct])
-        .unwrap();
+    let mode = rng.choice(MODES).unwrap();
     let mut fields = rng
         .choice([
             "algorithm: round-robin",
@@ -134,18 +135,8 @@ fn clients_get_what_the_manual_promises() {
     let has_lost_state = |record: &Record| {
         event == Event::PoweredOff && needs_owner(record) && record.started_at < start
     };
-    // A known limit: a SYN and its repeat are both answered, through different nodes.
-    let is_answered_twice = |record: &Record| {
-        let is_reset_at_repeat = |(time, _)| time >= record.started_at + Duration::from_secs(1);
-        event == Event::SwitchOutage
-            && record.started_at < end + Duration::from_secs(1)
-            && record.answers.is_empty()
-            && record.failure.is_some_and(is_reset_at_repeat)
-    };
     traffic.assert_connections_work(|record| {
-        !has_lost_state(record)
-            && !is_answered_twice(record)
-            && !(is_owner_lost && is_young_during(record, &(start..start)))
+        !has_lost_state(record) && !(is_owner_lost && is_young_during(record, &(start..start)))
     });
     // The known failure: a datagram reaches a node that has not heard the others again.
     let moves_before_reunion = |record: &Record| {
@@ -188,4 +179,24 @@ fn a_guest_finds_the_floating_address_that_has_left_its_host_during_an_outage() 
     wait_until("the guest is served", 4500, || {
         !flow.record().answers.is_empty()
     });
+}
+
+/// The client repeats its SYN in the same moment as the server its SYN-ACK, so either answer may arrive first.
+fn a_connection_whose_syn_ack_is_lost_before_a_move_is_not_answered_twice() {
+    let group = Group::new(2);
+    let mode = MODES[naru_simulation::seed() as usize % MODES.len()];
+    group.configure(&group.describe_services(mode, "algorithm: round-robin"));
+    let owner = group.start(VIP);
+    let mut traffic = Traffic::start(group.client);
+    traffic.run_for_ms(1000);
+    Switch::LAN.set_jitter(Duration::from_millis(5));
+    for _ in 0..60 {
+        traffic.open_connection();
+    }
+    sleep_ms(6);
+    group.client.set_side(1);
+    sleep_ms(50);
+    group.client.set_side(0);
+    owner.stop_agent(StopReason::Shutdown);
+    traffic.assert_connections_work(|_| true);
 }

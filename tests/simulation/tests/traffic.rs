@@ -29,12 +29,16 @@ impl Traffic {
         }
     }
 
+    pub(crate) fn open_connection(&mut self) {
+        self.connections
+            .push(self.client.open_connection(WEB, REQUEST_INTERVAL));
+    }
+
     /// Opens connections for a number of milliseconds.
     pub(crate) fn run_for_ms(&mut self, milliseconds: u64) {
         let end = now() + Duration::from_millis(milliseconds);
         while now() < end {
-            self.connections
-                .push(self.client.open_connection(WEB, REQUEST_INTERVAL));
+            self.open_connection();
             sleep(CONNECTION_INTERVAL.min(end - now()));
         }
     }

@@ -45,6 +45,8 @@ pub(crate) fn register_tests() {
         .register(|| FAMILIES.iter().for_each(check_dsr_owner));
     case("retry: the node of a dsr backend intercepts one refusal")
         .register(|| FAMILIES.iter().for_each(check_dsr_peer));
+    case("retry: the node of a dsr backend tells a repeated SYN from another with its sequence number")
+        .register(|| FAMILIES.iter().for_each(check_equal_sequence_numbers));
     case("retry: port unreachable moves a UDP flow, and no other error does")
         .register(|| FAMILIES.iter().for_each(check_udp));
 }
@@ -179,15 +181,35 @@ fn check_dsr_owner(family: &FamilyAddrs) {
     node.assert_backend(&family.tcp_to_vip(0, SYN), second);
 }
 
-fn check_dsr_peer(family: &FamilyAddrs) {
-    let (pod, syn) = (
-        family.local_pods[0],
-        from_dsr_peer(family.tcp_to_vip(0, SYN)),
-    );
+/// Returns a node with one of the two backends of a service in mode `dsr`, and that backend.
+fn create_dsr_peer(family: &FamilyAddrs) -> (TestNode, &'static str) {
+    let pod = family.local_pods[0];
     let service = rr_service(&[family.vip], &[pod, family.remote_pods[0]]);
-    let mut node = TestNode::new(&[with_dsr(service)]);
+    (TestNode::new(&[with_dsr(service)]), pod)
+}
+
+fn check_equal_sequence_numbers(family: &FamilyAddrs) {
+    let (mut node, pod) = create_dsr_peer(family);
+    let is_refusal_intercepted = |node: &mut TestNode, port| {
+        node.assert_dnat_to_pod(&from_dsr_peer(family.tcp_to_vip(port, SYN)), pod);
+        let refusal = build_refusal(pod, &family.client_addr(port));
+        node.assert_verdict(TcEgress, &refusal, ReplyLocal)
+            != refusal.with_src(family.vip).to_bytes()
+    };
+    assert!((0..3).all(|port| is_refusal_intercepted(&mut node, port)));
+    // After the client's reset, the owner sends that number here only as a last resort. A NAT has changed the port.
+    node.assert_dnat_to_pod(&from_dsr_peer(family.tcp_to_vip(0, RST)), pod);
+    assert!(!is_refusal_intercepted(&mut node, 3));
+}
+
+fn check_dsr_peer(family: &FamilyAddrs) {
+    let (mut node, pod) = create_dsr_peer(family);
+    let syn = from_dsr_peer(family.tcp_to_vip(0, SYN));
     node.assert_dnat_to_pod(&syn, pod);
-    node.assert_refusal_is_intercepted(family, pod);
+    // This client ignores the ACK.
+    let refusal = build_refusal(pod, &family.client_addr(0));
+    let ack = refusal.clone().with_src(family.vip).into_unacceptable_ack();
+    node.assert_output(TcEgress, &refusal, ReplyLocal, &ack);
     // The owner sends the repeat elsewhere, so the next SYN here is usually of another connection.
     let next = family.tcp_to_vip(1, SYN).with_tcp_header(SYN, 7, 0);
     node.assert_dnat_to_pod(&from_dsr_peer(next), pod);

@@ -46,6 +46,7 @@ enum Stage {
     AfterRefusal,
     AfterSilence,
     Exhausted,
+    AfterReaction,
 }
 
 /// What a client's packet does to a flow whose backend may have failed.
@@ -209,15 +210,47 @@ impl ModelState {
             (self.failures.avoidance).record_refusal(index, first, &packet.tuple(), true);
         }
         let other = self.select_healthy_other(index, first, &packet.tuple(), input.now);
-        if other.is_none() {
+        if other.is_none() && !(retry.stage == Stage::AfterRefusal && input.is_dsr_from_peer()) {
             self.record_retry(connection, Stage::Exhausted, first, input.now);
         }
         other
     }
 
+    /// Handles the reset or the repeated SYN that a peer forwards after a local backend's refusal.
+    fn record_reaction_to_refusal(
+        &mut self,
+        input: &Input<'_>,
+        packet: &Packet,
+    ) -> Option<RetryOutcome> {
+        let (mut flow, now) = (self.flows[&packet.tuple()], input.now);
+        let state = flow.state;
+        let has_client_sent_more = state.client_confirmed || state.inferred || state.client_rst;
+        let is_reaction = packet.is_initial_syn() || packet.tcp_flags() & RST != 0;
+        if !state.backend_rst || has_client_sent_more || !is_reaction || !input.is_dsr_from_peer() {
+            return None;
+        }
+        let connection = identify_connection(input, packet);
+        if let Some(retry) = self.find_retry(connection)
+            && retry.stage == Stage::AfterRefusal
+            && now <= retry.tick + LONGEST_AVOIDANCE
+        {
+            self.record_retry(connection, Stage::AfterReaction, retry.first_backend, now);
+        }
+        if packet.is_initial_syn() {
+            return Some(RetryOutcome::StartAnew);
+        }
+        flow.state.client_rst = true;
+        flow.expiry_tick = now + flow.state.idle_timeout_ticks(true);
+        self.flows.insert(packet.tuple(), flow);
+        Some(RetryOutcome::Stay)
+    }
+
     /// Handles a client's packet that has a valid flow entry, if that may show a failure of its backend.
     pub(super) fn retry_flow_if_due(&mut self, input: &Input<'_>, packet: &Packet) -> RetryOutcome {
         let (tuple, now, is_tcp) = (packet.tuple(), input.now, packet.protocol == TCP);
+        if let Some(outcome) = self.record_reaction_to_refusal(input, packet) {
+            return outcome;
+        }
         if self.try_keep_port(packet, now) {
             return RetryOutcome::Stay;
         }

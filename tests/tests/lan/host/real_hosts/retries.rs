@@ -307,12 +307,10 @@ fn lwip_is_served_while_one_backend_works_and_refused_if_none_does() {
         hosts.run(node, &format!("ip route add 10.9.0.0/24 via {gateway}"));
     }
     let script = hosts.lab.dir().join("host.py");
-    // The ports 83 and 84 get one connection at a time, which avoids the open fault of mode dsr with equal
-    // sequence numbers in docs/known-limits.md. With four at a time, they show that fault on a busy host.
     let results = hosts.run(
         CLIENT,
         &format!(
-            "timeout 60 python3 -S {} lwip {VIP} 80x4 81x4 82x4 83x1 84x1 85x4",
+            "timeout 60 python3 -S {} lwip {VIP} 80x4 81x4 82x4 83x4 84x4 85x4",
             script.display()
         ),
     );
