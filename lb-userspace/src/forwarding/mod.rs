@@ -85,7 +85,7 @@ impl LocalNode {
             slow_starts: SlowStarts::default(),
             table_size_peak: TableSizePeak(Instant::now()),
             finishing_endpoints: FinishingEndpoints::new(&store, &options),
-            firewall: FirewallQuestions::new(&options),
+            firewall: FirewallQuestions::new(&options, &inherited_maps),
             applied: AppliedState::from_pinned_maps(inherited_maps),
             drain_progress: DrainProgressCounter::default(),
             store,

@@ -38,6 +38,8 @@ pub(crate) struct FirewallQuestions {
     network: HostFacts,
     host_addresses: BTreeSet<IpAddr>,
     phase: Phase,
+    /// Whether the programs of a previous agent serve clients.
+    has_inherited_frontends: bool,
     /// The virtual IPs that have a route for questions. `None` before the first attempt.
     routes: Option<BTreeSet<IpAddr>>,
     end_point_error: Option<String>,
@@ -56,7 +58,7 @@ enum Phase {
 }
 
 impl FirewallQuestions {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(super) fn new(options: &Options, inherited_maps: &MapImage) -> Self {
         let last_stage = match options.config_source.is_plain() {
             true => FilterStage::Input,
             false => FilterStage::BeforeDnat,
@@ -69,6 +71,7 @@ impl FirewallQuestions {
             network: HostFacts::default(),
             host_addresses: BTreeSet::new(),
             phase: Phase::BeforeAttach,
+            has_inherited_frontends: !inherited_maps.frontends.is_empty(),
             routes: None,
             end_point_error: None,
             route_error: None,
@@ -210,15 +213,18 @@ impl FirewallQuestions {
     }
 
     fn describe_scope(&self, maps: &MapImage) -> Option<FirewallScope> {
+        // A question without a route counts as refused. So the first programs serve nobody until the routes follow
+        // them, where they would otherwise serve banned clients.
+        let may_ask_for_virtual_ips = !self.has_inherited_frontends || self.may_add_routes(maps);
         (self.reviewed.effects.may_stop && self.end_point_error.is_none()).then(|| FirewallScope {
             spared_frontends: Arc::clone(&self.spared),
             includes_virtual_ips: self.last_stage != Some(FilterStage::Input)
-                || self.route_error.is_none() && self.may_add_routes(maps),
+                || self.route_error.is_none() && may_ask_for_virtual_ips,
         })
     }
 
     fn may_add_routes(&self, maps: &MapImage) -> bool {
-        self.phase != Phase::BeforeAttach || is_any_asking(maps)
+        self.phase != Phase::BeforeAttach || self.has_inherited_frontends && is_any_asking(maps)
     }
 
     fn is_virtual(&self, frontend: &Frontend, maps: &MapImage) -> bool {
