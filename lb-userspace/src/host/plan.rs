@@ -115,7 +115,7 @@ pub(crate) fn plan_host(
     let mut roles = discovery::select_interfaces(selectors, snapshot, &inputs);
     let has_side_interfaces = is_discovery_enabled(selectors) && !inputs.serves_only_api_server_vip;
     let mut side_networks = match has_side_interfaces {
-        true => list_side_networks(snapshot, &roles, !inputs.has_pods),
+        true => list_side_networks(snapshot, &roles, &inputs),
         false => BTreeSet::new(),
     };
     let may_keep = |link: &Link| {
@@ -212,7 +212,7 @@ fn is_on_card(snapshot: &NetworkSnapshot, address: SocketAddr) -> bool {
 fn list_side_networks(
     snapshot: &NetworkSnapshot,
     roles: &Roles,
-    may_have_containers: bool,
+    inputs: &InterfaceDiscoveryInputs<'_>,
 ) -> BTreeSet<u32> {
     let list_networks = |index: &u32| snapshot.subnets(*index).map(|subnet| subnet.trunc());
     let facing_clients = roles.iter();
@@ -221,8 +221,11 @@ fn list_side_networks(
     let lans: BTreeSet<IpNet> = facing_clients
         .flat_map(|(index, _)| list_networks(index))
         .collect();
-    let mut interfaces =
-        side_interfaces::list_interfaces_to_possible_clients(snapshot, may_have_containers);
+    let mut interfaces = side_interfaces::list_interfaces_to_possible_clients(
+        snapshot,
+        !inputs.has_pods,
+        inputs.are_backends_pods,
+    );
     interfaces.retain(|index| !list_networks(index).any(|network| lans.contains(&network)));
     interfaces
 }

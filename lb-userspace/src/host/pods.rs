@@ -253,12 +253,12 @@ impl PodVeths {
 }
 
 /// Returns the host side of each pod's veth pair. Leaves out the veths that lead to other machines:
-/// those selected as Naru's own interfaces, and the ports of the default route's bridge if it has no
+/// those selected as Naru's own or side interfaces, and the ports of the default route's bridge if it has no
 /// other uplink.
 fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
     let snapshot = inputs.snapshot;
     snapshot.links.values().filter(move |link| {
-        let mut interfaces = inputs.links.interfaces_selected_for_attachment();
+        let plan = inputs.links.plan();
         let master = link.master.and_then(|index| snapshot.links.get(&index));
         let is_uplink_port = master.is_some_and(|master| {
             inputs.default_route_interfaces.contains(&master.index)
@@ -267,7 +267,8 @@ fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
         link.is_veth_to_other_netns
             && link.up
             && !is_uplink_port
-            && !interfaces.any(|index| index == link.index)
+            && !plan.interfaces.contains_key(&link.index)
+            && !plan.side_interfaces.contains(&link.index)
     })
 }
 

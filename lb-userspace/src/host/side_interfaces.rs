@@ -11,25 +11,26 @@ use lb_linux::net::{Link, LinkKind, NetworkSnapshot};
 
 use super::backend_routes::BackendRoutes;
 
-/// Returns the indices of the interfaces that may have clients behind them, such as a VPN. With
-/// `may_have_containers`, this includes the bridges of containers. It then also includes a veth with a
-/// subnet, which serves as the NIC if this host is itself a container.
+/// Returns the indices of the interfaces that may have clients behind them, such as a VPN. The bridges of containers
+/// count with `may_have_containers`, or if a card is among their ports. A veth with a subnet is the card of a host
+/// that is itself a container. It counts unless Naru serves a cluster's pods, for which its clients can pass.
 pub(super) fn list_interfaces_to_possible_clients(
     snapshot: &NetworkSnapshot,
     may_have_containers: bool,
+    are_backends_pods: bool,
 ) -> BTreeSet<u32> {
-    let mut candidates: BTreeSet<u32> = snapshot.list_non_pod_interfaces_with_address().collect();
-    if may_have_containers {
-        let links = snapshot.links.values();
-        let bridges = links.filter(|link| link.kind == LinkKind::Bridge);
-        let addressed = bridges.filter(|bridge| snapshot.subnets(bridge.index).next().is_some());
-        candidates.extend(addressed.map(|bridge| bridge.index));
-        let veths = snapshot.links.values();
-        let veths = veths.filter(|link| link.kind == LinkKind::Veth);
-        let cards = veths.filter(|veth| snapshot.leads_off_host(veth, false));
-        candidates.extend(cards.map(|card| card.index));
-    }
-    candidates
+    let links = snapshot.links.values().filter(|link| match link.kind {
+        LinkKind::Bridge => {
+            snapshot.subnets(link.index).next().is_some()
+                && (may_have_containers || snapshot.leads_off_host(link, false))
+        }
+        LinkKind::Veth => {
+            (may_have_containers || !are_backends_pods) && snapshot.leads_off_host(link, false)
+        }
+        _ => false,
+    });
+    let podless = snapshot.list_non_pod_interfaces_with_address();
+    podless.chain(links.map(|link| link.index)).collect()
 }
 
 /// Returns the interfaces that may lead to clients, and that are not already `selected` for other reasons.
@@ -40,7 +41,8 @@ pub(super) fn select_non_announcing_client_interfaces(
     may_have_containers: bool,
     are_backends_pods: bool,
 ) -> BTreeSet<u32> {
-    let candidates = list_interfaces_to_possible_clients(snapshot, may_have_containers);
+    let candidates =
+        list_interfaces_to_possible_clients(snapshot, may_have_containers, are_backends_pods);
     // The programs of the parent serve the clients of a VLAN already.
     let is_served = |link: &Link| {
         let parent = link.parent.filter(|_| link.vlan_id.is_some());

@@ -264,6 +264,17 @@ impl Monitor {
             || findings
                 .iter()
                 .any(|finding| finding.id() == FindingId::NoBackend && finding.is_trouble());
+        // The findings about virtual IPs name their links, but a frontend on the host's own address has none.
+        let names_link = |finding: &Finding| {
+            [FindingId::LinkDown, FindingId::FloatingLinkDown].contains(&finding.id())
+        };
+        if lacks_backends
+            && !findings.iter().any(names_link)
+            && let Some(backend) = node.host.list_unplugged_backends().first()
+        {
+            let cause = format!("the interface that leads to the backend {backend} has no carrier");
+            findings.push(Finding::new(FindingId::LinkDown, backend, cause));
+        }
         let weigh = |finding: Finding| match finding.id() {
             FindingId::LinkDown => finding.demote_unless(lacks_backends),
             _ => finding,
