@@ -10,6 +10,7 @@ use aya_ebpf::{
 use lb_common::{Addr, ArpNdpResponderKey, Protocol, flow::tcp_flag};
 
 use crate::{
+    conntrack::entry,
     maps::CLAIMS,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -73,12 +74,21 @@ extern "C" fn naru_tc_turn_frame_around(raw: *mut __sk_buff) -> i32 {
 }
 
 /// Returns whether the host sends a segment of an open TCP connection to itself, because it has resolved `dst`,
-/// its own VIP. A new connection must not find a way to the VIP that its client otherwise lacks.
+/// its own VIP. A new connection must not find a way to the VIP that its client otherwise lacks. A backend's reply
+/// does not count, which goes to the VIP if that is the SNAT address of a flow that this node has taken over.
 #[inline(always)]
 pub fn is_segment_for_own_vip(ctx: Context<'_>, dst: Addr) -> bool {
     is_for_own_mac(ctx)
         && read_tcp_flags(ctx).is_some_and(|flags| flags & tcp_flag::SYN == 0)
         && is_claimed(ctx, Some(dst))
+        && !is_reply_of_flow(ctx)
+}
+
+#[inline(always)]
+fn is_reply_of_flow(ctx: Context<'_>) -> bool {
+    simple::parse_ip_header(ctx)
+        .and_then(|network| simple::parse_l4_header(ctx.view, &network))
+        .is_some_and(|packet| entry::find_reply_entry(&packet.tuple).is_some())
 }
 
 /// Returns the flags of a TCP segment without IP options or extension headers.

@@ -433,10 +433,11 @@ fn should_replica_replace_entry(
     let is_later = replica.idle_ticks + 1 < stored.flow.idle_ticks(now, replica.is_tcp());
     // Recent packets prove nothing for an entry without an open connection. The client may have used the port
     // again on another node, or completed its handshake there by a repeated SYN.
-    let is_open_elsewhere = (stored.flow.state.is_closing()
+    let has_other_backend =
+        (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
+    let is_open_elsewhere = (stored.flow.state.is_closing() && has_other_backend
         || replica.is_tcp() && stored.flow.state.awaits_client())
         && replica.state.is_established()
-        && replica.idle_ticks <= MAX_IDLE_TICKS_WHILE_OPEN
-        && (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
+        && replica.idle_ticks <= MAX_IDLE_TICKS_WHILE_OPEN;
     !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || is_open_elsewhere)
 }
