@@ -16,8 +16,9 @@ use crate::{
     promises::{
         Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
         find_cause, find_promise, find_refusal_limit, find_takeover_time, find_unsupported,
-        has_spare_server, is_blind_spot, is_confirmable, is_cut_off_but_heard,
-        is_cut_off_with_client, knows_neighbour, outlives_owner, refuses_vip_as_source,
+        has_lan_on_side_interface, has_spare_server, is_blind_spot, is_confirmable,
+        is_cut_off_but_heard, is_cut_off_with_client, knows_neighbour, outlives_owner,
+        refuses_vip_as_source,
     },
 };
 
@@ -516,7 +517,11 @@ fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     let is_local = backends
         .iter()
         .any(|candidate| candidate.name == backend && candidate.node == Some(0));
-    if is_local || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) && !falls_back_to_nat(scenario)
+    if scenario.has(Dnat) && has_lan_on_side_interface(scenario) {
+        // The clients of a side interface get mode `nat`, whatever the service's mode.
+        scenario.servers_gateway()
+    } else if is_local
+        || scenario.has_any(&[Dsr, Direct, Dnat, Floating]) && !falls_back_to_nat(scenario)
     {
         client
     } else if scenario.has(NatFromVip) && !refuses_vip_as_source(scenario) {

@@ -71,6 +71,14 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join two-networks policy-routing dsr ipv6 host-network routed-client",
     "floating heartbeat-cable clients-on-owner bridged-uplink host-network bridged-guest owner-cut-off",
     "join direct maglev health-check plain-server udp-flow powered-off",
+    "file firewall host-network detached",
+    "file bridged-uplink firewall port-range localhost host-network bridged-guest",
+    "file two-networks dnat wildcard routed-client",
+    "file two-networks second-card firewall dnat wildcard node-client cable-pulled",
+    "file bridged-uplink two-networks wildcard localhost host-network routed-client bridged-guest",
+    "join nat-from-vip host-network lan-client node-client chat cable-pulled",
+    "floating-service heartbeat-cable clients-on-owner bridged-uplink two-networks firewall mac-filter rate-limit \
+     dnat source-ranges wildcard udp bridged-guest nat-guest chat upload switch-outage",
 ];
 
 impl KnownFailure {

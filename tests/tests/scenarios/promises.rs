@@ -145,14 +145,15 @@ pub fn knows_neighbour(scenario: Scenario) -> bool {
 }
 
 /// Returns whether the LAN is only a side interface, because it has no virtual IP, backend or default route.
-fn has_lan_on_side_interface(scenario: Scenario) -> bool {
-    scenario.has(TwoNetworks) && scenario.serves_node_address() && !scenario.has(PlainServer)
+pub fn has_lan_on_side_interface(scenario: Scenario) -> bool {
+    let has_servers_on_lan = scenario.has(PlainServer) && !scenario.has(Dnat);
+    scenario.has(TwoNetworks) && scenario.serves_node_address() && !has_servers_on_lan
 }
 
 /// Returns whether the event silences the LAN, and no node can tell.
 fn misses_silent_link(scenario: Scenario) -> bool {
     scenario.has_any(&[OwnerCutOff, SwitchOutage])
-        && (has_lan_on_side_interface(scenario)
+        && (has_lan_on_side_interface(scenario) && !scenario.has(Dnat)
             || scenario.has(HeartbeatCable) && !knows_neighbour(scenario))
 }
 

@@ -2,6 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use lb_common::firewall::QUESTION_TOS;
+
 use super::{BACKEND_PORT, Backend, Scenario, Value, plan::LAST_PORT, traffic::CLIENT_DSCP};
 use crate::{error::Result, lab::Lab, process::Process};
 
@@ -31,8 +33,11 @@ pub(super) fn start_capture(lab: &Lab, scenario: Scenario, backend: &Backend) ->
     };
     let (own, frontend) = (scenario.backend_address(backend).ip(), scenario.frontend());
     let (vip, port) = (frontend.ip(), frontend.port());
+    // A bridge shows a client's SYN after it has become a question to the firewall, which has replaced the mark.
+    let question = QUESTION_TOS >> 2;
     let filter = format!(
-        "{dscp} != {CLIENT_DSCP} and ((dst host {own} and ({kinds})) or (dst host {vip} and dst port {port}))"
+        "{dscp} != {CLIENT_DSCP} and {dscp} != {question} \
+         and ((dst host {own} and ({kinds})) or (dst host {vip} and dst port {port}))"
     );
     let args = [
         "-nltt",

@@ -14,7 +14,7 @@ use super::{
     network::BRIDGED_GUEST_HOST,
     plan::{
         BACKEND_PORT, Backend, GUEST_NETWORK, HEARTBEAT_NETWORK, LAN, LAST_PORT, NODE_ADDRESSES,
-        POD_NETWORK, REMOTE_NETWORK, SERVER_NETWORK, VPN_NETWORK, host_in, node_name,
+        POD_NETWORK, REMOTE_NETWORK, VPN_NETWORK, host_in, node_name,
     },
     value::GROUPS,
 };
@@ -99,7 +99,7 @@ impl Configuration<'_> {
         }
         if scenario.has_any(&[Floating, FloatingService]) {
             let mut addresses = vec![scenario.vip()];
-            addresses.extend(self.if_has(Dnat, scenario.ip(host_in(SERVER_NETWORK, 1))));
+            addresses.extend(self.if_has(Dnat, scenario.servers_gateway()));
             let priorities = (0..scenario.node_count()).map(|node| (node_name(node), 100 - node));
             let mut entry =
                 json!({"addresses": addresses, "priority": Json::from_iter(priorities)});

@@ -165,6 +165,11 @@ impl Scenario {
         self.ip(host_in(LAN, 101 + node))
     }
 
+    /// Returns the gateway of the servers in mode `dnat`.
+    pub fn servers_gateway(self) -> IpAddr {
+        self.ip(host_in(SERVER_NETWORK, 1))
+    }
+
     /// Returns the `--snat-address` of a node.
     pub fn snat_address(self, node: u8) -> IpAddr {
         self.ip(host_in(LAN, 61 + node))
