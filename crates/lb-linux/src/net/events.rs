@@ -13,7 +13,7 @@ use std::{
 use ipnet::IpNet;
 use nix::{
     errno::Errno,
-    libc::{RTA_DST, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWROUTE},
+    libc::{RTA_DST, RTM_DELLINK, RTM_DELROUTE, RTM_NEWADDR, RTM_NEWLINK, RTM_NEWROUTE},
 };
 use rtnetlink::{
     MulticastGroup,
@@ -37,8 +37,9 @@ const MAX_DATAGRAM_LEN: usize = 32 * 1024;
 /// The size of `struct rtmsg`, which precedes the attributes of a route.
 const ROUTE_HEADER_LEN: usize = 12;
 
-const GROUPS: [MulticastGroup; 9] = [
+const GROUPS: [MulticastGroup; 10] = [
     MulticastGroup::Link,
+    MulticastGroup::Tc,
     MulticastGroup::Ipv4Ifaddr,
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv4Route,
@@ -52,7 +53,7 @@ const GROUPS: [MulticastGroup; 9] = [
 /// The kinds of network objects that have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NetworkChanges {
-    /// A link was added, removed or changed.
+    /// A link was added, removed or changed, or its qdisc was.
     pub links: bool,
     /// An IPv4 or IPv6 address was added, removed or changed.
     pub addresses: bool,
@@ -98,7 +99,8 @@ impl NetworkChanges {
     fn from_message_type(kind: u16) -> Self {
         let mut changes = Self::default();
         match kind {
-            16 | 17 => changes.links = true,
+            // RTM_NEWLINK, RTM_DELLINK, RTM_NEWQDISC, RTM_DELQDISC
+            16 | 17 | 36 | 37 => changes.links = true,
             20 | 21 => changes.addresses = true,
             // RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWRULE, RTM_DELRULE, RTM_NEWNEXTHOP, RTM_DELNEXTHOP
             24 | 25 | 32 | 33 | 104 | 105 => changes.routes = true,
@@ -130,7 +132,7 @@ impl NetworkChanges {
             if !is_unwatched_route && !is_renewal {
                 changes |= change;
             }
-            changes.carrier_lost |= change.links
+            changes.carrier_lost |= matches!(message.message_type(), RTM_NEWLINK | RTM_DELLINK)
                 && index_of_link_without_carrier(message.payload())
                     .is_some_and(|index| watched_links.contains(&index));
             // Messages are padded to four bytes, netlink(7).
