@@ -24,8 +24,8 @@ enum AffinityScope<'a> {
 }
 
 /// Returns whether the service's session affinity may span several ports or traffic policies. Its
-/// backends then need entries in `AFFINITY_LINKS`, which only a full compile writes.
-pub(super) fn may_share_affinity(service: &Service) -> bool {
+/// backends then need entries in `AFFINITY_LINKS`.
+fn may_share_affinity(service: &Service) -> bool {
     let policies = [service.external_policy, service.internal_policy];
     service.affinity_group.is_some()
         || service.affinity_timeout.is_some() && policies.contains(&TrafficPolicy::Local)

@@ -1,7 +1,7 @@
 //! Incremental compilation, for services that are added, changed or removed.
 //!
 //! The changed services are compiled against the full live map state, together with those that share an
-//! address with them. The result replaces their entries in the previous image. A full compile would leave
+//! address or a session affinity with them. The result replaces their entries in the previous image. A full compile would leave
 //! the other entries unchanged, because live objects keep their identifiers.
 
 mod change;
@@ -13,7 +13,6 @@ use self::{change::ServiceChange, merge::WiderRecompileNeeded};
 use super::{
     CompileCache, Result, compile_full, compile_with_cache,
     image::{LiveMapState, MapImage},
-    port_changes,
 };
 
 /// Returns the same image as [`compile_with_cache`], but recompiles only the services that have changed
@@ -42,16 +41,16 @@ fn try_compile_incremental(
     live_state: &LiveMapState,
     cache: &mut CompileCache,
 ) -> Option<MapImage> {
-    // If connections to removed backends are kept, their entries outlive the services.
-    if live_state.keeps_removed_backend_flows || !image.map_entry_shortages.is_empty() {
+    if !image.map_entry_shortages.is_empty() {
         return None;
     }
     cache.service_index.update(&current.0.services);
-    let mut change = ServiceChange::between_states(previous, current, &cache.service_index)?;
-    match recompile_change(&change, image, current, live_state, cache) {
+    let mut change =
+        ServiceChange::between_states(previous, current, &cache.service_index, live_state)?;
+    match recompile_change(&change, image, current.1, live_state, cache) {
         Err(WiderRecompileNeeded::WholeServices) => {
-            change.widen_to_whole_services(current.1)?;
-            recompile_change(&change, image, current, live_state, cache).ok()
+            change.widen_to_whole_services(&cache.service_index)?;
+            recompile_change(&change, image, current.1, live_state, cache).ok()
         }
         result => result.ok(),
     }
@@ -61,20 +60,14 @@ fn try_compile_incremental(
 fn recompile_change(
     change: &ServiceChange<'_>,
     image: &MapImage,
-    (effective, node_facts): (&DesiredState, &NodeFacts),
+    node_facts: &NodeFacts,
     live_state: &LiveMapState,
     cache: &mut CompileCache,
 ) -> Result<MapImage, WiderRecompileNeeded> {
-    let mut endpoints = change.endpoints.iter();
-    if endpoints
-        .any(|endpoint| port_changes::is_endpoint_ip_used_for_port_range(endpoint, live_state))
-    {
-        return Err(WiderRecompileNeeded::AllServices);
-    }
     cache
         .maglev_tables
         .begin_incremental_compile(&image.lookup_table_by_service);
-    let affected = change.select_services_to_recompile(effective, image, &cache.service_index);
+    let affected = change.select_services_to_recompile(image, &cache.service_index);
     // The full compile reports any error.
     let (partial, variants) =
         compile_full(&affected, node_facts, live_state, &mut cache.maglev_tables)
@@ -83,7 +76,7 @@ fn recompile_change(
     // backend entries too.
     let changed = variants
         .values()
-        .filter(|variant| change.services.contains_key(variant.name));
+        .filter(|variant| change.services.contains(variant.name));
     for endpoint in changed.flat_map(|variant| &variant.endpoints) {
         let index = endpoint.backend_id.index();
         if let Some(backend) = partial.backends.get(&index)

@@ -546,11 +546,7 @@ fn compute_address_flags(
             add_flags(host_addr, AddressRoles::SNAT);
         }
     }
-    for &local in node_facts
-        .tunnel_addresses_by_peer
-        .values()
-        .flat_map(BTreeMap::values)
-    {
+    for local in node_facts.list_tunnel_sources() {
         add_flags(local.into(), AddressRoles::TUNNEL);
     }
     for backend in live_state.removed_backends(image) {

@@ -70,18 +70,6 @@ pub(super) fn find_backends_replaced_by_port_range_change<'a>(
     replaced
 }
 
-/// Returns whether `endpoint` serves a port range (its port is 0), or a backend for a port range exists
-/// at its IP address. If so, changing the endpoint needs a full compile, because it can affect whether
-/// backends on other ports of that address are kept for existing flows.
-pub(super) fn is_endpoint_ip_used_for_port_range(
-    endpoint: &lb_common::Frontend,
-    live_state: &LiveMapState,
-) -> bool {
-    let of_range = lb_common::Frontend::new(endpoint.addr, Port::new(0), endpoint.protocol);
-    let mut range_backends = live_state.backends.for_endpoint(of_range);
-    *endpoint == of_range || range_backends.any(|backend| backend.liveness != 0)
-}
-
 fn list_frontends<'a>(variant: &'a ServiceVariant<'_>) -> impl Iterator<Item = &'a Frontend> {
     (variant.external_frontends).union(&variant.socket_lb_frontends)
 }

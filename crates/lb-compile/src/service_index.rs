@@ -1,6 +1,11 @@
-//! Finds the services that use an address or a node port, without a scan of all services.
+//! Finds the services that use an address, a node port or a session affinity, without a scan of all services.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use lb_model::{PersistentMap, Service, ServiceName};
 
@@ -10,6 +15,17 @@ pub(super) enum IndexKey {
     EndpointIp(IpAddr),
     FrontendIp(IpAddr),
     NodePort(u16),
+    /// The hash of the name of an affinity group. Groups with the same hash are only compiled together.
+    AffinityGroup(u64),
+}
+
+impl IndexKey {
+    pub(super) fn for_affinity_group(service: &Service) -> Option<Self> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        Some(Self::AffinityGroup(
+            hasher.hash_one(service.affinity_group.as_ref()?),
+        ))
+    }
 }
 
 /// The names of the services that use each [`IndexKey`].
@@ -32,10 +48,10 @@ impl ServiceIndex {
                 true => self.entries.insert((key, Arc::clone(&name))),
                 false => self.entries.remove(&(key, Arc::clone(&name))),
             };
-            for key in list_frontend_keys(old) {
+            for key in list_keys_except_endpoints(old) {
                 set_entry(key, false);
             }
-            for key in list_frontend_keys(new) {
+            for key in list_keys_except_endpoints(new) {
                 set_entry(key, true);
             }
             for (addr, ..) in new.diff_endpoints(old) {
@@ -54,12 +70,13 @@ impl ServiceIndex {
     }
 }
 
-fn list_frontend_keys(service: &Service) -> impl Iterator<Item = IndexKey> {
+fn list_keys_except_endpoints(service: &Service) -> impl Iterator<Item = IndexKey> {
     let node_ports = service.node_port.iter();
     service
         .frontends_except_node_port()
         .map(|frontend| IndexKey::FrontendIp(frontend.addr.ip()))
         .chain(node_ports.map(|node_port| IndexKey::NodePort(node_port.port)))
+        .chain(IndexKey::for_affinity_group(service))
 }
 
 #[cfg(test)]

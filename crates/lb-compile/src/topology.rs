@@ -1,9 +1,15 @@
 //! Applies Kubernetes topology hints to decide which endpoints this node should use.
 
-use lb_model::{Endpoint, EndpointCondition, TopologyHints};
+use lb_model::{DesiredState, Endpoint, EndpointCondition, NodeFacts, TopologyHints};
 
 /// The Node label that holds the node's zone.
 pub(super) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
+/// Returns the zone of this node.
+pub(super) fn find_own_zone<'a>(desired: &'a DesiredState, facts: &NodeFacts) -> Option<&'a str> {
+    let labels = &desired.nodes.get(&facts.node_name)?.labels;
+    labels.get(ZONE_LABEL).map(String::as_str)
+}
 
 /// The node and zone that clients connect from.
 pub(super) struct ClientLocality<'a> {

@@ -22,7 +22,7 @@ use super::{
     CompileError, Result, frontend_key,
     image::{LiveMapState, MapEntryShortage, MapEntryShortages},
     port_ranges::PortRangeTable,
-    topology::{ClientLocality, ZONE_LABEL},
+    topology::{ClientLocality, find_own_zone},
 };
 
 /// Identifies a service variant: one address family and one traffic policy of a service. Keys sort
@@ -107,9 +107,7 @@ pub(super) fn split_services_by_family_and_policy<'a>(
     live_state: &LiveMapState,
 ) -> Result<ServiceVariants<'a>> {
     let services: Vec<_> = effective.services.iter().collect();
-    let zone = effective.nodes.get(&node_facts.node_name);
-    let zone = zone.and_then(|node| node.labels.get(ZONE_LABEL));
-    let zone = zone.map(String::as_str);
+    let zone = find_own_zone(effective, node_facts);
     let mut shortages = MapEntryShortages::new();
     let mut packet_owners =
         map_external_frontends_to_services(&services, node_facts, live_state, &mut shortages)?;

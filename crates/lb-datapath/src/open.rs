@@ -58,6 +58,8 @@ pub struct Links {
     pub(super) ebpf: Ebpf,
     /// The TC hooks to which this agent has attached its own programs.
     pub(super) own_tc_hooks: BTreeSet<TcHook>,
+    /// The kernel's IDs of the TC programs that this agent has loaded.
+    pub(super) loaded_tc_program_ids: BTreeSet<u32>,
     /// The interfaces that the previous agent was attached to without native XDP.
     pub(super) interfaces_inherited_without_native_xdp: BTreeSet<u32>,
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
@@ -173,6 +175,7 @@ impl Datapath {
                 options: Arc::clone(&options),
                 ebpf,
                 own_tc_hooks: BTreeSet::new(),
+                loaded_tc_program_ids: BTreeSet::new(),
                 interfaces_inherited_without_native_xdp: BTreeSet::new(),
                 sk_lookup_link: None,
                 firewall_end_point: None,

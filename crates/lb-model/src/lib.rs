@@ -341,6 +341,23 @@ impl NodeFacts {
     /// Whether `other` is equal to `self`, ignoring the facts that change with every rollout: which
     /// endpoints are on this node or have a route with a `src`, and for which frontends each peer has one.
     pub fn eq_ignoring_endpoint_placement(&self, other: &Self) -> bool {
+        self.eq_ignoring_endpoint_paths(other)
+            && self.on_link_peer_addresses == other.on_link_peer_addresses
+            && self.tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
+            && self.peers_unreachable_by_dsr == other.peers_unreachable_by_dsr
+            && self.endpoints_unknown_to_their_node == other.endpoints_unknown_to_their_node
+            && (self.dsr_frontends_by_peer.keys()).eq(other.dsr_frontends_by_peer.keys())
+    }
+
+    /// Returns the local ends of the tunnels to all peers.
+    pub fn list_tunnel_sources(&self) -> BTreeSet<IpAddr> {
+        let tunnels = self.tunnel_addresses_by_peer.values();
+        tunnels.flat_map(BTreeMap::values).copied().collect()
+    }
+
+    /// Whether `other` is equal to `self`, ignoring the facts that only decide how single endpoints are reached: those
+    /// that [`Self::eq_ignoring_endpoint_placement`] ignores, and those about peers.
+    pub fn eq_ignoring_endpoint_paths(&self, other: &Self) -> bool {
         let Self {
             node_name,
             maglev_seed,
@@ -351,11 +368,11 @@ impl NodeFacts {
             local_endpoint_ips: _,
             guest_subnets,
             route_source_by_backend: _,
-            on_link_peer_addresses,
-            tunnel_addresses_by_peer,
-            peers_unreachable_by_dsr: peers_without_dsr_path,
-            endpoints_unknown_to_their_node,
-            dsr_frontends_by_peer,
+            on_link_peer_addresses: _,
+            tunnel_addresses_by_peer: _,
+            peers_unreachable_by_dsr: _,
+            endpoints_unknown_to_their_node: _,
+            dsr_frontends_by_peer: _,
             devices,
             socket_lb_enabled,
             vips_can_move_between_nodes,
@@ -370,11 +387,7 @@ impl NodeFacts {
             && *node_port_loopback_addresses == other.node_port_loopback_addresses
             && *guest_subnets == other.guest_subnets
             && self.list_route_sources() == other.list_route_sources()
-            && *on_link_peer_addresses == other.on_link_peer_addresses
-            && *tunnel_addresses_by_peer == other.tunnel_addresses_by_peer
-            && *peers_without_dsr_path == other.peers_unreachable_by_dsr
-            && *endpoints_unknown_to_their_node == other.endpoints_unknown_to_their_node
-            && (dsr_frontends_by_peer.keys()).eq(other.dsr_frontends_by_peer.keys())
+            && self.list_tunnel_sources() == other.list_tunnel_sources()
             && *devices == other.devices
             && *socket_lb_enabled == other.socket_lb_enabled
             && *vips_can_move_between_nodes == other.vips_can_move_between_nodes

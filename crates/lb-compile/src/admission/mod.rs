@@ -97,7 +97,9 @@ impl Admission {
             }
             // The sizes of Maglev tables depend on each other, and a refused Service may get a frontend.
             let needs_judgement = |port: &Service| {
-                port.algorithm.is_hash_based() || !port.external_ip_frontends.is_empty()
+                let mut external = port.external_ip_frontends.iter();
+                port.algorithm.is_hash_based()
+                    || external.any(|frontend| is_forbidden(frontend, &self.allowed_external_ips))
             };
             if versions.into_iter().flatten().any(needs_judgement)
                 || self.admitted.refused_services != requested.refused_services
@@ -159,15 +161,7 @@ impl Admission {
     }
 
     fn remove_forbidden_external_ips(&mut self) {
-        let networks = &self.allowed_external_ips;
-        if networks.is_empty() {
-            return;
-        }
-        let is_forbidden = |frontend: &Frontend| {
-            !networks
-                .iter()
-                .any(|network| network.contains(&frontend.addr.ip()))
-        };
+        let is_forbidden = |frontend: &Frontend| is_forbidden(frontend, &self.allowed_external_ips);
         let mut forbidden_by_owner: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
         self.admitted.services.update_where(
             |_, port| port.external_ip_frontends.iter().any(is_forbidden),
@@ -231,6 +225,14 @@ impl Admission {
         let refused = self.admitted.refused_services.iter();
         refused.map(|(name, reason)| (name, format!("{name} is not served: {reason}")))
     }
+}
+
+/// Returns whether the frontend on an external IP is outside the `allowed` networks. An empty list allows all.
+fn is_forbidden(frontend: &Frontend, allowed: &[IpNet]) -> bool {
+    !allowed.is_empty()
+        && !allowed
+            .iter()
+            .any(|network| network.contains(&frontend.addr.ip()))
 }
 
 /// Groups ports by their Service, and sorts the Services oldest first. Among Services of equal or

@@ -4,14 +4,18 @@ use std::collections::BTreeSet;
 
 use imbl::OrdMap;
 use lb_common::{
-    Addr, AddressRoles, FlowOrigin, Frontend,
-    config::{MAX_ADDRESSES, MAX_FRONTENDS, MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES},
+    Addr, AddressRoles, BackendId, FlowOrigin, Frontend,
+    affinity_link::ServiceBackend,
+    config::{
+        MAX_ADDRESSES, MAX_ADDRESSES_WITH_RANGES, MAX_AFFINITY_LINKS, MAX_FRONTENDS,
+        MAX_SOCKET_FRONTENDS, MAX_SOURCE_RANGES,
+    },
     service::dsr_lookup_table_index,
 };
 
 use super::change::ServiceChange;
 use crate::{
-    image::{LiveMapState, MapImage, SourceRangeKey, endpoint_key, list_entries_at_address},
+    image::{LiveMapState, MapImage, SourceRangeKey, list_entries_at_address},
     shortage::MAX_LOCAL_BACKENDS,
 };
 
@@ -39,7 +43,7 @@ pub(super) fn merge_partial_image(
     }
     for (&index, name) in &partial.service_names {
         // Whether a table is empty decides whether the service's addresses are announced.
-        if change.services.contains_key(name)
+        if change.services.contains(name)
             && indices.insert(index)
             && find_table_offset(image, index).is_some()
                 != find_table_offset(partial, index).is_some()
@@ -48,12 +52,16 @@ pub(super) fn merge_partial_image(
         }
     }
     merge_slot_tables(&indices, &mut merged, partial);
-    merge_backends(change, &mut merged, partial, live_state);
+    merge_affinities(&indices, &mut merged, partial);
+    merge_backends(change, &mut merged, partial, live_state)?;
+    merged.local_address_by_tunnel_peer = partial.local_address_by_tunnel_peer.clone();
     merge_address_roles(change, &mut merged, partial);
     // A full map of source ranges may lack optional entries.
     let fits = image.source_ranges.len().max(merged.source_ranges.len()) < MAX_SOURCE_RANGES
         && merged.addresses.len() <= MAX_ADDRESSES
         && merged.frontends.len() <= MAX_FRONTENDS
+        && merged.port_ranges.len() <= MAX_ADDRESSES_WITH_RANGES
+        && merged.next_backend_sharing_affinity.len() <= MAX_AFFINITY_LINKS
         && merged.socket_lb_frontends.len() <= MAX_SOCKET_FRONTENDS
         && merged.local_backends.len() <= MAX_LOCAL_BACKENDS;
     fits.then_some(merged)
@@ -110,6 +118,11 @@ fn has_services_of(merged: &MapImage, partial: &MapImage) -> bool {
 fn merge_frontends(change: &ServiceChange<'_>, merged: &mut MapImage, partial: &MapImage) {
     for key in &change.frontends {
         copy_entry(key, &mut merged.frontends, &partial.frontends);
+        copy_entry(
+            &key.port_ranges_key(),
+            &mut merged.port_ranges,
+            &partial.port_ranges,
+        );
         copy_entry(key, &mut merged.node_ports, &partial.node_ports);
         copy_entry(
             key,
@@ -125,11 +138,6 @@ fn merge_settings(indices: &BTreeSet<u32>, merged: &mut MapImage, partial: &MapI
     }
     for index in indices {
         copy_entry(index, &mut merged.service_names, &partial.service_names);
-        copy_entry(
-            index,
-            &mut merged.affinity_timeout_by_service,
-            &partial.affinity_timeout_by_service,
-        );
     }
     let with_origins: BTreeSet<u32> = indices
         .iter()
@@ -143,6 +151,41 @@ fn merge_settings(indices: &BTreeSet<u32>, merged: &mut MapImage, partial: &MapI
     merged
         .source_ranges
         .extend(partial.source_ranges.iter().filter(is_changed).copied());
+}
+
+fn merge_affinities(indices: &BTreeSet<u32>, merged: &mut MapImage, partial: &MapImage) {
+    for &service_index in indices {
+        copy_entry(
+            &service_index,
+            &mut merged.affinity_timeout_by_service,
+            &partial.affinity_timeout_by_service,
+        );
+        let [first, last] = [0, u32::MAX].map(|id| ServiceBackend {
+            service_index,
+            backend: BackendId(id),
+        });
+        let (links, new_links) = (
+            &mut merged.next_backend_sharing_affinity,
+            &partial.next_backend_sharing_affinity,
+        );
+        for (member, _) in links
+            .clone()
+            .range(first..=last)
+            .chain(new_links.range(first..=last))
+        {
+            copy_entry(member, links, new_links);
+        }
+        let kept = &mut merged.backends_kept_for_affinities;
+        for member in kept.clone().range(first..=last) {
+            kept.remove(member);
+        }
+        kept.extend(
+            partial
+                .backends_kept_for_affinities
+                .range(first..=last)
+                .copied(),
+        );
+    }
 }
 
 fn merge_slot_tables(indices: &BTreeSet<u32>, merged: &mut MapImage, partial: &MapImage) {
@@ -178,29 +221,48 @@ fn merge_backends(
     merged: &mut MapImage,
     partial: &MapImage,
     live_state: &LiveMapState,
-) {
-    for endpoint in &change.endpoints {
-        for live_backend in live_state.backends.for_endpoint(*endpoint) {
-            let index = live_backend.id.index();
-            if merged.backends.get(&index).map(endpoint_key) == Some(*endpoint) {
+) -> Result<(), WiderRecompileNeeded> {
+    for addr in change.endpoint_ips.iter().copied().map(Addr::from) {
+        for index in live_state
+            .backends
+            .at_address(addr)
+            .map(|live| live.id.index())
+        {
+            if merged
+                .backends
+                .get(&index)
+                .is_some_and(|backend| backend.addr == addr)
+            {
                 merged.backends_kept_for_old_flows.remove(&index);
                 merged.backends.remove(&index);
             }
         }
-        copy_entry(
-            endpoint,
-            &mut merged.local_backends,
-            &partial.local_backends,
-        );
-    }
-    for (&index, backend) in &partial.backends {
-        if change.includes_backend(backend) {
-            if partial.backends_kept_for_old_flows.contains(&index) {
-                merged.backends_kept_for_old_flows.insert(index);
-            }
-            merged.backends.insert(index, *backend);
+        let old_entries = merged.local_backends.clone();
+        for (key, _) in [&old_entries, &partial.local_backends]
+            .into_iter()
+            .flat_map(|entries| list_entries_at_address(entries, addr))
+        {
+            copy_entry(key, &mut merged.local_backends, &partial.local_backends);
         }
     }
+    for (&index, backend) in partial
+        .backends
+        .iter()
+        .filter(|(_, backend)| change.includes_backend(backend))
+    {
+        // The removed backend that had this index has entries of its own, for its connections.
+        let previous = live_state.backends.get(index);
+        if live_state.keeps_removed_backend_flows
+            && previous.is_some_and(|previous| previous.id != backend.id)
+        {
+            return Err(WiderRecompileNeeded::AllServices);
+        }
+        if partial.backends_kept_for_old_flows.contains(&index) {
+            merged.backends_kept_for_old_flows.insert(index);
+        }
+        merged.backends.insert(index, *backend);
+    }
+    Ok(())
 }
 
 fn merge_address_roles(change: &ServiceChange<'_>, merged: &mut MapImage, partial: &MapImage) {
@@ -213,7 +275,7 @@ fn merge_address_roles(change: &ServiceChange<'_>, merged: &mut MapImage, partia
     }
     // The partial compile knows all endpoints at the other addresses, but not their frontends.
     for addr in change
-        .addresses
+        .endpoint_ips
         .difference(&change.frontend_ips)
         .copied()
         .map(Addr::from)

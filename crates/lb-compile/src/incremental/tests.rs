@@ -31,7 +31,7 @@ fn arbitrary_pod() -> impl Strategy<Value = (SocketAddr, Endpoint)> {
         1 => Just(EndpointCondition::Draining),
         1 => Just(EndpointCondition::Unhealthy),
     ];
-    let port = prop_oneof![4 => Just(8080), 1 => Just(8081)];
+    let port = prop_oneof![4 => Just(8080), 1 => Just(81), 1 => Just(0)];
     let node = prop::sample::select(vec![None, Some("here"), Some("met"), Some("unmet")]);
     let zone = prop::sample::select(vec![None, None, Some("near"), Some("far")]);
     let build_pod = |(ip, port, node, condition, (weight, zone)): (
@@ -122,7 +122,7 @@ fn arbitrary_service(n: u8) -> impl Strategy<Value = Service> {
             }
             service
         };
-    let features = prop::collection::vec(0_u8..16, 0..3);
+    let features = prop::collection::vec(0_u8..20, 0..3);
     (kind, any::<[bool; 3]>(), arbitrary_pods(), features).prop_map(build_service)
 }
 
@@ -146,6 +146,22 @@ fn add_feature(service: &mut Service, (n, protocol): (u8, Protocol), feature: u8
         10 => {
             if let Some(node_port) = &mut service.node_port {
                 node_port.left_to_kube_proxy = true;
+            }
+        }
+        11 | 12 => {
+            service.affinity_timeout = Some(Duration::from_secs(60));
+            service.affinity_group = Some(format!("group{feature}"));
+        }
+        // The ranges of a pair of services contain their single ports, and the second kind overlaps.
+        13..=15 => {
+            let first_port = if feature == 15 { 70 } else { 80 };
+            let range = lb_model::Frontend {
+                last_port: Some(80 + u16::from(n) + u16::from(n % 2) * 9)
+                    .filter(|_| feature == 15 || n % 2 == 1),
+                ..frontend_at([192, 0, 2, n / 2], first_port)
+            };
+            if range.is_range() {
+                (service.frontends, service.node_port) = ([range].into(), None);
             }
         }
         _ => service.frontends.clear(),
@@ -181,12 +197,12 @@ fn with_frontends(
 }
 
 /// One step of a test history: the pod changes by service number, the services that are replaced or
-/// deleted, the bit mask of local pods among those without a node name, and whether the grace period ends
+/// deleted, the bit masks for [`test_node_facts`] and [`change_nodes`], and whether the grace period ends
 /// before the next step.
 type Step = (
     Vec<(usize, PodChange)>,
     Vec<(u8, Option<Service>)>,
-    u8,
+    (u8, u8),
     bool,
 );
 
@@ -203,7 +219,7 @@ fn arbitrary_history() -> impl Strategy<Value = (Vec<Option<Service>>, Vec<Step>
             0..3,
         ),
         prop::collection::vec(replacement, 0..3),
-        local_pod_mask,
+        (local_pod_mask, prop_oneof![Just(0_u8), any::<u8>()]),
         any::<bool>(),
     );
     (
@@ -261,22 +277,61 @@ fn test_node_facts(local_pod_mask: u8) -> NodeFacts {
         on_link_peer_addresses: [("met".to_owned(), [192, 168, 56, 102].into())].into(),
         client_facing_addresses: [[192, 0, 2, 1].into()].into(),
         node_port_loopback_addresses: [[127, 0, 0, 1].into()].into(),
+        tunnel_addresses_by_peer: [(
+            "far".to_owned(),
+            [([192, 168, 57, 1].into(), [192, 168, 56, 101].into())].into(),
+        )]
+        .into(),
         socket_lb_enabled: true,
         ..NodeFacts::default()
+    }
+}
+
+/// Changes the other nodes and the paths to them, in one way for each bit of `mask`.
+fn change_nodes(mask: u8, desired: &mut DesiredState, facts: &mut NodeFacts) {
+    let (met, unmet) = ("met".to_owned(), "unmet".to_owned());
+    let ip = |last: u8| IpAddr::from([192, 168, 56, last]);
+    for bit in (0..8).filter(|bit| mask >> bit & 1 != 0) {
+        match bit {
+            0 => desired.nodes.get_mut(&met).unwrap().addresses = [ip(112)].into(),
+            1 => drop(facts.on_link_peer_addresses.insert(met.clone(), ip(112))),
+            2 => drop(facts.on_link_peer_addresses.insert(unmet.clone(), ip(103))),
+            3 => drop(facts.peers_unreachable_by_dsr.insert(met.clone())),
+            4 => drop(
+                facts
+                    .dsr_frontends_by_peer
+                    .insert(met.clone(), Arc::default()),
+            ),
+            5 => drop(
+                facts
+                    .endpoints_unknown_to_their_node
+                    .insert(([10, 0, 0, 2], 8080).into()),
+            ),
+            6 => drop(
+                facts
+                    .tunnel_addresses_by_peer
+                    .insert(unmet.clone(), [(ip(103), ip(101))].into()),
+            ),
+            _ => {
+                desired.nodes.get_mut(&unmet).unwrap().addresses =
+                    [ip(102), [10, 0, 0, 3].into()].into()
+            }
+        }
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
     #[test]
-    fn incremental_compile_equals_full_compile((mut services, steps) in arbitrary_history()) {
+    fn incremental_compile_equals_full_compile((mut services, steps) in arbitrary_history(), keeps_removed_backend_flows: bool) {
         let mut node_facts = test_node_facts(0b111);
         let mut cache = CompileCache::default();
         let mut previous = desired_with_gaps(&services);
         let mut live_state = LiveMapState::default();
         let mut image = compile(&previous, &node_facts, &live_state).expect("fits");
         live_state = simulate_apply(&live_state, &image);
-        for (changes, replacements, local_pod_mask, grace_period_ends) in steps {
+        for (changes, replacements, (local_pod_mask, node_mask), grace_period_ends) in steps {
+            live_state.keeps_removed_backend_flows = keeps_removed_backend_flows;
             for (n, service) in replacements {
                 services[usize::from(n)] = service;
             }
@@ -285,8 +340,8 @@ proptest! {
                     apply_pod_change(&mut service.endpoints, change);
                 }
             }
-            let current = desired_with_gaps(&services);
-            let current_facts = test_node_facts(local_pod_mask);
+            let (mut current, mut current_facts) = (desired_with_gaps(&services), test_node_facts(local_pod_mask));
+            change_nodes(node_mask, &mut current, &mut current_facts);
             let full_image = compile(&current, &current_facts, &live_state).expect("fits");
             let previous_compile = ((&previous, &node_facts), &image);
             let incremental_image = compile_incremental(previous_compile, (&current, &current_facts), &live_state, &mut cache);
@@ -333,8 +388,8 @@ fn list_recompiled_services(previous: &[Service], current: &[Service]) -> Vec<St
         Some(compile(&current, &facts, &live_state).expect("fits"))
     );
     let index = &cache.service_index;
-    let change = ServiceChange::between_states(before, after, index).unwrap();
-    let affected = change.select_services_to_recompile(&current, &image, index);
+    let change = ServiceChange::between_states(before, after, index, &live_state).unwrap();
+    let affected = change.select_services_to_recompile(&image, index);
     affected.services.keys().map(ToString::to_string).collect()
 }
 
@@ -389,6 +444,40 @@ fn no_step_in_the_life_of_a_service_needs_a_full_compile() {
     {
         assert!(list_recompiled_services(pair[0], pair[1]).len() <= 2);
     }
+}
+
+#[test]
+fn neither_a_port_range_nor_a_shared_affinity_recompiles_an_unrelated_service() {
+    for (feature, expected_count) in [(15, 1), (11, 2)] {
+        let build = |pod| {
+            let mut services = build_services(&[&[pod], &[2], &[3]]);
+            for (service, n) in services.iter_mut().zip([4, 6]) {
+                add_feature(service, (n, Protocol::Tcp), feature);
+            }
+            services
+        };
+        assert_eq!(
+            list_recompiled_services(&build(1), &build(4)).len(),
+            expected_count
+        );
+    }
+}
+
+#[test]
+fn a_new_node_recompiles_no_service() {
+    let services = build_services(&[&[1], &[2]]);
+    let (previous, previous_facts) = (desired_with_nodes(&services), test_node_facts(0));
+    let (mut current, mut facts) = (previous.clone(), previous_facts.clone());
+    change_nodes(0b0100_0100, &mut current, &mut facts);
+    current.nodes.insert("new".to_owned(), Node::default());
+    let (index, live_state) = (Default::default(), LiveMapState::default());
+    let change = ServiceChange::between_states(
+        (&previous, &previous_facts),
+        (&current, &facts),
+        &index,
+        &live_state,
+    );
+    assert!(change.unwrap().endpoint_ips.is_empty());
 }
 
 #[test]

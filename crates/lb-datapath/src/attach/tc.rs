@@ -361,12 +361,17 @@ impl Links {
         Direction::BOTH.into_iter().any(|direction| {
             let hooks = [AttachRole::PodVeth, AttachRole::BridgePort]
                 .map(|role| role.hook(ifindex, direction));
-            let own_ids = hooks.map(|hook| {
-                read_pinned_program_id(&hook.pin_path(&self.options, TcMechanism::Tcx))
-            });
+            // Opening a pin costs far more than the query, and is needed only for the programs of a previous agent.
+            let is_own = |id: u32| {
+                let mut pins = hooks
+                    .iter()
+                    .map(|hook| hook.pin_path(&self.options, TcMechanism::Tcx));
+                self.loaded_tc_program_ids.contains(&id)
+                    || pins.any(|pin| read_pinned_program_id(&pin) == Some(id))
+            };
             !self
                 .list_tcx_programs(hooks[0])
-                .is_ok_and(|ids| ids.into_iter().all(|id| own_ids.contains(&Some(id))))
+                .is_ok_and(|ids| ids.into_iter().all(is_own))
         })
     }
 
@@ -381,6 +386,8 @@ impl Links {
         let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
         if classifier.fd().is_err() {
             repeat_interrupted_call(|| classifier.load()).map_err(load_error(name))?;
+            let info = classifier.info().map_err(load_error(name))?;
+            self.loaded_tc_program_ids.insert(info.id());
         }
         Ok(classifier)
     }

@@ -366,6 +366,11 @@ impl NetworkSnapshot {
         snat: &SnatConfig,
         route_sources: &BTreeSet<IpAddr>,
     ) -> NodeFacts {
+        // No service can use the link-local address of a pod's veth, and a change of the facts compiles all services.
+        let addresses = self.addresses.iter().filter(|address| {
+            attached.contains_key(&address.interface)
+                || !matches!(address.addr, IpAddr::V6(ip) if ip.is_unicast_link_local())
+        });
         let devices = attached
             .iter()
             .filter_map(|(&index, &has_native_xdp)| {
@@ -384,7 +389,7 @@ impl NetworkSnapshot {
             .collect();
         NodeFacts {
             node_name: node.to_owned(),
-            host_addresses: self.host_addresses(),
+            host_addresses: addresses.map(|address| address.addr).collect(),
             local_endpoint_ips: local_endpoints,
             devices,
             ..NodeFacts::default()

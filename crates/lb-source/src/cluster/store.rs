@@ -295,16 +295,29 @@ impl ObjectStore {
         let mut changed_kinds = 0;
         for_each_table!(&*self, table => changed_kinds += usize::from(table.has_changed()));
         let has_changed_service = self.services.has_changed();
-        if changed_kinds
-            > usize::from(has_changed_service) + usize::from(self.endpoint_slices.has_changed())
-        {
+        let changed_gateway_kinds = [
+            self.gateway_classes.has_changed(),
+            self.gateways.has_changed(),
+            self.tcp_routes.has_changed(),
+            self.udp_routes.has_changed(),
+            self.reference_grants.has_changed(),
+        ];
+        let has_changed_gateway = changed_gateway_kinds.contains(&true);
+        let has_changed_node = self.nodes.has_changed();
+        let incremental_kinds = [
+            has_changed_service,
+            self.endpoint_slices.has_changed(),
+            has_changed_node,
+        ];
+        let incremental_kinds = incremental_kinds.into_iter().chain(changed_gateway_kinds);
+        if changed_kinds > incremental_kinds.map(usize::from).sum() {
             return None;
         }
         // A change may end a conflict, and the replacement of a pool is derived from the Services.
         let may_depend_on_change = |label: &String| match label.split(' ').next() {
             Some("EndpointSlice") => true,
             Some("Service") => has_changed_service && last.has_conflicts,
-            _ => has_changed_service,
+            _ => has_changed_service || has_changed_node || has_changed_gateway,
         };
         let services = self.services.list_changes(fallbacks)?;
         let slices = self.endpoint_slices.list_changes(fallbacks)?;
@@ -313,8 +326,19 @@ impl ObjectStore {
         if fallbacks.keys().any(may_depend_on_change) || affected.iter().any(is_rejected) {
             return None;
         }
-        let loaded = cache.translate_changes(&services, &slices, &self.options);
-        Some((loaded?, last))
+        let changes = kubernetes::Changes {
+            services,
+            slices,
+            nodes: has_changed_node.then(|| self.nodes.valid_objects_and_fallbacks(fallbacks)),
+            gateway_objects: has_changed_gateway.then(|| kubernetes::GatewayObjects {
+                classes: self.gateway_classes.valid_objects_and_fallbacks(fallbacks),
+                gateways: self.gateways.valid_objects_and_fallbacks(fallbacks),
+                tcp_routes: self.tcp_routes.valid_objects_and_fallbacks(fallbacks),
+                udp_routes: self.udp_routes.valid_objects_and_fallbacks(fallbacks),
+                grants: self.reference_grants.valid_objects_and_fallbacks(fallbacks),
+            }),
+        };
+        Some((cache.translate_changes(changes, &self.options)?, last))
     }
 
     fn record_validation(

@@ -42,7 +42,7 @@ pub(crate) struct GatewayInputs<'a> {
     pub(crate) tcp_routes: ObjectIndex<'a, TcpRoute>,
     pub(crate) udp_routes: ObjectIndex<'a, UdpRoute>,
     pub(crate) grants: ObjectIndex<'a, ReferenceGrant>,
-    pub(crate) services: &'a ObjectIndex<'a, Service>,
+    pub(crate) find_service: &'a dyn Fn(&ObjectKey) -> Option<&'a WithOrigin<Service>>,
     /// The parsed MetalLB configuration, used here only to look up namespace labels.
     pub(crate) metallb_config: &'a MetalLbConfig,
 }

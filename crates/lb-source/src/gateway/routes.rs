@@ -178,7 +178,7 @@ fn resolve_backend(
             "create a ReferenceGrant there",
         );
     }
-    let found = inputs.services.get(&service);
+    let found = (inputs.find_service)(&service);
     let Some(spec) = found.and_then(|service| service.object.spec.as_ref()) else {
         return reject(
             "BackendNotFound",

@@ -15,6 +15,7 @@ use super::{
     endpoints::SlicesByService,
     exclusive_frontends::ExclusiveFrontendOwners,
     external_ips::ExternalIpOwners,
+    gateways::GatewayObjects,
     input::{CachedServiceTranslation, ServiceTranslationInputs},
     service,
 };
@@ -39,8 +40,12 @@ pub struct TranslationCache {
     /// The Kubernetes objects from which the last successful translation was made. `None` if the caller
     /// passed only the changed objects.
     pub(super) last_input: Option<Arc<KubernetesObjects>>,
-    /// The Gateways and routes that were accepted or rejected when all objects were last
-    /// translated.
+    pub(super) node_diagnostics: Diagnostics,
+    /// The objects of the Gateway API as of their last translation.
+    pub(super) gateway_objects: GatewayObjects,
+    /// The problems and warnings of that translation.
+    pub(super) gateway_diagnostics: Diagnostics,
+    /// The Gateways and routes that it has accepted or rejected.
     pub gateway_evaluation: Arc<GatewayEvaluation>,
     /// The served Gateway listeners, each with its backends and the diagnostics about their
     /// endpoints.

@@ -11,7 +11,7 @@ use std::{
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use lb_common::Protocol;
-use lb_model::{Frontend, Node, Service, ServiceName};
+use lb_model::{DesiredState, Frontend, Node, Service};
 
 use super::{ObjectKey, addresses, input::CachedServiceTranslation, service::parse_port};
 use crate::{ConfigWarning, Diagnostics, SourceLocation, object::KubeObject};
@@ -112,6 +112,12 @@ impl ExternalIpOwners {
         )
     }
 
+    /// Returns whether each frontend that is in both selections has the same owner.
+    pub(super) fn agrees_with(&self, other: &Self) -> bool {
+        let mut owners = self.0.iter();
+        owners.all(|(frontend, owner)| other.0.get(frontend).is_none_or(|other| other == owner))
+    }
+
     /// Returns whether a Service has an external IP, or a frontend that another Service lists as one.
     pub(super) fn may_depend_on_service(
         &self,
@@ -128,15 +134,28 @@ impl ExternalIpOwners {
         };
         let mut ports = entry.translated.ports.iter();
         ports.any(|(_, port)| !port.external_ip_frontends.is_empty())
-            || !entry.translated.ips_from_other_load_balancer.is_empty()
             || list_assigned_frontends(entry, &external_ips, &node_ips)
                 .iter()
                 .any(is_contested)
     }
 
+    /// Adds the ports of a Service to `desired`, and warns of the frontends that it has lost to other Services.
+    pub(super) fn add_service_ports(
+        &self,
+        (key, entry): (&ObjectKey, &CachedServiceTranslation),
+        desired: &mut DesiredState,
+        diagnostics: &mut Diagnostics,
+    ) {
+        self.report_frontends_of_other_services((key, entry), diagnostics);
+        for (name, port) in &entry.translated.ports {
+            let port = self.remove_frontends_of_other_services(key, port);
+            desired.services.insert(name.clone(), port);
+        }
+    }
+
     /// Returns `port` of the Service `key` without the frontends on external IPs that conflict resolution
     /// has given to other Services.
-    pub(super) fn remove_frontends_of_other_services(
+    fn remove_frontends_of_other_services(
         &self,
         key: &ObjectKey,
         port: &Arc<Service>,
@@ -155,10 +174,10 @@ impl ExternalIpOwners {
     /// Service.
     pub(super) fn report_frontends_of_other_services(
         &self,
-        (key, origin): (&ObjectKey, &SourceLocation),
-        ports: &[(ServiceName, Arc<Service>)],
+        (key, entry): (&ObjectKey, &CachedServiceTranslation),
         diagnostics: &mut Diagnostics,
     ) {
+        let (origin, ports) = (&entry.input.service.origin, &entry.translated.ports);
         let frontends = ports
             .iter()
             .flat_map(|(_, port)| &port.external_ip_frontends);

@@ -1,6 +1,6 @@
 //! Translates each Gateway into an address request and one service per listener.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
@@ -11,13 +11,16 @@ use lb_model::{
 use num_integer::Integer;
 
 use super::{
-    ObjectKey, address_request, annotations, cache::TranslationCache,
-    input::CachedServiceTranslation, policies, service::parse_port,
+    KubernetesObjects, ObjectKey, WithOrigin, address_request, annotations,
+    cache::TranslationCache, index_by_key, input::CachedServiceTranslation, policies,
+    service::parse_port,
 };
 use crate::{
     Diagnostics,
-    gateway::plan::{
-        Backend, ConditionResult, Gateway, GatewayEvaluation, OVER_LIMIT, fail_condition,
+    gateway::{
+        self, GatewayInputs,
+        plan::{Backend, ConditionResult, Gateway, GatewayEvaluation, OVER_LIMIT, fail_condition},
+        types::{self, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
     },
     health,
     metallb::MetalLbConfig,
@@ -30,19 +33,78 @@ const MAX_SCALED_WEIGHT: u128 = 1_000_000;
 /// prevents overflow; shares are rounded if it is reached.
 const MAX_DENOMINATOR: u128 = 1 << 48;
 
+type Objects<T> = Vec<Arc<WithOrigin<T>>>;
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
 
+/// All objects of the Gateway API. They are few, so a change of one translates them all.
+#[derive(Debug, Default)]
+pub(crate) struct GatewayObjects {
+    pub(crate) classes: Objects<GatewayClass>,
+    pub(crate) gateways: Objects<types::Gateway>,
+    pub(crate) tcp_routes: Objects<TcpRoute>,
+    pub(crate) udp_routes: Objects<UdpRoute>,
+    pub(crate) grants: Objects<ReferenceGrant>,
+}
+
+impl GatewayObjects {
+    pub(super) fn select_from(objects: &KubernetesObjects) -> Self {
+        Self {
+            classes: objects.gateway_classes.clone(),
+            gateways: objects.gateways.clone(),
+            tcp_routes: objects.tcp_routes.clone(),
+            udp_routes: objects.udp_routes.clone(),
+            grants: objects.reference_grants.clone(),
+        }
+    }
+}
+
 impl TranslationCache {
+    /// Takes the Gateways out of `desired`, and adds their warnings to `obsolete`.
+    pub(super) fn remove_gateways(
+        &mut self,
+        desired: &mut DesiredState,
+        obsolete: &mut Diagnostics,
+    ) {
+        for gateway in &self.gateway_evaluation.gateways {
+            let name = gateway.load_balancer_name();
+            desired.address_requests.remove(&name);
+            desired.refused_services.remove(&name);
+        }
+        for (listener, ..) in self.gateway_listeners.drain(..) {
+            desired.services.remove(&listener);
+        }
+        self.backends_and_over_limit_flag_per_gateway.clear();
+        obsolete.extend_from(&self.gateway_diagnostics);
+    }
+
+    fn evaluate_gateway_objects(
+        &self,
+        metallb_config: &MetalLbConfig,
+        diagnostics: &mut Diagnostics,
+    ) -> GatewayEvaluation {
+        let objects = &self.gateway_objects;
+        let inputs = GatewayInputs {
+            classes: index_by_key(&objects.classes, diagnostics),
+            gateways: index_by_key(&objects.gateways, diagnostics),
+            tcp_routes: index_by_key(&objects.tcp_routes, diagnostics),
+            udp_routes: index_by_key(&objects.udp_routes, diagnostics),
+            grants: index_by_key(&objects.grants, diagnostics),
+            find_service: &|key| Some(&*self.translations_by_service.get(key)?.input.service),
+            metallb_config,
+        };
+        gateway::evaluate_gateway_objects(&inputs, diagnostics)
+    }
+
     /// Adds to `desired` an address request for each accepted Gateway, and a service for each listener.
-    /// `plan` is the result of validating the Gateways and routes, and is stored in the cache. All
-    /// Services must already be in the cache.
+    /// The objects of the Gateway API and all Services must already be in the cache.
     pub(super) fn translate_gateways(
         &mut self,
-        mut plan: GatewayEvaluation,
         (metallb_config, pools_only): (&MetalLbConfig, bool),
         desired: &mut DesiredState,
-        diagnostics: &mut Diagnostics,
+        all_diagnostics: &mut Diagnostics,
     ) {
+        let mut diagnostics = Diagnostics::default();
+        let mut plan = self.evaluate_gateway_objects(metallb_config, &mut diagnostics);
         for gateway in &mut plan.gateways {
             let (mut balancer, template) = parse_gateway_settings(gateway);
             if gateway.accepted.is_ok() && !pools_only {
@@ -127,8 +189,9 @@ impl TranslationCache {
                 .address_requests
                 .insert(gateway.load_balancer_name(), balancer);
         }
-        plan.report_failures(diagnostics);
-        self.gateway_evaluation = plan.into();
+        plan.report_failures(&mut diagnostics);
+        all_diagnostics.extend_from(&diagnostics);
+        (self.gateway_evaluation, self.gateway_diagnostics) = (plan.into(), diagnostics);
     }
 
     /// Counts the endpoints of the Service ports that a route's `backends` refer to. Does not parse them,
@@ -142,8 +205,8 @@ impl TranslationCache {
         counts.sum()
     }
 
-    /// Updates the endpoints of listeners whose backend Services changed. Returns `None` if a full
-    /// translation is required.
+    /// Updates the endpoints of listeners whose backend Services changed. Returns `None` if the Gateways must be
+    /// translated again.
     pub(super) fn update_listener_endpoints(
         &self,
         changed: impl Fn(&ObjectKey) -> bool,

@@ -1,20 +1,21 @@
-//! Incremental translation, for Services and EndpointSlices that are added, changed or deleted.
+//! Incremental translation, for Services, EndpointSlices, Nodes and Gateways that are added, changed or deleted.
 //!
-//! Each affected Service is taken out of the previous result, and its new translation is put in. A change
-//! that could affect another object, or that has a problem, requires a full translation.
+//! Each affected Service is taken out of the previous result, and its new translation is put in. So are all
+//! Nodes or all Gateways. A change that affects another Service, or that has a problem, requires a full translation.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     sync::Arc,
 };
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use lb_model::{DesiredState, LoadBalancerName};
 
 use super::{
     CompactEndpointSlice, KubernetesObjects, ObjectKey, TranslateOptions, TranslationCache,
     WithOrigin,
     endpoints::warn_of_slice_without_service,
+    gateways::GatewayObjects,
     index_by_key,
     input::{CachedServiceTranslation, ServiceTranslationInputs},
 };
@@ -24,6 +25,22 @@ use crate::{Diagnostics, LoadedSource, object::KubeObject};
 pub(crate) struct ChangedObjects<T> {
     pub(crate) removed: Vec<Arc<WithOrigin<T>>>,
     pub(crate) added: Vec<Arc<WithOrigin<T>>>,
+}
+
+/// The changes since the last translation.
+pub(crate) struct Changes {
+    pub(crate) services: ChangedObjects<Service>,
+    pub(crate) slices: ChangedObjects<CompactEndpointSlice>,
+    /// All Nodes, if one has changed.
+    pub(crate) nodes: Option<Vec<Arc<WithOrigin<Node>>>>,
+    /// All objects of the Gateway API, if one has changed.
+    pub(crate) gateway_objects: Option<GatewayObjects>,
+}
+
+/// The parts of the translation that depend on several Services, and that a change has outdated.
+struct OutdatedParts {
+    external_ip_owners: bool,
+    gateways: bool,
 }
 
 /// A Service that a change affects, with its objects after that change.
@@ -42,15 +59,7 @@ impl TranslationCache {
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
         let (before, objects) = (self.last_input.take()?, objects.into());
-        if !before.is_same_except_services_and_slices(&objects) {
-            return None;
-        }
-        let services = ChangedObjects::between_lists(&before.services, &objects.services);
-        let slices = ChangedObjects::between_lists(&before.slices, &objects.slices);
-        if slices.adds_duplicate_to(&before.slices) {
-            return None;
-        }
-        let loaded = self.translate_changes(&services, &slices, options)?;
+        let loaded = self.translate_changes(Changes::between(&before, &objects)?, options)?;
         self.last_input = Some(objects);
         Some(loaded)
     }
@@ -59,10 +68,10 @@ impl TranslationCache {
     /// required.
     pub(crate) fn translate_changes(
         &mut self,
-        services: &ChangedObjects<Service>,
-        slices: &ChangedObjects<CompactEndpointSlice>,
+        changes: Changes,
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
+        let (services, slices) = (&changes.services, &changes.slices);
         self.last_input = None;
         let LoadedSource {
             mut desired,
@@ -98,14 +107,55 @@ impl TranslationCache {
             service.slices.push(Arc::clone(slice));
         }
         let options = options.adapt_to_pools(&self.metallb_config);
-        for (key, service) in affected {
-            self.insert_service((key, service), &options, &mut desired, &mut diagnostics)?;
+        let mut outdated = OutdatedParts {
+            external_ip_owners: changes.nodes.is_some(),
+            gateways: changes.gateway_objects.is_some(),
+        };
+        if let Some(nodes) = &changes.nodes {
+            obsolete.extend_from(&self.node_diagnostics);
+            self.translate_nodes(nodes, &mut desired, &mut diagnostics);
         }
-        self.update_listener_endpoints(|key| keys.contains(key), &mut desired)?;
+        for (key, service) in affected {
+            let results = (&mut desired, &mut diagnostics);
+            self.insert_service((key, service), &options, results, &mut outdated)?;
+        }
+        let mut owners = None;
+        if outdated.external_ip_owners {
+            let previous = &self.external_ip_owners;
+            let selected =
+                previous.select_new_owners(&self.translations_by_service, &desired.nodes);
+            owners = Some(previous.agrees_with(&selected).then_some(selected)?);
+        }
+        let current_owners = owners.as_ref().unwrap_or(&self.external_ip_owners);
+        for (key, entry) in keys
+            .iter()
+            .filter_map(|key| self.translations_by_service.get_key_value(key))
+        {
+            current_owners.add_service_ports((key, entry), &mut desired, &mut diagnostics);
+        }
+        let is_changed = |key: &ObjectKey| keys.contains(key);
+        if outdated.gateways
+            || self
+                .update_listener_endpoints(is_changed, &mut desired)
+                .is_none()
+        {
+            self.remove_gateways(&mut desired, &mut obsolete);
+            if let Some(objects) = changes.gateway_objects {
+                self.gateway_objects = objects;
+            }
+            let metallb_config = std::mem::take(&mut self.metallb_config);
+            let settings = (&metallb_config, options.allocate_only_from_pools);
+            self.translate_gateways(settings, &mut desired, &mut diagnostics);
+            self.metallb_config = metallb_config;
+        }
         let obsolete = BTreeSet::from_iter(obsolete.warnings);
         warnings.retain(|warning| !obsolete.contains(warning));
         diagnostics.warnings.append(&mut warnings);
-        self.last_output = diagnostics.into_result(desired).ok();
+        self.last_output = Some(diagnostics.into_result(desired).ok()?);
+        // The owners of an invalid state must have no advantage in the next selection.
+        if let Some(owners) = owners {
+            self.external_ip_owners = owners;
+        }
         self.last_output.clone()
     }
 
@@ -129,6 +179,8 @@ impl TranslationCache {
             };
         };
         entry.report_diagnostics(key, &self.metallb_config, obsolete);
+        self.external_ip_owners
+            .report_frontends_of_other_services((key, &entry), obsolete);
         self.exclusive_frontend_owners.release_frontends(&entry);
         let name = LoadBalancerName(key.to_string());
         desired.address_requests.remove(&name);
@@ -143,14 +195,14 @@ impl TranslationCache {
         }
     }
 
-    /// Translates a Service into the cache and `desired`. Returns `None` if its change may affect a Gateway
-    /// or the owner of an external IP.
+    /// Translates a Service into the cache and, except for its ports, into `desired`. Returns `None` if it gains or
+    /// loses an address of another load balancer, which other Services may have too.
     fn insert_service(
         &mut self,
         (key, mut affected): (&ObjectKey, AffectedService),
         options: &TranslateOptions,
-        desired: &mut DesiredState,
-        diagnostics: &mut Diagnostics,
+        (desired, diagnostics): (&mut DesiredState, &mut Diagnostics),
+        outdated: &mut OutdatedParts,
     ) -> Option<()> {
         affected
             .slices
@@ -166,28 +218,24 @@ impl TranslationCache {
             CachedServiceTranslation::new(key, input, options)
         });
         let versions = [affected.previous.as_ref(), current.as_ref()];
-        let is_used_by_others = |version| {
-            self.gateway_evaluation.referenced_services.contains(key)
-                || self
-                    .external_ip_owners
-                    .may_depend_on_service(version, &desired.nodes)
-        };
-        if !differ_only_in_endpoints(versions)
-            && versions.into_iter().flatten().any(is_used_by_others)
-        {
+        let [old_foreign_ips, new_foreign_ips] = versions.map(|version| {
+            let foreign_ips = version.map(|entry| &entry.translated.ips_from_other_load_balancer);
+            foreign_ips.filter(|ips| !ips.is_empty())
+        });
+        if old_foreign_ips != new_foreign_ips {
             return None;
+        }
+        if !differ_only_in_endpoints(versions) {
+            let owners = &self.external_ip_owners;
+            outdated.gateways |= self.gateway_evaluation.referenced_services.contains(key);
+            outdated.external_ip_owners |= (versions.into_iter().flatten())
+                .any(|version| owners.may_depend_on_service(version, &desired.nodes));
         }
         if let Some(mut entry) = current {
             entry.report_diagnostics(key, &self.metallb_config, diagnostics);
             entry.add_request_and_refusal(key, &self.metallb_config, desired);
             self.exclusive_frontend_owners
                 .claim_frontends(&entry, diagnostics);
-            for (name, port) in &entry.translated.ports {
-                let port = self
-                    .external_ip_owners
-                    .remove_frontends_of_other_services(key, port);
-                desired.services.insert(name.clone(), port);
-            }
             self.translations_by_service.insert(key.clone(), entry);
         } else if !affected.slices.is_empty() {
             for slice in &affected.slices {
@@ -254,15 +302,15 @@ impl ChangedObjects<CompactEndpointSlice> {
     }
 }
 
-// === impl KubernetesObjects ===
+// === impl Changes ===
 
-impl KubernetesObjects {
-    /// Returns whether the objects of all other kinds are identical, compared by pointer.
-    fn is_same_except_services_and_slices(&self, newer: &Self) -> bool {
-        let Self {
-            services: _,
+impl Changes {
+    /// Compares two sets of objects by pointer. Returns `None` if they need a full translation.
+    fn between(older: &KubernetesObjects, newer: &KubernetesObjects) -> Option<Self> {
+        let KubernetesObjects {
+            services,
             endpoints,
-            slices: _,
+            slices,
             nodes,
             namespaces,
             pools,
@@ -278,9 +326,8 @@ impl KubernetesObjects {
             tcp_routes,
             udp_routes,
             reference_grants,
-        } = self;
-        all_ptr_eq(endpoints, &newer.endpoints)
-            && all_ptr_eq(nodes, &newer.nodes)
+        } = older;
+        let are_other_kinds_unchanged = all_ptr_eq(endpoints, &newer.endpoints)
             && all_ptr_eq(namespaces, &newer.namespaces)
             && all_ptr_eq(pools, &newer.pools)
             && all_ptr_eq(l2_advertisements, &newer.l2_advertisements)
@@ -289,12 +336,19 @@ impl KubernetesObjects {
             && all_ptr_eq(communities, &newer.communities)
             && all_ptr_eq(bfd_profiles, &newer.bfd_profiles)
             && all_ptr_eq(credentials, &newer.bgp_password_secrets)
-            && all_ptr_eq(legacy_configs, &newer.legacy_metallb_configs)
-            && all_ptr_eq(gateway_classes, &newer.gateway_classes)
+            && all_ptr_eq(legacy_configs, &newer.legacy_metallb_configs);
+        let are_gateways_unchanged = all_ptr_eq(gateway_classes, &newer.gateway_classes)
             && all_ptr_eq(gateways, &newer.gateways)
             && all_ptr_eq(tcp_routes, &newer.tcp_routes)
             && all_ptr_eq(udp_routes, &newer.udp_routes)
-            && all_ptr_eq(reference_grants, &newer.reference_grants)
+            && all_ptr_eq(reference_grants, &newer.reference_grants);
+        let changes = Self {
+            services: ChangedObjects::between_lists(services, &newer.services),
+            slices: ChangedObjects::between_lists(slices, &newer.slices),
+            nodes: (!all_ptr_eq(nodes, &newer.nodes)).then(|| newer.nodes.clone()),
+            gateway_objects: (!are_gateways_unchanged).then(|| GatewayObjects::select_from(newer)),
+        };
+        (are_other_kinds_unchanged && !changes.slices.adds_duplicate_to(slices)).then_some(changes)
     }
 }
 

@@ -32,17 +32,15 @@ pub use self::address_request::load_balancer_ingress;
 use self::input::CachedServiceTranslation;
 pub(super) use self::{
     address_request::is_annotation_value_validated,
-    incremental::{ChangedObjects, all_ptr_eq, list_affected_services},
+    gateways::GatewayObjects,
+    incremental::{ChangedObjects, Changes, all_ptr_eq, list_affected_services},
     nodes::are_node_versions_equivalent,
     policies::has_valid_source_ranges,
 };
 pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
 use super::{
     Diagnostics, LoadResult, SourceLocation,
-    gateway::{
-        self,
-        types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
-    },
+    gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
     metallb::{
         self,
         bgp::{BfdProfile, BgpAdvertisement, BgpPeer, Community},
@@ -329,19 +327,14 @@ fn translate_all(
         },
         &mut diagnostics,
     );
-    let nodes = nodes::translate_nodes(
-        index_by_key(&objects.nodes, &mut diagnostics),
-        &mut diagnostics,
-    );
-    let plan = evaluate_gateways(objects, &services, &metallb_config, &mut diagnostics);
     let mut desired = DesiredState {
-        nodes,
         coexists_with_kube_proxy: options.coexists_with_kube_proxy,
         ..DesiredState::default()
     };
     // Entries that are still valid are moved back from the old cache one by one.
     let mut old_cache = std::mem::take(cache);
     cache.external_ip_owners = std::mem::take(&mut old_cache.external_ip_owners);
+    cache.translate_nodes(&objects.nodes, &mut desired, &mut diagnostics);
     let options = &options.adapt_to_pools(&metallb_config);
     cache.slices_without_service = endpoints.list_slices_without_service(&services);
     cache.legacy_endpoints_keys = objects
@@ -367,8 +360,8 @@ fn translate_all(
         cache.translations_by_service.insert(key, entry);
     }
     let external_ip_owners = add_service_ports(cache, &mut desired, &mut diagnostics);
+    cache.gateway_objects = GatewayObjects::select_from(objects);
     cache.translate_gateways(
-        plan,
         (&metallb_config, options.allocate_only_from_pools),
         &mut desired,
         &mut diagnostics,
@@ -402,37 +395,9 @@ fn add_service_ports(
         desired
             .unmanaged_service_addresses
             .extend(foreign_load_balancer_ips.map(|&ip| (ip, service_name())));
-        owners.report_frontends_of_other_services(
-            (key, &entry.input.service.origin),
-            &translated.ports,
-            diagnostics,
-        );
-        for (name, port) in &translated.ports {
-            desired.services.insert(
-                name.clone(),
-                owners.remove_frontends_of_other_services(key, port),
-            );
-        }
+        owners.add_service_ports((key, entry), desired, diagnostics);
     }
     owners
-}
-
-fn evaluate_gateways(
-    objects: &KubernetesObjects,
-    services: &BTreeMap<ObjectKey, &Arc<WithOrigin<Service>>>,
-    metallb_config: &metallb::MetalLbConfig,
-    diagnostics: &mut Diagnostics,
-) -> gateway::GatewayEvaluation {
-    let inputs = gateway::GatewayInputs {
-        classes: index_by_key(&objects.gateway_classes, diagnostics),
-        gateways: index_by_key(&objects.gateways, diagnostics),
-        tcp_routes: index_by_key(&objects.tcp_routes, diagnostics),
-        udp_routes: index_by_key(&objects.udp_routes, diagnostics),
-        grants: index_by_key(&objects.reference_grants, diagnostics),
-        services,
-        metallb_config,
-    };
-    gateway::evaluate_gateway_objects(&inputs, diagnostics)
 }
 
 /// Indexes the objects of one kind by namespace and name, which gives a deterministic order.

@@ -1,29 +1,34 @@
 //! Extracts the names, addresses and labels of Kubernetes Nodes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
+use lb_model::DesiredState;
 
-use super::{ObjectKey, WithOrigin};
+use super::{ObjectKey, WithOrigin, cache::TranslationCache, index_by_key};
 use crate::{Diagnostics, ObjectDiagnostics};
 
 /// The taint that the cluster autoscaler puts on a node that it is about to remove.
 const TO_BE_DELETED_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
-/// Translates all Nodes, and returns their addresses, labels and state by node name.
-pub(super) fn translate_nodes(
-    nodes: BTreeMap<ObjectKey, &Arc<WithOrigin<Node>>>,
-    diagnostics: &mut Diagnostics,
-) -> BTreeMap<String, lb_model::Node> {
-    let nodes = nodes.into_iter().map(|(ObjectKey { name, .. }, node)| {
-        let label = format!("Node {name}");
-        let node = translate_node(
-            &node.object,
-            &mut diagnostics.reporter_for(&node.origin, &label),
-        );
-        (name, node)
-    });
-    nodes.collect()
+impl TranslationCache {
+    /// Replaces the nodes of `desired` by the translation of all Node `objects`.
+    pub(super) fn translate_nodes(
+        &mut self,
+        objects: &[Arc<WithOrigin<Node>>],
+        desired: &mut DesiredState,
+        diagnostics: &mut Diagnostics,
+    ) {
+        self.node_diagnostics = Diagnostics::default();
+        let nodes = index_by_key(objects, &mut self.node_diagnostics).into_iter();
+        let nodes = nodes.map(|(ObjectKey { name, .. }, node)| {
+            let label = format!("Node {name}");
+            let reporter = &mut self.node_diagnostics.reporter_for(&node.origin, &label);
+            (name, translate_node(&node.object, reporter))
+        });
+        desired.nodes = nodes.collect();
+        diagnostics.extend_from(&self.node_diagnostics);
+    }
 }
 
 fn translate_node(node: &Node, reporter: &mut ObjectDiagnostics<'_>) -> lb_model::Node {

@@ -293,7 +293,7 @@ fn an_invalid_service_does_not_force_full_retranslation_when_endpoints_of_others
     // and whether the translation should be incremental.
     let steps: [(&str, Option<Value>, &str, bool); 9] = [
         ("a", Some(valid()), A, false),
-        ("b", Some(valid()), B, false),
+        ("b", Some(valid()), B, true),
         ("a", None, pod_a, true),
         ("b", None, pod_a, true),
         ("b", Some(invalid()), A, false),
