@@ -75,6 +75,9 @@ fn is_endpoint_ip(ip: IpAddr) -> bool {
 impl Answers {
     /// Records a lookup, and returns whether it differs from the previous one.
     pub(super) fn record_lookup(&mut self, name: String, lookup: Lookup) -> bool {
+        if self.latest_lookups.get(&name) == Some(&lookup) {
+            return false;
+        }
         let found = Vec::from_iter(
             lookup
                 .iter()
@@ -87,7 +90,8 @@ impl Answers {
             addresses.retain(|old| found.iter().all(|new| new.is_ipv4() != old.is_ipv4()));
             addresses.extend(found);
         }
-        self.latest_lookups.insert(name, lookup.clone()) != Some(lookup)
+        self.latest_lookups.insert(name, lookup);
+        true
     }
 
     pub(super) fn retain_names(&mut self, names: &BTreeSet<String>) {

@@ -4,22 +4,21 @@
 //! not. They run beside the reloads of the source, because the DNS server may itself be behind Naru.
 
 mod answers;
+mod lookups;
 mod own_host;
 mod resolver;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use tokio::{
     sync::mpsc,
-    time::{Instant, sleep_until, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use self::answers::{Answers, list_names};
+use self::{
+    answers::{Answers, list_names},
+    lookups::LookupQueue,
+};
 pub use self::{
     answers::{Lookup, NamedBackend},
     own_host::OwnHost,
@@ -27,7 +26,8 @@ pub use self::{
 use crate::{Diagnostics, LoadResult, LoadedSource, RejectedSource, SourceUpdate, state_file};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_RUNNING_LOOKUPS: usize = 32;
+/// The time for which answers are collected, so that those of one round make one update.
+const COLLECTION_TIME: Duration = Duration::from_millis(100);
 /// The time for which a source with a new name waits for its first answer, which saves a second update.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// The time for which a single load waits for all answers.
@@ -40,21 +40,13 @@ type Updates = mpsc::Receiver<SourceUpdate<LoadResult>>;
 /// Resolves the names of `source` now, and adds a warning for each that fails.
 pub(crate) fn resolve_once(source: LoadedSource, host: &OwnHost) -> LoadedSource {
     let (sender, results) = std::sync::mpsc::channel();
-    let (mut answers, mut names) = (Answers::default(), list_names(&source).into_iter());
-    let mut start_next = || {
-        let (name, sender) = (names.next()?, sender.clone());
-        start_lookup(name, host, &source, move |result| drop(sender.send(result)));
-        Some(())
-    };
-    let mut running = std::iter::from_fn(&mut start_next)
-        .take(MAX_RUNNING_LOOKUPS)
-        .count();
-    let deadline = Instant::now() + SINGLE_LOAD_TIMEOUT;
-    while running > 0
-        && let Ok((name, lookup)) = results.recv_timeout(deadline - Instant::now())
-    {
+    let queue = LookupQueue::new(host.clone(), move |result| drop(sender.send(result)));
+    let (mut answers, names) = (Answers::default(), list_names(&source));
+    let (name_count, deadline) = (names.len(), Instant::now() + SINGLE_LOAD_TIMEOUT);
+    queue.look_up(names, &source);
+    let receive = || results.recv_timeout(deadline - Instant::now()).ok();
+    for (name, lookup) in std::iter::from_fn(receive).take(name_count) {
         answers.record_lookup(name, lookup);
-        running -= usize::from(start_next().is_none());
     }
     let (mut resolved, mut diagnostics) =
         (answers.add_endpoints(&source, None), Diagnostics::default());
@@ -65,30 +57,6 @@ pub(crate) fn resolve_once(source: LoadedSource, host: &OwnHost) -> LoadedSource
     }
     resolved.add_warnings(diagnostics.warnings);
     resolved
-}
-
-/// Looks `name` up on a thread of its own, which holds up neither other lookups nor the end of the process.
-fn start_lookup(
-    name: String,
-    host: &OwnHost,
-    source: &LoadedSource,
-    report: impl Fn((String, Lookup)) + Clone + Send + 'static,
-) {
-    let (host, in_nodes) = (
-        host.clone(),
-        host.find_addresses_in_nodes(&source.desired.nodes),
-    );
-    let (own_name, own_report) = (name.clone(), report.clone());
-    let look_up = move || {
-        let found = host.correct_lookup(&own_name, resolver::resolve_name(&own_name), &in_nodes);
-        own_report((own_name, found));
-    };
-    if let Err(error) = thread::Builder::new()
-        .name("resolver".to_owned())
-        .spawn(look_up)
-    {
-        report((name, Err(error.to_string())));
-    }
 }
 
 /// Passes `updates` on with the addresses of their names, and repeats the latest one when those change.
@@ -104,13 +72,11 @@ pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>, host: O
         writer: file.map(|file| {
             state_file::Writer::start(file, "the next agent needs DNS for its named backends")
         }),
-        host,
+        queue: LookupQueue::new(host, move |result| drop(lookup_sender.send(result))),
         last_valid: LoadedSource::default(),
         last_sent: None,
         rejection: None,
         next_lookup_at: BTreeMap::new(),
-        running: BTreeSet::new(),
-        lookup_sender,
         lookups,
         sender,
     };
@@ -121,15 +87,14 @@ pub(crate) fn follow_names(updates: Updates, state_dir: Option<PathBuf>, host: O
 struct NameFollower {
     answers: Answers,
     writer: Option<state_file::Writer<Answers>>,
-    host: OwnHost,
+    queue: LookupQueue,
     /// The last valid source, without the addresses of its names.
     last_valid: LoadedSource,
     last_sent: Option<LoadedSource>,
     /// The errors of the source, if it has become invalid since.
     rejection: Option<RejectedSource>,
-    next_lookup_at: BTreeMap<String, Instant>,
-    running: BTreeSet<String>,
-    lookup_sender: mpsc::UnboundedSender<(String, Lookup)>,
+    /// The time of each name's next lookup, or `None` while it is in the queue.
+    next_lookup_at: BTreeMap<String, Option<Instant>>,
     lookups: mpsc::UnboundedReceiver<(String, Lookup)>,
     sender: mpsc::Sender<SourceUpdate<LoadResult>>,
 }
@@ -147,43 +112,27 @@ impl NameFollower {
             tokio::select! {
                 () = self.sender.closed() => return None,
                 update = updates.recv() => self.pass_on_update(update?).await?,
-                Some(result) = self.lookups.recv() => self.pass_on_lookup(result).await?,
+                Some(result) = self.lookups.recv() => self.pass_on_lookups(result).await?,
                 () = sleep_until(next_lookup_at.unwrap_or_else(Instant::now)), if next_lookup_at.is_some() => {}
             }
         }
     }
 
-    /// Starts the lookups that have waited longest, and returns the time of the next one that could start.
+    /// Starts the lookups that are due, and returns the time of the next one.
     fn start_due_lookups(&mut self) -> Option<Instant> {
-        let mut waiting = Vec::from_iter(
-            self.next_lookup_at
-                .iter()
-                .filter(|(name, _)| !self.running.contains(*name)),
-        );
-        waiting.sort_by_key(|(_, time)| **time);
-        for (name, &time) in waiting
-            .into_iter()
-            .take(MAX_RUNNING_LOOKUPS - self.running.len())
-        {
-            if time > Instant::now() {
-                return Some(time);
-            }
-            self.running.insert(name.clone());
-            let sender = self.lookup_sender.clone();
-            start_lookup(name.clone(), &self.host, &self.last_valid, move |result| {
-                drop(sender.send(result));
-            });
-        }
-        None
+        let (now, schedule) = (Instant::now(), self.next_lookup_at.iter_mut());
+        let due = schedule
+            .filter_map(|(name, time)| time.take_if(|time| *time <= now).map(|_| name.clone()));
+        self.queue.look_up(due, &self.last_valid);
+        self.next_lookup_at.values().flatten().min().copied()
     }
 
-    /// Records the result of a lookup, and returns whether it is new.
-    fn record_lookup(&mut self, (name, lookup): (String, Lookup)) -> bool {
-        self.running.remove(&name);
+    /// Records the result of a lookup that has ended by `now`, and returns whether it is new.
+    fn record_lookup(&mut self, (name, lookup): (String, Lookup), now: Instant) -> bool {
         let Some(time) = self.next_lookup_at.get_mut(&name) else {
             return false;
         };
-        *time = Instant::now() + LOOKUP_INTERVAL;
+        *time = Some(now + LOOKUP_INTERVAL);
         self.answers.record_lookup(name, lookup)
     }
 
@@ -193,16 +142,21 @@ impl NameFollower {
             self.last_valid = std::mem::take(source);
             let (names, now) = (list_names(&self.last_valid), Instant::now());
             self.answers.retain_names(&names);
-            let schedule =
-                |name: &String| (name.clone(), *self.next_lookup_at.get(name).unwrap_or(&now));
+            let schedule = |name: &String| {
+                (
+                    name.clone(),
+                    *self.next_lookup_at.get(name).unwrap_or(&Some(now)),
+                )
+            };
             self.next_lookup_at = names.iter().map(schedule).collect();
             self.start_due_lookups();
-            while names.iter().any(|name| self.answers.is_pending(name))
-                && let Ok(Some(result)) =
-                    timeout_at(now + FIRST_ANSWER_TIMEOUT, self.lookups.recv()).await
-            {
-                self.record_lookup(result);
-                self.start_due_lookups();
+            for name in &names {
+                while self.answers.is_pending(name)
+                    && let Ok(Some(result)) =
+                        timeout_at(now + FIRST_ANSWER_TIMEOUT, self.lookups.recv()).await
+                {
+                    self.record_lookup(result, now);
+                }
             }
             *source = self
                 .answers
@@ -212,8 +166,18 @@ impl NameFollower {
         self.sender.send(update).await.ok()
     }
 
-    async fn pass_on_lookup(&mut self, result: (String, Lookup)) -> Option<()> {
-        if !self.record_lookup(result) {
+    /// Records the `first` result and those that follow it soon, and sends the source again if they change it.
+    async fn pass_on_lookups(&mut self, first: (String, Lookup)) -> Option<()> {
+        // One time for all keeps their next lookups together.
+        let now = Instant::now();
+        let mut has_changed = self.record_lookup(first, now);
+        if self.next_lookup_at.values().any(Option::is_none) {
+            sleep(COLLECTION_TIME).await;
+        }
+        while let Ok(result) = self.lookups.try_recv() {
+            has_changed |= self.record_lookup(result, now);
+        }
+        if !has_changed {
             return Some(());
         }
         let resolved = self

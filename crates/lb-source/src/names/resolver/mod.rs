@@ -12,6 +12,7 @@ use std::{
     collections::BTreeSet,
     env, fs, io,
     net::{IpAddr, ToSocketAddrs},
+    time::{Duration, Instant},
 };
 
 use self::{
@@ -20,29 +21,63 @@ use self::{
 };
 use super::answers::Lookup;
 
-/// Returns the addresses of `name` in both families.
-pub(super) fn resolve_name(name: &str) -> Lookup {
-    if cfg!(target_env = "musl") {
-        return resolve_by_glibc_rules(name);
-    }
-    let found = (name, 0).to_socket_addrs();
-    let found = found.map(|addresses| addresses.map(|address| address.ip()).collect());
-    found.map_err(|error| error.to_string())
+/// The time for which the host's files count as unchanged.
+const MAX_FILE_AGE: Duration = Duration::from_secs(1);
+
+/// Looks up one name after the other.
+#[derive(Default)]
+pub(super) struct Resolver {
+    files: Option<ResolverFiles>,
 }
 
-fn resolve_by_glibc_rules(name: &str) -> Lookup {
-    let mut cause = "/etc/nsswitch.conf names neither files nor dns".to_owned();
-    for source in list_sources(&read_if_present("/etc/nsswitch.conf")?) {
-        let lookup = match source {
-            Source::Files => find_in_hosts_file(&read_if_present("/etc/hosts")?, name),
-            Source::Dns => search_dns(name, &read_resolver_config()?),
-        };
-        match lookup {
-            Ok(addresses) => return Ok(addresses),
-            Err(error) => cause = error,
+/// The host's files that decide a lookup. One that cannot be read matters only if a lookup needs it.
+struct ResolverFiles {
+    read_at: Instant,
+    sources: Result<Vec<Source>, String>,
+    hosts: Result<String, String>,
+    config: Result<ResolverConfig, String>,
+}
+
+impl Resolver {
+    /// Returns the addresses of `name` in both families.
+    pub(super) fn resolve_name(&mut self, name: &str) -> Lookup {
+        if cfg!(target_env = "musl") {
+            self.files
+                .take_if(|files| files.read_at.elapsed() > MAX_FILE_AGE);
+            return self
+                .files
+                .get_or_insert_with(ResolverFiles::read)
+                .resolve_by_glibc_rules(name);
+        }
+        let found = (name, 0).to_socket_addrs();
+        let found = found.map(|addresses| addresses.map(|address| address.ip()).collect());
+        found.map_err(|error| error.to_string())
+    }
+}
+
+impl ResolverFiles {
+    fn read() -> Self {
+        Self {
+            read_at: Instant::now(),
+            sources: read_if_present("/etc/nsswitch.conf").map(|text| list_sources(&text)),
+            hosts: read_if_present("/etc/hosts"),
+            config: read_resolver_config(),
         }
     }
-    Err(cause)
+
+    fn resolve_by_glibc_rules(&self, name: &str) -> Lookup {
+        let mut lookup = Err("/etc/nsswitch.conf names neither files nor dns".to_owned());
+        for source in self.sources.as_ref()? {
+            lookup = match source {
+                Source::Files => find_in_hosts_file(self.hosts.as_ref()?, name),
+                Source::Dns => search_dns(name, self.config.as_ref()?),
+            };
+            if lookup.is_ok() {
+                break;
+            }
+        }
+        lookup
+    }
 }
 
 fn read_resolver_config() -> Result<ResolverConfig, String> {

@@ -4,8 +4,6 @@ use std::{
     collections::BTreeSet,
     io::{self, Read, Write},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket},
-    panic::resume_unwind,
-    thread,
     time::{Duration, Instant},
 };
 
@@ -35,6 +33,11 @@ pub(super) enum QueryError {
 
 /// The number of times that a query is repeated if its server has answered only the other one, as in glibc.
 const MAX_REPEATS: usize = 2;
+
+/// The size of the largest datagram that is read. A server may send only 512 bytes, and a larger answer needs TCP.
+const MAX_DATAGRAM_LEN: usize = 4096;
+/// The time in which a response is read that has arrived while the other query's was awaited.
+const MIN_READ_TIME: Duration = Duration::from_millis(10);
 
 /// The addresses in a response, which are none if the name has no such record.
 type Response = Result<Vec<IpAddr>, QueryError>;
@@ -110,18 +113,17 @@ fn ask_in_parallel(
     server: SocketAddr,
     config: &ResolverConfig,
 ) -> Vec<Response> {
-    thread::scope(|scope| {
-        let start = |query| {
-            thread::Builder::new()
-                .spawn_scoped(scope, move || Query::ask_server(query, server, config))
-        };
-        let threads = Vec::from_iter(queries.iter().map(start));
-        let responses = threads.into_iter().map(|thread| match thread {
-            Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-            Err(error) => Err(QueryError::NoAnswer(format!("starting a thread: {error}"))),
-        });
-        responses.collect()
-    })
+    let deadline = Instant::now() + config.timeout;
+    let sockets = Vec::from_iter(
+        queries
+            .iter()
+            .map(|query| query.send_datagram(server, config)),
+    );
+    let receive = |(query, socket): (&Query<'_>, _)| {
+        let deadline = deadline.max(Instant::now() + MIN_READ_TIME);
+        query.receive_response(socket, (server, config), deadline)
+    };
+    queries.iter().zip(sockets).map(receive).collect()
 }
 
 /// One question, with its message.
@@ -150,10 +152,40 @@ impl<'a> Query<'a> {
     }
 
     fn ask_server(&self, server: SocketAddr, config: &ResolverConfig) -> Response {
+        let socket = self.send_datagram(server, config);
+        self.receive_response(socket, (server, config), Instant::now() + config.timeout)
+    }
+
+    /// Sends the query from a random port of its own (RFC 5452). Returns `None` if only TCP may be used.
+    fn send_datagram(
+        &self,
+        server: SocketAddr,
+        config: &ResolverConfig,
+    ) -> io::Result<Option<UdpSocket>> {
+        if config.uses_only_tcp {
+            return Ok(None);
+        }
+        let any_address: IpAddr = match server {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let socket = UdpSocket::bind((any_address, 0))?;
+        socket.connect(server)?;
+        socket.send(&self.message)?;
+        Ok(Some(socket))
+    }
+
+    /// Waits for the response on the `socket` of [`Self::send_datagram`], and asks over TCP if that is needed.
+    fn receive_response(
+        &self,
+        socket: io::Result<Option<UdpSocket>>,
+        (server, config): (SocketAddr, &ResolverConfig),
+        deadline: Instant,
+    ) -> Response {
         let exchange = || {
-            let complete = match config.uses_only_tcp {
-                true => None,
-                false => self.exchange_over_udp(server, config.timeout)?,
+            let complete = match socket? {
+                None => None,
+                Some(socket) => self.receive_datagram(&socket, server, deadline)?,
             };
             complete.map_or_else(|| self.exchange_over_tcp(server, config.timeout), Ok)
         };
@@ -167,19 +199,13 @@ impl<'a> Query<'a> {
     }
 
     /// Returns `None` if the response is truncated. Ignores the datagrams that answer another query.
-    fn exchange_over_udp(
+    fn receive_datagram(
         &self,
+        socket: &UdpSocket,
         server: SocketAddr,
-        timeout: Duration,
+        deadline: Instant,
     ) -> io::Result<Option<Response>> {
-        let any_address: IpAddr = match server {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any_address, 0))?;
-        socket.connect(server)?;
-        socket.send(&self.message)?;
-        let (deadline, mut buffer) = (Instant::now() + timeout, vec![0; u16::MAX.into()]);
+        let mut buffer = [0; MAX_DATAGRAM_LEN];
         loop {
             socket.set_read_timeout(Some(compute_time_left(deadline)?))?;
             let message = match socket.recv(&mut buffer) {
@@ -188,7 +214,8 @@ impl<'a> Query<'a> {
             };
             // A truncated message may end in the middle of a record.
             if header_buffer::id(message) == Ok(self.id)
-                && header_buffer::has_flags(message, PacketFlag::TRUNCATION) == Ok(true)
+                && (header_buffer::has_flags(message, PacketFlag::TRUNCATION) == Ok(true)
+                    || message.len() == MAX_DATAGRAM_LEN)
             {
                 return Ok(None);
             }
