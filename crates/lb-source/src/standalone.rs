@@ -5,10 +5,12 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use lb_common::{Addr, Family, ForwardingMode, Protocol, port_range::PortRanges};
+use lb_common::{
+    Addr, Family, ForwardingMode, Protocol, config::MAX_SLOTS, port_range::PortRanges,
+};
 use lb_model::{
-    DesiredState, Endpoint, EndpointCondition, Frontend, FrontendPorts, Node, Service, ServiceName,
-    SnatSourceKind,
+    DesiredState, Endpoint, EndpointCondition, Frontend, FrontendPorts, LoadBalancerName, Node,
+    Service, ServiceName, ServiceSize, SnatSourceKind,
 };
 
 use super::{
@@ -66,6 +68,43 @@ impl ServiceDefinition {
         let name = self.name.as_deref().unwrap_or(&ip);
         let ports = frontend.ports().to_string();
         ServiceName(format!("-/{name}:{}", ports.trim_end_matches("/tcp")))
+    }
+
+    /// Returns the reason for each service that is too large. Building the services would take the memory for all
+    /// pairs of a frontend and a backend.
+    fn refuse_oversized_services(&self) -> BTreeMap<LoadBalancerName, String> {
+        let ports = BTreeSet::from_iter(
+            self.frontends
+                .iter()
+                .map(|frontend| self.service_name(frontend)),
+        );
+        let mut port_counts = BTreeMap::new();
+        for port in &ports {
+            *port_counts
+                .entry(port.service_or_gateway_name())
+                .or_insert(0) += 1;
+        }
+        let addresses = self
+            .backends
+            .iter()
+            .filter(|(_, address, _)| matches!(address, BackendAddress::Ip(_)));
+        let (address_count, pair_count) = (addresses.count(), ports.len() * self.backends.len());
+        let refusals = port_counts.into_iter().filter_map(|(name, port_count)| {
+            let size = ServiceSize {
+                frontend_count: port_count,
+                backend_count: port_count * address_count,
+                source_range_count: port_count * self.settings.source_ranges.len(),
+            };
+            // An entry without a name is a service for each of its addresses, and they share the slots.
+            let refusal = size.check_limits().err().or_else(|| {
+                (pair_count > MAX_SLOTS).then(|| format!(
+                    "its entry has {pair_count} pairs of a frontend and a backend, and a node has room for {MAX_SLOTS}; \
+                     make it smaller"
+                ))
+            });
+            Some((LoadBalancerName(name.to_owned()), refusal?))
+        });
+        refusals.collect()
     }
 
     /// Returns a warning if the definition has a setting about localhost that `service` cannot use, or the reverse.
@@ -295,6 +334,7 @@ pub(super) fn build_desired_state(
     let (mut taken, mut named_backends) = (DefinedFrontends::default(), Vec::new());
     for entry in &entries {
         let mut own_names = BTreeSet::new();
+        let refusals = entry.refuse_oversized_services();
         for &frontend in &entry.frontends {
             let object = format!("service {frontend}");
             let mut reporter = diagnostics.reporter_for(&entry.origin, &object);
@@ -305,6 +345,11 @@ pub(super) fn build_desired_state(
                 continue;
             }
             let name = entry.service_name(&frontend);
+            let owner = LoadBalancerName(name.service_or_gateway_name().to_owned());
+            if let Some(refusal) = refusals.get(&owner) {
+                desired.refused_services.insert(owner, refusal.clone());
+                continue;
+            }
             let service = entry.build_service(frontend, &mut named_backends, &mut diagnostics);
             let is_own_name = !own_names.insert(name.clone());
             let is_added = match desired.services.get_mut(&name) {
@@ -326,4 +371,34 @@ pub(super) fn build_desired_state(
         named_backends,
         ..diagnostics.into_result(desired)?
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use itertools::Itertools;
+
+    use crate::{manifest::ChangedFiles, reader::FileSourceReloader};
+
+    #[test]
+    fn a_service_with_too_many_pairs_of_a_port_and_a_backend_is_refused_alone() {
+        let frontends = (1..=2000).map(|port| format!("192.0.2.1:{port}"));
+        let backends = (0..2000).map(|host| format!("10.0.{}.{}:80", host / 250, host % 250 + 1));
+        let text = format!(
+            "services:
+- {{name: large, frontends: [{}], backends: [{}]}}
+- {{name: small, frontends: [192.0.2.2:80], backends: [10.0.0.1:80]}}",
+            frontends.format(", "),
+            backends.format(", ")
+        );
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, text).unwrap();
+        let mut reloader = FileSourceReloader::new(file.path().to_owned(), false, None);
+        let desired = reloader.reload(&ChangedFiles::All).unwrap().desired;
+        assert_eq!(desired.services.len(), 1);
+        assert_eq!(desired.refused_services.len(), 2000);
+        let reason = desired.refused_services.values().next().unwrap();
+        assert!(reason.contains("make it smaller"), "{reason}");
+    }
 }
