@@ -12,6 +12,7 @@ mod events;
 mod findings;
 mod merge;
 mod owner;
+mod selection;
 pub mod server;
 mod service_proxy;
 mod summary;
@@ -35,6 +36,7 @@ pub use self::{
     owner::{
         ElectionCandidateStatus, ElectionReport, FloatingAddressStatus, GossipStatus, MemberStatus,
     },
+    selection::{Selection, matches_service_port},
     service_proxy::{ReplaceKubeProxyMode, ServiceProxyStatus},
 };
 
@@ -55,6 +57,10 @@ pub enum Request {
     Services,
     /// Lists all backends.
     Backends,
+    /// Lists some services.
+    ServicesAmong(Selection),
+    /// Lists the backends of some services.
+    BackendsAmong(Selection),
     /// Lists all address pools and their usage.
     Pools,
     /// Lists flow entries, up to the given number.
@@ -105,9 +111,9 @@ pub enum Request {
 pub enum Reply {
     /// The reply to [`Request::Status`].
     Status(Box<Status>),
-    /// The reply to [`Request::Services`].
+    /// The reply to [`Request::Services`] and [`Request::ServicesAmong`].
     Services(Vec<Service>),
-    /// The reply to [`Request::Backends`].
+    /// The reply to [`Request::Backends`] and [`Request::BackendsAmong`].
     Backends(Vec<Backend>),
     /// The reply to [`Request::Pools`].
     Pools(AddressPoolReport),

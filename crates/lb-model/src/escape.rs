@@ -7,7 +7,11 @@ use std::borrow::Cow;
 ///
 /// Backslashes are kept, so escaping twice changes nothing, and a line of JSON keeps its value.
 pub fn escape_control_characters(text: &str) -> Cow<'_, str> {
-    if !text.contains(is_control_character) {
+    // The test of the bytes has no branch, and so is far faster for the usual ASCII.
+    let is_printable_ascii = text
+        .bytes()
+        .fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    if is_printable_ascii || !text.contains(is_control_character) {
         return Cow::Borrowed(text);
     }
     let mut escaped = String::with_capacity(text.len());

@@ -102,7 +102,7 @@ pub(super) fn run(args: Args, run_dir: &std::path::Path) -> anyhow::Result<ExitC
     let named = desired
         .services
         .iter()
-        .filter(|(name, _)| service_names::matches_service_port(&target, &name.0));
+        .filter(|(name, _)| lb_api::matches_service_port(&target, &name.0));
     let frontends = named.flat_map(|(_, service)| &service.frontends);
     for ip in resolve_target(&target, || {
         Ok(frontends.map(|frontend| frontend.addr.ip()).collect())

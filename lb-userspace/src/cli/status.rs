@@ -7,7 +7,6 @@ use lb_api::{
     client::{self, ClientError},
 };
 use lb_findings::{FindingId, Severity};
-use lb_observe::dashboard::UNEXPECTED_REPLY;
 
 use super::{OutputArgs, OutputFormat, dirs::AgentDirs, output, show, status_report};
 
@@ -78,17 +77,10 @@ pub(super) fn run(args: &Args, dirs: &AgentDirs) -> anyhow::Result<ExitCode> {
 fn print_report(status: &Status, run_dir: &Path, is_verbose: bool) -> anyhow::Result<()> {
     let status = &output::escape_controls_in_strings(status)?;
     status_report::print_verdict(status, is_verbose);
-    let ask = |request| -> anyhow::Result<Reply> {
-        let reply = client::send_request_with_timeout(REPLY_TIMEOUT, run_dir, &request)?;
-        Ok(output::escape_controls_in_strings(&reply)?)
-    };
+    let ask = |request| client::send_request_with_timeout(REPLY_TIMEOUT, run_dir, &request);
     // The exit status depends on the findings alone, however long the lists of a large cluster take.
-    match ask(Request::Services).and_then(|services| Ok((services, ask(Request::Backends)?))) {
-        Ok((Reply::Services(services), Reply::Backends(backends))) => {
-            status_report::print_services(status, &services, &backends, is_verbose);
-        }
-        Ok(_) => anyhow::bail!(UNEXPECTED_REPLY),
-        Err(error) => println!("\nthe services are unknown: {error}"),
+    if let Err(error) = status_report::print_services(status, ask, is_verbose) {
+        println!("\nthe services are unknown: {error}");
     }
     status_report::print_nodes(status);
     if is_verbose {

@@ -5,13 +5,18 @@ use std::{
     net::IpAddr,
 };
 
+use anyhow::bail;
 use itertools::Itertools;
 use k8s_openapi::jiff::Timestamp;
-use lb_api::{Backend, FloatingAddressStatus, GossipStatus, Service, Status};
+use lb_api::{
+    FloatingAddressStatus, GossipStatus, Reply, Request, Selection, Service, Status,
+    client::ClientError,
+};
 use lb_findings::ReportedFinding;
-use lb_model::label_service;
-use lb_observe::dashboard::format::{
-    format_config_source_state, format_count, format_duration, format_verdict,
+use lb_model::{escape_control_characters, label_service};
+use lb_observe::dashboard::{
+    UNEXPECTED_REPLY,
+    format::{format_config_source_state, format_count, format_duration, format_verdict},
 };
 use lb_source::flags::Vip;
 
@@ -64,36 +69,81 @@ fn format_id_and_age(finding: &ReportedFinding) -> String {
 /// each Service that lacks an address.
 pub(super) fn print_services(
     status: &Status,
-    services: &[Service],
-    backends: &[Backend],
+    ask: impl Fn(Request) -> Result<Reply, ClientError>,
     is_verbose: bool,
-) {
-    let owners = status.list_owners();
+) -> anyhow::Result<()> {
+    let Reply::Services(services) = ask(Request::ServicesAmong(Selection::Exposed))? else {
+        bail!(UNEXPECTED_REPLY);
+    };
+    let rows = list_service_rows(status, &services);
+    if rows.is_empty() {
+        println!("\nno services for outside clients");
+        return Ok(());
+    }
+    let (shown_count, selection) = match is_verbose || rows.len() <= MAX_SERVICE_ROWS {
+        true => (rows.len(), Selection::Exposed),
+        false => {
+            let names = rows
+                .iter()
+                .take(MAX_SERVICE_ROWS)
+                .map(|row| row.name.clone());
+            (
+                MAX_SERVICE_ROWS,
+                Selection::Exactly(names.sorted().collect()),
+            )
+        }
+    };
+    let Reply::Backends(backends) = ask(Request::BackendsAmong(selection))? else {
+        bail!(UNEXPECTED_REPLY);
+    };
     let backends = backends
         .iter()
         .filter(|backend| backend.condition != "removed")
         .unique_by(|backend| (&backend.service, backend.address))
         .into_group_map_by(|backend| &backend.service);
-    let mut rows = BTreeSet::new();
+    let mut table = new_table(&["SERVICE", "ADDRESS", "OWNER", "READY"], 3);
+    for row in rows.iter().take(shown_count) {
+        let all = backends.get(row.name).into_iter().flatten();
+        let all = all.filter(|backend| {
+            row.is_ipv4
+                .is_none_or(|is_ipv4| backend.address.is_ipv4() == is_ipv4)
+        });
+        let ready = all
+            .clone()
+            .filter(|backend| matches!(backend.condition.as_str(), "ready" | "backup"));
+        let counts = format!("{}/{}", ready.count(), all.count());
+        table.add_row([row.label, &row.address, row.owner, &counts].map(escape_control_characters));
+    }
+    println!();
+    print_table(&table);
+    if rows.len() > shown_count {
+        println!("and {} more: add --verbose", rows.len() - shown_count);
+    }
+    Ok(())
+}
+
+/// An address at which outside clients reach a service.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ServiceRow<'a> {
+    label: &'a str,
+    address: String,
+    owner: &'a str,
+    name: &'a String,
+    /// The family of the backends that count, or `None` for both.
+    is_ipv4: Option<bool>,
+}
+
+fn list_service_rows<'a>(status: &'a Status, services: &'a [Service]) -> BTreeSet<ServiceRow<'a>> {
+    let (owners, mut rows) = (status.list_owners(), BTreeSet::new());
     for service in services {
-        let mut add_row = |address: &str, owner: &str, is_ipv4: Option<bool>| {
-            let all = backends
-                .get(&service.name)
-                .into_iter()
-                .flatten()
-                .filter(|backend| {
-                    is_ipv4.is_none_or(|is_ipv4| backend.address.is_ipv4() == is_ipv4)
-                });
-            let ready = all
-                .clone()
-                .filter(|backend| matches!(backend.condition.as_str(), "ready" | "backup"));
-            let counts = format!("{}/{}", ready.count(), all.count());
-            rows.insert([
-                label_service(&service.name).to_owned(),
-                address.to_owned(),
-                owner.to_owned(),
-                counts,
-            ]);
+        let mut add_row = |address: &str, owner: &'a str, is_ipv4: Option<bool>| {
+            rows.insert(ServiceRow {
+                label: label_service(&service.name),
+                address: address.to_owned(),
+                owner,
+                name: &service.name,
+                is_ipv4,
+            });
         };
         let frontends = service
             .frontends
@@ -126,21 +176,7 @@ pub(super) fn print_services(
             );
         }
     }
-    println!();
-    if rows.is_empty() {
-        return println!("no services for outside clients");
-    }
-    let limit = if is_verbose {
-        rows.len()
-    } else {
-        MAX_SERVICE_ROWS
-    };
-    let mut table = new_table(&["SERVICE", "ADDRESS", "OWNER", "READY"], 3);
-    table.add_rows(rows.iter().take(limit));
-    print_table(&table);
-    if rows.len() > limit {
-        println!("and {} more: add --verbose", rows.len() - limit);
-    }
+    rows
 }
 
 /// Prints the floating addresses, the nodes, the routers, and this node's version and source.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, path::Path, process::ExitCode};
 
 use anyhow::bail;
 use itertools::Itertools;
-use lb_api::{Reply, Request, Service, client};
+use lb_api::{Reply, Request, Selection, Service, client};
 use lb_model::{escape_control_characters, label_service};
 use lb_observe::dashboard::{UNEXPECTED_REPLY, service_vips};
 
@@ -28,15 +28,19 @@ pub(super) fn print_backends(
     typed: Option<&str>,
     format: OutputFormat,
 ) -> anyhow::Result<ExitCode> {
-    let mut reply = client::send_request(run_dir, &Request::Backends)?;
     let named = typed.map(|typed| service_names::fetch_named_services(run_dir, typed));
     let named = named.transpose()?;
-    if let (Some(typed), Reply::Backends(backends)) = (typed, &mut reply) {
-        backends.retain(|backend| service_names::matches_service_port(typed, &backend.service));
-    }
+    let selection = typed.map(|typed| Selection::Named(typed.to_owned()));
+    let reply = client::send_request(
+        run_dir,
+        &selection.map_or(Request::Backends, Request::BackendsAmong),
+    )?;
     show::print_reply(&reply, format)?;
     if format == OutputFormat::Table {
-        let services = named.map_or_else(|| service_names::fetch_services(run_dir), Ok)?;
+        let services = named.map_or_else(
+            || service_names::fetch_services(run_dir, Selection::Exposed),
+            Ok,
+        )?;
         print_counting_nodes(run_dir, &services)?;
     }
     Ok(ExitCode::SUCCESS)

@@ -310,7 +310,7 @@ async fn run_fake_agent(mut requests: mpsc::Receiver<PendingRequest>) {
                 "slots": 1, "backends": 1, "external_policy": "Cluster", "internal_policy": "Cluster",
                 "source_ranges": []
             }))])).expect("services")),
-            Request::Backends => Reply::Backends(from_value(json!([with_traffic(json!({
+            Request::BackendsAmong(_) => Reply::Backends(from_value(json!([with_traffic(json!({
                 "service": "default/web:80", "address": "10.244.1.2:80", "mode": "local", "weight": 1,
                 "condition": "ready", "id": "0"
             }))])).expect("backends")),

@@ -155,6 +155,12 @@ impl ServiceMaps {
         }
     }
 
+    /// The entries of the map `BACKENDS`, by endpoint.
+    #[must_use]
+    pub fn live_backends(&self) -> &BackendTable {
+        &self.cached_map_state.backends
+    }
+
     /// Reconstructs a `MapImage` from the current map contents. Service names are missing, because
     /// the maps do not store them.
     pub fn current_map_contents(&self) -> MapImage {

@@ -1,5 +1,6 @@
 //! A minimal HTTP server that limits the number of clients and the duration of each connection.
 
+mod body;
 mod connections;
 
 use std::{
@@ -26,6 +27,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+pub use self::body::ResponseBody;
 use self::connections::{Connection, ConnectionTable};
 
 /// Maximum number of open connections, on all ports together.
@@ -48,12 +50,13 @@ static CONNECTIONS: LazyLock<Arc<ConnectionTable>> = LazyLock::new(|| {
 
 /// Accepts connections forever and passes each request to `handler`. `server_name` is used in log
 /// messages.
-pub async fn serve_http<F>(
+pub async fn serve_http<F, B>(
     listener: TcpListener,
     server_name: &'static str,
     handler: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
 ) where
-    F: Future<Output = Response<String>> + Send,
+    F: Future<Output = Response<B>> + Send,
+    B: Into<ResponseBody>,
 {
     let request_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let mut is_failing = false;
@@ -85,20 +88,21 @@ pub async fn serve_http<F>(
 }
 
 /// Serves HTTP/1 requests on one connection.
-async fn serve_connection<F>(
+async fn serve_connection<F, B>(
     stream: TcpStream,
     connection: &Connection,
     request_permits: &Semaphore,
     handler: &impl Fn(Request<Incoming>) -> F,
 ) -> hyper::Result<()>
 where
-    F: Future<Output = Response<String>>,
+    F: Future<Output = Response<B>>,
+    B: Into<ResponseBody>,
 {
     let service = service_fn(|request| async move {
         connection.record_request();
         let _permit = request_permits.acquire().await;
-        let response = handler(request).await;
-        connection.record_response(response.body().len());
+        let response = handler(request).await.map(B::into);
+        connection.record_response(response.body().count_held_bytes());
         Ok::<_, Infallible>(response)
     });
     let mut http = http1::Builder::new();

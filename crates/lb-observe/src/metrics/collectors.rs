@@ -5,12 +5,11 @@ use std::{
     fmt,
 };
 
+use itertools::Itertools;
 use lb_api::{
-    Backend, ProblemKind, Reply, Request, Service, Status, TrafficCounters, VerdictCount,
-    server::PendingRequest,
+    ProblemKind, Reply, Request, Selection, Service, Status, VerdictCount, server::PendingRequest,
 };
 use lb_common::Verdict;
-use lb_findings::FindingId;
 use lb_ipam::{AddressCount, PoolUsage};
 use prometheus_client::{
     collector::Collector,
@@ -23,14 +22,18 @@ use super::{
     bgp,
     family::{Labels, MetricKind, encode_metric_family},
     flow_table, group,
+    traffic::{self, BackendSample},
 };
+
+/// The number of services whose backends one request lists. That bounds its memory, and its time in the event loop.
+const SERVICES_PER_REQUEST: usize = 1000;
 
 /// A snapshot of the agent's state, from which one scrape's metrics are encoded.
 #[derive(Debug)]
 pub struct AgentMetrics {
     status: Box<Status>,
     services: Vec<Service>,
-    backends: Vec<Backend>,
+    backends: Vec<BackendSample>,
     /// The usage of each pool. Empty in a cluster, where the controller exports the pool metrics.
     pools: Vec<PoolUsage>,
     /// The histogram of reconcile durations, in seconds.
@@ -65,15 +68,20 @@ impl AgentMetrics {
         let Reply::Services(services) = send_request(&requests, Request::Services).await? else {
             return None;
         };
-        let Reply::Backends(mut backends) = send_request(&requests, Request::Backends).await?
-        else {
-            return None;
-        };
+        let (mut backends, names) = (Vec::new(), services.iter().map(|service| &service.name));
+        for batch in Vec::from_iter(names.dedup()).chunks(SERVICES_PER_REQUEST) {
+            let selection = Selection::Exactly(batch.iter().copied().cloned().collect());
+            let Reply::Backends(listed) =
+                send_request(&requests, Request::BackendsAmong(selection)).await?
+            else {
+                return None;
+            };
+            BackendSample::extend_from(&mut backends, listed);
+        }
         let pools = match include_pools {
             true => send_request(&requests, Request::Pools).await?,
             false => Reply::Failed(String::new()),
         };
-        backends.retain(Backend::is_in_maps);
         Some(Self {
             status,
             services,
@@ -87,19 +95,20 @@ impl AgentMetrics {
         })
     }
 
-    /// Returns the Services, as `namespace/name`, that have a frontend on `address`.
-    fn services_with_address(&self, address: &str) -> BTreeSet<&str> {
-        let has_address = |service: &&Service| {
-            let mut hosts = service
+    /// Returns the Services, as `namespace/name`, that have a frontend on each address.
+    fn group_services_by_address(&self) -> BTreeMap<&str, BTreeSet<&str>> {
+        let mut by_address: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for service in &self.services {
+            for (host, _) in service
                 .frontends
                 .iter()
-                .filter_map(|frontend| frontend.rsplit_once(':'));
-            hosts.any(|(host, _)| host.trim_matches(['[', ']']) == address)
-        };
-        let services = self.services.iter().filter(has_address);
-        services
-            .filter_map(|service| Some(service.name.rsplit_once(':')?.0))
-            .collect()
+                .filter_map(|frontend| frontend.rsplit_once(':'))
+            {
+                let names = by_address.entry(host.trim_matches(['[', ']'])).or_default();
+                names.extend(service.name.rsplit_once(':').map(|(name, _)| name));
+            }
+        }
+        by_address
     }
 }
 
@@ -107,55 +116,6 @@ async fn send_request(requests: &mpsc::Sender<PendingRequest>, request: Request)
     let (sender, reply) = oneshot::channel();
     requests.send((request, sender)).await.ok()?;
     reply.await.ok()
-}
-
-/// Sums the traffic counters of services or backends that have the same labels.
-fn sum_traffic_by_labels(
-    rows: impl Iterator<Item = (Labels, TrafficCounters)>,
-) -> BTreeMap<Labels, TrafficCounters> {
-    let mut totals: BTreeMap<Labels, TrafficCounters> = BTreeMap::new();
-    for (labels, traffic) in rows {
-        let sum = totals.entry(labels).or_default();
-        sum.packets_in = sum.packets_in.saturating_add(traffic.packets_in);
-        sum.bytes_in = sum.bytes_in.saturating_add(traffic.bytes_in);
-        sum.packets_out = sum.packets_out.saturating_add(traffic.packets_out);
-        sum.bytes_out = sum.bytes_out.saturating_add(traffic.bytes_out);
-        sum.new_flows = sum.new_flows.saturating_add(traffic.new_flows);
-    }
-    totals
-}
-
-/// Encodes the five traffic counters as metrics. `scope` is the middle part of their names:
-/// `service` or `backend`.
-fn encode_traffic_metrics(
-    encoder: &mut DescriptorEncoder<'_>,
-    scope: &str,
-    totals: &BTreeMap<Labels, TrafficCounters>,
-) -> fmt::Result {
-    type CounterGetter = fn(&TrafficCounters) -> u64;
-    let metrics: [(&str, &str, CounterGetter); 5] = [
-        ("received_packets", "Packets from clients", |traffic| {
-            traffic.packets_in
-        }),
-        ("received_bytes", "Bytes from clients", |traffic| {
-            traffic.bytes_in
-        }),
-        ("sent_packets", "Packets to clients", |traffic| {
-            traffic.packets_out
-        }),
-        ("sent_bytes", "Bytes to clients", |traffic| {
-            traffic.bytes_out
-        }),
-        ("flows", "New flows", |traffic| traffic.new_flows),
-    ];
-    for (name, help, value) in metrics {
-        let name = format!("naru_{scope}_{name}");
-        let rows = totals
-            .iter()
-            .map(|(labels, traffic)| (labels.clone(), value(traffic)));
-        encode_metric_family(encoder, MetricKind::Counter, &name, help, rows)?;
-    }
-    Ok(())
 }
 
 /// Encodes the pool usage metrics under MetalLB's metric names.
@@ -280,79 +240,10 @@ impl Collector for AgentMetrics {
             flow_table::encode_usage_metrics(encoder, table)?;
         }
 
-        let by_service = services.iter().map(|service| {
-            let frontend = service.frontend_for_display().cloned();
-            let frontend = frontend.or_else(|| service.node_port.map(|port| format!("*:{port}")));
-            let labels = vec![
-                ("service", service.name.clone()),
-                ("frontend", frontend.unwrap_or_default()),
-            ];
-            (labels, service.traffic)
-        });
-        encode_traffic_metrics(encoder, "service", &sum_traffic_by_labels(by_service))?;
-        let usable = services
-            .iter()
-            .map(|service| (service.name.clone(), service.ready_backends as u64));
-        let usable: BTreeMap<String, u64> = usable.collect();
-        let findings = status.list_findings();
-        let unserved = findings.iter().filter(|finding| {
-            finding.node == status.node_name && finding.id == FindingId::NoBackend.name()
-        });
-        let unserved: BTreeSet<&String> = unserved.map(|finding| &finding.subject).collect();
-        let without_backend = usable.keys().map(|name| {
-            let is_unserved = u64::from(unserved.contains(name));
-            (vec![("service", name.clone())], is_unserved)
-        });
-        let help = "1 if no node has a backend of the service that takes new flows";
-        let name = "naru_service_without_backend";
-        encode_metric_family(encoder, MetricKind::Gauge, name, help, without_backend)?;
-        let usable = usable
-            .into_iter()
-            .map(|(name, count)| (vec![("service", name)], count));
-        let help =
-            "Backends that take new flows; with externalTrafficPolicy Local, those on this node";
-        encode_metric_family(
-            encoder,
-            MetricKind::Gauge,
-            "naru_service_backends",
-            help,
-            usable,
-        )?;
+        traffic::encode_service_metrics(encoder, services, status)?;
+        traffic::encode_backend_metrics(encoder, backends)?;
 
-        let backend_labels = |backend: &Backend| {
-            vec![
-                ("backend", backend.address.to_string()),
-                ("pod", backend.name.clone().unwrap_or_default()),
-                ("node", backend.node.clone().unwrap_or_default()),
-            ]
-        };
-        // Deduplicate by backend ID, because each service that shares an endpoint lists it with the
-        // full counters.
-        let unique_backends: BTreeMap<&str, &Backend> = backends
-            .iter()
-            .map(|backend| (backend.id.as_str(), backend))
-            .collect();
-        let by_backend = unique_backends
-            .values()
-            .map(|backend| (backend_labels(backend), backend.traffic));
-        encode_traffic_metrics(encoder, "backend", &sum_traffic_by_labels(by_backend))?;
-        let ready: BTreeMap<Labels, u64> = backends
-            .iter()
-            .map(|backend| {
-                let mut labels = backend_labels(backend);
-                labels.insert(0, ("service", backend.service.clone()));
-                (labels, u64::from(backend.condition == "ready"))
-            })
-            .collect();
-        let help = "1 if the backend takes new flows";
-        encode_metric_family(
-            encoder,
-            MetricKind::Gauge,
-            "naru_backend_ready",
-            help,
-            ready,
-        )?;
-
+        let services_by_address = self.group_services_by_address();
         let by_layer2 = status
             .announced_vips
             .iter()
@@ -360,7 +251,7 @@ impl Collector for AgentMetrics {
         let by_bgp = status.advertised_routes.keys().map(|ip| (*ip, "bgp"));
         let announced = by_layer2.chain(by_bgp).flat_map(|(ip, protocol)| {
             let ip = ip.to_string();
-            let services = self.services_with_address(&ip);
+            let services = services_by_address.get(ip.as_str());
             let labels = move |service: &str| {
                 vec![
                     ("service", service.to_owned()),
@@ -369,7 +260,12 @@ impl Collector for AgentMetrics {
                     ("ip", ip.clone()),
                 ]
             };
-            let labels: Vec<_> = services.into_iter().map(labels).collect();
+            let labels: Vec<_> = services
+                .into_iter()
+                .flatten()
+                .copied()
+                .map(labels)
+                .collect();
             labels
         });
         let announced: BTreeSet<Labels> = announced.collect();

@@ -4,7 +4,7 @@ use std::{borrow::Cow, fmt};
 
 use lb_model::escape_control_characters;
 use prometheus_client::{
-    encoding::{DescriptorEncoder, EncodeMetric},
+    encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder},
     metrics::{MetricType, counter::ConstCounter, gauge::ConstGauge},
 };
 
@@ -29,25 +29,50 @@ pub(super) fn encode_metric_family(
     help: &str,
     rows: impl IntoIterator<Item = (Labels, u64)>,
 ) -> fmt::Result {
-    let metric_type = match kind {
-        MetricKind::Counter => MetricType::Counter,
-        MetricKind::Gauge => MetricType::Gauge,
-    };
-    let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
-    for (mut labels, value) in rows {
-        for (_, text) in &mut labels {
-            if let Cow::Owned(escaped) = escape_control_characters(text) {
-                *text = escaped;
-            }
-        }
-        let row = metric.encode_family(&labels)?;
-        match kind {
-            MetricKind::Counter => ConstCounter::new(value).encode(row)?,
-            MetricKind::Gauge => {
-                let value = i64::try_from(value).unwrap_or(i64::MAX);
-                ConstGauge::new(value).encode(row)?;
-            }
+    let mut metric = encoder.encode_descriptor(name, help, None, kind.into())?;
+    rows.into_iter().try_for_each(|(labels, value)| {
+        let labels = labels
+            .iter()
+            .map(|(name, text)| (*name, escape_control_characters(text)));
+        encode_series(&mut metric, kind, &Vec::from_iter(labels), value)
+    })
+}
+
+/// Encodes a metric family like [`encode_metric_family`], but allocates no memory for a series.
+pub(super) fn encode_borrowed_family<'a, const N: usize>(
+    encoder: &mut DescriptorEncoder<'_>,
+    kind: MetricKind,
+    name: &str,
+    help: &str,
+    mut rows: impl Iterator<Item = ([(&'static str, &'a str); N], u64)>,
+) -> fmt::Result {
+    let mut metric = encoder.encode_descriptor(name, help, None, kind.into())?;
+    rows.try_for_each(|(labels, value)| {
+        let labels = labels.map(|(name, text)| (name, escape_control_characters(text)));
+        encode_series(&mut metric, kind, &labels, value)
+    })
+}
+
+fn encode_series(
+    metric: &mut MetricEncoder<'_>,
+    kind: MetricKind,
+    labels: &[(&'static str, Cow<'_, str>)],
+    value: u64,
+) -> fmt::Result {
+    let series = metric.encode_family(&labels)?;
+    match kind {
+        MetricKind::Counter => ConstCounter::new(value).encode(series),
+        MetricKind::Gauge => {
+            ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)).encode(series)
         }
     }
-    Ok(())
+}
+
+impl From<MetricKind> for MetricType {
+    fn from(kind: MetricKind) -> Self {
+        match kind {
+            MetricKind::Counter => Self::Counter,
+            MetricKind::Gauge => Self::Gauge,
+        }
+    }
 }

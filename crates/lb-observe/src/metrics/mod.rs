@@ -9,21 +9,24 @@ mod collectors;
 mod family;
 mod flow_table;
 mod group;
+mod page;
 mod process;
+mod traffic;
 
-use std::{future::Future, net::SocketAddr};
+use std::{future::Future, io, net::SocketAddr};
 
-use hyper::{Method, Request, Response, StatusCode, body::Incoming, header::CONTENT_TYPE};
-use prometheus_client::{
-    collector::Collector, encoding::text, metrics::histogram::Histogram, registry::Registry,
+use hyper::{Method, Request, Response, StatusCode, body::Incoming};
+use prometheus_client::{collector::Collector, metrics::histogram::Histogram};
+use tokio::{net::TcpListener, task::spawn_blocking};
+
+pub use self::{
+    collectors::{AgentMetrics, ControllerMetrics},
+    page::encode_metrics,
 };
-use tokio::net::TcpListener;
-
-pub use self::collectors::{AgentMetrics, ControllerMetrics};
-use crate::{http, status_page::StatusPage};
-
-const OPEN_METRICS_CONTENT_TYPE: &str =
-    "application/openmetrics-text; version=1.0.0; charset=utf-8";
+use crate::{
+    http::{self, ResponseBody},
+    status_page::StatusPage,
+};
 
 /// Bucket boundaries of [`new_reconcile_duration_histogram`], in seconds.
 const RECONCILE_BUCKETS: [f64; 13] = [
@@ -64,54 +67,40 @@ pub fn spawn_server<P, F>(
         let (metrics, status_page) = (collect(), status_page.clone());
         async move {
             match status_page.filter(|_| request.uri().path() == "/") {
-                Some(status_page) => status_page.handle_request(&request, local_addr).await,
-                None => handle_metrics_request(&request, metrics).await,
+                Some(status_page) => status_page
+                    .handle_request(&request, local_addr)
+                    .await
+                    .map(Into::into),
+                None => handle_metrics_request(request, metrics).await,
             }
         }
     }));
 }
 
 async fn handle_metrics_request<P: Collector>(
-    request: &Request<Incoming>,
+    request: Request<Incoming>,
     metrics: impl Future<Output = Option<P>>,
-) -> Response<String> {
+) -> Response<ResponseBody> {
+    let refuse =
+        |status, reason: &str| http::text_response(status, &format!("{reason}\n")).map(Into::into);
     if request.uri().path() != "/metrics" {
-        return http::text_response(
+        return refuse(
             StatusCode::NOT_FOUND,
-            "not found; the metrics are at /metrics\n",
+            "not found; the metrics are at /metrics",
         );
     }
     if request.method() != Method::GET {
-        return http::method_not_allowed("GET");
+        return http::method_not_allowed("GET").map(Into::into);
     }
     let Some(metrics) = metrics.await else {
-        return http::text_response(
+        return refuse(
             StatusCode::SERVICE_UNAVAILABLE,
-            "the process is shutting down\n",
+            "the process is shutting down",
         );
     };
-    match encode_metrics(metrics) {
-        Ok(text) => {
-            let mut response = Response::new(text);
-            let content_type = hyper::header::HeaderValue::from_static(OPEN_METRICS_CONTENT_TYPE);
-            response.headers_mut().insert(CONTENT_TYPE, content_type);
-            response
-        }
-        Err(error) => http::text_response(StatusCode::INTERNAL_SERVER_ERROR, &format!("{error}\n")),
-    }
-}
-
-/// Encodes the collector's metrics and the process metrics in the OpenMetrics text format.
-///
-/// # Errors
-/// Fails if a metric cannot be formatted as text.
-pub fn encode_metrics(collector: impl Collector) -> Result<String, std::fmt::Error> {
-    let mut registry = Registry::default();
-    registry.register_collector(Box::new(collector));
-    registry.register_collector(Box::new(process::ProcessCollector));
-    let mut text = String::new();
-    text::encode(&mut text, &registry)?;
-    Ok(text)
+    let built = spawn_blocking(move || page::build_response(metrics, request.headers())).await;
+    let built = built.map_err(io::Error::other).flatten();
+    built.unwrap_or_else(|error| refuse(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()))
 }
 
 #[cfg(test)]

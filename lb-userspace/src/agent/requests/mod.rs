@@ -2,11 +2,12 @@
 
 mod commands;
 mod explain;
+mod listings;
 mod status;
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use lb_api::{Reply, Request};
+use lb_api::{Reply, Request, Selection};
 use lb_common::{Addr, Port};
 use tokio::{sync::oneshot, task::spawn_blocking};
 
@@ -76,8 +77,10 @@ impl AgentState {
                 self.update_findings();
                 Reply::Status(Box::new(self.build_status_report()?))
             }
-            Request::Services => Reply::Services(self.list_services()?),
-            Request::Backends => Reply::Backends(self.list_backends()?),
+            Request::Services => Reply::Services(self.list_services(&Selection::All)?),
+            Request::Backends => Reply::Backends(self.list_backends(&Selection::All)?),
+            Request::ServicesAmong(selection) => Reply::Services(self.list_services(&selection)?),
+            Request::BackendsAmong(selection) => Reply::Backends(self.list_backends(&selection)?),
             Request::Pools => Reply::Pools(self.node.addresses.assigner().pool_report()?),
             Request::Owner { ip, nodes } => Reply::Owner(self.vips.explain_vip_owner(
                 &self.node,
