@@ -20,6 +20,8 @@ use crate::{forwarding::finishing::FinishingEndpoints, peers::Peers, state::appl
 /// The pause between two searches, as a multiple of the CPU time of the last one, so that the rollouts of
 /// a large cluster do not occupy a CPU. The elapsed time would multiply each wait for a CPU or for the main loop.
 const PAUSE_TO_CPU_TIME_RATIO: u32 = 10;
+/// The longest pause between two searches for late entries, as such a multiple. A small table needs no backoff.
+const MAX_BACKOFF_TO_CPU_TIME_RATIO: u32 = 200;
 /// The pause before a search that no change of the maps has called for.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after a failure or a takeover in which the flow entries of other nodes may still arrive.
@@ -61,10 +63,14 @@ impl AuditSchedule {
             || has_passed(REPEAT_INTERVAL) && (self.needs_confirmation || may_have_strays());
         // Clients wait for the end of a failed flow, so its first search takes no pause.
         let is_urgent = self.alerted_at > pace.started_at;
-        let awaits_entries = self
-            .alerted_at
-            .is_some_and(|time| now < time + LATE_ENTRY_PERIOD)
-            && has_passed(REPEAT_INTERVAL / 4);
+        let awaits_entries = self.alerted_at.is_some_and(|alerted_at| {
+            // Late entries become ever rarer, so the pauses between costly searches double.
+            let backoff = pace.started_at.map_or(Duration::ZERO, |start| {
+                start.saturating_duration_since(alerted_at)
+            });
+            let backoff = backoff.min(pace.cost.cpu_time * MAX_BACKOFF_TO_CPU_TIME_RATIO);
+            now < alerted_at + LATE_ENTRY_PERIOD && has_passed(backoff.max(REPEAT_INTERVAL / 4))
+        });
         is_urgent
             || (is_due || awaits_entries)
                 && has_passed(pace.cost.cpu_time * PAUSE_TO_CPU_TIME_RATIO)
@@ -232,6 +238,10 @@ mod tests {
             measure_pause(|schedule, start| schedule.alerted_at = Some(start)),
             Some(500)
         );
+        let alert_before = |schedule: &mut AuditSchedule, start: Instant| {
+            schedule.alerted_at = start.checked_sub(Duration::from_secs(4));
+        };
+        assert_eq!(measure_pause(alert_before), Some(4000));
         let alert_long_before = |schedule: &mut AuditSchedule, start: Instant| {
             schedule.alerted_at = start.checked_sub(LATE_ENTRY_PERIOD);
         };

@@ -1,8 +1,9 @@
 //! Decides which maps need another size.
 
-use std::{collections::BTreeSet, sync::atomic::Ordering};
+use std::{collections::BTreeSet, mem::offset_of, sync::atomic::Ordering};
 
 use lb_common::{
+    HostStackConnection, Port, Tuple,
     config::{INITIAL_FLOWS, MAX_SERVICES},
     flow_table::{WAYS, flow_bucket_count, flow_capacity_for_bucket_count},
     stats::CounterId,
@@ -170,15 +171,44 @@ impl Datapath {
         self.capacities.flow_table_bucket_count() < flow_bucket_count(self.options.max_flows)
     }
 
+    /// Removes the entries of the host's ended connections from `host_flows`, and returns the number of the others. The
+    /// programs leave them to the LRU, so health checks alone would make the map grow.
+    fn remove_ended_host_flows(&self, host_flows: &RawMap) -> Result<usize> {
+        let (now, mut remaining) = (self.services.maps.clock.read_tick()?, 0);
+        for (key, value) in host_flows.read_entries(host_flows.capacity)?.iter() {
+            let port = key
+                .get(offset_of!(Tuple, dst_port)..)
+                .and_then(<[u8]>::first_chunk);
+            let port = port.map(|bytes| Port::new(u16::from_be_bytes(*bytes)));
+            let flow = value
+                .first_chunk()
+                .map(|bytes| HostStackConnection(u64::from_ne_bytes(*bytes)));
+            // A socket in TIME_WAIT still needs the translation of its port.
+            let has_ended = flow.is_some_and(|flow| {
+                flow.is_expired(now)
+                    || flow.has_finished_closing(now) && Some(flow.local_port_before_nat()) == port
+            });
+            // A new connection may have got the same port since the batch was read.
+            match has_ended && host_flows.get(key)?.as_deref() == Some(value) {
+                true => host_flows.remove(key)?,
+                false => remaining += 1,
+            }
+        }
+        Ok(remaining)
+    }
+
     fn needs_lru_map_growth(&self, replicas: usize) -> Result<bool> {
-        for map in LRU_MAPS {
-            let map = RawMap::open(map.name, &dirs::pin_path(&self.options.pin_dir, &map))?;
+        for spec in LRU_MAPS {
+            let map = RawMap::open(spec.name, &dirs::pin_path(&self.options.pin_dir, &spec))?;
             let is_fuller_than = |count| {
                 map.read_entries(count)
                     .map(|read| !read.has_all_map_entries)
             };
+            let limit = map.capacity / GROWTH_THRESHOLD_DIVISOR;
             if is_fuller_than(SMALL_BATCH_LEN)?
-                && is_fuller_than(map.capacity / GROWTH_THRESHOLD_DIVISOR)?
+                && is_fuller_than(limit)?
+                && (!spec.has_same_name_as(&table::HOST_FLOWS)
+                    || self.remove_ended_host_flows(&map)? > limit / 2)
             {
                 return Ok(true);
             }
