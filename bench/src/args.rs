@@ -84,6 +84,16 @@ Examples:
   cargo xtask bench update --part flip
   cargo xtask bench update --part scale --sizes 1000x10")]
     Update(UpdateArgs),
+    /// Measure the CPU time of one edit, pod, scrape or command among many Services
+    #[command(after_help = "\
+Runs the agent on a directory of manifests, and repeats each step five times. Needs root, or sudo.
+
+Examples:
+  # About a minute
+  cargo xtask bench costs
+  # The same steps with an installed release
+  cargo xtask bench costs --naru /usr/bin/naru")]
+    Costs(CostsArgs),
     /// Measure the agent against a real API server, compared with kube-proxy in its nftables mode
     #[command(after_help = "\
 Fills etcd and kube-apiserver with Services. Naru and kube-proxy then take turns on one node: each starts,
@@ -398,6 +408,20 @@ pub(crate) enum UpdatePart {
     Maglev,
     /// Traffic lost during endpoint changes under load
     Churn,
+}
+
+/// Arguments of the `costs` benchmark.
+#[derive(Args)]
+pub(crate) struct CostsArgs {
+    /// Numbers of Services
+    #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(2..=30_000))]
+    #[arg(default_value = "1000,10000", default_value_if("quick", "true", "100"))]
+    pub(crate) services: Vec<u32>,
+    /// Measure this `naru` binary instead of the one that is built with the benchmark
+    #[arg(long, value_name = "FILE")]
+    pub(crate) naru: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
 }
 
 /// Arguments of the `cluster` benchmark.

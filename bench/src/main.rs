@@ -107,6 +107,9 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
         Bench::Update(args) => {
             Measurement::new("update", &args.common, || update::run_benchmark(args))
         }
+        Bench::Costs(args) => {
+            Measurement::new("costs", &args.common, || update::costs::run_benchmark(args))
+        }
         Bench::Cluster(args) => Measurement::new("cluster", &args.common, || {
             update::cluster::run_benchmark(args)
         }),

@@ -3,6 +3,7 @@
 
 mod churn;
 pub(crate) mod cluster;
+pub(crate) mod costs;
 mod flip;
 mod maglev;
 mod probe;

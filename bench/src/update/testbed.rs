@@ -30,8 +30,8 @@ const WILDCARD_SUBNET: &str = "10.128.0.0/10";
 /// Maximum number of endpoints on this node, which is more than any real node has. Further
 /// endpoints are assigned to another node and receive no traffic.
 pub(super) const MAX_LOCAL_ENDPOINTS: usize = 10_000;
-const REMOTE_NODE: &str = "nuc02";
-const REMOTE_BASE_ADDRESS: u32 = u32::from_be_bytes([10, 192, 0, 0]);
+pub(super) const REMOTE_NODE: &str = "nuc02";
+pub(super) const REMOTE_BASE_ADDRESS: u32 = u32::from_be_bytes([10, 192, 0, 0]);
 const REMOTE_SUBNET: &str = "10.192.0.0/10";
 /// Maximum time for the agent to apply all services.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);

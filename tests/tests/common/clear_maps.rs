@@ -158,6 +158,20 @@ fn map_into_memory(map: BorrowedFd<'_>, size: usize) -> MmapMut {
     unsafe { MmapOptions::new().len(size).map_mut(&map) }.unwrap()
 }
 
+/// Returns the number of keys in a hash map that nobody changes meanwhile.
+pub(crate) fn count_keys(map: &MapInfo) -> u64 {
+    let (fd, mut count) = (map.fd().unwrap(), 0);
+    let mut key = vec![0_u8; map.key_size() as usize];
+    let (mut previous, next) = (ptr::null(), key.as_mut_ptr());
+    loop {
+        match run_element_command(BPF_MAP_GET_NEXT_KEY, fd.as_fd(), previous, next) {
+            Err(Errno::ENOENT) => return count,
+            result => result.unwrap(),
+        }
+        (previous, count) = (next, count + 1);
+    }
+}
+
 fn clear_hash_map(map: BorrowedFd<'_>, key_size: u32) {
     let mut key = vec![0_u8; key_size as usize];
     loop {

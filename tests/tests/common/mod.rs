@@ -2,7 +2,10 @@
 //! construction and comparison, and access to the loaded BPF program.
 
 pub(crate) mod agent_block;
-#[allow(dead_code, reason = "only the tier `packet` hashes maps")]
+#[allow(
+    dead_code,
+    reason = "only the tier `packet` hashes maps, and only `soak` counts keys"
+)]
 pub(crate) mod clear_maps;
 pub(crate) mod frame;
 pub(crate) mod node;

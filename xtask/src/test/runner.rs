@@ -59,7 +59,7 @@ impl TestTier {
             Self::Model => run_model_tier(all, test_args),
             Self::Lan => run_lan_tier(all, test_args),
             Self::Scenarios => run_scenarios_tier(scope, test_args),
-            Self::Browser => {
+            Self::Browser | Self::Soak => {
                 let bin_dir = host::build_debug_binaries()?;
                 let mut run = CargoTest::for_tier(self)?
                     .with_root_privileges()

@@ -38,6 +38,8 @@ pub(crate) enum TestTier {
     Gateway,
     /// The upgrade from the latest release, and the way back
     Upgrade,
+    /// Services and pods that come and go, while nothing in the agent may keep growing
+    Soak,
     /// Coverage-guided fuzzing of the parsers
     Fuzz,
     /// The eBPF programs and NIC drivers on several kernel versions, in virtual machines
@@ -82,6 +84,7 @@ impl TestTier {
             Self::Differential => 300,
             Self::Control | Self::Gateway => 900,
             Self::Upgrade => 240,
+            Self::Soak => 1000,
             Self::Fuzz => 300,
             Self::Kernel => 350,
             Self::Vm => 1500,
@@ -94,9 +97,12 @@ impl TestTier {
         match self {
             Self::Lint => &[Task::Build, Task::Style, Task::Lint],
             Self::Unit | Self::Simulation => &[Task::Build],
-            Self::Packet | Self::Model | Self::Lan | Self::Scenarios | Self::Upgrade => {
-                &[Task::Build, Task::Lab]
-            }
+            Self::Packet
+            | Self::Model
+            | Self::Lan
+            | Self::Scenarios
+            | Self::Upgrade
+            | Self::Soak => &[Task::Build, Task::Lab],
             Self::Browser => &[Task::Build, Task::Lab, Task::Browser],
             Self::Cluster | Self::Conformance | Self::Gateway => {
                 &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
@@ -130,6 +136,7 @@ impl TestTier {
                 | Self::Control
                 | Self::Gateway
                 | Self::Upgrade
+                | Self::Soak
                 | Self::Kernel
         )
     }
@@ -150,6 +157,7 @@ impl TestTier {
             Self::Control => &["control"],
             Self::Gateway => &["gateway"],
             Self::Upgrade => &["upgrade"],
+            Self::Soak => &["soak"],
             Self::Kernel => &["packet", "kernel"],
             Self::Vm => &["vm"],
             Self::Vagrant => &["vagrant"],
