@@ -48,6 +48,14 @@ pub const LEN: usize = 1 << 16;
 /// let a flow bypass the host's network stack.
 const BUSY_FLOW_PACKETS: u64 = 16;
 
+/// Returns the generation for the paths of packets from the pod's veth `ifindex`. They then apply to no packet from
+/// another interface, which may have the same tuple if a pod routes for others.
+#[inline(always)]
+pub const fn generation_for_packets_from_veth(generation: u32, ifindex: u32) -> u32 {
+    const ODD_MULTIPLIER: u32 = 0x9e37_79b1;
+    generation ^ ifindex.wrapping_mul(ODD_MULTIPLIER)
+}
+
 impl StackBypassEntry {
     const MAC: BitField = BitField::from_low_bits(48);
     // Fields of word 0.
@@ -148,11 +156,17 @@ impl StackBypassEntry {
             count
         };
         let longest = if len > longest { len } else { longest };
+        // A bridge floods a frame to several ports. Such a flow has no single path for the rest of the generation.
+        let ifindex = if is_current && !is_same_interface {
+            0
+        } else {
+            observed.ifindex
+        };
         let word1 = Self::PACKET_COUNT.with_value(observed.src_mac, count);
         let words = [
             Self::PACKET_LEN.with_value(observed.dst_mac, longest),
             Self::BYPASS_ALLOWED.with_value(word1, approved as u64),
-            Self::GENERATION.with_value(observed.ifindex as u64, generation as u64),
+            Self::GENERATION.with_value(ifindex as u64, generation as u64),
         ];
         StackBypassUpdate {
             new_entry: Some(Self::new(key, words)),
@@ -260,6 +274,23 @@ mod tests {
                 .new_entry
                 .is_some()
         );
+    }
+
+    #[test]
+    fn a_flow_that_leaves_by_two_interfaces_has_no_path_until_the_next_generation() {
+        let mut entry = StackBypassEntry::default();
+        let paths = [(9, 7), (9, 8), (9, 8), (10, 8)].map(|(generation, ifindex)| {
+            let observed = EgressPath {
+                ifindex,
+                ..OBSERVED_PATH
+            };
+            let update = entry.update_for_observed_egress_path(KEY, generation, &observed, true);
+            entry = update.new_entry.unwrap_or(entry);
+            entry
+                .egress_path_if_valid(KEY, generation, 40)
+                .map(|path| path.ifindex)
+        });
+        assert_eq!(paths, [Some(7), None, None, Some(8)]);
     }
 
     #[test]

@@ -66,14 +66,20 @@ pub fn lookup_next_hop_for_stack_bypass(
     if !is_host_stack_bypass_enabled() || packet.changes_tcp_state() {
         return None;
     }
+    lookup_path(ctx, packet, next_hop_cache::next_hop_cache_generation())
+}
+
+/// Returns the path of a packet, if [`learn_path`] has cached it in this `generation`.
+#[inline(always)]
+pub fn lookup_path(
+    ctx: Context<'_>,
+    packet: &FastPathPacket,
+    generation: u32,
+) -> Option<EgressPath> {
     let (key, entry_ptr) = locate_bypass_cache_entry(&packet.tuple)?;
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
     let cached = unsafe { entry_ptr.read_volatile() };
-    cached.egress_path_if_valid(
-        key,
-        next_hop_cache::next_hop_cache_generation(),
-        packet.wire_ip_len(ctx),
-    )
+    cached.egress_path_if_valid(key, generation, packet.wire_ip_len(ctx))
 }
 
 /// Caches the interface and MAC addresses with which the host stack sent a packet, so that later
@@ -89,6 +95,24 @@ pub fn learn_next_hop_for_stack_bypass(
     if !is_host_stack_bypass_enabled() || tcp_flag::changes_tcp_state(headers.tcp_flags) {
         return None;
     }
+    learn_path(
+        permit,
+        ctx,
+        headers,
+        to_pod,
+        next_hop_cache::next_hop_cache_generation(),
+    )
+}
+
+/// Does the work of [`learn_next_hop_for_stack_bypass`] for a packet that qualifies. The path holds for `generation`.
+#[inline(always)]
+pub fn learn_path(
+    permit: WritePermit,
+    ctx: Context<'_>,
+    headers: &Headers,
+    to_pod: bool,
+    generation: u32,
+) -> Option<()> {
     let (key, entry_ptr) = locate_bypass_cache_entry(&headers.tuple)?;
     let [dst_mac, src_mac] = [0, 6].map(|offset| {
         let [a, b, c] = ctx.view.load::<[u16; 3]>(offset)?.map(u16::from_le);
@@ -104,7 +128,7 @@ pub fn learn_next_hop_for_stack_bypass(
     let cached = unsafe { entry_ptr.read_volatile() };
     let learned = cached.update_for_observed_egress_path(
         key,
-        next_hop_cache::next_hop_cache_generation(),
+        generation,
         &observed,
         // Only a request shows that the pod sees the same tuple as the uplink.
         !headers.is_tcp() && (to_pod || has_bypass_entry(&headers.tuple.reversed())),

@@ -3,7 +3,7 @@
 
 use aya_ebpf::helpers::generated::bpf_skb_change_type;
 use lb_common::{
-    FlowOrigin, ForwardingMode, Tuple, Verdict,
+    FlowOrigin, Tuple, Verdict,
     device::{pack_mac, unpack_mac},
     internal,
 };
@@ -79,7 +79,7 @@ pub fn plan_delivery_to_client(
     Ok(step.into_intermediate_plan())
 }
 
-/// Addresses the frame to the backend if that is on the same bridge as the client. The node would
+/// Addresses the frame to a local backend if that is on the same bridge as the client. The node would
 /// otherwise route the packet back into the bridge and send ICMP redirects, and conntrack would miss
 /// the replies, which are bridged.
 #[inline(always)]
@@ -89,9 +89,6 @@ pub fn set_dst_mac_if_backend_on_same_bridge<F: Frame>(
     headers: &mut Headers,
     scratch: &mut Scratch,
 ) -> Result<(), Verdict> {
-    if scratch.forwarding_mode != ForwardingMode::Local as u32 {
-        return Ok(());
-    }
     let Some(mac) = next_hop_cache::resolve_dst_mac_for_packet_from_pod(
         permit,
         frame.context(),

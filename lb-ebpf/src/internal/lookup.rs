@@ -28,41 +28,64 @@ use crate::{
     },
 };
 
-/// Returns whether a packet that a pod has sent may need NAT. False means that it certainly does not.
+/// The relation of a packet on a pod's veth to the services.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum NatNeed {
+    /// The packet certainly needs no NAT on this veth.
+    None,
+    /// The packet is a reply to another pod, and gets reverse NAT when it enters that pod.
+    AtOtherPod,
+    /// The packet may need NAT on this veth.
+    Possible,
+}
+
+impl NatNeed {
+    #[inline(always)]
+    const fn possible_if(condition: bool) -> Self {
+        if condition {
+            Self::Possible
+        } else {
+            Self::None
+        }
+    }
+}
+
+/// Returns whether a packet that a pod has sent needs NAT.
 #[inline(always)]
-pub fn may_packet_from_pod_need_nat(ctx: Context<'_>, packet: &FastPathPacket) -> bool {
+pub fn find_nat_need_of_packet_from_pod(ctx: Context<'_>, packet: &FastPathPacket) -> NatNeed {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
     if table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket)
         .is_some()
     {
-        return true;
+        return NatNeed::Possible;
     }
     if let Some(reply) = entry::find_reply_entry_with_prefetch(tuple, Prefetch::FirstBucket) {
         let (origin, _) =
             FlowOrigin::unpack_origin_and_service_index(reply.rev_nat_data.service_index);
-        // The reply to another pod gets reverse NAT on that pod's veth.
-        return origin != FlowOrigin::Pod
-            || tuple
-                .src
-                .nonzero_if_different(&reply.rev_nat_data.client_tuple.src)
-                == 0;
+        let is_for_other_pod = origin == FlowOrigin::Pod
+            && (tuple.src).nonzero_if_different(&reply.rev_nat_data.client_tuple.src) != 0;
+        return if is_for_other_pod {
+            NatNeed::AtOtherPod
+        } else {
+            NatNeed::Possible
+        };
     }
-    match may_start_flow {
+    NatNeed::possible_if(match may_start_flow {
         false => forgotten::has_untranslated_segment(tuple),
         true => {
             lookup_service_by_destination(tuple).is_some()
                 || has_reply_entry(&tuple.reversed())
                 || datagram_peers::find_backends_of_sending_socket(ctx, tuple).is_some()
         }
-    }
+    })
 }
 
 /// Returns whether a packet to a pod may be a service's reply, because its tuple matches a fingerprint
-/// in `REPLIES`. False means that it certainly is not.
+/// in `REPLIES`.
 #[inline(always)]
-pub fn may_be_reply_from_service(_ctx: Context<'_>, packet: &FastPathPacket) -> bool {
-    has_reply_entry(&packet.tuple)
+pub fn find_nat_need_of_packet_to_pod(_ctx: Context<'_>, packet: &FastPathPacket) -> NatNeed {
+    NatNeed::possible_if(has_reply_entry(&packet.tuple))
 }
 
 #[inline(always)]
@@ -237,6 +260,19 @@ pub fn lookup_reply_from_backend(
     prepare_reverse_nat(&reply_entry, headers, scratch)?;
     scratch.route_dst = scratch.translated.dst.copy_by_words();
     Ok(plan)
+}
+
+/// Plans reverse NAT for a reply that bypasses the host stack, and so also the program on its client's veth.
+#[inline(always)]
+pub fn lookup_reply_to_other_pod(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Result<PacketPlan, Verdict> {
+    reset_scratch_for_packet(scratch);
+    let reply_entry = entry::find_reply_entry_with_prefetch(&headers.tuple, Prefetch::FirstBucket)
+        .ok_or(Verdict::NotOurs)?;
+    prepare_reverse_nat(&reply_entry, headers, scratch)?;
+    Ok(SlowPathStep::RewriteAndPass.into_intermediate_plan())
 }
 
 /// Looks up the flow of a packet that is about to enter a pod, and plans reverse NAT if the pod is

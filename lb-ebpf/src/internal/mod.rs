@@ -5,6 +5,7 @@
 //! after they have seen the replies. NetworkPolicies therefore see both pods' addresses. A flow of
 //! the node has been routed already, so it is forwarded with SNAT, like that of an external client.
 
+pub mod bypass;
 pub mod datagram_peers;
 pub mod delivery;
 pub mod forgotten;

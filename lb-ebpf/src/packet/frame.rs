@@ -82,6 +82,8 @@ pub enum TcIndexFlag {
     AddressedToBackend = 1 << 6,
     /// TC egress has turned this frame of the host around. No switch has reflected it.
     TurnedAround = 1 << 5,
+    /// The packet goes from one pod to another, and later packets of its connection may bypass the host stack.
+    BetweenPods = 1 << 4,
 }
 
 /// A packet at an XDP or TC hook, with the operations to modify and send it.

@@ -7,7 +7,7 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use lb_common::{
-    Addr, FlowOrigin, Hook, Verdict,
+    Addr, FlowOrigin, ForwardingMode, Hook, Verdict,
     internal::{self, LOOPBACK_IFINDEX},
     verdict::PacketAction,
 };
@@ -15,7 +15,7 @@ use lb_common::{
 use crate::{
     conntrack::fragment,
     forward::{node_veth, offload},
-    internal::{delivery, frontend, lookup, loopback, new_flow},
+    internal::{bypass, delivery, frontend, lookup, loopback, new_flow},
     maps::PODLESS_DEVICES,
     packet::{
         frame::{Context, Frame, TcIndexFlag},
@@ -85,6 +85,26 @@ veth_stage!(
     lookup_reply_to_pod = naru_veth_lookup_reply_to_pod,
     |permit, frame, headers, scratch| {
         lookup::lookup_reply_to_pod(permit, frame.context(), headers, scratch)
+    }
+);
+veth_stage!(
+    lookup_reply_to_other_pod = naru_veth_lookup_reply_to_other_pod,
+    |_permit, _frame, headers, scratch| lookup::lookup_reply_to_other_pod(headers, scratch)
+);
+veth_stage!(
+    find_bypass = naru_veth_find_bypass,
+    |_permit, frame, _headers, scratch| {
+        bypass::find_path(frame.context(), scratch)
+            .ok_or(Verdict::NotOurs)
+            .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
+    }
+);
+veth_stage!(
+    learn_bypass = naru_veth_learn_bypass,
+    |permit, frame, _headers, _scratch| {
+        bypass::learn_path(permit, frame.context())
+            .ok_or(Verdict::NotOurs)
+            .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
     }
 );
 veth_stage!(
@@ -158,6 +178,9 @@ pub fn translate_packet_from_pod_or_node(permit: WritePermit, frame: &mut VethFr
         FlowOrigin::Node => PodFastPathOutcome::Unparsed,
         _ => pod_fast_path::classify_packet_from_pod(permit, frame.context()),
     };
+    if remaining_work == PodFastPathOutcome::ReplyToPod {
+        return redirect_reply_to_pod(permit, frame).unwrap_or(VethFrame::PASS);
+    }
     if remaining_work == PodFastPathOutcome::Parsed
         && let Some(action) = stage::try_redirect_from_pod(permit, frame.context())
     {
@@ -178,6 +201,28 @@ pub fn translate_packet_from_pod_or_node(permit: WritePermit, frame: &mut VethFr
         Err(_) => VethFrame::DROP,
     }
 }
+
+/// Applies reverse NAT to a reply from one pod to another, and returns the action that delivers it. Returns `Err` if
+/// the reply must take the host stack.
+#[inline(always)]
+fn redirect_reply_to_pod(permit: WritePermit, frame: &mut VethFrame) -> Result<i32, Verdict> {
+    find_bypass(permit, frame.context())?;
+    let plan = lookup_reply_to_other_pod(permit, frame.context())?;
+    rewrite_packet(permit, frame, plan)?;
+    Ok(naru_veth_deliver_by_bypass(
+        permit,
+        frame.context().raw.cast(),
+    ))
+}
+
+global_function_with_permit!(
+    fn naru_veth_deliver_by_bypass(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
+        let frame = &mut VethFrame::from_ethernet(wrap_skb(raw));
+        let delivered = Workspace::for_hook(permit, HOOK)
+            .and_then(|workspace| bypass::deliver(frame, &workspace.scratch));
+        delivered.unwrap_or_else(|verdict| count_and_drop(permit, frame, verdict))
+    }
+);
 
 #[inline(always)]
 fn plan_and_send_packet(
@@ -218,6 +263,14 @@ fn plan_and_send_packet(
             let [dst, src] = macs.ok_or(Verdict::EmitFailed)?;
             frame.write_bytes_at(0, [src, dst])?;
             frame.send_out_of_ingress_interface()
+        }
+        _ if Workspace::for_hook(permit, HOOK)?.scratch.forwarding_mode
+            != ForwardingMode::Local as u32 =>
+        {
+            VethFrame::PASS
+        }
+        _ if find_bypass(permit, frame.context()).is_ok() => {
+            naru_veth_deliver_by_bypass(permit, frame.context().raw.cast())
         }
         _ => bridge_to_backend(permit, frame.context()).map(|_| VethFrame::PASS)?,
     };
@@ -314,6 +367,10 @@ pub fn translate_packet_to_pod(permit: WritePermit, frame: &mut VethFrame) -> Op
             true => count_and_drop(permit, frame, Verdict::SourceDenied),
             false => VethFrame::PASS,
         });
+    }
+    if frame.context().has_tc_index_flag(TcIndexFlag::BetweenPods) {
+        // A packet without a path only keeps taking the stack.
+        let _ = learn_bypass(permit, frame.context());
     }
     let remaining_work = pod_fast_path::classify_packet_to_pod(permit, frame.context());
     if remaining_work == PodFastPathOutcome::Pass {
@@ -442,7 +499,7 @@ fn parse_if_unparsed(
 ) -> Result<(), Verdict> {
     match remaining_work {
         PodFastPathOutcome::Pass | PodFastPathOutcome::Untranslated => Err(Verdict::NotOurs),
-        PodFastPathOutcome::Parsed => Ok(()),
+        PodFastPathOutcome::Parsed | PodFastPathOutcome::ReplyToPod => Ok(()),
         PodFastPathOutcome::Unparsed => pull_and_parse_headers(frame),
     }
 }

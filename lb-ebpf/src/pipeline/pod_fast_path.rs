@@ -5,7 +5,7 @@
 //! busy connection that needs no NAT pass after reading a single word of [`host_cache`].
 
 use aya_ebpf::bindings::__sk_buff;
-use lb_common::Hook;
+use lb_common::{ForwardingMode, Hook};
 
 use crate::{
     conntrack::{
@@ -13,7 +13,10 @@ use crate::{
         host_cache::{self, PassThroughCacheSlot, PassThroughDirection},
     },
     forward::offload,
-    internal::lookup,
+    internal::{
+        bypass,
+        lookup::{self, NatNeed},
+    },
     maps::FAST,
     packet::{
         frame::{Context, Frame},
@@ -41,6 +44,8 @@ pub enum PodFastPathOutcome {
     Parsed,
     /// The packet must go through the slow path's parser before its flow is looked up.
     Unparsed,
+    /// The packet is a reply to another pod, and may bypass the host stack. Its headers are already parsed.
+    ReplyToPod,
 }
 
 impl PodFastPathOutcome {
@@ -50,6 +55,7 @@ impl PodFastPathOutcome {
             0 => Self::Pass,
             1 => Self::Untranslated,
             2 => Self::Parsed,
+            4 => Self::ReplyToPod,
             _ => Self::Unparsed,
         }
     }
@@ -74,7 +80,7 @@ global_function_with_permit!(
             permit,
             frame.context(),
             PassThroughDirection::FromPod,
-            lookup::may_packet_from_pod_need_nat,
+            lookup::find_nat_need_of_packet_from_pod,
             may_change,
         ) as u32
     }
@@ -98,13 +104,13 @@ global_function_with_permit!(
             permit,
             frame.context(),
             PassThroughDirection::ToPod,
-            lookup::may_be_reply_from_service,
+            lookup::find_nat_need_of_packet_to_pod,
             may_teach_bypass,
         ) as u32
     }
 );
 
-/// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `may_need_nat`. If it
+/// Checks whether a packet on a pod's veth may need NAT, by the cache or else by `find_nat_need`. If it
 /// may, stores its parsed headers for the later stages. If not, caches that result for the connection's
 /// next packets, unless `must_not_cache` returns true. Leaves every packet to the slow path if the fast
 /// path is off.
@@ -113,7 +119,7 @@ fn classify_pod_packet<'a>(
     permit: WritePermit,
     ctx: Context<'a>,
     pass_kind: PassThroughDirection,
-    may_need_nat: impl Fn(Context<'a>, &FastPathPacket) -> bool,
+    find_nat_need: impl Fn(Context<'a>, &FastPathPacket) -> NatNeed,
     must_not_cache: impl Fn(Context<'a>, &FastPathPacket) -> bool,
 ) -> PodFastPathOutcome {
     if FAST.load() == 0 {
@@ -134,7 +140,9 @@ fn classify_pod_packet<'a>(
     {
         return PodFastPathOutcome::Pass;
     }
-    if !may_need_nat(ctx, &packet) {
+    let need = find_nat_need(ctx, &packet);
+    let may_bypass = need == NatNeed::AtOtherPod && bypass::is_eligible(&packet);
+    if need != NatNeed::Possible && !may_bypass {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
             slot.cache_pass_through(permit, pass_kind);
         }
@@ -145,7 +153,10 @@ fn classify_pod_packet<'a>(
     };
     packet.copy_to_headers(headers);
     (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
-    PodFastPathOutcome::Parsed
+    match may_bypass {
+        true => PodFastPathOutcome::ReplyToPod,
+        false => PodFastPathOutcome::Parsed,
+    }
 }
 
 /// Invalidates the cache entries that would let the packets of a newly inserted flow skip NAT. Removes
@@ -170,6 +181,10 @@ global_function_with_permit!(
         host_cache::update_pass_through_cache(permit, &scratch.reply_tuple, now, None);
         // Replies that bypass the stack would miss their reverse NAT on the pod's veth.
         offload::clear_bypass_entry(permit, &scratch.reply_tuple);
+        // The agent's approval was for an earlier connection's entry in conntrack.
+        if scratch.forwarding_mode == ForwardingMode::Local as u32 {
+            offload::clear_bypass_entry(permit, &scratch.translated);
+        }
         core::hint::black_box(1)
     }
 );

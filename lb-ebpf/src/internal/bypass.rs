@@ -1,0 +1,77 @@
+//! The [host bypass](crate::forward::offload) between two pods of the node, for TCP connections to a service.
+//!
+//! A path holds only for the veth on which the stack has received the packet, and only for the tuple that the stack
+//! has delivered. So a packet that netfilter translates, or that crosses a further device, keeps taking the stack.
+
+use lb_common::{Hook, Verdict, offload::generation_for_packets_from_veth};
+
+use crate::{
+    forward::{next_hop_cache::next_hop_cache_generation, offload},
+    maps::POD_VETHS,
+    packet::{
+        frame::{Context, Frame, TcIndexFlag},
+        simple::{FastPathPacket, parse_ip_header, parse_l4_header},
+        tc::TcFrame,
+    },
+    permit::WritePermit,
+    support::{scratch::Scratch, workspace::Workspace},
+};
+
+/// Returns whether a packet between two pods is of a kind that can bypass the stack.
+#[inline(always)]
+pub fn is_eligible(packet: &FastPathPacket) -> bool {
+    packet.is_tcp() && !packet.changes_tcp_state() && offload::is_host_stack_bypass_enabled()
+}
+
+#[inline(always)]
+fn parse_eligible_packet(ctx: Context<'_>) -> Option<FastPathPacket> {
+    parse_l4_header(ctx.view, &parse_ip_header(ctx)?).filter(is_eligible)
+}
+
+/// Stores in `scratch` the path by which the stack would deliver a pod's packet to another pod. If that is not known,
+/// marks the packet for [`learn_path`], and returns `None`.
+#[inline(always)]
+pub fn find_path(ctx: Context<'_>, scratch: &mut Scratch) -> Option<()> {
+    let packet = parse_eligible_packet(ctx).filter(|packet| packet.ttl > 1)?;
+    let generation = generation_for_packets_from_veth(next_hop_cache_generation(), ctx.ifindex);
+    let Some(path) = offload::lookup_path(ctx, &packet, generation) else {
+        ctx.add_tc_index_flag(TcIndexFlag::BetweenPods);
+        return None;
+    };
+    scratch.fib.ifindex = path.ifindex;
+    scratch.set_macs(path.dst_mac, path.src_mac);
+    Some(())
+}
+
+/// Changes the frame as the stack would on the path of [`find_path`], and returns the action that delivers it.
+#[inline(always)]
+pub fn deliver(frame: &mut TcFrame<false>, scratch: &Scratch) -> Result<i32, Verdict> {
+    let ctx = frame.context();
+    let (Some(network), Some(src_mac)) = (parse_ip_header(ctx), ctx.view.load::<[u8; 6]>(6)) else {
+        return Err(Verdict::EmitFailed);
+    };
+    // A bridge keeps the source MAC address and the TTL, and a router changes both.
+    if src_mac != scratch.dst_and_src_macs[1] {
+        let packet = parse_l4_header(ctx.view, &network).ok_or(Verdict::EmitFailed)?;
+        frame.decrement_ttl(packet.tuple.family(), packet.ttl)?;
+    }
+    frame.write_bytes_at(0, scratch.dst_and_src_macs)?;
+    // The pod's stack would ignore a frame that has arrived here as one for another host.
+    frame.mark_as_addressed_to_host();
+    Ok(offload::redirect_to_veth_peer(scratch.fib.ifindex))
+}
+
+/// Caches the path of a packet that [`find_path`] has marked, and that the stack now delivers to a pod.
+#[inline(always)]
+pub fn learn_path(permit: WritePermit, ctx: Context<'_>) -> Option<()> {
+    let (packet, source) = (parse_eligible_packet(ctx)?, ctx.ingress_ifindex());
+    // SAFETY: only one word is read.
+    let may_source_bypass = unsafe { POD_VETHS.get(source) }?.may_bypass_stack != 0;
+    if !may_source_bypass || !offload::may_pod_bypass_stack(ctx) {
+        return None;
+    }
+    let headers = &mut Workspace::for_hook(permit, Hook::TcEgress).ok()?.headers;
+    packet.copy_to_headers(headers);
+    let generation = generation_for_packets_from_veth(next_hop_cache_generation(), source);
+    offload::learn_path(permit, ctx, headers, true, generation)
+}
