@@ -100,7 +100,7 @@ impl AgentGuard {
         let mut agent = self.0.take().unwrap();
         agent.process.kill().unwrap();
         agent.process.wait().unwrap();
-        let agent = self.0.insert(NodeAgent::start(agent.args, "65536"));
+        let agent = self.0.insert(NodeAgent::start(agent.args.clone(), "65536"));
         let deadline = Instant::now() + EMULATION_TIMEOUT;
         while !agent.read_log().contains("new connections were paused") {
             assert!(Instant::now() < deadline, "{}", agent.read_log());
