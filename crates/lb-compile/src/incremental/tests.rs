@@ -156,8 +156,8 @@ fn add_feature(service: &mut Service, (n, protocol): (u8, Protocol), feature: u8
         13..=15 => {
             let first_port = if feature == 15 { 70 } else { 80 };
             let range = lb_model::Frontend {
-                last_port: Some(80 + u16::from(n) + u16::from(n % 2) * 9)
-                    .filter(|_| feature == 15 || n % 2 == 1),
+                last_port: (feature == 15 || n % 2 == 1)
+                    .then_some(80 + u16::from(n) + u16::from(n % 2) * 9),
                 ..frontend_at([192, 0, 2, n / 2], first_port)
             };
             if range.is_range() {
@@ -314,7 +314,7 @@ fn change_nodes(mask: u8, desired: &mut DesiredState, facts: &mut NodeFacts) {
             ),
             _ => {
                 desired.nodes.get_mut(&unmet).unwrap().addresses =
-                    [ip(102), [10, 0, 0, 3].into()].into()
+                    [ip(102), [10, 0, 0, 3].into()].into();
             }
         }
     }

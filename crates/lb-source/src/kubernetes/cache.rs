@@ -15,8 +15,7 @@ use super::{
     endpoints::SlicesByService,
     exclusive_frontends::ExclusiveFrontendOwners,
     external_ips::ExternalIpOwners,
-    gateways::GatewayObjects,
-    input::{CachedServiceTranslation, ServiceTranslationInputs},
+    input::{CachedServiceTranslation, GatewayObjects, ServiceTranslationInputs},
     service,
 };
 use crate::{

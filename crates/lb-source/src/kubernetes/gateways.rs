@@ -1,6 +1,6 @@
 //! Translates each Gateway into an address request and one service per listener.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use lb_common::Family;
@@ -11,16 +11,14 @@ use lb_model::{
 use num_integer::Integer;
 
 use super::{
-    KubernetesObjects, ObjectKey, WithOrigin, address_request, annotations,
-    cache::TranslationCache, index_by_key, input::CachedServiceTranslation, policies,
-    service::parse_port,
+    ObjectKey, address_request, annotations, cache::TranslationCache, index_by_key,
+    input::CachedServiceTranslation, policies, service::parse_port,
 };
 use crate::{
     Diagnostics,
     gateway::{
         self, GatewayInputs,
         plan::{Backend, ConditionResult, Gateway, GatewayEvaluation, OVER_LIMIT, fail_condition},
-        types::{self, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
     },
     health,
     metallb::MetalLbConfig,
@@ -33,30 +31,7 @@ const MAX_SCALED_WEIGHT: u128 = 1_000_000;
 /// prevents overflow; shares are rounded if it is reached.
 const MAX_DENOMINATOR: u128 = 1 << 48;
 
-type Objects<T> = Vec<Arc<WithOrigin<T>>>;
 type Endpoints = BTreeMap<SocketAddr, Endpoint>;
-
-/// All objects of the Gateway API. They are few, so a change of one translates them all.
-#[derive(Debug, Default)]
-pub(crate) struct GatewayObjects {
-    pub(crate) classes: Objects<GatewayClass>,
-    pub(crate) gateways: Objects<types::Gateway>,
-    pub(crate) tcp_routes: Objects<TcpRoute>,
-    pub(crate) udp_routes: Objects<UdpRoute>,
-    pub(crate) grants: Objects<ReferenceGrant>,
-}
-
-impl GatewayObjects {
-    pub(super) fn select_from(objects: &KubernetesObjects) -> Self {
-        Self {
-            classes: objects.gateway_classes.clone(),
-            gateways: objects.gateways.clone(),
-            tcp_routes: objects.tcp_routes.clone(),
-            udp_routes: objects.udp_routes.clone(),
-            grants: objects.reference_grants.clone(),
-        }
-    }
-}
 
 impl TranslationCache {
     /// Takes the Gateways out of `desired`, and adds their warnings to `obsolete`.

@@ -15,9 +15,8 @@ use super::{
     CompactEndpointSlice, KubernetesObjects, ObjectKey, TranslateOptions, TranslationCache,
     WithOrigin,
     endpoints::warn_of_slice_without_service,
-    gateways::GatewayObjects,
     index_by_key,
-    input::{CachedServiceTranslation, ServiceTranslationInputs},
+    input::{CachedServiceTranslation, GatewayObjects, ServiceTranslationInputs},
 };
 use crate::{Diagnostics, LoadedSource, object::KubeObject};
 

@@ -1,4 +1,4 @@
-//! The inputs and the output of translating one Service.
+//! The inputs and the output of translating one Service, and the inputs of the Gateways.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -6,8 +6,13 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use lb_common::Protocol;
 use lb_model::ServiceName;
 
-use super::{CompactEndpointSlice, WithOrigin};
-use crate::Diagnostics;
+use super::{CompactEndpointSlice, KubernetesObjects, WithOrigin};
+use crate::{
+    Diagnostics,
+    gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
+};
+
+type Objects<T> = Vec<Arc<WithOrigin<T>>>;
 
 /// All objects and options that the translation of one Service depends on.
 #[derive(Debug)]
@@ -73,5 +78,27 @@ impl PartialEq for ServiceTranslationInputs {
             && slice_ptrs(&self.slices) == slice_ptrs(&other.slices)
             && legacy_ptr(&self.legacy_endpoints) == legacy_ptr(&other.legacy_endpoints)
             && self.allocate_only_from_pools == other.allocate_only_from_pools
+    }
+}
+
+/// All objects of the Gateway API. They are few, so a change of one translates them all.
+#[derive(Debug, Default)]
+pub(crate) struct GatewayObjects {
+    pub(crate) classes: Objects<GatewayClass>,
+    pub(crate) gateways: Objects<Gateway>,
+    pub(crate) tcp_routes: Objects<TcpRoute>,
+    pub(crate) udp_routes: Objects<UdpRoute>,
+    pub(crate) grants: Objects<ReferenceGrant>,
+}
+
+impl GatewayObjects {
+    pub(super) fn select_from(objects: &KubernetesObjects) -> Self {
+        Self {
+            classes: objects.gateway_classes.clone(),
+            gateways: objects.gateways.clone(),
+            tcp_routes: objects.tcp_routes.clone(),
+            udp_routes: objects.udp_routes.clone(),
+            grants: objects.reference_grants.clone(),
+        }
     }
 }

@@ -32,8 +32,8 @@ pub use self::address_request::load_balancer_ingress;
 use self::input::CachedServiceTranslation;
 pub(super) use self::{
     address_request::is_annotation_value_validated,
-    gateways::GatewayObjects,
     incremental::{ChangedObjects, Changes, all_ptr_eq, list_affected_services},
+    input::GatewayObjects,
     nodes::are_node_versions_equivalent,
     policies::has_valid_source_ranges,
 };

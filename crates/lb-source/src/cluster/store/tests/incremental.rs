@@ -46,7 +46,7 @@ fn build_service(name: u8, address: u8, form: u8) -> WatchResult<Service> {
         4 => service["spec"]["externalIPs"] = json!(["10.96.0.1"]),
         5 => service["spec"]["loadBalancerClass"] = json!("other"),
         WITH_EXTERNAL_IP => {
-            service["spec"]["externalIPs"] = json!([format!("198.51.100.{}", address % 3)])
+            service["spec"]["externalIPs"] = json!([format!("198.51.100.{}", address % 3)]);
         }
         9 => {
             service["spec"]["externalIPs"] = json!(["198.51.100.1"]);
