@@ -252,5 +252,7 @@ fn assert_commands_work(testbed: &UpgradeTestbed, agent: &Agent, program: &Path)
             .output()
             .unwrap();
         assert!(output.status.success(), "naru {subcommand}: {output:?}");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(!text.contains("are unknown"), "naru {subcommand}: {text}");
     }
 }
