@@ -95,7 +95,10 @@ async fn agent_metrics_match_the_golden_file() {
     let (sender, mut calls) = mpsc::channel::<PendingRequest>(1);
     tokio::spawn(async move {
         while let Some((request, reply_sender)) = calls.recv().await {
-            let kind = serde_json::to_value(request).unwrap();
+            let kind = match request {
+                Request::BackendsAmong(_) => "backends".into(),
+                request => serde_json::to_value(request).unwrap(),
+            };
             let reply = serde_json::from_value(find_reply(kind.as_str().unwrap()));
             reply_sender.send(reply.unwrap()).unwrap();
         }

@@ -44,8 +44,9 @@ use self::{
 /// Maximum time that the agent spends writing peers' flow entries into the BPF maps before it announces
 /// a gained VIP. The replication thread writes the rest, and their connections lose packets until then.
 const IMPORT_TIME_LIMIT: Duration = Duration::from_millis(10);
-/// Maximum time that a stopping agent waits for its last entries to be acknowledged.
-const FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
+/// Maximum time that a stopping agent waits for its last entries to be acknowledged. It allows four repeats,
+/// because the check for replays also drops a datagram that another has overtaken.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Handle to the replication thread, which ends when this is dropped.
 pub(super) struct FlowReplication {
