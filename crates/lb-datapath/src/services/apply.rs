@@ -250,7 +250,11 @@ impl ServiceMaps {
         Slot(self.maps.slots.get(index as usize))
     }
 
-    fn add_backends(&mut self, change: &MapContentsChange<'_>) -> Result<usize> {
+    fn add_backends(
+        &mut self,
+        change: &MapContentsChange<'_>,
+        hands_ports_over: bool,
+    ) -> Result<usize> {
         let backends = changed_entries(&change.before.backends, &change.desired.backends);
         let frontends = changed_entries(&change.before.node_ports, &change.desired.node_ports);
         self.enable_translation_on_localhost_for(
@@ -262,9 +266,12 @@ impl ServiceMaps {
         // yet.
         for (index, mut backend) in reorder_to_fill_btree_nodes(backends) {
             let live = self.cached_map_state.backends.get(index).copied();
-            // Session affinities name a superseded backend until the frontends are switched.
+            // Session affinities name a superseded backend until the frontends are switched. It may also stay an
+            // endpoint, whose connections finish.
+            let is_serving = |live: Backend| live.id == backend.id && live.accepts_new_flows != 0;
             if let Some(live) = live
-                && change.desired.backends_kept_for_old_flows.contains(&index)
+                && (change.desired.backends_kept_for_old_flows.contains(&index)
+                    || hands_ports_over && is_serving(live))
             {
                 backend.accepts_new_flows = live.accepts_new_flows;
                 backend.is_draining_with_affinity = live.is_draining_with_affinity;
@@ -282,13 +289,18 @@ impl ServiceMaps {
         Ok(count)
     }
 
-    /// Stops new flows to the backends that `image` keeps only for existing flows, and returns the
+    /// Stops new flows to the backends that `change` has superseded, and returns the
     /// number of backends written. Call it after the frontends have been updated. Until then, session
     /// affinities still refer to these backends, so [`Self::add_backends`] does not stop their new
     /// flows.
-    fn stop_new_flows_to_replaced_backends(&mut self, image: &MapImage) -> Result<usize> {
-        let mut count = 0;
-        for index in &image.backends_kept_for_old_flows {
+    fn stop_new_flows_to_replaced_backends(
+        &mut self,
+        change: &MapContentsChange<'_>,
+    ) -> Result<usize> {
+        let (image, mut count) = (change.desired, 0);
+        let changed = changed_entries(&change.before.backends, &image.backends);
+        let changed = changed.iter().map(|(index, _)| index);
+        for index in changed.chain(&image.backends_kept_for_old_flows) {
             if let Some(backend) = image.backends.get(index)
                 && self.cached_map_state.backends.get(*index) != Some(backend)
             {
@@ -482,7 +494,10 @@ impl Datapath {
             &image.local_address_by_tunnel_peer,
         );
         applied.addresses += self.services.mirrored_maps.peers.insert_changed(peers)?;
-        applied.backends += self.services.add_backends(change)?;
+        let predecessors = find_previous_services_of_ports(change);
+        applied.backends += self
+            .services
+            .add_backends(change, !predecessors.is_empty())?;
         if applied.backends > 0 {
             // Invalidate before any slot points to the new backends.
             self.services.invalidate_next_hops();
@@ -506,7 +521,6 @@ impl Datapath {
             &before.next_backend_sharing_affinity,
             &image.next_backend_sharing_affinity,
         )?;
-        let predecessors = find_previous_services_of_ports(change);
         applied.slots += self
             .services
             .write_changed_lookup_table_slots(change, &predecessors);
@@ -527,7 +541,7 @@ impl Datapath {
         applied.services += self.services.remove_services(change);
         self.services.remove_stale_affinities(change, &applied)?;
         // A client whose affinity still named such a backend would be balanced anew.
-        applied.backends += self.services.stop_new_flows_to_replaced_backends(image)?;
+        applied.backends += self.services.stop_new_flows_to_replaced_backends(change)?;
         applied.backends += self.services.remove_backends(change)?;
         self.services.schedule_rev_nat_removal(change);
         let removed = removed_keys(&before.devices, &image.devices);
