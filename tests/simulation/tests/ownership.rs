@@ -176,6 +176,13 @@ impl Trial {
             }
             11 => {
                 self.is_lossy = true;
+                // The loss may hit the probes of a node that is about to take the foreign host's address.
+                let is_free =
+                    |ip: Ipv4Addr| !self.group.nodes.iter().any(|node| node.answers_for(ip));
+                let foreign = self.addresses.iter().copied();
+                let foreign =
+                    foreign.filter(|ip| self.foreign_host.answers_for(*ip) && is_free(*ip));
+                self.conflicts_without_evidence.extend(foreign);
                 Switch::LAN.set_loss(self.rng.u8(5..60));
             }
             12 => node.set_frozen(!node.is_frozen()),
