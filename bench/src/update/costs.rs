@@ -72,17 +72,17 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
     let mut costs = Vec::new();
     for (number, (step, patch)) in (service_count..).zip(list_kinds_of_service()) {
         let mut service = build_service(number);
-        merge(&mut service, patch);
+        merge_json(&mut service, patch);
         write_objects(&manifests, &format!("service-{number}"), [service])?;
         let file = format!("slice-{number}");
         let edit = |turn| write_objects(&manifests, &file, [build_slice(number, turn)]);
-        costs.push((step, measure(&agent, edit)?));
+        costs.push((step, measure_agent(&agent, edit)?));
     }
     write_objects(&manifests, "gateway", build_gateway())?;
     let edit_route = |turn| write_objects(&manifests, "route", [build_route(turn + 1)]);
-    costs.push(("a route of a Gateway", measure(&agent, edit_route)?));
+    costs.push(("a route of a Gateway", measure_agent(&agent, edit_route)?));
     let add_node = |turn| write_objects(&manifests, &format!("node-{turn}"), [build_node(turn)]);
-    costs.push(("a new Node", measure(&agent, add_node)?));
+    costs.push(("a new Node", measure_agent(&agent, add_node)?));
 
     let node = testbed.lab.netns(NODE);
     let pods = testbed.lab.netns(&testbed.lab.topology().pods[0].name);
@@ -91,10 +91,13 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
         node.run_ip_batch(&format!("link add host{number} up type veth {peer}\n"))?;
         Ok(pods.run_ip_batch(&format!("link set pod{number} up\n"))?)
     };
-    costs.push(("a new pod", measure(&agent, add_pod)?));
+    costs.push(("a new pod", measure_agent(&agent, add_pod)?));
     (REPETITIONS + 1..POD_COUNT).try_for_each(add_pod)?;
     let add_further_pod = |turn| add_pod(POD_COUNT + turn);
-    costs.push(("a new pod beside 190", measure(&agent, add_further_pod)?));
+    costs.push((
+        "a new pod beside 190",
+        measure_agent(&agent, add_further_pod)?,
+    ));
 
     let url = format!("http://{METRICS_ADDRESS}/metrics");
     let scrape = |_| {
@@ -102,7 +105,7 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
             .run("curl", &["-fsS", "--compressed", &url])
             .map(drop)?)
     };
-    costs.push(("a scrape", measure(&agent, scrape)?));
+    costs.push(("a scrape", measure_agent(&agent, scrape)?));
     for (step, words) in [
         ("naru status", &["status"][..]),
         ("naru backends SERVICE", &["backends", "default/service-0"]),
@@ -117,11 +120,11 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
 }
 
 /// Returns the agent's median CPU time for `step` in milliseconds. The first turn is a warm-up.
-fn measure(agent: &Agent, step: impl Fn(u32) -> Result<()>) -> Result<f64> {
+fn measure_agent(agent: &Agent, step: impl Fn(u32) -> Result<()>) -> Result<f64> {
     measure_with_clock(agent, || read_cpu_time(agent), step)
 }
 
-/// Like [`measure`], but adds the CPU time of the commands that `step` runs.
+/// Like [`measure_agent`], but adds the CPU time of the commands that `step` runs.
 fn measure_with_children(agent: &Agent, step: impl Fn(u32) -> Result<()>) -> Result<f64> {
     let read_clock = || {
         let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
@@ -188,11 +191,11 @@ fn list_kinds_of_service() -> [(&'static str, Value); 4] {
     ]
 }
 
-fn merge(object: &mut Value, patch: Value) {
+fn merge_json(object: &mut Value, patch: Value) {
     match patch {
         Value::Object(fields) => {
             for (name, value) in fields {
-                merge(&mut object[name], value);
+                merge_json(&mut object[name], value);
             }
         }
         value => *object = value,

@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Selection {
-    /// All.
+    /// All services.
     All,
-    /// Those that a person means by this name. See [`matches_service_port`].
+    /// The services that match a name typed on the command line. See [`matches_service_port`].
     Named(String),
-    /// Those that have more than cluster IPs, or that wait for an address.
+    /// The services that have a frontend besides their cluster IPs, or that wait for an address.
     Exposed,
-    /// Those with these full names, which must be sorted.
+    /// The services with these full names. The list must be sorted.
     Exactly(Vec<String>),
 }
 

@@ -45,7 +45,7 @@ pub fn find_path(ctx: Context<'_>, scratch: &mut Scratch) -> Option<()> {
 
 /// Changes the frame as the stack would on the path of [`find_path`], and returns the action that delivers it.
 #[inline(always)]
-pub fn deliver(frame: &mut TcFrame<false>, scratch: &Scratch) -> Result<i32, Verdict> {
+pub fn redirect_to_pod(frame: &mut TcFrame<false>, scratch: &Scratch) -> Result<i32, Verdict> {
     let ctx = frame.context();
     let (Some(network), Some(src_mac)) = (parse_ip_header(ctx), ctx.view.load::<[u8; 6]>(6)) else {
         return Err(Verdict::EmitFailed);

@@ -219,7 +219,7 @@ global_function_with_permit!(
     fn naru_veth_deliver_by_bypass(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
         let frame = &mut VethFrame::from_ethernet(wrap_skb(raw));
         let delivered = Workspace::for_hook(permit, HOOK)
-            .and_then(|workspace| bypass::deliver(frame, &workspace.scratch));
+            .and_then(|workspace| bypass::redirect_to_pod(frame, &workspace.scratch));
         delivered.unwrap_or_else(|verdict| count_and_drop(permit, frame, verdict))
     }
 );

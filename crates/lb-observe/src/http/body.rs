@@ -26,7 +26,7 @@ enum Content {
 
 impl ResponseBody {
     /// Creates a body that sends the `len` bytes which `gzip` holds.
-    pub(crate) fn decompressing(gzip: Vec<u8>, len: u64) -> Self {
+    pub(crate) fn from_gzip(gzip: Vec<u8>, len: u64) -> Self {
         Self {
             unsent_len: len,
             content: Content::Compressed(Box::new(GzDecoder::new(Cursor::new(gzip)))),

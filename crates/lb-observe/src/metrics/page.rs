@@ -55,7 +55,7 @@ pub(super) fn build_response(
         .header(VARY, ACCEPT_ENCODING);
     let response = match accepts_gzip(request_headers) {
         true => response.header(CONTENT_ENCODING, "gzip").body(gzip.into()),
-        false => response.body(ResponseBody::decompressing(gzip, writer.text_len)),
+        false => response.body(ResponseBody::from_gzip(gzip, writer.text_len)),
     };
     response.map_err(io::Error::other)
 }
