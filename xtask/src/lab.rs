@@ -11,7 +11,7 @@ use crate::{
 
 pub(crate) const HELP: &str = "\
 Creates a LAN of network namespaces with an agent on every node. It stays until `lab down`.
-Needs root, or sudo. docs/lab.md is a tutorial.
+Needs root, or sudo. docs/dev/lab.md is a tutorial.
 
 Examples:
   cargo xtask lab up nuc                 # three nodes, a client, five servers

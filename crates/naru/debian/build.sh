@@ -29,7 +29,7 @@ add_file $debian/copyright $doc/copyright
 add_file $debian/naru.yaml $doc/examples/naru.yaml
 add_file deploy/prometheus/rules.yaml $doc/examples/prometheus-rules.yaml
 add_file deploy/grafana/naru.json $doc/examples/grafana-dashboard.json
-for file in README.md CHANGELOG.md ARCHITECTURE.md LICENSE-* docs/*.md docs/design/*.md docs/*.png docs/*.svg bench/*.md; do
+for file in *.md LICENSE-* docs/*.md docs/*/*.md docs/*.png docs/*.svg bench/*.md tests/formats/README.md; do
     add_file "$file" "$doc/$file"
 done
 add_completions bash usr/share/bash-completion/completions/naru

@@ -1,4 +1,4 @@
-//! Connections and UDP flows survive the events that docs/promises.md says they do.
+//! Connections and UDP flows survive the events that docs/dev/promises.md says they do.
 
 use std::{net::SocketAddrV4, time::Duration};
 

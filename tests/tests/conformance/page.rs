@@ -1,4 +1,4 @@
-//! Generates `docs/conformance.md`, with one column for the latest complete run of each cluster
+//! Generates `docs/dev/conformance.md`, with one column for the latest complete run of each cluster
 //! configuration.
 
 use std::{
@@ -28,8 +28,8 @@ pub(crate) fn update_results_page(cluster: &str, report: &Value) {
     if env::var_os("NARU_DOCS").is_none_or(|value| value != "write") {
         return;
     }
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/conformance.md");
-    let mut columns = parse_columns(&fs::read_to_string(&path).expect("docs/conformance.md"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/dev/conformance.md");
+    let mut columns = parse_columns(&fs::read_to_string(&path).expect("docs/dev/conformance.md"));
     columns.retain(|heading, _| !heading.starts_with(&format!("{cluster};")));
     let started = report[0]["StartTime"].as_str().unwrap_or_default();
     let day = started.get(..10).unwrap_or(started);
@@ -37,7 +37,7 @@ pub(crate) fn update_results_page(cluster: &str, report: &Value) {
         .into_iter()
         .partition(|outcome| outcome.state == "skipped");
     columns.insert(format!("{cluster}; {day}"), count_passed(&ran));
-    fs::write(path, render_page(&columns, &skipped)).expect("docs/conformance.md");
+    fs::write(path, render_page(&columns, &skipped)).expect("docs/dev/conformance.md");
 }
 
 fn parse_columns(page: &str) -> Columns {

@@ -39,7 +39,7 @@ pub enum Kind {
     StatusWrong,
     /// A running agent does not answer `naru status` in time.
     StatusLate,
-    /// A backend gets a packet that neither a client nor the table in docs/security.md explains.
+    /// A backend gets a packet that neither a client nor the table in docs/design/mechanisms.md explains.
     UnexplainedPacket,
     /// conntrack has another tuple for a connection than Naru.
     ConntrackTuple,

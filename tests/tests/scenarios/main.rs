@@ -46,7 +46,7 @@ use crate::{
 };
 
 const SELECTION_VARIABLE: &str = "NARU_SCENARIOS";
-const PROMISES_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/promises.md");
+const PROMISES_PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/dev/promises.md");
 const GENERATED_START: &str = "<!-- promises -->\n";
 const GENERATED_END: &str = "<!-- /promises -->\n";
 
@@ -175,7 +175,7 @@ fn check_documentation() -> Result<(), Failed> {
     if env::var("NARU_DOCS").as_deref() == Ok("write") {
         return Ok(fs::write(PROMISES_PAGE, expected)?);
     }
-    let remedy = "docs/promises.md is out of date: run `cargo xtask docs`";
+    let remedy = "docs/dev/promises.md is out of date: run `cargo xtask docs`";
     (page == expected).then_some(()).ok_or(remedy.into())
 }
 

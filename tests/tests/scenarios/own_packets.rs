@@ -1,4 +1,4 @@
-//! Compares the packets that no client has sent to a backend with the table in `docs/security.md`.
+//! Compares the packets that no client has sent to a backend with the table in `docs/design/mechanisms.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

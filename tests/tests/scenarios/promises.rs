@@ -1,4 +1,4 @@
-//! The table of what a client may notice. `docs/promises.md` is generated from it.
+//! The table of what a client may notice. `docs/dev/promises.md` is generated from it.
 
 use std::{fmt::Write, time::Duration};
 
@@ -319,7 +319,7 @@ pub fn find_unsupported(scenario: Scenario) -> Option<&'static Unsupported> {
     })
 }
 
-/// Returns the generated part of `docs/promises.md`.
+/// Returns the generated part of `docs/dev/promises.md`.
 pub fn render_tables() -> String {
     let mut text = format!(
         "| event | {} |\n|---|---|---|---|---|\n",
@@ -345,7 +345,7 @@ pub fn render_tables() -> String {
 | UDP moves | A UDP flow may get another backend. |
 | break | Open connections may break. |
 
-In a service with [retries](failures.md#retries) and no port range, a server that exits for 9 s refuses no TCP client, except for {REFUSED_SOCKETS} connections
+In a service with [retries](../failures.md#retries) and no port range, a server that exits for 9 s refuses no TCP client, except for {REFUSED_SOCKETS} connections
 of the node's own processes. Outside mode `dsr`, it refuses at most {REFUSED_QUERIES} UDP queries of a client.
 
 `naru status` shows no trouble while every client is served, unless the event has hit the node itself. After the event, all its troubles and warnings end.

@@ -104,7 +104,8 @@ pub(super) fn markdown_pages() -> Vec<std::path::PathBuf> {
         .into_iter()
         .chain(list(&host::workspace_root().join("bench")))
         .chain(list(&host::workspace_root().join("docs")))
-        .chain(list(&host::workspace_root().join("docs/design")));
+        .chain(list(&host::workspace_root().join("docs/design")))
+        .chain(list(&host::workspace_root().join("docs/dev")));
     paths
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect()

@@ -1,18 +1,45 @@
 //! Tests that relative links in the documentation point to existing files and headings.
 
-use std::path::Path;
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use super::commands::markdown_pages;
-use crate::files;
+use crate::{files, host};
 
 #[test]
 fn every_relative_link_in_the_docs_points_to_an_existing_file_and_heading() {
+    expect_no_broken_link(markdown_pages(), link_target_exists);
+}
+
+#[test]
+fn the_debian_package_has_every_file_to_which_its_pages_link() {
+    let root = host::workspace_root();
+    let script = files::read(&root.join("crates/naru/debian/build.sh")).unwrap();
+    let patterns = script.split_once("for file in ").unwrap().1;
+    let list = format!("realpath {}", patterns.split_once(';').unwrap().0);
+    let mut shell = Command::new("sh");
+    let output = shell.current_dir(root).args(["-c", &list]).output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    let packaged = BTreeSet::from_iter(output.lines().map(PathBuf::from));
+    assert!(packaged.contains(&root.join("README.md").canonicalize().unwrap()));
+    let pages = packaged.iter().filter(|path| path.extension().is_some_and(|end| end == "md"));
+    expect_no_broken_link(pages.cloned().collect(), |page, link| {
+        let file = link.split('#').next().unwrap();
+        let target = page.with_file_name(file).canonicalize();
+        file.is_empty() || target.is_ok_and(|target| packaged.contains(&target))
+    });
+}
+
+fn expect_no_broken_link(pages: Vec<PathBuf>, leads_somewhere: impl Fn(&Path, &str) -> bool) {
     let mut broken = Vec::new();
-    for path in markdown_pages() {
+    for path in pages {
         let text = files::read(&path).expect("the page is readable");
         let links = text.split("](").skip(1);
         for link in links.filter_map(|rest| Some(rest.split_once(')')?.0)) {
-            if !link.contains("://") && !link_target_exists(&path, link) {
+            if !link.contains("://") && !leads_somewhere(&path, link) {
                 broken.push(format!("{}: {link}", path.display()));
             }
         }

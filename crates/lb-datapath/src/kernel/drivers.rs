@@ -1,7 +1,7 @@
 //! Identifies the drivers of network cards, and knows what they do under native XDP.
 //!
 //! The kernel does not report whether a driver takes the link down when it gets a native XDP program. The
-//! lists are taken from the `XDP_SETUP_PROG` handlers of Linux 6.1 and 6.12, and docs/drivers.md repeats
+//! lists are taken from the `XDP_SETUP_PROG` handlers of Linux 6.1 and 6.12, and docs/design/attachment.md repeats
 //! them.
 
 use lb_linux::net::{Card, LinkKind, NetworkSnapshot, XdpFeatures};
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn the_manual_lists_the_same_resetting_drivers() {
-        let manual = include_str!("../../../../docs/drivers.md");
+        let manual = include_str!("../../../../docs/design/attachment.md");
         let list_drivers_of_rows_with = |text: &str| {
             let rows = manual.lines().filter(|line| line.contains(text));
             let mut drivers: Vec<_> = rows.filter_map(|row| row.split('`').nth(1)).collect();

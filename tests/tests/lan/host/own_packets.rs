@@ -1,4 +1,4 @@
-//! The packets that Naru sends by itself keep to the table in docs/security.md.
+//! The packets that Naru sends by itself keep to the table in docs/design/mechanisms.md.
 
 use std::{thread::sleep, time::Duration};
 
