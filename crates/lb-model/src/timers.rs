@@ -176,6 +176,9 @@ pub const FIRST_OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 pub const OTHER_FAMILY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum time that a stopping agent waits for other nodes to take over its VIPs.
 pub const GRACEFUL_FAILOVER_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Time for which a stopping agent goes on replicating after other nodes have taken its addresses. Until their
+/// announcements have reached the LAN, this node still accepts connections, of which they must learn.
+pub const ANNOUNCEMENT_SETTLE_TIME: Duration = Duration::from_millis(300);
 /// Maximum time that a stopping agent waits for a host to be elected for its floating addresses. Peer discovery
 /// takes up to 2 s, and begins again if the host stalls.
 pub const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);

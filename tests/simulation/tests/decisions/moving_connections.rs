@@ -1,6 +1,6 @@
 //! Connections that are open while their VIP moves several times.
 
-use std::net::SocketAddrV4;
+use std::{net::SocketAddrV4, time::Duration};
 
 use lb_api::{Reply, Request};
 use naru_simulation::{Client, Host, StopReason, sleep_ms, wait_until};
@@ -18,6 +18,7 @@ crate::list_tests! {
     connections_reach_a_node_that_owned_the_vip_several_moves_ago: 1,
     a_connection_is_reset_when_the_node_dies_that_owned_the_vip_two_moves_ago: 1,
     hundreds_of_connections_survive_a_power_loss_long_after_a_planned_move: 1,
+    connections_that_open_while_the_owner_stops_survive_its_shutdown: 1,
 }
 
 /// The age from which a connection survives the loss of its VIP's owner.
@@ -162,5 +163,36 @@ fn hundreds_of_connections_survive_a_power_loss_long_after_a_planned_move() {
     first.power_off();
     wait_for_other_owner(&group, first);
     connections.retain(|connection| !connection.record().servers().contains(&identify(first)));
+    assert_round_trips(&connections);
+}
+
+/// The successor gossips its claim before the clients hear of it, so the old owner accepts further connections.
+fn connections_that_open_while_the_owner_stops_survive_its_shutdown() {
+    let group = create_cluster(2);
+    let service = Service {
+        annotations: "naru.dev/snat-source: vip",
+        ..Service::new("web", 11, &group.servers)
+    };
+    service.write(&group.nodes);
+    group.nodes.iter().copied().for_each(start_agent);
+    wait_until_ready(&group.nodes);
+    let owner = wait_for_stable_owner(&group, VIP);
+    assert!(ask_once(&group, WEB).and(ask_once(&group, WEB)).is_some());
+    // These hosts miss the successor's first announcement, and so turn to it late.
+    let neighbours = [group.client, group.servers[0], group.servers[1]];
+    neighbours.iter().for_each(|host| host.set_side(1));
+    owner.signal_agent(StopReason::Shutdown);
+    sleep_ms(50);
+    neighbours.iter().for_each(|host| host.set_side(0));
+    let open_connection = |_| {
+        sleep_ms(20);
+        group
+            .client
+            .open_connection(WEB, Duration::from_millis(200))
+    };
+    let connections = Vec::from_iter((0..10).map(open_connection));
+    wait_for("the agent has stopped", || !owner.is_agent_running());
+    owner.power_off();
+    sleep_ms(2000);
     assert_round_trips(&connections);
 }
