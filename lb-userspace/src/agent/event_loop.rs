@@ -65,11 +65,12 @@ pub(super) async fn handle_events(
             changes = sources.network.wait_for_changes_or_carrier_loss(interfaces_with_carrier) => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.services.invalidate_next_hops();
+                let have_links_changed = !changes.links.is_empty();
                 if changes.affects_links_addresses_or_routes() {
-                    state.node.host.invalidate_cache();
+                    state.node.host.invalidate_cache(changes.links);
                     network_batch_end.get_or_insert_with(|| Instant::now() + NETWORK_CHANGE_BATCH_DELAY);
                 }
-                if changes.links && !changes.carrier_lost {
+                if have_links_changed && !changes.carrier_lost {
                     state.node.attach_to_new_pods(&mut state.datapath).await;
                 }
                 // Clients get no answer until another node takes over, so do not wait for the batch.

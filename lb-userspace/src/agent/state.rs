@@ -9,7 +9,7 @@ use lb_datapath::{Datapath, PinLifetime, heap};
 use lb_findings::{Finding, FindingId};
 use lb_health::CheckResult;
 use lb_linux::{announce::Announcer, net::NetworkSnapshot};
-use lb_model::timers::{GRACEFUL_FAILOVER_TIMEOUT, SUCCESSOR_TIMEOUT};
+use lb_model::timers::{ANNOUNCEMENT_SETTLE_TIME, GRACEFUL_FAILOVER_TIMEOUT, SUCCESSOR_TIMEOUT};
 use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
 
@@ -119,7 +119,9 @@ impl AgentState {
             .attach_programs_at_startup(&snapshot, &mut self.datapath)
             .await?;
         // Netlink's change events are not being processed yet.
-        self.node.host.invalidate_cache();
+        self.node
+            .host
+            .invalidate_cache(lb_linux::net::ChangedLinks::All);
         self.reconcile(Outdated::MAPS).await;
         self.update_findings();
         let maps = &self.node.applied.bpf_map_contents;
@@ -430,6 +432,9 @@ impl AgentState {
                 .await;
         if !is_in_time {
             tracing::warn!("other nodes did not take over all addresses in time");
+        } else if !owned.is_empty() && !self.node.peers.gossip().is_last_node() {
+            self.follow_membership_until(|_| false, ANNOUNCEMENT_SETTLE_TIME)
+                .await;
         }
         self.connections.flush_replicas().await;
         self.node.peers.stop_gossip();

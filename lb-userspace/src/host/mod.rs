@@ -29,7 +29,8 @@ use lb_common::AddressRoles;
 use lb_datapath::Datapath;
 use lb_findings::{Finding, FindingId};
 use lb_linux::net::{
-    Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind, is_local_endpoint,
+    ChangedLinks, Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind,
+    is_local_endpoint,
 };
 use lb_model::{DesiredState, Node, NodeFacts};
 
@@ -154,8 +155,8 @@ impl HostNetwork {
     }
 
     /// Forgets the cached links, addresses and routes, after the kernel has reported a change.
-    pub(crate) fn invalidate_cache(&mut self) {
-        self.cache.invalidate(&self.netlink);
+    pub(crate) fn invalidate_cache(&mut self, changed_links: ChangedLinks) {
+        self.cache.invalidate(&self.netlink, changed_links);
     }
 
     /// Returns the host's links and addresses, from the cache if it has them.
@@ -216,7 +217,7 @@ impl HostNetwork {
             .list_interfaces();
         let inputs = config.build_pod_veth_inputs(&snapshot, &self.links, &uplinks, datapath);
         self.pod_veths
-            .write_maps(inputs, &self.netlink, datapath)
+            .write_maps(inputs, (&self.netlink, &mut self.cache), datapath)
             .await;
         self.links.write_attached_vlans(&snapshot, datapath)?;
         self.sync_policy_routing_of_replies(datapath).await
@@ -253,7 +254,7 @@ impl HostNetwork {
             .list_interfaces();
         let inputs = config.build_pod_veth_inputs(&snapshot, &self.links, &uplinks, datapath);
         self.pod_veths
-            .sync_attachments(inputs, &self.netlink, datapath)
+            .sync_attachments(inputs, (&self.netlink, &mut self.cache), datapath)
             .await;
         Ok(())
     }

@@ -3,11 +3,18 @@
 //! Querying the kernel takes longer than processing most configuration changes: it needs several
 //! round trips, each of which can be delayed on a busy machine.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use lb_common::Family;
 use lb_datapath::identify_cards;
-use lb_linux::net::{DefaultRoutes, NetError, NetlinkClient, NetworkSnapshot, RouteCache};
+use lb_linux::net::{
+    ChangedLinks, DefaultRoutes, LinkCache, NetError, NetlinkClient, NetworkSnapshot, RouteCache,
+    TcFilterQdisc,
+};
 
 use super::backend_routes::BackendRoutes;
 
@@ -17,7 +24,10 @@ const MAX_WATCHED_ROUTES: usize = 4 * lb_common::config::MAX_BACKENDS;
 /// The links, addresses and routes cached from netlink queries.
 #[derive(Debug, Default)]
 pub(crate) struct NetlinkCache {
+    links: LinkCache,
     links_and_addresses: Option<Arc<NetworkSnapshot>>,
+    /// The qdisc for TC filters of each interface that has one.
+    filter_qdiscs: Option<Arc<BTreeMap<u32, TcFilterQdisc>>>,
     /// The routes to endpoints without a `nodeName`, which show whether those endpoints are local.
     pub(crate) routes_to_endpoints_without_node_name: RouteCache,
     /// The interfaces of the default routes.
@@ -34,9 +44,18 @@ pub(crate) struct NetlinkCache {
 }
 
 impl NetlinkCache {
-    /// Clears the cache. Called when links, addresses, routing rules or watched routes change.
-    pub(crate) fn invalidate(&mut self, network: &NetlinkClient) {
-        *self = Self::default();
+    /// Clears the cache, except for the links that have not changed. Called when links, addresses, routing rules or
+    /// watched routes change.
+    pub(crate) fn invalidate(&mut self, network: &NetlinkClient, changed_links: ChangedLinks) {
+        *self = Self {
+            links: std::mem::take(&mut self.links),
+            filter_qdiscs: self
+                .filter_qdiscs
+                .take()
+                .filter(|_| changed_links.is_empty()),
+            ..Self::default()
+        };
+        self.links.invalidate(changed_links);
         network.unwatch_all_routes();
     }
 
@@ -44,7 +63,7 @@ impl NetlinkCache {
     /// routes, as they do on a node whose network never changes.
     pub(crate) fn invalidate_if_oversized(&mut self, network: &NetlinkClient) {
         if network.count_watched_routes() > MAX_WATCHED_ROUTES {
-            self.invalidate(network);
+            self.invalidate(network, ChangedLinks::default());
         }
     }
 
@@ -68,6 +87,18 @@ impl NetlinkCache {
         Ok(self.default_routes.insert(defaults).clone())
     }
 
+    /// Returns the qdiscs for TC filters by interface index, from the cache or else from netlink.
+    pub(crate) async fn list_filter_qdiscs(
+        &mut self,
+        network: &NetlinkClient,
+    ) -> Result<Arc<BTreeMap<u32, TcFilterQdisc>>, NetError> {
+        let qdiscs = match self.filter_qdiscs.take() {
+            Some(cached) => cached,
+            None => Arc::new(network.tc_filter_qdisc_by_ifindex().await?),
+        };
+        Ok(Arc::clone(self.filter_qdiscs.insert(qdiscs)))
+    }
+
     /// Returns the host's links and addresses, from the cache or else from netlink.
     ///
     /// # Errors
@@ -80,7 +111,8 @@ impl NetlinkCache {
         let snapshot = match self.links_and_addresses.take() {
             Some(cached) => cached,
             None => {
-                let mut snapshot = network.snapshot().await?;
+                let links = self.links.read(network).await?.clone();
+                let mut snapshot = network.snapshot_with_links(links).await?;
                 identify_cards(&mut snapshot);
                 Arc::new(snapshot)
             }

@@ -18,7 +18,7 @@ use lb_linux::net::{
 };
 use lb_model::{Node, TcMechanism};
 
-use super::links::HostInterfaces;
+use super::{links::HostInterfaces, netlink_cache::NetlinkCache};
 
 /// Interval between scans of the pod veths. Polling is needed because no notification arrives when
 /// another program attaches beside Naru's.
@@ -89,7 +89,7 @@ impl PodVeths {
     pub(crate) async fn write_maps(
         &mut self,
         inputs: PodVethInputs<'_>,
-        network: &NetlinkClient,
+        network: (&NetlinkClient, &mut NetlinkCache),
         datapath: &mut Datapath,
     ) -> BTreeMap<u32, PodVeth> {
         self.problems.clear();
@@ -116,10 +116,10 @@ impl PodVeths {
     pub(crate) async fn sync_attachments(
         &mut self,
         inputs: PodVethInputs<'_>,
-        network: &NetlinkClient,
+        (network, cache): (&NetlinkClient, &mut NetlinkCache),
         datapath: &mut Datapath,
     ) {
-        let veths = self.write_maps(inputs, network, datapath).await;
+        let veths = self.write_maps(inputs, (network, cache), datapath).await;
         let failures = datapath.links.attach_to_pod_veths(&veths);
         self.are_all_attached &= failures.is_empty();
         self.problems
@@ -187,7 +187,7 @@ impl PodVeths {
     async fn write_pod_veths(
         &mut self,
         inputs: PodVethInputs<'_>,
-        network: &NetlinkClient,
+        (network, cache): (&NetlinkClient, &mut NetlinkCache),
         datapath: &mut Datapath,
     ) -> anyhow::Result<BTreeMap<u32, PodVeth>> {
         let pods: Vec<&Link> = select_pod_veths(inputs).collect();
@@ -212,8 +212,8 @@ impl PodVeths {
             })
             .collect();
         let qdiscs = match pods.is_empty() {
-            true => BTreeMap::new(),
-            false => network.tc_filter_qdisc_by_ifindex().await?,
+            true => Default::default(),
+            false => cache.list_filter_qdiscs(network).await?,
         };
         self.are_all_attached = translates;
         self.host_stack_bypass_blockers.clear();

@@ -219,7 +219,12 @@ impl Links {
         self.own_tc_hooks
             .retain(|hook| hook.role != role || keep.contains(&hook.ifindex));
         let mut detached = BTreeSet::new();
-        for (index, path) in self.list_link_pins_by_device_role(role)? {
+        let known = self.devices_with_pins.remove(&role);
+        let pins = match known.is_some_and(|devices| devices.is_subset(keep)) {
+            true => Vec::new(),
+            false => self.list_link_pins_by_device_role(role)?,
+        };
+        for (index, path) in pins {
             if !keep.contains(&index) {
                 unpin::detach_and_remove(&path)?;
                 if path == self.xdp_pin_path(index, true) {
@@ -228,6 +233,7 @@ impl Links {
                 detached.insert(index);
             }
         }
+        self.devices_with_pins.insert(role, keep.clone());
         Ok(detached)
     }
 

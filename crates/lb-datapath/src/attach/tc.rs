@@ -199,9 +199,15 @@ impl Links {
     /// agent has attached it and has not found it missing since.
     pub(crate) fn attach_tc_program(&mut self, hook: TcHook) -> Result<()> {
         let mechanism = self.tc_mechanism();
-        let pin = hook.pin_path(&self.options, mechanism);
-        if self.own_tc_hooks.contains(&hook) && pin.exists() {
+        // Veths and ports may be many, so only the periodic check of their hooks looks at their pins.
+        if self.own_tc_hooks.contains(&hook)
+            && (hook.role != AttachRole::Interface
+                || hook.pin_path(&self.options, mechanism).exists())
+        {
             return Ok(());
+        }
+        if let Some(devices) = self.devices_with_pins.get_mut(&hook.role) {
+            devices.insert(hook.ifindex);
         }
         // The other kind of attachment goes last, so that there is no gap. Packets pass both until
         // then, and only this version's program leaves a translated packet alone.

@@ -21,7 +21,7 @@ use super::{
     speaker::InterfaceAnnouncer,
     status::{AnnounceState, SkipReason},
 };
-use crate::net::{Link, NetlinkClient, NetlinkEvents, NetworkChanges};
+use crate::net::{ChangedLinks, Link, LinkCache, NetlinkClient, NetlinkEvents};
 
 /// The delay before retrying after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,13 +36,14 @@ pub(super) async fn supervise_interface_announcers(
     let mut claims = shared.vips_to_announce.subscribe();
     let mut events = Some(events);
     let mut speakers = InterfaceAnnouncers::default();
+    let mut links = LinkCache::default();
     loop {
         let current_claims = claims.borrow_and_update().clone();
         let mut converged = events.is_some();
-        match netlink.links().await {
+        match links.read(&netlink).await {
             Ok(links) => {
-                shared.lock_status_table().update_links(&links);
-                converged &= speakers.reconcile(&shared, &current_claims, &links);
+                shared.lock_status_table().update_links(links);
+                converged &= speakers.reconcile(&shared, &current_claims, links);
             }
             Err(error) => {
                 tracing::warn!(%error, "the interfaces to announce on are unknown");
@@ -52,29 +53,30 @@ pub(super) async fn supervise_interface_announcers(
         let retry = Instant::now() + RETRY_INTERVAL;
         tokio::select! {
             Ok(()) = claims.changed() => {}
-            () = next_link_change(&mut events) => {}
+            changed = next_link_change(&mut events) => links.invalidate(changed),
             () = speakers.wait_for_failure(&shared) => {}
             () = sleep_until(retry), if !converged => {}
         }
         if events.is_none() {
             events = netlink.subscribe().ok();
+            links.invalidate(ChangedLinks::All);
         }
     }
 }
 
 /// Waits until a link changes. If the subscription fails, sets `events` to `None` and returns.
-async fn next_link_change(events: &mut Option<NetlinkEvents>) {
+async fn next_link_change(events: &mut Option<NetlinkEvents>) -> ChangedLinks {
     let Some(subscription) = events else {
         return std::future::pending().await;
     };
     loop {
         match subscription.next().await {
-            Ok(NetworkChanges { links: true, .. }) => return,
+            Ok(changes) if !changes.links.is_empty() => return changes.links,
             Ok(_) => {}
             Err(error) => {
                 tracing::warn!(%error, "link change notifications were lost");
                 *events = None;
-                return;
+                return ChangedLinks::All;
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Netlink notifications about changed links, addresses, routes and neighbours.
 //!
-//! Only the type of each message, the flags of a link, the prefix of a route and the creator of an
+//! Only the type of each message, the index and flags of a link, the prefix of a route and the creator of an
 //! address are parsed. A notification indicates what to query again, and the next [`super::NetlinkClient::snapshot`]
 //! provides the state. A message that is lost, or that the library cannot parse, therefore never
 //! hides a change.
@@ -50,11 +50,20 @@ const GROUPS: [MulticastGroup; 10] = [
     MulticastGroup::Neigh,
 ];
 
+/// The links that were added, removed or changed, or whose qdisc was.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangedLinks {
+    /// The links with these indices.
+    Listed(BTreeSet<u32>),
+    /// Any link, because notifications were lost.
+    All,
+}
+
 /// The kinds of network objects that have changed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkChanges {
-    /// A link was added, removed or changed, or its qdisc was.
-    pub links: bool,
+    /// The links that have changed.
+    pub links: ChangedLinks,
     /// An IPv4 or IPv6 address was added, removed or changed.
     pub addresses: bool,
     /// A watched route, a routing rule or a next-hop object of either family has changed.
@@ -78,12 +87,44 @@ pub struct NetlinkEvents {
     pending_batch: Option<(NetworkChanges, Instant)>,
 }
 
+// === impl ChangedLinks ===
+
+impl ChangedLinks {
+    /// Whether no link has changed.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the link of a `struct ifinfomsg` or `struct tcmsg`, which both have its index as their second word.
+    fn from_payload(payload: &[u8]) -> Self {
+        let index = payload.as_chunks().0.get(1).copied();
+        index.map_or(Self::All, |index| {
+            Self::Listed([u32::from_ne_bytes(index)].into())
+        })
+    }
+}
+
+impl Default for ChangedLinks {
+    fn default() -> Self {
+        Self::Listed(BTreeSet::new())
+    }
+}
+
+impl BitOrAssign for ChangedLinks {
+    fn bitor_assign(&mut self, other: Self) {
+        match (&mut *self, other) {
+            (Self::Listed(own), Self::Listed(other)) => own.extend(other),
+            _ => *self = Self::All,
+        }
+    }
+}
+
 // === impl NetworkChanges ===
 
 impl NetworkChanges {
     /// Marks everything as changed. Used when notifications were lost.
     pub const ALL: Self = Self {
-        links: true,
+        links: ChangedLinks::All,
         addresses: true,
         routes: true,
         neighbours: true,
@@ -91,16 +132,16 @@ impl NetworkChanges {
     };
 
     /// Whether links, addresses or routes have changed, so that a new snapshot is needed.
-    pub const fn affects_links_addresses_or_routes(self) -> bool {
-        self.links || self.addresses || self.routes
+    pub fn affects_links_addresses_or_routes(&self) -> bool {
+        !self.links.is_empty() || self.addresses || self.routes
     }
 
-    /// Returns the change that an rtnetlink(7) message type indicates.
-    fn from_message_type(kind: u16) -> Self {
+    /// Returns the change that an rtnetlink(7) message indicates.
+    fn from_message(kind: u16, payload: &[u8]) -> Self {
         let mut changes = Self::default();
         match kind {
             // RTM_NEWLINK, RTM_DELLINK, RTM_NEWQDISC, RTM_DELQDISC
-            16 | 17 | 36 | 37 => changes.links = true,
+            16 | 17 | 36 | 37 => changes.links = ChangedLinks::from_payload(payload),
             20 | 21 => changes.addresses = true,
             // RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWRULE, RTM_DELRULE, RTM_NEWNEXTHOP, RTM_DELNEXTHOP
             24 | 25 | 32 | 33 | 104 | 105 => changes.routes = true,
@@ -122,7 +163,7 @@ impl NetworkChanges {
                 // The datagram is truncated, so any notification may have been lost.
                 return Self::ALL;
             };
-            let change = Self::from_message_type(message.message_type());
+            let change = Self::from_message(message.message_type(), message.payload());
             let is_unwatched_route = matches!(message.message_type(), RTM_NEWROUTE | RTM_DELROUTE)
                 && parse_route_prefix(message.payload())
                     .is_some_and(|prefix| !route_watch.has_watched_destination_in_prefix(prefix));
@@ -142,7 +183,7 @@ impl NetworkChanges {
         changes
     }
 
-    fn has_any_change(self) -> bool {
+    fn has_any_change(&self) -> bool {
         self.affects_links_addresses_or_routes() || self.neighbours
     }
 }
@@ -226,15 +267,10 @@ impl NetlinkEvents {
         loop {
             let received = match self.pending_batch {
                 None => self.receive_datagram(&watched).await?,
-                Some((changes, due)) => {
-                    match timeout_at(due, self.receive_datagram(&watched)).await {
-                        Ok(received) => received?,
-                        Err(_elapsed) => {
-                            self.pending_batch = None;
-                            return Ok(changes);
-                        }
-                    }
-                }
+                Some((_, due)) => match timeout_at(due, self.receive_datagram(&watched)).await {
+                    Ok(received) => received?,
+                    Err(_elapsed) => break,
+                },
             };
             if !received.has_any_change() {
                 continue;
@@ -244,11 +280,11 @@ impl NetlinkEvents {
                 .get_or_insert((NetworkChanges::default(), Instant::now() + BATCH_WINDOW));
             *changes |= received;
             if changes.carrier_lost {
-                let changes = *changes;
-                self.pending_batch = None;
-                return Ok(changes);
+                break;
             }
         }
+        let batch = self.pending_batch.take();
+        Ok(batch.map(|(changes, _)| changes).unwrap_or_default())
     }
 
     async fn receive_datagram(&mut self, watched: &BTreeSet<u32>) -> Result<NetworkChanges> {
@@ -310,12 +346,13 @@ mod tests {
         assert_eq!(parse(&netlink_message(24, 12)), routes);
         assert_eq!(parse(&netlink_message(3, 0)), NetworkChanges::default());
 
-        let mut two = netlink_message(16, 5);
+        let mut two = netlink_message(16, 9);
+        two[20..24].copy_from_slice(&7_u32.to_ne_bytes());
         two.extend(netlink_message(21, 8));
         assert_eq!(
             parse(&two),
             NetworkChanges {
-                links: true,
+                links: ChangedLinks::Listed([7].into()),
                 addresses: true,
                 ..NetworkChanges::default()
             }

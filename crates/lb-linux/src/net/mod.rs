@@ -23,6 +23,7 @@ mod forged_segments;
 mod forwarding;
 pub mod half_open;
 mod ipv4_settings;
+mod link_cache;
 mod neighbour;
 mod netfilter;
 pub mod nftables;
@@ -45,6 +46,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use lb_model::Mac;
 use rtnetlink::{
@@ -71,11 +73,12 @@ pub use self::{
     conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},
     conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
     error::NetError,
-    events::{NetlinkEvents, NetworkChanges},
+    events::{ChangedLinks, NetlinkEvents, NetworkChanges},
     fib::{DefaultRoutes, FibEntry},
     floating::FloatingAddress,
     forged_segments::{provoke_challenge_acks, reset_host_tcp_connections},
     forwarding::{enable_forwarding_on_loopback, is_forwarding_off, locate_forwarding_sysctl},
+    link_cache::LinkCache,
     neighbour::NeighbourResolution,
     node_veth::{
         FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
@@ -206,7 +209,15 @@ impl NetlinkClient {
     ///
     /// Fails if the kernel does not answer.
     pub async fn snapshot(&self) -> Result<NetworkSnapshot> {
-        let links = self.links().await?;
+        self.snapshot_with_links(self.links().await?).await
+    }
+
+    /// Returns a [`Self::snapshot`] with `links` that the caller has read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel does not answer.
+    pub async fn snapshot_with_links(&self, links: BTreeMap<u32, Link>) -> Result<NetworkSnapshot> {
         let addresses = self
             .connection
             .dump("addresses", |handle| handle.address().get().execute())
@@ -246,6 +257,22 @@ impl NetlinkClient {
             .map(Link::from)
             .map(|link| (link.index, link))
             .collect())
+    }
+
+    /// Returns the link with this index, or `None` if there is none.
+    async fn link(&self, index: u32) -> Result<Option<Link>> {
+        let query = self.connection.request("a link", |handle| async move {
+            let mut answers = handle.link().get().match_index(index).execute();
+            match answers.try_next().await {
+                Err(rtnetlink::Error::NetlinkError(error))
+                    if error.raw_code() == -nix::libc::ENODEV =>
+                {
+                    Ok(None)
+                }
+                answer => answer,
+            }
+        });
+        Ok(query.await?.map(Link::from))
     }
 
     /// Returns the qdisc for TC filters of each interface that has one, by interface index.

@@ -4,7 +4,8 @@
 use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr, time::Duration};
 
 use lb_linux::net::{
-    FloatingAddress, NetlinkClient, NetworkChanges, RouteCache, RouteKind, is_local_endpoint,
+    ChangedLinks, FloatingAddress, LinkCache, NetlinkClient, NetworkChanges, RouteCache, RouteKind,
+    is_local_endpoint,
 };
 use naru_lab::UPLINK;
 use naru_tests::{Netns, connect_with_veth};
@@ -219,7 +220,7 @@ fn netlink_changes_are_delivered_and_coalesced() {
 
         node.ip("addr add 192.0.2.8/24 dev eth0");
         let changes = events.next().await.unwrap();
-        assert!(changes.addresses && !changes.links, "{changes:?}");
+        assert!(changes.addresses && changes.links.is_empty(), "{changes:?}");
 
         net.route_to(parse_ip("2001:db8:5::1")).await.unwrap();
         node.ip("-6 route add 2001:db8:5::/64 dev eth0");
@@ -247,8 +248,75 @@ fn netlink_changes_are_delivered_and_coalesced() {
             seen |= changes.unwrap();
             notifications += 1;
         }
-        assert_eq!(seen, NetworkChanges::ALL);
+        let eth0 = net
+            .snapshot()
+            .await
+            .unwrap()
+            .link_named("eth0")
+            .unwrap()
+            .index;
+        let links = ChangedLinks::Listed([eth0].into());
+        assert_eq!(
+            seen,
+            NetworkChanges {
+                links,
+                ..NetworkChanges::ALL
+            }
+        );
         assert!(notifications <= 3, "{notifications} notifications");
+    });
+}
+
+#[test]
+fn cached_links_equal_a_dump_after_each_change() {
+    let (node, peer) = create_node();
+    let many = (0..40).map(|n| {
+        format!(
+            "link add many{n} up type veth peer many{n} netns {}\n",
+            peer.name()
+        )
+    });
+    let changes = [
+        format!(
+            "link add pod1 up type veth peer inner1 netns {}",
+            peer.name()
+        ),
+        "link add pod2 up type veth peer inner2".to_owned(),
+        format!("link set inner2 netns {}", peer.name()),
+        "link add br0 up type bridge".to_owned(),
+        "link set pod0 master br0".to_owned(),
+        "link set pod0 mtu 1400".to_owned(),
+        "link del br0".to_owned(),
+        many.collect(),
+        "link set pod0 down".to_owned(),
+        "link set pod0 name renamed".to_owned(),
+        "link del renamed".to_owned(),
+    ];
+    node.block_on(|| async {
+        let (net, mut cache) = (NetlinkClient::open().unwrap(), LinkCache::default());
+        let mut events = net.subscribe().unwrap();
+        let mut expect_equal = async |change: &str| {
+            while let Ok(changes) = timeout(Duration::from_millis(100), events.next()).await {
+                cache.invalidate(changes.unwrap().links);
+            }
+            assert_eq!(
+                *cache.read(&net).await.unwrap(),
+                net.links().await.unwrap(),
+                "{change}"
+            );
+        };
+        expect_equal("the start").await;
+        assert!(
+            node.exec("tc qdisc add dev pod0 root pfifo")
+                .await
+                .status
+                .success()
+        );
+        expect_equal("a qdisc").await;
+        for change in changes {
+            change.lines().for_each(|line| node.ip(line));
+            expect_equal(&change).await;
+        }
     });
 }
 
