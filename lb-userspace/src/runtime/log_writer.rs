@@ -24,6 +24,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between attempts to write the notice that says how many log lines were lost.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The number of writes in a second beyond which lines are collected for [`COLLECTION_TIME`], as when a thousand
+/// backends fail.
+const MAX_PROMPT_WRITES: u32 = 100;
+const COLLECTION_TIME: Duration = Duration::from_millis(20);
+
 static QUEUED_BYTES: AtomicUsize = AtomicUsize::new(0);
 /// The number of lines lost since the last line that was written.
 static LOST_LINES: AtomicU64 = AtomicU64::new(0);
@@ -48,23 +53,30 @@ impl LogWriter {
 /// their number. The notice is retried even if no new line arrives, so that the warning of
 /// `naru status` ends when the log works again.
 fn write_queued_lines_to_stderr(lines: &Receiver<Vec<u8>>) {
+    let (mut second_began_at, mut write_count) = (Instant::now(), 0);
     loop {
-        let line = match LOST_LINES.load(Relaxed) {
+        let first = match LOST_LINES.load(Relaxed) {
             0 => lines.recv().map_err(RecvTimeoutError::from),
             _ => lines.recv_timeout(RETRY_INTERVAL),
         };
-        let line = match line {
-            Err(RecvTimeoutError::Disconnected) => return,
-            line => line.unwrap_or_default(),
-        };
-        let lost = LOST_LINES.load(Relaxed);
+        if first == Err(RecvTimeoutError::Disconnected) {
+            return;
+        }
+        if second_began_at.elapsed() >= Duration::from_secs(1) {
+            (second_began_at, write_count) = (Instant::now(), 0);
+        }
+        write_count += 1;
+        if write_count > MAX_PROMPT_WRITES {
+            thread::sleep(COLLECTION_TIME);
+        }
+        let batch = Vec::from_iter(first.into_iter().chain(lines.try_iter()));
+        let (text, lost) = (batch.concat(), LOST_LINES.load(Relaxed));
         let notice = (lost > 0).then(|| format!("{lost} lines of this log were lost\n"));
-        let text = [notice.unwrap_or_default().as_bytes(), &line].concat();
-        match io::stderr().write_all(&text) {
+        match io::stderr().write_all(&[notice.unwrap_or_default().as_bytes(), &text].concat()) {
             Ok(()) => LOST_LINES.fetch_sub(lost, Relaxed),
-            Err(_) => LOST_LINES.fetch_add((!line.is_empty()).into(), Relaxed),
+            Err(_) => LOST_LINES.fetch_add(batch.len() as u64, Relaxed),
         };
-        QUEUED_BYTES.fetch_sub(line.len(), Relaxed);
+        QUEUED_BYTES.fetch_sub(text.len(), Relaxed);
     }
 }
 

@@ -32,8 +32,6 @@ const CHECKS_TO_LOOK_AHEAD: usize = 8;
 /// The number of entries that are read first from an LRU map. A quiet node has fewer, and so saves the
 /// mapping and unmapping of large buffers at each check.
 const SMALL_BATCH_LEN: usize = 64;
-/// The LRU maps of [`MapGroup::Connections`].
-const LRU_MAPS: [MapSpec; 3] = [table::HOST_FLOWS, table::POD_IP_FLOWS, table::AFFINITY];
 
 impl Datapath {
     /// Returns the number of flows for which the flow table is sized once it has grown.
@@ -198,7 +196,25 @@ impl Datapath {
     }
 
     fn needs_lru_map_growth(&self, replicas: usize) -> Result<bool> {
-        for spec in LRU_MAPS {
+        let mut tables = self
+            .services
+            .cached_map_state
+            .lookup_table_by_index
+            .values();
+        let has_affinity = tables.any(|table| table.has_affinity());
+        let has_local_backends = !self
+            .services
+            .mirrored_maps
+            .local_backends
+            .entries
+            .is_empty();
+        // A read walks all buckets of a map, so it leaves out those that nothing can fill.
+        let maps_in_use = [
+            Some(table::HOST_FLOWS),
+            has_local_backends.then_some(table::POD_IP_FLOWS),
+            has_affinity.then_some(table::AFFINITY),
+        ];
+        for spec in maps_in_use.into_iter().flatten() {
             let map = RawMap::open(spec.name, &dirs::pin_path(&self.options.pin_dir, &spec))?;
             let is_fuller_than = |count| {
                 map.read_entries(count)
@@ -214,15 +230,7 @@ impl Datapath {
             }
         }
         // Any replica may be a session affinity.
-        let mut tables = self
-            .services
-            .cached_map_state
-            .lookup_table_by_index
-            .values();
-        Ok(
-            replicas > self.capacities.get(&table::AFFINITY) as usize / 2
-                && tables.any(|table| table.has_affinity()),
-        )
+        Ok(has_affinity && replicas > self.capacities.get(&table::AFFINITY) as usize / 2)
     }
 }
 
