@@ -161,13 +161,13 @@ pub(super) struct Args {
     #[arg(long, requires = "cgroup")]
     #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     routed_cluster_ips: bool,
-    /// This node's name in Kubernetes [default: the host's name; with --api-server, the entry of
-    /// `nodes` that has an address of this host]
+    /// This node's name in Kubernetes, or in the `nodes` of a configuration file [default: the host's
+    /// name; with --api-server, the entry of `nodes` that has an address of this host]
     #[arg(long, value_name = "NAME")]
     #[arg(help_heading = heading::ANNOUNCING, hide_short_help = true)]
     node_name: Option<String>,
-    /// Serve node ports only on the host's addresses within this CIDR; repeatable [default: all
-    /// global addresses of the host]
+    /// Serve node ports and wildcards only on the host's addresses within this CIDR; repeatable
+    /// [default: all global addresses of the host]
     #[arg(long, value_name = "CIDR")]
     #[arg(help_heading = heading::KUBERNETES, hide_short_help = true)]
     node_port_addresses: Vec<IpNet>,

@@ -18,8 +18,9 @@ use lb_source::ConfigSource;
 use super::{OutputArgs, service_names, show};
 
 const EXAMPLES: &str = "\
-The order is MetalLB's. Nodes that the L2Advertisements prefer come first. Among equals, the lowest
-sha256(NODE#ADDRESS) wins.
+Naru prefers the nodes that are in the address's subnet, are not cordoned, and with the policy Local
+have a ready pod. Among those the order is MetalLB's: nodes that the L2Advertisements prefer come
+first, and then the lowest sha256(NODE#ADDRESS) wins.
 
 Examples:
   # Ask the agent for the current owner.

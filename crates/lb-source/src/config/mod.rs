@@ -519,6 +519,7 @@ floating_addresses:
         ");
         for (entry, expected) in [
             ("{address: 192.168.56.11}", "did you mean `addresses`?"),
+            ("{healthChecks: []}", "did you mean `health_checks`?"),
             (
                 "{addresses: [10.0.0.1], priority: -1}",
                 "`priority` is invalid",
