@@ -1,4 +1,4 @@
-//! Runs the eBPF program's code in a host process and checks its invariants on arbitrary packets.
+//! Checks Naru's parsers on arbitrary input. For packets, it runs the eBPF program's code in a host process.
 //!
 //! The sources of `lb-ebpf` are compiled unchanged. [`machine`] mocks the aya API and the kernel's
 //! BPF helpers. Its maps are empty, which is enough because parsing, rewriting and building
@@ -6,6 +6,8 @@
 //! bounds checks take the place of the verifier, and `atomic`, because the original needs unstable
 //! intrinsics.
 
+// The included sources have their unit tests in their own crates.
+#![cfg(not(test))]
 #![allow(
     unreachable_pub,
     reason = "items have the same visibility as the originals that they replace"
@@ -14,8 +16,8 @@
 // The sources of lb-ebpf import `aya_ebpf`; this alias points those imports at the mocks.
 extern crate self as aya_ebpf;
 
-/// Includes modules of `lb-ebpf` at the crate root, where their `crate::` paths expect them.
-macro_rules! kernel {
+/// Includes modules of other crates at the crate root, where their `crate::` paths expect them.
+macro_rules! included {
     ($($module:item)*) => {$(
         #[allow(
             clippy::all,
@@ -28,7 +30,7 @@ macro_rules! kernel {
     )*};
 }
 
-kernel! {
+included! {
     #[path = "../../../lb-ebpf/src/conntrack/mod.rs"]
     mod conntrack;
     #[path = "../../../lb-ebpf/src/forward/mod.rs"]
@@ -76,6 +78,32 @@ kernel! {
     }
 }
 
+// The agent's parsers that are private to their crates.
+included! {
+    #[path = "../../../crates/lb-linux/src/announce/arp.rs"]
+    mod arp;
+    #[path = "../../../crates/lb-source/src/yaml/block.rs"]
+    mod block_yaml;
+    #[path = "../../../crates/lb-linux/src/announce/ndp.rs"]
+    mod ndp;
+    #[path = "../../../crates/lb-source/src/names/resolver/config.rs"]
+    mod resolver_config;
+
+    #[path = "../../../crates/lb-linux/src/net"]
+    mod net {
+        mod blocking_request;
+        mod netfilter;
+        pub mod nftables {
+            #[path = "../../../../../tests/fuzz/src/filter_rules.rs"]
+            pub mod filter_rules;
+            mod legacy;
+            mod names;
+            mod ruleset;
+            use lb_linux::net::nftables as packet;
+        }
+    }
+}
+
 /// Checksum arithmetic that is independent of the code under test, shared with the model tests.
 #[path = "../../tests/model/wire.rs"]
 #[allow(clippy::expect_used, dead_code)]
@@ -89,9 +117,11 @@ mod error_responses;
 mod gossip;
 mod machine;
 mod manifests;
+mod neighbours;
 mod properties;
 mod reference_parser;
 mod router_protocols;
+mod settings;
 mod view;
 
 pub(crate) use machine::{EbpfContext, Global, btf_maps, helpers, macros, programs};
@@ -101,5 +131,8 @@ pub(crate) use aya_ebpf_bindings::bindings;
 pub use control::check_control_protocol;
 pub use gossip::check_gossip_input;
 pub use manifests::check_manifest;
+pub use neighbours::check_neighbour_frame;
+pub use net::nftables::filter_rules::check_filter_rules;
 pub use properties::check_packet;
 pub use router_protocols::{check_bfd_packet, check_bgp_stream, check_dhcp_reply};
+pub use settings::{check_config, check_flags, check_resolver_config, check_yaml};

@@ -40,7 +40,7 @@ fn allocate_and_check_stable(desired: &DesiredState) -> DesiredState {
 }
 
 /// Asserts that `compile` is deterministic, and that recompiling keeps all indices that are in use.
-fn check_compile(desired: &DesiredState) {
+pub(crate) fn check_compile(desired: &DesiredState) {
     let node = test_node_facts();
     let image = compile(desired, &node, &LiveMapState::default());
     assert_eq!(image, compile(desired, &node, &LiveMapState::default()));

@@ -110,6 +110,40 @@ fn mutated_gossip_is_rejected_or_survives_a_round_trip() {
 }
 
 #[test]
+fn mutated_configuration_files_compile_or_are_rejected_without_panic() {
+    fuzz_with_seeds(naru_fuzz::check_config, "seeds/config", 2_000);
+}
+
+#[test]
+fn mutated_flags_compile_or_are_rejected_without_panic() {
+    fuzz_with_seeds(naru_fuzz::check_flags, "seeds/flags", 3_000);
+}
+
+#[test]
+fn mutated_yaml_is_read_alike_by_both_parsers() {
+    fuzz_with_seeds(
+        naru_fuzz::check_yaml,
+        "../../lb-userspace/tests/golden",
+        300,
+    );
+}
+
+#[test]
+fn mutated_resolver_settings_stay_within_the_limits() {
+    fuzz_with_seeds(naru_fuzz::check_resolver_config, "seeds/resolver", 10_000);
+}
+
+#[test]
+fn mutated_arp_and_ndp_frames_name_only_possible_senders() {
+    fuzz_with_seeds(naru_fuzz::check_neighbour_frame, "seeds/neighbours", 20_000);
+}
+
+#[test]
+fn mutated_filter_rules_are_read_without_panic() {
+    fuzz_with_seeds(naru_fuzz::check_filter_rules, "seeds/rules", 10_000);
+}
+
+#[test]
 fn every_gossip_seed_is_valid_input() {
     let seeds = read_seeds(&Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds/gossip"));
     for seed in seeds {

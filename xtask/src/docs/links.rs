@@ -21,11 +21,17 @@ fn the_debian_package_has_every_file_to_which_its_pages_link() {
     let patterns = script.split_once("for file in ").unwrap().1;
     let list = format!("realpath {}", patterns.split_once(';').unwrap().0);
     let mut shell = Command::new("sh");
-    let output = shell.current_dir(root).args(["-c", &list]).output().unwrap();
+    let output = shell
+        .current_dir(root)
+        .args(["-c", &list])
+        .output()
+        .unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
     let packaged = BTreeSet::from_iter(output.lines().map(PathBuf::from));
     assert!(packaged.contains(&root.join("README.md").canonicalize().unwrap()));
-    let pages = packaged.iter().filter(|path| path.extension().is_some_and(|end| end == "md"));
+    let pages = packaged
+        .iter()
+        .filter(|path| path.extension().is_some_and(|end| end == "md"));
     expect_no_broken_link(pages.cloned().collect(), |page, link| {
         let file = link.split('#').next().unwrap();
         let target = page.with_file_name(file).canonicalize();

@@ -23,6 +23,12 @@ bgp         any bytes as the stream from a BGP peer
 bfd         any bytes as a BFD control packet
 dhcp        any bytes as a DHCP server's reply
 gossip      any bytes as a gossip datagram, a member's state and a datagram of flow replication
+config      any bytes as a configuration file, through to what the maps would hold
+flags       any three lines as --vip, --backend and --health-check
+yaml        any text through the fast YAML parser, which must agree with the full one
+resolver    any text as /etc/resolv.conf
+neighbours  any frame through the agent's parsers of ARP and NDP
+rules       any bytes as a rule of nftables and as a table of iptables-legacy
 
 Each search begins with the inputs in tests/fuzz/seeds and with those that earlier searches found worth
 keeping, in target/fuzz/corpus. `cargo run -p naru-fuzz --example seeds` writes the seeds of packets
@@ -66,6 +72,12 @@ enum FuzzTarget {
     Bfd,
     Dhcp,
     Gossip,
+    Config,
+    Flags,
+    Yaml,
+    Resolver,
+    Neighbours,
+    Rules,
 }
 
 /// Runs `cargo xtask fuzz`.
@@ -145,6 +157,12 @@ impl FuzzTarget {
             Self::Bfd => "tests/fuzz/seeds/bfd",
             Self::Dhcp => "tests/fuzz/seeds/dhcp",
             Self::Gossip => "tests/fuzz/seeds/gossip",
+            Self::Config => "tests/fuzz/seeds/config",
+            Self::Flags => "tests/fuzz/seeds/flags",
+            Self::Yaml => "lb-userspace/tests/golden",
+            Self::Resolver => "tests/fuzz/seeds/resolver",
+            Self::Neighbours => "tests/fuzz/seeds/neighbours",
+            Self::Rules => "tests/fuzz/seeds/rules",
         }
     }
 

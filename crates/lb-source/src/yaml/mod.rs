@@ -20,7 +20,7 @@ use crate::{erased::Erased, redact};
 
 /// A YAML syntax or type error, with its position if known.
 #[derive(Debug)]
-pub(crate) struct YamlError {
+pub struct YamlError {
     /// The 1-based line in the file, if the parser reports one.
     pub(crate) line: Option<u64>,
     /// The 1-based column, if the parser reports one.
@@ -43,7 +43,7 @@ impl YamlError {
 /// Parses one YAML document that starts on `first_line` of its file.
 ///
 /// Error messages repeat no value from a document that may hold a password.
-pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
+pub fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
     let parsed = parse_with_alias_limit(text, first_line, &mut AliasBudget::default());
     parsed.map(|Erased(value)| value)
 }
@@ -181,11 +181,14 @@ fn simplify_error_message(message: String) -> String {
     else {
         return message;
     };
-    let known = known
-        .split([' ', ',', '`'])
-        .map(|field| (strsim::damerau_levenshtein(unknown, field), field));
+    // Of a field and its alias in camel case, which are equally close, the manual has the former.
+    let known = known.split([' ', ',', '`']).map(|field| {
+        let [typed, wanted] = [unknown, field].map(|name| name.replace('_', "").to_lowercase());
+        let distance = strsim::damerau_levenshtein(&typed, &wanted);
+        (distance, !field.contains('_'), field)
+    });
     match known.min() {
-        Some((distance, closest)) if distance * 3 <= closest.len() => {
+        Some((distance, _, closest)) if distance * 3 <= closest.len() => {
             format!("unknown field `{unknown}` (did you mean `{closest}`?)")
         }
         _ => message,
