@@ -84,15 +84,16 @@ Examples:
   cargo xtask bench update --part flip
   cargo xtask bench update --part scale --sizes 1000x10")]
     Update(UpdateArgs),
-    /// Measure the CPU time of one edit, pod, scrape or command among many Services
+    /// Measure what one use of each feature costs the agent, at two sizes
     #[command(after_help = "\
-Runs the agent on a directory of manifests, and repeats each step five times. Needs root, or sudo.
+Times edits, pods, scrapes and commands among many Services, backends by name, health checks, a takeover
+and a refused file. Needs root, or sudo.
 
 Examples:
-  # About a minute
+  # About five minutes
   cargo xtask bench costs
-  # The same steps with an installed release
-  cargo xtask bench costs --naru /usr/bin/naru")]
+  # Beside an installed release
+  cargo xtask bench costs --part services --baseline /usr/bin/naru")]
     Costs(CostsArgs),
     /// Measure the agent against a real API server, compared with kube-proxy in its nftables mode
     #[command(after_help = "\
@@ -410,11 +411,36 @@ pub(crate) enum UpdatePart {
     Churn,
 }
 
+/// The parts of the `costs` benchmark.
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum CostsPart {
+    /// Edits, pods, scrapes and commands
+    Services,
+    /// Backends by name
+    Names,
+    /// Health checks
+    Checks,
+    /// A takeover of replicated flows
+    Takeover,
+    /// `naru check` of a service that is past the limits
+    Refusal,
+}
+
 /// Arguments of the `costs` benchmark.
 #[derive(Args)]
 pub(crate) struct CostsArgs {
-    /// Numbers of Services
-    #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(2..=30_000))]
+    /// Parts to run
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "services,names,checks,takeover,refusal"
+    )]
+    pub(crate) part: Vec<CostsPart>,
+    /// Also measure this `naru` binary, and print the ratios
+    #[arg(long, value_name = "FILE")]
+    pub(crate) baseline: Option<PathBuf>,
+    /// Numbers of Services. The sizes of the other parts are in proportion
+    #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(20..=20_000))]
     #[arg(default_value = "1000,10000", default_value_if("quick", "true", "100"))]
     pub(crate) services: Vec<u32>,
     /// Measure this `naru` binary instead of the one that is built with the benchmark

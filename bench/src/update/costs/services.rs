@@ -1,30 +1,16 @@
-//! The `costs` benchmark: the CPU time of one edit, pod, scrape or command among many Services.
+//! The costs of one edit, pod, scrape or command among many Services.
 
-use std::{
-    net::Ipv4Addr,
-    path::Path,
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::{net::Ipv4Addr, path::Path};
 
-use anyhow::{Context, Result, ensure};
-use naru_lab::{Agent, AgentOptions, Manifests};
-use nix::{
-    sys::{
-        resource::{UsageWho, getrusage},
-        time::TimeValLike,
-    },
-    time::{clock_getcpuclockid, clock_gettime},
-    unistd::Pid,
-};
+use anyhow::Result;
+use naru_lab::{AgentOptions, Manifests};
 use serde_json::{Value, json};
 
-use super::testbed::{NODE, REMOTE_BASE_ADDRESS, REMOTE_NODE, Testbed, wait_for_services};
-use crate::{
-    args::CostsArgs,
-    report::{Report, Row},
-    rounds::median,
+use super::{
+    Costs,
+    meter::{REPETITIONS, measure_agent, measure_peak_growth, measure_with_children},
 };
+use crate::update::testbed::{NODE, REMOTE_BASE_ADDRESS, REMOTE_NODE, Testbed, wait_for_services};
 
 const METRICS_ADDRESS: &str = "127.0.0.1:7950";
 const GATEWAY_API: &str = "gateway.networking.k8s.io/v1";
@@ -32,30 +18,8 @@ const ENDPOINTS_PER_SERVICE: u32 = 5;
 const SERVICES_PER_FILE: usize = 100;
 /// The number of pods on a full node.
 const POD_COUNT: u32 = 190;
-const REPETITIONS: u32 = 5;
-/// A step has ended when the agent takes less than a tenth of a core for this long.
-const QUIET_TIME: Duration = Duration::from_millis(150);
-const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Measures each step at each number of Services. The first step is the unit of the others.
-pub(crate) fn run_benchmark(args: &CostsArgs) -> Result<Report> {
-    let naru = crate::select_naru_binary(args.naru.as_deref())?;
-    let mut report = Report::default();
-    for &service_count in &args.services {
-        let costs = measure_steps(&naru, service_count)?;
-        let plain_edit = costs.first().context("no step was measured")?.1;
-        for (step, cost) in costs {
-            let row = Row::new(format!("Among {service_count} Services"), step)
-                .with_json_value("services", service_count)
-                .with_number("CPU, ms", "cpu_ms", cost)
-                .with_number("× plain edit", "ratio_to_plain_edit", cost / plain_edit);
-            super::print_and_add_row(&mut report, row);
-        }
-    }
-    Ok(report)
-}
-
-fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f64)>> {
+pub(super) fn measure_steps(naru: &Path, service_count: u32) -> Result<Costs> {
     let testbed = Testbed::build(1)?;
     let manifests = testbed.create_manifest_dir("costs")?;
     for first in (0..service_count).step_by(SERVICES_PER_FILE) {
@@ -80,9 +44,12 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
     }
     write_objects(&manifests, "gateway", build_gateway())?;
     let edit_route = |turn| write_objects(&manifests, "route", [build_route(turn + 1)]);
-    costs.push(("a route of a Gateway", measure_agent(&agent, edit_route)?));
+    costs.push((
+        "a route of a Gateway, ms",
+        measure_agent(&agent, edit_route)?,
+    ));
     let add_node = |turn| write_objects(&manifests, &format!("node-{turn}"), [build_node(turn)]);
-    costs.push(("a new Node", measure_agent(&agent, add_node)?));
+    costs.push(("a new Node, ms", measure_agent(&agent, add_node)?));
 
     let node = testbed.lab.netns(NODE);
     let pods = testbed.lab.netns(&testbed.lab.topology().pods[0].name);
@@ -91,11 +58,11 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
         node.run_ip_batch(&format!("link add host{number} up type veth {peer}\n"))?;
         Ok(pods.run_ip_batch(&format!("link set pod{number} up\n"))?)
     };
-    costs.push(("a new pod", measure_agent(&agent, add_pod)?));
+    costs.push(("a new pod, ms", measure_agent(&agent, add_pod)?));
     (REPETITIONS + 1..POD_COUNT).try_for_each(add_pod)?;
     let add_further_pod = |turn| add_pod(POD_COUNT + turn);
     costs.push((
-        "a new pod beside 190",
+        "a new pod beside 190, ms",
         measure_agent(&agent, add_further_pod)?,
     ));
 
@@ -105,10 +72,15 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
             .run("curl", &["-fsS", "--compressed", &url])
             .map(drop)?)
     };
-    costs.push(("a scrape", measure_agent(&agent, scrape)?));
+    let memory = measure_peak_growth(&agent, || scrape(0))?;
+    costs.push(("a scrape, MiB of further memory", memory));
+    costs.push(("a scrape, ms", measure_agent(&agent, scrape)?));
     for (step, words) in [
-        ("naru status", &["status"][..]),
-        ("naru backends SERVICE", &["backends", "default/service-0"]),
+        ("naru status, ms", &["status"][..]),
+        (
+            "naru backends SERVICE, ms",
+            &["backends", "default/service-0"],
+        ),
     ] {
         let cost = measure_with_children(&agent, |_| {
             Ok(agent.cli_command(words).output().map(drop)?)
@@ -119,73 +91,26 @@ fn measure_steps(naru: &Path, service_count: u32) -> Result<Vec<(&'static str, f
     Ok(costs)
 }
 
-/// Returns the agent's median CPU time for `step` in milliseconds. The first turn is a warm-up.
-fn measure_agent(agent: &Agent, step: impl Fn(u32) -> Result<()>) -> Result<f64> {
-    measure_with_clock(agent, || read_cpu_time(agent), step)
-}
-
-/// Like [`measure_agent`], but adds the CPU time of the commands that `step` runs.
-fn measure_with_children(agent: &Agent, step: impl Fn(u32) -> Result<()>) -> Result<f64> {
-    let read_clock = || {
-        let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
-        let microseconds = (usage.user_time() + usage.system_time()).num_microseconds();
-        Ok(read_cpu_time(agent)? + Duration::from_micros(microseconds.try_into()?))
-    };
-    measure_with_clock(agent, read_clock, step)
-}
-
-fn measure_with_clock(
-    agent: &Agent,
-    read_clock: impl Fn() -> Result<Duration>,
-    step: impl Fn(u32) -> Result<()>,
-) -> Result<f64> {
-    let mut times_ms = Vec::new();
-    for turn in 0..=REPETITIONS {
-        let before = read_clock()?;
-        step(turn)?;
-        wait_until_quiet(agent)?;
-        times_ms.push(read_clock()?.saturating_sub(before).as_secs_f64() * 1e3);
-    }
-    Ok(median(&times_ms[1..]))
-}
-
-fn wait_until_quiet(agent: &Agent) -> Result<()> {
-    let began = Instant::now();
-    loop {
-        let before = read_cpu_time(agent)?;
-        sleep(QUIET_TIME);
-        if read_cpu_time(agent)?.saturating_sub(before) < QUIET_TIME / 10 {
-            return Ok(());
-        }
-        ensure!(began.elapsed() < STEP_TIMEOUT, "the agent stays busy");
-    }
-}
-
-fn read_cpu_time(agent: &Agent) -> Result<Duration> {
-    let pid = Pid::from_raw(agent.pid().context("the agent has ended")?.try_into()?);
-    Ok(clock_gettime(clock_getcpuclockid(pid)?)?.into())
-}
-
 /// Returns the edited kinds of Service, each with the fields in which it differs from a plain one.
 fn list_kinds_of_service() -> [(&'static str, Value); 4] {
     [
-        ("an endpoint of a plain Service", json!({})),
+        ("an endpoint of a plain Service, ms", json!({})),
         (
-            "an endpoint, with a port range",
+            "an endpoint, with a port range, ms",
             json!({
                 "metadata": {"annotations": {"naru.dev/port-ranges": "10000-20000/tcp"}},
                 "spec": {"type": "LoadBalancer", "loadBalancerIP": "192.168.56.201"},
             }),
         ),
         (
-            "an endpoint, with a shared affinity",
+            "an endpoint, with a shared affinity, ms",
             json!({
                 "metadata": {"annotations": {"naru.dev/affinity-scope": "service"}},
                 "spec": {"sessionAffinity": "ClientIP", "ports": [build_port(0), build_port(1)]},
             }),
         ),
         (
-            "an endpoint, with an external IP",
+            "an endpoint, with an external IP, ms",
             json!({"spec": {"externalIPs": ["192.168.56.202"]}}),
         ),
     ]
