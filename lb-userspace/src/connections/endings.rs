@@ -9,6 +9,7 @@ use lb_linux::net;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::rules::Ending;
+use crate::runtime::paced_job::PacedJob;
 
 /// The delay before each attempt to provoke an ACK from a client whose connection is to be reset. The
 /// first delay leaves time to announce a VIP that has just moved here. The others exceed 500 ms, the
@@ -20,12 +21,22 @@ const ATTEMPT_DELAYS: [Duration; 3] = [
 ];
 /// Number of clients of a dead node that are probed at a time.
 const CLIENTS_PER_PROBE: usize = 8;
+/// The pause between two probes of clients, as a multiple of the last one's CPU time. A probe that finds no
+/// client has scanned the whole flow table.
+const PROBE_PAUSE_TO_CPU_TIME_RATIO: u32 = 100;
 
-pub(super) fn start_ending(ending: Ending, datapath: &Datapath) {
+pub(super) fn start_ending(ending: Ending, client_probes: &mut PacedJob<()>, datapath: &Datapath) {
     match ending {
-        Ending::ProbeClientsOfNode(node) => {
-            let flows = datapath.flows().open_flow_reader();
-            spawn_blocking(move || provoke_client_acks_to_test_lan(&flows, &node));
+        Ending::ProbeClientsOfNodes(nodes) => {
+            if let Some(Err(error)) = client_probes.take_result() {
+                tracing::debug!("asking clients whether the LAN works: {error}");
+            }
+            if client_probes
+                .is_due(client_probes.pace().cost.cpu_time * PROBE_PAUSE_TO_CPU_TIME_RATIO)
+            {
+                let flows = datapath.flows().open_flow_reader();
+                client_probes.start(move || provoke_client_acks_to_test_lan(&flows, &nodes));
+            }
         }
         Ending::AbortSocketsToBackends(failed) => {
             abort_sockets_to_failed_backends(failed, datapath);
@@ -79,16 +90,15 @@ pub(super) async fn end_stray_flows(auditor: FlowAuditor, audit: FlowAudit) {
     }
 }
 
-/// Provokes a challenge ACK from a few clients of the failed `node`. It harms no connection, and its
+/// Provokes a challenge ACK from a few clients of each of the failed `nodes`. It harms no connection, and its
 /// arrival shows that this node's LAN works.
-fn provoke_client_acks_to_test_lan(flows: &FlowReader, node: &DeadNode) {
-    let asked = flows
-        .list_connections_through_dead_node(node, CLIENTS_PER_PROBE)
-        .map_err(anyhow::Error::from)
-        .and_then(|clients| Ok(net::provoke_challenge_acks(&clients)?));
-    if let Err(error) = asked {
-        tracing::debug!("asking clients whether the LAN works: {error}");
+fn provoke_client_acks_to_test_lan(flows: &FlowReader, nodes: &[DeadNode]) -> anyhow::Result<()> {
+    let mut clients = Vec::new();
+    for node in nodes {
+        clients.extend(flows.list_connections_through_dead_node(node, CLIENTS_PER_PROBE)?);
     }
+    net::provoke_challenge_acks(&clients)?;
+    Ok(())
 }
 
 fn abort_sockets_to_failed_backends(failed: FailedBackendsByService, datapath: &Datapath) {

@@ -33,7 +33,7 @@ use crate::{
     forwarding::{LocalNode, finishing::FinishingEndpoints},
     host::{HostNetwork, links::HostInterfaces},
     peers::{Peers, members::GossipState},
-    runtime::outdated::Outdated,
+    runtime::{outdated::Outdated, paced_job::PacedJob},
     state::apply::AppliedState,
     vips::Vips,
 };
@@ -49,6 +49,7 @@ pub(crate) struct Connections {
     snat_vip_neighbours: SnatVipNeighbours,
     affinity_renewal: AffinityRenewal,
     audits: FlowAudits,
+    client_probes: PacedJob<()>,
     /// The floating addresses that were on this host's interfaces after the last announcement.
     floating_addresses: BTreeSet<IpAddr>,
 }
@@ -174,7 +175,7 @@ impl Connections {
         };
         for event in self.pending_events.drain(..) {
             for ending in self.rules.step(&inputs, event, Instant::now()) {
-                endings::start_ending(ending, datapath);
+                endings::start_ending(ending, &mut self.client_probes, datapath);
             }
         }
         self.audits.record_failures(self.rules.failures(), false);

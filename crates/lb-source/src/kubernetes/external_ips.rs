@@ -118,6 +118,12 @@ impl ExternalIpOwners {
         owners.all(|(frontend, owner)| other.0.get(frontend).is_none_or(|other| other == owner))
     }
 
+    /// Returns the external IPs that are also addresses of `nodes`, on which a node port takes precedence.
+    pub(super) fn list_node_addresses(&self, nodes: &BTreeMap<String, Node>) -> Vec<IpAddr> {
+        let external_ips = self.0.keys().map(|frontend| frontend.addr.ip()).collect();
+        select_node_addresses(nodes, &external_ips)
+    }
+
     /// Returns whether a Service has an external IP, or a frontend that another Service lists as one.
     pub(super) fn may_depend_on_service(
         &self,

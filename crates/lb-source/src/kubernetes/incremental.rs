@@ -107,12 +107,15 @@ impl TranslationCache {
         }
         let options = options.adapt_to_pools(&self.metallb_config);
         let mut outdated = OutdatedParts {
-            external_ip_owners: changes.nodes.is_some(),
+            external_ip_owners: false,
             gateways: changes.gateway_objects.is_some(),
         };
         if let Some(nodes) = &changes.nodes {
             obsolete.extend_from(&self.node_diagnostics);
+            let contested = self.external_ip_owners.list_node_addresses(&desired.nodes);
             self.translate_nodes(nodes, &mut desired, &mut diagnostics);
+            outdated.external_ip_owners =
+                contested != self.external_ip_owners.list_node_addresses(&desired.nodes);
         }
         for (key, service) in affected {
             let results = (&mut desired, &mut diagnostics);

@@ -94,14 +94,13 @@ impl DeadNodeRules {
 }
 
 /// Asks a few clients of the nodes that seem down for a packet, while this node may itself be cut off.
-pub(super) fn probe_clients_if_isolated(inputs: &Inputs<'_>) -> Vec<Ending> {
+pub(super) fn probe_clients_if_isolated(inputs: &Inputs<'_>) -> Option<Ending> {
     let excluded = inputs.excluded_nodes;
     let down = excluded
         .list_down_nodes()
         .filter(|_| excluded.may_this_node_be_isolated());
-    down.filter_map(|(name, _)| describe_dead_node(inputs, name))
-        .map(Ending::ProbeClientsOfNode)
-        .collect()
+    let nodes = Vec::from_iter(down.filter_map(|(name, _)| describe_dead_node(inputs, name)));
+    (!nodes.is_empty()).then_some(Ending::ProbeClientsOfNodes(nodes))
 }
 
 /// Returns the VIPs that have moved to this node, and the addresses of the node `name` and of its backends.

@@ -69,8 +69,8 @@ pub(crate) enum Event {
 /// Work outside the flow table that helps to end connections or flows.
 #[derive(Debug)]
 pub(crate) enum Ending {
-    /// Provokes an ACK from a few clients of a dead node. It ends nothing, but shows whether the LAN works.
-    ProbeClientsOfNode(DeadNode),
+    /// Provokes an ACK from a few clients of each dead node. It ends nothing, but shows whether the LAN works.
+    ProbeClientsOfNodes(Vec<DeadNode>),
     /// Aborts the sockets of this node's processes that are connected to these backends.
     AbortSocketsToBackends(FailedBackendsByService),
     /// Aborts the sockets that have connected to these frontends before Naru could translate them.
@@ -96,7 +96,7 @@ impl ConnectionRules {
     pub(crate) fn step(&mut self, inputs: &Inputs<'_>, event: Event, now: Instant) -> Vec<Ending> {
         let mut endings = Vec::new();
         match event {
-            Event::Tick => endings = dead_nodes::probe_clients_if_isolated(inputs),
+            Event::Tick => endings.extend(dead_nodes::probe_clients_if_isolated(inputs)),
             Event::FloatingAddressesGained(gained) => {
                 self.dead_nodes.record_stranded_owners(&gained, now);
                 let addresses = BTreeSet::from_iter(gained.into_keys());

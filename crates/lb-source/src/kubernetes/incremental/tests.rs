@@ -193,3 +193,26 @@ fn changed_and_new_slices_are_translated_incrementally_unless_a_name_is_repeated
         assert!(translate(with_duplicate, &options, &mut cache).is_err());
     }
 }
+
+#[test]
+fn a_new_node_takes_its_node_ports_from_an_external_ip() {
+    let with_external_ip = from_json(json!({
+        "metadata": {"name": "other"},
+        "spec": {"externalIPs": ["192.0.2.9"], "ports": [{"port": 8080}]},
+    }));
+    let mut objects = KubernetesObjects {
+        services: vec![build_service(0, 80, "TCP"), with_external_ip],
+        ..KubernetesObjects::default()
+    };
+    let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
+    translate(objects.clone(), &options, &mut cache).expect("valid");
+    for (number, is_contested) in [(8, false), (9, true)] {
+        objects.nodes.push(from_json(json!({
+            "metadata": {"name": format!("nuc{number}")},
+            "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}]},
+        })));
+        let loaded = translate(objects.clone(), &options, &mut cache).expect("valid");
+        let has_warning = format!("{:?}", loaded.warnings).contains("a node port");
+        assert_eq!(has_warning, is_contested);
+    }
+}
