@@ -499,13 +499,8 @@ impl Service {
             .or(self.in_cluster_frontends.first())
     }
 
-    /// Creates the `naru services` entry for a service that is not in the BPF maps because it has
-    /// no address.
-    pub fn new_without_address(
-        name: &ServiceName,
-        service: &lb_model::Service,
-        reason: String,
-    ) -> Self {
+    /// Creates an entry of `naru services` with the settings of `service`, but nothing from the BPF maps.
+    pub fn from_settings(name: &ServiceName, service: &lb_model::Service) -> Self {
         Self {
             name: name.to_string(),
             frontends: Vec::new(),
@@ -525,7 +520,7 @@ impl Service {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            no_address_reason: Some(reason),
+            no_address_reason: None,
             traffic: TrafficCounters::default(),
         }
     }

@@ -307,7 +307,10 @@ impl AddressAssigner {
                 .get(name)
                 .filter(|_| !listed.contains(name))
             {
-                services.push(Service::new_without_address(name, service, reason));
+                services.push(Service {
+                    no_address_reason: Some(reason),
+                    ..Service::from_settings(name, service)
+                });
             }
         }
     }

@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 use lb_datapath::{Datapath, PinLifetime, heap};
 use lb_findings::{Finding, FindingId};
 use lb_health::CheckResult;
-use lb_linux::{announce::Announcer, net::NetworkSnapshot};
+use lb_linux::{
+    announce::Announcer,
+    net::{ChangedLinks, NetworkSnapshot},
+};
 use lb_model::timers::{ANNOUNCEMENT_SETTLE_TIME, GRACEFUL_FAILOVER_TIMEOUT, SUCCESSOR_TIMEOUT};
 use lb_source::{ConfigProblem, ConfigWarning, LoadResult, LoadedSource, SourceUpdate};
 use tokio::time::{Instant, timeout_at};
@@ -119,9 +122,7 @@ impl AgentState {
             .attach_programs_at_startup(&snapshot, &mut self.datapath)
             .await?;
         // Netlink's change events are not being processed yet.
-        self.node
-            .host
-            .invalidate_cache(lb_linux::net::ChangedLinks::All);
+        self.node.host.invalidate_cache(ChangedLinks::All);
         self.reconcile(Outdated::MAPS).await;
         self.update_findings();
         let maps = &self.node.applied.bpf_map_contents;

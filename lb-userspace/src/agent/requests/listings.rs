@@ -86,7 +86,6 @@ impl AgentState {
                 *last_service = index;
             }
             services.push(Service {
-                name: name.to_string(),
                 frontends: (frontends.remove(&index).into_iter().flatten())
                     .map(|key| maps.format_frontend(key))
                     .collect(),
@@ -105,19 +104,8 @@ impl AgentState {
                 algorithm: table.algorithm().name().to_owned(),
                 backend_table_size: table.len(),
                 ready_backends: active_backends,
-                external_traffic_policy: service.external_policy.name().to_owned(),
-                internal_traffic_policy: service.internal_policy.name().to_owned(),
-                session_affinity_timeout_secs: service
-                    .affinity_timeout
-                    .map(|timeout| timeout.as_secs()),
-                health_check: service.health_check.as_ref().map(ToString::to_string),
-                source_ranges: service
-                    .source_ranges
-                    .iter()
-                    .map(ToString::to_string)
-                    .collect(),
-                no_address_reason: None,
                 traffic: self.datapath.stats().service_stats(index)?.into(),
+                ..Service::from_settings(name, service)
             });
         }
         let served_count = services.len();
