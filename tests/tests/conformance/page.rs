@@ -18,25 +18,24 @@ use crate::{
 const TABLE_START: &str = "| tests |";
 const NOT_RUN: &str = "–";
 
-/// The columns of the results table, keyed by their heading `CLUSTER; DAY`. Each column maps a test
+/// The columns of the results table, keyed by their heading `CLUSTER; VERSION`. Each column maps a test
 /// group to its cell text.
 type Columns = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Replaces the column of a cluster configuration with the results of a complete run. Does nothing
-/// unless `NARU_DOCS` is `write`.
+/// Replaces the column of a cluster configuration with the results of a complete run, and removes those of other
+/// versions. Does nothing unless `NARU_DOCS` is `write`.
 pub(crate) fn update_results_page(cluster: &str, report: &Value) {
     if env::var_os("NARU_DOCS").is_none_or(|value| value != "write") {
         return;
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/dev/conformance.md");
     let mut columns = parse_columns(&fs::read_to_string(&path).expect("docs/dev/conformance.md"));
-    columns.retain(|heading, _| !heading.starts_with(&format!("{cluster};")));
-    let started = report[0]["StartTime"].as_str().unwrap_or_default();
-    let day = started.get(..10).unwrap_or(started);
+    let version = concat!("Naru ", env!("CARGO_PKG_VERSION"));
+    columns.retain(|heading, _| heading.ends_with(version));
     let (skipped, ran): (Vec<_>, Vec<_>) = parse_outcomes(report)
         .into_iter()
         .partition(|outcome| outcome.state == "skipped");
-    columns.insert(format!("{cluster}; {day}"), count_passed(&ran));
+    columns.insert(format!("{cluster}; {version}"), count_passed(&ran));
     fs::write(path, render_page(&columns, &skipped)).expect("docs/dev/conformance.md");
 }
 
@@ -108,7 +107,7 @@ fn render_page(columns: &Columns, skipped: &[TestOutcome]) -> String {
 
 Kubernetes has its own tests for the network of a cluster. This page shows how many of them pass with Naru, on three
 nodes with Kubernetes {version}. Each column is one complete run. Its heading gives the
-[pod network](lab.md#pod-networks-kube-proxy-and-networkpolicies), the mode of kube-proxy, the IP families and the day.
+[pod network](lab.md#pod-networks-kube-proxy-and-networkpolicies), the mode of kube-proxy, the IP families and Naru's version.
 
 Naru serves the load balancer addresses in every run. Cluster IPs and node ports are served by kube-proxy where it runs,
 and by Naru otherwise. On Flannel, the agents have the arguments and the environment of `deploy/`.

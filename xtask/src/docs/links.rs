@@ -17,23 +17,37 @@ fn every_relative_link_in_the_docs_points_to_an_existing_file_and_heading() {
 #[test]
 fn the_debian_package_has_every_file_to_which_its_pages_link() {
     let root = host::workspace_root();
-    let script = files::read(&root.join("crates/naru/debian/build.sh")).unwrap();
-    let patterns = script.split_once("for file in ").unwrap().1;
-    let list = format!("realpath {}", patterns.split_once(';').unwrap().0);
+    let script =
+        files::read(&root.join("crates/naru/debian/build.sh")).expect("the script is readable");
+    let patterns = script
+        .split_once("for file in ")
+        .expect("the script lists the pages")
+        .1;
+    let list = format!(
+        "realpath {}",
+        patterns.split_once(';').expect("the list ends").0
+    );
     let mut shell = Command::new("sh");
     let output = shell
         .current_dir(root)
         .args(["-c", &list])
         .output()
-        .unwrap();
-    let output = String::from_utf8(output.stdout).unwrap();
+        .expect("the shell runs");
+    let output = String::from_utf8(output.stdout).expect("the paths are text");
     let packaged = BTreeSet::from_iter(output.lines().map(PathBuf::from));
-    assert!(packaged.contains(&root.join("README.md").canonicalize().unwrap()));
+    assert!(
+        packaged.contains(
+            &root
+                .join("README.md")
+                .canonicalize()
+                .expect("the README exists")
+        )
+    );
     let pages = packaged
         .iter()
         .filter(|path| path.extension().is_some_and(|end| end == "md"));
     expect_no_broken_link(pages.cloned().collect(), |page, link| {
-        let file = link.split('#').next().unwrap();
+        let file = link.split('#').next().unwrap_or_default();
         let target = page.with_file_name(file).canonicalize();
         file.is_empty() || target.is_ok_and(|target| packaged.contains(&target))
     });
