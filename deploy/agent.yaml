@@ -26,7 +26,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: agent
-          image: naru.invalid/naru:0.5.0
+          image: naru.invalid/naru:0.6.0
           args:
             - agent
             - --kubernetes
@@ -79,7 +79,7 @@ spec:
       # the node leaves the cluster (docs/hooks.md).
       initContainers:
         - name: prepare-node
-          image: naru.invalid/naru:0.5.0
+          image: naru.invalid/naru:0.6.0
           args: [prepare-node, /host/proc/1/ns/mnt]
           securityContext:
             allowPrivilegeEscalation: false

@@ -32,7 +32,7 @@ spec:
                   matchLabels: {app: naru-controller}
       containers:
         - name: controller
-          image: naru.invalid/naru:0.5.0
+          image: naru.invalid/naru:0.6.0
           args:
             - controller
             - --identity=$(POD_NAME)

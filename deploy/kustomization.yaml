@@ -18,4 +18,4 @@ images:
   # name nodes run only the image that you import.
   - name: naru.invalid/naru
     newName: naru.invalid/naru
-    newTag: 0.5.0
+    newTag: 0.6.0

@@ -185,7 +185,7 @@ spec:
       terminationGracePeriodSeconds: 15
       containers:
         - name: agent
-          image: naru.invalid/naru:0.5.0
+          image: naru.invalid/naru:0.6.0
           args:
             - agent
             - --kubernetes
@@ -238,7 +238,7 @@ spec:
       # the node leaves the cluster (docs/hooks.md).
       initContainers:
         - name: prepare-node
-          image: naru.invalid/naru:0.5.0
+          image: naru.invalid/naru:0.6.0
           args: [prepare-node, /host/proc/1/ns/mnt]
           securityContext:
             allowPrivilegeEscalation: false
@@ -425,7 +425,7 @@ spec:
                   matchLabels: {app: naru-controller}
       containers:
         - name: controller
-          image: naru.invalid/naru:0.5.0
+          image: naru.invalid/naru:0.6.0
           args:
             - controller
             - --identity=$(POD_NAME)

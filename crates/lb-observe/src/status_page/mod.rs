@@ -17,7 +17,7 @@ use hyper::{
 };
 use lb_api::server::{self, PendingRequest};
 use lb_model::escape_control_characters;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use sha2::{Digest, Sha256};
 use tokio::{
     sync::{Mutex, mpsc},
@@ -179,7 +179,7 @@ fn render_page(
     dashboard: &Dashboard,
     query: &ServiceQuery,
     local_addr: Option<SocketAddr>,
-) -> Markup {
+) -> Html {
     let node = escape_control_characters(&dashboard.latest_sample.status.value.node_name);
     let alerts = overview::Alerts::new(dashboard);
     let content = html! {
@@ -199,7 +199,7 @@ fn render_page(
                 meta name="color-scheme" content="light dark";
                 title { (alerts.summary()) " – Naru on " (node) }
                 link rel="icon" href=(ICON);
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 a.skip href="#services" { "Skip to the services" }
@@ -209,8 +209,8 @@ fn render_page(
                     button #pause type="button" hidden { "Pause" }
                 }
                 p #silence role="alert" hidden {}
-                main { (PreEscaped(escape_control_characters(&content.into_string()))) }
-                script { (PreEscaped(SCRIPT)) }
+                main { (Html::from_already_escaped(escape_control_characters(&content.into_string()).into_owned())) }
+                script { (Html::from_already_escaped_const(SCRIPT)) }
             }
         }
     }
@@ -218,7 +218,7 @@ fn render_page(
 
 /// Renders the SVG definitions of the status icons. Each icon has a distinct shape, so it is
 /// recognisable without colour.
-fn render_icon_definitions() -> Markup {
+fn render_icon_definitions() -> Html {
     html! {
         svg.symbols aria-hidden="true" {
             symbol #ready viewBox="0 0 12 12" { circle cx="6" cy="6" r="5" {} }
@@ -245,7 +245,7 @@ fn render_icon_definitions() -> Markup {
 
 /// Renders one of the icons from [`render_icon_definitions`]. It is hidden from screen readers,
 /// because the adjacent text gives the same information.
-fn render_icon(name: &str) -> Markup {
+fn render_icon(name: &str) -> Html {
     html! { svg class={ "sign " (name) } aria-hidden="true" { use href={ "#" (name) } {} } }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use lb_api::Backend;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{
     render_icon,
@@ -63,10 +63,7 @@ fn summarize_nodes(dashboard: &Dashboard) -> BTreeMap<&str, NodeSummary<'_>> {
     nodes
 }
 
-pub(super) fn render_nodes_section(
-    dashboard: &Dashboard,
-    local_addr: Option<SocketAddr>,
-) -> Markup {
+pub(super) fn render_nodes_section(dashboard: &Dashboard, local_addr: Option<SocketAddr>) -> Html {
     let nodes = summarize_nodes(dashboard);
     let local_node = dashboard.latest_sample.status.value.node_name.as_str();
     // Assume that all agents of a cluster run with the same flags, and so serve their pages on the
@@ -95,7 +92,7 @@ pub(super) fn render_nodes_section(
 }
 
 /// Renders when and why this node last started or stopped announcing each address, newest first.
-fn render_latest_address_moves(dashboard: &Dashboard) -> Markup {
+fn render_latest_address_moves(dashboard: &Dashboard) -> Html {
     let mut moves: Vec<_> = dashboard
         .latest_sample
         .status
@@ -121,7 +118,7 @@ fn render_node_card(
     is_local: bool,
     page_address: Option<SocketAddr>,
     no_vips_text: &str,
-) -> Markup {
+) -> Html {
     let (icon, state) = match node.gossip_state {
         Some(state @ "ready") => ("ready", state),
         Some("lost" | "unreachable") => ("fails", "does not answer"),
@@ -150,7 +147,7 @@ fn render_node_card(
 
 /// Renders a node's backends, failing ones first: one icon for each, or a count for each state if
 /// there are many.
-fn render_backend_icons(node: &NodeSummary<'_>) -> Markup {
+fn render_backend_icons(node: &NodeSummary<'_>) -> Html {
     let mut counts_by_icon: BTreeMap<&str, usize> = BTreeMap::new();
     for backend in node.backends.values() {
         *counts_by_icon.entry(backend_icon(backend)).or_default() += 1;

@@ -3,7 +3,7 @@
 use k8s_openapi::jiff::Timestamp;
 use lb_api::Status;
 use lb_findings::{Cause, Severity};
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::render_icon;
 use crate::dashboard::{
@@ -37,7 +37,7 @@ impl<'a> Alerts<'a> {
         format_verdict(&self.causes)
     }
 
-    pub(super) fn render_section(&self) -> Markup {
+    pub(super) fn render_section(&self) -> Html {
         let (icon, class) = match self.causes.first().map(Cause::severity) {
             Some(Severity::Trouble) => ("fails", "bad"),
             Some(Severity::Warning) => ("warns", "odd"),
@@ -71,7 +71,7 @@ impl<'a> Alerts<'a> {
     }
 
     /// Renders a cause. Only its own command becomes code, because any other backticks may be a user's.
-    fn render_cause(&self, cause: &Cause) -> Markup {
+    fn render_cause(&self, cause: &Cause) -> Html {
         let text = self.status.describe_cause(cause);
         match &cause.finding.command {
             Some(command) if let Some(rest) = text.strip_suffix(&format!("`{command}`")) => {
@@ -83,7 +83,7 @@ impl<'a> Alerts<'a> {
 }
 
 /// Renders the first few messages as a list, each with the given icon.
-fn render_message_list(icon: &str, messages: &[impl Render]) -> Markup {
+fn render_message_list(icon: &str, messages: &[impl ToHtml]) -> Html {
     let more = messages.len().saturating_sub(MAX_LISTED_MESSAGES);
     html! {
         @if !messages.is_empty() {
@@ -114,7 +114,7 @@ pub(super) fn format_bit_rate(value: Option<f64>) -> String {
 }
 
 /// Renders this node's total traffic rates. The page's script draws the history of each value.
-pub(super) fn render_traffic(dashboard: &Dashboard) -> Markup {
+pub(super) fn render_traffic(dashboard: &Dashboard) -> Html {
     let rate = |select: fn(TrafficRates) -> f64| dashboard.total_rates.map(select);
     let (bits_in, bits_out) = (
         rate(|rates| rates.bits_in_per_second),
@@ -171,7 +171,7 @@ pub(super) fn render_traffic(dashboard: &Dashboard) -> Markup {
 }
 
 /// Renders this node's BGP sessions, or nothing if there are none.
-pub(super) fn render_bgp_sessions(dashboard: &Dashboard) -> Markup {
+pub(super) fn render_bgp_sessions(dashboard: &Dashboard) -> Html {
     let status = &dashboard.latest_sample.status.value;
     html! {
         @if !status.bgp_sessions.is_empty() {
@@ -194,7 +194,7 @@ pub(super) fn render_bgp_sessions(dashboard: &Dashboard) -> Markup {
 }
 
 /// Renders the footer with the agent's version, uptime, interfaces and configuration source.
-pub(super) fn render_footer(dashboard: &Dashboard) -> Markup {
+pub(super) fn render_footer(dashboard: &Dashboard) -> Html {
     let status = &dashboard.latest_sample.status.value;
     let devices = status.attached_interfaces.iter();
     let devices = devices.map(|attachment| {

@@ -9,7 +9,7 @@ use form_urlencoded::Serializer;
 use lb_api::{Backend, Service};
 use lb_findings::Severity;
 use lb_model::Frontend;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{
     overview::{format_bit_rate, format_rate},
@@ -210,7 +210,7 @@ pub(super) fn backend_icon(backend: &Backend) -> &'static str {
     }
 }
 
-pub(super) fn render_services_section(dashboard: &Dashboard, query: &ServiceQuery) -> Markup {
+pub(super) fn render_services_section(dashboard: &Dashboard, query: &ServiceQuery) -> Html {
     let mut rows: Vec<_> = ServiceRow::build_all(dashboard).into_iter().collect();
     let total = rows.len();
     let filter = query.filter.to_lowercase();
@@ -249,7 +249,7 @@ pub(super) fn render_services_section(dashboard: &Dashboard, query: &ServiceQuer
 }
 
 /// Renders the hint that is shown if there are no services.
-fn render_no_services_hint(dashboard: &Dashboard) -> Markup {
+fn render_no_services_hint(dashboard: &Dashboard) -> Html {
     let source = &dashboard.latest_sample.status.value.config_source;
     html! {
         p { "No services yet. Add one to the source (" (source.description) "), and it appears here. " code { "naru check" }
@@ -257,7 +257,7 @@ fn render_no_services_hint(dashboard: &Dashboard) -> Markup {
     }
 }
 
-fn render_filter_and_sort_controls(query: &ServiceQuery) -> Markup {
+fn render_filter_and_sort_controls(query: &ServiceQuery) -> Html {
     let order_link = |busiest_first: bool, name: &str| {
         let current = (query.busiest_first == busiest_first).then_some("true");
         html! { a href=(query.url_with_order_and_page(busiest_first, 0)) aria-current=[current] { (name) } }
@@ -282,7 +282,7 @@ fn render_pagination(
     page_index: usize,
     pages: usize,
     match_count: usize,
-) -> Markup {
+) -> Html {
     let first = page_index * SERVICES_PER_PAGE;
     html! {
         nav aria-label="Pages of services" {
@@ -303,7 +303,7 @@ fn render_table<'a>(
     page_rows: impl Iterator<Item = (&'a str, ServiceRow<'a>)>,
     max_bit_rate: f64,
     dashboard: &Dashboard,
-) -> Markup {
+) -> Html {
     let node = &dashboard.latest_sample.status.value.node_name;
     html! {
         table role="table" aria-describedby="rates" {
@@ -323,12 +323,7 @@ fn render_table<'a>(
     }
 }
 
-fn render_row(
-    name: &str,
-    row: &ServiceRow<'_>,
-    max_bit_rate: f64,
-    dashboard: &Dashboard,
-) -> Markup {
+fn render_row(name: &str, row: &ServiceRow<'_>, max_bit_rate: f64, dashboard: &Dashboard) -> Html {
     let frontends = row.frontends_with_announcing_nodes(dashboard);
     let local_node = dashboard.latest_sample.status.value.node_name.as_str();
     // If another node receives the packets, name that node instead of showing a misleading zero.
@@ -359,7 +354,7 @@ fn render_row(
 }
 
 /// Renders a horizontal bar for a fraction from 0 to 1.
-fn render_fraction_bar(share: f64) -> Markup {
+fn render_fraction_bar(share: f64) -> Html {
     html! {
         svg.bar viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true" {
             rect width=(format!("{:.0}", 100.0 * share)) height="1" {}
@@ -371,7 +366,7 @@ fn render_frontends(
     row: &ServiceRow<'_>,
     frontends: &[(&str, Option<&str>)],
     has_bgp_peers: bool,
-) -> Markup {
+) -> Html {
     let internal_frontend = row
         .service_entries
         .iter()
@@ -408,7 +403,7 @@ fn render_frontends(
 }
 
 /// Renders a service's backends as icons grouped by node, which expand into a detailed list.
-fn render_backends(row: &ServiceRow<'_>) -> Markup {
+fn render_backends(row: &ServiceRow<'_>) -> Html {
     let mut by_node: BTreeMap<&str, Vec<&'static str>> = BTreeMap::new();
     for (backend, _) in &row.backends {
         let icons = by_node.entry(backend.node.as_deref().unwrap_or_default());
@@ -451,7 +446,7 @@ fn render_backends(row: &ServiceRow<'_>) -> Markup {
     }
 }
 
-fn render_backend_item(backend: &Backend, share: Option<f64>) -> Markup {
+fn render_backend_item(backend: &Backend, share: Option<f64>) -> Html {
     let error = backend
         .health
         .as_ref()
