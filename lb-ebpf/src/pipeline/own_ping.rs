@@ -7,11 +7,10 @@ use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_INGRESS},
     helpers::generated::{bpf_clone_redirect, bpf_redirect},
 };
-use lb_common::{Addr, ArpNdpResponderKey, Protocol, flow::tcp_flag};
+use lb_common::{Addr, AddressRoles, ArpNdpResponderKey, Protocol, SnatSource, flow::tcp_flag};
 
 use crate::{
-    conntrack::entry,
-    maps::CLAIMS,
+    maps::{ADDRESSES, CLAIMS},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         protocol::{
@@ -75,20 +74,25 @@ extern "C" fn naru_tc_turn_frame_around(raw: *mut __sk_buff) -> i32 {
 
 /// Returns whether the host sends a segment of an open TCP connection to itself, because it has resolved `dst`,
 /// its own VIP. A new connection must not find a way to the VIP that its client otherwise lacks. A backend's reply
-/// does not count, which goes to the VIP if that is the SNAT address of a flow that this node has taken over.
+/// does not count, which goes to the VIP if that is the SNAT address of its flow.
 #[inline(always)]
 pub fn is_segment_for_own_vip(ctx: Context<'_>, dst: Addr) -> bool {
     is_for_own_mac(ctx)
         && read_tcp_flags(ctx).is_some_and(|flags| flags & tcp_flag::SYN == 0)
         && is_claimed(ctx, Some(dst))
-        && !is_reply_of_flow(ctx)
+        && !is_for_snat_port(ctx, dst)
 }
 
+/// Returns whether a segment goes to a SNAT port of the VIP `dst`. A missing flow entry says nothing about such a
+/// segment: the previous owner may not have replicated the flow yet.
 #[inline(always)]
-fn is_reply_of_flow(ctx: Context<'_>) -> bool {
-    simple::parse_ip_header(ctx)
-        .and_then(|network| simple::parse_l4_header(ctx.view, &network))
-        .is_some_and(|packet| entry::find_reply_entry(&packet.tuple).is_some())
+fn is_for_snat_port(ctx: Context<'_>, dst: Addr) -> bool {
+    // SAFETY: the value is one word, so it cannot be torn.
+    let roles = unsafe { ADDRESSES.get(&dst) };
+    roles.is_some_and(|roles| roles.contains(AddressRoles::VIP_SNAT_REPLIES))
+        && simple::parse_ip_header(ctx)
+            .and_then(|network| simple::parse_l4_header(ctx.view, &network))
+            .is_some_and(|packet| packet.tuple.dst_port.get() >= SnatSource::FIRST_VIP_PORT)
 }
 
 /// Returns the flags of a TCP segment without IP options or extension headers.

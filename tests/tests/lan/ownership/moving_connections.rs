@@ -2,7 +2,7 @@
 
 use std::{
     io::{ErrorKind, Read, Write},
-    net::{SocketAddr, TcpStream},
+    net::{SocketAddr, TcpListener, TcpStream},
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -10,7 +10,7 @@ use std::{
 use naru_lab::{Algorithm, Cluster, LongLivedConnections, ServiceSpec};
 
 use crate::support::{
-    group::{GroupBuilder, wait_for_stable_owner},
+    group::{GroupBuilder, PAIR_ADDRESSES, join_group, wait_for_stable_owner, write_config},
     scene::{VIP, assert_connections_alive, cli_json, json_rows, wait_until},
 };
 
@@ -127,4 +127,70 @@ fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_secon
         let seconds = lost_at.elapsed().as_secs();
         assert!(seconds >= 6, "reset after {seconds} s");
     }
+}
+
+#[test]
+fn an_unreplicated_connection_to_the_successors_own_server_outlasts_an_outage_of_the_owner() {
+    const NODES: [&str; 2] = ["nuc01", "nuc02"];
+    const FIRST_PORT: u16 = 80;
+    let lab = GroupBuilder::nodes(2).build_hosts();
+    let services = PAIR_ADDRESSES
+        .iter()
+        .zip(FIRST_PORT..)
+        .map(|(server, port)| {
+            format!(
+                "- {{frontend: '{VIP}:{port}', backends: ['{server}:8080'], snat_source: vip}}\n"
+            )
+        });
+    let options = write_config(&lab, &format!("services:\n{}", String::from_iter(services)));
+    let cgroups = NODES.map(|node| lab.create_cgroup(node).unwrap());
+    let _agents = [0, 1].map(|index| {
+        let options = options.clone().arg("--cgroup").arg(cgroups[index].path());
+        let options = join_group(&lab, options, &[PAIR_ADDRESSES[1 - index]]);
+        lab.start_agent(NODES[index], options).unwrap()
+    });
+    let list_owners = || {
+        let owners = lab.probe_arp_responders("client", VIP, Duration::from_millis(150));
+        owners.unwrap()
+    };
+    let mut history = Vec::new();
+    wait_until("one node keeps the address", || {
+        history.insert(0, list_owners());
+        history.get(..20).is_some_and(|last| {
+            last.iter()
+                .all(|owners| *owners == last[0] && owners.len() == 1)
+        })
+    });
+    let owner = history.remove(0).remove(0);
+    let successor = usize::from(owner == NODES[0]);
+    let listen = || TcpListener::bind("0.0.0.0:8080").unwrap();
+    let listener = lab.netns(NODES[successor]).run_inside(listen).unwrap();
+
+    // The owner loses the datagrams that would replicate the connection.
+    let rule = "add table ip lossy; add chain ip lossy output { type filter hook output priority 0; }; \
+                add rule ip lossy output udp dport 7947 drop";
+    lab.netns(&owner).run("nft", &[rule]).unwrap();
+    let connect = || TcpStream::connect((VIP, FIRST_PORT + successor as u16)).unwrap();
+    let mut client = lab.netns("client").run_inside(connect).unwrap();
+    let (mut server, _) = listener.accept().unwrap();
+    lab.unplug_cable(&owner).unwrap();
+    wait_until("the successor owns the address", || {
+        list_owners() == [NODES[successor]]
+    });
+    // Otherwise the successor's stack goes on sending to the owner for a while.
+    lab.netns(NODES[successor])
+        .run_shell(&format!("ip neigh flush to {VIP}"))
+        .unwrap();
+    server.write_all(b"x").unwrap();
+    sleep(Duration::from_secs(2));
+    assert!(server.take_error().unwrap().is_none());
+
+    lab.netns(&owner)
+        .run("nft", &["delete table ip lossy"])
+        .unwrap();
+    lab.replug_cable(&owner).unwrap();
+    client
+        .set_read_timeout(Some(Duration::from_secs(20)))
+        .unwrap();
+    client.read_exact(&mut [0]).unwrap();
 }
