@@ -32,6 +32,8 @@ const UNANSWERED_TICKS_BEFORE_OWNER_YIELDS: usize = 3;
 const TICKS_OF_DOUBT: usize = 3;
 /// The number of neighbours that are probed in one tick.
 const PROBES_PER_TICK: usize = 8;
+/// The number of ticks in which a node that has found its peers asks whether its default gateways exist.
+const TICKS_OF_GATEWAY_SEARCH: usize = 4;
 
 /// Detects attached interfaces that have a carrier but receive nothing, from their packet counters.
 #[derive(Default)]
@@ -39,6 +41,9 @@ pub(crate) struct SilentInterfaceMonitor {
     activity_by_interface: BTreeMap<u32, InterfaceActivity>,
     /// The interfaces whose probes were recently not answered while this node heard other nodes.
     outage_by_interface: BTreeMap<u32, Outage>,
+    /// The default gateways that have answered. They stand in on an interface without any known neighbour.
+    answering_gateways: BTreeSet<IpAddr>,
+    ticks_of_gateway_search: usize,
     prober: HostProber,
 }
 
@@ -87,6 +92,11 @@ impl SilentInterfaceMonitor {
     ) -> anyhow::Result<()> {
         let mut previous = std::mem::take(&mut self.activity_by_interface);
         let responders = self.prober.drain_hosts_that_replied();
+        if !live_peers.is_empty() && self.ticks_of_gateway_search < TICKS_OF_GATEWAY_SEARCH {
+            self.ticks_of_gateway_search += 1;
+            let gateways = &netlink.list_default_gateways().await? - &nodes();
+            self.search_gateways(&gateways, &responders, snapshot);
+        }
         let links = interfaces
             .iter()
             .filter_map(|index| snapshot.links.get(index));
@@ -128,6 +138,12 @@ impl SilentInterfaceMonitor {
                     true => (reception.neighbours).clone_from(&reception.neighbours_of_last_outage),
                     false => reception.neighbours_of_last_outage.clear(),
                 }
+                if reception.neighbours.is_empty() {
+                    let gateways = self.answering_gateways.iter().copied();
+                    reception
+                        .neighbours
+                        .extend(gateways.filter(|ip| snapshot.is_on_link(link.index, *ip)));
+                }
                 self.prober
                     .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
                 reception
@@ -155,6 +171,27 @@ impl SilentInterfaceMonitor {
         }
         self.update_outages(!live_peers.is_empty());
         Ok(())
+    }
+
+    /// Probes the `gateways`, and notes those that answer. A standby that has never talked to a neighbour would
+    /// otherwise miss an outage of the switch, and take the addresses over. A gateway must answer first, because
+    /// a default route may name a host that does not exist.
+    fn search_gateways(
+        &mut self,
+        gateways: &BTreeSet<IpAddr>,
+        responders: &BTreeSet<IpAddr>,
+        snapshot: &NetworkSnapshot,
+    ) {
+        self.answering_gateways.extend(gateways & responders);
+        self.prober
+            .set_subnets(&LocalSubnet::list_in_snapshot(snapshot));
+        for gateway in gateways - &self.answering_gateways {
+            if self.prober.is_on_link(gateway)
+                && let Err(error) = self.prober.send_probe(gateway, None)
+            {
+                tracing::debug!("probing the gateway {gateway}: {error}");
+            }
+        }
     }
 
     /// Advances each interface's outage record by one tick. Drops all records if this node has no live

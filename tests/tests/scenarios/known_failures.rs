@@ -79,6 +79,8 @@ pub const FIXED_FAILURES: &[&str] = &[
     "join nat-from-vip host-network lan-client node-client chat cable-pulled",
     "floating-service heartbeat-cable clients-on-owner bridged-uplink two-networks firewall mac-filter rate-limit \
      dnat source-ranges wildcard udp bridged-guest nat-guest chat upload switch-outage",
+    "floating heartbeat-cable clients-on-owner br-netfilter firewall mac-filter random-nat udp host-network \
+     lan-client routed-client nat-guest busy-then-idle udp-flow switch-outage",
 ];
 
 impl KnownFailure {

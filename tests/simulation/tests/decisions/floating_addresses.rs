@@ -14,6 +14,7 @@ use crate::group::{CHECKED_PORT, FLOATING_IP, Group, PORT_ON_NODES, WEB};
 
 crate::list_tests! {
     with_a_heartbeat_cable_addresses_leave_a_cut_off_owner_and_stay_if_the_switch_fails: 1,
+    a_standby_that_has_never_talked_to_a_neighbour_takes_no_address_if_the_switch_fails: 1,
     a_host_that_was_cut_off_takes_the_address_back_only_with_a_healthy_backend: 1,
     an_address_stays_on_its_owner_if_the_checks_fail_on_all_hosts: 1,
     with_a_long_heartbeat_interval_a_frozen_owner_keeps_its_address: 1,
@@ -235,4 +236,21 @@ fn with_a_heartbeat_cable_addresses_leave_a_cut_off_owner_and_stay_if_the_switch
         cut_off.set_side(0);
         wait_until_held_by(&group, first);
     }
+}
+
+fn a_standby_that_has_never_talked_to_a_neighbour_takes_no_address_if_the_switch_fails() {
+    let mut group = Group::new(2);
+    group.add_heartbeat_cable();
+    group.configure(&describe_addresses());
+    start_members(&group);
+    wait_until_held_by(&group, group.nodes[0]);
+    group.nodes[1].flush_neighbours();
+    sleep_ms(5000);
+
+    let moves = count_moves(&group);
+    Switch::LAN.set_down(true);
+    sleep_ms(9000);
+    Switch::LAN.set_down(false);
+    sleep_ms(5000);
+    assert_eq!(count_moves(&group), moves);
 }
