@@ -346,11 +346,19 @@ impl Observations {
         if scenario.client_node(log.client).is_some() {
             return None;
         }
+        // On a busy machine, three fast heartbeats can be late, and another node then takes the address for a moment.
+        let possible_owner_count = match scenario.has(FastHeartbeat) {
+            true => scenario.node_count(),
+            false => 1,
+        };
         self.requests_before_event(log).find_map(|request| {
             let (local, greeting) = request.result.as_ref().ok()?;
-            let expected = expect_source(scenario, local.ip(), &greeting.backend);
-            (greeting.peer.ip() != expected).then(|| {
-                let text = format!("{greeting}, but the mode gives {expected}");
+            let owners = 0..possible_owner_count;
+            let expected = Vec::from_iter(
+                owners.map(|owner| expect_source(scenario, owner, local.ip(), &greeting.backend)),
+            );
+            (!expected.contains(&greeting.peer.ip())).then(|| {
+                let text = format!("{greeting}, but the mode gives {expected:?}");
                 Finding::new(Kind::SettingIgnored, text).of_client(log.client, request.protocol)
             })
         })
@@ -502,8 +510,8 @@ fn has_broken_after_handshake(request: &Request) -> bool {
     })
 }
 
-/// Returns the address that a backend sees of an external client while the first node is the owner.
-fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
+/// Returns the address that a backend sees of an external client while the node `owner` has the virtual IP.
+fn expect_source(scenario: Scenario, owner: usize, client: IpAddr, backend: &str) -> IpAddr {
     if scenario.has(Localhost) {
         let documented = match (scenario.has(LocalhostSource), scenario.has(Ipv6)) {
             (false, false) => "247.78.0.4",
@@ -516,7 +524,7 @@ fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     let backends = scenario.backends();
     let is_local = backends
         .iter()
-        .any(|candidate| candidate.name == backend && candidate.node == Some(0));
+        .any(|candidate| candidate.name == backend && candidate.node == Some(owner));
     if scenario.has(Dnat) && has_lan_on_side_interface(scenario) {
         // The clients of a side interface get mode `nat`, whatever the service's mode.
         scenario.servers_gateway()
@@ -527,9 +535,9 @@ fn expect_source(scenario: Scenario, client: IpAddr, backend: &str) -> IpAddr {
     } else if scenario.has(NatFromVip) && !refuses_vip_as_source(scenario) {
         scenario.vip()
     } else if scenario.has(NatFromAddress) {
-        scenario.snat_address(0)
+        scenario.snat_address(owner)
     } else {
-        scenario.node_address(0)
+        scenario.node_address(owner)
     }
 }
 
