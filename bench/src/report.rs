@@ -189,20 +189,34 @@ impl Report {
         }
         // A part from which `--only` selected nothing keeps its tables.
         if common.write && !self.rows.is_empty() {
-            let (path, page) = read_docs_page(self.name, common)?;
-            let charts = self.charts.iter();
-            for (name, svg) in charts.filter(|(name, _)| page.contains(name.as_str())) {
-                write_output_file(&common.docs.join(name), svg)?;
-            }
-            let tables: String = result_tables.iter().map(ResultTable::to_markdown).collect();
-            let text = format!(
-                "{tables}By `{}` {}.\n",
-                reproduction_command(),
-                describe_machine()
-            );
-            write_output_file(&path, &replace_between_markers(&page, self.name, &text)?)?;
+            self.update_docs_page(&result_tables, common)?;
         }
         Ok(self.performance_targets_met.iter().all(|(_, met)| *met))
+    }
+
+    /// Replaces the benchmark's tables and charts on its page. The page keeps only those that the manual relies on.
+    fn update_docs_page(&self, tables: &[ResultTable<'_>], common: &CommonArgs) -> Result<()> {
+        let (path, page) = read_docs_page(self.name, common)?;
+        let tables: String = tables.iter().map(ResultTable::to_markdown).collect();
+        let text = format!(
+            "{tables}By `{}` with Naru {}, {}.\n",
+            reproduction_command(),
+            env!("CARGO_PKG_VERSION"),
+            describe_machine()
+        );
+        let Some(page) = replace_between_markers(&page, self.name, &text) else {
+            println!(
+                "not written: {} keeps no tables of `{}`",
+                path.display(),
+                self.name
+            );
+            return Ok(());
+        };
+        let charts = self.charts.iter();
+        for (name, svg) in charts.filter(|(name, _)| page.contains(name.as_str())) {
+            write_output_file(&common.docs.join(name), svg)?;
+        }
+        write_output_file(&path, &page)
     }
 
     /// Returns one JSON object for each row that has JSON values.
@@ -328,8 +342,7 @@ fn format_number(value: f64) -> String {
     }
 }
 
-/// Returns the path and contents of a benchmark's documentation page. Fails if the page lacks the
-/// markers for the benchmark's tables.
+/// Returns the path and contents of a benchmark's documentation page.
 pub(crate) fn read_docs_page(
     name: &str,
     common: &CommonArgs,
@@ -340,24 +353,27 @@ pub(crate) fn read_docs_page(
     };
     let path = common.docs.join(file);
     let page = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    replace_between_markers(&page, name, "")?;
     Ok((path, page))
 }
 
 /// Returns `page` with `text` in place of everything between `<!-- name -->` and `<!-- /name -->`.
-fn replace_between_markers(page: &str, name: &str, text: &str) -> Result<String> {
+fn replace_between_markers(page: &str, name: &str, text: &str) -> Option<String> {
     let (begin, end) = (format!("<!-- {name} -->"), format!("<!-- /{name} -->"));
-    let parts = page.split_once(&begin).and_then(|(head, rest)| {
-        let (_, tail) = rest.split_once(&end)?;
-        Some(format!("{head}{begin}\n{text}{end}{tail}"))
-    });
-    parts.with_context(|| format!("the page has no `{begin}` … `{end}`"))
+    let (head, rest) = page.split_once(&begin)?;
+    let (_, tail) = rest.split_once(&end)?;
+    Some(format!("{head}{begin}\n{text}{end}{tail}"))
 }
 
 /// Returns the `cargo xtask bench` command line that reproduces this run, without the options that
 /// name paths of this machine.
 fn reproduction_command() -> String {
-    const PATH_OPTIONS: [&str; 4] = ["--control-plane", "--docs", "--image", "--naru"];
+    const PATH_OPTIONS: [&str; 5] = [
+        "--baseline",
+        "--control-plane",
+        "--docs",
+        "--image",
+        "--naru",
+    ];
     let mut words = vec!["cargo xtask bench".to_owned()];
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -434,7 +450,7 @@ mod tests {
         let new = replace_between_markers(page, "x", "new\n").unwrap();
         assert_eq!(new, "a\n<!-- x -->\nnew\n<!-- /x -->\nz\n");
         assert_eq!(replace_between_markers(&new, "x", "new\n").unwrap(), new);
-        replace_between_markers("<!-- x -->\n", "x", "new\n").unwrap_err();
+        assert_eq!(replace_between_markers("<!-- x -->\n", "x", "new\n"), None);
     }
 
     #[test]
