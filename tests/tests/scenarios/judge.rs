@@ -511,7 +511,7 @@ fn has_broken_after_handshake(request: &Request) -> bool {
 }
 
 /// Returns the address that a backend sees of an external client while the node `owner` has the virtual IP.
-fn expect_source(scenario: Scenario, owner: usize, client: IpAddr, backend: &str) -> IpAddr {
+fn expect_source(scenario: Scenario, owner: u8, client: IpAddr, backend: &str) -> IpAddr {
     if scenario.has(Localhost) {
         let documented = match (scenario.has(LocalhostSource), scenario.has(Ipv6)) {
             (false, false) => "247.78.0.4",
