@@ -35,8 +35,8 @@ pub const ANNOTATIONS: [(&str, &str); 15] = [
     (
         "naru.dev/maglev-slots",
         "size of the Maglev table: 1021, 4093, 16381 or 65537 (the default). \
-         At most 4093 where Maglev is only the default of [BGP](bgp.md), and smaller \
-         [if slots are short](limits.md#all-services-together)",
+         With [BGP](bgp.md), at most 4093 unless you set `naru.dev/algorithm`. Tables shrink \
+         [if slots run out](limits.md#all-services-together)",
     ),
     (
         "naru.dev/mode",
@@ -52,8 +52,8 @@ pub const ANNOTATIONS: [(&str, &str); 15] = [
     ),
     (
         AFFINITY_SCOPE,
-        "`service` if `sessionAffinity: ClientIP` is to keep a client on one pod across all ports, \
-         or `port`. The default is `service` with `naru.dev/port-ranges`, and `port` otherwise",
+        "with `sessionAffinity: ClientIP`, `service` keeps a client on one pod for all ports, \
+         and `port` picks a pod for each port. The default is `service` with `naru.dev/port-ranges`, and `port` otherwise",
     ),
     (
         "naru.dev/snat-source",
@@ -68,7 +68,7 @@ pub const ANNOTATIONS: [(&str, &str); 15] = [
     ),
     (
         "naru.dev/retry",
-        "`false` if a connection that a pod refuses or does not answer is not to [try another pod](failures.md#retries)",
+        "`false` stops Naru from [trying another pod](failures.md#retries) when one refuses a connection or does not answer",
     ),
     (
         "naru.dev/health-check",
