@@ -5,7 +5,7 @@ metadata:
   name: naru-controller
   namespace: naru-system
 ---
-# The controller's notes: the last value of --addresses, and pools that were deleted with their definition.
+# The controller's notes: the last value of --addresses, and the pools, in case their definition is deleted.
 # Applying this file again keeps them.
 apiVersion: v1
 kind: ConfigMap

@@ -14,6 +14,7 @@ mod conditions;
 mod former_addresses;
 mod gateways;
 mod lease;
+mod noted_pools;
 pub mod notes;
 mod plan;
 mod write;
@@ -34,7 +35,6 @@ use lb_observe::metrics::{self, ControllerMetrics};
 use lb_source::{
     ConfigWarning, LoadResult,
     cluster::{ClusterSnapshot, KubeSource},
-    metallb::types::IpAddressPool,
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -47,15 +47,13 @@ use self::{
     cache::CachedAddressAssignment,
     coexistence::{OtherControllerWriteTracker, PoolStatusWriteRateLimiter},
     lease::{LeaderElector, LeaseLock},
-    notes::Note,
+    noted_pools::NotedPools,
     plan::PlannedEvent,
     write::ApiWriter,
 };
 
 /// The name of the Kubernetes Lease for leader election.
 const LEASE_NAME: &str = "naru-controller";
-/// The key of the note with the pools that were deleted together with their definition, as a JSON list.
-const VANISHED_POOLS_KEY: &str = "vanished-pools";
 /// The maximum delay before a failed reconcile is retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -132,8 +130,9 @@ async fn run_as_leader(
     metrics_sender: &watch::Sender<ControllerMetrics>,
 ) -> anyhow::Result<()> {
     let (sender, mut snapshots) = mpsc::channel(1);
-    let mut note = Note::read(writer.client(), namespace, VANISHED_POOLS_KEY).await;
-    let watching = (cluster.clone()).watch_snapshots(sender, parse_vanished_pools(note.text()));
+    let mut noted_pools = NotedPools::read(writer.client(), namespace).await;
+    let vanished_pools = noted_pools.list_vanished(writer.client()).await;
+    let watching = (cluster.clone()).watch_snapshots(sender, vanished_pools);
     let mut leader = LeaderState::default();
     let mut poller = AgentReportPoller::new(writer.client());
     let reconciling = async {
@@ -143,7 +142,7 @@ async fn run_as_leader(
             // The Lease may have expired while this process was stalled.
             elector.wait_for_leadership().await;
             if current.new_config.load_result.is_ok() {
-                note.write(format_vanished_pools(&current.new_config)).await;
+                noted_pools.write(&current.new_config).await;
             }
             poller.poll_if_due().await;
             let failed = leader
@@ -168,24 +167,6 @@ async fn run_as_leader(
         () = reconciling => {}
     }
     anyhow::bail!("the watches of the cluster ended unexpectedly")
-}
-
-fn parse_vanished_pools(text: &str) -> Vec<IpAddressPool> {
-    if text.is_empty() {
-        return Vec::new();
-    }
-    serde_json::from_str(text).unwrap_or_else(|error| {
-        tracing::warn!("the note `{VANISHED_POOLS_KEY}` is damaged, and ignored: {error}");
-        Vec::new()
-    })
-}
-
-fn format_vanished_pools(snapshot: &ClusterSnapshot) -> String {
-    let pools = snapshot.vanished_pools.iter().map(|pool| &pool.object);
-    match pools.collect::<Vec<_>>() {
-        pools if pools.is_empty() => String::new(),
-        pools => serde_json::json!(pools).to_string(),
-    }
 }
 
 /// The state that the leading controller keeps between reconciles.

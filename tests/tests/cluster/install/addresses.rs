@@ -43,9 +43,9 @@ fn start_used_cluster() -> KubeCluster {
 fn assert_served(kube: &KubeCluster) {
     run_on_workstation(kube, "ip neigh flush all");
     wait_until("a new client is served", || {
+        assert_eq!(external_ip(kube, "nest-server"), "192.168.56.11");
         kube.lab().client().get(URL).is_ok()
     });
-    assert_eq!(external_ip(kube, "nest-server"), "192.168.56.11");
 }
 
 fn restart(kube: &KubeCluster, workload: &str) {
@@ -60,6 +60,16 @@ fn wait_for_finding(kube: &KubeCluster, is_expected: bool) {
         let output = build_command(kube, command).output().unwrap();
         let status = String::from_utf8_lossy(&output.stdout);
         !status.is_empty() && status.contains("definition-deleted") == is_expected
+    });
+}
+
+fn create_other_pool_and_wait_for_controller(kube: &KubeCluster) {
+    // The controller may still be installing the definition.
+    wait_until("the pool is created", || {
+        kube.apply_yaml(OTHER_POOL).is_ok()
+    });
+    wait_until("a controller has seen that pool", || {
+        !get_field(kube, "-n metallb-system ipaddresspool/other", ".status").is_empty()
     });
 }
 
@@ -110,10 +120,7 @@ fn recover_from_deleted_definitions(kube: &KubeCluster) {
     // Neither a new controller nor a new agent may take the returning pool for the only one.
     restart(kube, CONTROLLERS);
     restart(kube, AGENTS);
-    kube.apply_yaml(OTHER_POOL).unwrap();
-    wait_until("a controller has seen that pool", || {
-        !get_field(kube, "-n metallb-system ipaddresspool/other", ".status").is_empty()
-    });
+    create_other_pool_and_wait_for_controller(kube);
     assert_served(kube);
     wait_for_finding(kube, true);
 
@@ -178,6 +185,23 @@ fn an_address_is_lost_only_on_request() {
     recover_from_deleted_definitions(kube);
     give_up_addresses_on_purpose(kube);
     uninstall_only_with_consent(kube);
+}
+
+#[test]
+fn an_address_stays_if_the_definitions_are_deleted_while_no_controller_leads() {
+    let kube = &start_used_cluster();
+    kubectl(kube, &format!("scale {CONTROLLERS} --replicas=0"));
+    wait_until("no controller runs", || {
+        kubectl(
+            kube,
+            "get pods -n naru-system -l app=naru-controller -o name",
+        )
+        .is_empty()
+    });
+    run_on_workstation(kube, "naru crds | kubectl delete -f -");
+    kubectl(kube, &format!("scale {CONTROLLERS} --replicas=1"));
+    create_other_pool_and_wait_for_controller(kube);
+    assert_served(kube);
 }
 
 #[test]
