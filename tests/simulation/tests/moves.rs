@@ -8,7 +8,7 @@ use naru_simulation::{
 
 use crate::{
     group::{
-        FLOATING_IP, GOSSIP_PORT, Group, HEALTH_CHECK, Mode, PORT_ON_NODES, VIP,
+        DNS, FLOATING_IP, GOSSIP_PORT, Group, HEALTH_CHECK, Mode, PORT_ON_NODES, VIP,
         describe_floating_address,
     },
     traffic::{Traffic, is_young_during},
@@ -18,6 +18,7 @@ crate::list_tests! {
     clients_get_what_the_manual_promises: 24,
     a_guest_finds_the_floating_address_that_has_left_its_host_during_an_outage: 2,
     a_connection_whose_syn_ack_is_lost_before_a_move_is_not_answered_twice: 4,
+    udp_flows_without_visible_replies_stay_when_the_only_other_node_returns: 3,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -199,4 +200,25 @@ fn a_connection_whose_syn_ack_is_lost_before_a_move_is_not_answered_twice() {
     group.client.set_side(0);
     owner.stop_agent(StopReason::Shutdown);
     traffic.assert_connections_work(|_| true);
+}
+
+/// The survivor replicates to nobody meanwhile, and the other node takes its address back within a second.
+fn udp_flows_without_visible_replies_stay_when_the_only_other_node_returns() {
+    let group = Group::new(2);
+    group.configure(&group.describe_services(Mode::Direct, "algorithm: round-robin"));
+    let owner = group.start(VIP);
+    let flows = [(); 12].map(|()| {
+        sleep_ms(70);
+        group.client.open_udp_flow(DNS, Duration::from_millis(900))
+    });
+    sleep_ms(5000);
+    owner.power_off();
+    sleep_ms(random().u64(1000..3000));
+    owner.repair();
+    group.start_agent(owner);
+    wait_until("the address returns", 8000, || owner.answers_for(VIP));
+    sleep_ms(2000);
+    for record in flows.map(|flow| flow.record()) {
+        assert!(record.servers().len() == 1, "a UDP flow moves: {record}");
+    }
 }

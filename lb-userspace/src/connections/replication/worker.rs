@@ -194,6 +194,9 @@ impl Worker {
             (self.next_scan_at, self.forwarded_packet_count_at_last_scan) =
                 (self.scan_allowed_at, None);
         }
+        if self.streams.is_empty() {
+            self.exporter.record_missed_scans();
+        }
         let recipients = &plan.vips_by_recipient;
         self.streams.retain(|peer, _| recipients.contains_key(peer));
         let changed = recipients

@@ -46,6 +46,8 @@ pub struct ReplicaExporter {
     affinities: Vec<Option<(ServiceClient, SessionAffinityEntry)>>,
     /// The time of the last scan, in ticks of about a second.
     last_scan_tick: u32,
+    /// Whether flows may have begun and lasted unobserved since the last scan.
+    has_missed_scans: bool,
 }
 
 /// A summary of a flow entry. When it changes, the entry is sent to the other nodes again.
@@ -129,6 +131,7 @@ impl Flows<'_> {
             exported_flow_bitmap: vec![0; capacity.div_ceil(u64::BITS as usize)],
             affinities: Vec::new(),
             last_scan_tick: 0,
+            has_missed_scans: false,
         }
     }
 }
@@ -167,6 +170,12 @@ impl ReplicaExporter {
         Ok(packets)
     }
 
+    /// Makes the next scan count the datagram flows with a recent packet as long-lived. Call it after a time
+    /// without scans: two scans need over a second to tell, and an address can move sooner.
+    pub const fn record_missed_scans(&mut self) {
+        self.has_missed_scans = true;
+    }
+
     /// Scans the maps, and returns the indices of the flow entries and session affinities that have
     /// appeared, changed or ended since the last scan. Connections that have not completed their
     /// handshake count only for the VIPs for which `includes_handshakes` holds, because a SYN flood
@@ -183,6 +192,7 @@ impl ReplicaExporter {
         self.switch_to_current_maps();
         self.last_scan_tick = self.maps.clock.read_tick()?;
         let mut changed = self.scan_affinities()?;
+        let has_missed_scans = std::mem::take(&mut self.has_missed_scans);
         for (chunk, exported) in self.exported_flow_bitmap.iter_mut().enumerate() {
             let first = chunk as u32 * u64::BITS;
             let candidates = self.maps.flow_tables.read_occupancy_bitmask_from(first) | *exported;
@@ -203,9 +213,14 @@ impl ReplicaExporter {
                             .read_flow(first + bit)
                             .is_some_and(|stored| includes_handshakes(stored.tuple.dst)));
                 let stored = &mut self.flow_versions[(first + bit) as usize];
+                let current = FlowVersion {
+                    has_refreshed_idle_timer: has_missed_scans
+                        && flow.idle_ticks(self.last_scan_tick, false) <= 1,
+                    ..FlowVersion::from_entry(entry)
+                };
                 let version = match is_exported {
                     true => FlowVersion::from_word(*stored)
-                        .version_after_scan(FlowVersion::from_entry(entry), self.last_scan_tick)
+                        .version_after_scan(current, self.last_scan_tick)
                         .to_word(),
                     false => 0,
                 };
