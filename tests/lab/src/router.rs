@@ -81,7 +81,10 @@ spec:
         let dir = lab.dir();
         let (config, socket) = (dir.join("bird.conf"), dir.join("bird.ctl"));
         fs::write(&config, bird).map_err(Error::io(config.display()))?;
+        // A real router has a CPU of its own. Starved by other tests, BIRD would let its BFD sessions expire.
         let args = [
+            Path::new("--adjustment=-15"),
+            Path::new("bird"),
             Path::new("-f"),
             Path::new("-c"),
             &config,
@@ -90,7 +93,7 @@ spec:
         ];
         let bird = lab
             .netns("lan")
-            .spawn_process("bird", &args, &dir.join("bird.log"))?;
+            .spawn_process("nice", &args, &dir.join("bird.log"))?;
         Ok(Self { _bird: bird })
     }
 

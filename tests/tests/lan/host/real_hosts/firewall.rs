@@ -247,8 +247,13 @@ fn a_node_on_a_bridge_answers_no_unicast_probe_for_an_address_that_it_has_given_
     );
     hosts.set_firewall(NODE, "tcp dport 80 accept");
     let service = format!("{{frontend: '{VIP}:80', backends: [192.168.56.102:8080]}}");
-    let [agent, _peer] = hosts.start_pair(&service);
+    // The election prefers the peer.
+    let [agent, peer] = hosts.start_pair_with(&service, &["--no-preempt"]);
+    wait_until("the first node takes the address", || {
+        peer.run_cli(&["maintenance", "on"]).is_ok()
+    });
     hosts.wait_until_served(CLIENT, &format!("tcp {VIP} 80 9"));
+    peer.run_cli(&["maintenance", "off"]).unwrap();
     assert!(hosts.list_routing_rules().contains("local 192.168.56."));
     let [node_mac, prober_mac] = [1, 2].map(|last| [2, 0, 0, 0, 0, last]);
     let request = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];

@@ -363,9 +363,12 @@ fn gratuitous_arp_stops_when_a_vip_is_released_and_restarts_on_reacquisition_lin
     lan.node.block_on(|| async {
         let node = AnnouncerNode::start().await;
         node.claim_vips(&[VIP]);
-        node.wait_until_answering().await;
-        sleep(Duration::from_millis(100)).await;
-        tap.take_frames();
+        let [_, gratuitous_reply] = gratuitous_arp_frames(node.mac, VIP);
+        wait_until("the first announcement is captured", async || {
+            let frames = collect_frames(&tap, Duration::ZERO).await;
+            frames.contains(&gratuitous_reply)
+        })
+        .await;
         node.claim_vips(&[]);
         let nothing = Vec::<Vec<u8>>::new();
         assert_eq!(
