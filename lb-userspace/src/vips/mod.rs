@@ -28,6 +28,7 @@ use std::{
 };
 
 use anyhow::Context;
+use itertools::Itertools;
 use lb_common::{AddressRoles, ForwardingMode};
 use lb_datapath::{ArpResponderDeadline, Datapath};
 use lb_findings::ReportedFinding;
@@ -63,6 +64,9 @@ use crate::{
         source::ConfigSourceState,
     },
 };
+
+/// The number of addresses that the report of a failed claim lists.
+const MAX_NAMED_ADDRESSES: usize = 5;
 
 /// The addresses that this node announces or could announce.
 pub(crate) struct Vips {
@@ -434,15 +438,22 @@ impl Vips {
         let claimed = datapath
             .set_arp_ndp_addresses(&answerable)
             .context("claiming addresses");
-        if let Err(error) = &claimed {
+        let claimed = claimed.map_err(|error| {
             let answered = datapath.services.arp_ndp_addresses();
             let missing = answerable
                 .into_keys()
                 .filter(|ip| !answered.contains_key(ip));
-            self.ownership.stop_announcing_failed_addresses(
-                &missing.map(|ip| (ip, format!("{error:#}"))).collect(),
-            );
-        }
+            let failures = BTreeMap::from_iter(missing.map(|ip| (ip, format!("{error:#}"))));
+            self.ownership.stop_announcing_failed_addresses(&failures);
+            let mut named = failures.keys().take(MAX_NAMED_ADDRESSES).join(", ");
+            if failures.len() > MAX_NAMED_ADDRESSES {
+                named += &format!(" and {} more", failures.len() - MAX_NAMED_ADDRESSES);
+            }
+            match failures.is_empty() {
+                true => error,
+                false => error.context(format!("this node cannot answer for {named}")),
+            }
+        });
         let marked = datapath.set_sole_claims(&sole_claims);
         claimed.and(marked.context("marking the addresses that no other node can take"))
     }

@@ -225,9 +225,7 @@ pub(crate) fn list_complaints(node: Host, ip: Ipv4Addr) -> Vec<String> {
     let findings = findings.filter(|finding| finding.severity != Severity::Hint);
     let concerns_ip = |text: &String| {
         let mut words = text.split(|c: char| c != '.' && !c.is_ascii_digit());
-        text.contains("owner-unheard")
-            || text.contains("claiming addresses: map CLAIMS")
-            || words.any(|word| word == ip.to_string())
+        text.contains("owner-unheard") || words.any(|word| word == ip.to_string())
     };
     findings
         .map(|finding| format!("{finding:?}"))

@@ -13,11 +13,13 @@ use naru_simulation::{
 };
 
 use crate::group::{
-    FLOATING_IP, GOSSIP_PORT, Group, NodeFields, VIP, describe_floating_address, list_complaints,
+    FLOATING_IP, GOSSIP_PORT, Group, Mode, NodeFields, VIP, describe_floating_address,
+    list_complaints,
 };
 
 crate::list_tests! {
     each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then: 12,
+    a_node_that_cannot_write_its_claim_names_the_address: 1,
 }
 
 /// The time after the last fault by which a wrong number of owners must be reported. The group may need 3 s to
@@ -338,4 +340,17 @@ fn each_address_gets_one_owner_after_the_faults_and_a_status_tells_until_then() 
             "after the faults, a status says {complaints:?}"
         );
     }
+}
+
+fn a_node_that_cannot_write_its_claim_names_the_address() {
+    let group = Group::new(2);
+    group.configure(&group.describe_services(Mode::Nat, "algorithm: round-robin"));
+    let owner = group.start(VIP);
+    let successor = *group.nodes.iter().find(|node| **node != owner).unwrap();
+    successor.set_failing_map_writes(100);
+    owner.power_off();
+    sleep_ms(REPORT_DEADLINE_MS);
+    let complaints = list_complaints(successor, VIP);
+    let names_address = |text: &String| text.contains(&format!("cannot answer for {VIP}"));
+    assert!(complaints.iter().any(names_address), "{complaints:?}");
 }
