@@ -66,7 +66,14 @@ fn seed_frames() -> Vec<(&'static str, Vec<u8>)> {
     .concat();
     let first_fragment = [&[UDP, 0, 0, 1, 0, 0, 0, 7], &query[..]].concat();
     let later_fragment = [&[UDP, 0, 0, 8, 0, 0, 0, 7], padding].concat();
+    let from_localhost = |dst: [u8; 4]| {
+        let mut packet = ipv4_packet(UDP, &[], 0, &query);
+        packet.splice(12..20, [[127, 0, 0, 1], dst].concat());
+        ethernet_v4(packet)
+    };
     vec![
+        ("localhost-reply-v4", from_localhost([247, 78, 0, 4])),
+        ("localhost-forged-v4", from_localhost([192, 168, 56, 11])),
         ("syn-v4", ethernet_v4(ipv4_packet(TCP, &[], 0x4000, &syn))),
         (
             "data-v4",

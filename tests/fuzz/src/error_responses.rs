@@ -28,10 +28,20 @@ pub(crate) fn must_suppress_response(headers: &Headers) -> bool {
         // range.
         IpAddr::V6(ip) => ip.is_multicast() || ip.octets()[..12] == [0; 12],
     };
-    has_invalid_source
+    has_invalid_source && !is_reply_of_server_on_localhost(headers)
         || headers.fragment_kind == FragmentKind::Later
         || headers.tcp_flags & tcp_flag::RST != 0
         || headers.l4_offset() - headers.l3_offset() > MAX_QUOTED_IP_HEADER_LEN
+}
+
+/// Returns whether a packet has the addresses of a reply from a backend on localhost, which must learn the path MTU.
+fn is_reply_of_server_on_localhost(headers: &Headers) -> bool {
+    let (src, dst) = (headers.tuple.src.to_ip(), headers.tuple.dst.to_ip());
+    let is_snat_address = match dst {
+        IpAddr::V4(ip) => ip.octets() == [247, 78, 0, 4],
+        IpAddr::V6(ip) => ip.segments() == [0x100, 0, 0, 0, 0, 0, 0x6e61, 4],
+    };
+    src.is_loopback() && (dst.is_loopback() || is_snat_address)
 }
 
 /// Asserts that `response` is the RST that RFC 9293 section 3.10.7.1 requires for `request`.
