@@ -61,7 +61,7 @@ def ask(protocol, address, port, size):
 
 def connect_with_lwip(address, *ports):
     os.environ["PRECONFIGURED_TAPIF"] = "tap0"
-    lwip = ctypes.CDLL("liblwip.so.0", use_errno=True)
+    lwip = ctypes.CDLL("liblwip.so", use_errno=True)
     interface, is_up = ctypes.create_string_buffer(4096), threading.Event()
 
     @ctypes.CFUNCTYPE(None, ctypes.c_void_p)

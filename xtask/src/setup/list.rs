@@ -256,10 +256,11 @@ const OTHER_PREREQUISITES: [Prerequisite; 18] = [
         needed_by: &[Task::Lab],
         install_method: InstallMethod::Packages(
             match Arch::HOST {
-                Arch::Amd64 => "/usr/lib/x86_64-linux-gnu/liblwip.so.0",
-                Arch::Arm64 => "/usr/lib/aarch64-linux-gnu/liblwip.so.0",
+                Arch::Amd64 => "/usr/lib/x86_64-linux-gnu/liblwip.so",
+                Arch::Arm64 => "/usr/lib/aarch64-linux-gnu/liblwip.so",
             },
-            "liblwip0",
+            // The names of the library and of its package differ between Debian's releases.
+            "liblwip-dev",
         ),
     },
     Prerequisite {

@@ -88,11 +88,17 @@ impl Lab {
                 ("ipv4/fib_multipath_hash_policy", "1"),
                 ("ipv6/fib_multipath_hash_policy", "1"),
             ])?,
-            // A switch has no netfilter, which the nodes would detect.
-            false => drop(self.netns("lan").run_shell(
-                "ip link add br0 up type bridge forward_delay 0 mcast_snooping 0
-                 sysctl -eqw net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0",
-            )?),
+            false => {
+                let lan = self.netns("lan");
+                lan.run_ip_batch("link add br0 up type bridge forward_delay 0 mcast_snooping 0")?;
+                // A switch has no netfilter, which the nodes would detect. The directory comes with br_netfilter.
+                if std::path::Path::new("/proc/sys/net/bridge").exists() {
+                    lan.set_sysctls(&[
+                        ("bridge/bridge-nf-call-iptables", "0"),
+                        ("bridge/bridge-nf-call-ip6tables", "0"),
+                    ])?;
+                }
+            }
         }
         let mut machines = self.topology().machines();
         machines.try_for_each(|(machine, _)| self.create_uplink(machine))
