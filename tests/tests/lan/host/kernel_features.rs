@@ -33,9 +33,10 @@ fn a_kernel_that_calls_itself_5_14_is_used_with_all_its_features() {
 fn an_agent_in_a_user_namespace_names_that_and_not_the_kernel() {
     let dir = tempfile::tempdir().unwrap();
     let mut agent = std::process::Command::new("unshare");
+    // The namespace's root cannot enter another user's home, where the program may lie.
     agent
-        .args(["--map-root-user", "--net", "--mount"])
-        .arg(naru_binary());
+        .args(["--map-root-user", "--net", "--mount", "/proc/self/fd/0"])
+        .stdin(std::fs::File::open(naru_binary()).unwrap());
     agent.args(["agent", "--vip=192.0.2.1:80", "--backend=192.0.2.2:80"]);
     agent
         .arg("--run-dir")
