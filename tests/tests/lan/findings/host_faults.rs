@@ -57,9 +57,10 @@ fn a_firewall_that_drops_client_packets_to_a_pod_is_reported_until_it_is_removed
     for (firewall, culprit) in FIREWALLS {
         install_firewall(scene.node(), firewall);
         wait_for_own_finding(&scene.agent, "host-firewall-drops", "warning", VIP);
-        // This client gives up before it repeats its SYN.
+        // This client gives up before it repeats its SYN. It tries twice, because one attempt in 32 is not
+        // sampled: its port selects the sample that the served client still occupies.
         let impatient = scene.lab.client().with_timeout(Duration::from_millis(300));
-        assert!(impatient.get(URL).is_err());
+        assert!((0..2).all(|_| impatient.get(URL).is_err()));
         wait_for_own_finding(&scene.agent, "host-firewall-drops", "trouble", VIP);
         let problem = vip_problem(&scene).unwrap();
         let drops = "this host drops their packets to it, by the ";
