@@ -36,7 +36,7 @@ fn an_agent_in_a_user_namespace_names_that_and_not_the_kernel() {
     // The namespace's root cannot enter another user's home, where the program may lie.
     agent
         .args(["--map-root-user", "--net", "--mount", "/proc/self/fd/0"])
-        .stdin(std::fs::File::open(naru_binary()).unwrap());
+        .stdin(fs::File::open(naru_binary()).unwrap());
     agent.args(["agent", "--vip=192.0.2.1:80", "--backend=192.0.2.2:80"]);
     agent
         .arg("--run-dir")
