@@ -162,7 +162,12 @@ impl RoutedSite {
         let broken = connections.iter_mut().filter_map(|(pod, stream)| {
             let answer = probe::query_pod_name(stream);
             let is_open = answer.as_ref().is_ok_and(|name| name == pod);
-            (!is_open).then(|| format!("{stream:?} to {pod}: {answer:?}"))
+            (!is_open).then(|| {
+                // The retransmissions tell lost packets from a server that was only slow.
+                let ss = format!("ss -Htino sport = :{}", stream.local_addr().unwrap().port());
+                let socket = self.cluster.lab().netns("client").run_shell(&ss);
+                format!("{stream:?} to {pod}: {answer:?}, {socket:?}")
+            })
         });
         let broken: Vec<_> = broken.take(5).collect();
         assert!(
