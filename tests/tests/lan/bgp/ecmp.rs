@@ -96,6 +96,19 @@ impl RoutedSite {
         });
     }
 
+    /// Waits until the first nodes reach all pods without NAT. A new Service uses it until a pod's node has
+    /// loaded the Service, and a connection of that time depends on the node that has translated it.
+    fn wait_for_dsr(&self) {
+        let (_, first_nodes) = self.cluster.lab().topology().nodes.split_last().unwrap();
+        for node in first_nodes {
+            let agent = self.cluster.agent(&node.name).unwrap();
+            wait_until(&format!("{} uses no NAT", node.name), || {
+                let backends = cli_json(agent, "backends");
+                json_rows(&backends).iter().all(|row| row["mode"] != "nat")
+            });
+        }
+    }
+
     /// Asserts that requests larger than the MTU arrive, although encapsulation between nodes
     /// lowers the MTU further. TCP is tested a second time with ICMP errors blocked at the client,
     /// as behind many firewalls.
@@ -195,6 +208,7 @@ impl RoutedSite {
 fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
     let site = RoutedSite::start(4);
     site.wait_for_next_hops(3);
+    site.wait_for_dsr();
     let mut connections = site.open_connections();
     site.assert_open(&mut connections, "before any change");
     site.assert_large_requests_work();
@@ -244,6 +258,7 @@ fn connections_survive_changes_of_the_routers_ecmp_next_hops() {
 fn maintenance_withdraws_the_routes_of_any_node_but_the_last() {
     let site = RoutedSite::start(3);
     site.wait_for_next_hops(2);
+    site.wait_for_dsr();
     let mut connections = site.open_connections();
     let [first, second] = ["nuc01", "nuc02"].map(|node| site.cluster.agent(node).unwrap());
     first.run_cli(&["maintenance", "on"]).unwrap();
