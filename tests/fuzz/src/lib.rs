@@ -84,6 +84,8 @@ included! {
     mod arp;
     #[path = "../../../crates/lb-source/src/yaml/block.rs"]
     mod block_yaml;
+    #[path = "../../../crates/lb-datapath/src/kernel/btf.rs"]
+    mod btf;
     #[path = "../../../crates/lb-linux/src/announce/ndp.rs"]
     mod ndp;
     #[path = "../../../crates/lb-source/src/names/resolver/config.rs"]
@@ -92,7 +94,17 @@ included! {
     #[path = "../../../crates/lb-linux/src/net"]
     mod net {
         mod blocking_request;
+        mod connections;
+        mod conntrack;
+        mod conntrack_limits;
+        mod error;
+        mod events;
+        mod floating;
+        mod ipv4_settings;
+        #[path = "../../../../tests/fuzz/src/kernel_answers.rs"]
+        pub mod kernel_answers;
         mod netfilter;
+        mod route_watch;
         pub mod nftables {
             #[path = "../../../../../tests/fuzz/src/filter_rules.rs"]
             pub mod filter_rules;
@@ -132,7 +144,7 @@ pub use control::check_control_protocol;
 pub use gossip::check_gossip_input;
 pub use manifests::check_manifest;
 pub use neighbours::check_neighbour_frame;
-pub use net::nftables::filter_rules::check_filter_rules;
+pub use net::{kernel_answers::check_kernel_answer, nftables::filter_rules::check_filter_rules};
 pub use properties::check_packet;
 pub use router_protocols::{check_bfd_packet, check_bgp_stream, check_dhcp_reply};
 pub use settings::{check_config, check_flags, check_resolver_config, check_yaml};

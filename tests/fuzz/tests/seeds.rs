@@ -144,6 +144,11 @@ fn mutated_filter_rules_are_read_without_panic() {
 }
 
 #[test]
+fn mutated_answers_of_the_kernel_are_read_without_panic() {
+    fuzz_with_seeds(naru_fuzz::check_kernel_answer, "seeds/kernel", 10_000);
+}
+
+#[test]
 fn every_gossip_seed_is_valid_input() {
     let seeds = read_seeds(&Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds/gossip"));
     for seed in seeds {

@@ -29,6 +29,7 @@ yaml        any text through the fast YAML parser, which must agree with the ful
 resolver    any text as /etc/resolv.conf
 neighbours  any frame through the agent's parsers of ARP and NDP
 rules       any bytes as a rule of nftables and as a table of iptables-legacy
+kernel      any bytes as notifications of rtnetlink, as a conntrack entry and as BTF
 
 Each search begins with the inputs in tests/fuzz/seeds and with those that earlier searches found worth
 keeping, in target/fuzz/corpus. `cargo run -p naru-fuzz --example seeds` writes the seeds of packets
@@ -78,6 +79,7 @@ enum FuzzTarget {
     Resolver,
     Neighbours,
     Rules,
+    Kernel,
 }
 
 /// Runs `cargo xtask fuzz`.
@@ -163,6 +165,7 @@ impl FuzzTarget {
             Self::Resolver => "tests/fuzz/seeds/resolver",
             Self::Neighbours => "tests/fuzz/seeds/neighbours",
             Self::Rules => "tests/fuzz/seeds/rules",
+            Self::Kernel => "tests/fuzz/seeds/kernel",
         }
     }
 

@@ -248,7 +248,7 @@ fn dump_sockets(
     }))
 }
 
-fn parse_conntrack_entry(entry: Attributes<'_>) -> Option<Connection> {
+pub(super) fn parse_conntrack_entry(entry: Attributes<'_>) -> Option<Connection> {
     Some(Connection {
         original: parse_tuple(entry.get_nested(CTA_TUPLE_ORIG))?,
         reply: parse_tuple(entry.get_nested(CTA_TUPLE_REPLY))?,

@@ -152,7 +152,7 @@ impl NetworkChanges {
         changes
     }
 
-    fn from_datagram(
+    pub(super) fn from_datagram(
         mut datagram: &[u8],
         watched_links: &BTreeSet<u32>,
         route_watch: &RouteWatch,
