@@ -6,6 +6,8 @@
 //! `arg:ctx`. Rust cannot emit such tags, so this module adds them. The format is described in the
 //! kernel's Documentation/bpf/btf.rst.
 
+use std::collections::BTreeSet;
+
 use object::{
     LittleEndian as Le, Object, ObjectSection, elf::SectionHeader64, read::elf::ElfFile64,
 };
@@ -141,13 +143,16 @@ pub(crate) fn find_member_offsets<const N: usize>(
     let words = read_words(btf);
     let btf = Btf::parse(btf, &words)?;
     let root = btf.find(BTF_KIND_STRUCT, name)?;
-    let (mut pending, mut offsets) = (vec![(root, 0)], [None; N]);
+    let (mut pending, mut offsets) = (vec![(root, 0_u32)], [None; N]);
+    // In damaged BTF, a structure can contain itself.
+    let mut visited = BTreeSet::new();
     while let Some((parent, base)) = pending.pop() {
         for &[name, type_id, bits] in parent[3..].as_chunks().0 {
             // The top byte is the size of a bit field.
-            let offset = base + (bits & 0xff_ffff) / 8;
+            let offset = base.checked_add((bits & 0xff_ffff) / 8)?;
             if name == 0 {
-                pending.extend(btf.by_id(type_id).map(|inner| (inner, offset)));
+                let inner = btf.by_id(type_id).filter(|_| visited.insert(type_id));
+                pending.extend(inner.map(|inner| (inner, offset)));
             } else if let Some(index) = members.iter().position(|member| btf.is_name(name, member))
             {
                 offsets[index] = i16::try_from(offset).ok();
