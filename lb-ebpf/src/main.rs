@@ -45,7 +45,7 @@ use crate::{
         stage::{self, SlowPathEntry, wrap_skb},
         vlan,
     },
-    respond::{arp_ndp, probe},
+    respond::{arp_ndp, kernel_arp, probe},
     support::{counters, scratch::StatsDirection, trace, workspace::Workspace},
 };
 
@@ -105,12 +105,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     let role = bridge::select_ingress_handling(frame);
     match role {
         IngressHandling::Pass => return PASS,
-        IngressHandling::PassHandled => {
-            // The bridge has overwritten the packet's type, which both of these have set on the port.
-            firewall::label_question_again(frame.context());
-            arp_ndp::hide_probe_for_vip_from_kernel(frame.context());
-            return PASS;
-        }
+        IngressHandling::PassHandled => return pass_to_stack(permit, frame),
         IngressHandling::Cross => {
             return bridge::naru_tc_cross_bridge(permit, frame.context().raw.cast());
         }
@@ -119,6 +114,9 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     frame.context().clear_flags_of_sender();
     if vlan::should_pass_to_vlan_device_at_tc(permit, frame.context(), Hook::TcIngress) {
         return PASS;
+    }
+    if firewall::hold_behind_earlier_datagrams(permit, frame.context()) {
+        return TcFrame::<false>::DROP;
     }
     if role == IngressHandling::HandleOnPort {
         bridge::naru_tc_record_request_from_peer(permit, frame.context().raw.cast());
@@ -141,7 +139,21 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
             _ => _ = bridge::naru_tc_record_sent_request(permit, frame.context().raw.cast()),
         }
     }
-    action
+    match action {
+        PASS => pass_to_stack(permit, frame),
+        _ => action,
+    }
+}
+
+/// Returns the action for an incoming frame that goes on to the host's stack. A bridge overwrites the packet's type, so
+/// this runs on the port and again on the bridge.
+#[inline(always)]
+fn pass_to_stack(permit: WritePermit, frame: &TcFrame<false>) -> i32 {
+    if firewall::is_question(frame.context()) {
+        return firewall::pass_question(frame.context());
+    }
+    kernel_arp::hide_request_for_vip(permit, frame.context());
+    TcFrame::<false>::PASS
 }
 
 /// Runs the slow path on the agent's test packet, and records its decisions instead of changing any state. The kernel
@@ -213,7 +225,12 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     }
     let frame = TcFrame::<false>::from_l3_device(ctx);
     let _ = stage::decap(frame.context());
-    naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32)
+    match naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32) {
+        TcFrame::<false>::PASS if firewall::is_question(frame.context()) => {
+            firewall::pass_question(frame.context())
+        }
+        action => action,
+    }
 }
 
 /// TC egress entry point on L3 interfaces (no link header).
@@ -278,6 +295,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
             return action;
         }
     }
+    kernel_arp::correct_sender_of_request(permit, frame.context());
     if pipeline::host_reset::must_drop_packet(permit, frame.context()) {
         return TcFrame::<true>::DROP;
     }

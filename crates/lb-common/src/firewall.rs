@@ -9,9 +9,14 @@
 //! address and port, so limits, sets and REJECT work as for a proxy. The end point comes before conntrack confirms an
 //! entry, so a question leaves none behind.
 //!
+//! The question must end before the backlog runs, so it passes no queue: neither a later TC filter, which may redirect it
+//! to an `ifb` device, nor the receive packet steering (RPS) of a bridge.
+//!
 //! The end point is a netfilter BPF link. A kernel without those gets a table of nftables, whose `socket` expressions
 //! run an `sk_lookup` program. `nft flush ruleset` removes that table, so it also reports the start of each question,
 //! and a question whose start was not reported counts as admitted.
+
+use core::net::Ipv4Addr;
 
 use crate::{Addr, Family, Port, Tuple, flow::count_ticks_since, hash};
 
@@ -21,10 +26,15 @@ pub const MAX_TICKETS: usize = 8192;
 pub const TC_INDEX_FLAG: u16 = 1 << 10;
 /// The `skb->priority` by which the table recognises a question, because nftables cannot read `tc_index`.
 pub const QUESTION_PRIORITY: u32 = 0x6e61_0001;
-/// The type of service or traffic class of a question for a virtual IP. A routing rule delivers only such packets
+/// The type of service or traffic class of a question for a virtual IP. The host delivers only such packets
 /// locally, so the address stays remote for ARP, for the host's own clients and for the check of martians. No
 /// DSCP with these low bits is assigned (RFC 2474, pool 2).
 pub const QUESTION_TOS: u8 = 0x1c;
+/// A reserved address that has a hidden route beside those of the virtual IPs, and a blackhole behind it. Its lookup
+/// tells whether the host's rules still hide those routes.
+pub const HIDDEN_CANARY: Ipv4Addr = Ipv4Addr::new(247, 77, 0, 1);
+/// The factor of [`digest_address`].
+pub const DIGEST_FACTOR: u32 = 0x61c8_8647;
 /// The ticks for which a ticket admits the repeats of its SYN, so that a retry costs no second unit of a rate limit.
 const ADMISSION_TICKS: u32 = 4;
 
@@ -55,12 +65,29 @@ pub const fn decode_end_report(reported: &Tuple) -> Tuple {
     tuple
 }
 
+/// Returns 16 bits that stand for an address. The netfilter program computes the same from the words in a packet.
+#[inline(always)]
+pub const fn digest_address(address: &Addr) -> u16 {
+    const fn add_word(digest: u32, word: u32) -> u32 {
+        digest.wrapping_add(word).wrapping_mul(DIGEST_FACTOR)
+    }
+    let [a, b, c, d] = address.words();
+    let prefix = match address.family() {
+        Family::V4 => 0,
+        Family::V6 => add_word(add_word(add_word(0, a), b), c),
+    };
+    (add_word(prefix, d) >> 16) as u16
+}
+
 /// The state of one question: the value of `TICKETS`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    /// One of the three constants of this type. The netfilter program relies on this being the first field.
-    pub state: u32,
+    /// One of the three constants of this type. The netfilter program relies on the places of the first two fields.
+    pub state: u16,
+    /// Until the admission, the [`digest_address`] of the destination. Afterwards, the number of the flow's datagrams
+    /// that wait in the backlog, once there is more than the first.
+    note: u16,
     issued_at_tick: u32,
     /// The bits of the tuple's hash that the key lacks.
     pub tuple_check: u32,
@@ -83,11 +110,11 @@ pub enum Admission {
 
 impl Ticket {
     /// The table has not reported the start of the question.
-    pub const UNSEEN: u32 = 0;
+    pub const UNSEEN: u16 = 0;
     /// The question is in netfilter, or was dropped there.
-    pub const ASKED: u32 = 1;
+    pub const ASKED: u16 = 1;
     /// The question has reached its end point.
-    pub const ADMITTED: u32 = 2;
+    pub const ADMITTED: u16 = 2;
 
     /// Returns the key and an [`Self::ASKED`] ticket for a first packet at tick `now`.
     #[inline(always)]
@@ -100,11 +127,63 @@ impl Ticket {
         let hash = hash::tuple_hash(tuple, secret);
         let ticket = Self {
             state: Self::ASKED,
+            note: digest_address(&tuple.dst),
             issued_at_tick: now,
             tuple_check: (hash >> 32) as u32,
             sequence_number,
         };
         (TicketKey(hash as u32), ticket)
+    }
+
+    /// Records that the question has got as far as `state`. A later question about the same flow takes no admission
+    /// back.
+    #[inline(always)]
+    pub const fn advance_to(&mut self, state: u16) {
+        if state > self.state {
+            self.note = if state == Self::ADMITTED {
+                0
+            } else {
+                self.note
+            };
+            self.state = state;
+        }
+    }
+
+    /// Records that FORWARD has accepted the question with `destination`. That admits it only after a DNAT, as for a port
+    /// that Docker publishes too. Otherwise it was routed wrongly, and the rules that should judge it have not seen it.
+    #[inline(always)]
+    pub const fn record_forwarding(&mut self, destination: &Addr) {
+        if digest_address(destination) != self.note {
+            self.advance_to(Self::ADMITTED);
+        }
+    }
+
+    /// Lets FORWARD admit the question also without a DNAT.
+    #[inline(always)]
+    pub const fn expect_forwarding(&mut self) {
+        self.note = !self.note;
+    }
+
+    /// Records that an admitted flow's datagram joins the held copy of its first in the backlog.
+    #[inline(always)]
+    pub const fn count_held_datagram(&mut self) {
+        self.note = self.note.saturating_add(if self.note == 0 { 2 } else { 1 });
+    }
+
+    /// Records that a held datagram has left the backlog.
+    #[inline(always)]
+    pub const fn count_released_datagram(&mut self) {
+        self.note = self.note.saturating_sub(1);
+    }
+
+    /// Returns whether the flow of the ticket `fresh` has datagrams in the backlog. The count lapses with the next tick
+    /// but one, because a copy may be lost, and a fast sender could keep it up for good.
+    #[inline(always)]
+    pub const fn has_held_datagrams(&self, fresh: &Self) -> bool {
+        self.tuple_check == fresh.tuple_check
+            && self.state == Self::ADMITTED
+            && self.note != 0
+            && count_ticks_since(self.issued_at_tick, fresh.issued_at_tick, 31) <= 1
     }
 
     /// Decides about the packet for which this ticket was made, given the one that is `stored` under its key.
@@ -163,7 +242,7 @@ mod tests {
     }
 
     /// Returns the decisions about a fresh packet and a held copy.
-    fn decide(state: u32, packet: Ticket) -> [Admission; 2] {
+    fn decide(state: u16, packet: Ticket) -> [Admission; 2] {
         let stored = Ticket {
             state,
             ..issue_ticket(80, 1, 100)
@@ -187,6 +266,36 @@ mod tests {
         assert_eq!(decide(Ticket::ASKED, packet), [Ask, Refuse]);
         assert_eq!(decide(Ticket::UNSEEN, packet), [Ask, Forward]);
         assert_eq!(packet.decide_admission(None, true), Refuse);
+    }
+
+    #[test]
+    fn a_forwarded_question_is_admitted_only_with_another_destination() {
+        let forward = |mut ticket: Ticket, word| {
+            ticket.record_forwarding(&Addr::from_v4_word(word));
+            ticket.state
+        };
+        let mut ticket = issue_ticket(80, 1, 100);
+        assert_eq!(
+            [7, 8].map(|word| forward(ticket, word)),
+            [Ticket::ASKED, Ticket::ADMITTED]
+        );
+        ticket.expect_forwarding();
+        assert_eq!(forward(ticket, 7), Ticket::ADMITTED);
+    }
+
+    #[test]
+    fn datagrams_are_held_until_the_first_and_its_followers_have_left_the_backlog() {
+        let (mut ticket, fresh) = (issue_ticket(80, 0, 100), issue_ticket(80, 0, 101));
+        ticket.advance_to(Ticket::ADMITTED);
+        assert!(!ticket.has_held_datagrams(&fresh));
+        ticket.count_held_datagram();
+        ticket.count_held_datagram();
+        assert!(!ticket.has_held_datagrams(&issue_ticket(80, 0, 102)));
+        for _ in 0..3 {
+            assert!(ticket.has_held_datagrams(&fresh));
+            ticket.count_released_datagram();
+        }
+        assert!(!ticket.has_held_datagrams(&fresh));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::{
 use super::{
     attach::{firewall, pod_veths, unpin, vlan},
     error::{DatapathError, Result},
+    loopback_forwarding::restore_forwarding_on_loopback,
     maps::table,
     pin_dir::{LINKS_DIR, is_maps_dir, lock_pin_dir, remove_tree},
     services::multicast_filters::remove_multicast_filter_entries,
@@ -72,6 +73,7 @@ pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
     remove_tree(&links, &mut removed)?;
     vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
     remove_multicast_filter_entries(pin_dir)?;
+    restore_forwarding_on_loopback(pin_dir)?;
     for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
         let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();
         if is_maps_dir(&path) {

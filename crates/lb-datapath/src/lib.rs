@@ -17,6 +17,7 @@ mod flows;
 pub mod heap;
 mod kernel;
 mod load;
+mod loopback_forwarding;
 mod maps;
 mod neighbours;
 mod open;

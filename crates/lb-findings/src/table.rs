@@ -259,7 +259,7 @@ findings! {
         "leave that choice out";
 
     FrontendShut = "frontend-shut", Trouble, "frontend",
-        "The host's firewall drops all clients of a frontend. In a cluster it is a warning.",
+        "The host's firewall drops all clients of a frontend, or a routing rule keeps it from being asked about them. In a cluster it is a warning.",
         "have the firewall accept the wanted clients at the frontend's address and port";
     FilterBypassed = "filter-bypassed", Warning, "chain",
         "A chain of the host's firewall drops some clients, but has another effect with Naru: it is FORWARD in a cluster, sees a backend's address in PREROUTING, or cannot be asked.",

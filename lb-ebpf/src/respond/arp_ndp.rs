@@ -1,15 +1,11 @@
 //! The ARP and NDP responder. Answers ARP requests (RFC 826) and neighbour solicitations (RFC 4861)
 //! for the VIPs that this node announces. It stops answering if the agent fails to renew a deadline.
 
-use aya_ebpf::helpers::generated::bpf_skb_change_type;
-use lb_common::{
-    Addr, AddressRoles, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Setting, Verdict,
-    checksum, firewall::QuestionStyle,
-};
+use lb_common::{Addr, ArpNdpResponderKey, Family, Hook, SOLE_CLAIM_GRACE_NS, Verdict, checksum};
 
 use crate::{
     forward::neighbours,
-    maps::{ADDRESSES, ARP_DEADLINE, CLAIMS, DEVICES, read_setting},
+    maps::{ARP_DEADLINE, CLAIMS, DEVICES},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         headers::Headers,
@@ -36,13 +32,13 @@ const ARP_PREFIX: [u16; 4] = [
     0x0800_u16.to_be(),
     0x0604_u16.to_be(),
 ];
-const ARP_REQUEST: u16 = 1_u16.to_be();
+pub const ARP_REQUEST: u16 = 1_u16.to_be();
 const ARP_REPLY: u16 = 2_u16.to_be();
 /// Offset of the ARP operation field from the start of the Ethernet frame.
-const ARP_OPERATION_OFFSET: usize = 20;
+pub const ARP_OPERATION_OFFSET: usize = 20;
 const ARP_SENDER_MAC_OFFSET: usize = 22;
 pub const ARP_SENDER_IP_OFFSET: usize = 28;
-const ARP_TARGET_IP_OFFSET: usize = 38;
+pub const ARP_TARGET_IP_OFFSET: usize = 38;
 
 /// Offset of the ICMPv6 header. Solicitations with VLAN tags or extension headers are not answered.
 const ICMPV6_OFFSET: usize = ETH_HEADER_LEN + IPV6_HEADER_LEN;
@@ -81,12 +77,7 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     parse_arp_request(ctx.view, scratch).ok_or(Verdict::NotIp)?;
     let sender_ip: u32 = ctx.view.load(ARP_SENDER_IP_OFFSET).ok_or(Verdict::NotIp)?;
     let is_probe = sender_ip == 0;
-    let checked =
-        check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp);
-    if checked.is_err() {
-        hide_probe_for_vip_from_kernel(ctx);
-    }
-    checked?;
+    check_target_is_announced_here(ctx, scratch, (BROADCAST_MAC, is_probe), Verdict::NotIp)?;
     if !is_probe
         && is_from_neighbour(ctx)
         && let Some(permit) = ctx.write_permit()
@@ -97,32 +88,6 @@ pub fn answer_arp_request<F: Frame>(frame: &mut F) -> Result<(), Verdict> {
     write_arp_reply(frame, scratch)?;
     counters::count_arp_ndp_response(frame.context(), &scratch.arp_ndp_target);
     Ok(())
-}
-
-/// Keeps the kernel from answering an ARP probe for a virtual IP. It answers one for each address that has a local
-/// route, which the firewall's questions may need, and the prober would take that for a conflict.
-///
-/// A host without such routes hides nothing, so that an address which another program adds is defended at once.
-#[inline(always)]
-pub fn hide_probe_for_vip_from_kernel(ctx: Context<'_>) {
-    const PACKET_OTHERHOST: u32 = 3;
-    let is_probe = ctx.view.load(12) == Some(ETHERTYPE_ARP)
-        && ctx.view.load(ARP_SENDER_IP_OFFSET) == Some(0_u32);
-    let Some(target) = ctx.view.load(ARP_TARGET_IP_OFFSET).filter(|_| is_probe) else {
-        return;
-    };
-    let target = Addr::from_v4_word(target);
-    // SAFETY: the value is one word, so it cannot be torn.
-    let is_virtual = unsafe { ADDRESSES.get(target) }.is_some_and(|roles| {
-        roles.contains(AddressRoles::VIP)
-            && !roles.intersects(AddressRoles::HOST.with(AddressRoles::EXTERNAL_IP))
-    });
-    let may_have_route =
-        QuestionStyle(read_setting(Setting::QuestionStyle)).contains(QuestionStyle::REACHES_INPUT);
-    if is_virtual && may_have_route && ctx.hook == Hook::TcIngress && ctx.vlan_id_in_skb() == 0 {
-        // SAFETY: the helper gets this program's context. It fails only for types that do not occur at ingress.
-        unsafe { bpf_skb_change_type(ctx.raw.cast(), PACKET_OTHERHOST) };
-    }
 }
 
 /// Returns whether a request comes from another machine, and not from this host.

@@ -3,5 +3,6 @@
 
 pub mod arp_ndp;
 pub mod icmp;
+pub mod kernel_arp;
 pub mod probe;
 pub mod refuse;

@@ -22,7 +22,7 @@ fn naru_answers(ctx: SkLookupContext) -> u32 {
 }
 
 #[inline(always)]
-fn advance_ticket(permit: WritePermit, tuple: &Tuple, state: u32) {
+fn advance_ticket(permit: WritePermit, tuple: &Tuple, state: u16) {
     let (key, reported) = Ticket::new(tuple, 0, table::hash_secret(), 0);
     // SAFETY: the pointer is to a map value, of which only one word changes.
     if let Some(ticket) = TICKETS
@@ -30,7 +30,6 @@ fn advance_ticket(permit: WritePermit, tuple: &Tuple, state: u32) {
         .map(|ticket| unsafe { &mut *permit.unlock(ticket) })
         && ticket.tuple_check == reported.tuple_check
     {
-        // A later question about the same flow must not take an admission back.
-        ticket.state = state.max(ticket.state);
+        ticket.advance_to(state);
     }
 }

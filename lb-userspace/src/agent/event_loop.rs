@@ -65,6 +65,9 @@ pub(super) async fn handle_events(
             changes = sources.network.wait_for_changes_or_carrier_loss(interfaces_with_carrier) => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.services.invalidate_next_hops();
+                if changes.rules {
+                    state.node.firewall.follow_routing_rules();
+                }
                 let have_links_changed = !changes.links.is_empty();
                 if changes.affects_links_addresses_or_routes() {
                     state.node.host.invalidate_cache(changes.links);

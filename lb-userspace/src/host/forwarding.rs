@@ -7,7 +7,7 @@ use std::{
 };
 
 use lb_common::Family;
-use lb_datapath::disable_lro;
+use lb_datapath::{Datapath, disable_lro};
 use lb_linux::net::{self, Link, RouteKind};
 
 use super::{backend_routes::BackendRoutes, links::HostInterfaces};
@@ -34,6 +34,7 @@ impl RouteLookups {
         routes: &BackendRoutes,
         peers: &BTreeMap<String, IpAddr>,
         own_routing: &BTreeSet<(u32, Family)>,
+        datapath: &Datapath,
     ) {
         self.obstacles.clear();
         let mut families = routes.list_families();
@@ -56,7 +57,7 @@ impl RouteLookups {
             if refusing.is_empty() {
                 continue;
             }
-            if let Err(obstacle) = enable_on_loopback(family) {
+            if let Err(obstacle) = enable_on_loopback(family, datapath) {
                 let keys = refusing.iter().map(|link| (link.index, family));
                 self.obstacles
                     .extend(keys.map(|key| (key, obstacle.clone())));
@@ -92,11 +93,14 @@ impl RouteLookups {
     }
 }
 
-fn enable_on_loopback(family: Family) -> Result<(), String> {
+fn enable_on_loopback(family: Family, datapath: &Datapath) -> Result<(), String> {
     if net::is_forwarding_off(family, LOOPBACK) {
-        net::enable_forwarding_on_loopback(family).map_err(|error| {
-            format!("turning it on for {LOOPBACK} in its place failed: {error}")
-        })?;
+        datapath
+            .links
+            .enable_forwarding_on_loopback(family)
+            .map_err(|error| {
+                format!("turning it on for {LOOPBACK} in its place failed: {error}")
+            })?;
         tracing::info!(
             "turned {} forwarding on for {LOOPBACK}, which lets Naru look up routes and makes the host no router",
             family.name()

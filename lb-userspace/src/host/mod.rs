@@ -311,6 +311,7 @@ impl HostNetwork {
             &self.cache.backend_routes,
             &node_facts.on_link_peer_addresses,
             &own_routing,
+            datapath,
         );
         Ok(())
     }

@@ -1,38 +1,30 @@
 //! The end point of the questions to the host's firewall, see [`lb_common::firewall`]. It is pinned, so the filtering
 //! goes on without the agent, and exists only while a frontend asks.
 //!
-//! The netfilter program is assembled here, because it reads two fields of the kernel's own `struct sk_buff`. A kernel
-//! before Linux 6.4 or without BTF cannot load it, and gets the table.
+//! A kernel before Linux 6.4 or without BTF cannot load the netfilter program, and gets the table.
 
 use std::{
     collections::BTreeSet,
     fs::{self, File},
     io,
-    os::fd::{AsFd, AsRawFd, OwnedFd, RawFd},
+    os::fd::{AsFd, AsRawFd, OwnedFd},
     path::{Path, PathBuf},
 };
 
 use aya::programs::{SkLookup, links::FdLink};
-use aya_obj::generated::{BPF_PSEUDO_MAP_FD, bpf_func_id, bpf_insn};
-use lb_common::{
-    Setting,
-    firewall::{QuestionStyle, TC_INDEX_FLAG, Ticket},
-};
+use lb_common::{Family, Setting, firewall::QuestionStyle};
 use lb_linux::net::{
+    QuestionRoutes,
     nftables::{self, FilterStage},
-    sync_question_routes,
 };
 use lb_model::format_error_chain;
 use nix::libc::{NFPROTO_IPV4, NFPROTO_IPV6};
 
-use super::{steer::NAMESPACE, unpin};
+use super::{netfilter_program::ProgramInputs, steer::NAMESPACE, unpin};
 use crate::{
     Datapath,
     error::{DatapathError, Result},
-    kernel::{
-        btf::find_member_offsets,
-        syscall::{self, encode_instruction, opcode},
-    },
+    kernel::syscall,
     load::{find_program, load_error},
     maps::{dirs, table},
     pin_dir::{LINKS_DIR, list_pins},
@@ -122,7 +114,9 @@ pub(crate) fn detach_end_point(pin_dir: &Path) -> Result<()> {
     let may_have_routes =
         |pin: &PathBuf| pin.ends_with(TABLE_PROGRAM) || pin.to_string_lossy().ends_with("-1");
     if pins.iter().any(may_have_routes) {
-        sync_question_routes(&BTreeSet::new()).map_err(DatapathError::from_io_error(pin_dir))?;
+        QuestionRoutes::default()
+            .sync_routes_and_rules()
+            .map_err(DatapathError::from_io_error(pin_dir))?;
     }
     detach_pins(&pins)
 }
@@ -149,22 +143,18 @@ fn attach_netfilter_links(
     pin_dir: &Path,
     last_stage: FilterStage,
 ) -> io::Result<BTreeSet<PathBuf>> {
-    let offsets = find_member_offsets(&fs::read(KERNEL_BTF)?, "sk_buff", ["tc_index", "hash"]);
-    let offsets = offsets.ok_or(io::ErrorKind::InvalidData)?;
     let tickets = unpin::open_pinned_object(&dirs::pin_path(pin_dir, &table::TICKETS))?;
-    let program = syscall::load_netfilter_instructions(
-        "naru_firewall",
-        &assemble_program(tickets.as_raw_fd(), offsets),
-    )?;
-    // A question for INPUT is forwarded instead if a DNAT rule matches it, as for a port that Docker publishes too.
+    let inputs = ProgramInputs::new(&fs::read(KERNEL_BTF)?, tickets.as_raw_fd());
+    let inputs = inputs.ok_or(io::ErrorKind::InvalidData)?;
+    // A question for INPUT is forwarded instead if a DNAT rule matches it, or if it is routed wrongly.
     let forward = (last_stage == FilterStage::Input).then_some(FilterStage::Forward);
     let mut pins = BTreeSet::new();
-    for (hook, priority) in forward
-        .into_iter()
-        .chain([last_stage])
-        .map(FilterStage::locate_end)
-    {
-        for family in [NFPROTO_IPV4, NFPROTO_IPV6] {
+    for stage in forward.into_iter().chain([last_stage]) {
+        let (hook, priority) = stage.locate_end();
+        for (family, ip_family) in [(NFPROTO_IPV4, Family::V4), (NFPROTO_IPV6, Family::V6)] {
+            let instructions =
+                inputs.assemble((stage == FilterStage::Forward).then_some(ip_family));
+            let program = syscall::load_netfilter_instructions("naru_firewall", &instructions)?;
             let link = attach_at_free_priority(&program, family as u32, hook, priority)?;
             let name = format!("{NETFILTER_PIN_PREFIX}{family}-{hook}");
             let pin = pin_dir.join(LINKS_DIR).join(name);
@@ -198,38 +188,4 @@ fn replace_pin(pin: &Path, create_pin: impl FnOnce(&Path) -> io::Result<()>) -> 
     }
     create_pin(&temporary)?;
     fs::rename(&temporary, pin)
-}
-
-/// Returns the instructions of this program. A packet without a ticket is not a question of this agent.
-///
-/// ```text
-/// if (!(ctx->skb->tc_index & TC_INDEX_FLAG)) return NF_ACCEPT;
-/// if (!(ticket = bpf_map_lookup_elem(tickets, &ctx->skb->hash))) return NF_ACCEPT;
-/// ticket->state = ADMITTED;
-/// return NF_DROP;
-/// ```
-fn assemble_program(tickets: RawFd, [tc_index, hash]: [i16; 2]) -> [bpf_insn; 17] {
-    const SKB_IN_CONTEXT: i16 = 8;
-    const NF_DROP: i32 = 0;
-    const NF_ACCEPT: i32 = 1;
-    let lookup = bpf_func_id::BPF_FUNC_map_lookup_elem as i32;
-    [
-        encode_instruction(opcode::LOAD_U64, 1, 1, SKB_IN_CONTEXT, 0),
-        encode_instruction(opcode::LOAD_U16, 2, 1, tc_index, 0),
-        encode_instruction(opcode::AND_IMM, 2, 0, 0, TC_INDEX_FLAG.into()),
-        encode_instruction(opcode::JUMP_IF_EQUAL_IMM, 2, 0, 11, 0),
-        encode_instruction(opcode::LOAD_U32, 2, 1, hash, 0),
-        encode_instruction(opcode::STORE_U32, 10, 2, -4, 0),
-        encode_instruction(opcode::MOVE, 2, 10, 0, 0),
-        encode_instruction(opcode::ADD_IMM, 2, 0, 0, -4),
-        encode_instruction(opcode::LOAD_IMM64, 1, BPF_PSEUDO_MAP_FD as u8, 0, tickets),
-        encode_instruction(0, 0, 0, 0, 0),
-        encode_instruction(opcode::CALL, 0, 0, 0, lookup),
-        encode_instruction(opcode::JUMP_IF_EQUAL_IMM, 0, 0, 3, 0),
-        encode_instruction(opcode::STORE_IMM_U32, 0, 0, 0, Ticket::ADMITTED as i32),
-        encode_instruction(opcode::MOVE_IMM, 0, 0, 0, NF_DROP),
-        encode_instruction(opcode::EXIT, 0, 0, 0, 0),
-        encode_instruction(opcode::MOVE_IMM, 0, 0, 0, NF_ACCEPT),
-        encode_instruction(opcode::EXIT, 0, 0, 0, 0),
-    ]
 }

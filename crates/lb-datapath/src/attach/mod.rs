@@ -7,6 +7,7 @@ pub(super) mod dispatcher;
 pub(super) mod firewall;
 pub(super) mod hook_probes;
 pub(super) mod interfaces;
+mod netfilter_program;
 pub(super) mod pins;
 pub(super) mod pod_veths;
 pub(super) mod socket;

@@ -166,6 +166,17 @@ pub(crate) fn find_member_offsets<const N: usize>(
         .ok()
 }
 
+/// Returns the type ID of the function `name`, by which a program calls it.
+pub(crate) fn find_function_id(btf: &[u8], name: &str) -> Option<i32> {
+    let words = read_words(btf);
+    let btf = Btf::parse(btf, &words)?;
+    let is_function =
+        |btf_type: &&[u32]| btf_kind(btf_type) == BTF_KIND_FUNC && btf.is_name(btf_type[0], name);
+    (btf.types.iter().position(is_function)? + 1)
+        .try_into()
+        .ok()
+}
+
 /// The types and names of a BTF blob.
 struct Btf<'a> {
     types: Vec<&'a [u32]>,

@@ -50,8 +50,16 @@ pub(crate) mod opcode {
     pub(crate) const ADD_IMM: u8 = 0x07;
     /// `dst &= imm`
     pub(crate) const AND_IMM: u8 = 0x57;
-    /// Skips `offset` instructions if `dst == imm`.
-    pub(crate) const JUMP_IF_EQUAL_IMM: u8 = 0x15;
+    /// Skips `offset` instructions if `dst != imm`.
+    pub(crate) const JUMP_UNLESS_EQUAL_IMM: u8 = 0x55;
+    /// `dst ^= src`
+    pub(crate) const XOR: u8 = 0xaf;
+    /// `dst >>= imm`
+    pub(crate) const SHIFT_RIGHT_IMM: u8 = 0x77;
+    /// `dst = (u32) (dst + src)`
+    pub(crate) const ADD_U32: u8 = 0x0c;
+    /// `dst = (u32) (dst * imm)`
+    pub(crate) const MULTIPLY_IMM_U32: u8 = 0x24;
     pub(crate) const CALL: u8 = 0x85;
     pub(crate) const EXIT: u8 = 0x95;
 }

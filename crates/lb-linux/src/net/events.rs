@@ -68,6 +68,8 @@ pub struct NetworkChanges {
     pub addresses: bool,
     /// A watched route, a routing rule or a next-hop object of either family has changed.
     pub routes: bool,
+    /// A routing rule of either family has changed.
+    pub rules: bool,
     /// An ARP or NDP neighbour entry has changed.
     pub neighbours: bool,
     /// One of the links that were passed to [`NetlinkEvents::wait_for_changes_or_carrier_loss`] has lost its
@@ -127,6 +129,7 @@ impl NetworkChanges {
         links: ChangedLinks::All,
         addresses: true,
         routes: true,
+        rules: true,
         neighbours: true,
         carrier_lost: false,
     };
@@ -143,8 +146,10 @@ impl NetworkChanges {
             // RTM_NEWLINK, RTM_DELLINK, RTM_NEWQDISC, RTM_DELQDISC
             16 | 17 | 36 | 37 => changes.links = ChangedLinks::from_payload(payload),
             20 | 21 => changes.addresses = true,
-            // RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWRULE, RTM_DELRULE, RTM_NEWNEXTHOP, RTM_DELNEXTHOP
-            24 | 25 | 32 | 33 | 104 | 105 => changes.routes = true,
+            // RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWNEXTHOP, RTM_DELNEXTHOP
+            24 | 25 | 104 | 105 => changes.routes = true,
+            // RTM_NEWRULE, RTM_DELRULE
+            32 | 33 => (changes.routes, changes.rules) = (true, true),
             // RTM_NEWNEIGH, RTM_DELNEIGH
             28 | 29 => changes.neighbours = true,
             _ => {}
@@ -206,6 +211,7 @@ impl BitOrAssign for NetworkChanges {
         self.links |= other.links;
         self.addresses |= other.addresses;
         self.routes |= other.routes;
+        self.rules |= other.rules;
         self.neighbours |= other.neighbours;
         self.carrier_lost |= other.carrier_lost;
     }

@@ -38,6 +38,19 @@ pub fn enable_forwarding_on_loopback(family: Family) -> io::Result<()> {
     }
 }
 
+/// Turns forwarding off for the loopback interface, unless the host has become a router meanwhile.
+///
+/// # Errors
+///
+/// Fails as [`enable_forwarding_on_loopback`] does.
+pub fn disable_forwarding_on_loopback(family: Family) -> io::Result<()> {
+    match family {
+        _ if !is_forwarding_off(family, "all") => Ok(()),
+        Family::V4 => write_ipv4_setting(LOOPBACK_IFINDEX, Ipv4Setting::Forwarding, 0),
+        Family::V6 => fs::write(locate_forwarding_sysctl(family, "lo"), "0"),
+    }
+}
+
 /// Writes the sysctl. The kernel then deletes the routes that router advertisements have given to any
 /// interface, unless its `accept_ra` is 2. The interfaces therefore have that value for a moment.
 fn enable_ipv6_forwarding_on_loopback() -> io::Result<()> {

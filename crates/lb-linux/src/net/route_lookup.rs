@@ -36,7 +36,18 @@ pub fn look_up_packet_route(
     destination: IpAddr,
     ingress: Option<u32>,
 ) -> io::Result<Route> {
+    look_up_route_with_tos(source, destination, ingress, 0)
+}
+
+/// Does the work of [`look_up_packet_route`] for a packet with a type of service or traffic class.
+pub(super) fn look_up_route_with_tos(
+    source: Option<IpAddr>,
+    destination: IpAddr,
+    ingress: Option<u32>,
+    tos: u8,
+) -> io::Result<Route> {
     let mut request = Route::lookup_request(destination);
+    request.header.tos = tos;
     if let Some(source) = source {
         request.header.source_prefix_length = request.header.destination_prefix_length;
         request

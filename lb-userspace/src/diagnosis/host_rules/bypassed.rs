@@ -34,6 +34,8 @@ pub(super) struct ForwardedFrontend {
     pub(super) is_on_host: bool,
     /// The reason for which the firewall cannot be asked about the clients.
     pub(super) obstacle: Option<String>,
+    /// The command that shows where the questions go, if the host's routing keeps them from INPUT.
+    pub(super) misrouting: Option<String>,
     pub(super) source_ranges: Vec<IpNet>,
     pub(super) local_backend: Option<SocketAddr>,
     pub(super) remote_backend: Option<SocketAddr>,
@@ -80,6 +82,7 @@ pub(super) fn list_forwarded_frontends(
                 is_of_wildcard: service.has_wildcard(),
                 is_on_host: facts.host_addresses.contains(&frontend.addr.ip()),
                 obstacle: None,
+                misrouting: None,
                 source_ranges: service.source_ranges.clone(),
                 local_backend: find_backend(true),
                 remote_backend: find_backend(false)

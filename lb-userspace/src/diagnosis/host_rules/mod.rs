@@ -237,9 +237,8 @@ impl FrontendCheck {
             .flat_map(|(desired, facts)| bypassed::list_forwarded_frontends(desired, facts))
             .map(|mut forwarded| {
                 let key = lb_compile::frontend_key(&forwarded.frontend);
-                forwarded.obstacle = firewall
-                    .find_obstacle(&key, &applied.bpf_map_contents)
-                    .map(str::to_owned);
+                forwarded.obstacle = firewall.find_obstacle(&key, &applied.bpf_map_contents);
+                forwarded.misrouting = firewall.find_misrouting(&key).map(str::to_owned);
                 let path = build_path_of_ordinary_client(&forwarded, links, applied);
                 (forwarded, path)
             });

@@ -33,6 +33,10 @@ pub(super) fn report_shut_frontends<'a>(
             .into_iter()
             .filter(|forwarded| forwarded.list_sources().next().is_some())
         {
+            if let Some(command) = &forwarded.misrouting {
+                of_group.push((forwarded, report_misrouting(forwarded, command)));
+                continue;
+            }
             let Some((rule, packet)) = find_shutting_rule(forwarded, entrances, host, tracer)?
             else {
                 continue 'groups;
@@ -70,6 +74,16 @@ fn find_shutting_rule(
         }
     }
     Ok(first)
+}
+
+fn report_misrouting(forwarded: &ForwardedFrontend, command: &str) -> Finding {
+    let (frontend, service) = (&forwarded.frontend, forwarded.service.label());
+    let cause = format!(
+        "the host's routing keeps the questions about the clients of {frontend} ({service}) from the firewall's INPUT, so none is admitted"
+    );
+    Finding::new(FindingId::FrontendShut, frontend, cause).with_remedy(format!(
+        "move the routing rule that diverts them behind `lookup local`; `{command}` must show a local route"
+    ))
 }
 
 fn build_finding(

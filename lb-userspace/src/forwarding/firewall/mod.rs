@@ -4,6 +4,7 @@
 //! A question is always safe, so on a host with a dropping rule each frontend asks until a review has spared it.
 
 mod review;
+mod routing;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
@@ -12,13 +13,15 @@ use lb_common::{AddressRoles, Frontend};
 use lb_compile::image::MapImage;
 use lb_datapath::Datapath;
 use lb_linux::net::{
-    NetworkSnapshot,
+    NetworkSnapshot, QuestionRoutes,
     nftables::{FilterStage, Interface},
-    sync_question_routes,
 };
 use lb_model::FirewallScope;
 
-use self::review::{HostFacts, Reviewed, RuleReview};
+use self::{
+    review::{HostFacts, Reviewed, RuleReview},
+    routing::QuestionRouting,
+};
 use crate::{
     host::{links::HostInterfaces, rule_job::CheckJob},
     options::{Options, interfaces::is_discovery_enabled},
@@ -40,10 +43,11 @@ pub(crate) struct FirewallQuestions {
     phase: Phase,
     /// Whether the programs of a previous agent serve clients.
     has_inherited_frontends: bool,
-    /// The virtual IPs that have a route for questions. `None` before the first attempt.
-    routes: Option<BTreeSet<IpAddr>>,
+    routing: QuestionRouting,
+    /// Whether any review has found a rule that needs a local address. A later one may see a half-done `ufw reload`, and
+    /// the routes would then be missing when the rule is back.
+    needs_hidden_routes: bool,
     end_point_error: Option<String>,
-    route_error: Option<String>,
     /// Whether an end point may exist, which also holds for that of a previous agent.
     may_have_end_point: bool,
 }
@@ -72,9 +76,9 @@ impl FirewallQuestions {
             host_addresses: BTreeSet::new(),
             phase: Phase::BeforeAttach,
             has_inherited_frontends: !inherited_maps.frontends.is_empty(),
-            routes: None,
+            routing: QuestionRouting::default(),
+            needs_hidden_routes: false,
             end_point_error: None,
-            route_error: None,
             may_have_end_point: true,
         }
     }
@@ -110,6 +114,12 @@ impl FirewallQuestions {
             subnets_without_programs: subnets.collect(),
         };
         self.host_addresses = snapshot.host_addresses();
+        self.routing.follow_network(snapshot);
+    }
+
+    /// Reacts to a change of the host's routing rules, which may divert questions or expose a hidden route meanwhile.
+    pub(crate) fn follow_routing_rules(&mut self) {
+        self.routing.follow_rules();
     }
 
     /// Prepares the host for the frontends in `maps` to ask, and returns those that may. Call it before the maps are
@@ -126,6 +136,7 @@ impl FirewallQuestions {
                 Err(error) => {
                     tracing::debug!("reading the host's rules: {error}");
                     self.reviewed.effects.may_stop = true;
+                    self.needs_hidden_routes = true;
                 }
             }
         }
@@ -148,7 +159,7 @@ impl FirewallQuestions {
         if self.job.is_due(REVIEW_INTERVAL) {
             self.job.start(self.collect_inputs(last_stage, maps));
         }
-        self.routes.take_if(|vips| !vips.is_empty());
+        self.routing.look_for_damage();
         self.sync_host(maps, datapath);
         Outdated::MAPS.when(self.describe_scope(maps) != before)
     }
@@ -162,7 +173,8 @@ impl FirewallQuestions {
             if self.may_have_end_point {
                 let detached = datapath.detach_firewall_end_point().map_err(Into::into);
                 record_error(&mut self.end_point_error, detached);
-                (self.may_have_end_point, self.routes) = (self.end_point_error.is_some(), None);
+                self.may_have_end_point = self.end_point_error.is_some();
+                self.routing.forget_routes();
             }
             return;
         }
@@ -181,34 +193,36 @@ impl FirewallQuestions {
             (value.asks_firewall() || !self.spared.contains(frontend))
                 && self.is_virtual(frontend, maps)
         });
-        let vips = frontends
-            .map(|(frontend, _)| frontend.addr.to_ip())
-            .collect();
-        if self.routes.as_ref() != Some(&vips) {
-            let synced = sync_question_routes(&vips);
-            self.routes = synced.is_ok().then_some(vips);
-            record_error(
-                &mut self.route_error,
-                synced.context("a virtual IP can get no route to INPUT"),
-            );
-        }
+        self.routing.sync(QuestionRoutes {
+            vips: frontends
+                .map(|(frontend, _)| frontend.addr.to_ip())
+                .collect(),
+            needs_hidden_routes: self.needs_hidden_routes,
+        });
+    }
+
+    /// Returns the command that shows where the questions for `frontend` go, if they miss INPUT.
+    pub(crate) fn find_misrouting(&self, frontend: &Frontend) -> Option<&str> {
+        let misrouting = self.routing.find_misrouting(frontend.addr.to_ip());
+        misrouting.filter(|_| !self.spared.contains(frontend))
     }
 
     /// Returns why the firewall cannot be asked about the clients of `frontend`, or `None` if it is or need not be.
-    pub(crate) fn find_obstacle(&self, frontend: &Frontend, maps: &MapImage) -> Option<&str> {
+    pub(crate) fn find_obstacle(&self, frontend: &Frontend, maps: &MapImage) -> Option<String> {
         if self.last_stage.is_none() {
-            return Some("the agent of the API server's address asks no firewall");
+            return Some("the agent of the API server's address asks no firewall".to_owned());
         }
         let of_routes = self
-            .route_error
-            .as_deref()
+            .routing
+            .find_obstacle()
             .filter(|_| self.is_virtual(frontend, maps));
         let of_rules = self.reviewed.spared.get(frontend).copied().flatten();
-        self.end_point_error.as_deref().or(of_routes).or(of_rules)
+        (self.end_point_error.clone().or(of_routes)).or_else(|| of_rules.map(str::to_owned))
     }
 
     fn record_review(&mut self, reviewed: Reviewed) {
         self.spared = Arc::new(reviewed.spared.keys().copied().collect());
+        self.needs_hidden_routes |= reviewed.effects.needs_local_address;
         self.reviewed = reviewed;
     }
 
@@ -219,7 +233,7 @@ impl FirewallQuestions {
         (self.reviewed.effects.may_stop && self.end_point_error.is_none()).then(|| FirewallScope {
             spared_frontends: Arc::clone(&self.spared),
             includes_virtual_ips: self.last_stage != Some(FilterStage::Input)
-                || self.route_error.is_none() && may_ask_for_virtual_ips,
+                || self.routing.find_obstacle().is_none() && may_ask_for_virtual_ips,
         })
     }
 

@@ -213,6 +213,10 @@ s.sendto(bytes([134, 0, 0, 0, 0, 0, 2, 88] + [0] * 8), ('ff02::1', 0, 0, socket.
     }
     hosts.run(NODE, "ip rule delete iif vpn0 prohibit");
     wait_until_cleared(&agent, "forwarding-off");
+
+    agent.detach().unwrap();
+    let sysctls = "sysctl -n net.ipv4.conf.lo.forwarding net.ipv6.conf.lo.forwarding";
+    assert_eq!(hosts.run(NODE, sysctls), "0\n0\n");
 }
 
 #[test]

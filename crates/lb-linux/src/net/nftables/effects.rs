@@ -24,6 +24,8 @@ pub struct PossibleEffects {
     pub tests_address_type: bool,
     /// A rule tests whether the destination is an address of the ingress interface.
     pub tests_address_of_interface: bool,
+    /// A rule may work only for a local destination: it tests that, or sends an ICMP error from it.
+    pub needs_local_address: bool,
 }
 
 /// A walk through one base chain and those that it calls.
@@ -119,6 +121,7 @@ impl FilterTracer {
         let Some(view) = view else {
             let verdict = expressions.iter().find_map(|expression| match expression {
                 Expression::Verdict(verdict) => Some(verdict.clone()),
+                Expression::Reject => Some(Verdict::Drop),
                 _ => None,
             });
             return (Share::Unknown, verdict);
@@ -140,7 +143,11 @@ impl Walk<'_> {
         effects.may_stop |= expressions.last() == Some(&Expression::Unknown);
         for expression in expressions {
             match expression {
-                Expression::VerdictMap { .. } => effects.may_stop |= share != Share::All,
+                // The walk does not see the chains that the map may call.
+                Expression::VerdictMap { .. } if share != Share::All => {
+                    (effects.may_stop, effects.needs_local_address) = (true, true);
+                }
+                Expression::Reject => effects.needs_local_address = true,
                 Expression::Defer => (effects.may_stop, effects.may_defer) = (true, true),
                 Expression::SetTos => effects.may_set_tos = true,
                 Expression::SetMark => self
@@ -150,7 +157,7 @@ impl Walk<'_> {
                 _ => {}
             }
             if let Some(is_by_interface) = find_test_of_address_type(expression) {
-                effects.tests_address_type = true;
+                (effects.tests_address_type, effects.needs_local_address) = (true, true);
                 effects.tests_address_of_interface |= is_by_interface;
             }
         }

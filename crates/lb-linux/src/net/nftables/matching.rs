@@ -108,6 +108,10 @@ impl PacketView<'_> {
                     verdict = Some(own.clone());
                     Some(Share::All)
                 }
+                Expression::Reject => {
+                    verdict = Some(Verdict::Drop);
+                    Some(Share::All)
+                }
                 Expression::Limit => Some(Share::Some),
                 Expression::SetMark | Expression::SetTos | Expression::SideEffect => {
                     Some(Share::All)

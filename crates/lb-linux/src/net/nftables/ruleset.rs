@@ -77,6 +77,8 @@ pub(super) enum Expression {
     /// A statement whose verdict comes later: a queue, or SYNPROXY.
     Defer,
     Verdict(Verdict),
+    /// A drop that may send an ICMP error.
+    Reject,
     /// A statement that does not decide the packet's way, such as `log`.
     SideEffect,
     /// Any other expression, such as a FIB lookup.
@@ -197,7 +199,7 @@ fn parse_expression(expression: Attributes<'_>) -> Option<Expression> {
         }
         "payload" if data.get_u32(2)? == 1 && data.get_u32(3)? <= 1 => Expression::SetTos,
         "queue" | "synproxy" => Expression::Defer,
-        "reject" => Expression::Verdict(Verdict::Drop),
+        "reject" => Expression::Reject,
         "target" => convert_xt_target(&data.get_string(1)?),
         "immediate" => parse_verdict(data.get_nested(2).get_nested(2))
             .map_or(Expression::SideEffect, Expression::Verdict),
@@ -211,7 +213,7 @@ fn parse_expression(expression: Attributes<'_>) -> Option<Expression> {
 /// Returns the expression for a target of iptables that is an extension.
 pub(super) fn convert_xt_target(name: &str) -> Expression {
     match name {
-        "REJECT" => Expression::Verdict(Verdict::Drop),
+        "REJECT" => Expression::Reject,
         "NFQUEUE" | "SYNPROXY" => Expression::Defer,
         "DSCP" | "TOS" => Expression::SetTos,
         "LOG" | "NFLOG" | "TRACE" | "AUDIT" | "CT" | "NOTRACK" | "TCPMSS" | "CHECKSUM" | "SET"

@@ -1,5 +1,8 @@
 //! The host's firewall judges the clients of a file's services as it would those of a proxy.
 
+mod queues;
+mod routing;
+
 use std::{io::ErrorKind, time::Duration};
 
 use naru_lab::{Agent, Topology};
@@ -53,7 +56,7 @@ impl Hosts {
     fn list_routing_rules(&self) -> String {
         self.run(
             NODE,
-            "ip -4 rule; ip -6 rule; ip route show table all proto 78",
+            "ip -4 rule; ip -6 rule; ip route show table all proto 78; ip link show group 20034",
         )
     }
 }
