@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use crate::{files, host};
 
 /// The commit of the latest release.
-const LATEST_RELEASE: &str = "683da25c";
+const LATEST_RELEASE: &str = "978c2df5";
 
 /// The workspace's current `dev` profile settings. Earlier commits are built with them, because cargo
 /// reuses a compiled dependency only if the settings match.

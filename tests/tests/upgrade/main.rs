@@ -15,6 +15,7 @@ mod translated_sockets;
 
 mod commands;
 mod dispatcher;
+mod firewall;
 mod group;
 mod hooks;
 mod map_sizes;

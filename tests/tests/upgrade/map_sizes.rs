@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use naru_lab::{Agent, Algorithm, ServiceSpec};
+use naru_lab::{Algorithm, ServiceSpec};
 use naru_tests::naru_binary;
 
 use crate::{
@@ -18,13 +18,6 @@ fn test_services() -> [ServiceSpec; 2] {
         pool_service("round-robin"),
         pool_service("maglev").with_algorithm(Algorithm::Maglev),
     ]
-}
-
-fn wait_for_status(agent: &Agent, pointer: &str, expected: u64) {
-    wait_until_equal(pointer, &Some(expected), || {
-        let status = agent.run_cli_json(&["status"]).unwrap();
-        status.pointer(pointer)?.as_u64()
-    });
 }
 
 #[test]
@@ -50,7 +43,6 @@ fn an_upgrade_with_another_max_flows_keeps_all_connections() {
     traffic.assert_no_broken_connections("downgrade");
 }
 
-/// 0.5.0 pins preallocated maps under another number.
 #[test]
 fn an_upgrade_and_a_downgrade_with_preallocated_maps_keep_all_connections() {
     let services = test_services();
@@ -59,16 +51,14 @@ fn an_upgrade_and_a_downgrade_with_preallocated_maps_keep_all_connections() {
         .map(|program| testbed.agent_options(&program).arg("--preallocate-maps"));
     let mut agent = testbed.lab.start_agent(NODE, old.clone()).unwrap();
     let targets = testbed.wait_for_targets(&agent, &services);
-    wait_for_status(&agent, "/abi", 10);
     let mut traffic = Traffic::start(testbed.lab.netns("client"), &targets);
-    for (step, options, abi) in [
-        ("upgrade", &new, 11),
-        ("downgrade", &old, 10),
-        ("second upgrade", &new, 11),
+    for (step, options) in [
+        ("upgrade", &new),
+        ("downgrade", &old),
+        ("second upgrade", &new),
     ] {
         agent.restart_with(options.clone()).unwrap();
-        wait_for_status(&agent, "/abi", abi);
-        assert_eq!(agent.pin_dir().join("v10").exists(), abi == 10, "{step}");
+        testbed.wait_for_targets(&agent, &services);
         traffic.assert_no_broken_connections(step);
     }
 }

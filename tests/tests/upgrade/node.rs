@@ -129,10 +129,8 @@ fn upgrade_and_downgrade(attach_mode: &str) {
             "{step}: {state:#} became {current_state:#}"
         );
         let current_maps = pinned_map_ids(&agent);
-        // The release never writes the map `SOCKETS`, and the current build removes it.
         let replaced = maps
             .iter()
-            .filter(|(pin, _)| !pin.ends_with("SOCKETS"))
             .filter(|(pin, id)| current_maps.get(*pin) != Some(id));
         assert_eq!(
             replaced.collect::<Vec<_>>(),
