@@ -199,8 +199,11 @@ findings! {
         "This host cannot run a health check, which keeps its last result.",
         "check the host's load, open files, addresses and ephemeral ports";
     ProgramRestricted = "program-restricted", Warning, "program",
-        "A check or the notify program runs under the agent's restrictions, usually because another account could replace it.",
+        "A check or the notify program runs under the agent's restrictions, usually because another account could replace it. With a `user` other than root, it does not run.",
         "let only root write to the program, the configuration file and their directories";
+    ProgramReplaceable = "program-replaceable", Warning, "program",
+        "Another account could replace a check or the notify program, which runs as its `user`.",
+        "let only root and that user write to the program and its directories";
     NotifyFails = "notify-fails", Warning, "address, service or program",
         "The notify program cannot be run, or has failed at the last event of an address or service.",
         "read the program's output in the log, correct it, and run it by hand with the same arguments";

@@ -9,10 +9,7 @@ use std::{
 
 use lb_compile::admission::Admission;
 use lb_ipam::{AddressAssignment, AllocationLedger, AllocatorIdentity};
-use lb_linux::{
-    net::NetlinkClient,
-    program::{Program, Readiness},
-};
+use lb_linux::{net::NetlinkClient, program::Program};
 use lb_model::{DesiredState, FloatingRoute, LoadBalancerName};
 use lb_source::{ConfigSource, LoadResult, LoadedSource};
 
@@ -109,10 +106,8 @@ impl CheckReport {
             named_in: program.named_in.filter(|file| file.starts_with("/etc")),
             ..program
         });
-        let findings = programs.filter_map(|program| match program.inspect() {
-            Readiness::Restricted(restriction) => Some(report_restriction(&program, &restriction)),
-            Readiness::Ready | Readiness::Unrunnable(_) => None,
-        });
+        let findings =
+            programs.filter_map(|program| report_restriction(&program, program.inspect()));
         let findings = BTreeSet::from_iter(findings);
         self.program_advice = findings.iter().map(ToString::to_string).collect();
     }

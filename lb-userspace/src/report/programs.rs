@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, io, time::Duration};
 
 use lb_findings::{Finding, FindingId};
-use lb_linux::program::{Launcher, Program, Readiness, Restriction};
+use lb_linux::program::{Launcher, Program, Readiness};
 use lb_model::DesiredState;
 
 use crate::{options::Options, runtime::paced_job::PacedJob};
@@ -50,27 +50,46 @@ fn inspect_programs(
     let mut findings = BTreeSet::new();
     for program in checks.iter().chain(&notify) {
         let name = program.path.display();
-        findings.insert(match launcher.inspect(program)? {
-            Readiness::Restricted(restriction) => report_restriction(program, &restriction),
+        findings.extend(match launcher.inspect(program)? {
             Readiness::Unrunnable(fault) if notify.as_ref() == Some(program) => {
                 let cause = format!("the notify program cannot be run: {fault}");
-                Finding::new(FindingId::NotifyFails, name, cause)
-                    .with_remedy("give --notify the absolute path of an executable file")
+                let finding = Finding::new(FindingId::NotifyFails, name, cause);
+                Some(finding.with_remedy("give --notify the absolute path of an executable file"))
             }
-            // A check that cannot run reports that itself.
-            Readiness::Ready | Readiness::Unrunnable(_) => continue,
+            readiness => report_restriction(program, readiness),
         });
     }
     Ok(findings.into_iter().collect())
 }
 
-pub(crate) fn report_restriction(program: &Program, restriction: &Restriction) -> Finding {
+/// Returns the finding for a program that does not get its rights, or that another account could replace.
+pub(crate) fn report_restriction(program: &Program, readiness: Readiness) -> Option<Finding> {
     let account = program.user.as_deref().unwrap_or("root");
-    let cause = format!(
-        "naru.service runs this program with its own restrictions, and not with the rights of {account}, because {}",
-        restriction.cause
-    );
+    let (id, effect, restriction) = match readiness {
+        Readiness::Replaceable(restriction) => (
+            FindingId::ProgramReplaceable,
+            format!("another account could replace this program, and gain the rights of {account}"),
+            restriction,
+        ),
+        Readiness::Restricted(restriction) => (
+            FindingId::ProgramRestricted,
+            format!(
+                "naru.service runs this program with its own restrictions, and not with the rights of {account}"
+            ),
+            restriction,
+        ),
+        Readiness::Refused(restriction) => (
+            FindingId::ProgramRestricted,
+            format!(
+                "naru.service does not run this program, which must have the rights of {account}"
+            ),
+            restriction,
+        ),
+        // A check that cannot run reports that itself.
+        Readiness::Ready | Readiness::Unrunnable(_) => return None,
+    };
+    let cause = format!("{effect}, because {}", restriction.cause);
     let command = Vec::from_iter(restriction.command.iter().map(String::as_str));
-    Finding::new(FindingId::ProgramRestricted, program.path.display(), cause)
-        .with_command(&restriction.advice, &command)
+    let finding = Finding::new(id, program.path.display(), cause);
+    Some(finding.with_command(&restriction.advice, &command))
 }

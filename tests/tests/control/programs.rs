@@ -239,5 +239,13 @@ fn restrict_replaceable_program() -> Result<(), Failed> {
             &format!("naru status | grep 'No problems'; {IS_UNRESTRICTED}"),
         )?;
     }
-    Ok(())
+    write_script(&host, "/srv/app/check", "id -un >>/tmp/users")?;
+    host.run_script(
+        "systemctl stop naru; rm -f /tmp/users; chown monitor /srv/app/check
+         sed -i 's/interval:/user: nobody, &/' /etc/naru/naru.yaml; systemctl start naru",
+    )?;
+    wait_for(
+        &host,
+        "naru status | grep program-replaceable; test $(sort -u /tmp/users) = nobody",
+    )
 }

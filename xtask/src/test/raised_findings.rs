@@ -14,6 +14,7 @@ const RAISED_ELSEWHERE: &[(&str, &str)] = &[
     ("gossip-key-missing", "tests/tests/lan/cli/start_pages/mistakes.rs"),
     ("log-lines-lost", "tests/tests/lan/findings/host.rs"),
     ("notify-fails", "tests/tests/control/programs.rs"),
+    ("program-replaceable", "tests/tests/control/programs.rs"),
     ("program-restricted", "tests/tests/control/programs.rs"),
     ("state-not-saved", "tests/tests/lan/findings/host.rs"),
     // These need a cluster.

@@ -1,8 +1,9 @@
 //! Runs the administrator's programs: the commands of health checks, and the program of `--notify`.
 //!
 //! A child of the agent inherits the restrictions of its systemd unit, under which most scripts fail. The package
-//! therefore has a second unit, the [runner], which has root's ordinary rights. It declines a program that another
-//! account could replace, and the agent then runs that one as its own child.
+//! therefore has a second unit, the [runner], which has root's ordinary rights. It declines a program of root that
+//! another account could replace, and every program in a configuration file that another account can write. The agent
+//! then runs a program of root as its own child. It cannot change its user, so any other program does not run.
 
 mod ownership;
 mod process;
@@ -15,7 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use nix::unistd::{AccessFlags, User, access};
+use nix::unistd::{AccessFlags, Uid, User, access};
 use serde::{Deserialize, Serialize};
 
 use self::{process::Leftovers, runner::RunReply};
@@ -67,7 +68,7 @@ pub enum Ending {
     TooMuchOutput,
 }
 
-/// The reason why a program cannot get root's rights, or those of its user.
+/// A fault in a program's files or in the runner's unit, with its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restriction {
     /// The fault, with the path that has it.
@@ -83,8 +84,12 @@ pub struct Restriction {
 pub enum Readiness {
     /// The program can run as it is configured.
     Ready,
-    /// The program runs as a child of the agent, under the restrictions of the unit.
+    /// The program runs as its user, who is not root, but another account could replace it.
+    Replaceable(Restriction),
+    /// The program is root's, and runs as a child of the agent, under the restrictions of the unit.
     Restricted(Restriction),
+    /// The program does not run, because only the runner could start it as its user.
+    Refused(Restriction),
     /// The program cannot run, for this reason.
     Unrunnable(String),
 }
@@ -134,13 +139,17 @@ impl Launcher {
                 .collect(),
         };
         if let Some(socket) = &self.runner_socket {
-            match runner::request_run(socket, &job).await {
+            let restriction = match runner::request_run(socket, &job).await {
                 Ok(RunReply::Ran(result)) => return result,
-                // `inspect` reports both cases. The unit does not let the agent's children change their user.
-                Ok(RunReply::Declined) => job.program.user = None,
-                Err(error) if is_runner_absent(&error) => job.program.user = None,
+                Ok(RunReply::Declined(restriction)) => restriction,
+                Err(error) if is_runner_absent(&error) => describe_absent_runner(),
                 Err(error) => return Err(format!("{}: {error}", runner::UNIT)),
+            };
+            if job.program.look_up_uid_unless_root()?.is_some() {
+                return Err(restriction.cause);
             }
+            // `user: root` would go through setpriv, and the unit does not let the agent's children set their groups.
+            job.program.user = None;
         }
         let leftovers = match purpose {
             Purpose::Check => Leftovers::Kill,
@@ -157,13 +166,11 @@ impl Launcher {
                 .map_or_else(Readiness::Unrunnable, |()| Readiness::Ready));
         };
         match runner::request_inspection(socket, program) {
-            Err(error) if is_runner_absent(&error) => Ok(Readiness::Restricted(Restriction {
-                cause: format!("{} does not run", runner::UNIT),
-                advice: "start it".to_owned(),
-                command: ["systemctl", "start", runner::UNIT]
-                    .map(String::from)
-                    .into(),
-            })),
+            Err(error) if is_runner_absent(&error) => Ok(match program.look_up_uid_unless_root() {
+                Ok(None) => Readiness::Restricted(describe_absent_runner()),
+                Ok(Some(_)) => Readiness::Refused(describe_absent_runner()),
+                Err(fault) => Readiness::Unrunnable(fault),
+            }),
             readiness => readiness,
         }
     }
@@ -177,8 +184,8 @@ impl Launcher {
         };
         let socket = self.runner_socket.as_ref().ok_or(&fault)?;
         match runner::request_inspection(socket, program) {
-            Ok(Readiness::Ready | Readiness::Restricted(_)) => Ok(()),
             Ok(Readiness::Unrunnable(fault)) => Err(fault),
+            Ok(_) => Ok(()),
             Err(error) => Err(format!("{fault}, and {}: {error}", runner::UNIT)),
         }
     }
@@ -189,6 +196,16 @@ fn is_runner_absent(error: &io::Error) -> bool {
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
     )
+}
+
+fn describe_absent_runner() -> Restriction {
+    Restriction {
+        cause: format!("{} does not run", runner::UNIT),
+        advice: "start it".to_owned(),
+        command: ["systemctl", "start", runner::UNIT]
+            .map(String::from)
+            .into(),
+    }
 }
 
 // === impl Program ===
@@ -206,11 +223,18 @@ impl Program {
 
     /// Returns the state of the program's files, as this process sees them.
     pub fn inspect(&self) -> Readiness {
-        let user = self.verify_runnable().and_then(|()| self.look_up_user());
-        match user.map(|user| ownership::verify_program(self, user.map(|user| user.uid))) {
-            Ok(Ok(())) => Readiness::Ready,
-            Ok(Err(restriction)) => Readiness::Restricted(restriction),
-            Err(fault) => Readiness::Unrunnable(fault),
+        let runnable = self.verify_runnable();
+        let user = match runnable.and_then(|()| self.look_up_uid_unless_root()) {
+            Ok(user) => user,
+            Err(fault) => return Readiness::Unrunnable(fault),
+        };
+        let configuration = ownership::verify_configuration_file(self);
+        match (user, configuration, ownership::verify_code(self, user)) {
+            (_, Ok(()), Ok(())) => Readiness::Ready,
+            (None, Err(fault), _) | (None, _, Err(fault)) => Readiness::Restricted(fault),
+            // An account that can write the configuration could name any user.
+            (Some(_), Err(fault), _) => Readiness::Refused(fault),
+            (Some(_), Ok(()), Err(fault)) => Readiness::Replaceable(fault),
         }
     }
 
@@ -227,6 +251,12 @@ impl Program {
 
     fn look_up_user(&self) -> Result<Option<User>, String> {
         self.user.as_deref().map(look_up_user).transpose()
+    }
+
+    /// Returns the ID of the program's user, or `None` if that is root, under whatever name.
+    fn look_up_uid_unless_root(&self) -> Result<Option<Uid>, String> {
+        let uid = self.look_up_user()?.map(|user| user.uid);
+        Ok(uid.filter(|uid| !uid.is_root()))
     }
 }
 

@@ -21,12 +21,15 @@ const MAX_LINK_COUNT: u32 = 40;
 /// The number of bytes in which the kernel looks for a `#!` line.
 const SHEBANG_BYTES: u64 = 256;
 
-/// Checks the file that names `program`, the program, and the scripts and programs among its arguments. Files that
-/// those read or run in turn are the administrator's matter.
-pub(super) fn verify_program(program: &Program, user: Option<Uid>) -> Result<(), Restriction> {
-    if let Some(file) = &program.named_in {
-        verify_path(file, None)?;
-    }
+/// Checks that only root can change the file that names `program`.
+pub(super) fn verify_configuration_file(program: &Program) -> Result<(), Restriction> {
+    let file = program.named_in.as_deref();
+    file.map_or(Ok(()), |file| verify_path(file, None))
+}
+
+/// Checks the program, and the scripts and programs among its arguments. Files that those read or run in turn are the
+/// administrator's matter.
+pub(super) fn verify_code(program: &Program, user: Option<Uid>) -> Result<(), Restriction> {
     for file in list_code_files(program) {
         verify_path(file, user)?;
         let interpreter = read_interpreter(file).map_err(|error| report_error(file, &error))?;

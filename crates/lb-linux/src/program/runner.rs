@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    Job, Outcome, Program, Readiness,
+    Job, Outcome, Program, Readiness, Restriction,
     process::{self, Leftovers},
 };
 
@@ -43,8 +43,8 @@ enum Request<J = Job, P = Program> {
 #[derive(Serialize, Deserialize)]
 pub(super) enum RunReply {
     Ran(Result<Outcome, String>),
-    /// Another account could replace the program.
-    Declined,
+    /// Another account could gain root's rights through the program, or those of any user.
+    Declined(Restriction),
 }
 
 /// Creates the runner's socket, in place of one that an earlier runner has left.
@@ -90,7 +90,7 @@ async fn answer_request(stream: UnixStream) -> io::Result<()> {
     let reply = match serde_json::from_str::<Request>(&line)? {
         Request::Inspect(program) => encode_line(&inspect(program).await?)?,
         Request::Run(job) => tokio::select! {
-            reply = run_job_unless_replaceable(&job) => encode_line(&reply?)?,
+            reply = run_or_decline_job(&job) => encode_line(&reply?)?,
             _closed = stream.read_u8() => return Ok(()),
         },
     };
@@ -102,10 +102,12 @@ async fn inspect(program: Program) -> io::Result<Readiness> {
     Ok(spawn_blocking(move || program.inspect()).await?)
 }
 
-async fn run_job_unless_replaceable(job: &Job) -> io::Result<RunReply> {
+async fn run_or_decline_job(job: &Job) -> io::Result<RunReply> {
     Ok(match inspect(job.program.clone()).await? {
-        Readiness::Ready => RunReply::Ran(process::run_job(job, Leftovers::Keep).await),
-        Readiness::Restricted(_) => RunReply::Declined,
+        Readiness::Ready | Readiness::Replaceable(_) => {
+            RunReply::Ran(process::run_job(job, Leftovers::Keep).await)
+        }
+        Readiness::Restricted(fault) | Readiness::Refused(fault) => RunReply::Declined(fault),
         Readiness::Unrunnable(fault) => RunReply::Ran(Err(fault)),
     })
 }

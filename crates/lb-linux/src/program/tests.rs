@@ -7,7 +7,10 @@ use std::{
 };
 
 use nix::unistd::geteuid;
-use tokio::time::{sleep, timeout};
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use super::*;
 
@@ -96,6 +99,62 @@ async fn a_daemon_of_a_check_survives_it_and_may_write_only_with_the_runner() {
     wait_until(|| dir.path().join("written").exists()).await;
 }
 
+#[tokio::test]
+async fn only_a_program_of_root_falls_back_to_the_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let shared_file = dir.path().join("naru.yaml");
+    fs::write(&shared_file, "").unwrap();
+    fs::set_permissions(&shared_file, fs::Permissions::from_mode(0o666)).unwrap();
+    let away = Launcher {
+        runner_socket: Some(dir.path().join("none")),
+    };
+    for (launcher, named_in) in [(start_runner(dir.path()), Some(shared_file)), (away, None)] {
+        for user in [None, Some("root"), Some("nobody")] {
+            let program = Program {
+                user: user.map(String::from),
+                named_in: named_in.clone(),
+                ..Program::new("/bin/true")
+            };
+            let outcome = launcher.run(program.clone(), Purpose::Check, &[]).await;
+            let launcher = launcher.clone();
+            let readiness = spawn_blocking(move || launcher.inspect(&program).unwrap());
+            match (user, readiness.await.unwrap()) {
+                (Some("nobody"), Readiness::Refused(fault)) => {
+                    assert_eq!(outcome, Err(fault.cause));
+                }
+                (None | Some("root"), Readiness::Restricted(_)) => {
+                    assert_eq!(outcome.unwrap().ending, Ending::Exit(0));
+                }
+                unexpected => panic!("{unexpected:?}, {outcome:?}"),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_replaceable_program_with_a_user_runs_as_that_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = dir.path().join("check");
+    fs::write(&script, "id -un").unwrap();
+    for path in [dir.path(), &script] {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o775)).unwrap();
+    }
+    let program = Program {
+        arguments: vec![script.display().to_string()],
+        user: Some("nobody".to_owned()),
+        ..Program::new("/bin/sh")
+    };
+    assert!(matches!(program.inspect(), Readiness::Replaceable(_)));
+    let launcher = start_runner(dir.path());
+    let outcome = launcher.run(program, Purpose::Check, &[]).await.unwrap();
+    // A runner that is not root cannot change its user, and setpriv says so.
+    let expected = match geteuid().is_root() {
+        true => "nobody",
+        false => "setpriv:",
+    };
+    assert!(outcome.output.starts_with(expected), "{outcome:?}");
+}
+
 #[test]
 fn a_program_is_restricted_if_another_account_could_replace_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -147,7 +206,7 @@ fn a_program_is_restricted_if_another_account_could_replace_it() {
         let mut words = command.split(' ').map(expand);
         let mut program = Program::new(words.next().unwrap());
         program.arguments = words.collect();
-        let restriction = ownership::verify_program(&program, Some(geteuid())).err();
+        let restriction = ownership::verify_code(&program, Some(geteuid())).err();
         let found = restriction.map(|restriction| restriction.command.join(" "));
         assert_eq!(found.unwrap_or_default(), expand(remedy), "{command}");
     }
