@@ -162,7 +162,7 @@ impl Datapath {
         }
         if options.serves_internal_clients {
             programs.extend([TC_FROM_POD, TC_TO_POD]);
-            programs.extend(SOCKET_PROGRAMS);
+            programs.extend(SOCKET_PROGRAMS.map(|(name, _)| name));
         }
         if options.preloaded_programs != PreloadedPrograms::None {
             load_programs(&mut ebpf, &programs, options.max_loader_threads)?;

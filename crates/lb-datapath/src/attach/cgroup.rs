@@ -80,16 +80,23 @@ pub(super) fn find_programs_by_id(ids: &[u32]) -> Vec<ProgramInfo> {
 }
 
 /// Returns the frontends that a socket program of another Naru agent translates.
+///
+/// aya gives maps no names if it misreads the kernel's version. The result then has all frontends of that agent,
+/// because its other maps of frontends have the same layout.
 pub(super) fn frontends_served_by_socket_program(program: &ProgramInfo) -> Vec<Frontend> {
-    let mut ids = program.map_ids().ok().flatten().into_iter().flatten();
+    let ids = program.map_ids().ok().flatten().into_iter().flatten();
     // The kernel shortens names. A map that has outlived several upgrades may be named after its pin.
     let MapSpec { name, pin_name, .. } = table::SOCKET_FRONTENDS;
-    let has_name = |found: &str| found == pin_name || name.get(..15) == Some(found);
-    let is_internal =
-        |id: &u32| MapInfo::from_id(*id).is_ok_and(|map| map.name_as_str().is_some_and(has_name));
-    let map = ids.find(is_internal).and_then(|id| {
+    let may_match =
+        |found: &str| found.is_empty() || found == pin_name || name.get(..15) == Some(found);
+    let ids = ids.filter(|id| {
+        MapInfo::from_id(*id).is_ok_and(|map| map.name_as_str().is_some_and(may_match))
+    });
+    // The conversion checks the type of the map, and the sizes of its key and value.
+    let maps = ids.filter_map(|id| {
         let map = MapData::from_id(id).and_then(Map::from_map_data);
         map.and_then(HashMap::<_, Frontend, u32>::try_from).ok()
     });
-    map.map_or_else(Vec::new, |map| map.keys().flatten().collect())
+    maps.flat_map(|map| Vec::from_iter(map.keys().flatten()))
+        .collect()
 }

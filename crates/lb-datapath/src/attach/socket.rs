@@ -4,15 +4,14 @@
 use std::{
     fs::{self, File},
     net::SocketAddr,
+    os::fd::AsFd,
     path::{Path, PathBuf},
     thread::sleep,
     time::Duration,
 };
 
-use aya::programs::{
-    CgroupAttachMode, CgroupSockAddr, ProgramError, SockOps,
-    links::{FdLink, LinkError},
-};
+use aya::programs::links::FdLink;
+use aya_obj::generated::bpf_attach_type::{self, *};
 use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
 
@@ -20,32 +19,29 @@ use super::{cgroup, pins::open_pinned_link, unpin};
 use crate::{
     Datapath, Links,
     error::{DatapathError, Result},
+    kernel::syscall::{create_cgroup_link, pin_object},
     load::{find_program, load_program},
     pin_dir::LINKS_DIR,
 };
 
-/// The names of the cgroup programs for socket-level load balancing, in attach order. The programs that
+/// The cgroup programs for socket-level load balancing and their hooks, in attach order. The programs that
 /// translate a destination come last, because the others have no effect until a destination has been
 /// translated.
-pub(crate) const SOCKET_PROGRAMS: [&str; 9] = [
-    SOCK_OPS,
-    "naru_getpeername4",
-    "naru_getpeername6",
-    "naru_recvmsg4",
-    "naru_recvmsg6",
-    "naru_sendmsg4",
-    "naru_sendmsg6",
-    CONNECT4,
-    "naru_connect6",
+pub(crate) const SOCKET_PROGRAMS: [(&str, bpf_attach_type); 9] = [
+    ("naru_sock_ops", BPF_CGROUP_SOCK_OPS),
+    ("naru_getpeername4", BPF_CGROUP_INET4_GETPEERNAME),
+    ("naru_getpeername6", BPF_CGROUP_INET6_GETPEERNAME),
+    ("naru_recvmsg4", BPF_CGROUP_UDP4_RECVMSG),
+    ("naru_recvmsg6", BPF_CGROUP_UDP6_RECVMSG),
+    ("naru_sendmsg4", BPF_CGROUP_UDP4_SENDMSG),
+    ("naru_sendmsg6", BPF_CGROUP_UDP6_SENDMSG),
+    (CONNECT4, BPF_CGROUP_INET4_CONNECT),
+    ("naru_connect6", BPF_CGROUP_INET6_CONNECT),
 ];
 
 /// Name of the IPv4 `connect` program. Another Naru agent on the same cgroup is detected by this
 /// name.
 const CONNECT4: &str = "naru_connect4";
-
-/// Name of the `sock_ops` program, which samples connection attempts of TCP sockets to detect backends
-/// that do not answer.
-const SOCK_OPS: &str = "naru_sock_ops";
 
 impl Datapath {
     /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
@@ -57,7 +53,7 @@ impl Datapath {
     /// its peer.
     pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
         let Some(path) = cgroup else {
-            for name in SOCKET_PROGRAMS {
+            for (name, _) in SOCKET_PROGRAMS {
                 unpin::detach_and_remove(&self.links.cgroup_link_pin_path(name))?;
             }
             return Ok(());
@@ -65,24 +61,9 @@ impl Datapath {
         let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let _lock = lock_cgroup(path);
         self.check_no_conflicting_agent_on_cgroup(path, &cgroup)?;
-        for name in SOCKET_PROGRAMS {
-            load_program(name, find_program(&mut self.links.ebpf, name)?)?;
-            // Links always coexist with other programs, and the kernel rejects the flag that asks
-            // for it.
-            let mode = CgroupAttachMode::Single;
-            if name == SOCK_OPS {
-                let program: &mut SockOps = find_program(&mut self.links.ebpf, name)?;
-                let link = program
-                    .attach(&cgroup, mode)
-                    .and_then(|id| program.take_link(id));
-                self.links.replace_pinned_cgroup_link(path, name, link)?;
-            } else {
-                let program: &mut CgroupSockAddr = find_program(&mut self.links.ebpf, name)?;
-                let link = program
-                    .attach(&cgroup, mode)
-                    .and_then(|id| program.take_link(id));
-                self.links.replace_pinned_cgroup_link(path, name, link)?;
-            }
+        for (name, hook) in SOCKET_PROGRAMS {
+            self.links
+                .replace_pinned_cgroup_link(path, &cgroup, name, hook)?;
         }
         Ok(())
     }
@@ -132,30 +113,30 @@ impl Datapath {
 }
 
 impl Links {
-    /// Pins a new cgroup link and detaches the previous agent's link for the same program.
-    fn replace_pinned_cgroup_link<L>(
-        &self,
-        cgroup: &Path,
+    /// Attaches a program with a new pinned link, and detaches the previous agent's link for the same program.
+    fn replace_pinned_cgroup_link(
+        &mut self,
+        path: &Path,
+        cgroup: &File,
         program: &'static str,
-        link: std::result::Result<L, ProgramError>,
-    ) -> Result<()>
-    where
-        FdLink: TryFrom<L, Error = LinkError>,
-    {
+        hook: bpf_attach_type,
+    ) -> Result<()> {
         let failed = |reason| DatapathError::Cgroup {
-            path: cgroup.to_owned(),
+            path: path.to_owned(),
             program,
             reason,
         };
-        let link = link.map_err(format_error_chain).map_err(failed)?;
-        let link = FdLink::try_from(link)
+        let loaded = find_program(&mut self.ebpf, program)?;
+        load_program(program, loaded)?;
+        let fd = loaded.fd().map_err(format_error_chain).map_err(failed)?;
+        let link = create_cgroup_link(fd.as_fd(), cgroup.as_fd(), hook)
             .map_err(format_error_chain)
             .map_err(failed)?;
         let pin = self.cgroup_link_pin_path(program);
         // A BPF file system does not allow dots in names.
         let temporary_pin = self.cgroup_link_pin_path(&format!("{program}-new"));
         unpin::detach_and_remove(&temporary_pin)?;
-        link.pin(&temporary_pin)
+        pin_object(link.as_fd(), &temporary_pin)
             .map_err(format_error_chain)
             .map_err(failed)?;
         unpin::detach_and_remove(&pin)?;

@@ -137,6 +137,23 @@ pub(crate) fn create_netfilter_link(
     unsafe { call_bpf(bpf_cmd::BPF_LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
 }
 
+/// Attaches a program to a hook of a cgroup, beside the programs that are there.
+///
+/// aya's methods choose between a link and `BPF_PROG_ATTACH` by the kernel's version, and misread the
+/// `Debian 1:6.12.47` of Raspberry Pi OS as Linux 1.6.
+pub(crate) fn create_cgroup_link(
+    program: BorrowedFd<'_>,
+    cgroup: BorrowedFd<'_>,
+    hook: bpf_attach_type,
+) -> io::Result<OwnedFd> {
+    let mut attr = create_zeroed_attr();
+    attr.link_create.__bindgen_anon_1.prog_fd = program.as_raw_fd() as u32;
+    attr.link_create.__bindgen_anon_2.target_fd = cgroup.as_raw_fd() as u32;
+    attr.link_create.attach_type = hook as u32;
+    // SAFETY: the attribute holds no pointer, and the call returns a new file descriptor.
+    unsafe { call_bpf(bpf_cmd::BPF_LINK_CREATE, &mut attr).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
 fn load_instructions(
     kind: bpf_prog_type,
     attach_type: bpf_attach_type,

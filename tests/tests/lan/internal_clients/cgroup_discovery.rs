@@ -4,7 +4,7 @@
 use std::{fs, os::unix::fs::symlink};
 
 use lb_datapath::has_third_party_connect_programs;
-use naru_lab::AgentOptions;
+use naru_lab::{AgentOptions, Topology};
 
 use crate::support::{
     cgroup::CgroupScene,
@@ -33,7 +33,19 @@ fn cgroup_v2_is_found_in_the_unified_subdirectory_of_a_hybrid_hierarchy() {
 
 #[test]
 fn a_second_agent_on_the_same_cgroup_is_refused_only_if_it_serves_the_same_addresses() {
-    let fixture = CgroupScene::new();
+    // The first agent's `uname` reports Linux 2.6, so aya takes the kernel for as old as on Raspberry Pi OS.
+    // Only the kernels of Debian and Ubuntu tell aya their version in another way.
+    let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
+    let cgroup = lab.create_cgroup(NODE).unwrap();
+    let options = scene::agent_options(&manifests)
+        .args(["--cgroup", cgroup.path().to_str().unwrap()])
+        .with_launcher(["setarch", "--uname-2.6"].map(String::from).into());
+    let scene = Scene {
+        agent: lab.start_agent(NODE, options).unwrap(),
+        manifests,
+        lab,
+    };
+    let fixture = CgroupScene { scene, cgroup };
     let (scene, cgroup) = (&fixture.scene, fixture.cgroup.path().to_str().unwrap());
     let same_vip = scene::agent_options(&scene.manifests).args(["--cgroup", cgroup]);
     let refusal = scene
