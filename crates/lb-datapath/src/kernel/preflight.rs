@@ -109,13 +109,20 @@ fn check_softirqs_are_serialised() -> Result<()> {
 
 /// Returns whether a task that has disabled softirqs can be preempted by another that does. With
 /// `PREEMPT_RT`, a per-CPU lock has prevented that until Linux 6.18 made the lock optional. No probe can
-/// tell, because the preemption is rare.
+/// tell, because the preemption is rare. The kernel's configuration tells if it has the option, also as a
+/// backport. The version decides only otherwise, as in a container without `/boot`.
 fn can_preempt_softirqs(release: &str, version: &str, read_config: impl Fn() -> String) -> bool {
+    if !version.split_whitespace().any(|word| word == "PREEMPT_RT") {
+        return false;
+    }
+    let configured = read_config().lines().find_map(|line| match line {
+        "CONFIG_PREEMPT_RT_NEEDS_BH_LOCK=y" => Some(false),
+        "# CONFIG_PREEMPT_RT_NEEDS_BH_LOCK is not set" => Some(true),
+        _ => None,
+    });
     let numbers = release.split(|c: char| !c.is_ascii_digit());
     let numbers: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
-    version.split_whitespace().any(|word| word == "PREEMPT_RT")
-        && numbers.as_slice() >= [6, 18].as_slice()
-        && !(read_config().lines()).any(|line| line == "CONFIG_PREEMPT_RT_NEEDS_BH_LOCK=y")
+    configured.unwrap_or(numbers.as_slice() >= [6, 18].as_slice())
 }
 
 /// Checks that the kernel has the features that socket-level load balancing needs.
@@ -201,6 +208,7 @@ mod tests {
         let unlocked = "# CONFIG_PREEMPT_RT_NEEDS_BH_LOCK is not set\n";
         for (release, version, config, is_refused) in [
             ("6.18.5+deb14-rt-amd64", real_time, unlocked, true),
+            ("6.12.0-200.el10.x86_64+rt", real_time, unlocked, true),
             ("7.0.0-rt1", real_time, "", true),
             ("7.0.0-rt1", real_time, locked, false),
             ("6.12.90+deb13-rt-amd64", real_time, "", false),
