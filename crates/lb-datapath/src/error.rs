@@ -112,6 +112,14 @@ pub enum DatapathError {
         frontend: std::net::SocketAddr,
     },
     #[error(
+        "making {interface} promiscuous failed: {source}; its firmware hides ARP requests for virtual \
+         IPs until you run `ip link set {interface} promisc on`"
+    )]
+    Promiscuous {
+        interface: String,
+        source: io::Error,
+    },
+    #[error(
         "changing the veth pair naru-node and naru-peer failed: {0}; processes of the node need it \
          to reach Services over UDP, so load the kernel module veth, and allow IPv6 on new \
          interfaces if the node has IPv6"

@@ -63,6 +63,7 @@ pub use self::{
             BPFFS, PinLifetime, check_bpf_prerequisites, check_socket_lb_prerequisites,
             mount_bpffs_if_missing,
         },
+        promiscuous::PromiscuousCards,
         syscall::repeat_interrupted_call,
         tc_mechanism::RequestedTcMechanism,
         xtables::{has_legacy_rules, read_legacy_tables},

@@ -6,6 +6,7 @@ pub(super) mod ethtool;
 pub(super) mod features;
 pub(super) mod multicast;
 pub(super) mod preflight;
+pub(super) mod promiscuous;
 pub(super) mod syscall;
 pub(super) mod tc_mechanism;
 pub(super) mod xtables;

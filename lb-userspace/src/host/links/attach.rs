@@ -92,6 +92,10 @@ impl HostInterfaces {
         failures.extend(errors.into_iter().map(AttachFailure::non_fatal));
         failures.extend(self.attach_non_announcing_client_interfaces(datapath, snapshot));
         self.refresh_xdp_redirect_targets();
+        let links = snapshot.links.values();
+        let announcing = Vec::from_iter(links.filter(|link| self.is_client_facing(link.index)));
+        let synced = self.promiscuous_cards.sync(announcing.into_iter());
+        failures.extend(synced.err().map(AttachFailure::non_fatal));
         failures
     }
 

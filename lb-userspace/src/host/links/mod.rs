@@ -9,6 +9,7 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
+use lb_datapath::PromiscuousCards;
 use lb_findings::{Finding, FindingId};
 use lb_group::election::InterfaceSubnets;
 use lb_linux::{
@@ -53,6 +54,7 @@ pub(crate) struct HostInterfaces {
     pub(crate) hook_faults: BTreeMap<u32, Finding>,
     /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
     ifindexes_warned_about_vlan_stripping: BTreeSet<u32>,
+    promiscuous_cards: PromiscuousCards,
 }
 
 /// The reason why this node's interfaces cannot bring clients to a VIP.

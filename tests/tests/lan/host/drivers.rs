@@ -1,15 +1,18 @@
-//! Restarts do not involve the network driver, and nodes take turns when they must involve it.
+//! Restarts do not involve the network driver, and nodes take turns when they must involve it. A card whose
+//! firmware handles ARP is made promiscuous.
 
 use std::{
     fs, thread,
     time::{Duration, SystemTime},
 };
 
-use naru_lab::{NetNs, Topology, UPLINK};
+use lb_datapath::PromiscuousCards;
+use lb_linux::net::Link;
+use naru_lab::{Lab, NetNs, Topology, UPLINK};
 use naru_tests::xdp::{DriverAttachment, read_dispatched_program_id};
 
 use crate::support::scene::{
-    NATIVE_XDP_ARGS, START_TIMEOUT, Scene, agent_options, assert_round_robin, build_lab,
+    NATIVE_XDP_ARGS, NODE, START_TIMEOUT, Scene, agent_options, assert_round_robin, build_lab,
     retry_until_ok, wait_until,
 };
 
@@ -38,6 +41,29 @@ fn restarts_replace_the_xdp_program_without_attaching_to_the_driver() {
         DriverAttachment::read_from_pins(&pin_dir) != first
     });
     assert_round_robin(&scene.udp_responders(22_000..22_010), scene.pods());
+}
+
+#[test]
+fn only_a_card_whose_firmware_handles_arp_is_promiscuous_and_only_while_it_announces() {
+    let lab = Lab::build(Topology::with_node_count(1)).unwrap();
+    let node = lab.netns(NODE);
+    let read_link = || {
+        let shown = node.run("ip", &["-details", "-json", "link", "show", UPLINK]);
+        serde_json::from_str::<serde_json::Value>(&shown.unwrap()).unwrap()[0].take()
+    };
+    let (mut cards, mut link) = (PromiscuousCards::default(), Link::default());
+    link.index = read_link()["ifindex"].as_u64().unwrap() as u32;
+    for (driver, is_announcing, requests) in [
+        ("bcmgenet", true, 0),
+        ("brcmfmac", true, 1),
+        ("brcmfmac", true, 1),
+        ("brcmfmac", false, 0),
+    ] {
+        link.card.driver = driver.to_owned();
+        let sync = || cards.sync(is_announcing.then_some(&link).into_iter());
+        node.run_inside(sync).unwrap().unwrap();
+        assert_eq!(read_link()["promiscuity"], requests, "{driver}");
+    }
 }
 
 /// Waits until `interface` has an XDP program, and returns the time at which that was seen.
