@@ -56,7 +56,7 @@ pub use self::{
     kernel::{
         drivers::{
             DriverWithResetOnXdpAttach, can_send_redirected_frames, has_fast_xdp_driver,
-            identify_cards, may_reset_link_for_xdp,
+            hides_headers_from_xdp, identify_cards, may_reset_link_for_xdp,
         },
         ethtool::disable_lro,
         preflight::{

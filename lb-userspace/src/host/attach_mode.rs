@@ -45,7 +45,9 @@ impl HookPolicy {
             AttachMode::Generic | AttachMode::Tc => Mode(self.requested),
             _ if link.is_tunnel() => Mode(AttachMode::Tc),
             AttachMode::Auto
-                if self.has_calico || !lb_datapath::has_fast_xdp_driver(&link.card) =>
+                if self.has_calico
+                    || !lb_datapath::has_fast_xdp_driver(&link.card)
+                    || lb_datapath::hides_headers_from_xdp(&link.card, link.mtu) =>
             {
                 Mode(AttachMode::Tc)
             }
@@ -180,6 +182,22 @@ mod tests {
             ..build_policy(Auto)
         };
         assert!(!beside_calico.tries_native_xdp(&build_card("ice", Some(25_000))));
+    }
+
+    #[test]
+    fn auto_takes_tc_on_a_mellanox_card_with_jumbo_frames() {
+        for (driver, mtu, mode) in [
+            ("mlx5_core", 3498, Auto),
+            ("mlx5_core", 3499, Tc),
+            ("ice", 9000, Auto),
+        ] {
+            let card = Link {
+                mtu,
+                ..build_card(driver, Some(25_000))
+            };
+            let hook = build_policy(Auto).select_hook(&card, true);
+            assert_eq!(hook, Mode(mode), "{driver} {mtu}");
+        }
     }
 
     #[test]

@@ -26,31 +26,18 @@ const DRIVERS_RESETTING_FOR_FIRST_PROGRAM: [&str; 6] =
 
 /// The drivers of physical cards with 10 Gbit/s or more that have native XDP.
 const FAST_DRIVERS_WITH_NATIVE_XDP: [&str; 7] = [
-    "atlantic",
-    "bnxt_en",
-    "i40e",
-    "ice",
-    "ixgbe",
-    "mlx4_en",
-    "mlx5_core",
+    "atlantic", "bnxt_en", "i40e", "ice", "ixgbe", "mlx4_en", MLX5,
 ];
 /// The drivers that are known to have `ndo_xdp_xmit`, for kernels that do not report it.
 const DRIVERS_SENDING_REDIRECTED_FRAMES: [&str; 9] = [
-    "atlantic",
-    "bnxt_en",
-    "i40e",
-    "ice",
-    "igb",
-    "igc",
-    "ixgbe",
-    "mlx5_core",
-    VIRTIO_NET,
+    "atlantic", "bnxt_en", "i40e", "ice", "igb", "igc", "ixgbe", MLX5, VIRTIO_NET,
 ];
+const MLX5: &str = "mlx5_core";
 const VIRTIO_NET: &str = "virtio_net";
 /// The largest MTU whose frames fit into one buffer of a page with all these drivers.
 const MAX_SINGLE_BUFFER_MTU: u32 = 3000;
-/// The largest MTU at which `virtio_net` needs no multi-buffer XDP.
-const MAX_SINGLE_BUFFER_MTU_OF_VIRTIO: u32 = 3498;
+/// The largest MTU at which `virtio_net` and `mlx5_core` need no multi-buffer XDP, with pages of 4 KiB.
+const MAX_MTU_IN_WHOLE_PAGE: u32 = 3498;
 
 impl DriverWithResetOnXdpAttach {
     /// Returns the driver with this name if it is known to reset the device when an XDP program is attached.
@@ -68,6 +55,12 @@ impl DriverWithResetOnXdpAttach {
 /// Returns whether the card's driver belongs to physical cards with 10 Gbit/s or more, and has native XDP.
 pub fn has_fast_xdp_driver(card: &Card) -> bool {
     FAST_DRIVERS_WITH_NATIVE_XDP.contains(&card.driver.as_str())
+}
+
+/// Returns whether the card gives XDP frames whose headers are not in the linear part, which is all that the
+/// program reads. With multi-buffer XDP, the default receive queue of `mlx5_core` leaves that part empty.
+pub fn hides_headers_from_xdp(card: &Card, mtu: u32) -> bool {
+    card.driver == MLX5 && mtu > MAX_MTU_IN_WHOLE_PAGE
 }
 
 /// Returns whether the card's link may go down when native XDP is removed.
@@ -93,7 +86,7 @@ pub fn identify_cards(snapshot: &mut NetworkSnapshot) {
     let links = snapshot.links.values_mut();
     for link in links.filter(|link| link.kind == LinkKind::Other && link.mac.is_some()) {
         let driver = read_driver_name(link.index);
-        let is_too_large = driver == VIRTIO_NET && link.mtu > MAX_SINGLE_BUFFER_MTU_OF_VIRTIO;
+        let is_too_large = driver == VIRTIO_NET && link.mtu > MAX_MTU_IN_WHOLE_PAGE;
         let features = || XdpFeatures::query(link.index).ok().flatten();
         link.card = Card {
             speed_mbps: read_speed(link.index).filter(|_| link.carrier),
