@@ -24,6 +24,7 @@ add_file $debian/naru.service usr/lib/systemd/system/naru.service
 add_file $debian/naru-programs.service usr/lib/systemd/system/naru-programs.service
 # naru.env is no conffile, which dpkg would replace with a changed default. postinst creates it once.
 add_file $debian/naru.env usr/share/naru/naru.env
+install $debian/may-restart "$root/usr/share/naru"
 add_file $debian/manifests-README etc/naru/manifests/README
 add_file $debian/copyright $doc/copyright
 add_file $debian/naru.yaml $doc/examples/naru.yaml

@@ -41,7 +41,9 @@ touch '%{buildroot}/etc/naru/naru.env'
 # The unit is not enabled, because it needs a configuration first.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
-    systemctl try-restart naru.service || echo "naru: the agent did not restart; see journalctl -u naru" >&2
+    if /usr/share/naru/may-restart; then
+        systemctl try-restart naru.service || echo "naru: the agent did not restart; see journalctl -u naru" >&2
+    fi
 fi
 
 %preun

@@ -1,5 +1,5 @@
-//! Tests the files that the Debian package ships with the binary: the example configuration, the
-//! manual pages and the systemd unit.
+//! Tests the files that the packages ship with the binary: the example configuration, the
+//! manual pages, the systemd unit and the scripts of an upgrade.
 #![allow(clippy::unwrap_used)]
 #![forbid(unsafe_code)]
 
@@ -58,4 +58,27 @@ fn systemd_unit_does_not_restart_an_agent_without_a_configuration_source() {
         .find_map(|line| line.strip_prefix("RestartPreventExitStatus="));
     let mut prevented = prevented.unwrap().split(' ');
     assert!(prevented.any(|status| status == code.to_string()), "{code}");
+}
+
+#[test]
+fn both_packages_leave_the_agent_running_if_a_restart_would_shut_a_frontend() {
+    // Aliases stand in for the host's commands, and a subshell for the script that both packages call.
+    const STAND_INS: &str = "alias systemctl=echo deb-systemd-invoke=echo deb-systemd-helper=true cp=true
+        alias systemd-run='sh -c \"exit $CHECK_STATUS\"'\n";
+    let (_, scriptlets) = include_str!("../rpm/naru.spec").split_once("\n%post\n").unwrap();
+    let (of_rpm, _) = scriptlets.split_once("\n%").unwrap();
+    let shared = format!("(set +e\n{})", include_str!("../debian/may-restart"));
+    for script in [include_str!("../debian/postinst"), of_rpm] {
+        let script = script
+            .replace("/run/systemd/system", "/")
+            .replace("/usr/share/naru/may-restart", &shared);
+        for (check_status, restarts) in [("0", true), ("1", true), ("3", false)] {
+            let mut shell = Command::new("/bin/sh");
+            shell.arg("-c").arg(format!("{STAND_INS}{script}"));
+            let output = shell.env("CHECK_STATUS", check_status).output().unwrap();
+            let commands = String::from_utf8_lossy(&output.stdout);
+            assert!(output.status.success(), "{output:?}");
+            assert_eq!(commands.contains("try-restart"), restarts, "{output:?}");
+        }
+    }
 }
