@@ -61,11 +61,27 @@ fn systemd_unit_does_not_restart_an_agent_without_a_configuration_source() {
 }
 
 #[test]
+fn the_units_run_only_naru_and_the_shell_because_the_packages_depend_on_nothing() {
+    let units = [
+        include_str!("../debian/naru.service"),
+        include_str!("../debian/naru-programs.service"),
+    ];
+    let lines = units.iter().flat_map(|unit| unit.lines());
+    for line in lines.filter(|line| line.starts_with("Exec")) {
+        let program = line.split(['=', ' ']).nth(1).unwrap();
+        assert!(["/usr/bin/naru", "/bin/sh"].contains(&program), "{line}");
+    }
+}
+
+#[test]
 fn both_packages_leave_the_agent_running_if_a_restart_would_shut_a_frontend() {
     // Aliases stand in for the host's commands, and a subshell for the script that both packages call.
-    const STAND_INS: &str = "alias systemctl=echo deb-systemd-invoke=echo deb-systemd-helper=true cp=true
+    const STAND_INS: &str =
+        "alias systemctl=echo deb-systemd-invoke=echo deb-systemd-helper=true cp=true
         alias systemd-run='sh -c \"exit $CHECK_STATUS\"'\n";
-    let (_, scriptlets) = include_str!("../rpm/naru.spec").split_once("\n%post\n").unwrap();
+    let (_, scriptlets) = include_str!("../rpm/naru.spec")
+        .split_once("\n%post\n")
+        .unwrap();
     let (of_rpm, _) = scriptlets.split_once("\n%").unwrap();
     let shared = format!("(set +e\n{})", include_str!("../debian/may-restart"));
     for script in [include_str!("../debian/postinst"), of_rpm] {
