@@ -14,10 +14,10 @@ const HOST_SYSCTL_DIR: &str = "/host/proc/sys/net/netfilter";
 const IDLE_SECONDS: u32 = 26 * 3600;
 /// The time for which Naru and kube-proxy keep a half-closed connection, in seconds.
 const HALF_CLOSED_SECONDS: u32 = 3600;
-/// The number of conntrack table entries that kube-proxy configures per CPU. A host with fewer than
-/// [`MIN_CPUS`] CPUs is treated as having that many.
+/// The number of conntrack table entries that kube-proxy configures per CPU, and its bounds for their sum.
 const ENTRIES_PER_CPU: u32 = 32_768;
-const MIN_CPUS: u32 = 4;
+const MIN_ENTRIES: u32 = 131_072;
+const MAX_ENTRIES: u32 = 1_048_576;
 
 /// Returns whether conntrack has entries in this network namespace. The kernel tracks connections only
 /// if a firewall or NAT rule needs that.
@@ -70,7 +70,7 @@ pub(super) fn raise_unacknowledged_timeout() -> io::Result<()> {
 /// Fails if the sysctl cannot be written.
 pub fn raise_conntrack_size(cpus: u32) -> io::Result<()> {
     const NAME: &str = "nf_conntrack_max";
-    let needed = cpus.max(MIN_CPUS).saturating_mul(ENTRIES_PER_CPU);
+    let needed = compute_conntrack_size(cpus);
     // A size of 0 means no limit.
     let is_too_small = read_sysctl(NAME)?.is_some_and(|size| (1..needed).contains(&size));
     if !is_too_small
@@ -81,6 +81,11 @@ pub fn raise_conntrack_size(cpus: u32) -> io::Result<()> {
         return Ok(());
     }
     write_sysctl(NAME, needed)
+}
+
+fn compute_conntrack_size(cpus: u32) -> u32 {
+    let scaled = cpus.saturating_mul(ENTRIES_PER_CPU);
+    scaled.clamp(MIN_ENTRIES, MAX_ENTRIES)
 }
 
 /// Returns the value of a sysctl, or `None` if conntrack is not loaded.
@@ -103,4 +108,15 @@ fn write_sysctl(name: &str, value: u32) -> io::Result<()> {
         .map_err(|error| {
             io::Error::other(format!("{error}; run `sysctl -w {setting}` on this host"))
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_grows_with_the_cpus_between_the_bounds_of_kube_proxy() {
+        let sizes = [1, 8, 32, 256].map(compute_conntrack_size);
+        assert_eq!(sizes, [131_072, 262_144, 1_048_576, 1_048_576]);
+    }
 }
