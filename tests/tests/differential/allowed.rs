@@ -188,8 +188,13 @@ fn is_excluded_by_new_source_ranges(finding: &Finding<'_>) -> bool {
         && matches!(finding.find_broken_socket(), Some((_, Failure::Timeout)))
 }
 
+/// Recognizes a flow to a node port. kube-proxy clears those to the Service's addresses, as Naru does.
 fn is_udp_flow_without_endpoints(finding: &Finding<'_>) -> bool {
     finding.probe.socket_kind != SocketKind::Tcp
+        && matches!(
+            finding.probe.frontend,
+            Frontend::NodePort(_) | Frontend::GatewayNodePort | Frontend::LoopbackNodePort
+        )
         && finding.find_broken_socket().is_some()
         && !finding
             .service
