@@ -158,8 +158,9 @@ impl PodVeths {
         let routes = select_alias_routes(inputs);
         let stack_end = net::find_node_veth().map(|veth| veth.host_stack_end_ifindex);
         let ends = inputs.snapshot.links.values();
-        let mut is_intact =
-            stack_end.is_some() && ends.filter(|link| link.is_node_veth()).all(|link| link.up);
+        let mut is_intact = stack_end.is_some()
+            && ends.filter(|link| link.is_node_veth()).all(|link| link.up)
+            && !net::is_node_veth_filter_strict();
         for route in &routes {
             let family = Family::of(route.source);
             for (addr, egress) in [

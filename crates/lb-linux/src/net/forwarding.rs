@@ -77,6 +77,6 @@ fn enable_ipv6_forwarding_on_loopback() -> io::Result<()> {
     enabled.and(write_all("1"))
 }
 
-fn has_value(sysctl: &Path, value: &str) -> bool {
+pub(super) fn has_value(sysctl: &Path, value: &str) -> bool {
     fs::read_to_string(sysctl).is_ok_and(|text| text.trim() == value)
 }

@@ -85,7 +85,7 @@ pub use self::{
     neighbour::NeighbourResolution,
     node_veth::{
         FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
-        find_node_veth, install_frontend_alias_and_hairpin_routes,
+        find_node_veth, install_frontend_alias_and_hairpin_routes, is_node_veth_filter_strict,
     },
     question_routes::{QuestionRoutes, is_question_delivered},
     route::{Route, RouteKind, is_local_endpoint},

@@ -8,6 +8,7 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr},
+    path::Path,
 };
 
 use lb_common::{
@@ -35,6 +36,7 @@ use rtnetlink::{
 
 use super::{
     blocking_request::send_blocking_request,
+    forwarding::has_value,
     ipv4_settings::{Ipv4Setting, write_ipv4_setting},
 };
 
@@ -79,6 +81,13 @@ pub fn find_node_veth() -> Option<HostTrafficVethPair> {
         host_stack_end_ifindex: if_nametoindex(STACK_END).ok()?,
         nat_end_ifindex: if_nametoindex(TRANSLATING_END).ok()?,
     })
+}
+
+/// Returns whether `naru-node` has a strict reverse path filter, which drops a reply whose source is routed elsewhere.
+/// udev applies `net.ipv4.conf.*.rp_filter` to each new interface, after [`configure_node_veth`] has returned.
+pub fn is_node_veth_filter_strict() -> bool {
+    let path = format!("/proc/sys/net/ipv4/conf/{STACK_END}/rp_filter");
+    has_value(Path::new(&path), "1")
 }
 
 /// Creates the veth pair through which the node's own processes reach services, unless it exists, and

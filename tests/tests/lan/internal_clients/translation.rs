@@ -161,11 +161,18 @@ fn pods_and_the_node_reach_backends_behind_a_tunnel_with_clsact_filters() {
         let answer = ask_in_all_ways(&lab, machine, CLUSTER_IP.into(), 80);
         assert_eq!(answer, format!("{} {source}", remote.name));
     }
+    // udev does this on RHEL. The new bridge below makes the agent look at the interfaces.
+    node.set_sysctls(&[("ipv4/conf/naru-node/rp_filter", "1")])
+        .unwrap();
     // Scripts take the first address for the host's, also if its interface is newer than Naru's.
     let addresses =
         "ip link add br9 up type bridge; ip address add 10.9.0.1/24 dev br9; hostname -I";
     let addresses = node.run_shell(addresses).unwrap();
     assert!(addresses.contains("10.9.0.1 127.78.0.1"), "{addresses}");
+    wait_until("the filter is loose again", || {
+        node.run_shell("grep 2 /proc/sys/net/ipv4/conf/naru-node/rp_filter")
+            .is_ok()
+    });
     node.run_shell("ip link delete naru-node").unwrap();
     wait_until("the new pair has its routes", || {
         node.run_shell("ip route show dev naru-node | grep 247")
