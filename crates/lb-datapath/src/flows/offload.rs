@@ -97,6 +97,7 @@ impl StackBypassApprover {
 
     fn approve_connection(&self, client: &Tuple) -> io::Result<()> {
         net::relax_conntrack_window_checks_and_timeout(client)?;
+        net::accept_resets_behind_acknowledged_data()?;
         for tuple in [*client, client.reversed()] {
             let key = hash::tuple_hash(&tuple, self.flow_hash_secret);
             let entry = StackBypassEntry::new_with_bypass_allowed(key).words();

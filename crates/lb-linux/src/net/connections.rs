@@ -21,6 +21,7 @@ use rtnetlink::{
 use super::{
     blocking_request::send_blocking_request,
     conntrack::{relax_conntrack_window_checks_and_timeout, remove_conntrack_entry},
+    conntrack_limits::accept_resets_behind_acknowledged_data,
     conntrack_limits::is_conntrack_in_use,
     netfilter::{Attributes, send_netfilter_request},
 };
@@ -114,9 +115,13 @@ pub fn relax_conntrack_for_bridged_connections(vips: &BTreeSet<IpAddr>) -> io::R
             }
         },
     )?;
+    if requests.is_empty() {
+        return Ok(());
+    }
     requests
         .iter()
-        .try_for_each(relax_conntrack_window_checks_and_timeout)
+        .try_for_each(relax_conntrack_window_checks_and_timeout)?;
+    accept_resets_behind_acknowledged_data()
 }
 
 /// Removes the conntrack entries of the UDP flows to `addresses` whose NAT no longer fits, and returns the

@@ -1,4 +1,4 @@
-//! Raises conntrack's timeouts and size, so that it keeps a connection for as long as Naru does.
+//! Sets conntrack's sysctls, so that it keeps a connection for as long as Naru does, and passes its packets.
 //!
 //! Masquerading and NetworkPolicies pass a reply only while conntrack knows its connection.
 
@@ -59,6 +59,23 @@ pub(super) fn raise_unacknowledged_timeout() -> io::Result<()> {
         Some(seconds) => Err(io::Error::other(format!(
             "net.netfilter.{NAME} is {seconds}, and would have to be {needed}"
         ))),
+    }
+}
+
+/// Makes conntrack pass a reset whose sequence number seems to be acknowledged already, if conntrack is in use.
+///
+/// Conntrack compares a reset with the highest ACK that it has seen inside the window, also for an entry with
+/// `IP_CT_TCP_FLAG_BE_LIBERAL`. Once 2 GiB have passed it by, a correct reset therefore looks old, and is invalid.
+/// No flag of an entry turns that check off: `IP_CT_TCP_FLAG_MAXACK_SET` returns with the next ACK inside the window.
+///
+/// # Errors
+///
+/// Fails if the sysctl cannot be written.
+pub fn accept_resets_behind_acknowledged_data() -> io::Result<()> {
+    const NAME: &str = "nf_conntrack_tcp_ignore_invalid_rst";
+    match read_sysctl(NAME)? == Some(0) && is_conntrack_in_use()? {
+        true => write_sysctl(NAME, 1),
+        false => Ok(()),
     }
 }
 

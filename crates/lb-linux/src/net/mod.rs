@@ -71,7 +71,9 @@ pub use self::{
         remove_udp_entries_of_moved_addresses,
     },
     conntrack::{insert_conntrack_entry, relax_conntrack_window_checks_and_timeout},
-    conntrack_limits::{raise_close_wait_timeout, raise_conntrack_size},
+    conntrack_limits::{
+        accept_resets_behind_acknowledged_data, raise_close_wait_timeout, raise_conntrack_size,
+    },
     error::NetError,
     events::{ChangedLinks, NetlinkEvents, NetworkChanges},
     fib::{DefaultRoutes, FibEntry},

@@ -2,16 +2,17 @@
 
 use std::{
     io::{self, Read, Write},
-    net::{IpAddr, TcpStream},
+    net::{IpAddr, TcpListener, TcpStream},
+    thread,
     time::{Duration, Instant},
 };
 
 use naru_lab::{IpFamilies, Topology};
 
 use crate::support::{
-    internal_scene::{CLUSTER_IP, InternalScene},
+    internal_scene::{CLUSTER_IP, InternalScene, TARGET_PORT},
     probe,
-    scene::{NODE, NetNs, PodSpec, wait_until},
+    scene::{NODE, NetNs, PodSpec, WAIT_TIMEOUT, wait_until},
 };
 
 const REQUESTS: u64 = 1_000;
@@ -128,6 +129,40 @@ impl TwoPods {
             assert!(ruled_at.elapsed() < Duration::from_secs(2), "{client}");
         }
     }
+
+    /// Aborts a connection of which conntrack has missed more than half the sequence space. The pods swap their
+    /// roles, because the server's port is taken.
+    fn assert_reset_arrives_after_long_bypass(&self) {
+        const MEBIBYTES: usize = 2_200;
+        let bind = || TcpListener::bind((self.client.address, TARGET_PORT));
+        let listener = self.lab.netns(&self.client.name).run_inside(bind);
+        let listener = listener.unwrap().unwrap();
+        self.lab.set_backend(self.client.address, NODE);
+        let frontend = (CLUSTER_IP, 80).into();
+        let mut sender = probe::connect(self.lab.netns(&self.server.name), 0, frontend).unwrap();
+        let mut receiver = listener.accept().unwrap().0;
+        receiver.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        sender.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        sender.set_nodelay(true).unwrap();
+        wait_until("most packets bypass the stack", || {
+            let before = self.count_forwarded_packets();
+            for _ in 0..REQUESTS {
+                sender.write_all(b"?").unwrap();
+                receiver.read_exact(&mut [0]).unwrap();
+            }
+            self.count_forwarded_packets() - before < REQUESTS / 10
+        });
+        let (chunk, mut buffer) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+        thread::scope(|scope| {
+            scope.spawn(|| (0..MEBIBYTES).for_each(|_| sender.write_all(&chunk).unwrap()));
+            (0..MEBIBYTES).for_each(|_| receiver.read_exact(&mut buffer).unwrap());
+        });
+        let socket = socket2::Socket::from(sender);
+        socket.set_linger(Some(Duration::ZERO)).unwrap();
+        drop(socket);
+        let error = receiver.read(&mut buffer).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
 }
 
 /// Returns the address with which the backend sees the client.
@@ -148,8 +183,10 @@ fn a_busy_connection_between_bridged_pods_skips_the_stack_until_a_rule_drops_it(
 }
 
 #[test]
-fn a_busy_connection_between_routed_pods_skips_the_stack_until_a_rule_drops_it() {
-    TwoPods::routed().assert_bypass_follows_rules(CLUSTER_IP.into());
+fn a_busy_connection_between_routed_pods_skips_the_stack_but_obeys_rules_and_gets_its_reset() {
+    let pods = TwoPods::routed();
+    pods.assert_bypass_follows_rules(CLUSTER_IP.into());
+    pods.assert_reset_arrives_after_long_bypass();
 }
 
 #[test]
