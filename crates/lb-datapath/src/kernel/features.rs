@@ -57,6 +57,7 @@ pub(super) const REQUIRED_FOR_FORWARDING: &[Feature] = &[
         "TC",
         &[
             BpfHelper::BPF_FUNC_csum_level,
+            BpfHelper::BPF_FUNC_loop,
             BpfHelper::BPF_FUNC_redirect_neigh,
             BpfHelper::BPF_FUNC_redirect_peer,
             BpfHelper::BPF_FUNC_ringbuf_output,
@@ -221,5 +222,41 @@ fn interpret_load_result<T>(loaded: io::Result<T>) -> io::Result<bool> {
         Ok(_) => Ok(true),
         Err(error) if rejections.map(Some).contains(&error.raw_os_error()) => Ok(false),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::PathBuf};
+
+    use super::*;
+
+    /// The helpers of Linux 5.1 and before, which every kernel with the required map types has.
+    const OLD_HELPERS: &str = "clone_redirect fib_lookup get_prandom_u32 ktime_get_ns l4_csum_replace redirect set_hash
+        sk_fullsock sk_release skb_adjust_room skb_change_tail skb_change_type skb_load_bytes skb_pull_data
+        skb_store_bytes skb_vlan_pop xdp_adjust_head xdp_adjust_tail";
+
+    #[test]
+    fn each_helper_that_the_kernel_program_names_is_old_or_probed() {
+        let mut known = Vec::from_iter(OLD_HELPERS.split_whitespace().map(String::from));
+        for feature in REQUIRED_FOR_FORWARDING.iter().chain(REQUIRED_FOR_SOCKET_LB) {
+            if let Feature::Programs(_, _, helpers) = feature {
+                let names = helpers.iter().map(|helper| format!("{helper:?}"));
+                known.extend(names.map(|name| name.replace("BPF_FUNC_", "")));
+            }
+        }
+        let sources = concat!(env!("CARGO_MANIFEST_DIR"), "/../../lb-ebpf/src");
+        let mut paths = vec![PathBuf::from(sources)];
+        while let Some(path) = paths.pop() {
+            if path.is_dir() {
+                paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+                continue;
+            }
+            let source = fs::read_to_string(&path).unwrap();
+            let words = source.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
+            for helper in words.filter_map(|word| word.strip_prefix("bpf_")?.strip_suffix('(')) {
+                assert!(known.iter().any(|name| name == helper), "bpf_{helper}");
+            }
+        }
     }
 }
