@@ -318,7 +318,14 @@ fn select_alias_routes(inputs: PodVethInputs<'_>) -> Vec<FrontendAliasRoute> {
         snapshot, links, ..
     } = inputs;
     let selected = links.interfaces_selected_for_attachment().collect();
-    let uplinks = links.list_client_facing_interfaces_uplinks_first(&selected);
+    let mut uplinks = links.list_client_facing_interfaces_uplinks_first(&selected);
+    // wg-quick drops the packets for its address that arrive on another interface, as the replies here do.
+    let planned = &links.plan().interfaces;
+    uplinks.sort_by_key(|index| {
+        planned
+            .get(index)
+            .is_some_and(|interface| interface.is_side_network)
+    });
     let towards_backends = selected
         .iter()
         .filter_map(|index| snapshot.links.get(index));
