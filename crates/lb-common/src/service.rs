@@ -228,6 +228,9 @@ impl AddressRoles {
     /// A floating address, which one node at a time has on an interface. It also has [`Self::HOST`],
     /// but its connections may have started on another node.
     pub const FLOATING: Self = Self(1 << 10);
+    /// A VIP that was an address of the host. It may return at any moment, as after `ifup`, and its other ports must then
+    /// work before the agent has noticed.
+    pub const FORMER_HOST: Self = Self(1 << 11);
     /// The agent announces the address on the LAN by ARP or NDP. The BPF program ignores this flag.
     /// It is stored for the next agent process, which may have to start without a valid
     /// configuration.

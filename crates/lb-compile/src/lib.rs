@@ -513,10 +513,19 @@ fn compute_address_flags(
         let entry = addresses.entry(addr).or_default();
         *entry = entry.with(flags);
     };
+    let was_host_address = |addr: &Addr| {
+        let roles = live_state.addresses.get(addr);
+        roles.is_some_and(|roles| {
+            roles.intersects(AddressRoles::HOST.with(AddressRoles::FORMER_HOST))
+        })
+    };
     for frontend in image.frontends.keys() {
         // `flag_load_balancer_addresses_as_vips` clears `EXTERNAL_IP` on the addresses that Naru owns.
         let shared_with = match node_facts.host_addresses.contains(&frontend.addr.to_ip()) {
             true => AddressRoles::HOST,
+            false if was_host_address(&frontend.addr) => {
+                AddressRoles::EXTERNAL_IP.with(AddressRoles::FORMER_HOST)
+            }
             false => AddressRoles::EXTERNAL_IP,
         };
         add_flags(frontend.addr, AddressRoles::VIP.with(shared_with));

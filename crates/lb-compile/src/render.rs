@@ -144,6 +144,7 @@ fn format_address_flags(flags: AddressRoles) -> String {
         (AddressRoles::EXTERNAL_IP, " external-ip"),
         (AddressRoles::CLUSTER_IP, " cluster-ip"),
         (AddressRoles::FLOATING, " floating"),
+        (AddressRoles::FORMER_HOST, " former-host"),
         (AddressRoles::SNAT, " snat"),
         (AddressRoles::VIP_SNAT, " vip-snat"),
         (AddressRoles::LOCAL_BACKEND, " local-backend"),

@@ -2,7 +2,7 @@
 
 use aya_ebpf::{
     bindings::{
-        BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH,
+        BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_NOT_FWDED,
         BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as FibParams,
         bpf_fib_lookup__bindgen_ty_6__bindgen_ty_2 as MacPair,
     },
@@ -118,12 +118,12 @@ pub fn lookup_route(
         }
     }
     fib.__bindgen_anon_5.tbid = 0;
-    let mut ret = call_fib_helper(ctx, fib);
+    let mut ret = call_fib_helper(ctx, fib, 0);
     // The helper refuses an interface without forwarding. The agent enables forwarding on the loopback
     // interface instead, which makes the host no router. The packet is then routed as a proxy's would be.
     if ret == BPF_FIB_LKUP_RET_FWD_DISABLED && !has_own_routing(fib) {
         fib.ifindex = LOOPBACK_IFINDEX;
-        ret = call_fib_helper(ctx, fib);
+        ret = call_fib_helper(ctx, fib, 0);
     }
     let fib_result = match ret {
         BPF_FIB_LKUP_RET_SUCCESS => {
@@ -148,6 +148,35 @@ pub fn lookup_route(
     Ok(fib_result)
 }
 
+/// Looks up the route to `destination` for no packet in particular, and returns the helper's result.
+#[inline(always)]
+pub fn look_up_destination(ctx: Context<'_>, fib: &mut FibParams, destination: &Addr, flags: u32) -> u32 {
+    (fib.l4_protocol, fib.sport, fib.dport) = (0, 0, 0);
+    fib.__bindgen_anon_1.tot_len = 0;
+    fib.__bindgen_anon_2.rt_metric = 0;
+    // Hide the zeros from the compiler, which would otherwise emit a call to `memset`.
+    fib.__bindgen_anon_3.ipv6_src = [hide_from_optimiser(0) as u32; 4];
+    match destination.family() {
+        Family::V4 => (fib.family, fib.__bindgen_anon_4.ipv4_dst) = (2, destination.v4_word()),
+        Family::V6 => (fib.family, fib.__bindgen_anon_4.ipv6_dst) = (10, destination.words()),
+    }
+    fib.__bindgen_anon_5.tbid = 0;
+    fib.ifindex = ctx.ifindex;
+    match call_fib_helper(ctx, fib, flags) {
+        BPF_FIB_LKUP_RET_FWD_DISABLED => {
+            fib.ifindex = LOOPBACK_IFINDEX;
+            call_fib_helper(ctx, fib, flags)
+        }
+        result => result,
+    }
+}
+
+/// Returns false if `destination` has a local route, or none. The helper does not tell the two apart.
+#[inline(always)]
+pub fn is_forwarded_to(ctx: Context<'_>, fib: &mut FibParams, destination: &Addr) -> bool {
+    look_up_destination(ctx, fib, destination, 0) != BPF_FIB_LKUP_RET_NOT_FWDED
+}
+
 /// Returns whether a routing rule or a VRF applies to the ingress interface of a lookup. The lookup must then
 /// name that interface, even if it fails because forwarding is off there.
 #[inline(always)]
@@ -165,9 +194,9 @@ fn has_own_routing(fib: &FibParams) -> bool {
 }
 
 #[inline(always)]
-fn call_fib_helper(ctx: Context<'_>, fib: &mut FibParams) -> u32 {
+fn call_fib_helper(ctx: Context<'_>, fib: &mut FibParams, flags: u32) -> u32 {
     // SAFETY: the helper gets this program's context and a struct of the stated size.
-    unsafe { bpf_fib_lookup(ctx.raw, fib, size_of::<FibParams>() as i32, 0) as u32 }
+    unsafe { bpf_fib_lookup(ctx.raw, fib, size_of::<FibParams>() as i32, flags) as u32 }
 }
 
 /// Returns the entry of the direct-mapped `DEVICE_CACHE` to which `ifindex` maps. The entry may be

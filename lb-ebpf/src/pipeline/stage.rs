@@ -14,7 +14,7 @@ use aya_ebpf::{
     bindings::{__sk_buff, xdp_md},
     programs::{TcContext, XdpContext},
 };
-use lb_common::{Hook, Verdict};
+use lb_common::{AddressRoles, Hook, Verdict};
 
 use crate::{
     conntrack::{
@@ -482,6 +482,16 @@ stage! {
     /// Classifies an incoming packet by how it relates to the services on this node.
     classify_ingress = naru_xdp_classify_ingress, naru_tc_classify_ingress,
     |frame, headers, scratch| classify::classify_ingress(frame.context(), headers, scratch)
+}
+
+stage! {
+    /// Fails unless the destination was an address of the host, and the kernel would not forward to it now.
+    check_address_is_back -> () = naru_xdp_check_address_is_back, naru_tc_check_address_is_back,
+    |frame, headers, scratch| {
+        let is_back = scratch.classification.dst_address_roles.contains(AddressRoles::FORMER_HOST)
+            && !fib::is_forwarded_to(frame.context(), &mut scratch.fib, &headers.tuple.dst);
+        is_back.then_some(()).ok_or(Verdict::VipPort)
+    }
 }
 
 stage! {

@@ -4,23 +4,19 @@
 //! A host without routes for questions is left alone, so that an address which another program adds is defended at once.
 
 use aya_ebpf::{
-    bindings::{
-        __sk_buff, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NOT_FWDED,
-        BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC,
-        bpf_fib_lookup as FibParams,
-    },
-    helpers::generated::{bpf_fib_lookup, bpf_skb_change_type},
+    bindings::{__sk_buff, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC},
+    helpers::generated::bpf_skb_change_type,
 };
 use lb_common::{
     Addr, AddressRoles, Hook, Setting,
     firewall::{HIDDEN_CANARY, QuestionStyle},
-    internal::LOOPBACK_IFINDEX,
 };
 
 use super::arp_ndp::{
     ARP_OPERATION_OFFSET, ARP_REQUEST, ARP_SENDER_IP_OFFSET, ARP_TARGET_IP_OFFSET, ETHERTYPE_ARP,
 };
 use crate::{
+    forward::fib::{is_forwarded_to, look_up_destination},
     maps::{ADDRESSES, DEVICES, read_setting},
     packet::{
         frame::{Context, Frame},
@@ -106,9 +102,9 @@ fn may_have_hidden_route(address: u32) -> bool {
 /// virtual IP's own route cannot tell that from an address which keepalived has just added.
 #[inline(always)]
 fn are_routes_exposed(permit: WritePermit, ctx: Context<'_>) -> bool {
-    let canary = u32::from_ne_bytes(HIDDEN_CANARY.octets());
+    let canary = Addr::from_v4_word(u32::from_ne_bytes(HIDDEN_CANARY.octets()));
     Workspace::for_hook(permit, Hook::TcIngress).is_ok_and(|Workspace { scratch, .. }| {
-        look_up_route(ctx, &mut scratch.fib, canary, 0) == BPF_FIB_LKUP_RET_NOT_FWDED
+        !is_forwarded_to(ctx, &mut scratch.fib, &canary)
     })
 }
 
@@ -121,7 +117,7 @@ fn select_own_address(permit: WritePermit, ctx: Context<'_>, neighbour: u32) -> 
         .scratch
         .fib;
     let flags = BPF_FIB_LOOKUP_SRC | BPF_FIB_LOOKUP_SKIP_NEIGH;
-    let is_found = look_up_route(ctx, fib, neighbour, flags) == BPF_FIB_LKUP_RET_SUCCESS;
+    let is_found = look_up_destination(ctx, fib, &Addr::from_v4_word(neighbour), flags) == BPF_FIB_LKUP_RET_SUCCESS;
     // SAFETY: any bit pattern is valid for the union's field, and only one word of the map value is read.
     let own = unsafe {
         match is_found && fib.ifindex == ctx.ifindex {
@@ -130,25 +126,4 @@ fn select_own_address(permit: WritePermit, ctx: Context<'_>, neighbour: u32) -> 
         }
     };
     (own != 0).then_some(own)
-}
-
-/// Looks up the route to `destination`. Where an interface does not forward, the agent lets the loopback interface do so.
-#[inline(always)]
-fn look_up_route(ctx: Context<'_>, fib: &mut FibParams, destination: u32, flags: u32) -> u32 {
-    (fib.family, fib.l4_protocol, fib.sport, fib.dport) = (2, 0, 0, 0);
-    fib.__bindgen_anon_1.tot_len = 0;
-    fib.__bindgen_anon_2.rt_metric = 0;
-    fib.__bindgen_anon_3.ipv4_src = 0;
-    fib.__bindgen_anon_4.ipv4_dst = destination;
-    fib.__bindgen_anon_5.tbid = 0;
-    let mut result = BPF_FIB_LKUP_RET_FWD_DISABLED;
-    for ifindex in [ctx.ifindex, LOOPBACK_IFINDEX] {
-        if result == BPF_FIB_LKUP_RET_FWD_DISABLED {
-            fib.ifindex = ifindex;
-            // SAFETY: the helper gets this program's context and a struct of the stated size.
-            result = unsafe { bpf_fib_lookup(ctx.raw, fib, size_of::<FibParams>() as i32, flags) }
-                as u32;
-        }
-    }
-    result
 }

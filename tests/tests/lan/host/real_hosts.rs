@@ -220,6 +220,35 @@ s.sendto(bytes([134, 0, 0, 0, 0, 0, 2, 88] + [0] * 8), ('ff02::1', 0, 0, socket.
 }
 
 #[test]
+fn an_address_of_the_host_that_returns_has_all_its_ports_at_once_also_without_an_agent() {
+    let hosts = Hosts::build();
+    let _server = start_server(&hosts.lab, NODE);
+    hosts.run(NODE, "iptables -A INPUT -m addrtype ! --dst-type LOCAL -j DROP; ip6tables -A INPUT -s 2001:db8:bad::1 -j DROP");
+    let (config, addresses) = configure_both_families();
+    let change_addresses = |command: &str| {
+        let [ipv4, ipv6] = [&addresses[0], &addresses[1]];
+        hosts.run(NODE, &format!("ip address {command} {ipv4}/32 dev eth0; ip address {command} {ipv6}/128 dev eth0 nodad"));
+    };
+    change_addresses("add");
+    let agent = hosts.start_agent(&config, &[]);
+    change_addresses("del");
+    wait_until("the addresses are virtual IPs", || {
+        hosts
+            .run(NODE, "ip route show table all proto 78")
+            .contains(&addresses[1])
+    });
+    agent.kill().unwrap();
+    change_addresses("add");
+    for address in &addresses {
+        let [of_host, of_service] =
+            [8080, 80].map(|port| hosts.ask(CLIENT, &format!("tcp {address} {port} 9")));
+        assert!(of_host.unwrap().starts_with(NODE) && of_service.unwrap().starts_with(SERVER));
+    }
+    agent.detach().unwrap();
+    assert!(hosts.ask(CLIENT, &format!("tcp {VIP} 8080 9")).is_some());
+}
+
+#[test]
 fn the_source_ranges_of_a_file_shut_the_family_that_they_do_not_name() {
     let hosts = Hosts::build();
     let [vips, nodes, servers] = [VIP, [192, 168, 56, 101].into(), [192, 168, 56, 102].into()]
