@@ -26,7 +26,11 @@ use nix::net::if_::if_nametoindex;
 use rtnetlink::{
     LinkUnspec, LinkVeth,
     packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST},
-    packet_route::{AddressFamily, RouteNetlinkMessage, rule::RuleMessage},
+    packet_route::{
+        AddressFamily, RouteNetlinkMessage,
+        link::{InfoData, InfoVeth},
+        rule::RuleMessage,
+    },
     sys::protocols::NETLINK_ROUTE,
 };
 
@@ -140,7 +144,12 @@ pub fn is_question_delivered(vip: IpAddr, client: Option<(IpAddr, u32)>) -> io::
 fn ensure_hiding_veth() -> io::Result<u32> {
     let [name, peer] = HIDING_VETH;
     if if_nametoindex(name).is_err() {
-        let pair = LinkVeth::new(name, peer).link_group(rules::HIDING_GROUP);
+        // Without ARP, a DHCP client that takes every interface gives them no link-local address and route.
+        let peer_end = LinkUnspec::new_with_name(peer).arp(false).build();
+        let pair = LinkVeth::new(name, peer)
+            .arp(false)
+            .link_group(rules::HIDING_GROUP);
+        let pair = pair.set_info_data(InfoData::Veth(InfoVeth::Peer(peer_end)));
         let request = RouteNetlinkMessage::NewLink(pair.build());
         send_change(request, NLM_F_CREATE | NLM_F_EXCL)?;
     }
