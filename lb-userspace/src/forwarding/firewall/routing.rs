@@ -22,7 +22,10 @@ pub(super) struct QuestionRouting {
     /// The subnets of the interfaces with a carrier, each with the interface's index and name.
     lans: Vec<(IpNet, u32, String)>,
     host_addresses: BTreeSet<IpAddr>,
-    /// The virtual IPs whose questions miss INPUT, each with the command that shows their route.
+    /// The virtual IPs whose questions have missed INPUT in the last check.
+    suspects: BTreeSet<IpAddr>,
+    /// Those that have in the last two, each with the command that shows their route. A single check may precede a
+    /// repair, or name an interface that has just lost its address.
     misrouted: BTreeMap<IpAddr, String>,
 }
 
@@ -44,7 +47,6 @@ impl QuestionRouting {
         if !self.is_synced || wanted != self.wanted {
             self.wanted = wanted;
             self.record_result(self.wanted.sync_routes_and_rules());
-            self.check_routes();
         }
     }
 
@@ -65,7 +67,7 @@ impl QuestionRouting {
     /// route, but a host with those has a table `local` of its own, which is cheap to list.
     pub(super) fn look_for_damage(&mut self) {
         self.check_routes();
-        self.is_synced &= self.misrouted.is_empty() && !self.wanted.needs_hidden_routes;
+        self.is_synced &= self.suspects.is_empty() && !self.wanted.needs_hidden_routes;
     }
 
     /// Returns why the host can never have the routes. After any other error the frontends keep asking, so that a race
@@ -106,7 +108,10 @@ impl QuestionRouting {
         let misrouted = ipv4
             .chain(ipv6)
             .filter_map(|&vip| Some((vip, self.check_route(vip)?)));
-        self.misrouted = misrouted.collect();
+        let mut misrouted = BTreeMap::from_iter(misrouted);
+        let previous = std::mem::replace(&mut self.suspects, misrouted.keys().copied().collect());
+        misrouted.retain(|vip, _| previous.contains(vip));
+        self.misrouted = misrouted;
     }
 
     /// Returns the command that repeats the lookup, if the question of a neighbour on the address's LAN misses INPUT.
