@@ -49,3 +49,21 @@ pub fn run_trials(arguments: &Arguments, trials: Vec<Trial>) -> ExitCode {
     }
     conclusion.exit_code()
 }
+
+/// Parses a comma-separated list of numbers and inclusive ranges, such as `3,20-29`.
+///
+/// # Errors
+///
+/// Names the first part that is not a number.
+pub fn parse_number_list(list: &str) -> Result<Vec<u64>, String> {
+    let parse = |text: &str| {
+        let number = text.trim().parse::<u64>();
+        number.map_err(|_| format!("`{text}` is not a number"))
+    };
+    let mut numbers = Vec::new();
+    for item in list.split(',') {
+        let (first, last) = item.split_once('-').unwrap_or((item, item));
+        numbers.extend(parse(first)?..=parse(last)?);
+    }
+    Ok(numbers)
+}

@@ -137,7 +137,7 @@ impl Lab {
 
     /// Creates the network namespace of a machine that is not in the topology. Its IPv6 addresses
     /// are usable at once.
-    pub(crate) fn add_namespace(&mut self, name: &str) -> Result<&NetNs> {
+    pub fn add_namespace(&mut self, name: &str) -> Result<&NetNs> {
         let namespace = NetNs::new(self.id.namespace_name(name));
         run_command(system_command("ip").args(["netns", "add", namespace.name()]))?;
         namespace.run_ip_batch("link set lo up\n")?;

@@ -294,7 +294,7 @@ pub(super) fn send_request(stream: &mut TcpStream, timeout: Duration) -> io::Res
 }
 
 /// Replaces a file in one step, as an editor does.
-pub(super) fn write_private_file(path: &Path, text: &str) {
+pub fn write_private_file(path: &Path, text: &str) {
     let draft = path.with_extension("draft");
     fs::write(&draft, text).unwrap();
     fs::set_permissions(&draft, fs::Permissions::from_mode(0o600)).unwrap();

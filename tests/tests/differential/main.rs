@@ -59,7 +59,9 @@ fn check_documentation() -> Result<(), Failed> {
 }
 
 fn compare_clusters() -> Result<(), Failed> {
-    let seeds = parse_seeds(&env::var(SEEDS_VARIABLE).unwrap_or(DEFAULT_SEEDS.to_owned()))?;
+    let seeds = env::var(SEEDS_VARIABLE).unwrap_or(DEFAULT_SEEDS.to_owned());
+    let seeds =
+        trials::parse_number_list(&seeds).map_err(|error| format!("{SEEDS_VARIABLE}: {error}"))?;
     let control_plane = env::var_os("NARU_CONTROLPLANE")
         .ok_or("NARU_CONTROLPLANE is not set: run `cargo xtask test differential`")?;
     let mut clusters = [
@@ -74,20 +76,6 @@ fn compare_clusters() -> Result<(), Failed> {
         batch::run_batch(&mut clusters, &scenarios.collect::<Vec<_>>(), &mut tally);
     }
     report_tally(seeds.len(), &tally)
-}
-
-/// Parses a comma-separated list of seeds and inclusive ranges.
-fn parse_seeds(list: &str) -> Result<Vec<u64>, String> {
-    let parse = |text: &str| {
-        let seed = text.trim().parse::<u64>();
-        seed.map_err(|_| format!("{SEEDS_VARIABLE}: `{text}` is not a number"))
-    };
-    let mut seeds = Vec::new();
-    for item in list.split(',') {
-        let (first, last) = item.split_once('-').unwrap_or((item, item));
-        seeds.extend(parse(first)?..=parse(last)?);
-    }
-    Ok(seeds)
 }
 
 fn report_tally(seed_count: usize, tally: &Tally) -> Result<(), Failed> {

@@ -2,23 +2,23 @@
 
 use std::{fs, thread::sleep, time::Duration};
 
-use naru_lab::{Lab, Process, UPLINK};
+use naru_lab::{Lab, Process, UPLINK, retry_until_ok};
 
 use super::site::{Balancer, ServerAddresses};
 use crate::operator::{Intent, MemberIntent, Step, VIP, files::host_name};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which the operator waits after a reboot, so that VRRP has started before the next host goes.
 const BOOT_TIME: Duration = Duration::from_secs(4);
 
-/// keepalived with its default timers. Dropping it hands the address over.
+/// A process of keepalived. Dropping it hands the address over.
 pub struct Keepalived(Process);
 
 impl Keepalived {
-    /// Starts keepalived for 192.168.56.11 on the host with this index.
+    /// Starts keepalived with its default timers for 192.168.56.11 on the host with this index.
     pub fn start(lab: &Lab, host: usize) -> Self {
-        let (name, priority) = (host_name(host), rank_host(host));
-        let path = |suffix: &str| lab.dir().join(format!("{name}.keepalived.{suffix}"));
+        let priority = rank_host(host);
         let config = format!(
             "vrrp_instance lab {{
                 state BACKUP
@@ -30,6 +30,13 @@ impl Keepalived {
                 }}
             }}\n"
         );
+        Self::start_with_config(lab, host, &config)
+    }
+
+    /// Starts keepalived with this file on the host with this index.
+    pub fn start_with_config(lab: &Lab, host: usize, config: &str) -> Self {
+        let name = host_name(host);
+        let path = |suffix: &str| lab.dir().join(format!("{name}.keepalived.{suffix}"));
         fs::write(path("conf"), config).unwrap();
         let files = [("use-file", "conf"), ("pid", "pid"), ("vrrp_pid", "vrrp")];
         let mut args = Vec::from(
@@ -100,6 +107,24 @@ impl Haproxy {
                 .spawn_process("haproxy", &args, &file.with_extension("log"))
                 .unwrap(),
         );
+    }
+
+    /// Waits until the present process listens, and the earlier ones no longer do.
+    pub fn wait_until_loaded(&self, lab: &Lab, host: usize) {
+        let present = self.processes.last().unwrap();
+        retry_until_ok(LOAD_TIMEOUT, || {
+            let pid = present.pid().ok_or_else(|| present.read_log())?;
+            let sockets = lab.netns(&host_name(host)).run("ss", &["-Hltnp"]).unwrap();
+            let mut own = sockets
+                .lines()
+                .filter(|line| line.contains("haproxy"))
+                .peekable();
+            match own.peek().is_some() && own.all(|line| line.contains(&format!("pid={pid},"))) {
+                true => Ok(()),
+                false => Err(sockets.clone()),
+            }
+        })
+        .unwrap();
     }
 }
 
