@@ -1,8 +1,10 @@
 //! Installs Debian and Ubuntu packages with apt.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
-use super::progress::run_and_print_error;
+use anyhow::Result;
+
+use super::progress::{run_and_print_error, run_with_progress};
 use crate::host::{self, RootAccess};
 
 /// Recommended packages would pull in daemons and manuals. Without `--no-remove`, a conflict would cost
@@ -36,6 +38,20 @@ pub(super) fn install_packages(mut packages: Vec<&str>) {
         packages.retain(|package| are_installable(&[package]));
     }
     run_and_print_error("packages", apt_get(&INSTALL_ARGS).args(packages));
+}
+
+/// Downloads the file of `package` into `dir`, without installing it.
+pub(super) fn download_package(package: &str, dir: &Path) -> Result<()> {
+    let mut download = Command::new("apt-get");
+    download.args(["download", package]).current_dir(dir);
+    run_with_progress(package, &mut download).or_else(|error| {
+        if !can_install_packages() {
+            return Err(error);
+        }
+        // The package lists may be missing, or name a version that the archive no longer has.
+        run_and_print_error("package lists", &mut apt_get(&["update"]));
+        run_with_progress(package, &mut download)
+    })
 }
 
 /// Returns the line that tells the user how to install `packages`.

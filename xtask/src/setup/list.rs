@@ -7,6 +7,7 @@ use ebpf_toolchain::RUST_VERSION;
 use super::{
     ebpf, go, kernel,
     prerequisite::{InstallMethod, InstallPlan, Prerequisite, Task},
+    ufw,
 };
 use crate::{
     arch::Arch,
@@ -148,7 +149,6 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
          docker-registry     docker-registry    serve the pushed image to a cluster's nodes
          busybox             busybox-static     provide a shell in containers
          runc                runc               run containers on a cluster's nodes
-         ipset               ipset              enforce NetworkPolicies on a cluster's nodes
          nc.openbsd          netcat-openbsd     connect to ports from containers
          wget                wget               fetch pages from containers
          prometheus          prometheus         read metrics, and check the rules
@@ -169,7 +169,11 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
         "psql                postgresql         test database sessions through a virtual IP",
     ),
     (
-        &[Task::Bench],
+        &[Task::ControlPlane, Task::Twins],
+        "ipset               ipset              keep the address sets of NetworkPolicies and firewalls",
+    ),
+    (
+        &[Task::Bench, Task::Twins],
         "haproxy             haproxy            compare Naru with another load balancer",
     ),
     (
@@ -180,7 +184,7 @@ const REQUIRED_PROGRAMS: &[(&[Task], &str)] = &[
 ];
 
 /// The prerequisites that are not plain programs, or that need custom detection or installation.
-const OTHER_PREREQUISITES: [Prerequisite; 18] = [
+const OTHER_PREREQUISITES: [Prerequisite; 19] = [
     Prerequisite {
         name: "Rust",
         purpose: "build the eBPF program",
@@ -262,6 +266,14 @@ const OTHER_PREREQUISITES: [Prerequisite; 18] = [
             // The names of the library and of its package differ between Debian's releases.
             "liblwip-dev",
         ),
+    },
+    Prerequisite {
+        name: "ufw's files",
+        purpose: "run ufw on the lab's nodes without installing it",
+        needed_by: &[Task::Twins],
+        install_method: InstallMethod::Custom(ufw::detect_package, || {
+            InstallPlan::from_function(ufw::unpack_package)
+        }),
     },
     Prerequisite {
         name: "BPF file system",

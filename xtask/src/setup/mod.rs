@@ -11,6 +11,7 @@ mod kernel;
 mod list;
 mod prerequisite;
 mod progress;
+pub(crate) mod ufw;
 
 use std::{collections::BTreeSet, process::ExitCode, time::Instant};
 

@@ -21,6 +21,8 @@ pub(crate) enum Task {
     Lab,
     /// Testing Naru's remedies for ufw, which Debian cannot install beside iptables-persistent.
     Ufw,
+    /// Comparing a host with Naru to one with keepalived and HAProxy.
+    Twins,
     /// Running Redis, Unbound and sshd behind the package's program.
     Servers,
     /// Running rustfmt and clippy.

@@ -51,6 +51,8 @@ the tiers and kernels that have not passed. A change of the eBPF programs has to
 The tier scenarios runs every pair of values and some random scenarios, or those that NARU_SCENARIOS
 selects, such as `sample`. NARU_KERNELS selects the kernels of the tier kernel, such as `6.1,newest`.
 
+The tier twins runs four seeds, 200 with --all, or those in NARU_TWIN_SEEDS, such as `3,20-29`.
+
 The tier fresh runs the README's commands on the last commit, in a new Debian 13 root. Words after --
 select its steps: missing, demo, tests, fallback, install and guest.
 

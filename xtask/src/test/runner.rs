@@ -25,6 +25,8 @@ const LAN_TESTS_PER_TWO_CORES: usize = 8;
 /// Scenarios send traffic all the time. More of them would starve the agents, which then miss the deadlines
 /// of gossip and of `naru status`.
 const SCENARIOS_PER_TWO_CORES: usize = 3;
+/// The twins mostly wait for the requests that a firewall drops.
+const TWIN_SEEDS_PER_TWO_CORES: usize = 4;
 
 impl TestTier {
     /// Returns the reason why this machine cannot run the tier even with all prerequisites
@@ -59,6 +61,7 @@ impl TestTier {
             Self::Model => run_model_tier(all, test_args),
             Self::Lan => run_lan_tier(all, test_args),
             Self::Scenarios => run_scenarios_tier(scope, test_args),
+            Self::Twins => run_twins_tier(all, test_args),
             Self::Browser | Self::Soak => {
                 let bin_dir = host::build_debug_binaries()?;
                 let mut run = CargoTest::for_tier(self)?
@@ -169,6 +172,23 @@ fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResu
             let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
             run.set_binary_dir(&bin_dir)
                 .set_env(SCENARIOS_VARIABLE, select_scenarios(scope));
+            run.run_tests(test_args)
+        },
+    )
+}
+
+fn run_twins_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+    let (bin_dir, ufw_dir) = (host::build_debug_binaries()?, setup::ufw::package_dir()?);
+    run_lab_tests(
+        !all,
+        TWIN_SEEDS_PER_TWO_CORES,
+        test_args.to_vec(),
+        |test_args| {
+            let mut run = CargoTest::for_tier(TestTier::Twins)?
+                .with_root_privileges()
+                .with_slow_test_cases(all);
+            run.set_binary_dir(&bin_dir)
+                .set_env("NARU_UFW_DIR", &ufw_dir);
             run.run_tests(test_args)
         },
     )

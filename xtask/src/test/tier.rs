@@ -24,6 +24,8 @@ pub(crate) enum TestTier {
     Lan,
     /// Generated combinations of set-ups, hosts, services, clients and faults
     Scenarios,
+    /// Random changes of a host, compared between Naru and keepalived with HAProxy
+    Twins,
     /// Tests of the status page in Chromium
     Browser,
     /// Tests of the agent with a real Kubernetes control plane
@@ -78,7 +80,7 @@ impl TestTier {
             Self::Model => 80,
             Self::Lan => 630,
             Self::Scenarios => 300,
-            Self::Browser => 90,
+            Self::Twins | Self::Browser => 90,
             Self::Cluster => 3600,
             Self::Conformance => 7200,
             Self::Differential => 300,
@@ -103,6 +105,7 @@ impl TestTier {
             | Self::Scenarios
             | Self::Upgrade
             | Self::Soak => &[Task::Build, Task::Lab],
+            Self::Twins => &[Task::Build, Task::Lab, Task::Twins],
             Self::Browser => &[Task::Build, Task::Lab, Task::Browser],
             Self::Cluster | Self::Conformance | Self::Gateway => {
                 &[Task::Build, Task::Lab, Task::ControlPlane, Task::Image]
@@ -129,6 +132,7 @@ impl TestTier {
             self,
             Self::Lan
                 | Self::Scenarios
+                | Self::Twins
                 | Self::Browser
                 | Self::Cluster
                 | Self::Conformance
@@ -150,6 +154,7 @@ impl TestTier {
             // Each binary contains one long test.
             Self::Model => &["model", "churn"],
             Self::Scenarios => &["scenarios"],
+            Self::Twins => &["twins"],
             Self::Browser => &["browser"],
             Self::Cluster => &["cluster"],
             Self::Conformance => &["conformance"],
