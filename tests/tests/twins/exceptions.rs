@@ -41,7 +41,7 @@ pub(crate) static DOCUMENTED: LazyLock<BTreeMap<&str, Option<Duration>>> = LazyL
 /// The identifier of an exception, and the function that recognizes it. Those that last come first.
 type Exception = (&'static str, fn(&Difference<'_>) -> bool);
 
-pub(crate) const EXCEPTIONS: [Exception; 16] = [
+pub(crate) const EXCEPTIONS: [Exception; 17] = [
     ("standby", |difference| difference.is_judged_by_standby()),
     ("own-clients", |difference| {
         difference.is_unfiltered_own_client()
@@ -57,6 +57,9 @@ pub(crate) const EXCEPTIONS: [Exception; 16] = [
     }),
     ("ipv6-full-tunnel", |difference| {
         difference.is_answered_outside_tunnel()
+    }),
+    ("ipv6-reject", |difference| {
+        difference.is_refused_past_source_rule()
     }),
     ("no-agent", |difference| {
         difference.is_on_host_without_agent()
@@ -243,6 +246,19 @@ impl Difference<'_> {
             && self.naru.is_served()
             && self.peers == Fate::Unanswered
             && after.admits_far_client(self.probe.destination)
+    }
+
+    fn is_refused_past_source_rule(&self) -> bool {
+        matches!(
+            self.probe.client,
+            Machine::VpnPeer(_) | Machine::Neighbour(_)
+        ) && (self.probe.is_for_vip() && self.probe.family == Family::Ipv6)
+            && self
+                .circumstances
+                .after
+                .routing_rules
+                .contains(&RoutingRule::FromLan)
+            && (self.naru, self.find_fate_at_owner()) == (Fate::Refused, Fate::Unanswered)
     }
 
     fn is_on_host_without_agent(&self) -> bool {
