@@ -37,7 +37,7 @@ const MAX_DATAGRAM_LEN: usize = 32 * 1024;
 /// The size of `struct rtmsg`, which precedes the attributes of a route.
 const ROUTE_HEADER_LEN: usize = 12;
 
-const GROUPS: [MulticastGroup; 10] = [
+const GROUPS: [MulticastGroup; 12] = [
     MulticastGroup::Link,
     MulticastGroup::Tc,
     MulticastGroup::Ipv4Ifaddr,
@@ -47,6 +47,8 @@ const GROUPS: [MulticastGroup; 10] = [
     MulticastGroup::Ipv4Rule,
     MulticastGroup::Ipv6Rule,
     MulticastGroup::Nexthop,
+    MulticastGroup::Ipv4Netconf,
+    MulticastGroup::Ipv6Netconf,
     MulticastGroup::Neigh,
 ];
 
@@ -66,7 +68,7 @@ pub struct NetworkChanges {
     pub links: ChangedLinks,
     /// An IPv4 or IPv6 address was added, removed or changed.
     pub addresses: bool,
-    /// A watched route, a routing rule or a next-hop object of either family has changed.
+    /// A watched route, a routing rule, a next-hop object or a sysctl such as `forwarding` of either family has changed.
     pub routes: bool,
     /// A routing rule of either family has changed.
     pub rules: bool,
@@ -146,8 +148,8 @@ impl NetworkChanges {
             // RTM_NEWLINK, RTM_DELLINK, RTM_NEWQDISC, RTM_DELQDISC
             16 | 17 | 36 | 37 => changes.links = ChangedLinks::from_payload(payload),
             20 | 21 => changes.addresses = true,
-            // RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWNEXTHOP, RTM_DELNEXTHOP
-            24 | 25 | 104 | 105 => changes.routes = true,
+            // RTM_NEWROUTE, RTM_DELROUTE, RTM_NEWNETCONF, RTM_NEWNEXTHOP, RTM_DELNEXTHOP
+            24 | 25 | 80 | 104 | 105 => changes.routes = true,
             // RTM_NEWRULE, RTM_DELRULE
             32 | 33 => (changes.routes, changes.rules) = (true, true),
             // RTM_NEWNEIGH, RTM_DELNEIGH
