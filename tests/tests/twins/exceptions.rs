@@ -41,7 +41,7 @@ pub(crate) static DOCUMENTED: LazyLock<BTreeMap<&str, Option<Duration>>> = LazyL
 /// The identifier of an exception, and the function that recognizes it. Those that last come first.
 type Exception = (&'static str, fn(&Difference<'_>) -> bool);
 
-pub(crate) const EXCEPTIONS: [Exception; 17] = [
+pub(crate) const EXCEPTIONS: [Exception; 18] = [
     ("standby", |difference| difference.is_judged_by_standby()),
     ("own-clients", |difference| {
         difference.is_unfiltered_own_client()
@@ -76,6 +76,9 @@ pub(crate) const EXCEPTIONS: [Exception; 17] = [
         difference.follows_election_by_firewall()
     }),
     ("takeover", |difference| difference.follows_takeover()),
+    ("returning-address", |difference| {
+        difference.follows_return_of_address()
+    }),
     ("edit", |difference| difference.follows_edit()),
     ("ip-forwarding", |difference| {
         difference.follows_end_of_forwarding()
@@ -363,6 +366,17 @@ impl Difference<'_> {
             _ => false,
         };
         may_move && !self.is_leak()
+    }
+
+    fn follows_return_of_address(&self) -> bool {
+        let Circumstances { step, after, .. } = self.circumstances;
+        let has_dscp_rule =
+            (after.firewall.as_ref()).is_some_and(|rule_set| rule_set.telephone_rule.is_some());
+        matches!(
+            step,
+            Step::InterruptAddresses(..) | Step::InterruptLink(_) | Step::Bridge
+        ) && self.is_leak()
+            && (has_dscp_rule || self.probe.family == Family::Ipv6 && after.has_docker_rules)
     }
 
     fn follows_edit(&self) -> bool {

@@ -113,7 +113,11 @@ impl FirewallQuestions {
             entrances: entrances.collect(),
             subnets_without_programs: subnets.collect(),
         };
-        self.host_addresses = snapshot.host_addresses();
+        let host_addresses = snapshot.host_addresses();
+        if host_addresses != self.host_addresses {
+            self.spared = Arc::new(self.reviewed.list_spared(&host_addresses));
+            self.host_addresses = host_addresses;
+        }
         self.routing.follow_network(snapshot);
     }
 
@@ -221,7 +225,7 @@ impl FirewallQuestions {
     }
 
     fn record_review(&mut self, reviewed: Reviewed) {
-        self.spared = Arc::new(reviewed.spared.keys().copied().collect());
+        self.spared = Arc::new(reviewed.list_spared(&self.host_addresses));
         self.needs_hidden_routes |= reviewed.effects.needs_local_address;
         self.reviewed = reviewed;
     }

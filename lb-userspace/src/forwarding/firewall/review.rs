@@ -1,6 +1,10 @@
 //! Reads the host's rules, and decides for each frontend whether its new flows must ask them.
 
-use std::{collections::BTreeMap, io, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use lb_common::{Frontend, Protocol};
@@ -9,6 +13,10 @@ use lb_linux::net::nftables::{
 };
 
 use crate::host::rule_job::RuleCheck;
+
+/// The one obstacle that also applies to the host's own addresses.
+const LATE_VERDICT: &str =
+    "a rule hands packets to a queue or to SYNPROXY, whose verdict comes too late";
 
 /// The inputs of a review.
 #[derive(PartialEq)]
@@ -35,6 +43,17 @@ pub(super) struct Reviewed {
     pub(super) effects: PossibleEffects,
     /// The frontends that ask nothing. One without an obstacle has no rule that can stop its clients.
     pub(super) spared: BTreeMap<Frontend, Option<&'static str>>,
+}
+
+impl Reviewed {
+    /// Returns the spared frontends, without those that were spared as virtual IPs but are on `host_addresses` now.
+    pub(super) fn list_spared(&self, host_addresses: &BTreeSet<IpAddr>) -> BTreeSet<Frontend> {
+        let spared = self.spared.iter().filter(|(frontend, obstacle)| {
+            obstacle.is_none_or(|obstacle| obstacle == LATE_VERDICT)
+                || !host_addresses.contains(&frontend.addr.to_ip())
+        });
+        spared.map(|(frontend, _)| *frontend).collect()
+    }
 }
 
 impl RuleCheck for RuleReview {
@@ -64,9 +83,7 @@ impl RuleReview {
     /// Returns the reason for which a question would keep out clients that the rules admit, or disturb the LAN.
     fn find_obstacle(&self, effects: PossibleEffects, vip: Option<IpAddr>) -> Option<&'static str> {
         if effects.may_defer {
-            return Some(
-                "a rule hands packets to a queue or to SYNPROXY, whose verdict comes too late",
-            );
+            return Some(LATE_VERDICT);
         }
         let vip = vip.filter(|_| self.last_stage == FilterStage::Input)?;
         let mut subnets = self.network.subnets_without_programs.iter();
