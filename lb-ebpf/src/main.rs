@@ -41,11 +41,11 @@ use crate::{
     permit::{WritePermit, global_function_with_permit},
     pipeline::{
         bridge::{self, IngressHandling},
-        classify, emit, fast_path, firewall, internal_path, slow_path,
+        classify, emit, fast_path, internal_path, kernel_arp, open_question, slow_path,
         stage::{self, SlowPathEntry, wrap_skb},
         vlan,
     },
-    respond::{arp_ndp, kernel_arp, probe},
+    respond::{arp_ndp, probe},
     support::{counters, scratch::StatsDirection, trace, workspace::Workspace},
 };
 
@@ -115,7 +115,7 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
     if vlan::should_pass_to_vlan_device_at_tc(permit, frame.context(), Hook::TcIngress) {
         return PASS;
     }
-    if firewall::hold_behind_earlier_datagrams(permit, frame.context()) {
+    if open_question::hold_behind_earlier_datagrams(permit, frame.context()) {
         return TcFrame::<false>::DROP;
     }
     if role == IngressHandling::HandleOnPort {
@@ -149,8 +149,8 @@ fn naru_tc_ingress(ctx: TcContext) -> i32 {
 /// this runs on the port and again on the bridge.
 #[inline(always)]
 fn pass_to_stack(permit: WritePermit, frame: &TcFrame<false>) -> i32 {
-    if firewall::is_question(frame.context()) {
-        return firewall::pass_question(frame.context());
+    if open_question::is_question(frame.context()) {
+        return open_question::pass_question(frame.context());
     }
     kernel_arp::hide_request_for_vip(permit, frame.context());
     TcFrame::<false>::PASS
@@ -226,8 +226,8 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     let frame = TcFrame::<false>::from_l3_device(ctx);
     let _ = stage::decap(frame.context());
     match naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32) {
-        TcFrame::<false>::PASS if firewall::is_question(frame.context()) => {
-            firewall::pass_question(frame.context())
+        TcFrame::<false>::PASS if open_question::is_question(frame.context()) => {
+            open_question::pass_question(frame.context())
         }
         action => action,
     }
@@ -240,7 +240,7 @@ fn naru_tc_egress_ip(ctx: TcContext) -> i32 {
     let permit = unsafe { WritePermit::new_unchecked() };
 
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
-    if firewall::end_forwarded_question(permit, frame.context()) {
+    if open_question::end_forwarded_question(permit, frame.context()) {
         return TcFrame::<true>::DROP;
     }
     let action = match naru_tc_l3_egress_slow_path(frame.context().raw.cast()) {
@@ -270,7 +270,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
 
     let frame = &mut TcFrame::<true>::from_ethernet(ctx);
     bridge::clear_handled_on_bridge_port_flags(frame);
-    if firewall::end_forwarded_question(permit, frame.context()) {
+    if open_question::end_forwarded_question(permit, frame.context()) {
         return TcFrame::<true>::DROP;
     }
     if frame

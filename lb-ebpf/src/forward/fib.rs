@@ -2,8 +2,8 @@
 
 use aya_ebpf::{
     bindings::{
-        BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_NOT_FWDED,
-        BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as FibParams,
+        BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH,
+        BPF_FIB_LKUP_RET_NOT_FWDED, BPF_FIB_LKUP_RET_SUCCESS, bpf_fib_lookup as FibParams,
         bpf_fib_lookup__bindgen_ty_6__bindgen_ty_2 as MacPair,
     },
     helpers::generated::{bpf_fib_lookup, bpf_redirect_neigh},
@@ -150,7 +150,12 @@ pub fn lookup_route(
 
 /// Looks up the route to `destination` for no packet in particular, and returns the helper's result.
 #[inline(always)]
-pub fn look_up_destination(ctx: Context<'_>, fib: &mut FibParams, destination: &Addr, flags: u32) -> u32 {
+pub fn look_up_destination(
+    ctx: Context<'_>,
+    fib: &mut FibParams,
+    destination: &Addr,
+    flags: u32,
+) -> u32 {
     (fib.l4_protocol, fib.sport, fib.dport) = (0, 0, 0);
     fib.__bindgen_anon_1.tot_len = 0;
     fib.__bindgen_anon_2.rt_metric = 0;

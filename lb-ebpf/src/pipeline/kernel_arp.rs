@@ -4,7 +4,9 @@
 //! A host without routes for questions is left alone, so that an address which another program adds is defended at once.
 
 use aya_ebpf::{
-    bindings::{__sk_buff, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC},
+    bindings::{
+        __sk_buff, BPF_FIB_LKUP_RET_SUCCESS, BPF_FIB_LOOKUP_SKIP_NEIGH, BPF_FIB_LOOKUP_SRC,
+    },
     helpers::generated::bpf_skb_change_type,
 };
 use lb_common::{
@@ -12,9 +14,6 @@ use lb_common::{
     firewall::{HIDDEN_CANARY, QuestionStyle},
 };
 
-use super::arp_ndp::{
-    ARP_OPERATION_OFFSET, ARP_REQUEST, ARP_SENDER_IP_OFFSET, ARP_TARGET_IP_OFFSET, ETHERTYPE_ARP,
-};
 use crate::{
     forward::fib::{is_forwarded_to, look_up_destination},
     maps::{ADDRESSES, DEVICES, read_setting},
@@ -24,6 +23,10 @@ use crate::{
     },
     permit::{WritePermit, global_function_with_permit},
     pipeline::stage::wrap_skb,
+    respond::arp_ndp::{
+        ARP_OPERATION_OFFSET, ARP_REQUEST, ARP_SENDER_IP_OFFSET, ARP_TARGET_IP_OFFSET,
+        ETHERTYPE_ARP,
+    },
     support::workspace::Workspace,
 };
 
@@ -103,9 +106,8 @@ fn may_have_hidden_route(address: u32) -> bool {
 #[inline(always)]
 fn are_routes_exposed(permit: WritePermit, ctx: Context<'_>) -> bool {
     let canary = Addr::from_v4_word(u32::from_ne_bytes(HIDDEN_CANARY.octets()));
-    Workspace::for_hook(permit, Hook::TcIngress).is_ok_and(|Workspace { scratch, .. }| {
-        !is_forwarded_to(ctx, &mut scratch.fib, &canary)
-    })
+    Workspace::for_hook(permit, Hook::TcIngress)
+        .is_ok_and(|Workspace { scratch, .. }| !is_forwarded_to(ctx, &mut scratch.fib, &canary))
 }
 
 /// Returns the address that the host would name towards `neighbour`. Before Linux 6.7 the lookup gives none, and the
@@ -117,7 +119,8 @@ fn select_own_address(permit: WritePermit, ctx: Context<'_>, neighbour: u32) -> 
         .scratch
         .fib;
     let flags = BPF_FIB_LOOKUP_SRC | BPF_FIB_LOOKUP_SKIP_NEIGH;
-    let is_found = look_up_destination(ctx, fib, &Addr::from_v4_word(neighbour), flags) == BPF_FIB_LKUP_RET_SUCCESS;
+    let is_found = look_up_destination(ctx, fib, &Addr::from_v4_word(neighbour), flags)
+        == BPF_FIB_LKUP_RET_SUCCESS;
     // SAFETY: any bit pattern is valid for the union's field, and only one word of the map value is read.
     let own = unsafe {
         match is_found && fib.ifindex == ctx.ifindex {

@@ -21,7 +21,9 @@ use crate::{
 #[inline(always)]
 pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan, Verdict> {
     let mut plan = match entry {
-        SlowPathEntry::Parse => stage::classify_ingress(ctx).map_err(|verdict| pass_if_address_is_back(ctx, verdict))?,
+        SlowPathEntry::Parse => {
+            stage::classify_ingress(ctx).map_err(|verdict| pass_if_address_is_back(ctx, verdict))?
+        }
         SlowPathEntry::LookupFlow => SlowPathStep::LookupFlow.into_intermediate_plan(),
     };
     if plan.next_step == SlowPathStep::LookupFlow {
@@ -34,7 +36,8 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     } else if plan.next_step == SlowPathStep::HandlePodIp {
         plan = stage::handle_pod_ip_packet(ctx)?;
     } else if plan.next_step == SlowPathStep::LookupQuotedFlow {
-        plan = stage::plan_inbound_icmp_error(ctx).map_err(|verdict| pass_if_address_is_back(ctx, verdict))?;
+        plan = stage::plan_inbound_icmp_error(ctx)
+            .map_err(|verdict| pass_if_address_is_back(ctx, verdict))?;
     }
     if plan.next_step == SlowPathStep::ForwardToPreviousOwner {
         plan = stage::forward_to_previous_owner(ctx)?;
@@ -90,7 +93,11 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
 fn pass_if_address_is_back(ctx: Context<'_>, verdict: Verdict) -> Verdict {
     let is_for_no_service = matches!(
         verdict,
-        Verdict::VipPort | Verdict::VipProtocol | Verdict::VipEcho | Verdict::VipError | Verdict::VipFragment
+        Verdict::VipPort
+            | Verdict::VipProtocol
+            | Verdict::VipEcho
+            | Verdict::VipError
+            | Verdict::VipFragment
     );
     match is_for_no_service && stage::check_address_is_back(ctx).is_ok() {
         true => Verdict::HostPort,

@@ -3,6 +3,5 @@
 
 pub mod arp_ndp;
 pub mod icmp;
-pub mod kernel_arp;
 pub mod probe;
 pub mod refuse;

@@ -244,8 +244,9 @@ fn restrict_replaceable_program() -> Result<(), Failed> {
         "systemctl stop naru; rm -f /tmp/users; chown monitor /srv/app/check
          sed -i 's/interval:/user: nobody, &/' /etc/naru/naru.yaml; systemctl start naru",
     )?;
+    let finding = "program-replaceable";
     wait_for(
         &host,
-        "naru status | grep program-replaceable; test $(sort -u /tmp/users) = nobody",
+        &format!("naru status | grep {finding}; test $(sort -u /tmp/users) = nobody"),
     )
 }

@@ -122,10 +122,10 @@ impl OwnRoute {
         for attribute in &message.attributes {
             match *attribute {
                 RouteAttribute::Destination(RouteAddress::Inet(ip)) => {
-                    destination = Some(ip.into())
+                    destination = Some(ip.into());
                 }
                 RouteAttribute::Destination(RouteAddress::Inet6(ip)) => {
-                    destination = Some(ip.into())
+                    destination = Some(ip.into());
                 }
                 RouteAttribute::Priority(priority) => metric = priority,
                 RouteAttribute::Oif(index) => interface = Some(index),
