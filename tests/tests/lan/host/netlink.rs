@@ -260,6 +260,7 @@ fn netlink_changes_are_delivered_and_coalesced() {
             seen,
             NetworkChanges {
                 links,
+                rules: false,
                 ..NetworkChanges::ALL
             }
         );
