@@ -50,6 +50,7 @@ struct Comparison {
     /// The differences that the report has already, so that a lasting one does not hide the later steps' own.
     reported_mismatches: BTreeSet<Mismatch>,
     has_reported_rules: bool,
+    last_firewall_change: Option<Instant>,
     report: Report,
 }
 
@@ -68,6 +69,7 @@ pub(crate) fn compare_twins(sequence: &Sequence, is_selected: impl Fn(usize) -> 
         naru_before: Observation::new(),
         reported_mismatches: BTreeSet::new(),
         has_reported_rules: false,
+        last_firewall_change: None,
         report: Report::default(),
     };
     for (index, step) in sequence.steps.iter().enumerate() {
@@ -118,6 +120,12 @@ impl Comparison {
         );
         let (mut faults, mut elapsed, mut retries) = (String::new(), Duration::ZERO, 0);
         let mut cpu_wait = Duration::ZERO;
+        if matches!(
+            step,
+            Step::LoadFirewall(_) | Step::ReloadFirewall | Step::StopFirewall
+        ) {
+            self.last_firewall_change = Some(step_end);
+        }
         loop {
             let circumstances = Circumstances {
                 end_point: self.end_point,
@@ -127,6 +135,8 @@ impl Comparison {
                 naru_before: &self.naru_before,
                 peers: &peers,
                 elapsed: elapsed.saturating_sub(cpu_wait),
+                since_firewall_change: (self.last_firewall_change)
+                    .map(|change| (step_end - change + elapsed).saturating_sub(cpu_wait)),
             };
             let (mut mismatches, exceptions) = sort_differences(&naru, &circumstances);
             mismatches.retain(|mismatch| !self.reported_mismatches.contains(mismatch));

@@ -139,6 +139,9 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) peers: &'a Observation,
     /// The time from the end of the step to the start of Naru's requests, less the hosts' waits for a CPU.
     pub(crate) elapsed: Duration,
+    /// The same time, from the end of the last step that has changed the firewall. The election may follow that only
+    /// during the next step.
+    pub(crate) since_firewall_change: Option<Duration>,
 }
 
 pub(crate) struct Difference<'a> {
@@ -348,10 +351,12 @@ impl Difference<'_> {
             Fate::Balanced { backend_port, .. } => Some(backend_port),
             _ => None,
         });
-        matches!(
-            self.circumstances.step,
-            Step::LoadFirewall(_) | Step::ReloadFirewall | Step::StopFirewall
-        ) && self.probe.is_for_vip()
+        let times = self
+            .circumstances
+            .since_firewall_change
+            .zip(DOCUMENTED["shut-frontend"]);
+        times.is_some_and(|(elapsed, limit)| elapsed < limit + ALLOWANCE)
+            && self.probe.is_for_vip()
             && naru.is_some()
             && naru == peers
     }
