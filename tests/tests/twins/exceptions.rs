@@ -139,7 +139,7 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) peers: &'a Observation,
     /// The time from the end of the step to the start of Naru's requests, less the hosts' waits for a CPU.
     pub(crate) elapsed: Duration,
-    /// The same time, from the end of the last step that has changed the firewall. The election may follow that only
+    /// The time since the last step that has changed the firewall, less the waits for a CPU. The election may react only
     /// during the next step.
     pub(crate) since_firewall_change: Option<Duration>,
 }

@@ -67,7 +67,7 @@ pub(crate) enum Step {
 pub(crate) enum RoutingRule {
     /// `from SUBNET lookup TABLE` for the second uplink, without a priority.
     FromSecondUplink,
-    /// The same for the LAN, with a priority.
+    /// A routing rule for the LAN that names its priority.
     FromLan,
     /// `to FAR_NETWORK blackhole`, without a priority.
     ToFarNetwork,

@@ -24,7 +24,7 @@ pub(super) struct QuestionRouting {
     host_addresses: BTreeSet<IpAddr>,
     /// The virtual IPs whose questions have missed INPUT in the last check.
     suspects: BTreeSet<IpAddr>,
-    /// Those that have in the last two, each with the command that shows their route. A single check may precede a
+    /// The virtual IPs that have failed the last two checks, each with the command that shows their route. One check may precede a
     /// repair, or name an interface that has just lost its address.
     misrouted: BTreeMap<IpAddr, String>,
 }
